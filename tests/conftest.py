@@ -16,6 +16,8 @@ from tests.outcome_log import OutcomeLog
 from workers.system.descriptors import raise_open_file_limit
 from workers.system.pure_python import SourceOnlyFinder
 
+pytest.register_assert_rewrite("tests.support")  # detailed assertion messages there too
+
 # No deadlines, so that tests do not fail on a loaded machine.
 settings.register_profile(
     "sipherd", deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True

@@ -466,3 +466,29 @@ def test_compiled_classes_declare_their_fields():
                 properties = {one.name for one in node.body if isinstance(one, ast.FunctionDef)}
                 missing = {*fields_of(node)} - names - properties
                 assert not missing, f"{path.relative_to(ROOT)} lacks fields of {name}: {missing}"
+
+
+def test_no_module_imports_from_a_test_module():
+    """Definitions that several test modules need belong in tests/support."""
+    for path, imported in imports_from_tests():
+        assert ".test_" not in imported, f"{path} imports {imported}"
+
+
+def test_helper_modules_of_a_test_package_are_not_imported_elsewhere():
+    """Modules that several test packages need belong in tests/support."""
+    for path, imported in imports_from_tests():
+        source = Path(*imported.split(".")).with_suffix(".py")
+        if (ROOT / source).exists() and not imported.startswith("tests.support."):
+            assert source.parent == path.parent, f"{path} imports {imported}"
+
+
+@cache
+def imports_from_tests() -> list[tuple[Path, str]]:
+    """Return (relative path of the importer, imported name) for each import from `tests`."""
+    return [
+        (path.relative_to(ROOT), imported)
+        for package in ("tests", "loadtests")
+        for path in sorted((ROOT / package).rglob("*.py"))
+        for imported in imports(path)
+        if imported.startswith("tests.")
+    ]

@@ -17,10 +17,10 @@ import pytest
 from proxy.features.policy_tools.ratelimit import PipeConfig
 from proxy.limits import counters
 from proxy.sip.message import Message
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address, policy_from
-from tests.test_tidy import anchors
-from tests.unit.streams.pki import certificate
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address, policy_from
+from tests.support.markdown import anchors
+from tests.support.streams.pki import certificate
 from workers.control.statistics import DERIVED_STATISTICS
 from workers.runtime.child import ExitCode
 from workers.settings.policy_script import load_policy

@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.markdown import FENCED, anchors
+
 ROOT = Path(__file__).resolve().parent.parent
 LINES_OF_A_FUNCTION = 60
 COLUMNS = 100
@@ -189,18 +191,7 @@ def is_sleep(node: ast.AST) -> bool:
 
 DOCUMENTS = [path for path in FILES if path.suffix == ".md"]
 LINK = re.compile(r"(?<!!)\[[^\]\n]+\]\(([^)\s]+)\)")
-FENCED = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
-HEADING = re.compile(r"^#{1,6} +(.+?) *$", re.MULTILINE)
 MENTION = re.compile(r"`((?:proxy|workers|tests|docs|conf|loadtests)/[\w./-]*\w)`")
-
-
-def anchors(path: Path) -> set[str]:
-    """Return the anchors of a document's headings, as code hosting sites generate them."""
-    text = FENCED.sub("", path.read_text(encoding="utf-8"))
-    return {
-        re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
-        for heading in HEADING.findall(text)
-    }
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=named)

@@ -11,32 +11,15 @@ from pathlib import Path
 import pytest
 
 from loadtests.machine import processes
-from loadtests.nodes.servers import DOMAIN, Server, Sipherd, wait_until
+from loadtests.nodes.servers import Server, Sipherd, wait_until
 from loadtests.reliability.guessing import Guesser
 from tests.e2e.baresip_runner import Baresip, call_and_check_audio
 from tests.e2e.sipp_runner import Sipp
-from workers.storage.setup import create_tables
-from workers.storage.subscribers import add_user
+from tests.support.servers.subscribers import PASSWORD, SETTINGS, add_users
 
 pytestmark = pytest.mark.ours
 
-PASSWORD = "correct-horse"
 Line = Callable[[str], Guesser]
-USERS = ("alice", "bob")
-
-
-# SIPp gives up on an algorithm that it does not know.
-SETTINGS = (
-    '[auth]\nenabled = true\nalgorithms = ["MD5"]\n[storage]\nurls = ["sqlite:///users.db"]\n'
-)
-
-
-def add_users(server: Sipherd) -> None:
-    """Create the server's subscriber database with the test users."""
-    url = f"sqlite:///{server.config_path.parent}/users.db"
-    create_tables(url)
-    for user in USERS:
-        add_user(url, user, DOMAIN, DOMAIN, PASSWORD)
 
 
 @pytest.fixture(scope="module")

@@ -11,8 +11,8 @@ from loadtests.phones.party import Party
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog
 from tests.e2e.conftest import run_server
-from tests.e2e.test_transfers import expect_bridged
 from tests.e2e.worker_crash import WorkerCrash
+from tests.support.servers.transfers import expect_bridged
 
 pytestmark = pytest.mark.ours
 

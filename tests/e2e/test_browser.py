@@ -10,7 +10,7 @@ from loadtests.machine.ports import free_port
 from loadtests.phones.phone import Phone
 from tests.e2e.browser_runner import Browser, is_browser_available
 from tests.e2e.conftest import run_server
-from tests.unit.streams.pki import certificate
+from tests.support.streams.pki import certificate
 
 pytestmark = [
     pytest.mark.ours,

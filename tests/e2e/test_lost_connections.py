@@ -10,7 +10,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.phone import establish_call, hang_up
 from tests.e2e.conftest import run_server
-from tests.e2e.stream_phone import StreamPhone
+from tests.support.servers.stream_phone import StreamPhone
 
 pytestmark = pytest.mark.ours
 

@@ -7,9 +7,7 @@ import os
 import re
 import shutil
 import signal
-import socket
 import sqlite3
-import struct
 import subprocess
 import time
 from collections.abc import Iterator
@@ -22,12 +20,19 @@ from loadtests.machine.namespaces import PHONES, PHONES_IP, VIRTUAL_IP, Network,
 from loadtests.machine.ports import free_port
 from loadtests.nodes.rtpengine import HOST, OTHER_HOST, Rtpengine
 from loadtests.nodes.servers import ROOT, Sipherd, wait_until
-from loadtests.phones.phone import SDP, Call, Phone, establish_call, hang_up
-from loadtests.phones.wire import Dialog, Packet
+from loadtests.phones.phone import SDP, Phone, establish_call, hang_up
+from loadtests.phones.wire import Dialog
 from loadtests.reliability.failover import Node
 from tests.e2e.baresip_runner import Baresip
 from tests.e2e.browser_runner import Browser, is_browser_available
-from tests.unit.streams.pki import certificate
+from tests.support.servers.rtp import (
+    RtpEndpoint,
+    are_relays_idle,
+    establish_media_call,
+    has_two_way_audio,
+    relay_settings,
+)
+from tests.support.streams.pki import certificate
 from workers.storage.setup import create_tables
 
 pytestmark = [
@@ -191,83 +196,6 @@ async def on_request(request):
 """
 
 
-class RtpEndpoint:
-    """An RTP socket of one party."""
-
-    def __init__(self, mark: bytes, host: str = "127.0.0.1") -> None:
-        self.mark = mark
-        self.sock = socket.socket(
-            socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM
-        )
-        self.sock.bind((host, free_port()))
-        self.sock.settimeout(0.05)
-        self.sent = 0
-        self.to = ("", 0)
-
-    @property
-    def sdp(self) -> str:
-        host, port = self.sock.getsockname()[:2]
-        text = SDP.replace("23998", str(port))
-        return text.replace("IP4 127.0.0.1", f"IP6 {host}") if ":" in host else text
-
-    def set_remote_from_sdp(self, got: Packet) -> None:
-        """Take the remote media address from a message's SDP."""
-        address = re.search(r"c=IN IP[46] (\S+)", got.body)
-        port = re.search(r"m=audio (\d+)", got.body)
-        assert address
-        assert port
-        self.to = (address[1], int(port[1]))
-
-    def send_rtp(self) -> None:
-        self.sent += 1
-        head = struct.pack(">BBHII", 0x80, 0, self.sent, 160 * self.sent, self.mark[0])
-        self.sock.sendto(head + self.mark * 160, self.to)
-
-    def next_type(self) -> int:
-        """Return the payload type of the next RTP packet, or -1 on timeout."""
-        with suppress(TimeoutError):
-            return self.sock.recv(2000)[1] & 0x7F
-        return -1
-
-    def receives_from(self, other: RtpEndpoint) -> bool:
-        """Send RTP from `other` and return True if this socket receives it."""
-        for _ in range(100):
-            other.send_rtp()
-            with suppress(TimeoutError):
-                return self.sock.recv(2000)[12:13] == other.mark
-        return False
-
-
-def has_two_way_audio(one: RtpEndpoint, other: RtpEndpoint) -> bool:
-    """Return True if RTP flows in both directions."""
-    return one.receives_from(other) and other.receives_from(one)
-
-
-def establish_media_call(
-    caller: Phone, callee: Phone, one: RtpEndpoint, other: RtpEndpoint
-) -> Call:
-    """Set up a call and assert that RTP flows in both directions."""
-    invite = caller.invite(callee.user, body=one.sdp)
-    caller.send(invite)
-    asked = callee.expect(method="INVITE")
-    other.set_remote_from_sdp(asked)
-    callee.respond(asked, 200, "OK", body=other.sdp)
-    answer = caller.expect(200, "INVITE")
-    one.set_remote_from_sdp(answer)
-    caller.send(caller.in_dialog("ACK", invite, answer, cseq=caller.cseq))
-    callee.expect(method="ACK")
-    assert has_two_way_audio(one, other)
-    return invite, asked, answer
-
-
-def relay_settings(*engines: Rtpengine) -> str:
-    """Return the settings of a server that uses these media relays."""
-    return (
-        '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\ncdr_file = "cdr"\n'
-        f"[media]\nrtpengine = {json.dumps([each.address for each in engines])}\n"
-    )
-
-
 @pytest.fixture
 def near(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
     """A server and two media relays on this machine."""
@@ -278,11 +206,6 @@ def near(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
         Sipherd(tmp_path, settings=relay_settings(one, other)) as server,
     ):
         yield server, [one, other]
-
-
-def are_relays_idle(engines: list[Rtpengine]) -> bool:
-    """Return True if no media relay has any call."""
-    return not any(engine.calls() for engine in engines)
 
 
 @pytest.fixture

@@ -15,14 +15,14 @@ from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog
 from tests.e2e.baresip_runner import Baresip, start_external_call
 from tests.e2e.conftest import run_server
-from tests.e2e.test_media import (
+from tests.e2e.worker_crash import WorkerCrash
+from tests.support.servers.rtp import (
     RtpEndpoint,
     establish_media_call,
     has_two_way_audio,
     relay_settings,
 )
-from tests.e2e.test_transfers import answer_reinvite, learn, refer
-from tests.e2e.worker_crash import WorkerCrash
+from tests.support.servers.transfers import answer_reinvite, learn, refer
 
 pytestmark = pytest.mark.ours
 

@@ -14,9 +14,9 @@ from loadtests.phones.phone import SDP
 from loadtests.phones.wire import Dialog, Packet
 from tests.e2e.baresip_runner import start_external_call, write_tone
 from tests.e2e.conftest import run_server
-from tests.e2e.test_media import are_relays_idle
-from tests.e2e.test_transfers import expect_history, records
 from tests.e2e.worker_crash import WorkerCrash
+from tests.support.servers.rtp import are_relays_idle
+from tests.support.servers.transfers import expect_history, records
 
 pytestmark = pytest.mark.ours
 

@@ -13,8 +13,9 @@ from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.phone import PATIENCE_S, Phone
 from loadtests.phones.push_service import PushService
 from tests.e2e.conftest import run_server
-from tests.e2e.push_service import TOPIC, App
-from tests.unit.streams.pki import certificate
+from tests.support.servers.push_service import TOPIC, App
+from tests.support.servers.worker_restart import replace_workers
+from tests.support.streams.pki import certificate
 
 pytestmark = pytest.mark.ours
 
@@ -98,20 +99,6 @@ def test_app_and_desk_phone_ring_and_one_answers(server, port, service, who):
         stops.respond(at_desk if who == "app" else at_app, 487, "Request Terminated")
         stops.expect(method="ACK")
         assert "00fc13ad" not in server.log
-
-
-def are_replaced(server: Sipherd, workers: list[int]) -> bool:
-    """Return True if all these workers have been replaced."""
-    found = server.workers_alive()
-    return len(found) == len(workers) and not set(found) & set(workers)
-
-
-def replace_workers(server: Sipherd) -> None:
-    """Kill all workers and wait for their replacements."""
-    workers = server.workers_alive()
-    for worker in workers:
-        os.kill(worker, signal.SIGKILL)
-    assert wait_until(lambda: are_replaced(server, workers), PATIENCE_S)
 
 
 def reload(server: Sipherd) -> None:

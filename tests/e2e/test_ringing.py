@@ -11,7 +11,7 @@ from loadtests.phones.phone import PATIENCE_S, Phone
 from proxy.shm.arena import Arena
 from proxy.shm.location_table import LocationTable
 from tests.e2e.conftest import run_server
-from tests.e2e.test_push import replace_workers
+from tests.support.servers.worker_restart import replace_workers
 
 pytestmark = pytest.mark.ours
 

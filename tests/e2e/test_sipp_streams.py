@@ -16,8 +16,8 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
 from tests.e2e.conftest import run_server
 from tests.e2e.sipp_runner import Sipp
-from tests.e2e.stream_phone import insecure_tls_context
-from tests.unit.streams.pki import certificate
+from tests.support.servers.stream_phone import insecure_tls_context
+from tests.support.streams.pki import certificate
 
 pytestmark = pytest.mark.ours
 CALLS = 20

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -19,16 +17,23 @@ from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog, Packet
 from tests.e2e.baresip_runner import Baresip, start_external_call, write_tone
 from tests.e2e.conftest import run_server
-from tests.e2e.test_authentication import PASSWORD, SETTINGS, add_users
-from tests.e2e.test_media import (
+from tests.e2e.worker_crash import WorkerCrash
+from tests.support.servers.rtp import (
     RtpEndpoint,
     are_relays_idle,
     establish_media_call,
     has_two_way_audio,
     relay_settings,
 )
-from tests.e2e.worker_crash import WorkerCrash
-from workers.control.commands.b2b import BRIDGED
+from tests.support.servers.subscribers import PASSWORD, SETTINGS, add_users
+from tests.support.servers.transfers import (
+    answer_reinvite,
+    expect_bridged,
+    expect_history,
+    learn,
+    records,
+    refer,
+)
 
 pytestmark = pytest.mark.ours
 
@@ -38,32 +43,6 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sipherd]:
     folder = tmp_path_factory.mktemp("server")
     settings = f'[dialog]\nenabled = true\ncdr_file = "{folder / "calls.json"}"\n'
     yield from run_server(folder, settings=settings)
-
-
-def records(server: Sipherd) -> list[dict[str, Any]]:
-    """Return the CDRs, ordered by start time."""
-    path = server.directory / "calls.json"
-    lines = path.read_text().splitlines() if path.exists() else []
-    return sorted(map(json.loads, lines), key=lambda call: call["start"])
-
-
-def expect_history(server: Sipherd, about: str, words: str) -> None:
-    """Wait for text in the history, which is updated after the CDR is written."""
-
-    def told() -> str:
-        return "\n".join(each["event"] for each in server.ctl("history", about=about)["events"])
-
-    assert wait_until(lambda: words in told(), 20, 0.1), told()
-
-
-def expect_bridged(server: Sipherd, party: Party) -> None:
-    """Wait until the transfer to a party is complete, including the transferor's BYE."""
-
-    def states() -> list[int]:
-        found = server.ctl("b2b_list")["Tuples"]
-        return [each["state"] for each in found if party.user in str(each["BRIDGE_ENTITIES"])]
-
-    assert wait_until(lambda: states() == [BRIDGED], 20, 0.1), states()
 
 
 def test_softphone_transfers_external_caller_with_audio(baresip, sipherd):
@@ -194,28 +173,6 @@ async def on_request(request):
         request.anchor_media()
         request.relay(request.lookup())
 """
-
-
-def learn(ear: RtpEndpoint, message: Packet) -> None:
-    """Update the remote media address if the message has an SDP body."""
-    if message.body:
-        ear.set_remote_from_sdp(message)
-
-
-def refer(phone: Phone, call: Dialog, to: str) -> None:
-    """Send a REFER for the remote party and acknowledge the first NOTIFY."""
-    extra = f"Contact: {phone.contact}\r\nRefer-To: <sip:{to}>\r\n"
-    phone.send(call.request(phone, "REFER", extra=extra, via=phone.via()))
-    phone.expect(202, "REFER")
-    phone.respond(phone.expect(method="NOTIFY"), 200, "OK")
-
-
-def answer_reinvite(phone: Phone, ear: RtpEndpoint) -> None:
-    """Expect a re-INVITE and answer it."""
-    asked = phone.expect(method="INVITE")
-    learn(ear, asked)
-    phone.respond(asked, 200, "OK", body=ear.sdp)
-    learn(ear, phone.expect(method="ACK"))
 
 
 def has_audio_after_stray_rtp(gone: RtpEndpoint, one: RtpEndpoint, other: RtpEndpoint) -> bool:

@@ -17,8 +17,8 @@ from loadtests.phones.phone import Phone, talk
 from loadtests.phones.wire import Packet
 from tests.e2e.baresip_runner import Baresip, call_and_check_audio
 from tests.e2e.conftest import run_server
-from tests.e2e.stream_phone import StreamPhone
-from tests.unit.streams.pki import certificate
+from tests.support.servers.stream_phone import StreamPhone
+from tests.support.streams.pki import certificate
 
 pytestmark = pytest.mark.ours
 TRANSPORTS = ("TCP", "TLS", "WS", "WSS")

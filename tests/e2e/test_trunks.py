@@ -15,7 +15,7 @@ from loadtests.phones.party import Party, StreamSwitch, Switch
 from loadtests.phones.phone import PATIENCE_S, SDP, Phone
 from loadtests.phones.wire import Dialog, Packet
 from tests.e2e.conftest import run_server
-from tests.unit.streams.pki import certificate
+from tests.support.streams.pki import certificate
 
 pytestmark = pytest.mark.ours
 TRANSPORTS = ("UDP", "TCP", "TLS")

@@ -12,7 +12,7 @@ import pytest
 
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways.routes import Routes
-from tests.examples.transcript import EXAMPLES
+from tests.support.calls.transcript import EXAMPLES
 from workers.policy_kit import PolicyKit
 from workers.testing.policy_kit import credentials
 

@@ -8,8 +8,8 @@ from functools import partial
 
 import pytest
 
-from tests.examples.transcript import EXAMPLES
-from tests.unit.streams.pki import certificate
+from tests.support.calls.transcript import EXAMPLES
+from tests.support.streams.pki import certificate
 from workers.policy_kit import PolicyKit
 from workers.testing.fake_worker import Sent
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.examples.transcript import EXAMPLES, Transcript
-from tests.scenarios.flow import play
+from tests.support.calls.flow import play
+from tests.support.calls.transcript import EXAMPLES, Transcript
 from workers.settings.file import load
 
 FILES = sorted(Path(__file__).parent.glob("*.txt"))

@@ -7,7 +7,7 @@ from proxy.dialog.ended_call import call_history_event
 from proxy.registrar.expire import expire_bindings, standalone_horizon
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import History
-from tests.examples.transcript import EXAMPLES
+from tests.support.calls.transcript import EXAMPLES
 from workers.control.commands.history import describe_history_event
 from workers.testing.policy_kit import PolicyKit
 from workers.timekeeper.history import expired_binding_events

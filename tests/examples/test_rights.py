@@ -10,7 +10,7 @@ import pytest
 
 from proxy.dialog.states import EndReason
 from proxy.features.uac.dialog_requests import InDialogSender
-from tests.examples.transcript import EXAMPLES
+from tests.support.calls.transcript import EXAMPLES
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit
 

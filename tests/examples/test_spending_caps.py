@@ -9,7 +9,7 @@ import pytest
 
 from proxy.sip.header_ids import CONTACT, RECORD_ROUTE
 from proxy.sip.headers import parse_contacts
-from tests.examples.transcript import EXAMPLES
+from tests.support.calls.transcript import EXAMPLES
 from workers.policy_kit import PolicyKit
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import build_via_line, credentials

@@ -22,7 +22,7 @@ from proxy.registrar.layout import DELTA_FORMAT
 from proxy.registrar.replica import BindingsCodec
 from proxy.versions.hlc import HybridClock
 from tests.fuzz.frames import BODIES, WALL, make_frame
-from tests.simulation.store import MemoryStore
+from tests.support.cluster.simulated_store import MemoryStore
 
 KNOWN = encode_bindings([Binding(b"sip:a@192.0.2.1", b"c", 1)])
 # BEAT, HELLO and WELCOME bring the link up, so that changes are accepted.

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from tests.hostile.messages import INPUTS
-from tests.torture.test_torture import CASES
-from tests.unit.sip.samples import INVITE, REGISTER, RESPONSE
+from tests.support.sip.hostile_messages import INPUTS
+from tests.support.sip.samples import INVITE, REGISTER, RESPONSE
+from tests.support.torture.all_cases import CASES
 
 SEEDS = [
     REGISTER,

@@ -16,7 +16,7 @@ from types import ModuleType
 
 import atheris
 
-from tests.pure_twin import load_pure
+from tests.support.pure_twin import load_pure
 from workers.system.pure_python import SourceOnlyFinder
 
 

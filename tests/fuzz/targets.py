@@ -23,7 +23,7 @@ from proxy.sip import (
 )
 from proxy.sip import header_ids as h
 from proxy.sip.address import Address
-from tests.wire import parse_fully
+from tests.support.sip.wire import parse_fully
 
 SOURCE = Address.parse(b"198.51.100.66", 40000)
 SOURCE_V6 = Address.parse(b"2001:db8::66", 40000)

@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, given, settings
 
 from proxy.sip import address
 from tests.fuzz import corpus, targets
-from tests.pure_twin import load_pure
+from tests.support.pure_twin import load_pure
 
 NAMES = [*targets.COMPILED, "address"]
 ENOUGH = settings(

@@ -10,7 +10,7 @@ import pytest
 
 from proxy.limits import bounds
 from proxy.sip.address import Address
-from tests.scenarios.world import World, address
+from tests.support.calls.world import World, address
 
 PROXY = "192.0.2.100:5060"
 BOMBER = address("192.0.2.66:5060")

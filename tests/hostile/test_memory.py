@@ -18,7 +18,7 @@ from proxy.registrar.rules import RegistrarRules
 from proxy.sip.address import Address, parse_address
 from proxy.sip.credentials import parse_credentials
 from proxy.sip.digest import DigestVerifier
-from tests.scenarios.world import World
+from tests.support.calls.world import World
 
 BATCH = 50
 ROUND = 4_000

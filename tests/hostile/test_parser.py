@@ -13,8 +13,8 @@ from proxy.sip.patching import build_forwarded_request, build_response, top_via_
 from proxy.sip.scanner import classify_datagram, datagram_call_id_hash, find_call_id
 from proxy.sip.stun import stun_binding_response
 from proxy.sip.uri import aor_key, parse_uri
-from tests.hostile.messages import FIRST, HEADERS, INPUTS, Hostile
-from tests.wire import parse_fully, wire
+from tests.support.sip.hostile_messages import FIRST, HEADERS, INPUTS, Hostile
+from tests.support.sip.wire import parse_fully, wire
 
 SOURCE = Address.parse(b"198.51.100.66", 40000)
 

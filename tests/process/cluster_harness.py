@@ -6,7 +6,7 @@ from typing import Any
 
 from loadtests.machine.ports import free_port
 from loadtests.phones.phone import Phone
-from tests.process.process_harness import SETTINGS, Make, Server, is_alive, wait_for
+from tests.support.servers.process_harness import SETTINGS, Make, Server, is_alive, wait_for
 from workers.control.client import send_command
 
 HEAD = """

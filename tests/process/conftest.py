@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.process.cluster_harness import Pair, start_both
-from tests.process.process_harness import SETTINGS, Server
+from tests.support.servers.process_harness import SETTINGS, Server
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 from loadtests.phones.phone import Phone, hang_up
 from loadtests.phones.wire import Packet
-from tests.process.process_harness import Server, wait_for
+from tests.support.servers.process_harness import Server, wait_for
 
 CALLS = 12
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Packet
-from tests.process.process_harness import Server
+from tests.support.servers.process_harness import Server
 
 HERE = "127.0.0.1"  # the server's domain if none is configured
 

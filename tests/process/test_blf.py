@@ -14,7 +14,7 @@ import pytest
 from loadtests.phones.phone import Phone, establish_call, hang_up
 from loadtests.phones.wire import Packet
 from proxy.limits.bounds import MAX_WATCHED_USERS
-from tests.process.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
+from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
 
 pytestmark = pytest.mark.compiled
 

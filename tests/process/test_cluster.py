@@ -28,7 +28,7 @@ from tests.process.cluster_harness import (
     statistic,
     status,
 )
-from tests.process.process_harness import Server, is_alive, wait_for
+from tests.support.servers.process_harness import Server, is_alive, wait_for
 from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 

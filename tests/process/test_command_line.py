@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.process.process_harness import SOURCES
+from tests.support.servers.process_harness import SOURCES
 
 COMMAND = (sys.executable, "-m", "workers", "ctl")
 ENVIRONMENT = {**os.environ, "PYTHONPATH": str(SOURCES)}

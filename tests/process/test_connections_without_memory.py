@@ -10,7 +10,7 @@ import pytest
 
 from loadtests.machine.call_faults import CallFaults, build_library
 from loadtests.nodes.warm_start import WarmProcess, WarmStarter
-from tests.process.process_harness import PATIENCE_S, wait_for
+from tests.support.servers.process_harness import PATIENCE_S, wait_for
 
 LINE = b"hello\n"
 HIGHEST = 150  # about 120 mallocs occur between connection and reply

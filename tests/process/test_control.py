@@ -9,7 +9,7 @@ import signal
 import socket
 
 from proxy.errors import SipherdError
-from tests.process.process_harness import PATIENCE_S, Server, wait_for
+from tests.support.servers.process_harness import PATIENCE_S, Server, wait_for
 
 
 def connection(server: Server) -> socket.socket:

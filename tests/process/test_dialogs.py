@@ -10,7 +10,7 @@ import pytest
 
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Packet
-from tests.process.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
+from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
 
 pytestmark = pytest.mark.compiled
 

@@ -17,7 +17,7 @@ import pytest
 from loadtests.machine.ports import free_port
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
-from tests.process.process_harness import SETTINGS, Server, wait_for
+from tests.support.servers.process_harness import SETTINGS, Server, wait_for
 from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 

@@ -12,7 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.process_harness import SETTINGS, SOURCES, Make, Server, is_alive, wait_for
+from tests.support.servers.process_harness import (
+    SETTINGS,
+    SOURCES,
+    Make,
+    Server,
+    is_alive,
+    wait_for,
+)
 from workers.control.health import HealthStatus, check_health
 
 AGENT = SOURCES / "conf" / "failover" / "ocf" / "sipherd"

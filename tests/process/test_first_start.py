@@ -17,8 +17,8 @@ import pytest
 from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.warm_start import WarmStarter
 from tests.process.exchange import Exchange
-from tests.process.process_harness import SETTINGS, SOURCES, START_S, Server, wait_for
 from tests.process.sip_phone import options
+from tests.support.servers.process_harness import SETTINGS, SOURCES, START_S, Server, wait_for
 from workers.storage.setup import create_tables
 from workers.system.pure_python import LAST_COMPILED_MODULE, PURE
 

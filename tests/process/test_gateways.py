@@ -13,7 +13,7 @@ from loadtests.phones.party import Party, Switch
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Packet
 from tests.process.cluster_harness import Pair, start_both
-from tests.process.process_harness import SETTINGS, Server, wait_for
+from tests.support.servers.process_harness import SETTINGS, Server, wait_for
 from workers.storage.setup import create_tables
 
 POLICY = """

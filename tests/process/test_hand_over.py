@@ -15,8 +15,8 @@ from loadtests.nodes.servers import DOMAIN
 from proxy.shm.arena import Arena
 from proxy.shm.worker_table import WorkerCommand, WorkerTable
 from tests.process.exchange import CALLS, Exchange
-from tests.process.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
 from tests.process.sip_phone import OptionsPhone
+from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
 
 # The real worker requires the compiled modules.
 pytestmark = pytest.mark.compiled

@@ -14,7 +14,7 @@ import pytest
 from loadtests.machine.ports import free_port
 from proxy.errors import ExitStatus
 from tests.process.cluster_harness import start_both
-from tests.process.process_harness import PATIENCE_S, SETTINGS, Server, wait_for
+from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, Server, wait_for
 from workers.control import health
 from workers.control.client import ServerNotResponding, send_command
 from workers.control.health import HealthStatus, check_health

@@ -9,7 +9,7 @@ from contextlib import suppress
 from loadtests.phones.phone import Phone
 from proxy.errors import SipherdError
 from tests.process.cluster_harness import Pair, register, start_both
-from tests.process.process_harness import Server, wait_for
+from tests.support.servers.process_harness import Server, wait_for
 
 ROLES = ("timekeeper", "control", "udp worker 1")
 

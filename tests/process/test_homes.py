@@ -15,10 +15,10 @@ from loadtests.phones.phone import PATIENCE_S, Phone, talk
 from loadtests.phones.push_service import PushService
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT
 from proxy.cluster.settings import ClusterTimers
-from tests.e2e.push_service import App
-from tests.e2e.stream_phone import StreamPhone
 from tests.process.cluster_harness import Make, Pair, has_binding, start_both
-from tests.process.process_harness import Server, wait_for
+from tests.support.servers.process_harness import Server, wait_for
+from tests.support.servers.push_service import App
+from tests.support.servers.stream_phone import StreamPhone
 
 pytestmark = pytest.mark.compiled
 

@@ -23,7 +23,7 @@ from tests.process.cluster_harness import (
     statistic,
     status,
 )
-from tests.process.process_harness import wait_for
+from tests.support.servers.process_harness import wait_for
 from workers.clusterer.bus import ClusterBus
 from workers.settings.value_types import Endpoint
 

@@ -24,7 +24,7 @@ import pytest
 from loadtests.machine.ports import free_port
 from loadtests.phones.phone import Phone, establish_call
 from tests.process.cluster_harness import Pair, start_both
-from tests.process.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
+from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
 from workers.control.http_endpoint import MAX_AUTH_DELAYS, MAX_BODY_CHUNKS
 from workers.storage.setup import create_tables
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
-from tests.process.process_harness import (
+from tests.support.servers.process_harness import (
     SETTINGS,
     SHORT_TIMEOUT_SETTINGS,
     Server,

@@ -7,8 +7,8 @@ import signal
 
 import pytest
 
-from tests.process.process_harness import PATIENCE_S, SETTINGS, wait_for
 from tests.process.sip_phone import OptionsPhone
+from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, wait_for
 
 pytestmark = pytest.mark.compiled
 

@@ -11,8 +11,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from tests.process.process_harness import SETTINGS, wait_for
 from tests.process.sip_phone import options
+from tests.support.servers.process_harness import SETTINGS, wait_for
 
 pytestmark = pytest.mark.compiled
 

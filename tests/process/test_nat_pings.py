@@ -5,8 +5,8 @@ import time
 import pytest
 
 from loadtests.phones.wire import register
-from tests.process.process_harness import PATIENCE_S, SETTINGS, wait_for
 from tests.process.sip_phone import HERE
+from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, wait_for
 
 pytestmark = pytest.mark.compiled
 

@@ -9,8 +9,8 @@ import pytest
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
 from loadtests.phones.phone import Phone, talk
-from tests.e2e.stream_phone import StreamPhone
-from tests.process.process_harness import SETTINGS
+from tests.support.servers.process_harness import SETTINGS
+from tests.support.servers.stream_phone import StreamPhone
 
 pytestmark = pytest.mark.compiled
 

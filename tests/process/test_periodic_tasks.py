@@ -8,8 +8,7 @@ import signal
 import pytest
 
 from tests.process.cluster_harness import start_both
-from tests.process.process_harness import SETTINGS, wait_for
-from tests.process.test_script_tables import value
+from tests.support.servers.process_harness import SETTINGS, value, wait_for
 
 pytestmark = pytest.mark.compiled
 

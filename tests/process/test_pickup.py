@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from loadtests.phones.phone import SDP, Phone
-from tests.process.process_harness import SETTINGS
+from tests.support.servers.process_harness import SETTINGS
 
 pytestmark = pytest.mark.compiled
 

@@ -8,8 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.process_harness import PATIENCE_S, SETTINGS, Make, Server, is_alive, wait_for
 from tests.process.sip_phone import OptionsPhone, options
+from tests.support.servers.process_harness import (
+    PATIENCE_S,
+    SETTINGS,
+    Make,
+    Server,
+    is_alive,
+    wait_for,
+)
 
 POLICY = """
 async def on_request(request):

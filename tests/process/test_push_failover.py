@@ -8,9 +8,9 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
 from loadtests.phones.phone import PATIENCE_S, Phone
 from loadtests.phones.push_service import PushService
-from tests.e2e.push_service import App
 from tests.process.cluster_harness import Make, Pair, has_binding, start_both, status
-from tests.process.process_harness import wait_for
+from tests.support.servers.process_harness import wait_for
+from tests.support.servers.push_service import App
 
 pytestmark = pytest.mark.compiled
 

@@ -12,8 +12,15 @@ import pytest
 
 from loadtests.phones.wire import Packet
 from proxy.errors import ExitStatus
-from tests.process.process_harness import PATIENCE_S, SETTINGS, SOURCES, Make, Server, wait_for
 from tests.process.sip_phone import OptionsPhone
+from tests.support.servers.process_harness import (
+    PATIENCE_S,
+    SETTINGS,
+    SOURCES,
+    Make,
+    Server,
+    wait_for,
+)
 
 RELOADS = 8  # tests/e2e/test_endurance.py runs more, with calls
 

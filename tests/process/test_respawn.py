@@ -7,8 +7,8 @@ import signal
 
 import pytest
 
-from tests.process.process_harness import PATIENCE_S, SETTINGS, Server, wait_for
 from tests.process.sip_phone import OptionsPhone
+from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, Server, wait_for
 from workers.system import priority
 
 pytestmark = pytest.mark.compiled

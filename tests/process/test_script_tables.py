@@ -9,8 +9,8 @@ import socket
 import pytest
 
 from tests.process.cluster_harness import clusterer, start_both
-from tests.process.process_harness import SETTINGS, wait_for
 from tests.process.sip_phone import OptionsPhone
+from tests.support.servers.process_harness import SETTINGS, value, wait_for
 
 pytestmark = pytest.mark.compiled
 
@@ -38,11 +38,6 @@ def nodes(pair):
     for each in made:
         (each.file.parent / "policy.py").write_text(POLICY)
     return start_both(*made)
-
-
-def value(server, table, key):
-    rows = server.ctl("table_list", table)["Records"]
-    return {row["key"]: row["value"] for row in rows}.get(key)
 
 
 def test_table_commands_replicate_to_all_nodes(nodes):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.process.process_harness import SETTINGS
 from tests.process.sip_phone import HERE, OptionsPhone
+from tests.support.servers.process_harness import SETTINGS
 
 pytestmark = pytest.mark.compiled
 

@@ -13,8 +13,8 @@ import pytest
 
 from proxy.errors import SipherdError
 from proxy.shm.repair import check_table_file
-from tests.process.process_harness import SHORT_TIMEOUT_SETTINGS, Server, wait_for
 from tests.process.sip_phone import HERE, OptionsPhone
+from tests.support.servers.process_harness import SHORT_TIMEOUT_SETTINGS, Server, wait_for
 
 SUPERVISOR_SIGNALS = (
     signal.SIGHUP,

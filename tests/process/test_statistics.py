@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from tests.process.process_harness import SETTINGS, wait_for
+from tests.support.servers.process_harness import SETTINGS, wait_for
 
 pytestmark = pytest.mark.compiled
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.process_harness import HERE, SETTINGS, SOURCES, Server, ask_pid, wait_for
+from tests.support.servers.process_harness import HERE, SETTINGS, SOURCES, Server, ask_pid, wait_for
 
 UNIT = SOURCES / "conf" / "sipherd.service"
 

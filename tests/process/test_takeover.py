@@ -16,7 +16,7 @@ import pytest
 from loadtests.phones.phone import Phone, establish_call
 from loadtests.phones.wire import Packet
 from tests.process.cluster_harness import Pair, start_both, statistic
-from tests.process.process_harness import PATIENCE_S, Make, Server, wait_for
+from tests.support.servers.process_harness import PATIENCE_S, Make, Server, wait_for
 
 pytestmark = pytest.mark.compiled
 

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from loadtests.machine.ports import free_port
-from tests.process.process_harness import START_S, wait_for
-from tests.process.test_provider import SOUTH, VOICEMAIL, Machine
-from tests.unit.features.toll_fraud.agents import ALICE, BOB, DAVE, PASSWORD, PREMIUM, Agent
+from tests.support.features.toll_fraud_agents import ALICE, BOB, DAVE, PASSWORD, PREMIUM, Agent
+from tests.support.servers.process_harness import START_S, wait_for
+from tests.support.servers.provider import SOUTH, VOICEMAIL, Machine
 
 MOBILE = "+491702222222"  # the tutorial sends these numbers to the carrier "south"
 TO_PREMIUM = f"sip:{PREMIUM}@example.com"

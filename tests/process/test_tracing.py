@@ -13,10 +13,10 @@ import pytest
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
 from loadtests.phones.phone import Phone, talk
-from tests.e2e.stream_phone import StreamPhone
-from tests.hep import CapturedMessage, Collector
-from tests.process.process_harness import SETTINGS, Make, wait_for
-from tests.unit.streams.pki import certificate
+from tests.support.servers.process_harness import SETTINGS, Make, wait_for
+from tests.support.servers.stream_phone import StreamPhone
+from tests.support.sip.hep import CapturedMessage, Collector
+from tests.support.streams.pki import certificate
 
 SERVED = SETTINGS.replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]')
 

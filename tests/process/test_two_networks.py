@@ -13,7 +13,7 @@ from loadtests.machine.namespaces import PHONES, Network, NotPermitted, ip
 from loadtests.nodes.servers import NO_LOAD_SHEDDING
 from loadtests.phones.phone import Phone, talk
 from loadtests.phones.wire import Packet
-from tests.process.process_harness import SOURCES, wait_for
+from tests.support.servers.process_harness import SOURCES, wait_for
 
 SETTINGS = """
 [node]

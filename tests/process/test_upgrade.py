@@ -23,8 +23,8 @@ from loadtests.nodes.programs import InstalledVersions
 from loadtests.reliability.guessing import Guesser
 from proxy.errors import SipherdError
 from tests.process.cluster_harness import Pair, are_equal, has_binding, register, start_both
-from tests.process.process_harness import SETTINGS, SOURCES, Server, is_alive, wait_for
 from tests.process.sip_phone import OptionsPhone
+from tests.support.servers.process_harness import SETTINGS, SOURCES, Server, is_alive, wait_for
 from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 

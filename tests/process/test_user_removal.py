@@ -12,7 +12,7 @@ import pytest
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
 from tests.process.cluster_harness import Pair, clusterer, has_binding, peer_of, start_both
-from tests.process.process_harness import SOURCES, Server, wait_for
+from tests.support.servers.process_harness import SOURCES, Server, wait_for
 from workers.control.client import send_command
 from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user, list_subscribers, remove_user

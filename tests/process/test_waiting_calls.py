@@ -13,8 +13,8 @@ import dns.message
 import dns.rrset
 import pytest
 
-from tests.process.process_harness import SETTINGS, Server, wait_for
 from tests.process.sip_phone import options
+from tests.support.servers.process_harness import SETTINGS, Server, wait_for
 
 pytestmark = pytest.mark.compiled
 

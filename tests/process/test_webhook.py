@@ -16,7 +16,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.phones.phone import Phone, establish_call, hang_up
-from tests.process.process_harness import SETTINGS, wait_for
+from tests.support.servers.process_harness import SETTINGS, wait_for
 
 KEY = b"0123456789abcdef"
 HERE = SETTINGS.replace("[node]", '[node]\ndomains = ["example.com"]')

@@ -12,8 +12,8 @@ import pytest
 from proxy.api.request import Request
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 
 SERVER = address("192.0.2.30:5060")

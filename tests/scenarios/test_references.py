@@ -8,8 +8,8 @@ import pytest
 
 from proxy.sip.message import parse
 from proxy.sip.references import shift_cseq_references
-from tests.scenarios.flow import Flow
-from tests.scenarios.test_topology_hiding_transfers import MOVED, SET_UP, expect
+from tests.support.calls.flow import Flow
+from tests.support.calls.scenario_steps import MOVED, SET_UP, expect
 
 PINGED = ("wait 30", "sweep", "reply carrier 200 OPTIONS", "reply bob 200 OPTIONS")
 TRANSFERRED = (

@@ -14,32 +14,15 @@ import pytest
 
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.counters import BY_NAME
-from tests.recorded import recorded_row
-from tests.scenarios.flow import Flow, play
-from tests.scenarios.world import World
+from tests.support.calls.flow import Flow, play
+from tests.support.calls.reference_cycles import leaked_cycle_types
+from tests.support.calls.world import World
+from tests.support.recorded import recorded_row
 from workers.testing.policy_kit import PolicyKit
 from workers.udp.tallies import TRANSACTION_COUNTERS
 
 FILES = sorted(Path(__file__).parent.glob("*.txt"))
 STATISTICS = Path(__file__).parent / "statistics"
-OURS = ("proxy.", "sipherd_routing", "tests.scenarios.policies")
-
-
-def leaked_cycle_types() -> list[str]:
-    """Collect garbage and return the types of sipherd objects that were in cycles."""
-    gc.set_debug(gc.DEBUG_SAVEALL)
-    try:
-        gc.collect()
-        found = [
-            f"{type(thing).__module__}.{type(thing).__qualname__}"
-            for thing in gc.garbage
-            if type(thing).__module__.startswith(OURS) or type(thing).__name__ == "coroutine"
-        ]
-    finally:
-        gc.garbage.clear()
-        gc.set_debug(0)
-        gc.collect()
-    return found
 
 
 @pytest.fixture(autouse=True)

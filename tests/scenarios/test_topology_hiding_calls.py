@@ -29,8 +29,8 @@ from proxy.sip.header_ids import (
 from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
-from tests.scenarios.flow import Flow
-from tests.scenarios.telephone import Telephone
+from tests.support.calls.flow import Flow
+from tests.support.calls.telephone import Telephone
 
 HERE = b"192.0.2.100"
 

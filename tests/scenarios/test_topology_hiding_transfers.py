@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from proxy.sip.header_ids import CONTACT
-from tests.scenarios.flow import Flow
+from tests.support.calls.flow import Flow
+from tests.support.calls.scenario_steps import MOVED, SET_UP, expect
 
 POLICIES = {  # policy -> the phones that see a replaced Call-ID
     "hides_and_transfers": {"bob", "carol"},
@@ -15,18 +16,6 @@ POLICIES = {  # policy -> the phones that see a replaced Call-ID
     "stands_before_bob": {"bob"},
     "stands_before_carol": {"carol"},
 }
-SET_UP = (
-    "phone carrier 198.51.100.7:5060 user=49301234567",
-    "registered bob 192.0.2.2:5060",
-    "registered carol 192.0.2.3:5060",
-    'invite carrier bob from="<sip:49301234567@carrier.example>;tag=a" call_id=x',
-    "reply bob 200",
-    "ack carrier",
-)
-MOVED = (
-    ('reply carol 200 headers="Content-Type: application/sdp" body=offer', "carrier <- INVITE"),
-    ('reply carrier 200 headers="Content-Type: application/sdp" body=answer', "carol <- ACK"),
-)
 JOINED = (
     ("dialog carrier INFO", "carol <- INFO"),
     ("reply carol 200 INFO", "carrier <- 200"),
@@ -39,13 +28,6 @@ JOINED = (
 @pytest.fixture(params=POLICIES)
 def policy(request: pytest.FixtureRequest) -> str:
     return str(request.param)
-
-
-def expect(flow: Flow, *steps: tuple[str, str]) -> None:
-    """Run each command and assert that its output contains the expected text."""
-    for line, wanted in steps:
-        printed = flow.run([line, "wait 0"])
-        assert any(wanted in each for each in printed), (line, printed)
 
 
 def assert_cseqs_increase(flow: Flow) -> None:

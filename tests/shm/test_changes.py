@@ -11,7 +11,7 @@ from proxy.errors import ShmError
 from proxy.shm.change_reader import PUBLISH_TIMEOUT_MS, ChangeReader, TableChange, make_change
 from proxy.shm.changes import MAX_KEY_BYTES, OVERRUN, ChangeRing
 from proxy.shm.repair import scavenge
-from tests.shm.shm_family import child_processes, crash_points, killed_at, run, spawn
+from tests.support.shm.processes import child_processes, crash_points, killed_at, run, spawn
 
 TABLE = 1
 

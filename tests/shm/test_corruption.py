@@ -12,7 +12,7 @@ from proxy.shm import layout
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.location_table import LocationTable
 from proxy.shm.repair import check_table, check_table_file, scavenge
-from tests.shm.shm_family import colliding_keys, run
+from tests.support.shm.processes import colliding_keys, run
 
 CASES = int(os.environ.get("SIPHERD_SHM_CORRUPTIONS", "500"))
 EXPECTED = {b"user%d@example.com" % n: b"record of %d " % n * (1 + n % 60) for n in range(300)}

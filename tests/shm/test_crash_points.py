@@ -20,7 +20,7 @@ from proxy.shm.inbox import Inbox
 from proxy.shm.location_table import LocationTable
 from proxy.shm.repair import check_table, check_table_file, scavenge
 from proxy.shm.shards import ShardTable
-from tests.shm.shm_family import colliding_keys, crash_points, killed_at, run
+from tests.support.shm.processes import colliding_keys, crash_points, killed_at, run
 
 pytestmark = pytest.mark.usefixtures("small_files")  # the table file is copied for each crash
 Records = dict[bytes, tuple[bytes, int]]

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from proxy.errors import ShmError
 from proxy.shm.draining_calls import MAX_ENTRIES, SLOTS, DrainingCalls
-from tests.shm.shm_family import crash_points
+from tests.support.shm.processes import crash_points
 
 CALLS = st.sampled_from(
     [0, 1, 4, 7, 2**31, 2**32 - 1, *range(5_000, 5_010)]

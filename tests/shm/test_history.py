@@ -11,7 +11,7 @@ from proxy.errors import ShmError
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, bucket_for_name, search_key
 from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
-from tests.shm.shm_family import crash_points
+from tests.support.shm.processes import crash_points
 
 NOON = 1_700_000_000_000
 ALICE, BOB = b"4930111@example.com", b"4930222@example.com"

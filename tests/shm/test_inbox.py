@@ -12,7 +12,7 @@ from proxy.errors import ShmError
 from proxy.shm import inbox as rings
 from proxy.shm import layout
 from proxy.shm.inbox import FULL, QUEUED, WAKE, Inbox
-from tests.shm.shm_family import crash_points, spawn, wait
+from tests.support.shm.processes import crash_points, spawn, wait
 
 Message = tuple[int, bytes, int, bytes]
 

@@ -17,7 +17,7 @@ from proxy.shm import pipe_view
 from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, PipeTable
 from proxy.shm.sources import ALLOWED, BANNED, OVER_LIMIT, FloodSourceTable
-from tests.shm.shm_family import crash_points, killed_at, spawn, sum_in_parallel, wait
+from tests.support.shm.processes import crash_points, killed_at, spawn, sum_in_parallel, wait
 
 TIMING = PipeTiming(
     timer_interval=1_000, window_size=1_000, slot_period=100, limit_per_interval=True

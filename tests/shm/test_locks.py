@@ -14,7 +14,7 @@ from proxy.shm.location_table import LocationTable
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.repair import check_table, recover_abandoned_locks, scavenge
 from proxy.shm.row_page import SharedRowLists
-from tests.shm.shm_family import colliding_keys, end, run, spawn_stopped
+from tests.support.shm.processes import colliding_keys, end, run, spawn_stopped
 
 AT = 4096
 

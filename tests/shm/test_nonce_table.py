@@ -18,7 +18,7 @@ from proxy.shm.nonce_table import (
     SLOTS_PER_SET,
     NonceTable,
 )
-from tests.shm.shm_family import crash_points
+from tests.support.shm.processes import crash_points
 
 NOW = 1_700_000_000
 NOW_MS = NOW * 1000

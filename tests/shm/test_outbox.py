@@ -9,7 +9,7 @@ import pytest
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import bucket_for_name
 from proxy.shm.outbox import Outbox
-from tests.shm.shm_family import crash_points
+from tests.support.shm.processes import crash_points
 
 
 def add(outbox: Outbox, number: int, text: bytes = b"{}") -> bool:

@@ -8,7 +8,7 @@ from proxy.limits.algorithms import SBT, SECOND, TAILDROP
 from proxy.shm import pipe_layout, pipe_view
 from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, REJECTED, PipeTable
-from tests.shm.shm_family import end, spawn_stopped
+from tests.support.shm.processes import end, spawn_stopped
 
 TIMING = PipeTiming(
     timer_interval=1_000, window_size=1_000, slot_period=100, limit_per_interval=True

@@ -16,7 +16,7 @@ from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shards import ShardTable
 from proxy.shm.timed_runs import PeriodicTaskRuns
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
-from tests.shm.shm_family import crash_points, run
+from tests.support.shm.processes import crash_points, run
 
 
 def test_row_claim_heartbeat_and_release():

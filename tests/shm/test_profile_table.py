@@ -14,7 +14,7 @@ from proxy.shm.arena import hash64
 from proxy.shm.group_counts import ProfileCountTracker
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.profile_table import COUNT_AT, GROUP_BYTES, ProfileTable
-from tests.shm.shm_family import crash_points, killed_at, sum_in_parallel
+from tests.support.shm.processes import crash_points, killed_at, sum_in_parallel
 
 KEY = b"caller\0alice25"  # hashes to the last stripe and the last of 256 groups
 NOW = 1000

@@ -16,8 +16,8 @@ from proxy.shm.location_table import LocationTable
 from proxy.shm.repair import check_table, check_table_file, scavenge
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.shards import ShardTable
-from tests.shm.shm_family import colliding_keys, end, run, spawn_stopped
-from tests.shm.test_table import fill, put, restarted, slot_of
+from tests.support.shm.processes import colliding_keys, end, run, spawn_stopped
+from tests.support.shm.table_records import fill, put, restarted, slot_of
 
 pytestmark = pytest.mark.usefixtures("small_files")
 LARGEST = len(layout.SLOT_SIZES) - 1  # the class of slots that take a whole page

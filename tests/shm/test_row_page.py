@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from proxy.errors import ShmError
 from proxy.shm.row_page import SharedRowLists, pack_rows, unpack_rows
-from tests.shm.shm_family import crash_points
+from tests.support.shm.processes import crash_points
 
 OLD: list[list[bytes | None]] = [[b"example.com", None, b"0"]]
 NEW: list[list[bytes | None]] = [[b"example.org", b"attrs", b"1"], [b"", None, None]]

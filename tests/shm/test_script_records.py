@@ -10,7 +10,7 @@ from proxy.shm.process_table import ProcessTable
 from proxy.shm.repair import check_table, scavenge
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.versions.hlc import HybridClock
-from tests.shm.shm_family import crash_points
+from tests.support.shm.processes import crash_points
 
 NOW_MS = 1_700_000_000_000
 CHANGES = {

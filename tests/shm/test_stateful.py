@@ -13,7 +13,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, rule
 from proxy.errors import TableFull
 from proxy.shm.location_table import LocationTable
 from proxy.shm.repair import check_table, scavenge
-from tests.shm.shm_family import killed_at
+from tests.support.shm.processes import killed_at
 
 KEYS = st.sampled_from([b"k%d" % number for number in range(24)])
 PAYLOADS = st.integers(0, 3000).map(lambda length: bytes([length & 0xFF]) * length)

@@ -19,7 +19,7 @@ from functools import partial
 from proxy.errors import LockTimeout
 from proxy.shm.location_table import LocationTable
 from proxy.shm.repair import check_table, check_table_file, scavenge
-from tests.shm.shm_family import child_processes, spawn, wait
+from tests.support.shm.processes import child_processes, spawn, wait
 
 SECONDS = float(os.environ.get("SIPHERD_SHM_STORM", "5"))
 KEYS = [b"user%d@example.com" % number for number in range(40)]

@@ -21,22 +21,10 @@ from proxy.shm.in_parts import iter_batches
 from proxy.shm.location_table import LocationTable
 from proxy.shm.page import SharedPage
 from proxy.shm.repair import check_table, check_table_file, scavenge
-from tests.shm.shm_family import colliding_keys, crash_points
+from tests.support.shm.processes import colliding_keys, crash_points
+from tests.support.shm.table_records import fill, put, restarted, slot_of
 
 BOOT = b"5f0c7a5e-3d52-4c8c-9a3e-0c7d1e2f3a4b"
-
-
-def put(table: LocationTable, key: bytes, payload: bytes | None, units: int = 1) -> None:
-    assert table.commit(key, table.read_with_stamp(key)[1], payload, 100, units)
-
-
-def slot_of(table: LocationTable, key: bytes) -> int:
-    return (table.read_with_stamp(key)[1] & 0xFFFF_FFFF) << layout.REF_SHIFT
-
-
-def restarted(table: LocationTable) -> LocationTable:
-    table.close()
-    return LocationTable.attach(table.arena.path)
 
 
 def test_record_insert_update_and_delete(table):
@@ -97,17 +85,6 @@ def test_full_table_keeps_its_records_and_accepts_updates(make_table):
     scavenge(table, 1_000_000)
     report = check_table(table)
     assert (table.count, report.ok, report.leaked) == (10, True, 0)
-
-
-def fill(table: LocationTable, payload: bytes) -> int:
-    """Insert records with `payload` until the table is full; return how many were stored."""
-    stored = 0
-    while True:
-        try:
-            put(table, b"%d" % stored, payload)
-        except TableFull:
-            return stored
-        stored += 1
 
 
 @pytest.mark.parametrize("size", [1_000, 9_000, 30_000])

@@ -23,7 +23,7 @@ from __future__ import annotations
 from proxy.cluster.tags import TagState
 from tests.simulation.node import EPOCH_WALL_MS, Node
 from tests.simulation.parts import Part, Rank, State, parts_of
-from tests.simulation.trunk import LIMITS
+from tests.support.cluster.simulated_trunk import LIMITS
 
 Cut = dict[Part, State]
 GRACE_S = 5

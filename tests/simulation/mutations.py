@@ -18,7 +18,7 @@ from proxy.errors import DeltaBaseMissing
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.layout import REMOVED
 from tests.simulation.node import Node
-from tests.simulation.store import DESTINATIONS, DIALOGS, LOCATION, MemoryStore
+from tests.support.cluster.simulated_store import DESTINATIONS, DIALOGS, LOCATION, MemoryStore
 
 Patch = tuple[type, str, Callable[..., object]]
 

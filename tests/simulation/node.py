@@ -11,9 +11,15 @@ from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import ALL_CONTACTS, REMOVED
 from proxy.versions.hlc import HybridClock
-from tests.simulation.calls import next_record
-from tests.simulation.store import DESTINATIONS, DIALOGS, FORMS, LOCATION, MemoryStore
-from tests.simulation.trunk import SimulatedQuotas
+from tests.support.cluster.simulated_calls import next_record
+from tests.support.cluster.simulated_store import (
+    DESTINATIONS,
+    DIALOGS,
+    FORMS,
+    LOCATION,
+    MemoryStore,
+)
+from tests.support.cluster.simulated_trunk import SimulatedQuotas
 
 RING = 48  # small, so that bursts overrun it
 EPOCH_WALL_MS = 1_700_000_000_000

@@ -12,7 +12,7 @@ from proxy.dialog.replica import is_dialog_tombstone, progress_rank
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.layout import ALL_CONTACTS, REMOVED
 from proxy.shm.words import get_u16, get_u64
-from tests.simulation.store import CONTACTS, DIALOGS, LOCATION
+from tests.support.cluster.simulated_store import CONTACTS, DIALOGS, LOCATION
 
 Part = tuple[int, bytes, bytes]  # table, key, name within the record
 Rank = tuple[int | bytes, ...]  # the state with the higher rank wins

@@ -21,10 +21,10 @@ from tests.simulation import faults, shape
 from tests.simulation.invariants import Invariants, Violation
 from tests.simulation.network import Network, SimulatedLink
 from tests.simulation.node import Node
-from tests.simulation.store import FORMS
 from tests.simulation.trace import Trace
-from tests.simulation.trunk import LIMITS
 from tests.simulation.workload import Workload
+from tests.support.cluster.simulated_store import FORMS
+from tests.support.cluster.simulated_trunk import LIMITS
 
 HEALED_MS = 10_000
 WRITING_MS = 1_500  # writes continue after healing, so that snapshots finish under load

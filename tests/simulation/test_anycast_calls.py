@@ -24,9 +24,9 @@ from proxy.registrar.lookup import target_for
 from proxy.shm.words import get_u32
 from proxy.sip.message import Message, parse
 from proxy.versions.record_codec import merge_peer_record
-from tests.scenarios.flow import dialog_settings
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import DEFAULT_POLICY, Sent, World, address, policy_from
+from tests.support.calls.flow import dialog_settings
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import DEFAULT_POLICY, Sent, World, address, policy_from
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
 DESK = address("192.0.2.3:5060")

@@ -7,7 +7,7 @@ import pytest
 from tests.simulation.faults import Fault
 from tests.simulation.shape import BRIEF, Shape
 from tests.simulation.simulation import Simulation
-from tests.simulation.store import LOCATION
+from tests.support.cluster.simulated_store import LOCATION
 
 SHAPE = Shape(nodes=10, second=BRIEF, faulty=4_000, least_faults=1, most_faults=1)
 SLOW = 10

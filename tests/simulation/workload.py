@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from proxy.cluster.counts import PIPE, PROFILE
 from tests.simulation.node import Node
-from tests.simulation.store import CONTACTS, LOCATION
-from tests.simulation.trunk import LIMITS, SimulatedQuotas
+from tests.support.cluster.simulated_store import CONTACTS, LOCATION
+from tests.support.cluster.simulated_trunk import LIMITS, SimulatedQuotas
 
 if TYPE_CHECKING:
     from tests.simulation.simulation import Simulation

@@ -21,7 +21,10 @@ from loadtests.nodes.stored_node import Node
 from loadtests.nodes.warm_start import starter
 from loadtests.phones.phone import Phone
 from tests.storage.templates import Templates
+from tests.support.storage.redis_fixture import redis_server
 from workers.storage.database import make_engine
+
+__all__ = ["redis_server"]  # fixtures, which pytest finds by name
 
 NUMBERS = itertools.count()
 MakeNode = Callable[..., Node]
@@ -77,16 +80,6 @@ def sql_server(request: pytest.FixtureRequest) -> SqlServer:
     """MariaDB and PostgreSQL in turn."""
     server: SqlServer = request.getfixturevalue(request.param)
     return server
-
-
-@pytest.fixture
-def redis_server(tmp_path: Path) -> Iterator[RedisServer]:
-    server = RedisServer(tmp_path / "redis")
-    try:
-        server.start()
-        yield server
-    finally:
-        server.stop()
 
 
 @pytest.fixture(params=["mariadb", "redis_server"])

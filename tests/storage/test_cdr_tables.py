@@ -14,7 +14,7 @@ from loadtests.nodes.servers import wait_for
 from loadtests.phones.phone import Phone
 from tests.storage.calling import POLICY, SETTINGS, Call
 from tests.storage.conftest import MakeNode, Rows, Sides, only_on
-from tests.unit.workers.conftest import without_root_privileges
+from tests.support.workers.child_fixtures import without_root_privileges
 from workers.storage.cdr_tables import CdrFilePosition, read_next_cdrs
 from workers.storage.setup import create_tables
 

@@ -12,6 +12,7 @@ from sqlalchemy.engine import make_url
 from loadtests.databases.mariadb import USER
 from loadtests.nodes.servers import wait_for, wait_until
 from loadtests.phones.wire import Packet, register
+from tests.support.storage.confirmed_users import confirmed_users
 from workers.storage.database import make_engine
 from workers.storage.setup import create_tables
 
@@ -24,11 +25,6 @@ def usernames(url: str) -> set[str]:
     engine = make_engine(make_url(url))
     with engine.connect() as connection:
         return set(connection.execute(text("SELECT username FROM location")).scalars())
-
-
-def confirmed_users(answer: Packet) -> set[str]:
-    """Return the user that a response confirms as registered, if it is a 200."""
-    return {answer.get("call-id").removeprefix("call-")} if answer.status == 200 else set()
 
 
 def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(

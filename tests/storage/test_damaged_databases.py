@@ -17,7 +17,7 @@ from loadtests.databases.mariadb import USER
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.wire import register
 from tests.storage.calling import POLICY, SETTINGS, Call
-from tests.storage.test_crashes import confirmed_users
+from tests.support.storage.confirmed_users import confirmed_users
 from workers.control.client import send_command
 from workers.storage.setup import create_tables, upgrade_tables
 

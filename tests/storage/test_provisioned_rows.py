@@ -12,7 +12,7 @@ from proxy.storage.provisioned import DEFAULT_SHARED_TABLES
 from proxy.storage.row_messages import decode, encode_sync_response
 from tests.storage.conftest import only_on
 from tests.storage.templates import Templates
-from tests.unit.storage.sharing import LOG
+from tests.support.storage.sharing import LOG
 from workers.storage.provisioned_table import ROWS_PER_PAGE
 from workers.storage.provisioning import ProvisionedRows
 from workers.storage.setup import with_database

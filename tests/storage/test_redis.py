@@ -16,7 +16,7 @@ from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
 from proxy.errors import SipherdError
 from tests.storage.conftest import MakeNode
-from tests.unit.storage.sharing import LOG
+from tests.support.storage.sharing import LOG
 from workers.control.health import HealthStatus, check_health
 from workers.storage.redis_store import Store
 from workers.storage.setup import check_database, create_tables

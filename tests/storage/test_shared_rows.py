@@ -11,8 +11,8 @@ from sqlalchemy.sql.expression import Executable
 
 from loadtests.databases.database_proxy import DatabaseProxy, running
 from loadtests.nodes.servers import wait_for
-from tests.unit.storage.sharing import LOG, Node
-from tests.unit.storage.test_shared_rows import network_on, rows_in
+from tests.support.storage.shared_database import network_on, rows_in
+from tests.support.storage.sharing import LOG, Node
 from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import Database
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sqlalchemy import text
 
-from tests.unit.storage.sharing import LOG
+from tests.support.storage.sharing import LOG
 from workers.storage.database import Database
 from workers.storage.subscriber_preload import _SELECT_OVERFLOW_ROW, _SELECT_PAGE, ROWS_PER_PAGE
 

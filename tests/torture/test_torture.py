@@ -9,12 +9,11 @@ from proxy.sip.header_ids import VIA
 from proxy.sip.headers import parse_via
 from proxy.sip.message import parse
 from proxy.sip.patching import build_forwarded_request, response_address
-from tests.torture import rfc4475, rfc4475_invalid, rfc4475_semantics, rfc5118
-from tests.torture.case import Case
-from tests.wire import parse_fully
+from tests.support.sip.wire import parse_fully
+from tests.support.torture import rfc4475
+from tests.support.torture.all_cases import CASES, RFC_4475
+from tests.support.torture.case import Case
 
-RFC_4475 = rfc4475.VALID + rfc4475_invalid.INVALID + rfc4475_semantics.SEMANTICS
-CASES = [*RFC_4475, *rfc5118.CASES]
 READ = [case for case in CASES if case.verdict == 0]
 NORMALISED = ("wsinv", "trws", "escruri")  # normalised before forwarding, to remove ambiguity
 REFUSED = [case for case in CASES if case.verdict]

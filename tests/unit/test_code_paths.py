@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from proxy.core import proxy_core
-from tests.unit.features.auth.digest_auth import AuthWorld
-from tests.unit.workers.conftest import child, lines, log  # noqa: F401 - fixtures
-from tests.unit.workers.settings.test_reloadable import IDLE
-from tests.unit.workers.supervisor.test_reload import NEW, NEW_CODE
-from tests.unit.workers.supervisor.test_reload import World as Supervisor
+from tests.support.features.digest_auth import AuthWorld
+from tests.support.workers.changed_settings import IDLE
+from tests.support.workers.child_fixtures import child, lines, log  # noqa: F401 - fixtures
+from tests.support.workers.reload_supervisor import NEW, NEW_CODE
+from tests.support.workers.reload_supervisor import World as Supervisor
 from workers.runtime.child import Child
 from workers.runtime.gateways import GatewaySource, build_gateways
 from workers.runtime.revision import ConfigRevision

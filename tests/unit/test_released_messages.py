@@ -27,7 +27,7 @@ from proxy.storage.queries import (
     encode_result_part,
     encode_storage_query,
 )
-from tests.unit.cluster.test_frames import MESSAGES
+from tests.support.cluster.sample_messages import MESSAGES
 from workers.runtime.internal_messages import InternalMessage
 
 NUMBERS = {

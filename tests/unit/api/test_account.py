@@ -11,8 +11,8 @@ from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.ended_call import call_history_event
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import History
-from tests.unit.core.bench import with_policy
-from tests.unit.features.gateways.test_trunk_authentication import callee_sends
+from tests.support.calls.bench import with_policy
+from tests.support.features.gateway_calls import callee_sends
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit, credentials
 

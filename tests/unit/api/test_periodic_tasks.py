@@ -9,7 +9,7 @@ from proxy.errors import ConfigError
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.shm.named_words import NamedWords
 from proxy.shm.timed_runs import PeriodicTaskRuns
-from tests.shm.shm_family import killed_at
+from tests.support.shm.processes import killed_at
 from workers.settings.policy_script import load_policy
 from workers.testing.policy_kit import PolicyKit
 

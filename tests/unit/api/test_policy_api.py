@@ -13,8 +13,8 @@ from proxy.errors import ConfigError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.limits import bounds
 from proxy.sip.address import address_with_transport
-from tests.unit.core.bench import fill_pending_slots, with_policy
-from tests.unit.features.gateways.test_trunk_authentication import callee_sends
+from tests.support.calls.bench import fill_pending_slots, with_policy
+from tests.support.features.gateway_calls import callee_sends
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit, as_datagram
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from proxy.api.request import Request
 from proxy.registrar.lookup import target_for
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
 
 ALICE = address("192.0.2.1:5060")
 

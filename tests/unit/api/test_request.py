@@ -9,8 +9,8 @@ from proxy.constants import TCP, TLS
 from proxy.errors import BadMessage
 from proxy.registrar.lookup import target_for
 from proxy.sip.address import Address, address_with_transport
-from tests.scenarios.world import Sent, World, address
-from tests.unit.core.bench import CALLER, request, with_policy, world
+from tests.support.calls.bench import CALLER, request, with_policy, world
+from tests.support.calls.world import Sent, World, address
 
 BOB = address("192.0.2.2:5060")
 

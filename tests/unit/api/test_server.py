@@ -14,8 +14,8 @@ from proxy.features.lookups.http_lookup import HttpLookupClient, HttpResult
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.shm.named_words import NamedWords
 from proxy.shm.timed_runs import PeriodicTaskRuns
-from tests.scenarios import policies
-from tests.scenarios.telephone import Telephone
+from tests.support.calls import policies
+from tests.support.calls.telephone import Telephone
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit
 

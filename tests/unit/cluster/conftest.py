@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.cluster.manual_cluster import ManualCluster
+from tests.support.cluster.manual_cluster import ManualCluster
 
 
 @pytest.fixture

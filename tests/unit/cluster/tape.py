@@ -20,10 +20,16 @@ from proxy.cluster.settings import ClusterProtocolSettings, make_secret_fingerpr
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.layout import ALL_CONTACTS, REMOVED
 from proxy.versions.hlc import HybridClock
-from tests.simulation.calls import next_record
-from tests.simulation.store import DESTINATIONS, DIALOGS, FORMS, LOCATION, MemoryStore
+from tests.support.cluster.manual_cluster import WALL, ManualCluster
+from tests.support.cluster.simulated_calls import next_record
+from tests.support.cluster.simulated_store import (
+    DESTINATIONS,
+    DIALOGS,
+    FORMS,
+    LOCATION,
+    MemoryStore,
+)
 from tests.unit.cluster.future_frames import later
-from tests.unit.cluster.manual_cluster import WALL, ManualCluster
 
 FOLDER = Path(__file__).parent / "streams"
 MARK = make_secret_fingerprint(b"a secret of the nodes", 1)

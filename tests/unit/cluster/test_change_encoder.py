@@ -13,8 +13,8 @@ from proxy.cluster.messages import DATA_HEAD, FrameKind
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import DELTA_FORMAT
-from tests.simulation.store import DESTINATIONS, FORMS, LOCATION
-from tests.unit.cluster.manual_cluster import ManualCluster
+from tests.support.cluster.manual_cluster import ManualCluster
+from tests.support.cluster.simulated_store import DESTINATIONS, FORMS, LOCATION
 
 
 def key_of(number: int) -> bytes:

@@ -22,8 +22,8 @@ from proxy.cluster.quota_messages import (
 )
 from proxy.cluster.settings import ClusterTimers
 from proxy.limits.bounds import COUNTS_PER_FRAME, MAX_GATEWAYS
-from tests.simulation.trunk import LIMITS, SimulatedQuotas
-from tests.unit.cluster.manual_cluster import ManualCluster, deliver_all
+from tests.support.cluster.manual_cluster import ManualCluster, deliver_all
+from tests.support.cluster.simulated_trunk import LIMITS, SimulatedQuotas
 
 MARK = b"of one secret..."
 NORTH = b"north"

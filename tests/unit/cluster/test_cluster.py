@@ -34,8 +34,8 @@ from proxy.limits import bounds
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
 from proxy.registrar.record import binding_count
-from tests.simulation.store import DESTINATIONS, LATER, LOCATION, MemoryStore
-from tests.unit.cluster.manual_cluster import WALL, ManualCluster, deliver_all
+from tests.support.cluster.manual_cluster import WALL, ManualCluster, deliver_all
+from tests.support.cluster.simulated_store import DESTINATIONS, LATER, LOCATION, MemoryStore
 
 
 def test_tombstone_retention_horizon():

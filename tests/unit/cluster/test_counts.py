@@ -7,7 +7,7 @@ import pytest
 from proxy.cluster.counts import PIPE, PROFILE, SharedCounts
 from proxy.cluster.messages import FrameKind
 from proxy.limits import bounds
-from tests.unit.cluster.manual_cluster import ManualCluster
+from tests.support.cluster.manual_cluster import ManualCluster
 
 
 def heard(*told: tuple[int, int, int]) -> SharedCounts:

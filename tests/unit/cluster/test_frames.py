@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from struct import pack_into
-from typing import Any
 from zlib import crc32
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.cluster.digests import BUCKETS
 from proxy.cluster.frames import (
     HEADER_BYTES,
     Frame,
@@ -20,14 +18,10 @@ from proxy.cluster.frames import (
     encode_records,
 )
 from proxy.cluster.messages import (
-    Ack,
     ClusterHeartbeat,
     CountsReport,
     Hello,
-    SnapshotEnd,
-    SyncAck,
     SyncRequest,
-    Welcome,
     decode_request_id,
 )
 from proxy.cluster.quota_division import ChannelDemand
@@ -39,6 +33,7 @@ from proxy.cluster.quota_messages import (
 )
 from proxy.errors import BadFrame
 from proxy.limits import bounds
+from tests.support.cluster.sample_messages import BEAT, MESSAGES
 
 RECORD_HEAD = 12  # bytes of a record before its key
 FIELDS = ("kind", "cluster", "sender", "destination", "epoch", "sequence", "body", "hops")
@@ -163,25 +158,6 @@ def test_record_with_a_wrong_length_field_is_rejected(length):
 
 
 # -- Control messages round-trip, may have extra fields, and are rejected when truncated ----------
-
-
-BEAT = ClusterHeartbeat(
-    17, 11, 2**64 - 1, 5, True, False, 2, True, ((2, True), (3, False)), (("vip", 1 << 60, 3),)
-)
-MESSAGES: list[Any] = [
-    Hello(1, 2, 3, 4, (1, 2), b"mark of a secret"),
-    Welcome(9, 10, True),
-    Ack(7, 32, True, False),
-    SyncRequest(4, bytes(range(256)) * (8 * BUCKETS // 256)),
-    SnapshotEnd(1, 2, 2**64 - 1),
-    SyncAck(1, True),
-    BEAT,
-    CountsReport(((1, b"trunk", 3), (2, b"", 2**40))),
-    QuotaReportMessage(
-        1, 2**60, 3, 2, (GatewayQuotaReport(b"north", 4, 30, ChannelDemand(15, 14, 2), 1),)
-    ),
-    QuotaAssignmentMessage(3, (QuotaAssignment(b"north", 5, 16), QuotaAssignment(b"south", 1, 0))),
-]
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)

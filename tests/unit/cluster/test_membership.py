@@ -11,7 +11,7 @@ from proxy.cluster.membership import UNREACHABLE, Membership
 from proxy.cluster.messages import ClusterHeartbeat, FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.limits.bounds import MAX_CLUSTER_NODES, MAX_NODE_ID, MAX_SHARING_TAGS, TAG_NAME_BYTES
-from tests.unit.cluster.manual_cluster import WALL, ManualCluster
+from tests.support.cluster.manual_cluster import WALL, ManualCluster
 
 
 def beat(*neighbours: tuple[int, bool], wall: int = 0, enabled: bool = True) -> ClusterHeartbeat:

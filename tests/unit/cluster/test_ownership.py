@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.cluster.replication import Replication
 from proxy.cluster.settings import ClusterTimers
-from tests.unit.cluster.manual_cluster import WALL, ManualCluster
+from tests.support.cluster.manual_cluster import WALL, ManualCluster
 
 
 def test_tombstones_are_kept_until_all_nodes_have_them(pair):

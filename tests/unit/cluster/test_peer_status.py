@@ -9,7 +9,7 @@ from proxy.cluster.backlog import Backlog
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.peer_status import describe_missing_changes
 from proxy.shm import table_ids
-from tests.unit.cluster.manual_cluster import ManualCluster
+from tests.support.cluster.manual_cluster import ManualCluster
 
 
 def said(trio: ManualCluster) -> object:

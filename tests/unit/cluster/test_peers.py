@@ -19,9 +19,9 @@ from proxy.cluster.messages import (
 )
 from proxy.cluster.settings import make_secret_fingerprint
 from proxy.errors import BadFrame
-from tests.simulation.store import DESTINATIONS
+from tests.support.cluster.manual_cluster import WALL, ManualCluster
+from tests.support.cluster.simulated_store import DESTINATIONS
 from tests.unit.cluster.future_frames import LATER_KIND, MORE, later, with_extra_fields
-from tests.unit.cluster.manual_cluster import WALL, ManualCluster
 from tests.unit.cluster.tape import Player, load, result
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT, describe_peer_status
 from proxy.cluster.settings import ClusterTimers
-from tests.unit.cluster.manual_cluster import ManualCluster
+from tests.support.cluster.manual_cluster import ManualCluster
 
 STEP_MS = 50
 

@@ -19,9 +19,9 @@ from proxy.cluster.settings import ClusterTimers
 from proxy.cluster.sync import choose_donor, records_per_frame, snapshot_checksum
 from proxy.errors import LockTimeout, TableFull
 from proxy.limits import bounds
-from tests.simulation.store import DESTINATIONS
-from tests.unit.cluster.manual_cluster import ManualCluster
-from tests.unit.cluster.test_talks import describe_frame
+from tests.support.cluster.frame_text import describe_frame
+from tests.support.cluster.manual_cluster import ManualCluster
+from tests.support.cluster.simulated_store import DESTINATIONS
 
 ONE, OTHER = ((DESTINATIONS, key, encode_live_record(1, 2, b"")) for key in (b"one", b"other"))
 

@@ -20,22 +20,16 @@ import pytest
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import PROFILE
-from proxy.cluster.frames import Frame, decode, decode_records
+from proxy.cluster.frames import decode
 from proxy.cluster.messages import (
-    DATA_HEAD,
-    Ack,
-    CountsReport,
     FrameKind,
-    Hello,
-    SyncAck,
-    Welcome,
 )
 from proxy.cluster.peer_status import describe_peer_status
-from proxy.cluster.quota_messages import QuotaAssignmentMessage, QuotaReportMessage
-from tests.recorded import recorded, sections
-from tests.simulation.store import DESTINATIONS
-from tests.simulation.trunk import SimulatedQuotas
-from tests.unit.cluster.manual_cluster import WALL, ManualCluster
+from tests.support.cluster.frame_text import describe_frame, listed
+from tests.support.cluster.manual_cluster import WALL, ManualCluster
+from tests.support.cluster.simulated_store import DESTINATIONS
+from tests.support.cluster.simulated_trunk import SimulatedQuotas
+from tests.support.recorded import recorded, sections
 
 TALKS = Path(__file__).parent / "talks.txt"
 SECTIONS = sections(TALKS)
@@ -144,43 +138,6 @@ class TranscriptCluster(ManualCluster):
 
 
 USUAL = {"of vip": "held by nobody", "of calls": "0"}
-
-
-def listed(numbers: dict[bytes, int]) -> str:
-    return " ".join(f"{name.decode()} {number}" for name, number in numbers.items())
-
-
-def describe_frame(frame: Frame) -> str:
-    """Return a short text description of a frame."""
-    name = FrameKind(frame.kind).name
-    match frame.kind:
-        case FrameKind.HELLO:
-            hello = Hello.decode(frame.body)
-            return f"{name} {hello.epoch}.{hello.position}" + " with places" * hello.supports_quotas
-        case FrameKind.WELCOME:
-            welcome = Welcome.decode(frame.body)
-            return f"{name} {welcome.position}" + " resumed" * welcome.resumed
-        case FrameKind.DATA | FrameKind.SNAPSHOT:
-            return f"{name} {len(decode_records(frame.body, DATA_HEAD.size))}"
-        case FrameKind.ACK:
-            ack = Ack.decode(frame.body)
-            return f"{name} {frame.sequence}" + " gap" * ack.gap + " whole" * ack.synced
-        case FrameKind.SYNC_ACK:
-            return name + " gap" * SyncAck.decode(frame.body).gap
-        case FrameKind.COUNTS:
-            counts = CountsReport.decode(frame.body).counts
-            return f"{name} {' '.join(str(count) for _, _, count in counts)}"
-        case FrameKind.PLACES:
-            told = QuotaReportMessage.decode(frame.body)
-            shares = {each.name: each.demand.quota for each in told.gateways}
-            of_all = f" among {told.gateway_count}" if told.gateway_count else ""
-            return f"{name} of {told.leader} {listed(shares)}".strip() + of_all
-        case FrameKind.BYE:
-            return name + " idle" * (frame.body == b"\1")
-        case FrameKind.ALLOT:
-            orders = QuotaAssignmentMessage.decode(frame.body).assignments
-            return f"{name} {listed({each.name: each.quota for each in orders})}"
-    return name
 
 
 def put(

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import SipherdError
-from tests.unit.convert.test_conversion import ROUTE, body, convert_text
+from tests.support.convert.conversion import ROUTE, body, convert_text
 from workers.convert import command, generated_tests, preprocessor, reading
 from workers.convert.code import (
     BOOL,

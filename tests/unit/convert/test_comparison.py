@@ -22,8 +22,8 @@ from proxy.errors import SipherdError
 from proxy.registrar.lookup import target_for
 from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION
 from proxy.sip.message import parse
-from tests.scenarios import policies
-from tests.scenarios.world import World, address
+from tests.support.calls import policies
+from tests.support.calls.world import World, address
 from workers.convert import command, comparison, stage
 from workers.convert.comparison import (
     _build_test_plan,

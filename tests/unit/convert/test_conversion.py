@@ -8,56 +8,12 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import SipherdError
+from tests.support.convert.conversion import REFUSAL, ROUTE, body, convert_text, lint_errors, one
 from workers.convert import command
-from workers.convert.conversion import ConversionResult, convert
 from workers.convert.reading import decode, read_source_lines
 from workers.policy_kit import PolicyKit
-from workers.settings.file import load
-from workers.settings.policy_script import compile_script, run_script
-from workers.settings.script_lint import lint_script
 
 OFFICE = Path(__file__).parent / "office.cfg"
-ROUTE = "route{{\n{}\n}}\n"
-
-
-def convert_text(
-    folder: Path, text: str | bytes, name: str = "opensips.cfg", **defined: str
-) -> ConversionResult:
-    """Convert a script text, write the output files next to it and return the result."""
-    script = folder / name
-    script.write_bytes(text if isinstance(text, bytes) else text.encode())
-    made = convert(script, defined)
-    for file, content in made.files.items():
-        (folder / file).write_text(content)
-    return made
-
-
-def lint_errors(folder: Path) -> list[str]:
-    """Return the lint errors that `sipherd check` would report."""
-    settings = load(folder / "sipherd.toml")
-    script = settings.routing.script
-    code = compile_script(script)
-    return lint_script(code, run_script(code, script), script, settings)
-
-
-REFUSAL = """\
-    if not request.in_dialog and request.has_route:
-        request.reply(403, "Preload Route denied")
-        return
-"""
-
-
-def body(made: ConversionResult) -> str:
-    """Return the body of `on_request`, without the check for a preloaded Route."""
-    text = made.files["routing.py"].partition("async def on_request")[2]
-    return text.partition("\n\n\n")[0].partition('."""\n')[2].replace(REFUSAL, "", 1)
-
-
-def one(folder: Path, text: str) -> str:
-    """Return the Python code generated for a few lines of the main route."""
-    made = convert_text(folder, ROUTE.format(text))
-    assert lint_errors(folder) == []
-    return "\n".join(line.strip() for line in body(made).strip().split("\n"))
 
 
 # -- a whole script -------------------------------------------------------------------------------

@@ -15,9 +15,9 @@ from textwrap import wrap
 
 import pytest
 
-from tests.recorded import recorded, sections
-from tests.unit.convert.test_conversion import REFUSAL, convert_text, lint_errors
-from tests.unit.convert.test_pieces import USUAL, WIDTH, folded, section_of, statements
+from tests.support.convert.condensed_output import USUAL, WIDTH, folded, section_of, statements
+from tests.support.convert.conversion import REFUSAL, convert_text, lint_errors
+from tests.support.recorded import recorded, sections
 from workers.convert.conversion import NO_ADDRESS, NOTE_UNSUPPORTED, ROUTE_REFUSED
 from workers.convert.policy import HELPERS
 

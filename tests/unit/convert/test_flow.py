@@ -13,7 +13,7 @@ from types import CodeType, SimpleNamespace
 
 import pytest
 
-from tests.unit.convert.test_conversion import convert_text
+from tests.support.convert.conversion import convert_text
 from workers.policy_kit import PolicyKit
 from workers.testing.fake_worker import Sent
 

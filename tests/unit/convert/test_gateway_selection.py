@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.convert.test_conversion import ROUTE, convert_text
-from tests.unit.convert.test_same_effect import GATEWAY, call, converted_kit
+from tests.support.convert.conversion import ROUTE, convert_text
+from tests.support.convert.converted_policy import GATEWAY, call, converted_kit
 from workers.convert.gateway_selection import NOTE_CONTINUES, NOTE_NOT_CHECKED, NOTE_RUNS_TOO_EARLY
 
 

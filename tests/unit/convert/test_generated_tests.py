@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.convert.test_conversion import ROUTE, convert_text
+from tests.support.convert.conversion import ROUTE, convert_text
 from workers.convert import generated_tests
 
 

@@ -15,8 +15,8 @@ from textwrap import wrap
 
 import pytest
 
-from tests.recorded import recorded, sections
-from tests.unit.convert.test_pieces import WIDTH, said
+from tests.support.convert.condensed_output import WIDTH, said
+from tests.support.recorded import recorded, sections
 
 FILES = [Path(__file__).parent / name for name in ("lines.txt", "routes.txt", "calls.txt")]
 SECTIONS = [

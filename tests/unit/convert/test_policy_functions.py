@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.convert.test_conversion import convert_text
+from tests.support.convert.conversion import convert_text
 from workers.convert.policy import HELPERS, IMPORTS
 from workers.policy_kit import PolicyKit
 

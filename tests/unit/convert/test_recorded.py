@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.convert.test_conversion import lint_errors
+from tests.support.convert.conversion import lint_errors
 from workers.convert import command
 
 RECORDED = Path(__file__).parent / "recorded"

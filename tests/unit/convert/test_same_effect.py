@@ -2,32 +2,17 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from proxy.routing.auth.authentication import User
-from tests.unit.convert.test_conversion import ROUTE, convert_text, lint_errors, one
+from tests.support.convert.conversion import ROUTE, convert_text, one
+from tests.support.convert.converted_policy import GATEWAY, call, converted_kit
 from workers.convert.policy import HELPERS
-from workers.policy_kit import PolicyKit
 
 KAMAILIO = 'loadmodule "kex.so"\n' + ROUTE
-USERS = {"alice": "secret"}
-GATEWAY = {"members": {"a": {"uri": "sip:192.0.2.7"}}}
-
-
-def converted_kit(folder: Path, text: str, **given: object) -> PolicyKit:
-    """Return a `PolicyKit` that runs the converted script."""
-    convert_text(folder, text, "kamailio.cfg")
-    assert lint_errors(folder) == []
-    return PolicyKit(settings=folder / "sipherd.toml", users=USERS, **given)  # type: ignore[arg-type]
-
-
-def call(kit: PolicyKit, uri: str, **given: object) -> str:
-    """Send an INVITE and return the forwarded request or the response, as text."""
-    return str(kit.request("INVITE", uri, **given)[-1])  # type: ignore[arg-type]
 
 
 # -- request routing ------------------------------------------------------------------------------

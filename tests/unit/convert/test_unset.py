@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.convert.test_conversion import convert_text, lint_errors
+from tests.support.convert.conversion import convert_text, lint_errors
 from workers.policy_kit import PolicyKit
 
 TABLE = Path(__file__).parent / "unset.txt"

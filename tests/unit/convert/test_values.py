@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.recorded import recorded, sections
-from tests.unit.convert.test_conversion import convert_text
-from tests.unit.convert.test_pieces import folded, statements
+from tests.support.convert.condensed_output import folded, statements
+from tests.support.convert.conversion import convert_text
+from tests.support.recorded import recorded, sections
 
 VALUES = Path(__file__).parent / "values.txt"
 GIVEN = """

@@ -17,8 +17,8 @@ from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, BYES_PENDING
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.gateways.health_check import build_options
 from proxy.features.uac.dialog_requests import mark_bye_done, plan_byes
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import Sent, World, address
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import Sent, World, address
 
 LONG = 400
 

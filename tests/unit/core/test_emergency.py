@@ -5,10 +5,9 @@ import pytest
 from proxy.core.emergency import DEFAULT_EMERGENCY_NAMES, RAW_SCAN_BYTES, EmergencyMatcher
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address
-from tests.unit.core.bench import with_policy
-from tests.unit.core.test_overload import press
+from tests.support.calls.bench import press, with_policy
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
 from workers.policy_kit import PolicyKit
 
 ALICE = address("192.0.2.1:5060")

@@ -24,9 +24,9 @@ from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.sip.patching import build_response
 from proxy.sip.scanner import hash_call_id
-from tests.scenarios.flow import Flow
-from tests.unit.core.bench import registered, request, with_policy, world
-from tests.unit.features.gateways.test_trunk_authentication import callee_sends
+from tests.support.calls.bench import registered, request, with_policy, world
+from tests.support.calls.flow import Flow
+from tests.support.features.gateway_calls import callee_sends
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 

@@ -9,8 +9,8 @@ import pytest
 from proxy.features.lookups.http_lookup import HttpLookupClient
 from proxy.features.lookups.sql_query import SqlQueries
 from proxy.features.policy_tools.toolbox import PolicyServices
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
 from workers.testing.configured import AutoCreatedTables
 
 ALICE = address("192.0.2.1:5060")

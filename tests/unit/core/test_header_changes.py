@@ -7,7 +7,7 @@ from proxy.core.local_names import ServerIdentity
 from proxy.limits.bounds import DIALOG_CONTACT_BYTES
 from proxy.sip.body import with_body
 from proxy.sip.header_ids import CONTACT, CONTENT_TYPE
-from tests.unit.core.bench import CALLER, request
+from tests.support.calls.bench import CALLER, request
 
 
 def test_last_value_set_becomes_first_header_line():

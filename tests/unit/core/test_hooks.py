@@ -3,7 +3,7 @@
 from proxy.core.hooks import Feature, topology_of
 from proxy.core.registry import HOOKS, Features
 from proxy.features.topology_hiding.filter import TopologyHiding
-from tests.unit.core.bench import CALLER, request, world
+from tests.support.calls.bench import CALLER, request, world
 
 
 class Trusting(Feature):

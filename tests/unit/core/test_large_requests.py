@@ -11,9 +11,9 @@ from proxy.core.next_hop.large_requests import NO_TCP_CACHE_SIZE, LargeRequests
 from proxy.registrar.lookup import target_for
 from proxy.sip.address import address_with_transport
 from proxy.sip.patching import build_response
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import Sent, World, address
-from tests.unit.core.bench import request
+from tests.support.calls.bench import request
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import Sent, World, address
 
 ALICE, BOB, CARRIER = (address(f"192.0.2.{host}:5060") for host in (1, 2, 50))
 LARGE = "x" * 1_300

@@ -8,7 +8,7 @@ from proxy.constants import FIRST_STREAM_LISTENER, TCP, TLS
 from proxy.core.local_names import ServerIdentity
 from proxy.sip.address import address_with_transport
 from proxy.sip.uri import parse_uri
-from tests.scenarios.world import address
+from tests.support.calls.world import address
 
 LISTENERS = ["192.0.2.100:5060", "[2001:db8::100]:5060", "198.51.100.1:5080"]
 

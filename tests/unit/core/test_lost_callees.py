@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.features.push.test_push import Phones, statuses
+from tests.support.features.push_phones import Phones, statuses
 from workers.testing.fake_worker import address
 
 

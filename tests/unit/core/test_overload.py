@@ -17,13 +17,13 @@ from proxy.limits.overload import (
     OverloadRules,
 )
 from proxy.sip.message import parse
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address
-from tests.unit.features.auth.digest_auth import PHONE, AuthWorld, Phone
+from tests.support.calls.bench import press
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
+from tests.support.features.digest_auth import PHONE, AuthWorld, Phone
 
 ALICE = address("192.0.2.1:5060")
 BOB = address("192.0.2.2:5060")
-KINDS = (OPTIONS, REGISTER, INVITE, OTHER, REFRESH)
 
 
 @pytest.fixture
@@ -39,23 +39,6 @@ def alice() -> Telephone:
 @pytest.fixture
 def bob() -> Telephone:
     return Telephone("bob", BOB)
-
-
-def press(world: World, refreshes: bool = True) -> None:
-    """Overload a node so that it sheds all new requests, and refreshes too if `refreshes`."""
-    shedder = world.worker.shedder
-    shedder.apply_settings(OverloadRules(target_delay=0.0))
-    # allows for the decay with an empty queue
-    shedder.pressure = (1.0 if refreshes else 0.5) / 0.93
-    for _ in range(100):
-        for kind in KINDS:
-            shedder.decide_admission(kind, 0xFFFFFFFF)
-        for _ in range(11):  # as much load as all other kinds together
-            shedder.decide_admission(REFRESH, 0xFFFFFFFF)
-    shedder.shed_count = 0
-    shedder.observe_delay(0.0, 0.0, world.now)
-    assert shedder.threshold(INVITE) == 65_536
-    assert shedder.threshold(REFRESH) == (65_536 if refreshes else 0)
 
 
 def relieve(world: World) -> None:

@@ -43,9 +43,8 @@ from proxy.limits.bounds import (
     SQL_TIMEOUT_SECONDS,
 )
 from proxy.storage.queries import Fields, QueryStatus
-from tests.scenarios.world import World, address
-from tests.unit.core.bench import fill_pending_slots
-from tests.unit.core.test_policy_errors import raises
+from tests.support.calls.bench import fill_pending_slots, raises
+from tests.support.calls.world import World, address
 from workers.runtime.storage_client import StorageResult
 from workers.testing.policy_kit import PolicyKit
 

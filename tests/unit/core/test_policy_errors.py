@@ -24,8 +24,8 @@ from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits.bounds import MAX_POLICY_ERROR_KINDS
 from proxy.registrar.lookup import target_for
 from proxy.shm.cluster_page import ClusterPage
-from tests.scenarios.world import World, address
-from tests.unit.core.bench import with_policy
+from tests.support.calls.bench import raises, with_policy
+from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 from workers.testing.policy_kit import PolicyKit
 
@@ -35,13 +35,6 @@ INVITE = (
     b"From: <sip:alice@example.com>;tag=1\r\nTo: <sip:bob@example.com>\r\nCall-ID: 1\r\n"
     b"CSeq: 1 INVITE\r\nContent-Length: 0\r\n\r\n"
 )
-
-
-def raises(error: BaseException) -> Callable[[Request], object]:
-    def policy(request: Request) -> None:
-        raise error
-
-    return policy
 
 
 MISTAKES: dict[str, Callable[[Request], object]] = {

@@ -9,8 +9,8 @@ import pytest
 from proxy.core.privacy import credentials_realm, is_anonymous_uri
 from proxy.features.gateways.failover import Gateways
 from proxy.sip.uri import parse_uri
-from tests.examples.transcript import EXAMPLES
-from tests.unit.core.bench import request, with_policy
+from tests.support.calls.bench import request, with_policy
+from tests.support.calls.transcript import EXAMPLES
 from workers.policy_kit import PolicyKit
 
 HIDDEN = {"Privacy": "id", "P-Asserted-Identity": "<tel:+4930>"}

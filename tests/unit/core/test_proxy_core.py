@@ -13,9 +13,9 @@ from proxy.limits.counters import BY_NAME
 from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.patching import build_response
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address
-from tests.unit.core.bench import CALLER, registered, request, with_policy, world
+from tests.support.calls.bench import CALLER, registered, request, with_policy, world
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
 from workers.testing.policy_kit import PolicyKit
 
 ROOT = Path(__file__).parents[3]

@@ -13,9 +13,9 @@ from proxy.features.lookups.http_lookup import PUSH_URL
 from proxy.shm.flows import FlowTable
 from proxy.shm.location_table import LocationTable
 from proxy.sip.patching import build_cancel
-from tests.scenarios.test_scenarios import leaked_cycle_types
-from tests.unit.core.bench import CALLER, request, with_policy
-from tests.unit.features.push.test_push import Phones
+from tests.support.calls.bench import CALLER, request, with_policy
+from tests.support.calls.reference_cycles import leaked_cycle_types
+from tests.support.features.push_phones import Phones
 from workers.testing.fake_worker import Sent, address
 
 SEEDS = range(150)  # widen it for a longer search

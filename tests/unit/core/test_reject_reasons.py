@@ -14,9 +14,9 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.counters import BY_NAME
 from proxy.registrar.lookup import target_for
 from proxy.shm.history import EventKind, HistoryEvent
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address
-from tests.unit.core.bench import fill_pending_slots, with_policy
+from tests.support.calls.bench import fill_pending_slots, with_policy
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 from workers.testing.policy_kit import PolicyKit
 

@@ -15,8 +15,8 @@ from proxy.registrar.lookup import target_for
 from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import MAX_BREADTH, RECORD_ROUTE, ROUTE, VIA
 from proxy.sip.message import parse
-from tests.scenarios.world import address
-from tests.unit.core.bench import registered, relay_of, request, world
+from tests.support.calls.bench import registered, relay_of, request, world
+from tests.support.calls.world import address
 
 TARGET = target_for(b"sip:bob@192.0.2.2:5060")
 

@@ -14,9 +14,9 @@ from proxy.limits import counters
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.sip.patching import build_forwarded_request
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address
-from tests.unit.core.bench import relay_of, request
+from tests.support.calls.bench import relay_of, request
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 
 URI, BRANCH = b"sip:bob@192.0.2.2", b"z9hG4bK0123456789abcdef0123456789abcdef"

@@ -14,8 +14,8 @@ from proxy.core.local_names import ServerIdentity
 from proxy.limits import counters
 from proxy.sip.address import address_with_transport
 from proxy.sip.message import Message, parse
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 
 pytestmark = pytest.mark.compiled

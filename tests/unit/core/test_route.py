@@ -22,10 +22,10 @@ from proxy.limits.bounds import MAX_SPIRALS
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri
-from tests.scenarios.flow import Flow
-from tests.scenarios.world import World, address
-from tests.unit.core.bench import relay_of, request, world
-from tests.unit.dialog.call_messages import response
+from tests.support.calls.bench import relay_of, request, world
+from tests.support.calls.call_messages import response
+from tests.support.calls.flow import Flow
+from tests.support.calls.world import World, address
 
 OURS = "<sip:192.0.2.100:5060;lr>"
 THEIRS = "<sip:192.0.2.60;lr>"

@@ -8,8 +8,8 @@ import pytest
 
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.next_hop.route_names import MAX_PENDING_LOOKUPS, RouteNameLookup
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
 NAMES = {

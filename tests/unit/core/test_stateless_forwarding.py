@@ -9,11 +9,10 @@ import pytest
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.limits.bounds import MAX_SPIRALS
 from proxy.sip.address import Address
-from tests.scenarios.flow import Flow
-from tests.scenarios.telephone import Telephone
-from tests.unit.core.bench import CALLER, registered, request, with_policy, world
-from tests.unit.features.dialog_tracking.test_call_tracker import records
-from tests.unit.features.gateways.test_trunk_authentication import callee_sends
+from tests.support.calls.bench import CALLER, records, registered, request, with_policy, world
+from tests.support.calls.flow import Flow
+from tests.support.calls.telephone import Telephone
+from tests.support.features.gateway_calls import callee_sends
 from workers.testing.fake_worker import WALL_MS, address
 from workers.testing.policy_kit import PolicyKit
 

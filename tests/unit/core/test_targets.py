@@ -11,7 +11,7 @@ from proxy.core.next_hop.flows import current_received
 from proxy.dialog.decoded import DialogRecord
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
-from tests.unit.core.bench import with_policy
+from tests.support.calls.bench import with_policy
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit
 

@@ -58,10 +58,8 @@ from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.sip.message import parse
 from proxy.versions.hlc import HybridClock
-from tests.unit.dialog.call_messages import in_dialog_request, invite, response
+from tests.support.calls.call_messages import WALL_MS, in_dialog_request, invite, response
 from workers.control.commands.dialog_base import mark_for_termination
-
-WALL_MS = 1_700_000_000_000
 
 
 class TrackerPair:

@@ -10,8 +10,8 @@ from proxy.dialog.nat import (
     real_address_for_contact,
     sender_real_address,
 )
-from tests.scenarios.world import address
-from tests.unit.core.bench import request
+from tests.support.calls.bench import request
+from tests.support.calls.world import address
 
 SEEN = "203.0.113.7:1024"
 SEEN_V6 = "[2001:db8::7]:1024"

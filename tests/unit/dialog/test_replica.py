@@ -33,7 +33,7 @@ from proxy.shm.profile_table import ProfileTable
 from proxy.shm.words import put_u32
 from proxy.versions.hlc import HybridClock
 from proxy.versions.record_codec import merge_peer_record
-from tests.unit.dialog.test_dialog import WALL_MS, invite, response
+from tests.support.calls.call_messages import WALL_MS, invite, response
 from workers.control.commands.dialog_base import mark_for_termination
 
 FORM = DialogCodec()

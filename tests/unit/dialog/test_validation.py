@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.scenarios.telephone import Telephone
+from tests.support.calls.telephone import Telephone
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit
 

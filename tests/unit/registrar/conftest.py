@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +13,10 @@ from proxy.registrar.binding import Binding, LocationErrorCounts, decode
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import RegisterResult
-from proxy.shm.attach import FileTable
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.versions.hlc import HybridClock
+from tests.support.shm.racing_table import RacingTable
 
 AOR = b"alice@example.com"
 LISTENER = b"192.0.2.1:5060"
@@ -37,23 +37,6 @@ def register(
         b"To: %b\r\nCall-ID: %b\r\nCSeq: %d REGISTER\r\n"
     ) % (cseq, to, call_id, cseq)
     return parse(head + b"".join(line + b"\r\n" for line in lines) + b"Content-Length: 0\r\n\r\n")
-
-
-class RacingTable(FileTable):
-    """A table that simulates another worker committing between a read and a commit."""
-
-    KIND = b"location"
-    overtake: Callable[[], object] | None = None
-    times = 0
-
-    def read(self, key: bytes) -> bytes | None:
-        found = super().read(key)
-        if self.times and self.overtake is not None:
-            overtake, self.overtake = self.overtake, None
-            overtake()
-            self.overtake = overtake
-            self.times -= 1
-        return found
 
 
 class Registrar:

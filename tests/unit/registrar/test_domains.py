@@ -12,7 +12,7 @@ from proxy.registrar.rules import RegistrarRules
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
 from proxy.versions.hlc import HybridClock
-from tests.scenarios.world import World
+from tests.support.calls.world import World
 from tests.unit.registrar.conftest import NOW, contact, register
 
 

@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.registrar.lookup import lookup
-from tests.unit.registrar.conftest import AOR, NOW, RacingTable, Registrar
+from tests.support.shm.racing_table import RacingTable
+from tests.unit.registrar.conftest import AOR, NOW, Registrar
 
 CSEQ_DELAY = 20
 

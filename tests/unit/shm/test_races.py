@@ -44,8 +44,8 @@ from proxy.shm.row_page import SharedRowLists
 from proxy.shm.sources import FloodSourceTable
 from proxy.shm.timed_runs import PeriodicTaskRuns
 from proxy.shm.worker_table import WorkerCommand, WorkerTable
-from tests.shm.shm_family import run, spawn, wait
-from tests.shm.test_table import fill
+from tests.support.shm.processes import run, spawn, wait
+from tests.support.shm.table_records import fill
 
 pytestmark = pytest.mark.skipif(slabs.__file__.endswith(".so"), reason="needs --pure")
 

@@ -11,7 +11,7 @@ from proxy.sip.headers import (
     rewrite_name_addr,
 )
 from proxy.sip.message import parse
-from tests.unit.sip.samples import REGISTER
+from tests.support.sip.samples import REGISTER
 
 
 def test_via():

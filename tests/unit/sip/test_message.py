@@ -5,8 +5,8 @@ from proxy.limits import bounds
 from proxy.sip import header_ids as h
 from proxy.sip.message import parse
 from proxy.sip.patching import build_cancel
-from tests.unit.sip.samples import INVITE, REGISTER, RESPONSE, SDP
-from tests.wire import wire
+from tests.support.sip.samples import INVITE, REGISTER, RESPONSE, SDP
+from tests.support.sip.wire import wire
 
 FIELDS = """
 is_request method status reason request_uri call_id cseq cseq_method from_tag to_tag from_uri to_uri

@@ -21,7 +21,7 @@ from proxy.sip.patching import (
     response_address,
     top_via_with_received,
 )
-from tests.unit.sip.samples import INVITE, REGISTER, RESPONSE, SDP
+from tests.support.sip.samples import INVITE, REGISTER, RESPONSE, SDP
 
 SOURCE = Address.parse(b"198.51.100.7", 40000)
 OURS = b"Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bKours\r\n"

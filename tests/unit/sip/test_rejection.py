@@ -7,7 +7,7 @@ from proxy.errors import BadMessage
 from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import parse
 from proxy.sip.parse_error_response import build_parse_error_response, parse_error_destination
-from tests.unit.sip.samples import INVITE, REGISTER, RESPONSE
+from tests.support.sip.samples import INVITE, REGISTER, RESPONSE
 
 SOURCE = Address.parse(b"198.51.100.7", 40000)
 

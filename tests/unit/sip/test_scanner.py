@@ -21,9 +21,9 @@ from proxy.sip.scanner import (
     is_stateless_request,
 )
 from proxy.sip.stun import stun_binding_response
-from tests.pure_twin import load_pure
-from tests.unit.sip.samples import INVITE, REGISTER, RESPONSE
-from tests.wire import wire
+from tests.support.pure_twin import load_pure
+from tests.support.sip.samples import INVITE, REGISTER, RESPONSE
+from tests.support.sip.wire import wire
 
 VALUE = b"7f3d9a2b1c4e5f60@192.0.2.10"
 

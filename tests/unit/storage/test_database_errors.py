@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy import create_engine, exc, make_url
 from sqlalchemy.exc import DBAPIError
 
-from tests.unit.workers.conftest import tokyo  # noqa: F401
+from tests.support.workers.child_fixtures import tokyo  # noqa: F401
 from workers.storage.database import make_engine
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.database_errors import (

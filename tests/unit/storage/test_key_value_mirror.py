@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -21,8 +21,9 @@ from proxy.limits.measures import TOTAL_COLUMNS
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import REMOVED
 from proxy.shm.process_table import ProcessTable
-from tests.unit.storage.sharing import LOG, NO_ROOM, USERS, Network, Node
-from tests.unit.workers.conftest import lines, log, tokyo  # noqa: F401
+from tests.support.storage.key_value_store import ALICE, Contents, MemoryStore, Server, contact, put
+from tests.support.storage.sharing import NO_ROOM, USERS, Network, Node
+from tests.support.workers.child_fixtures import lines, log, tokyo  # noqa: F401
 from workers.storage import key_value_mirror, record_store
 from workers.storage.circuit_breaker import Unavailable
 from workers.storage.documents import (
@@ -35,106 +36,10 @@ from workers.storage.documents import (
 from workers.storage.key_value_mirror import KeyValueGroup, KeyValueMirror
 from workers.storage.record_store import (
     CONNECT_TIMEOUT_S,
-    ChangeFeedBatch,
-    DocumentReplacement,
     RecordStore,
 )
 
 STEPS = 60
-ALICE = b"alice@example.com"
-
-
-class Contents:
-    """The data of one store server; a copy of it is a replica."""
-
-    def __init__(self, other: Contents | None = None) -> None:
-        self.documents = {} if other is None else dict(other.documents)
-        self.written = [] if other is None else list(other.written)
-        self.life = str(random.random())
-
-
-class Server:
-    """A fake store: the current primary and a lagging replica."""
-
-    def __init__(self) -> None:
-        self.serving = Contents()
-        self.replica = Contents()
-
-    def replicate(self) -> None:
-        self.replica = Contents(self.serving)
-
-    def fail_over(self) -> None:
-        self.serving = Contents(self.replica)
-
-
-class MemoryStore(RecordStore):
-    """One node's connection to the fake store."""
-
-    errors = (ConnectionError,)
-
-    def __init__(self, server: Server) -> None:
-        super().__init__("redis://memory", LOG)
-        self.server = server
-        self.is_cut = False
-        self.loses_answers = False
-        self.has_news = True  # False if the change log has lost entries
-        self.most_news = 1_000
-        self.told: Contents | None = None
-
-    def is_available(self) -> bool:
-        return True
-
-    def connect(self) -> str:
-        self.told = self.server.serving
-        self.contents()
-        return self.told.life
-
-    def disconnect(self) -> None:
-        self.told = None
-
-    def contents(self) -> Contents:
-        if self.is_cut or self.told is not self.server.serving:
-            raise ConnectionError("cut off")
-        return self.server.serving
-
-    def compare_and_set(self, changes: Sequence[DocumentReplacement]) -> dict[bytes, bytes]:
-        held, others = self.contents(), {}
-        for aor, before, document in changes:
-            found = held.documents.get(aor, b"")
-            if read_document_version(found) == before:
-                held.documents[aor] = document.text
-                held.written.append((aor, document.version))
-            else:
-                others[aor] = found
-        if self.loses_answers:
-            self.loses_answers = False
-            raise ConnectionError("no answer")
-        return others
-
-    def read_documents(self, aors: Sequence[bytes]) -> list[bytes]:
-        return [self.contents().documents.get(aor, b"") for aor in aors]
-
-    def scan_aors(self, cursor: str) -> tuple[list[bytes], str]:
-        keys, start = sorted(self.contents().documents), int(cursor or 0)
-        return keys[start : start + 2], str(start + 2) if start + 2 < len(keys) else ""
-
-    def feed_position(self) -> str:
-        return str(len(self.contents().written))
-
-    def last_write_time(self) -> int:
-        return len(self.contents().written)
-
-    def read_feed(self, place: str) -> ChangeFeedBatch:
-        written = self.contents().written[: int(place) + self.most_news]
-        news = dict(written[int(place) :]) if self.has_news else {}
-        return ChangeFeedBatch(news, str(len(written)), self.has_news)
-
-    @classmethod
-    def check_server(cls, url: str) -> list[str]:
-        return []
-
-    def probe(self) -> str:
-        return ""
 
 
 MakeNetwork = Callable[..., Network]
@@ -166,22 +71,6 @@ def users_in(server: Server) -> set[str]:
         if any(not each.flags & REMOVED for each in decode(record)):
             found.add(key.partition(b"@")[0].decode())
     return found
-
-
-def contact(name: bytes, age_s: int, left_s: int, flags: int = 0) -> Binding:
-    """Return a binding that another node changed `age_s` seconds ago."""
-    made, now = Binding(b"sip:%b@192.0.2.7" % name, b"1"), int(time.time())
-    made.version, made.origin, made.flags = (now - age_s) * 65_536_000, 2, flags
-    made.modified, made.expires = now - age_s, now + left_s
-    return made
-
-
-def put(server: Server, *bindings: Binding, key: bytes = ALICE) -> None:
-    """Write a document to the store as another node would."""
-    record = encode([*bindings])
-    document = encode_document(record, document_version(record), 7_200)
-    server.serving.documents[key] = document.text
-    server.serving.written.append((key, document.version))
 
 
 def disturb(network: Network, server: Server) -> None:

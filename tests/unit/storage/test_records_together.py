@@ -7,8 +7,8 @@ import pytest
 from proxy.registrar.binding import decode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.layout import REMOVED
-from tests.unit.storage.sharing import Node
-from tests.unit.storage.test_key_value_mirror import ALICE, MemoryStore, Server, contact, put
+from tests.support.storage.key_value_store import ALICE, MemoryStore, Server, contact, put
+from tests.support.storage.sharing import Node
 from workers.storage.documents import decode_document
 from workers.storage.key_value_mirror import KeyValueMirror
 

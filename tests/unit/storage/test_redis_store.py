@@ -6,8 +6,8 @@ import pytest
 
 from loadtests.nodes.servers import wait_for
 from proxy.errors import SipherdError
-from tests.storage.conftest import redis_server  # noqa: F401
-from tests.unit.storage.sharing import LOG
+from tests.support.storage.redis_fixture import redis_server  # noqa: F401
+from tests.support.storage.sharing import LOG
 from workers.storage import setup
 from workers.storage.documents import DOCUMENT_PREFIX, LocationDocument
 from workers.storage.record_store import DocumentReplacement

@@ -6,8 +6,6 @@ in seconds. In the end, the rows and the tables must match the last state confir
 
 from __future__ import annotations
 
-import random
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,41 +15,12 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.rows import KV_STORE_PREFIX
 from proxy.storage.rejected_writes import aor_change_hash
 from proxy.storage.statements import MAX_VERSION_HEX
-from tests.unit.storage.sharing import LOG, NO_ROOM, USERS, Connect, Network, Node
-from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import Database
+from tests.support.storage.shared_database import network_on, rows_in
+from tests.support.storage.sharing import NO_ROOM, USERS, Node
 from workers.storage.dialog_mirror import DialogMirror
-from workers.storage.location_mirror import LocationMirror
 from workers.storage.mirror import WriteBatch
-from workers.storage.setup import create_tables
 
 STEPS = 40
-
-
-class CutDatabase(Database):
-    """A database whose connection can be cut."""
-
-    is_cut = False
-
-    def transaction(self, work: Any, read_only: bool = False) -> Any:
-        if self.is_cut:
-            raise Unavailable("cut off")
-        return super().transaction(work, read_only)
-
-
-def rows_in(url: str) -> Connect:
-    """Return a connect function for nodes that share the SQL database at `url`."""
-
-    def connect(child: Any) -> tuple[CutDatabase, LocationMirror]:
-        database = CutDatabase(url, LOG)
-        return database, LocationMirror(child, database)
-
-    return connect
-
-
-def network_on(url: str, tmp_path: Path, seed: int = 1, through: bool = True) -> Network:
-    create_tables(url)
-    return Network(rows_in(url), tmp_path, random.Random(seed), through)
 
 
 @pytest.mark.parametrize("through", [True, False], ids=["through", "back"])

@@ -19,19 +19,11 @@ from proxy.constants import FIRST_STREAM_LISTENER, TCP
 from proxy.limits import counters
 from proxy.sip.address import address_from_sockaddr, address_with_transport, parse_address
 from proxy.sip.scanner import datagram_call_id_hash
-from tests.unit.streams.loop_harness import from_ring, harness
-from tests.unit.workers.conftest import is_readable
+from tests.support.streams.loop_harness import ANSWER, REQUEST, from_ring, harness
+from tests.support.workers.child_fixtures import is_readable
 from workers.streams.connection import CLOSED, ConnectionOwner, StreamConnection
 from workers.streams.socket_calls import wait_epoll
 
-REQUEST = (
-    b"OPTIONS sip:example.com SIP/2.0\r\nVia: SIP/2.0/TCP 192.0.2.9;branch=z9hG4bK%d\r\n"
-    b"Call-ID: %d\r\nCSeq: 1 OPTIONS\r\nContent-Length: 0\r\n\r\n"
-)
-ANSWER = (
-    b"SIP/2.0 200 OK\r\nVia: SIP/2.0/TCP 192.0.2.9;branch=z9hG4bK%d;received=127.0.0.1\r\n"
-    b"Call-ID: %d\r\nCSeq: 1 OPTIONS\r\nContent-Length: 0\r\n\r\n"
-)
 BRANCHLESS = REQUEST.replace(b";branch=z9hG4bK%d", b"") % 9
 
 

@@ -15,7 +15,7 @@ from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
 from proxy.streams.framing import PING, Framer
 from proxy.streams.header_scan import ensure_content_length, scan_branch_and_method, scan_headers
-from tests.torture.test_torture import CASES
+from tests.support.torture.all_cases import CASES
 
 HEAD = (
     b"OPTIONS sip:bob@example.com SIP/2.0\r\nVia: SIP/2.0/TCP 192.0.2.9:40001;branch=z9hG4bKa\r\n"

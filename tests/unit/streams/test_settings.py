@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.streams.pki import KINDS, certificate
-from tests.unit.workers.conftest import tokyo  # noqa: F401 - a fixture
+from tests.support.streams.pki import KINDS, certificate
+from tests.support.workers.child_fixtures import tokyo  # noqa: F401 - a fixture
 from workers.settings.certificates import DAY_S, CertificateError, TlsContexts, handshake_in_memory
 from workers.settings.streams import StreamSettings, TlsSettings
 

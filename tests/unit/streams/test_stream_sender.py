@@ -16,12 +16,12 @@ from proxy.shm.flows import NO_PROCESS, OPEN, FlowTable, FlowTables
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.transaction.layer import Outgoing
-from tests.scenarios.world import World
-from tests.shm.shm_family import spawn, wait
-from tests.unit.streams.loop_harness import Workers
-from tests.unit.workers.conftest import is_readable
-from tests.unit.workers.runtime.test_logs import log
-from tests.unit.workers.udp.test_event_loop import Caller
+from tests.support.calls.world import World
+from tests.support.shm.processes import spawn, wait
+from tests.support.streams.loop_harness import Workers
+from tests.support.workers.child_fixtures import is_readable
+from tests.support.workers.log_capture import log
+from tests.support.workers.transaction_user import Caller
 from workers.runtime.mailbox import Mailbox
 from workers.udp.stream_sender import StreamSender, on_request_unsent
 

@@ -17,9 +17,8 @@ import pytest
 from proxy.constants import TLS, WSS
 from proxy.limits import counters
 from proxy.sip.address import address_with_transport, parse_address
-from tests.unit.streams.loop_harness import Harness, from_ring, harness
-from tests.unit.streams.pki import certificate
-from tests.unit.streams.test_event_loop import ANSWER, REQUEST
+from tests.support.streams.loop_harness import ANSWER, REQUEST, Harness, from_ring, harness
+from tests.support.streams.pki import certificate
 from workers.settings.certificates import CertificateError, TlsContexts
 from workers.settings.streams import CertificatePair, TlsSettings
 from workers.streams.connection import ConnectionOwner, StreamConnection

@@ -11,8 +11,7 @@ from wsproto.events import AcceptConnection, Ping, RejectConnection, Request, Te
 
 from proxy.constants import WS
 from proxy.limits.counters import STREAMS_UNREADABLE
-from tests.unit.streams.loop_harness import Harness, from_ring, harness
-from tests.unit.streams.test_event_loop import ANSWER, REQUEST
+from tests.support.streams.loop_harness import ANSWER, REQUEST, Harness, from_ring, harness
 from workers.streams.websocket_upgrade import WebSocketUpgrade
 
 

@@ -14,7 +14,7 @@ from proxy.subscriptions.subscriptions import (
     subscription_keys,
 )
 from proxy.versions.hlc import HybridClock
-from tests.unit.registrar.conftest import RacingTable
+from tests.support.shm.racing_table import RacingTable
 
 NOW = 1_700_000_000
 AOR = b"103@example.com"

@@ -6,8 +6,8 @@ import pytest
 
 from proxy.sip.address import parse_address
 from proxy.tracing.hep import encode_hep, redact_secrets
-from tests import hep
-from tests.wire import wire
+from tests.support.sip import hep
+from tests.support.sip.wire import wire
 
 INVITE = wire("""
 INVITE sip:bob@example.com SIP/2.0

@@ -10,7 +10,7 @@ from proxy.limits.bounds import MAX_TRACED_CALLS
 from proxy.sip.address import parse_address
 from proxy.tracing.selection import TraceSelector
 from proxy.tracing.traces import Trace, decode_traces, encode_traces
-from tests.wire import wire
+from tests.support.sip.wire import wire
 
 PHONE = parse_address(b"192.0.2.1", 5060).sockaddr
 CARRIER = parse_address(b"192.0.2.12", 5060).sockaddr

@@ -6,7 +6,7 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.features.auth.address_groups import AddressGroups
-from tests.unit.core.bench import CALLER, request, world
+from tests.support.calls.bench import CALLER, request, world
 
 ROWS: list[list[bytes | None]] = [
     [b"1", b"192.0.2.0", b"24", b"0", b"any", None, b"network"],

@@ -21,8 +21,8 @@ from proxy.sip.digest_algorithms import (
     SHA_256_SESS,
     SHA_512_256,
 )
-from tests.scenarios.world import WALL_MS, address
-from tests.unit.features.auth.digest_auth import (
+from tests.support.calls.world import WALL_MS, address
+from tests.support.features.digest_auth import (
     LIFETIME_MS,
     PHONE,
     SECRET,

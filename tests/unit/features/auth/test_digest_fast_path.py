@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from proxy.limits import counters
 from proxy.routing.request import Request
-from tests.unit.features.auth.digest_auth import AuthWorld, Phone, challenges
+from tests.support.features.digest_auth import AuthWorld, Phone, challenges
 
 pytestmark = pytest.mark.compiled
 

@@ -12,7 +12,7 @@ from proxy.features.auth.nonce import Nonces
 from proxy.features.auth.result_cache import ABSENT, FOUND
 from proxy.features.auth.user_lookup import PendingUserQuery
 from proxy.limits.bounds import MAX_PENDING_LOOKUPS
-from tests.unit.features.auth.digest_auth import LIFETIME_MS, AuthWorld, FakeQueryResult, Phone
+from tests.support.features.digest_auth import LIFETIME_MS, AuthWorld, FakeQueryResult, Phone
 from workers.testing.fake_worker import SECRET
 
 

@@ -11,7 +11,7 @@ from proxy.api.request import Request
 from proxy.features.auth.user_queries import URIS, AliasQuery, SubscriberQuery, UrisQuery
 from proxy.sip.digest import compute_all_ha1s
 from proxy.sip.digest_algorithms import DIGEST_NAMES, MD5
-from tests.unit.features.auth.digest_auth import AuthWorld, Phone, challenges
+from tests.support.features.digest_auth import AuthWorld, Phone, challenges
 
 INVITE = b"INVITE"
 

@@ -16,9 +16,9 @@ import pytest
 from proxy.dialog.decoded import decode
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, parse_sdp
-from tests.recorded import recorded_row
-from tests.scenarios.flow import format_fields
-from tests.unit.features.blf.office import Office
+from tests.support.calls.flow import format_fields
+from tests.support.features.office import Office
+from tests.support.recorded import recorded_row
 from workers.testing.fake_worker import WALL_MS
 
 ROWS = Path(__file__).parent / "heard"

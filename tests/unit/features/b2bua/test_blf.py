@@ -2,21 +2,10 @@
 
 import pytest
 
-from proxy.sip.header_ids import EVENT
-from proxy.sip.message import Message
-from tests.scenarios.policies import parks, with_registrar
-from tests.unit.features.blf.office import DeskPhone, Office
-from tests.unit.features.blf.test_blf import answer, ring
-
-SDP = "Content-Type: application/sdp"
-
-
-class Phone(DeskPhone):
-    """A desk phone that also accepts NOTIFYs for the refer event."""
-
-    def notify(self, message: Message) -> None:
-        if not (message.header(EVENT) or b"").startswith(b"refer"):
-            super().notify(message)
+from tests.support.b2bua.transferor_phone import SDP, Phone
+from tests.support.calls.policies import parks, with_registrar
+from tests.support.features.blf_calls import answer, ring
+from tests.support.features.office import DeskPhone, Office
 
 
 @pytest.mark.parametrize("calls", [False, True])

@@ -4,10 +4,10 @@ import gc
 
 import pytest
 
-from tests.scenarios import policies
-from tests.scenarios.test_scenarios import leaked_cycle_types
-from tests.unit.features.b2bua.test_offer_answer import THIRD
-from tests.unit.features.b2bua.test_random_transfers import Consulting, Mixture
+from tests.support.b2bua.blind_transfer import THIRD
+from tests.support.b2bua.random_transfer import Consulting, Mixture
+from tests.support.calls import policies
+from tests.support.calls.reference_cycles import leaked_cycle_types
 
 
 class SelfReplacingTransfer(Consulting):

@@ -7,9 +7,7 @@ import pytest
 
 from proxy.features.b2bua.attended_transfer import inactive_sdp
 from proxy.limits.bounds import DIALOG_SDP_BYTES
-from tests.scenarios.policies import plays_music_to_an_offer, with_registrar
-from tests.unit.features.b2bua.test_blf import SDP
-from tests.unit.features.b2bua.test_offer_answer import (
+from tests.support.b2bua.blind_transfer import (
     CARRIER,
     THIRD,
     BlindTransfer,
@@ -17,9 +15,11 @@ from tests.unit.features.b2bua.test_offer_answer import (
     build_sdp,
     follow,
 )
-from tests.unit.features.b2bua.test_park_retrieval import ParkRetrieval
-from tests.unit.features.b2bua.test_worker_crashes import transferred_call_key
-from tests.unit.features.blf.office import DeskPhone, Office
+from tests.support.b2bua.parked_call import ParkRetrieval
+from tests.support.b2bua.transferor_phone import SDP
+from tests.support.b2bua.transferred_dialog import transferred_call_key
+from tests.support.calls.policies import plays_music_to_an_offer, with_registrar
+from tests.support.features.office import DeskPhone, Office
 from workers.control.commands.b2b import B2bEntity, create_originated_call
 
 MUSIC = build_sdp(7000, "0", host="192.0.2.9")

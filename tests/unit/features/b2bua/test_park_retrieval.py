@@ -10,48 +10,18 @@ from proxy.features.b2bua.offer_answer import is_valid_answer
 from proxy.features.b2bua.parking import parker_uri
 from proxy.sip.message import Message
 from proxy.sip.sdp import parse_sdp
-from tests.scenarios.flow import Flow
-from tests.scenarios.policies import parks, parks_with_music, with_registrar
-from tests.scenarios.world import World
-from tests.unit.features.b2bua.test_blf import SDP, Phone
-from tests.unit.features.b2bua.test_offer_answer import CARRIER, BlindTransfer, build_sdp
-from tests.unit.features.b2bua.test_resume import NotifyingSweep
-from tests.unit.features.b2bua.test_transfer_races import AttendedTransfer
-from tests.unit.features.blf.office import DeskPhone, Office
+from tests.support.b2bua.attended_transfer import AttendedTransfer
+from tests.support.b2bua.blind_transfer import CARRIER, BlindTransfer, build_sdp
+from tests.support.b2bua.dialog_sweep import NotifyingSweep
+from tests.support.b2bua.parked_call import OWN, POLICY, ParkRetrieval
+from tests.support.b2bua.transferor_phone import SDP
+from tests.support.calls.flow import Flow
+from tests.support.calls.policies import parks, parks_with_music, with_registrar
+from tests.support.calls.world import World
+from tests.support.features.office import DeskPhone, Office
 from workers.settings.storage import DialogSettings
 
-POLICY = with_registrar(parks)
 OPUS = "a=rtpmap:%d opus/48000/2\r\n"
-OWN = build_sdp(5000, host="192.0.2.1")
-
-
-class ParkRetrieval(Office):
-    """A carrier's caller is parked in a slot, and 101 retrieves the call."""
-
-    def __init__(self, folder, said: str = CARRIER, own: str = OWN) -> None:
-        super().__init__(folder, "101", policy=POLICY)
-        self.desk = self.phones["101"] = Phone("101", "192.0.2.1:5060")
-        self.carrier = self.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
-        self.call(self.carrier, said)
-        ((key, _),) = self.world.dialog_table.scan(0, 9)[0]
-        # the call keeps counting against its gateway
-        assert self.world.joints.open(key).join_profile(GATEWAY, b"carrier", 0)
-        self.call(self.desk, own)
-
-    def call(self, phone, said: str) -> None:
-        """Call the parking slot from `phone`."""
-        self.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=said))
-        self.send(phone, phone.ack(phone.final_response()))
-        self.turn(1)
-
-    def answer(self, phone, text: str = "", status: int = 200) -> None:
-        """Respond to the last INVITE that `phone` received."""
-        self.send(phone, phone.reply(status, "INVITE", headers=SDP if text else "", body=text))
-        self.turn(1)
-
-    def asked(self, phone) -> list[str]:
-        """Return the methods of the requests that `phone` received, without retransmissions."""
-        return list({each.data: each.method for each in phone.received if each.is_request}.values())
 
 
 def assert_joined(office) -> None:

@@ -8,7 +8,7 @@ from proxy.features.b2bua.refer import ReferTarget, parse_refer_to, transferee_n
 from proxy.features.b2bua.reinvite import update_remote_target
 from proxy.registrar.domains import Domains
 from proxy.sip.message import Message, parse
-from tests.unit.core.bench import request
+from tests.support.calls.bench import request
 
 CALL = "?replaces=y%3Bto-tag%3D1%3Bfrom-tag%3D2"
 

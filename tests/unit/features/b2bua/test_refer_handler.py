@@ -1,15 +1,12 @@
 """Tests for accepting a REFER: authorization and the account that is billed."""
 
-from typing import Any
-
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, decode
-from tests.scenarios.telephone import Telephone
-from workers.testing.fake_worker import Sent, address
+from tests.support.b2bua.answered_call import OUTSIDE, Call
+from tests.support.calls.telephone import Telephone
+from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit, credentials
 
-OUTSIDE = "sip:4930123@198.51.100.7"
 FOLLOWS = """
 async def on_request(request):
     call = await request.transfer() if request.method == "REFER" else request
@@ -22,43 +19,6 @@ async def on_request(request):
         call.add_header("Subject", "anew" if call is request else "transferred")
         await call.follow(await call.relay(call.lookup()))
 """
-
-
-class Call:
-    """An answered call from Alice to an external number."""
-
-    def __init__(self, home: str = "alice@example.com", **options: Any) -> None:
-        users = {"alice": "secret", "bob": "hidden"}
-        self.kit = PolicyKit(users=users, profiles=["caller"], **options)
-        self.kit.register("sip:carol@example.com", "sip:carol@192.0.2.3:5060")
-        *_, self.invite = self.kit.request("INVITE", OUTSIDE, password="secret")
-        (self.answer,) = self.kit.answer(self.invite, 200)
-        self.kit.follow_up(self.answer, "ACK")
-        self.alice = Telephone("alice", address("192.0.2.1:5060"))
-        self.carrier = Telephone("4930123", address("198.51.100.7:5060"))
-        for phone in (self.alice, self.carrier):
-            phone.enter_dialog(self.answer.message, caller=phone is self.alice)
-        self.carrier.peer = self.alice.contact
-        self.alice.local = self.alice.local.replace(
-            "alice@example.com", home
-        )  # the From address that Alice uses in this dialog
-
-    def refer(self, to: str, number: int, login: str = "", by_callee: bool = False) -> list[Sent]:
-        """Send an in-dialog REFER and return what the proxy sends."""
-        phone = self.carrier if by_callee else self.alice
-        lines = f"Refer-To: <{to}>|{login}"
-        refer = phone.in_dialog("REFER", headers=lines, cseq=str(number))
-        return self.kit.receive(refer, source=phone.address)
-
-    def trust_callee(self) -> "Call":
-        """Put the callee into the `address` table, so that it may send a REFER."""
-        self.kit.add_address(1, "198.51.100.7")
-        return self
-
-    def records(self) -> list[DialogRecord]:
-        """Return the dialog records in order of creation."""
-        found = self.kit.world.dialog_table.scan(0, 100)[0]
-        return sorted((decode(*each) for each in found), key=lambda record: record.did_number)
 
 
 @pytest.mark.parametrize("home", ["alice@example.com", "alice@192.0.2.100", "4930@example.com"])

@@ -16,8 +16,8 @@ from proxy.dialog.bridge import (
 from proxy.dialog.record import find_leg
 from proxy.features.b2bua.remote_party import OtherSide
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from tests.scenarios.telephone import Telephone
-from tests.unit.features.b2bua.test_refer_handler import Call
+from tests.support.b2bua.answered_call import Call
+from tests.support.calls.telephone import Telephone
 from workers.testing.policy_kit import PolicyKit, address
 
 POLICY = """

@@ -17,13 +17,19 @@ from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import decode
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits.counters import TRANSFERS
-from tests.scenarios.policies import dismisses, tells_the_result, transfers, watched, with_registrar
-from tests.unit.features.b2bua.test_blf import SDP
-from tests.unit.features.b2bua.test_offer_answer import CARRIER, THIRD, BlindTransfer, build_sdp
-from tests.unit.features.b2bua.test_resume import NotifyingSweep
-from tests.unit.features.b2bua.test_transfer_races import AttendedTransfer
-from tests.unit.features.b2bua.test_worker_crashes import transferred_call_key
-from tests.unit.features.blf.office import Office
+from tests.support.b2bua.attended_transfer import AttendedTransfer
+from tests.support.b2bua.blind_transfer import CARRIER, THIRD, BlindTransfer, build_sdp
+from tests.support.b2bua.dialog_sweep import NotifyingSweep
+from tests.support.b2bua.transferor_phone import SDP
+from tests.support.b2bua.transferred_dialog import transferred_call_key
+from tests.support.calls.policies import (
+    dismisses,
+    tells_the_result,
+    transfers,
+    watched,
+    with_registrar,
+)
+from tests.support.features.office import Office
 
 
 def test_each_cdr_names_the_call_it_was_bridged_to(tmp_path):

@@ -13,7 +13,6 @@ from proxy.dialog.bridge import (
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import AUTHENTICATED_FROM
 from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.sweep import DialogSweep
 from proxy.features.b2bua import resume
 from proxy.features.b2bua.attended_transfer import find_consultation_call, request_target_offer
 from proxy.features.b2bua.bridged_media import with_header_values
@@ -22,11 +21,12 @@ from proxy.features.b2bua.reinvite import RefreshHandler
 from proxy.sip.header_ids import CALL_ID, CONTACT, CSEQ, FROM, TO
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
-from tests.scenarios.flow import Flow
-from tests.scenarios.policies import record_all, with_registrar
-from tests.scenarios.world import World
-from tests.unit.core.bench import request
-from tests.unit.features.b2bua.test_refer_handler import Call
+from tests.support.b2bua.answered_call import Call
+from tests.support.b2bua.dialog_sweep import NotifyingSweep
+from tests.support.calls.bench import request
+from tests.support.calls.flow import Flow
+from tests.support.calls.policies import record_all, with_registrar
+from tests.support.calls.world import World
 from workers.control.commands.b2b import B2bEntity, create_originated_call
 from workers.settings.storage import DialogSettings
 from workers.testing.policy_kit import PolicyKit
@@ -204,17 +204,6 @@ def test_consultation_call_must_be_live_and_include_transferor(change, is_it):
     assert (found and found[0]) == (
         CallEnd(before.key, before.did.encode(), leg.tag, True) if is_it else None
     )
-
-
-class NotifyingSweep(DialogSweep):
-    """A timekeeper sweep that notifies the worker of each dialog that is due."""
-
-    def __init__(self, joints) -> None:
-        super().__init__(joints.tracker)
-        self.joints = joints
-
-    def on_live_dialog_due(self, dialog) -> None:
-        self.joints.sender.run_due_actions(dialog.key)
 
 
 def test_first_party_may_ring_for_a_minute():

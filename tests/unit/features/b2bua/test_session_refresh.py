@@ -8,13 +8,13 @@ from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.session_timers import active_session_timers
 from proxy.features.b2bua.session_refresh import due_refresh_sdp
 from proxy.features.media.anchor_options import anchor_request_media
-from tests.scenarios import policies
-from tests.unit.features.b2bua.test_blf import SDP
-from tests.unit.features.b2bua.test_random_transfers import SAID, Mixture, elsewhere
-from tests.unit.features.b2bua.test_resume import NotifyingSweep
-from tests.unit.features.b2bua.test_worker_crashes import transferred_call_key
-from tests.unit.features.blf.office import Office
-from tests.unit.features.media.fake_engine import Engines
+from tests.support.b2bua.dialog_sweep import NotifyingSweep
+from tests.support.b2bua.random_transfer import SAID, Mixture, elsewhere
+from tests.support.b2bua.transferor_phone import SDP
+from tests.support.b2bua.transferred_dialog import transferred_call_key
+from tests.support.calls import policies
+from tests.support.features.fake_media_relay import Engines
+from tests.support.features.office import Office
 
 TIMER = "Supported: timer|Session-Expires: 90;refresher=uas"
 

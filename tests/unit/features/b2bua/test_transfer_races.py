@@ -3,39 +3,11 @@
 import pytest
 
 from proxy.sip.message import Message, parse
-from tests.scenarios.flow import Flow
-from tests.unit.features.b2bua.test_blf import SDP, Phone
-from tests.unit.features.b2bua.test_offer_answer import (
-    ASKS,
-    CARRIER,
-    THIRD,
-    BlindTransfer,
-    build_sdp,
-)
-from tests.unit.features.b2bua.test_resume import NotifyingSweep
-
-
-class AutoAnswerTransfer(BlindTransfer):
-    """A transfer scenario in which every phone responds on its own, unless it has hung up."""
-
-    def refer(self, wanted: str = "sip:103@example.com") -> None:
-        self.done = {each.branch for phone in self.phones.values() for each in phone.received}
-        self.send(self.second, self.second.in_dialog("REFER", headers=f"Refer-To: <{wanted}>"))
-
-    def go_on(self, answers: int, left=None) -> None:
-        """Respond to the next `answers` pending INVITE or BYE requests, skipping phone `left`."""
-        own = {self.third: THIRD, self.carrier: build_sdp(4002, "0"), self.second: build_sdp(5000)}
-        for _ in range(answers):
-            for phone, text in own.items():
-                asked = [each for each in phone.received if each.method in ("INVITE", "BYE")]
-                asked = [each for each in asked if each.is_request and each.branch not in self.done]
-                if asked and phone is not left:
-                    self.done.add(asked[-1].branch)
-                    if asked[-1].method == "BYE":
-                        self.send(phone, phone.reply(200, "BYE"))
-                    else:
-                        self.answer(phone, text)
-                    break
+from tests.support.b2bua.attended_transfer import AttendedTransfer, AutoAnswerTransfer
+from tests.support.b2bua.blind_transfer import ASKS, CARRIER, THIRD, build_sdp
+from tests.support.b2bua.dialog_sweep import NotifyingSweep
+from tests.support.b2bua.transferor_phone import SDP
+from tests.support.calls.flow import Flow
 
 
 @pytest.mark.parametrize("steps", range(4))
@@ -53,23 +25,6 @@ def test_hangup_at_any_step_leaves_no_orphaned_leg(tmp_path, who, live, steps):
         office.go_on(9, leaver)
         office.turn(40)
     assert office.world.dialog_table.gauges() == (0, int(live[steps]))
-
-
-class AttendedTransfer(AutoAnswerTransfer):
-    """An attended transfer: the transferor has called the transfer target on a second line."""
-
-    def refer(self, wanted: str = "") -> None:
-        line, third = Phone("102", "192.0.2.2:5062"), self.third
-        self.line = self.phones["line"] = line
-        here = {"contact": self.second.contact, "call_id": "consultation"}
-        call = self.consult(**here)
-        tags = f"to-tag%3D{call.to_tag.decode()}%3Bfrom-tag%3D{call.from_tag.decode()}"
-        super().refer(f"{third.contact}?Replaces={call.call_id.decode()}%3B{tags}")
-
-    def consult(self, **options: str) -> Message:
-        """Set up the consultation call and return its 200."""
-        self.call(self.line, self.third, build_sdp(5002), THIRD, **options)
-        return self.line.final_response()
 
 
 class InboundAttendedTransfer(AttendedTransfer):

@@ -6,9 +6,10 @@ import pytest
 
 from proxy.dialog.bridge import STEP_BRIDGING, read_transfer_state
 from proxy.features.b2bua.transfer import Transfer
-from tests.unit.features.b2bua.test_blf import SDP, Phone
-from tests.unit.features.blf.office import DeskPhone, Office
-from tests.unit.features.blf.test_blf import answer, ring
+from tests.support.b2bua.transferor_phone import SDP, Phone
+from tests.support.b2bua.transferred_dialog import transferred_call_key
+from tests.support.features.blf_calls import answer, ring
+from tests.support.features.office import DeskPhone, Office
 from workers.control.commands.b2b import B2bEntity, create_originated_call
 
 SAID = "v=0\r\nc=IN IP4 192.0.2.1\r\nm=audio 4000 RTP/AVP 0\r\n"
@@ -79,9 +80,3 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
     office.world.joints.sender.run_due_actions(transferred_call_key(office))
     office.turn(1)
     assert third.last("INVITE").body.decode() == SAID
-
-
-def transferred_call_key(office: Office) -> bytes:
-    """Return the key of the dialog that is being transferred."""
-    rows = office.world.dialog_table.scan(0, 100)[0]
-    return next(key for key, payload in rows if read_transfer_state(payload) is not None)

@@ -14,8 +14,9 @@ from proxy.sip.message import parse
 from proxy.subscriptions import subscriptions
 from proxy.subscriptions.notifier import PROBES_PER_TICK, USERS_PER_TICK, Notifier
 from proxy.subscriptions.subscriptions import WATCHER_AOR_FIELD
-from tests.scenarios.policies import record_all, with_registrar
-from tests.unit.features.blf.office import DeskPhone, Office
+from tests.support.calls.policies import record_all, with_registrar
+from tests.support.features.blf_calls import answer, ring, subscribe_with_password
+from tests.support.features.office import DeskPhone, Office
 from workers.settings.sections import Config
 from workers.testing.policy_kit import FakeUsers, credentials, enable_authentication
 
@@ -47,20 +48,6 @@ def blf_states(office):
 def active_blf_states(office):
     """Return the BLF states of the users that are not idle."""
     return {name: state for name, state in blf_states(office).items() if state != "terminated"}
-
-
-def ring(office, caller, callee, seconds=1.0):
-    caller, callee = office.phones[caller], office.phones[callee]
-    office.send(caller, caller.request("INVITE", f"sip:{callee.name}@example.com"))
-    office.send(callee, callee.reply(180, "INVITE"))
-    office.turn(seconds)
-
-
-def answer(office, caller, callee):
-    caller, callee = office.phones[caller], office.phones[callee]
-    office.send(callee, callee.reply(200, "INVITE"))
-    office.send(caller, caller.ack(caller.final_response()))
-    office.turn(1)
 
 
 def hang_up(office, one, other):
@@ -437,14 +424,6 @@ def known(tmp_path):
     users.aliases["sip:partner@example.com"] = "sip:102@example.net"
     enable_authentication(office.world, users, Config(), tmp_path)
     return office
-
-
-def subscribe_with_password(office, user, watcher="101"):
-    uri = f"sip:{user}@example.com"
-    challenge = office.subscribe(watcher, user)
-    assert challenge.status == 407
-    line = credentials(challenge, "SUBSCRIBE", uri, watcher, "secret")
-    return office.subscribe(watcher, user, headers=line).status
 
 
 def test_unknown_user_or_other_domain_cannot_be_watched(known):

@@ -13,7 +13,7 @@ from proxy.subscriptions.subscriptions import (
     WATCHED_URI_FIELD,
     WATCHER_URI_FIELD,
 )
-from tests.scenarios.flow import Flow
+from tests.support.calls.flow import Flow
 
 
 @pytest.fixture

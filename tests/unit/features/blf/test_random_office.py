@@ -7,8 +7,8 @@ import random
 import pytest
 
 from proxy.sip.message import Message
-from tests.scenarios.telephone import Telephone
-from tests.unit.features.blf.office import DeskPhone, Office
+from tests.support.calls.telephone import Telephone
+from tests.support.features.office import DeskPhone, Office
 
 NAMES = ("yealink", "snom", "polycom", "grandstream", "cisco")
 

@@ -8,10 +8,10 @@ from proxy.features.blf.subscribe import is_same_tenant
 from proxy.shm.named_values import encode_pairs
 from proxy.sip.uri import parse_uri
 from proxy.subscriptions import notifier
-from tests.scenarios.flow import Flow
-from tests.scenarios.world import World, address
-from tests.unit.features.blf.office import DeskPhone, Office
-from tests.unit.features.blf.test_blf import answer, ring, subscribe_with_password
+from tests.support.calls.flow import Flow
+from tests.support.calls.world import World, address
+from tests.support.features.blf_calls import answer, ring, subscribe_with_password
+from tests.support.features.office import DeskPhone, Office
 from workers.settings.sections import Config
 from workers.testing.policy_kit import FakeUsers, credentials, enable_authentication
 

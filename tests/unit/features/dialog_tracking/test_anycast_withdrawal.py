@@ -14,7 +14,7 @@ from proxy.dialog.rules import DialogRules
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
-from tests.scenarios.flow import Flow
+from tests.support.calls.flow import Flow
 
 BOTH_RING = ["reply bob 180", "reply desk 180"]
 TAKEN = 'Reason: SIP;cause=200;text="Call completed elsewhere"'

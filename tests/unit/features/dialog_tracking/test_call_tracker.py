@@ -10,7 +10,7 @@ import pytest
 from proxy.api.request import Request
 from proxy.core.reject_reasons import MAX_FIELD_BYTES
 from proxy.dialog.deadlines import OPTIONS_PING
-from proxy.dialog.decoded import DialogRecord, decode
+from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import BYE_TO_CALLEE, LEG_NOT_REGISTERED
 from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.rules import DialogRules
@@ -19,15 +19,11 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.dialog_requests import END_HEADERS
 from proxy.shm.cluster_page import ClusterPage
 from proxy.sip.message import parse
-from tests.scenarios.flow import Flow
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address
-from tests.unit.core.bench import with_policy
+from tests.support.calls.bench import records, with_policy
+from tests.support.calls.flow import Flow
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
-
-
-def records(table) -> list[DialogRecord]:  # type: ignore[no-untyped-def]
-    return [decode(*row) for row in table.scan(0, 99)[0]]
 
 
 @pytest.mark.parametrize(

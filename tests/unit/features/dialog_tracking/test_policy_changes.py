@@ -14,8 +14,8 @@ from proxy.dialog.states import EndReason
 from proxy.dialog.validation import Validity
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.registrar.lookup import target_for
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import Sent, World, address, script_of
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import Sent, World, address, script_of
 from workers.settings.storage import DialogSettings
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")

@@ -15,7 +15,7 @@ from proxy.dialog.states import DialogState
 from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.words import get_u32
 from proxy.sip.headers import split_commas
-from tests.scenarios.flow import Flow
+from tests.support.calls.flow import Flow
 
 RINGING = [
     "world dialogs=100",

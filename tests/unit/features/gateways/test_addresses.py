@@ -19,7 +19,7 @@ from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
 from proxy.gateways.route_table import RouteTable
 from proxy.gateways.sources import GatewaySources
 from proxy.shm.gateway_table import DISABLED, GatewayTable
-from tests.unit.core.bench import world
+from tests.support.calls.bench import world
 from workers.runtime.gateways import (
     GatewayGroup,
     GatewaySource,

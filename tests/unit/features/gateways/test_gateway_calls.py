@@ -12,8 +12,8 @@ import pytest
 from proxy.dialog.profiles import QUOTA_BASE, Profiles, gateway_quota_key
 from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import QUOTA_WAIT_S, Gateways
-from tests.unit.core.bench import with_policy
-from tests.unit.features.gateways.test_trunk_authentication import (
+from tests.support.calls.bench import with_policy
+from tests.support.features.gateway_calls import (
     POLICY,
     TRUNK,
     answered,

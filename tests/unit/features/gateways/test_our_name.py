@@ -13,8 +13,8 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.gateways.gateway import GatewayEntry
 from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE
-from tests.unit.core.bench import with_policy
-from tests.unit.features.gateways.test_trunk_authentication import callee_sends
+from tests.support.calls.bench import with_policy
+from tests.support.features.gateway_calls import callee_sends
 from workers.runtime.gateways import GatewayGroup, build_gateway_entry, build_gateway_groups
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.testing.policy_kit import PolicyKit

@@ -9,8 +9,8 @@ import pytest
 
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways.gateway import Gateway
-from tests.unit.core.bench import with_policy
-from tests.unit.features.gateways.test_trunk_authentication import challenge
+from tests.support.calls.bench import with_policy
+from tests.support.features.gateway_calls import challenge
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 

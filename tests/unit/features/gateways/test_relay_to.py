@@ -22,8 +22,8 @@ from proxy.shm.gateway_table import (
     POST_DIAL_DELAY_MS,
     RESPONSE_TIMEOUTS,
 )
-from tests.unit.core.bench import with_policy
-from tests.unit.features.gateways.test_trunk_authentication import calls_on
+from tests.support.calls.bench import with_policy
+from tests.support.features.gateway_calls import calls_on
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit
 

@@ -22,9 +22,9 @@ from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.location_table import LocationTable
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_response
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address
-from tests.unit.core.bench import CALLER, request
+from tests.support.calls.bench import CALLER, request
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 
 BERLIN, MUNICH = b"192.0.2.1:5060", b"198.51.100.1:5060"

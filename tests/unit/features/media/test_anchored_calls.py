@@ -8,8 +8,7 @@ from proxy.features.media.anchor_options import anchor_request_media
 from proxy.features.media.anchoring import MAX_RELAY_ATTEMPTS, MediaAnchor
 from proxy.features.media.relays import RETRANSMIT_INTERVALS_S
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
-from tests.unit.features.media.call import TYPE, Call
-from tests.unit.features.media.fake_engine import (
+from tests.support.features.fake_media_relay import (
     HELD,
     Stage,
     anchored,
@@ -18,6 +17,7 @@ from tests.unit.features.media.fake_engine import (
     port_in,
     sdp,
 )
+from tests.support.features.media_call import TYPE, Call
 
 RELIABLE = f"{TYPE}|Require: 100rel|RSeq: 1"
 

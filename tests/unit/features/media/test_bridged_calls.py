@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from proxy.features.media.anchor_options import anchor_request_media
-from tests.scenarios.policies import parks
-from tests.unit.features.media.call import Call
-from tests.unit.features.media.fake_engine import Stage, anchored, port_in, sdp, transferring
+from tests.support.calls.policies import parks
+from tests.support.features.fake_media_relay import Stage, anchored, port_in, sdp, transferring
+from tests.support.features.media_call import Call
 from workers.control.commands.b2b import B2bEntity, create_originated_call
 
 

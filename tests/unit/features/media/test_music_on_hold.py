@@ -7,9 +7,9 @@ import pytest
 from proxy.features.media.anchor_options import anchor_request_media
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.music_on_hold import on_play_response, start_music, stop_music
-from tests.scenarios.policies import parks, with_registrar
-from tests.unit.features.media.call import Call
-from tests.unit.features.media.fake_engine import Stage, anchored, port_in, sdp, transferring
+from tests.support.calls.policies import parks, with_registrar
+from tests.support.features.fake_media_relay import Stage, anchored, port_in, sdp, transferring
+from tests.support.features.media_call import Call
 
 SDP = "Content-Type: application/sdp"
 NO_MUSIC = "no music: the engine cannot play it"

@@ -14,8 +14,8 @@ from proxy.features.media.anchoring import add_relay_quality
 from proxy.features.media.quality import add_stored_packets, decode_quality, merge_quality
 from proxy.features.topology_hiding.b2bua_tags import external_tag
 from proxy.features.topology_hiding.call_ids import external_call_id
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 
 # Yealink and Polycom put a space after the colon; Snom and Grandstream do not.

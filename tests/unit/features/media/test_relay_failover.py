@@ -7,9 +7,9 @@ import pytest
 from proxy.features.media.anchor_options import anchor_request_media
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.music_on_hold import start_music
-from tests.scenarios.world import address
-from tests.unit.features.media.call import Call
-from tests.unit.features.media.fake_engine import FakeEngine, Stage, anchoring, sdp
+from tests.support.calls.world import address
+from tests.support.features.fake_media_relay import FakeEngine, Stage, anchoring, sdp
+from tests.support.features.media_call import Call
 
 SAFE = sdp(4000).replace("RTP/AVP", "RTP/SAVP")
 FAX = sdp(5002).replace("m=audio 5002 RTP/AVP 0", "m=image 5002 udptl t38")

@@ -13,8 +13,8 @@ from proxy.features.media.relays import MAX_DELETES_PER_TICK, UNREADABLE_RESPONS
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
 from proxy.shm.gateway_table import RETRY_AT
-from tests.unit.features.media.call import Call
-from tests.unit.features.media.fake_engine import Stage, anchoring, port_in, sdp
+from tests.support.features.fake_media_relay import Stage, anchoring, port_in, sdp
+from tests.support.features.media_call import Call
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from proxy.limits import counters as ids
 from proxy.limits.algorithms import SBT, algorithm_id
 from proxy.limits.bounds import MAX_PIPE_LIMIT
 from proxy.shm import pipe_view
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
 
 
 def world_of(folder: Path, ask: Callable[[Request], bool]) -> World:

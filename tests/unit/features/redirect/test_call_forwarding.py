@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode
-from tests.unit.core.bench import with_policy
-from tests.unit.features.media.call import Call
-from tests.unit.features.media.fake_engine import Stage, sdp
+from tests.support.calls.bench import with_policy
+from tests.support.features.fake_media_relay import Stage, sdp
+from tests.support.features.media_call import Call
 from workers.testing.policy_kit import PolicyKit
 
 POLICY = """

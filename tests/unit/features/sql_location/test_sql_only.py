@@ -12,9 +12,9 @@ from proxy.core.pending import TIMED_OUT, Pending
 from proxy.features.sql_location.sql_only import SqlOnlyClient
 from proxy.registrar.binding import Binding, encode
 from proxy.storage.queries import Fields, QueryKind, QueryStatus
-from tests.scenarios.policies import mute
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import Sent, World, address
+from tests.support.calls.policies import mute
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import Sent, World, address
 from workers.runtime.storage_client import StorageResult
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")

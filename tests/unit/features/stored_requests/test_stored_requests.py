@@ -16,7 +16,7 @@ from proxy.registrar.binding import decode
 from proxy.registrar.expire import standalone_horizon
 from proxy.shm.location_table import LocationTable
 from proxy.sip.message import parse
-from tests.unit.core.bench import relay_of, request
+from tests.support.calls.bench import relay_of, request
 from workers.testing.policy_kit import PolicyKit
 
 POLICY = '''"""A time limit for phones, another way for those who are busy."""

@@ -12,15 +12,17 @@ from random import Random
 
 import pytest
 
-from tests.unit.features.toll_fraud.agents import (
+from tests.support.features.toll_fraud_agents import (
     CARRIER,
+    HIDING,
+    INNER_VIA,
+    RESIDENTIAL,
     SERVER,
     Agent,
     Call,
     Site,
     tutorial_policy,
 )
-from tests.unit.features.toll_fraud.test_destinations import HIDING, INNER_VIA, RESIDENTIAL
 
 POLICIES = (tutorial_policy(), RESIDENTIAL, HIDING)
 HOSTS = ("example.com", "example.com", "example.net", CARRIER, "evil.example", SERVER)

@@ -6,16 +6,19 @@ import pytest
 
 from proxy.features.home_nodes.forwarding import HomeNodes
 from proxy.features.toll_fraud.protected import ProtectedAddresses
-from tests.unit.features.toll_fraud.agents import (
+from tests.support.features.toll_fraud_agents import (
     ALICE,
     BOB,
     CARRIER,
     DAVE,
+    DEFAULT,
     EDGE,
+    HIDING,
+    INNER_VIA,
     LANDLINE,
     PBX,
     PREMIUM,
-    ROOT,
+    RESIDENTIAL,
     SERVER,
     TRUSTED,
     Agent,
@@ -25,12 +28,8 @@ from tests.unit.features.toll_fraud.agents import (
 )
 from workers.testing.fake_gateways import FakeGateways
 
-INNER_VIA = "Via: SIP/2.0/UDP 10.0.0.5;branch=z9hG4bK-inner"
 AT_CARRIER = f"sip:{PREMIUM}@{CARRIER}"
 PEER = "192.0.2.101"
-DEFAULT = (ROOT / "conf/routing.py").read_text()
-RESIDENTIAL = (ROOT / "conf/examples/residential.py").read_text()
-HIDING = tutorial_policy().replace("request.record_route()", "request.hide(call_id=True)")
 
 
 @pytest.fixture

@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.features.toll_fraud.agents import (
+from tests.support.features.toll_fraud_agents import (
     ALICE,
     BOB,
     CAROL,
     CARRIER,
     DAVE,
+    DEFAULT,
+    INNER_VIA,
     LANDLINE,
     PBX,
     PREMIUM,
+    RESIDENTIAL,
     TRUSTED,
     Agent,
     Call,
     Site,
     tutorial_policy,
 )
-from tests.unit.features.toll_fraud.test_destinations import DEFAULT, INNER_VIA, RESIDENTIAL
 
 TO_PREMIUM = f"sip:{PREMIUM}@example.com"
 RELAYING = DEFAULT.replace('method == "REFER" and not request.other_side', "False and not request")

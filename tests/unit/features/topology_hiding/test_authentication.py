@@ -11,7 +11,7 @@ import pytest
 
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri
-from tests.scenarios.telephone import Telephone
+from tests.support.calls.telephone import Telephone
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import CALLER, PolicyKit, credentials
 

@@ -23,11 +23,11 @@ from proxy.sip.header_ids import (
     VIA,
 )
 from proxy.sip.headers import contact_uri
-from tests.scenarios.flow import Flow
-from tests.scenarios.policies import relay_all, stands_between, with_registrar
-from tests.scenarios.world import World
-from tests.unit.core.bench import request
-from tests.unit.dialog.call_messages import response
+from tests.support.calls.bench import request
+from tests.support.calls.call_messages import response
+from tests.support.calls.flow import Flow
+from tests.support.calls.policies import relay_all, stands_between, with_registrar
+from tests.support.calls.world import World
 from workers.settings.storage import DialogSettings
 
 ASKS = "Supported: timer|Session-Expires: 600"

@@ -22,7 +22,7 @@ from proxy.shm.shards import SHARDS
 from proxy.sip.header_ids import TO
 from proxy.sip.message import parse
 from proxy.sip.scanner import hash_call_id
-from tests.unit.core.bench import request
+from tests.support.calls.bench import request
 
 SIGNER = Signer(b"a secret of some length")
 OTHER = Signer(b"another secret of such a length")

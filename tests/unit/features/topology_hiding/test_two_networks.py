@@ -8,7 +8,7 @@ import pytest
 
 from proxy.sip.header_ids import CONTACT, RECORD_ROUTE, ROUTE
 from proxy.sip.headers import contact_uri
-from tests.scenarios.flow import Flow
+from tests.support.calls.flow import Flow
 
 LISTENERS = "listeners=10.0.0.5:5060,198.51.100.5:5060=203.0.113.5:5060"
 

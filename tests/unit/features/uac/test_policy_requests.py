@@ -14,8 +14,8 @@ from proxy.limits.bounds import LOCAL_REQUEST_BYTES
 from proxy.registrar.lookup import lookup
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
-from tests.scenarios.telephone import Telephone
-from tests.scenarios.world import World, address
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
 from workers.testing.policy_kit import PolicyKit
 
 HEAD = "from proxy.routing.server import every\n"

@@ -26,8 +26,9 @@ from proxy.errors import ConfigError, ExitStatus, SipherdError
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.layout import TOMBSTONE_UNITS
 from proxy.shm.location_table import LocationTable
-from tests.recorded import recorded, sections
-from tests.unit.streams.pki import certificate
+from tests.support.recorded import recorded, sections
+from tests.support.streams.pki import certificate
+from tests.support.workers.control_client import called
 from workers import cli
 from workers.cli import command_line, quick_commands
 from workers.cli.quick_commands import format_help_lines, parse_params
@@ -68,17 +69,6 @@ def test_client_commands_do_not_import_server_settings():
     asking = "import workers.cli, workers.control.client, workers.control.stop"
     code = f"{asking}, sys; print('workers.settings.sections' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "False\n"
-
-
-def called(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *words: str) -> Any:
-    monkeypatch.setattr("sys.argv", ["sipherd", *words])
-    monkeypatch.setattr(
-        "workers.cli.quick_commands.raise_priority", lambda: None
-    )  # the raised priority would outlast the test
-    with pytest.raises(SystemExit) as ended:
-        cli.main()
-    out, err = capsys.readouterr()
-    return ended.value.code or 0, out, err
 
 
 class Shell:

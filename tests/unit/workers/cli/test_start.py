@@ -22,8 +22,8 @@ from typing import Any
 import pytest
 
 from proxy.errors import SipherdError
-from tests.shm.shm_family import run
-from tests.unit.workers.supervisor.test_released_server import RECORDED, Running
+from tests.support.shm.processes import run
+from tests.support.workers.released_state import RECORDED, Running
 from workers.cli import start
 from workers.runtime.child import ChildSpec
 from workers.runtime.revision import ConfigRevision

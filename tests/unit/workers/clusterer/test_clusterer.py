@@ -42,13 +42,14 @@ from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import DESTINATIONS, DIALOGS, LOCATION, SCRIPTS
 from proxy.storage.queries import decode_storage_query
 from proxy.versions.hlc import HybridClock
-from tests.unit.workers.clusterer.test_gateway_quotas import SETS
-from tests.unit.workers.clusterer.test_gateway_quotas import did as call_of
+from tests.support.cluster.clusterer import WALL, Clusterer, config
+from tests.support.cluster.gateway_sets import SETS
+from tests.support.cluster.gateway_sets import did as call_of
 from workers.clusterer import messengers, saved_state
 from workers.clusterer.bus import QUEUE_SIZES
 from workers.clusterer.gateway_quotas import UNLIMITED, GatewayCallScan, SharedChannelCounters
 from workers.clusterer.nodes import configured_nodes
-from workers.clusterer.operator_commands import MAX_RESULTS, OperatorCommands
+from workers.clusterer.operator_commands import MAX_RESULTS
 from workers.clusterer.process import ClustererProcess
 from workers.clusterer.replicated import dialog_adapter, open_store, script_adapter
 from workers.clusterer.report import STARTUP_GRACE_MS, WARNING_INTERVAL_MS, ClusterReport
@@ -60,75 +61,10 @@ from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.contents import CONTENTS, COUNTER_CAPABILITIES
-from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.tables.cluster import STATUS_BYTES
 
-WALL = 1_700_000_000_000
-FURTHER = {"id": 2, "contents": ["limits"], "peers": {2: "tcp://127.0.0.2", 3: "tcp://127.0.0.3"}}
-
-
-@pytest.fixture
-def config(config: Config) -> Config:
-    cluster = {
-        "bind": "tcp://127.0.0.1",
-        "insecure": True,
-        "peers": {2: "tcp://127.0.0.2"},
-        "provisioned": ["domain"],
-        "seed": True,
-        "max_clock_lead_seconds": 30,
-        "tags": {"vip": "backup"},
-        "further": [FURTHER],
-    }
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    return Config.model_validate({**kept, "cluster": cluster})
-
-
-class Clusterer:
-    """Clusterer of node 7, which is in two clusters: both contain node 2, one also node 3."""
-
-    def __init__(self, child: Any) -> None:
-        self.child = child
-        self.peers: list[set[int]] = []
-        self.refused: list[str] = []
-        self.bus: Any = SimpleNamespace(
-            counters=Counter(),
-            set_peers=lambda urls, keys: self.peers.append(set(urls)),
-            drain_rejected_addresses=lambda: self.refused,
-            drain_rejecting_peers=list,
-        )
-        memory = saved_state.load_saved_state(child, WALL)
-        self.topology = Topology(child, self.bus, memory, lambda: None)
-        self.rows = messengers.RowMessenger(self.topology)
-        self.events = messengers.EventMessenger(self.topology)
-        self.activated: list[tuple[Any, str]] = []
-        self.orders = OperatorCommands(
-            self.topology, lambda *tag: self.activated.append(tag), lambda: None
-        )
-        self.topology.set_nodes(configured_nodes(child.config))
-        self.orders.replay_saved_commands()
-
-    def reach(self, *nodes: int, over: int = 0) -> None:
-        for cluster in self.topology.clusters.values():
-            for node, link in cluster.links.items():
-                link.next_hop = (over or node) if node in nodes else 0
-
-    @property
-    def nodes(self) -> dict[int, set[int]]:
-        """Peer node IDs, by cluster."""
-        return {number: set(each.links) for number, each in self.topology.clusters.items()}
-
-    def sent(self, kind: FrameKind) -> list[tuple[int, bytes]]:
-        """Return the destination and body of each outgoing frame of this kind."""
-        ready = [each for one in self.topology.clusters.values() for each in one.drain_outbox()]
-        frames = [decode(data) for _, _, data in ready]
-        return sorted((frame.destination, frame.body) for frame in frames if frame.kind == kind)
-
-    def order(self, name: str, **arguments: object) -> str:
-        self.number = getattr(self, "number", 0) + 1
-        order = {"number": self.number, "name": name, "arguments": arguments}
-        self.orders.receive(bytes((InternalMessage.CLUSTER_COMMAND,)) + orjson.dumps(order))
-        return self.orders.results[str(self.number)]
+__all__ = ["config"]  # fixtures, which pytest finds by name
 
 
 @pytest.fixture

@@ -36,11 +36,11 @@ from proxy.storage.queries import (
     encode_result_part,
 )
 from proxy.versions.hlc import HybridClock
-from tests.simulation.store import MemoryStore
-from tests.unit.cluster.test_talks import describe_frame
-from tests.unit.workers.clusterer.test_database_nodes import row
-from tests.unit.workers.clusterer.test_tag_watch import VIP, Kernel
-from tests.unit.workers.storage.test_location_mirror import phone
+from tests.support.cluster.frame_text import describe_frame
+from tests.support.cluster.node_rows import row
+from tests.support.cluster.simulated_store import MemoryStore
+from tests.support.cluster.virtual_ip import VIP, Kernel
+from tests.support.storage.sqlite_database import phone
 from workers.clusterer import process as module
 from workers.clusterer import tag_watch
 from workers.clusterer.keys import generate_key_pair

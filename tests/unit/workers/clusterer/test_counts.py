@@ -21,7 +21,7 @@ from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import ADMITTED, PipeTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
-from tests.unit.cluster.manual_cluster import WALL, ManualCluster
+from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from workers.clusterer.counts import ClusterCounts
 from workers.runtime.child import Child
 from workers.settings.sections import Config

@@ -8,7 +8,7 @@ import pytest
 from proxy.cluster.frames import Frame, encode
 from proxy.cluster.messages import FrameKind
 from proxy.features.auth.user_queries import subscriber_key
-from tests.unit.workers.clusterer.test_clusterer import WALL, Clusterer, config  # noqa: F401
+from tests.support.cluster.clusterer import WALL, Clusterer, config  # noqa: F401
 from workers.clusterer import credential_sync
 from workers.clusterer.credential_sync import CredentialSync
 from workers.runtime.internal_messages import InternalMessage

@@ -16,6 +16,7 @@ from proxy.storage.queries import (
     decode_storage_query,
     encode_result_part,
 )
+from tests.support.cluster.node_rows import row
 from workers.clusterer.database_nodes import POLL_INTERVAL_MS, QUERY_TIMEOUT_MS, DatabaseNodes
 from workers.clusterer.nodes import (
     NOT_STORED,
@@ -26,12 +27,6 @@ from workers.clusterer.nodes import (
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
 from workers.settings.value_types import Endpoint
-
-
-def row(node: int, state: int = 1) -> Fields:
-    """Return a row of the OpenSIPS `clusterer` table."""
-    url = b"bin:10.0.0.%d:5555" % node
-    return [b"%d" % node, b"1", b"%d" % node, url, b"%d" % state, b"3", b"50", None, None, None]
 
 
 class Table:

@@ -11,94 +11,25 @@ import pytest
 
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.digests import Digests
-from proxy.cluster.store import ReplicationHorizon
 from proxy.dialog import layout as at
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.profiles import Profiles
 from proxy.dialog.record import dialog_key
-from proxy.dialog.replica import is_dialog_tombstone
-from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
-from proxy.dialog.store import DialogStore
 from proxy.dialog.sweep import DialogSweep
-from proxy.dialog.tracker import DialogTracker
 from proxy.errors import TableFull
 from proxy.limits import counters as ids
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
 from proxy.shm import layout
 from proxy.shm.changes import ChangeRing
-from proxy.shm.dialog_table import DialogTable
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.location_table import LocationTable
-from proxy.shm.process_table import ProcessTable
-from proxy.shm.profile_table import ProfileTable
 from proxy.shm.table_ids import DIALOGS, LOCATION
-from proxy.versions.hlc import HybridClock
-from proxy.versions.record_codec import merge_peer_record
-from tests.unit.dialog.call_messages import in_dialog_request, invite, response
-from workers.clusterer.replicated import DialogAdapter, LocationAdapter
+from tests.support.calls.call_messages import in_dialog_request, invite, response
+from tests.support.cluster.dialog_node import ALL, KEY, WALL_MS, Node
+from workers.clusterer.replicated import LocationAdapter
 from workers.clusterer.store import ReplicatedTableStore
-
-WALL_MS = 1_700_000_000_000
-KEY = dialog_key(b"call-1", b"a")
-ALL = b"all\0"
-
-
-class Node:
-    """One node's dialog table, with a worker's tracker and the clusterer's adapter."""
-
-    def __init__(self, folder: Path, number: int, lead_ms: int = 0) -> None:
-        self.number = number
-        self.table = DialogTable.create(
-            str(folder / f"dialogs-{number}.table"), 64, seed=number * 7_919
-        )
-        self.table.begin_id_epoch(WALL_MS // 1000)
-        self.members = ProfileTable.create(None, 64, 256, seed=number)
-        self.slots = ProcessTable.create(None, 2, ids.COUNT)
-        profiles = Profiles(self.members, ("caller",), ("all",))
-        rules = DialogRules(node=number, replicated=True)
-        counters = self.slots.counters(0)
-        self.store = DialogStore(self.table, profiles, rules, HybridClock(), counters)
-        self.store.set_time(WALL_MS + lead_ms)
-        self.tracker = DialogTracker(self.store)
-        self.adapter = DialogAdapter(self.table, profiles, self.slots.counters(1))
-
-    def pass_time(self, ms: int) -> None:
-        self.store.set_time(self.store.wall_ms + ms)
-
-    def body(self, key: bytes = KEY) -> bytes | None:
-        payload, _ = self.table.read_with_stamp(key)
-        return None if payload is None else self.adapter.replicated_body(key, payload)
-
-    def take(self, key: bytes, body: bytes, before: int = 0) -> bool:
-        """Merge `body` as `ReplicatedTableStore.apply` does; return True if the record changed."""
-        horizon = ReplicationHorizon(self.number, self.store.wall, 5, before)
-        payload, stamp = self.table.read_with_stamp(key)
-        merged = merge_peer_record(self.adapter.codec, payload, body, horizon)
-        return merged is not None and self.adapter.commit(key, stamp, payload, merged)
-
-    def hears_of(self, other: Node, key: bytes = KEY) -> bool:
-        body = other.body(key)
-        return body is not None and self.take(key, body)
-
-    def hears_all_of(self, other: Node) -> None:
-        for key, _ in other.table.scan(0, 1_000)[0]:
-            self.hears_of(other, key)
-
-    def dialog(self, key: bytes = KEY) -> Dialog:
-        found = self.tracker.get_dialog(key)
-        assert found is not None
-        return found
-
-    def size(self, profile: bytes = ALL) -> int:
-        return self.members.member_count(profile, self.store.wall)
-
-    def bury(self, key: bytes = KEY) -> None:
-        self.pass_time(10_000)
-        DialogSweep(self.tracker).sweep()
-        assert is_dialog_tombstone(self.dialog(key).payload)
 
 
 class Pair:

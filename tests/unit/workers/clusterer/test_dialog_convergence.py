@@ -14,8 +14,8 @@ from proxy.dialog.layout import CDR_WRITTEN
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.sweep import DialogSweep
 from proxy.errors import PolicyAborted
-from tests.unit.dialog.call_messages import in_dialog_request, invite, response
-from tests.unit.workers.clusterer.test_dialog_adapter import ALL, KEY, Node
+from tests.support.calls.call_messages import in_dialog_request, invite, response
+from tests.support.cluster.dialog_node import ALL, KEY, Node
 
 NODES = 3
 ACTIONS = ("invite", "again", "rings", "answered", "ack", "bye", "fails", "info", "ends", "sweep")

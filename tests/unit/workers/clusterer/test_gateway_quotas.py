@@ -39,7 +39,8 @@ from proxy.shm.history import EventKind, History
 from proxy.shm.page import SharedPage
 from proxy.shm.profile_table import ProfileTable
 from proxy.versions.hlc import HybridClock
-from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.support.cluster.gateway_sets import ME, MEMBERS, SETS, did
+from tests.support.workers.changed_settings import with_setting
 from workers.clusterer.gateway_quotas import UNLIMITED, GatewayCallScan, SharedChannelCounters
 from workers.control.commands import Commands, gateways
 from workers.control.commands.command import CommandError
@@ -64,19 +65,8 @@ from workers.timekeeper.history import HistoryWriter
 from workers.timekeeper.process import run as timekeeper
 
 KEY = GATEWAY + b"\0north"
-ME = 7
 NOW = 1_800_000_000
-MEMBERS = {
-    "north": {"uri": "sip:192.0.2.50", "calls": 30},
-    "south": {"uri": "sip:192.0.2.51"},
-}
-SETS = {"carriers": GatewaySetSettings.model_validate({"members": MEMBERS})}
 NOBODY_GONE: frozenset[int] = frozenset()
-
-
-def did(number: int, node: int = ME) -> bytes:
-    """Return the dialog ID of a call that `node` set up."""
-    return number.to_bytes(12, "little") + node.to_bytes(2, "little") + bytes(2)
 
 
 class Node:

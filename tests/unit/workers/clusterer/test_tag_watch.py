@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import ipaddress
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import cast
 
 import pytest
 
@@ -14,7 +13,8 @@ from proxy.cluster.settings import ClusterTimers
 from proxy.cluster.tags import TagState
 from proxy.shm import layout
 from proxy.shm.cluster_page import ClusterPage
-from tests.unit.cluster.manual_cluster import WALL, ManualCluster
+from tests.support.cluster.manual_cluster import WALL, ManualCluster
+from tests.support.cluster.virtual_ip import VIP, Kernel
 from workers.clusterer import tag_watch as module
 from workers.clusterer.tag_watch import SharingTagManager, decide_tag_state, is_successor
 from workers.runtime.child import Child
@@ -22,24 +22,7 @@ from workers.runtime.logs import Log
 from workers.settings.cluster import MemberSettings
 from workers.settings.sections import Config
 
-VIP = ipaddress.ip_address("192.0.2.10")
 ME, OTHER = 1, 2
-
-
-class Kernel:
-    """Fake address watch whose local addresses are set by the test."""
-
-    def __init__(self) -> None:
-        self.here: set[Any] = set()
-        self.is_complete = True
-        self.fd = 99
-        self.table = self
-
-    def has(self, address: object) -> bool:
-        return address in self.here
-
-    def read(self) -> None:
-        pass
 
 
 class Node:

@@ -22,7 +22,7 @@ from proxy.shm.history import HistoryEvent
 from proxy.shm.page import SharedPage
 from proxy.shm.worker_table import WorkerCommand
 from proxy.versions.hlc import version_milliseconds
-from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.support.workers.changed_settings import with_setting
 from workers.control import process as control
 from workers.control.commands import Commands
 from workers.control.commands.command import CommandError, CommandGroup, invoke_command, runs_inline

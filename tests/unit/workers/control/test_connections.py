@@ -20,8 +20,8 @@ from proxy.errors import SipherdError
 from proxy.limits.source import parse_source_key
 from proxy.shm.flows import NO_PROCESS
 from proxy.shm.sources import FloodSourceTable
-from tests.unit.streams.loop_harness import harness
-from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.support.streams.loop_harness import harness
+from tests.support.workers.changed_settings import with_setting
 from workers.control.client import ServerNotResponding, send_command
 from workers.control.commands.command import runs_inline
 from workers.control.connections import BufferedStream, ConnectionServer, ReadLimitExceeded, accept

@@ -18,7 +18,7 @@ from proxy.registrar.rows import KV_STORE_PREFIX
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage import schema
 from proxy.storage.queries import decode_storage_query
-from tests.storage.test_stored_dialogs import opensips_row
+from tests.support.storage.opensips_dialogs import opensips_row
 from workers.control.commands import Commands, storage
 from workers.control.commands.command import CommandError
 from workers.settings.sections import Config

@@ -18,7 +18,7 @@ from proxy.dialog.topology_hiding import FLAG_B2BUA
 from proxy.limits.counters import PROCESSED_DIALOGS
 from proxy.shm.named_values import encode_pairs
 from proxy.versions.hlc import HybridClock
-from tests.unit.dialog.call_messages import invite
+from tests.support.calls.call_messages import invite
 from workers.control.commands import Commands, dialog_base
 from workers.control.commands.b2b import BRIDGED, BRIDGING, SERVER, parse_entity
 from workers.control.commands.command import CommandError

@@ -31,16 +31,14 @@ from proxy.shm.figures import PolicyCounters
 from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, DISABLED
 from proxy.shm.page import SharedPage
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
-from tests.unit.workers.cli.test_command_line import called
-from tests.unit.workers.conftest import without_root_privileges
-from tests.unit.workers.control.test_unresponsive_server import NOBODY
-from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.support.workers.changed_settings import with_setting
+from tests.support.workers.child_fixtures import without_root_privileges
+from tests.support.workers.control_client import ADDRESS, NOBODY, called, said_to
 from workers.cli import quick_commands
 from workers.control import health, metrics
 from workers.control.client import NotRunning, ServerNotResponding, send_command
 from workers.control.commands import Commands
 from workers.control.commands.command import CommandError
-from workers.control.connections import BufferedStream
 from workers.control.forks import ForkRunner
 from workers.control.health import (
     FIRST_WORKER_ROW,
@@ -669,24 +667,6 @@ def test_manual_names_only_exported_metrics(whole):
     )
     assert named
     assert named <= exported(whole)
-
-
-ADDRESS = Endpoint(host="127.0.0.1", port=9100)
-
-
-def said_to(endpoint: MetricsEndpoint, request: bytes, source: str = "") -> bytes:
-    """Send `request` to `endpoint` and return the raw HTTP response."""
-
-    async def talk() -> bytes:
-        ours, theirs = socket.socketpair()
-        with ours, theirs:
-            theirs.sendall(request)
-            stream = BufferedStream(ours)
-            stream.source = source
-            await endpoint.handle_connection(stream)
-            return theirs.recv(1 << 20)
-
-    return asyncio.run(talk())
 
 
 @pytest.mark.parametrize(

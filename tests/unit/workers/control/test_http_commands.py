@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from tests.unit.workers.conftest import is_readable
-from tests.unit.workers.control.test_health import ADDRESS, said_to
-from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.support.workers.changed_settings import with_setting
+from tests.support.workers.child_fixtures import is_readable
+from tests.support.workers.control_client import ADDRESS, said_to
 from workers.control import http_endpoint
 from workers.control.commands import Commands
 from workers.control.connections import BufferedStream

@@ -59,8 +59,8 @@ from proxy.sip.digest import compute_all_ha1s
 from proxy.storage.queries import QueryKind, decode_storage_query
 from proxy.subscriptions.subscriptions import EVENT_FIELD, WATCHER_URI_FIELD, subscription_id
 from proxy.versions.hlc import HybridClock
-from tests.recorded import recorded, sections
-from tests.unit.workers.conftest import is_readable
+from tests.support.recorded import recorded, sections
+from tests.support.workers.child_fixtures import is_readable
 from workers.cli.quick_commands import parse_params
 from workers.control.commands import Commands, script_tables
 from workers.control.commands.command import CommandError

@@ -15,7 +15,7 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.tracing.message_store import TracedMessage
-from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.support.workers.changed_settings import with_setting
 from workers.control.commands import Commands
 from workers.control.event_text import describe_event, describe_rejection, format_clock_time
 from workers.control.health import Health, HealthStatus

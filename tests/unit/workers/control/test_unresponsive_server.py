@@ -5,11 +5,11 @@ import signal
 import subprocess
 
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
+from tests.support.workers.control_client import NOBODY
 from workers.control import health
 from workers.control.health import FIRST_WORKER_ROW, health_sources
 
 NOW = 5_000_000  # monotonic milliseconds
-NOBODY = 1 << 23  # no process has this PID
 
 
 def test_server_is_not_frozen_while_supervisor_is_alive(child, monkeypatch):

@@ -26,7 +26,7 @@ from proxy.subscriptions.subscriptions import (
     subscription_id,
 )
 from proxy.versions.hlc import HybridClock
-from tests.unit.dialog.call_messages import invite, response
+from tests.support.calls.call_messages import invite, response
 from workers.notifier.process import IDLE_SLEEP_MS, POLL_INTERVAL_MS, NotifierProcess
 from workers.runtime.child import Child
 from workers.runtime.dialogs import create_dialog_tracker, create_subscriptions

@@ -21,8 +21,8 @@ from proxy.features.auth.user_queries import subscriber_key
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.storage.queries import QueryKind, QueryStatus
-from tests.scenarios.world import World
-from tests.shm.shm_family import run
+from tests.support.calls.world import World
+from tests.support.shm.processes import run
 from workers.control.commands import Commands
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage

@@ -17,7 +17,8 @@ from hypothesis import strategies as st
 
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.inbox import Inbox
-from tests.unit.workers.conftest import without_root_privileges
+from tests.support.workers.child_fixtures import without_root_privileges
+from tests.support.workers.log_capture import log
 from workers.control.process import _listen
 from workers.runtime import logs
 from workers.runtime.log_levels import LogLevels
@@ -38,14 +39,6 @@ from workers.timekeeper import dialogs
 from workers.timekeeper.dialogs import CdrFile, last_dialog_ids
 
 WHEN = datetime(2026, 1, 2, 3, 4, 5, 678_900, UTC)
-
-
-def log(lines: list[bytes], *, level: str = "info", json: bool = False) -> Log:
-    def write(line: bytes) -> bool:
-        lines.append(line)
-        return True
-
-    return Log(LogStyle("udp worker 1", 3, json), LogLevels(level), write)
 
 
 @pytest.mark.parametrize("error", [OSError(5, "I/O"), MemoryError()])

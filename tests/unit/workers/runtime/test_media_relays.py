@@ -13,7 +13,7 @@ from proxy.cluster.destinations import ADMIN_STATE_RECORD, GatewayStateStore
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.shm.gateway_table import DISABLED, GatewayTable
 from proxy.versions.hlc import HybridClock
-from tests.scenarios.world import World
+from tests.support.calls.world import World
 from workers.control.commands import Commands
 from workers.runtime.media_relays import (
     build_media_relay_sets,

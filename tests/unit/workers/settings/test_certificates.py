@@ -24,11 +24,11 @@ from proxy.shm.inbox import Inbox
 from proxy.shm.sources import FloodSourceTable
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import parse_address
-from tests.unit.streams.loop_harness import UNSENT, harness
-from tests.unit.streams.pki import certificate
-from tests.unit.workers.conftest import is_readable, without_root_privileges
-from tests.unit.workers.settings.test_reloadable import with_setting
-from tests.unit.workers.streams.test_tickets import meet, phone_context
+from tests.support.streams.loop_harness import UNSENT, harness
+from tests.support.streams.pki import certificate
+from tests.support.streams.tls_handshake import meet, phone_context
+from tests.support.workers.changed_settings import with_setting
+from tests.support.workers.child_fixtures import is_readable, without_root_privileges
 from workers.runtime.child import Child
 from workers.runtime.mailbox import Mailbox
 from workers.settings.certificates import TlsContexts

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.cluster.settings import ClusterProtocolSettings, ClusterTimers
 from proxy.errors import ConfigError
-from tests.unit.workers.settings.test_config import loaded, mistakes
+from tests.support.workers.config_files import loaded, mistakes
 from workers.settings.cluster import is_curve_key, parse_cluster_url, read_secret_key
 from workers.settings.cluster_rules import (
     cluster_settings,

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ConfigError, SipherdError
+from tests.support.workers.config_files import loaded, mistakes
 from workers.cli import start
 from workers.cli.roles import child_specs
 from workers.settings import extras
@@ -24,21 +25,6 @@ from workers.settings.value_types import Endpoint, parse_endpoint
 from workers.system.pure_python import PURE
 
 ROOT = Path(__file__).resolve().parents[4]
-
-
-def mistakes(tmp_path: Path, text: str) -> list[str]:
-    file = tmp_path / "s.toml"
-    file.write_text(text)
-    with pytest.raises(ConfigError) as caught:
-        load(file)
-    assert all(each.startswith(f"{file}:") and each.endswith(".") for each in caught.value.errors)
-    return [each.removeprefix(f"{file}:").removesuffix(".") for each in caught.value.errors]
-
-
-def loaded(tmp_path: Path, text: str) -> Config:
-    file = tmp_path / "s.toml"
-    file.write_text(text)
-    return load(file)
 
 
 def test_empty_file_gives_default_configuration(tmp_path, monkeypatch):

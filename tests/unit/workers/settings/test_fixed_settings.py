@@ -21,8 +21,8 @@ from proxy.shm.table_ids import DIALOGS, LOCATION
 from proxy.sip.digest_algorithms import MD5, SHA_256, SHA_512_256
 from proxy.streams.admission import ConnectionAdmission
 from proxy.versions.hlc import HybridClock
-from tests.scenarios.world import World, address
-from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.support.calls.world import World, address
+from tests.support.workers.changed_settings import with_setting
 from workers.cli.roles import child_specs
 from workers.runtime.dialogs import (
     build_dialog_rules,

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from proxy.registrar.push import PushRules
-from tests.scenarios.world import address
-from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.support.calls.world import address
+from tests.support.workers.changed_settings import with_setting
 from workers.settings import registrar_rules
 from workers.settings.hosts_file import read_hosts
 from workers.settings.registrar_rules import (

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,7 +16,8 @@ from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.limits.algorithms import RED
 from proxy.limits.source import parse_source_key
 from proxy.sip.digest_algorithms import MD5
-from tests.unit.features.auth.digest_auth import AuthWorld
+from tests.support.features.digest_auth import AuthWorld
+from tests.support.workers.changed_settings import IDLE, with_setting
 from workers.settings.policy_script import load_policy
 from workers.settings.reloadable import RELOADABLE_SETTINGS
 from workers.settings.sections import Config
@@ -92,11 +92,6 @@ ELSEWHERE = {  # reloadable settings that are applied or tested elsewhere
     ("ratelimit", "pipes"): "test_flood_guard.py",
     ("routing", "script"): "test_reload.py",
 }
-IDLE: Any = SimpleNamespace(  # a loop that reads nothing
-    set_flood_guard=lambda guard: None,
-    dispatch=SimpleNamespace(owns=lambda call_id: True),
-    sockets=[SimpleNamespace(siblings=None)],
-)
 SECTIONS = {section for section, _, _ in FOLLOWED}
 
 
@@ -154,10 +149,3 @@ async def find_password(user, domain): return None
             )
         )
     assert found == [(True, False), (False, True), (False, False)]
-
-
-def with_setting(config: Config, section: str, name: str, value: object) -> Config:
-    """Return a copy of `config` with one setting changed."""
-    settings = getattr(config, section)
-    changed = type(settings).model_validate({**settings.model_dump(exclude_none=True), name: value})
-    return config.model_copy(update={section: changed})

@@ -9,7 +9,7 @@ from string import ascii_letters, digits
 import pytest
 from pydantic import ValidationError
 
-from tests.unit.workers.settings.test_config import loaded, mistakes
+from tests.support.workers.config_files import loaded, mistakes
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 

@@ -22,7 +22,8 @@ from sqlalchemy.exc import DBAPIError
 from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
 from proxy.limits.measures import TOTAL_COLUMNS
 from proxy.shm.process_table import ProcessTable
-from tests.process.process_harness import wait_for
+from tests.support.servers.process_harness import wait_for
+from tests.support.storage.sqlite_database import DEADLOCK, LOST, SLOW, UNCLEAR, lose_connection
 from workers.storage import database as database_module
 from workers.storage.circuit_breaker import CircuitBreaker, Unavailable
 from workers.storage.database import (
@@ -229,9 +230,6 @@ def test_slow_and_failing_statements_are_counted(monkeypatch):
     database.close()
 
 
-LOST, DEADLOCK, SLOW, UNCLEAR = 2006, 1213, 1317, 1792
-
-
 @pytest.mark.parametrize(
     ("errors", "asks", "tries", "repeated", "outcome"),
     [
@@ -266,10 +264,6 @@ def test_what_went_wrong_by_chance_is_done_again(errors, asks, tries, repeated, 
 def test_no_retry_after_two_seconds(monkeypatch):
     monkeypatch.setattr(database_module, "RETRY_WINDOW_S", -1.0)
     test_what_went_wrong_by_chance_is_done_again([DEADLOCK], False, 1, 0, Unavailable)
-
-
-def lose_connection(_: Any) -> None:
-    raise DBAPIError("COMMIT", {}, Exception(LOST, "words"))
 
 
 def test_commit_with_unknown_outcome_is_not_retried():

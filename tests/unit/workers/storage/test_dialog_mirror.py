@@ -18,8 +18,7 @@ from proxy.errors import CorruptRecord
 from proxy.limits import counters as ids
 from proxy.shm.continuity import complete_since_ms, mark_complete
 from proxy.storage import schema
-from tests.unit.workers.storage.test_location_mirror import execute, look_again
-from tests.unit.workers.storage.test_row_sharing import empty_database
+from tests.support.storage.sqlite_database import empty_database, execute, look_again
 from workers.runtime.child import Child
 from workers.settings.sections import Config
 from workers.storage.circuit_breaker import Unavailable

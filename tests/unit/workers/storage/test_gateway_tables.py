@@ -20,7 +20,7 @@ from proxy.gateways import health
 from proxy.shm.gateway_table import DISABLED
 from proxy.storage.queries import QueryKind, StorageQuery
 from proxy.versions.hlc import HybridClock
-from tests.unit.workers.storage.test_row_sharing import empty_database
+from tests.support.storage.sqlite_database import empty_database
 from workers.control.commands import Commands, gateways
 from workers.control.commands.command import CommandError
 from workers.runtime.gateways import GatewaySource, build_gateways, sync_disabled_flags

@@ -6,14 +6,11 @@ Tombstones have no row, and they win over rows that are loaded.
 from __future__ import annotations
 
 import os
-import sqlite3
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing
 from datetime import datetime
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 from sqlalchemy import create_engine, event, text
@@ -29,8 +26,8 @@ from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.tombstones import tombstone_of, wildcard_bindings
 from proxy.storage.rejected_writes import aor_change_hash
 from proxy.versions.hlc import HybridClock
-from tests.unit.workers.settings.test_reloadable import with_setting
-from tests.unit.workers.storage.test_row_sharing import empty_database
+from tests.support.storage.sqlite_database import NOW, empty_database, execute, look_again, phone
+from tests.support.workers.changed_settings import with_setting
 from workers.runtime.child import Child
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -39,13 +36,12 @@ from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadStatement, Database
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.location_mirror import RETRY_S, LocationMirror
-from workers.storage.mirror import SqlMirror, WriteBatch, default_domain, version_at
+from workers.storage.mirror import WriteBatch, default_domain, version_at
 from workers.storage.mirrored_table import MAX_SURPLUS_PENDING
 from workers.storage.row_writer import DELETE_CHUNK_ROWS
 from workers.storage.shutdown_marker import write_shutdown_marker
 
 AOR = b"alice@example.com"
-NOW = int(time.time())
 MakeMirror = Callable[[], LocationMirror]
 
 
@@ -80,14 +76,6 @@ def editor(child: Child) -> LocationEditor:
     return LocationEditor(child.tables.location, rules, HybridClock())
 
 
-def phone(contact: bytes, flow: int = 0) -> Binding:
-    made = Binding(contact, b"call", 1)
-    made.expires, made.modified, made.origin = NOW + 3_600, NOW, 7
-    if flow:
-        made.instance, made.reg_id = b"<urn:uuid:1>", flow
-    return made
-
-
 def write(mirror: LocationMirror) -> list[str]:
     mirror.queue_keys([AOR])
     mirror.flush()
@@ -97,12 +85,6 @@ def write(mirror: LocationMirror) -> list[str]:
 def contacts(mirror: LocationMirror) -> list[str]:
     query = text("SELECT contact FROM location ORDER BY contact")
     return [row[0] for row in mirror.database.fetch(query)]
-
-
-def execute(mirror: SqlMirror, statement: str) -> list[Any]:
-    """Run `statement` as another database client and return the first result column."""
-    with closing(sqlite3.connect(str(mirror.database.url.database))) as plain, plain:
-        return [row[0] for row in plain.execute(statement)]
 
 
 def put(mirror: LocationMirror, *bindings: Binding, key: bytes = AOR) -> None:
@@ -115,13 +97,6 @@ def at(second: int, binding: Binding) -> Binding:
     """Return `binding`, marked as changed `second` seconds from now."""
     binding.version, binding.modified = version_at(NOW + second), NOW + second
     return binding
-
-
-def look_again(mirror: SqlMirror) -> None:
-    mirror.start_rescan()
-    while mirror.continue_rescan():
-        pass
-    mirror.flush()
 
 
 def stored(child: Child) -> list[Binding]:

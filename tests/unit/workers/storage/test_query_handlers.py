@@ -31,7 +31,7 @@ from proxy.storage.queries import (
     decode_storage_query,
     encode_result_part,
 )
-from tests.scenarios.world import World
+from tests.support.calls.world import World
 from workers.control.commands import Commands
 from workers.runtime import storage_client
 from workers.runtime.child import Child

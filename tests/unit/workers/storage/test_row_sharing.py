@@ -9,10 +9,8 @@ import sqlite3
 import threading
 import time
 from contextlib import closing
-from functools import cache
 from itertools import chain, pairwise
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from typing import Any
 
@@ -23,7 +21,8 @@ from proxy.features.auth.user_queries import AliasQuery, UrisQuery
 from proxy.storage.provisioned import BUCKETS, bucket_of, record_id_for_key
 from proxy.storage.queries import QueryKind, StorageQuery
 from proxy.storage.row_messages import RowSyncResponse, decode, encode_root, encode_sync_response
-from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.support.storage.sqlite_database import empty_database
+from tests.support.workers.changed_settings import with_setting
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
@@ -43,20 +42,11 @@ from workers.storage.provisioning import (
 )
 from workers.storage.row_caches import MAX_SINGLE_INVALIDATIONS, RowCacheInvalidator
 from workers.storage.row_writer import chunked
-from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 from workers.system.clocks import wall_ms
 from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
 
 TABLES = ("subscriber", "domain")
-
-
-@cache
-def empty_database() -> bytes:
-    """Return the contents of an SQLite file with empty tables."""
-    with TemporaryDirectory() as folder:
-        create_tables(f"sqlite:///{folder}/empty.db")
-        return Path(folder, "empty.db").read_bytes()
 
 
 class Side:

@@ -53,13 +53,12 @@ from proxy.storage.queries import (
 )
 from proxy.storage.status import persisted_removal_version
 from proxy.versions.hlc import HybridClock
-from tests.process.process_harness import wait_for
-from tests.storage.test_stored_dialogs import opensips_row
-from tests.unit.dialog.call_messages import in_dialog_request, invite, response
-from tests.unit.storage.test_key_value_mirror import MemoryStore, Server
-from tests.unit.workers.settings.test_reloadable import with_setting
-from tests.unit.workers.storage.test_database_connection import lose_connection
-from tests.unit.workers.storage.test_location_mirror import phone
+from tests.support.calls.call_messages import in_dialog_request, invite, response
+from tests.support.servers.process_harness import wait_for
+from tests.support.storage.key_value_store import MemoryStore, Server
+from tests.support.storage.opensips_dialogs import opensips_row
+from tests.support.storage.sqlite_database import lose_connection, phone
+from tests.support.workers.changed_settings import with_setting
 from workers.runtime.child import Child
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage

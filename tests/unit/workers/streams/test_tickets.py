@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.machine.certificates import generate_certificate
+from tests.support.streams.tls_handshake import meet, phone_context
 from workers.streams.tickets import set_ticket_key
 from workers.tables.streams import TICKET_KEY_BYTES
 
@@ -28,31 +29,6 @@ def server_context(
     context.verify_mode = asks
     assert set_ticket_key([context], key)
     return context
-
-
-def phone_context() -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    context.maximum_version = ssl.TLSVersion.TLSv1_2
-    return context
-
-
-def meet(
-    server: ssl.SSLContext, phone: ssl.SSLContext, session: ssl.SSLSession | None = None
-) -> ssl.SSLObject:
-    """Run a TLS handshake in memory and return the phone's end."""
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = [
-        phone.wrap_bio(back, there, session=session),
-        server.wrap_bio(there, back, server_side=True),
-    ]
-    for _ in range(4):
-        for end in ends:
-            try:
-                end.do_handshake()
-            except ssl.SSLWantReadError:
-                continue
-    return ends[0]
 
 
 def test_session_resumes_on_any_context_with_same_ticket_key(folder):

@@ -13,8 +13,8 @@ from typing import Any, Final
 import pytest
 
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
+from tests.support.workers.sockets import is_open
 from tests.unit.workers.supervisor.simulated_system import System
-from tests.unit.workers.supervisor.test_resources import is_open
 from workers.runtime.revision import ConfigRevision
 from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint

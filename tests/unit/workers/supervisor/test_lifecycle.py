@@ -24,7 +24,7 @@ import pytest
 
 from proxy.limits import counters
 from proxy.shm.worker_table import WorkerCommand
-from tests.recorded import recorded, sections
+from tests.support.recorded import recorded, sections
 from tests.unit.workers.supervisor.simulated_system import System
 from workers.runtime.child import ExitCode
 from workers.runtime.revision import ConfigRevision

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from proxy.errors import ConfigError
-from proxy.shm.page import SharedPage
 from proxy.shm.pipe_view import list_pipes
-from workers.runtime.child import ExitCode, RevisionFollower
+from tests.support.workers.reload_supervisor import CODE, NEW, NEW_CODE, OLD, Process, World
+from workers.runtime.child import ExitCode
 from workers.runtime.log_levels import LEVELS
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.runtime.revision import AREA_BYTES, ConfigRevision, RevisionBoard
@@ -27,7 +27,6 @@ from workers.settings.reloadable import (
     restart_required_errors,
 )
 from workers.settings.sections import Config
-from workers.supervisor.process import ChangeScheduler
 from workers.supervisor.reload import (
     IDLE_PRIORITY_S,
     MAX_ERROR_LENGTH,
@@ -37,133 +36,9 @@ from workers.supervisor.reload import (
     validate_config_files,
 )
 from workers.supervisor.resources import SupervisorResources
-from workers.supervisor.slots import FOREVER, ChildSlot, ProcessExit
-from workers.supervisor.systemd import ServiceManager
+from workers.supervisor.slots import FOREVER, ProcessExit
 from workers.supervisor.upgrade import Upgrade
-from workers.supervisor.upgrade_state import ProgramHistory
 from workers.supervisor.validation import MAX_OUTPUT_BYTES, NO_MEMORY, run_validation
-
-OLD = Config()
-NEW = Config.model_validate({"registrar": {"max_contacts": 3}})
-
-CODE, NEW_CODE = marshal.dumps("policy"), marshal.dumps("another policy")
-
-
-class World:
-    """The supervisor's reload logic with two fake children and a fake OS."""
-
-    def __init__(self) -> None:
-        self.revision_board = RevisionBoard()
-        self.config = OLD
-        self.script = CODE
-        self.manager = ServiceManager()
-        self.said: list[tuple[str, dict[str, object]]] = []
-        self.killed: list[int] = []
-        self.hurried: list[int] = []
-        self.nice = 7
-        self.fork_fails: Exception | None = None
-        say = lambda event, **fields: self.said.append((event, fields))  # noqa: E731
-        self.log = SimpleNamespace(notice=say, warning=say, error=say)
-        count = SimpleNamespace(add=lambda column: None)
-        self.tables = SimpleNamespace(
-            reloads=SharedPage.create(), slots=SimpleNamespace(counters=lambda row: count)
-        )
-        self.slots = [slot(1), slot(2)]
-        self.children = [Process(self.revision_board, 1), Process(self.revision_board, 2)]
-        self.lineage = ProgramHistory()
-        self.generations = SimpleNamespace(  # a stub: no new workers are needed here
-            can_start_generation=True,
-            target_count=2,
-            incoming=None,
-            serving=SimpleNamespace(slots=self.slots, endpoints=OLD.listen.udp),
-            next_deadline=lambda now: FOREVER,
-            tick=lambda now: None,
-            apply_target_count=lambda: None,
-        )
-        self.changes = ChangeScheduler(self, self, self.generations, self.slots)  # type: ignore[arg-type]
-        self.now = 0.0
-        self.trials = 0
-        self.said_by_trial = -1
-
-    def fork(self, child: Any) -> int:
-        if self.fork_fails:
-            raise self.fork_fails
-        self.trials += 1
-        assert child.args[0].args == (self.revision_board, self.config, self.script, self.nice)
-        assert not os.get_inheritable(child.args[1])
-        self.said_by_trial = os.dup(child.args[1])
-        return 77
-
-    def kill(self, pid: int, number: int) -> None:
-        self.killed.append(pid)
-
-    def restore_scheduling(self, pid: int) -> None:
-        self.hurried.append(pid)
-
-    def wake_all(self) -> None:
-        pass
-
-    def apply_revision(self, revision: ConfigRevision) -> None:
-        self.config = revision.config
-
-    def tick(self, later: float = 0.0) -> None:
-        self.now += later
-        self.changes.tick(self.now)
-
-    def answers(self, *some: Process) -> None:
-        """Run some or all children on the offer, then the supervisor on their replies."""
-        for child in some or self.children:
-            child.look()
-        self.tick()
-
-    def tried(self, found: ConfigRevision | None, status: int = 0, said: bytes = b"") -> None:
-        """Request a reload whose trial run ends with this result."""
-        self.changes.reload()
-        self.tick()
-        if found is not None:
-            self.revision_board.store_revision(found)
-        self.trial_ends(ProcessExit(77, status), said)
-
-    def trial_ends(self, exit: ProcessExit, said: bytes = b"") -> None:
-        os.write(self.said_by_trial, said)
-        os.close(self.said_by_trial)
-        self.changes.on_process_exit(exit)
-        self.tick()
-
-    @property
-    def reasons(self) -> list[object]:
-        return [fields["reason"] for event, fields in self.said if event == "reload refused"]
-
-
-class Process:
-    """Fake child process, as its `RevisionFollower` sees it."""
-
-    def __init__(self, board: RevisionBoard, row: int) -> None:
-        self.config = OLD
-        self.script = CODE
-        self.row = row
-        self.willing = True
-        self.is_busy = False
-        self.commits = 0
-        self.log = SimpleNamespace(error=lambda event, **fields: None)
-        self.taker = RevisionFollower(board, row)
-
-    def prepare(self, candidate: Any) -> Any:
-        assert candidate.config is not self.config
-        if not self.willing:
-            raise ZeroDivisionError
-        return None if self.is_busy else self.commit
-
-    def commit(self) -> None:
-        self.commits += self.config is not OLD  # the new configuration must already be in place
-
-    def look(self) -> None:
-        self.taker.poll(self)  # type: ignore[arg-type]
-
-
-def slot(row: int) -> ChildSlot:
-    spec = SimpleNamespace(title=lambda index: f"process {row}")
-    return ChildSlot(spec, 0, row, image=1, pid=row)  # type: ignore[arg-type]
 
 
 def test_supervisor_applies_new_revision(child):

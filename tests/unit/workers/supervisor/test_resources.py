@@ -19,7 +19,7 @@ from proxy.shm.changes import MAX_READERS
 from proxy.shm.shards import SHARDS
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
 from proxy.sip.scanner import datagram_call_id_hash
-from tests.unit.workers.supervisor.test_sockets import message_with
+from tests.support.workers.sockets import is_open, message_with
 from workers.runtime.child import ChildSpec
 from workers.runtime.log_levels import LEVELS
 from workers.settings.node import ListenSettings
@@ -40,10 +40,6 @@ from workers.system.version import FOLDER, VERSION
 from workers.tables.runtime_dir import RuntimeDirInUse
 
 SPECS = [ChildSpec("streams", int), ChildSpec("udp worker", int, count=3, reads_sockets=True)]
-
-
-def is_open(fd: int) -> bool:
-    return os.path.exists(f"/proc/self/fd/{fd}")
 
 
 @pytest.fixture

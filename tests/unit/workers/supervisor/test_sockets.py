@@ -24,7 +24,8 @@ from proxy.limits.overload import REFRESH, LoadShedder, OverloadRules, shedding_
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import SHARDS
 from proxy.sip.scanner import datagram_call_id_hash
-from tests.unit.workers.conftest import without_root_privileges
+from tests.support.workers.child_fixtures import without_root_privileges
+from tests.support.workers.sockets import free_port, message_with
 from workers.runtime.child import ChildSpec
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -66,13 +67,6 @@ from workers.udp.socket_filter import (
 )
 
 
-def free_port(host: str = "127.0.0.1") -> int:
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.bind((host, 0))
-        return int(probe.getsockname()[1])
-
-
 @pytest.fixture
 def group() -> Iterator[SocketGroup]:
     made = open_group(Endpoint("127.0.0.1", free_port()), 3, 262_144, [])
@@ -96,12 +90,6 @@ CALL_IDS = (
     *(f"gespräch-{number} " for number in range(9)),
     *("a" * length for length in range(1, 96)),
 )
-
-
-def message_with(call_id: str, name: str = "Call-ID: ", before: int = 0) -> bytes:
-    via = "Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK" + "a" * before
-    rest = "CSeq: 1 INVITE\r\nUser-Agent: a telephone\r\nMax-Forwards: 70\r\nContent-Length: 0"
-    return f"INVITE sip:a@b SIP/2.0\r\n{via}\r\n{name}{call_id}\r\n{rest}\r\n\r\n".encode()
 
 
 def test_narrowing_group_keeps_bound_sockets(group):

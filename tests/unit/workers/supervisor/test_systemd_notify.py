@@ -12,9 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.unit.workers.conftest import without_root_privileges
-from tests.unit.workers.supervisor.test_resources import is_open
-from tests.unit.workers.supervisor.test_sockets import free_port
+from tests.support.workers.child_fixtures import without_root_privileges
+from tests.support.workers.sockets import free_port, is_open
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor.resources import SupervisorResources, _open_groups

@@ -11,54 +11,13 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.support.workers.netlink import RUNNING, address, attribute, completed, link, message
 from workers.system import kernel_addresses as module
 from workers.system.kernel_addresses import AddressTable, AddressWatch
 
 VIP = ipaddress.ip_address("192.0.2.10")
 VIP6 = ipaddress.ip_address("2001:db8::10")
 LO_VIP = ipaddress.ip_address("127.0.64.77")
-RUNNING = module.UP_AND_RUNNING
-
-
-def message(kind: int, body: bytes, sequence: int = 0, flags: int = 0) -> bytes:
-    length = 16 + len(body)
-    padded = body + bytes(-length % 4)
-    return struct.pack("=IHHII", length, kind, flags, sequence, 0) + padded
-
-
-def attribute(kind: int, value: bytes) -> bytes:
-    return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
-
-
-def link(interface: int, flags: int = RUNNING, kind: int = module.RTM_NEWLINK) -> bytes:
-    return message(kind, struct.pack("=BBHiII", 0, 0, 1, interface, flags, 0))
-
-
-def address(
-    ip: ipaddress.IPv4Address | ipaddress.IPv6Address,
-    interface: int = 2,
-    kind: int = module.RTM_NEWADDR,
-    flags: int = 0,
-    attributes: bytes = b"",
-    prefix: int = 24,
-) -> bytes:
-    family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
-    local = attribute(module.IFA_ADDRESS, ip.packed)
-    body = struct.pack("=BBBBI", family, prefix, flags, 0, interface)
-    return message(kind, body + local + attributes)
-
-
-def completed(*messages: bytes) -> AddressTable:
-    """Return an address table after a complete dump that contains `messages`."""
-    table = AddressTable()
-    assert not table.is_complete
-    table.start_dump()
-    assert not table.is_complete
-    assert table.feed(b"".join(messages) + message(module.NLMSG_DONE, bytes(4), 1))
-    table.request()
-    assert not table.feed(message(module.NLMSG_DONE, bytes(4), 1))
-    assert table.is_complete
-    return table
 
 
 @pytest.mark.parametrize("ip", [VIP, VIP6])

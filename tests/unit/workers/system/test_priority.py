@@ -4,43 +4,18 @@ from __future__ import annotations
 
 import os
 import resource
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.support.workers.changed_settings import with_setting
+from tests.support.workers.forked_process import process
 from workers.control.statistics import private_memory
 from workers.runtime.child import set_title
 from workers.streams import process as streams
 from workers.system import memory, priority
 from workers.udp import process as udp
-
-
-@contextmanager
-def process(act: Callable[[], None]) -> Iterator[int]:
-    """Yield the PID of a forked process that has run `act` and lives until the block ends."""
-    done, tell = os.pipe()
-    stay, leave = os.pipe()
-    pid = os.fork()
-    if not pid:
-        try:
-            os.close(leave)
-            act()
-            os.write(tell, b".")
-            os.read(stay, 1)
-        finally:
-            os._exit(0)
-    for fd in (tell, stay):
-        os.close(fd)
-    try:
-        assert os.read(done, 1) == b"."
-        yield pid
-    finally:
-        os.close(leave)
-        os.close(done)
-        os.waitpid(pid, 0)
 
 
 def may_go_ahead() -> bool:

@@ -21,7 +21,7 @@ def test_finder_finds_only_project_source_modules():
     find = SourceOnlyFinder().find_spec
     for name in ("proxy/sip/message", "workers/system/wakeups"):
         assert find(name.replace("/", "."), None).origin == f"{ROOT / name}.py"
-    others = ("workers.streams.socket_calls", "workers.udp", "tests.recorded")
+    others = ("workers.streams.socket_calls", "workers.udp", "tests.support.recorded")
     assert [find(name, None) for name in others] == [None] * 3
 
 

@@ -10,7 +10,7 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.shm.changes import ChangeRing
 from proxy.shm.inbox import Inbox
-from tests.unit.workers.conftest import is_readable
+from tests.support.workers.child_fixtures import is_readable
 from workers.runtime.child import Child
 from workers.runtime.mailbox import Mailbox
 from workers.runtime.periodic_loop import run_periodic_loop

@@ -5,7 +5,7 @@ from __future__ import annotations
 from proxy.limits.bounds import MAX_POLICY_METRICS
 from proxy.shm.figures import PolicyCounters
 from proxy.shm.named_words import NamedWords
-from tests.shm.shm_family import spawn, wait
+from tests.support.shm.processes import spawn, wait
 from workers.testing.policy_kit import PolicyKit
 
 

@@ -26,7 +26,7 @@ from proxy.shm.dialog_table import DialogTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.versions.hlc import HybridClock
-from tests.shm.shm_family import run
+from tests.support.shm.processes import run
 from workers.timekeeper import dialogs
 from workers.timekeeper.dialogs import CdrFile, DialogExpirySweep, last_dialog_ids
 

@@ -26,10 +26,10 @@ from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import DIALOGS
 from proxy.storage.status import REMOVALS_WRITTEN_KEY
 from proxy.versions.hlc import HybridClock
-from tests.shm.shm_family import run
-from tests.unit.dialog.call_messages import invite, response
-from tests.unit.workers.settings.test_reloadable import with_setting
-from tests.unit.workers.timekeeper.test_timekeeper import put
+from tests.support.calls.call_messages import invite, response
+from tests.support.shm.processes import run
+from tests.support.workers.changed_settings import with_setting
+from tests.support.workers.expiring_records import put
 from workers.control.commands import Commands
 from workers.runtime.child import Child
 from workers.runtime.day_samples import load_samples

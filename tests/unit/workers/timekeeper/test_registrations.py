@@ -23,7 +23,7 @@ from proxy.shm.gateway_table import (
     REGISTRATION_STATE,
     GatewayTable,
 )
-from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.support.workers.changed_settings import with_setting
 from workers.runtime.child import Child
 from workers.runtime.gateways import Groups, build_gateway_groups, gateway_account_fields
 from workers.settings.gateways import GatewaySetSettings

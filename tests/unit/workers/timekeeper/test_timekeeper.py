@@ -16,7 +16,7 @@ from proxy.cluster.destinations import ADMIN_STATE_RECORD, GatewayStateStore
 from proxy.errors import LockTimeout
 from proxy.limits import counters
 from proxy.limits.algorithms import FEEDBACK, NETWORK, SBT
-from proxy.registrar.binding import Binding, encode
+from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.tombstones import tombstone_of
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
@@ -30,6 +30,7 @@ from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import LOCATION
 from proxy.storage.status import REMOVALS_WRITTEN_KEY
 from proxy.versions.hlc import HybridClock
+from tests.support.workers.expiring_records import put
 from workers.runtime.child import Child
 from workers.settings.contents import DESTINATIONS, TABLES
 from workers.settings.gateways import GatewaySetSettings
@@ -54,16 +55,6 @@ from workers.timekeeper.process import AlarmLogger, TableSweeper
 from workers.timekeeper.sweep_schedule import SweepSchedule
 
 NOW = 1_000_000
-
-
-def put(child: Child, key: bytes, *expires: int) -> None:
-    bindings = []
-    for number, at in enumerate(expires):
-        binding = Binding(b"sip:%d@192.0.2.1" % number)
-        binding.expires = at
-        bindings.append(binding)
-    earliest = min((at for at in expires if at), default=2**40)
-    child.tables.location.commit(key, 0, encode(bindings), earliest, len(bindings))
 
 
 def test_sweep_removes_only_expired_bindings(child):

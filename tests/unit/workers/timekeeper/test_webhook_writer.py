@@ -17,8 +17,8 @@ from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.table_ids import DIALOGS, LOCATION
 from proxy.versions.hlc import HybridClock
-from tests.unit.dialog.call_messages import in_dialog_request, invite, response
-from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.support.calls.call_messages import in_dialog_request, invite, response
+from tests.support.workers.changed_settings import with_setting
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.log_levels import LogLevels
 from workers.runtime.logs import Log, LogStyle

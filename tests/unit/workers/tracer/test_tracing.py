@@ -26,10 +26,10 @@ from proxy.tracing.traces import (
     decode_traces,
     encode_traces,
 )
-from tests import hep
-from tests.unit.dialog.call_messages import invite
-from tests.unit.workers.conftest import is_readable
-from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.support.calls.call_messages import invite
+from tests.support.sip import hep
+from tests.support.workers.changed_settings import with_setting
+from tests.support.workers.child_fixtures import is_readable
 from workers.runtime.child import RevisionFollower
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.tracing import TraceSettings

@@ -14,8 +14,8 @@ from proxy.errors import BadFrame
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.sip.address import Address
 from proxy.sip.message import parse
-from tests.scenarios.flow import Flow
-from tests.scenarios.world import World
+from tests.support.calls.flow import Flow
+from tests.support.calls.world import World
 from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM, AnycastDatagram
 from workers.runtime.mailbox import Mailbox
 from workers.udp import anycast as siblings

@@ -25,7 +25,7 @@ from proxy.shm.sources import FloodSourceTable
 from proxy.sip.address import Address, parse_address
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from proxy.transaction.layer import Transaction
-from tests.unit.workers.conftest import is_readable
+from tests.support.workers.child_fixtures import is_readable
 from workers.udp.dispatch import DrainingWorker
 
 if TYPE_CHECKING:

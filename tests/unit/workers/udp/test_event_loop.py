@@ -23,7 +23,8 @@ from proxy.shm.sources import FloodSourceTable
 from proxy.sip.address import address_with_transport, parse_address
 from proxy.transaction.layer import Transaction, TransactionUser
 from proxy.transaction.timers import TimerOwner
-from tests.scenarios.world import World
+from tests.support.calls.world import World
+from tests.support.workers.transaction_user import Caller
 from workers.system.wakeups import ChangeRingReaders
 from workers.udp.dispatch import CallDispatcher
 from workers.udp.event_loop import IDLE_SECONDS, EventLoop
@@ -403,15 +404,6 @@ class Sender(Waiting):
     def send(self, outbox: list[Any], failed: list[Any]) -> None:
         for entry in outbox:
             failed.append(entry) if entry[1].host == b"192.0.2.9" else self.sent.append(entry[0])
-
-
-class Caller(TransactionUser):
-    """Transaction user that counts transport failures."""
-
-    failures = 0
-
-    def on_transport_error(self, transaction: Transaction, now: float) -> None:
-        self.failures += 1
 
 
 class Clumsy(TransactionUser):

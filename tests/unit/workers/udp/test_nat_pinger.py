@@ -12,8 +12,8 @@ from proxy.core.local_names import ServerIdentity
 from proxy.limits.measures import FIRST_CODE, RECEIVED_CODE
 from proxy.registrar.nat_pings import parse_ping_response
 from proxy.shm.worker_table import WorkerCommand
-from tests.scenarios.world import World, address
-from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.support.calls.world import World, address
+from tests.support.workers.changed_settings import with_setting
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.registrar_rules import build_registrar_rules

@@ -9,13 +9,7 @@ import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER, TCP
 from proxy.sip.address import Address, address_with_transport
-from tests.unit.workers.system.test_kernel_addresses import (
-    address,
-    attribute,
-    completed,
-    link,
-    message,
-)
+from tests.support.workers.netlink import address, attribute, completed, link, message
 from workers.system.kernel_addresses import AddressTable
 from workers.udp.routes import (
     MAX_CACHED_ROUTES,

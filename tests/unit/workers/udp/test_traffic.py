@@ -17,7 +17,7 @@ from proxy.sip.address import Address, parse_address
 from proxy.transaction.layer import TransactionLayer, TransactionUser
 from proxy.transaction.states import TransactionStat
 from proxy.transaction.timers import TimerConfig
-from tests.unit.dialog.call_messages import invite
+from tests.support.calls.call_messages import invite
 from workers.udp.datagrams import DatagramSocket
 from workers.udp.resolver import Resolver
 from workers.udp.tallies import COUNTERS, TRANSACTION_COUNTERS, CounterCollector

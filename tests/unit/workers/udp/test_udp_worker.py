@@ -60,10 +60,10 @@ from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from proxy.sip.uri import parse_uri
 from proxy.storage.queries import QueryKind, QueryStatus, decode_storage_query
 from proxy.transaction.states import TransactionState
-from tests.scenarios.telephone import Telephone
-from tests.unit.workers.settings.test_reloadable import with_setting
-from tests.unit.workers.udp.test_resolver import DnsServer
-from tests.unit.workers.udp.test_whole_worker import Office
+from tests.support.calls.telephone import Telephone
+from tests.support.workers.changed_settings import with_setting
+from tests.support.workers.dns_server import DnsServer
+from tests.support.workers.udp_worker import Office
 from workers.control.commands import Commands
 from workers.runtime.child import Child
 from workers.runtime.gateways import gateway_snapshot_path

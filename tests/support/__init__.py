@@ -1,0 +1,1 @@
+"""Fixtures, fakes and builders that several test modules share."""

@@ -1,0 +1,87 @@
+"""A blind transfer in a simulated office, with the SDP of each party."""
+
+from __future__ import annotations
+
+from tests.support.b2bua.transferor_phone import SDP, Phone
+from tests.support.b2bua.transferred_dialog import transferred_call_key
+from tests.support.calls.policies import holds, renegotiates, with_registrar
+from tests.support.features.office import Office
+
+
+def build_sdp(port: int, codecs: str = "0 8", more: str = "", host: str = "198.51.100.7") -> str:
+    """Build an SDP body with one audio stream."""
+    lines = ["v=0", f"o=- 1 1 IN IP4 {host}", "s=-", f"c=IN IP4 {host}", "t=0 0"]
+    return "\r\n".join([*lines, f"m=audio {port} RTP/AVP {codecs}", *more.split(), ""])
+
+
+ASKS, HOLDS = with_registrar(renegotiates), with_registrar(holds)
+CARRIER = build_sdp(4000)
+THIRD = build_sdp(6000, "0", host="192.0.2.3")
+
+
+class BlindTransfer(Office):
+    """A blind transfer: a carrier calls 102, which transfers the call to 103."""
+
+    def __init__(self, folder, said: str = CARRIER, policy=None) -> None:
+        super().__init__(folder, "101", "102", "103", policy=policy)
+        self.third = self.phones["103"] = Phone("103", "192.0.2.3:5060")
+        self.second = self.phones["102"] = Phone("102", "192.0.2.2:5060")
+        self.carrier = self.phones["carrier"] = Phone("49301234567", "198.51.100.7:5060")
+        self.connect(said)
+        self.refer()
+        self.turn(1)
+        self.heard = {each.name: len(each.received) for each in self.phones.values()}
+
+    def connect(self, said: str) -> None:
+        """Set up the call from the carrier to 102."""
+        self.call(self.carrier, self.second, said, build_sdp(5000))
+
+    def call(self, caller, callee, offer: str, answer: str, **options: str) -> None:
+        """Set up an answered call from `caller` to `callee`."""
+        uri = callee.contact if callee is self.carrier else callee.aor
+        self.send(caller, caller.request("INVITE", uri, headers=SDP, body=offer, **options))
+        self.send(callee, callee.reply(200, "INVITE", headers=SDP, body=answer))
+        self.send(caller, caller.ack(caller.final_response()))
+
+    def refer(self) -> None:
+        """Send the REFER from 102."""
+        self.send(
+            self.second, self.second.in_dialog("REFER", headers="Refer-To: <sip:103@example.com>")
+        )
+
+    def answer(self, phone, text: str = "", status: int = 200) -> None:
+        """Respond to the last INVITE that `phone` received."""
+        self.send(phone, phone.reply(status, "INVITE", headers=SDP if text else "", body=text))
+        self.turn(1)
+
+    def news(self, phone) -> list[str]:
+        """Return the methods `phone` received since the last check, without retransmissions."""
+        heard = phone.received[self.heard[phone.name] :]
+        self.heard[phone.name] = len(phone.received)
+        return list({each.data: each.method for each in heard if each.is_request}.values())
+
+
+def assert_reconnected(office) -> None:
+    """Assert that the transferee is reconnected to the transferor."""
+    second, carrier = office.second, office.carrier
+    assert second.last("INVITE").body == b""
+    office.answer(second, build_sdp(5000))
+    assert carrier.last("INVITE").body.decode() == build_sdp(5000)
+    office.answer(carrier, CARRIER)
+    assert second.last("ACK").body.decode() == CARRIER
+
+
+def follow(office, asked) -> list[str]:
+    """Replace the worker and assert that the new one retransmits the pending INVITE to `asked`.
+
+    Return the methods of all requests that the new worker sends to that phone.
+    """
+    before = asked.last("INVITE")
+    office.news(asked)
+    office.world.start_worker()
+    office.world.joints.sender.run_due_actions(transferred_call_key(office))
+    office.hand_out(office.world.collect())
+    heard = office.news(asked)
+    assert heard[-1] == "INVITE"
+    assert asked.last("INVITE").branch == before.branch
+    return heard

@@ -1,0 +1,41 @@
+"""A parked call and its retrieval in a simulated office."""
+
+from __future__ import annotations
+
+from proxy.dialog.profiles import GATEWAY
+from tests.support.b2bua.blind_transfer import CARRIER, build_sdp
+from tests.support.b2bua.transferor_phone import SDP, Phone
+from tests.support.calls.policies import parks, with_registrar
+from tests.support.features.office import DeskPhone, Office
+
+POLICY = with_registrar(parks)
+OWN = build_sdp(5000, host="192.0.2.1")
+
+
+class ParkRetrieval(Office):
+    """A carrier's caller is parked in a slot, and 101 retrieves the call."""
+
+    def __init__(self, folder, said: str = CARRIER, own: str = OWN) -> None:
+        super().__init__(folder, "101", policy=POLICY)
+        self.desk = self.phones["101"] = Phone("101", "192.0.2.1:5060")
+        self.carrier = self.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
+        self.call(self.carrier, said)
+        ((key, _),) = self.world.dialog_table.scan(0, 9)[0]
+        # the call keeps counting against its gateway
+        assert self.world.joints.open(key).join_profile(GATEWAY, b"carrier", 0)
+        self.call(self.desk, own)
+
+    def call(self, phone, said: str) -> None:
+        """Call the parking slot from `phone`."""
+        self.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=said))
+        self.send(phone, phone.ack(phone.final_response()))
+        self.turn(1)
+
+    def answer(self, phone, text: str = "", status: int = 200) -> None:
+        """Respond to the last INVITE that `phone` received."""
+        self.send(phone, phone.reply(status, "INVITE", headers=SDP if text else "", body=text))
+        self.turn(1)
+
+    def asked(self, phone) -> list[str]:
+        """Return the methods of the requests that `phone` received, without retransmissions."""
+        return list({each.data: each.method for each in phone.received if each.is_request}.values())

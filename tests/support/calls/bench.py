@@ -1,0 +1,117 @@
+"""Shared helpers for routing tests: request builders and test nodes."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from proxy.api.request import Request
+from proxy.core.pending import Pending, PendingOperations
+from proxy.core.relay import Relay
+from proxy.dialog.decoded import DialogRecord, decode
+from proxy.limits.bounds import MAX_PENDING_LOOKUPS
+from proxy.limits.overload import INVITE, OPTIONS, OTHER, REFRESH, REGISTER, OverloadRules
+from proxy.registrar.lookup import Target, lookup
+from proxy.sip.message import Message, parse
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import World, address
+from workers.testing.policy_kit import PolicyKit
+
+CALLER = address("192.0.2.1:5060")
+
+
+def with_policy(folder: Path, body: str, more: str = "", **options: Any) -> PolicyKit:
+    """Return a `PolicyKit` whose `on_request` runs `body`; `more` is appended to the script."""
+    script = folder / "routing.py"
+    handler = textwrap.indent(textwrap.dedent(body).strip() + "\n", "    ")
+    imports = "from proxy.registrar.lookup import target_for\n"
+    script.write_text(f"{imports}async def on_request(request):\n{handler}{textwrap.dedent(more)}")
+    return PolicyKit(script, **options)
+
+
+def request(
+    method: str = "INVITE",
+    uri: str = "sip:bob@192.0.2.2",
+    headers: str = "",
+    vias: tuple[str, ...] = ("192.0.2.1;branch=z9hG4bKa",),
+    to_tag: str = "",
+    max_forwards: str = "70",
+) -> Message:
+    """Build a request from alice; `headers` holds header lines separated by |."""
+    lines = [f"{method} {uri} SIP/2.0"]
+    lines += [f"Via: SIP/2.0/UDP {via}" for via in vias]
+    lines += [
+        "From: <sip:alice@example.com>;tag=a",
+        "To: <sip:bob@example.com>" + (f";tag={to_tag}" if to_tag else ""),
+        "Call-ID: c1",
+        f"CSeq: 1 {method}",
+    ]
+    if max_forwards:
+        lines.append(f"Max-Forwards: {max_forwards}")
+    lines += [line for line in headers.split("|") if line]
+    return parse("\r\n".join([*lines, "Content-Length: 0", "", ""]).encode())
+
+
+def relay_of(world: World, message: Message, listener: int = 0) -> Relay:
+    """Return a `Relay` with its top Via already fixed, as the core does before forwarding."""
+    relay = Relay.__new__(Relay)
+    relay.begin(world.worker, message, CALLER, listener)
+    relay.fix_via()
+    return relay
+
+
+def world(folder: Path, *listeners: str) -> World:
+    """Create a test node with the given listeners, or with the default listener."""
+    for number in range(1000):
+        place = folder / f"node-{number}"
+        if not place.exists():
+            place.mkdir()
+            return World(place, listeners=listeners) if listeners else World(place)
+    raise AssertionError("too many nodes")
+
+
+def fill_pending_slots(pendings: PendingOperations) -> None:
+    """Fill all slots for suspended policies."""
+    while pendings.count < MAX_PENDING_LOOKUPS:
+        assert pendings.begin(Pending(), 300, 0)
+
+
+def registered(here: World, contact: str, source: str = "", path: str = "") -> Target:
+    """Register `contact` from `source` through `path`, and return the resulting target."""
+    phone = Telephone("bob", address(source or contact.partition("@")[2]))
+    headers = f"Supported: path|Path: {path}" if path else ""
+    here.deliver(phone.register(contact=f"<{contact}>", headers=headers), phone.at)
+    return lookup(here.location, b"bob@example.com", "INVITE", here.worker.wall)[0]
+
+
+KINDS = (OPTIONS, REGISTER, INVITE, OTHER, REFRESH)
+
+
+def press(world: World, refreshes: bool = True) -> None:
+    """Overload a node so that it sheds all new requests, and refreshes too if `refreshes`."""
+    shedder = world.worker.shedder
+    shedder.apply_settings(OverloadRules(target_delay=0.0))
+    # allows for the decay with an empty queue
+    shedder.pressure = (1.0 if refreshes else 0.5) / 0.93
+    for _ in range(100):
+        for kind in KINDS:
+            shedder.decide_admission(kind, 0xFFFFFFFF)
+        for _ in range(11):  # as much load as all other kinds together
+            shedder.decide_admission(REFRESH, 0xFFFFFFFF)
+    shedder.shed_count = 0
+    shedder.observe_delay(0.0, 0.0, world.now)
+    assert shedder.threshold(INVITE) == 65_536
+    assert shedder.threshold(REFRESH) == (65_536 if refreshes else 0)
+
+
+def raises(error: BaseException) -> Callable[[Request], object]:
+    def policy(request: Request) -> None:
+        raise error
+
+    return policy
+
+
+def records(table) -> list[DialogRecord]:  # type: ignore[no-untyped-def]
+    return [decode(*row) for row in table.scan(0, 99)[0]]

@@ -1,0 +1,569 @@
+"""Runs a text scenario: commands, each block followed by the datagrams that the proxy sent.
+
+    phone bob 192.0.2.2:5060
+    register bob
+    ----
+    bob <- 200 OK | Contact: <sip:bob@192.0.2.2:5060>;expires=3600
+
+A block has one command per line, `----`, the expected output, and an empty line. Lines starting
+with # are comments. `world [key=value …]` configures a non-default proxy and must come first:
+
+    listeners=A,B     its addresses (default 192.0.2.100:5060), each on a /24; A=C advertises C
+    streams=tcp:A     its stream listeners
+    policy=NAME       a policy from policies.py (default: conf/routing.py)
+    names=H:A+B,…     DNS records; with dns=waits, they resolve only on the `dns` command
+    capacity=N        the worker's transaction capacity
+    RULE=N            a registrar rule
+    dialogs=N         dialog capacity; further [dialog] settings are profiles=A,B no_value=C
+                      automatic=no when_full=refuse sharing_tag=T
+
+The other commands are:
+
+    phone NAME ADDRESS [user=] [to=]         a phone with AoR sip:USER@example.com that sends
+                                             to the listener `to`
+    registered NAME ADDRESS [user= to= q=]   a phone that has already registered
+    connect NAME                             close the phone's connection and open a new one
+    register NAME [expires= contact= …]      takes Telephone.request's options and contact=none
+    request NAME METHOD URI [key=value …]    out of dialog; headers="A: b|C: d" adds headers
+    dialog NAME METHOD [key=value …]         in the phone's dialog
+    invite NAME USER [key=value …]           INVITE sip:USER@example.com
+    reply NAME STATUS [METHOD] [key=value …] respond to the last such request (default INVITE)
+    ack NAME [tag=], bye NAME, cancel NAME   as in RFC 3261; tag= selects the 2xx
+    again NAME [KIND]                        retransmit the last datagram; KIND: INVITE, 486, …
+    send NAME                                send the message in the following lines
+    crlf NAME                                send a keepalive
+    wait SECONDS                             advance the time; output lines get timestamps
+    dns                                      let the resolver respond
+    down ADDRESS, up ADDRESS                 make sending to the address fail, or work again
+    show KIND…                               also print these headers from now on; `branch` is
+                                             the proxy's Via branch, numbered by appearance;
+                                             signatures are shown as #
+    forget                                   replace the worker, losing all transactions
+    shared                                   replicate the current dialogs to another node
+    elsewhere                                fail over to that node, which has nothing newer
+    count NAME…                              print statistics
+    calls                                    print the dialogs' states, legs and end reasons
+    records                                  print all dialog fields, times relative to the start
+    profile NAME [VALUE]                     print the size of a profile
+    sweep                                    run the timekeeper's once-per-second sweep
+    left                                     print remaining transactions, timers and transfers
+
+{branch} expands to the proxy's latest branch, and {cookie} and {did} to the parameters of its
+latest Record-Route. Write values with spaces as key="a b". Every sending command accepts
+source=ADDRESS to override the source and swap="REGEX -> TEXT" to edit the datagram first.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Callable
+from dataclasses import fields
+from functools import partial
+from pathlib import Path
+
+from proxy.constants import FIRST_STREAM_LISTENER, TCP
+from proxy.dialog.deadlines import may_be_removed
+from proxy.dialog.decoded import DialogRecord, Leg, decode
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import AT_DUE, AT_STATE
+from proxy.dialog.record import gauge_units
+from proxy.dialog.states import DialogState
+from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.tracker import DialogTracker
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.uac.dialog_requests import InDialogSender
+from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.flows import FlowTable, FlowTables
+from proxy.shm.named_values import decode_pairs
+from proxy.shm.words import get_u32
+from proxy.sip.address import Address, address_with_transport
+from proxy.sip.header_ids import RECORD_ROUTE, VIA
+from proxy.sip.message import Message
+from tests.support.calls import policies
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import Sent, World, address
+from workers.control.commands.dialog_base import mark_for_termination
+from workers.settings import storage as settings
+from workers.testing.fake_worker import WALL_MS
+
+COOKIE = re.compile(rb";k=([0-9a-f]+)")
+DID = re.compile(rb";did=([0-9a-f.]+)")
+OUR_BRANCH = re.compile(rb"branch=(z9hG4bK[0-9a-f]{32})\b")
+SIGNED = re.compile(rb"(;k=|;tag=)[0-9a-f]{16}\b")
+LISTENERS = "192.0.2.100:5060"
+OMITTED_FIELDS = {"key", "tag", "version", "did_number", "branch", "caller", "callees", "media"}
+# fields with name/value pairs
+LISTS = {"topology_hiding", "bridge", "parked", "transfer", "timers"}
+UNREADABLE = {b"refer", b"source"}  # a whole message, and a sockaddr
+
+
+class CollectingSweep(DialogSweep):
+    """A timekeeper sweep that collects due dialogs for the worker instead of handling them."""
+
+    def __init__(self, tracker: DialogTracker) -> None:
+        super().__init__(tracker)
+        self.due_keys: list[bytes] = []
+
+    def on_live_dialog_due(self, dialog: Dialog) -> None:
+        self.due_keys.append(dialog.key)
+
+    def on_ended_dialog_due(self, dialog: Dialog) -> None:
+        store = self.tracker.store
+        if may_be_removed(dialog.record(), store.wall, store.rules.intervals):
+            super().on_ended_dialog_due(dialog)
+        else:
+            self.due_keys.append(dialog.key)
+
+
+class Flow:
+    """The interpreter state of one scenario."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._world: World | None = None
+        self.page: ClusterPage | None = None
+        self.phones: dict[str, Telephone] = {}
+        self.listener_of: dict[str, int] = {}
+        self.connections: FlowTable | None = None
+        self.shown: list[bytes] = []
+        self.branches: dict[bytes, int] = {}
+        self.text = ""
+        self.made = {"{branch}": "", "{cookie}": "", "{did}": ""}
+        self.known_elsewhere: list[tuple[bytes, bytes]] = []
+        self.verbs: dict[str, Callable[..., list[str]]] = {
+            "world": self.make_world,
+            "phone": self.phone,
+            "registered": self.registered,
+            "connect": self.connect,
+            "register": self.register,
+            "request": self.request,
+            "dialog": self.dialog,
+            "invite": self.invite,
+            "reply": self.reply,
+            "ack": self.ack,
+            "bye": self.bye,
+            "cancel": self.cancel,
+            "again": self.again,
+            "send": self.send,
+            "crlf": self.crlf,
+            "wait": self.wait,
+            "dns": self.dns,
+            "down": self.down,
+            "up": self.up,
+            "show": self.show,
+            "forget": self.forget,
+            "shared": self.share,
+            "elsewhere": self.move,
+            "count": self.count,
+            "left": self.left,
+            "calls": self.calls,
+            "records": self.records,
+            "profile": self.profile,
+            "tag": self.tag,
+            "sweep": self.sweep,
+            "end": self.end,
+        }
+
+    @property
+    def world(self) -> World:
+        if self._world is None:
+            self.make_world()
+        assert self._world is not None
+        return self._world
+
+    def run(self, block: list[str]) -> list[str]:
+        """Run a block of commands and return the output. The lines after `send` are its message."""
+        printed = []
+        while block:
+            command, *block = block
+            if command.startswith("send "):
+                self.text = self.filled_in("\r\n".join([*block, "", ""]))
+                block = []
+            printed += perform(self.verbs, self.filled_in(command))
+        return printed
+
+    def filled_in(self, line: str) -> str:
+        for name, value in self.made.items():
+            line = line.replace(name, value)
+        return line
+
+    def remember(self, message: Message) -> None:
+        """Store the message's branch, cookie and dialog ID for later placeholders."""
+        if message.is_request:
+            self.made["{branch}"] = message.branch.decode()
+        cookie = COOKIE.search(message.header(RECORD_ROUTE) or b"")
+        if cookie:
+            self.made["{cookie}"] = cookie[1].decode()
+        did = DID.search(message.header(RECORD_ROUTE) or b"")
+        if did:
+            self.made["{did}"] = did[1].decode()
+
+    def deliver(self, phone: Telephone, data: bytes, source: str = "", swap: str = "") -> list[str]:
+        if swap:
+            old, _, new = swap.partition(" -> ")
+            data, times = re.subn(old.encode(), new.replace("|", "\r\n").encode(), data, count=1)
+            assert times == 1, swap
+        at = address(source) if source else phone.at
+        return self.describe(self.world.deliver(data, at, self.listener_of[phone.name]))
+
+    def describe(self, sent: list[Sent], timed: bool = False) -> list[str]:
+        lines = []
+        several = len(self.world.listeners) > 1
+        for one in sent:
+            phone = next((p for p in self.phones.values() if p.at == one.to), None)
+            self.remember(one.message)
+            if phone is not None:
+                phone.received.append(one.message)
+            who = phone.name if phone else one.to.hostport.decode()
+            when = f"{one.at - self.world.started:7.3f} " if timed else ""
+            by = ""
+            if several:
+                by = f" from {self.world.listeners[one.listener].hostport.decode()}"
+            lines.append(f"{when}{who} <- {self.summary(one)}{by}")
+        return lines
+
+    def summary(self, one: Sent) -> str:
+        """Summarise a message: its start line, per-hop details and any selected headers."""
+        message = one.message
+        if not message.is_request:
+            text = f"{message.status} {message.reason.decode()} ({message.cseq_method})"
+        else:
+            routed = " rr" if message.has(RECORD_ROUTE) else ""
+            vias = len(message.values(VIA))
+            mf = message.max_forwards
+            text = f"{message.method} {message.request_uri.decode()} [vias {vias}, mf {mf}{routed}]"
+        for name in self.shown:
+            if name == b"branch":
+                if message.is_request:
+                    text += f" | branch #{self.number(message.branch)}"
+                continue
+            for value in message.named(name):
+                text += f" | {name.decode()}: {self.plain(value)}"
+        return text
+
+    def number(self, branch: bytes) -> int:
+        """Return the sequence number of one of the proxy's branches, in order of appearance."""
+        return self.branches.setdefault(branch, len(self.branches) + 1)
+
+    def plain(self, value: bytes) -> str:
+        """Return a header value with the proxy's branches numbered and its signatures masked."""
+        value = OUR_BRANCH.sub(lambda found: b"branch=#%d" % self.number(found[1]), value)
+        return SIGNED.sub(rb"\1#", value).decode()
+
+    # -- setup --------------------------------------------------------------------------------
+
+    def make_world(self, **options: str) -> list[str]:
+        listeners = tuple(options.pop("listeners", LISTENERS).split(","))
+        streams = tuple(options.pop("streams", "").split())
+        named = options.pop("policy", "")
+        policy = policies.with_registrar(getattr(policies, named)) if named else None
+        names: dict[bytes, tuple[Address, ...]] = {}
+        for entry in options.pop("names", "").split(","):
+            host, _, addresses = entry.partition(":")
+            if host:
+                names[host.encode()] = tuple(address(one) for one in addresses.split("+"))
+        capacity = int(options.pop("capacity", "1000"))
+        dialogs = dialog_settings(options)
+        if dialogs is not None and dialogs.sharing_tag:
+            self.page = ClusterPage.create(None, 1, (dialogs.sharing_tag,))
+        waits = options.pop("dns", "") == "waits"
+        rules = {name: int(value) for name, value in options.items()}
+        self._world = World(
+            self.folder,
+            listeners=listeners,
+            streams=streams,
+            policy=policy,
+            capacity=capacity,
+            names=names,
+            dialogs=dialogs,
+            cluster=self.page,
+            **rules,
+        )
+        self._world.dns_waits = waits
+        return []
+
+    def phone(self, name: str, at: str, user: str = "", to: str = "") -> list[str]:
+        phone = self.phones[name] = Telephone(name, address(at), user)
+        listeners = self.world.listeners
+        if to:
+            self.listener_of[name] = listeners.index(address(to))
+        else:
+            fitting = [one.is_v6 == phone.at.is_v6 for one in listeners]
+            self.listener_of[name] = fitting.index(True)
+        return []
+
+    def registered(
+        self, name: str, at: str, user: str = "", to: str = "", q: str = "", headers: str = ""
+    ) -> list[str]:
+        self.phone(name, at, user, to)
+        contact = f"<{self.phones[name].contact}>" + (f";q={q}" if q else "")
+        output = self.register(name, contact=contact, headers=headers)
+        assert output
+        assert output[0].startswith(f"{name} <- 200 "), output
+        return []
+
+    def connect(self, name: str) -> list[str]:
+        phone, place = self.phones[name], [*self.phones].index(name) + 1
+        if self.connections is None:
+            self.connections = FlowTable.create(0, 7)
+            self.connections.reset()
+        if phone.at.flow:
+            self.connections.close(place)
+        at = address(phone.address)
+        flow = self.connections.open(place, FIRST_STREAM_LISTENER, TCP, False, 0, at.sockaddr)
+        phone.at, self.listener_of[name] = (
+            address_with_transport(at, TCP, flow),
+            FIRST_STREAM_LISTENER,
+        )
+        self.world.worker.flows = FlowTables([self.connections])
+        return []
+
+    def wait(self, seconds: str) -> list[str]:
+        return self.describe(self.world.wait(float(seconds)), timed=True)
+
+    def dns(self) -> list[str]:
+        self.world.answer_dns()
+        return self.describe(self.world.collect())
+
+    def down(self, at: str) -> list[str]:
+        self.world.unreachable.add(address(at))
+        return []
+
+    def up(self, at: str) -> list[str]:
+        self.world.unreachable.discard(address(at))
+        return []
+
+    def show(self, *names: str) -> list[str]:
+        self.shown = [name.encode() for name in names]
+        return []
+
+    def forget(self) -> list[str]:
+        self.world.start_worker()
+        return []
+
+    def share(self) -> list[str]:
+        self.known_elsewhere = self.world.dialog_table.scan(0, 1000)[0]
+        return []
+
+    def move(self) -> list[str]:
+        """Fail over to another node, whose dialog table is the snapshot taken by `share`."""
+        table = self.world.dialog_table
+        for key, _ in table.scan(0, 1000)[0]:
+            _, stamp = table.read_with_stamp(key)
+            assert table.commit(key, stamp, None, 0, 0)
+        for key, payload in self.known_elsewhere:
+            units = gauge_units(payload[AT_STATE])
+            assert table.commit(key, 0, payload, get_u32(payload, AT_DUE), units)
+        self.world.node += 1
+        self.world.start_worker()
+        return []
+
+    def count(self, *names: str) -> list[str]:
+        return [f"{name} {self.world.count(name)}" for name in names]
+
+    def left(self) -> list[str]:
+        servers, clients, timers = self.world.remaining_state()
+        calls = self.world.worker.features.get(CallTracker)
+        joints = None if calls is None else calls.bridges
+        kept = (
+            []
+            if joints is None
+            else [joints.transfers, joints.offer_requests, joints.loopback.handlers]
+        )
+        moving = sum(map(len, kept))
+        more = f", calls being moved {moving}" if moving else ""
+        return [f"servers {servers}, clients {clients}, timers {timers}{more}"]
+
+    def calls(self) -> list[str]:
+        """Return one line per tracked dialog, followed by the gauges."""
+        lines = []
+        for key, payload in self.world.dialog_table.scan(0, 1000)[0]:
+            record = decode(key, payload)
+            line = f"{record.call_id.decode()} {DialogState(record.state).name}"
+            if record.state == DialogState.DELETED:
+                line += f" ({record.end_reason_text} {record.end_code})"
+            for leg in record.callees:
+                line += f" | {leg.tag.decode()} {DialogState(leg.state).name}"
+            lines.append(line)
+        early, active = self.world.dialog_table.gauges()
+        return [*sorted(lines), f"early {early}, active {active}"]
+
+    def records(self) -> list[str]:
+        """Return the non-empty fields of every dialog, except random or hashed ones."""
+        began = WALL_MS + round((self.world.started - 1000) * 1000)
+        lines = []
+        for key, payload in self.world.dialog_table.scan(0, 1000)[0]:
+            record = decode(key, payload)
+            lines.append(f"{record.call_id.decode()}: {format_fields(record, began)}")
+            for leg in (record.caller, *record.callees):
+                lines.append(
+                    f"{record.call_id.decode()} {leg.tag.decode()}: {format_fields(leg, began)}"
+                )
+        return sorted(lines)
+
+    def profile(self, name: str, value: str = "") -> list[str]:
+        tracker = self.world.worker.dialogs
+        assert tracker is not None
+        size = tracker.store.profiles.size(name.encode(), value.encode(), tracker.store.wall)
+        return [f"{name} {value}".rstrip() + f": {size}"]
+
+    def tag(self, name: str, state: str) -> list[str]:
+        """Set the state of a sharing tag, as the clusterer would."""
+        assert self.page is not None
+        self.page.set_tag(name.encode(), self.page.tag_epoch(name.encode()) + 1, state == "active")
+        return []
+
+    def sweep(self) -> list[str]:
+        """Run the timekeeper's once-per-second sweep and the worker's follow-up actions."""
+        assert self.world.worker.dialogs is not None
+        sweep = CollectingSweep(self.world.worker.dialogs)
+        due = sweep.sweep()
+        agent = InDialogSender(self.world.worker, self.world.worker.dialogs)
+        for key in sweep.due_keys:
+            agent.run_due_actions(key)
+        removed = sweep.sweep_profiles()
+        return [f"due {due}, members removed {removed}", *self.describe(self.world.collect())]
+
+    def end(self, call_id: str) -> list[str]:
+        """Mark a call as ended by an operator, without notifying the worker yet."""
+        tracker = self.world.worker.dialogs
+        assert tracker is not None
+        for key, _ in self.world.dialog_table.scan(0, 1000)[0]:
+            if key.startswith(call_id.encode() + b"\0"):
+                dialog = tracker.get_dialog(key)
+                assert dialog is not None
+                dialog.edit_record(partial(mark_for_termination, now=tracker.store.wall))
+        return []
+
+    # -- messages from phones -----------------------------------------------------------------
+
+    def register(self, name: str, source: str = "", swap: str = "", **options: str) -> list[str]:
+        phone = self.phones[name]
+        return self.deliver(phone, phone.register(**options), source, swap)
+
+    def request(
+        self, name: str, method: str, uri: str, source: str = "", swap: str = "", **options: str
+    ) -> list[str]:
+        phone = self.phones[name]
+        return self.deliver(phone, phone.request(method, uri, **options), source, swap)
+
+    def dialog(
+        self, name: str, method: str, source: str = "", swap: str = "", **options: str
+    ) -> list[str]:
+        phone = self.phones[name]
+        return self.deliver(phone, phone.in_dialog(method, **options), source, swap)
+
+    def invite(self, name: str, user: str, **options: str) -> list[str]:
+        return self.request(name, "INVITE", f"sip:{user}@example.com", **options)
+
+    def reply(
+        self,
+        name: str,
+        status: str,
+        method: str = "INVITE",
+        source: str = "",
+        swap: str = "",
+        **options: str,
+    ) -> list[str]:
+        phone = self.phones[name]
+        return self.deliver(phone, phone.reply(int(status), method, **options), source, swap)
+
+    def ack(self, name: str, tag: str = "", source: str = "", swap: str = "") -> list[str]:
+        phone = self.phones[name]
+        return self.deliver(phone, phone.ack(phone.final_response(tag)), source, swap)
+
+    def bye(self, name: str) -> list[str]:
+        return self.dialog(name, "BYE")
+
+    def cancel(self, name: str, source: str = "", swap: str = "") -> list[str]:
+        phone = self.phones[name]
+        return self.deliver(phone, phone.cancel(), source, swap)
+
+    def again(self, name: str, kind: str = "", source: str = "", swap: str = "") -> list[str]:
+        phone = self.phones[name]
+        return self.deliver(phone, phone.sent_before(kind), source, swap)
+
+    def send(self, name: str, source: str = "") -> list[str]:
+        return self.deliver(self.phones[name], self.text.encode(), source)
+
+    def crlf(self, name: str) -> list[str]:
+        return self.deliver(self.phones[name], b"\r\n\r\n")
+
+
+def format_fields(part: DialogRecord | Leg, began_ms: int) -> str:
+    """Format the non-empty fields of a dialog record or leg."""
+    words = []
+    for each in fields(part):
+        value = getattr(part, each.name)
+        if not value or each.name in OMITTED_FIELDS:
+            continue
+        if each.name.endswith("_ms"):
+            value = (value - began_ms) / 1000
+        elif each.name in ("timeout_at", "next_check_at"):
+            value -= began_ms // 1000
+        elif each.name in LISTS:
+            found = [(name, text) for name, text in decode_pairs(value) if name not in UNREADABLE]
+            value = " ".join(f"{readable(name)}={readable(text)}" for name, text in found)
+            value = f"({value})"
+        elif isinstance(value, bytes):
+            value = readable(value)
+        words.append(f"{each.name.removesuffix('_ms')}={value}")
+    return " ".join(words)
+
+
+def readable(text: bytes) -> str:
+    """Format a record's bytes on one line, with signatures masked."""
+    text = SIGNED.sub(rb"\1#", text)
+    return "".join(chr(each) if 32 <= each < 127 else f"\\{each:x}" for each in text)
+
+
+def dialog_settings(options: dict[str, str]) -> settings.DialogSettings | None:
+    """Build the `[dialog]` settings from the options of the `world` command."""
+    listed = {
+        setting: tuple(filter(None, options.pop(name, "").split(",")))
+        for name, setting in (("profiles", "profiles"), ("no_value", "profiles_no_value"))
+    }
+    given = {name: options.pop(name) for name in ("when_full", "sharing_tag") if name in options}
+    automatic = options.pop("automatic", "yes") == "yes"
+    if "dialogs" not in options:
+        return None
+    capacity = int(options.pop("dialogs"))
+    return settings.DialogSettings.model_validate(
+        {"enabled": True, "capacity": capacity, "automatic": automatic, **listed, **given}
+    )
+
+
+def perform(verbs: dict[str, Callable[..., list[str]]], command: str) -> list[str]:
+    """Run one command by its verb and return its output."""
+    verb, *words = shlex.split(command)
+    options = dict(word.split("=", 1) for word in words if is_option(word))
+    return verbs[verb](*(word for word in words if not is_option(word)), **options)
+
+
+def is_option(word: str) -> bool:
+    """Return True if a word is key=value. URIs with parameters do not count."""
+    key, equals, _ = word.partition("=")
+    return bool(equals) and key.replace("_", "").isalpha()
+
+
+def play(path: Path, flow: Flow) -> str:
+    """Run a scenario file and return its text with the actual output filled in."""
+    out: list[str] = []
+    block: list[str] = []
+    expected = False
+    for line in path.read_text().splitlines():
+        if expected:
+            expected = line != ""
+            if not expected:
+                out.append("")
+        elif line == "----":
+            out.append(line)
+            out += flow.run(block)
+            block = []
+            expected = True
+        else:
+            out.append(line)
+            if line and not line.startswith("#"):
+                block.append(line)
+    return "\n".join(out).rstrip("\n") + "\n"

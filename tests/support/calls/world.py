@@ -1,0 +1,38 @@
+"""A proxy core without sockets and with a test-controlled clock."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from proxy.api.request import Policy
+from workers.settings.policy_script import RoutingScript, load_policy
+from workers.testing.fake_worker import SECRET, WALL_MS, FakeWorker, Sent, address
+
+__all__ = ["SECRET", "WALL_MS", "Sent", "World", "address", "policy_from"]
+
+DEFAULT_POLICY = Path(__file__).resolve().parents[3] / "conf" / "routing.py"
+
+
+def policy_from(path: Path) -> Policy:
+    """Load a script and return its `on_request`."""
+    return load_policy(path).on_request
+
+
+def script_of(policy: Policy, on_reply: Any = None) -> RoutingScript:
+    """Build a `RoutingScript` from a policy's module, ignoring other functions' topology hiding."""
+    functions = (policy, *getattr(policy, "__globals__", {}).values())
+    codes = [getattr(each, "__code__", None) for each in functions]
+    named = frozenset(name for code in codes for name in getattr(code, "co_names", ()))
+    return RoutingScript(policy, on_reply, used_names=named - {"hide", "stand_between"})
+
+
+class World(FakeWorker):
+    """A fake worker that runs a policy function from the tests, or the shipped policy."""
+
+    def __init__(
+        self, folder: Path, policy: Policy | RoutingScript | None = None, **options: Any
+    ) -> None:
+        if not isinstance(policy, RoutingScript):
+            policy = script_of(policy) if policy else load_policy(DEFAULT_POLICY)
+        super().__init__(folder, policy, **options)

@@ -1,0 +1,42 @@
+"""Sample messages of the cluster protocol."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from proxy.cluster.digests import BUCKETS
+from proxy.cluster.messages import (
+    Ack,
+    ClusterHeartbeat,
+    CountsReport,
+    Hello,
+    SnapshotEnd,
+    SyncAck,
+    SyncRequest,
+    Welcome,
+)
+from proxy.cluster.quota_division import ChannelDemand
+from proxy.cluster.quota_messages import (
+    GatewayQuotaReport,
+    QuotaAssignment,
+    QuotaAssignmentMessage,
+    QuotaReportMessage,
+)
+
+BEAT = ClusterHeartbeat(
+    17, 11, 2**64 - 1, 5, True, False, 2, True, ((2, True), (3, False)), (("vip", 1 << 60, 3),)
+)
+MESSAGES: list[Any] = [
+    Hello(1, 2, 3, 4, (1, 2), b"mark of a secret"),
+    Welcome(9, 10, True),
+    Ack(7, 32, True, False),
+    SyncRequest(4, bytes(range(256)) * (8 * BUCKETS // 256)),
+    SnapshotEnd(1, 2, 2**64 - 1),
+    SyncAck(1, True),
+    BEAT,
+    CountsReport(((1, b"trunk", 3), (2, b"", 2**40))),
+    QuotaReportMessage(
+        1, 2**60, 3, 2, (GatewayQuotaReport(b"north", 4, 30, ChannelDemand(15, 14, 2), 1),)
+    ),
+    QuotaAssignmentMessage(3, (QuotaAssignment(b"north", 5, 16), QuotaAssignment(b"south", 1, 0))),
+]

@@ -1,0 +1,24 @@
+"""A fake kernel address watch for tests with a virtual IP."""
+
+from __future__ import annotations
+
+import ipaddress
+from typing import Any
+
+VIP = ipaddress.ip_address("192.0.2.10")
+
+
+class Kernel:
+    """Fake address watch whose local addresses are set by the test."""
+
+    def __init__(self) -> None:
+        self.here: set[Any] = set()
+        self.is_complete = True
+        self.fd = 99
+        self.table = self
+
+    def has(self, address: object) -> bool:
+        return address in self.here
+
+    def read(self) -> None:
+        pass

@@ -1,0 +1,23 @@
+"""Runs a converted script in a `PolicyKit`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.support.convert.conversion import convert_text, lint_errors
+from workers.policy_kit import PolicyKit
+
+USERS = {"alice": "secret"}
+GATEWAY = {"members": {"a": {"uri": "sip:192.0.2.7"}}}
+
+
+def converted_kit(folder: Path, text: str, **given: object) -> PolicyKit:
+    """Return a `PolicyKit` that runs the converted script."""
+    convert_text(folder, text, "kamailio.cfg")
+    assert lint_errors(folder) == []
+    return PolicyKit(settings=folder / "sipherd.toml", users=USERS, **given)  # type: ignore[arg-type]
+
+
+def call(kit: PolicyKit, uri: str, **given: object) -> str:
+    """Send an INVITE and return the forwarded request or the response, as text."""
+    return str(kit.request("INVITE", uri, **given)[-1])  # type: ignore[arg-type]

@@ -1,0 +1,193 @@
+"""A fake media relay that responds like rtpengine and records the commands it receives."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.bencode import bencode_dumps, bencode_loads
+from proxy.features.media.hooks import install_media
+from proxy.features.media.relays import MediaRelayClient
+from proxy.gateways.gateway import Gateway, GatewayEntry
+from proxy.shm.gateway_table import GatewayTable
+from proxy.sip.message import Message
+from proxy.sip.sdp import extract_sdp
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import Sent, World, address
+from workers.settings.storage import DialogSettings
+
+PORT = re.compile(rb"m=(?:audio|image) (\d+)")
+HELD = b"a=inactive"
+
+
+def sdp(port: int, more: str = "") -> str:
+    head = "v=0\r\no=- 1 1 IN IP4 10.0.0.1\r\ns=-\r\nc=IN IP4 10.0.0.1\r\nt=0 0\r\n"
+    return f"{head}m=audio {port} RTP/AVP 0\r\n{more}"
+
+
+def port_in(message: Message) -> int:
+    found = PORT.search(extract_sdp(message))
+    return int(found[1]) if found else 0
+
+
+class FakeEngine:
+    """A fake rtpengine that adds 10000 to SDP ports and logs one line per command in `told`."""
+
+    def __init__(self, name: str, world: World) -> None:
+        self.name = name
+        self.world = world
+        self.told: list[str] = []
+        self.commands: list[dict] = []
+        self.end: dict = {}  # extra fields in the result of a delete command
+        self.calls: set[bytes] = set()
+        self.silent = False
+        self.failure = b""
+        self.plays = True
+        self.says: Any = None  # if set, the result of every command
+        self.waits = False
+        self.waiting: list[bytes] = []
+
+    def send(self, datagram: bytes) -> None:
+        if self.silent:
+            self.told.append("?")
+            return
+        self.waiting.append(datagram)
+        if not self.waits:
+            self.answer()
+
+    def answer(self) -> None:
+        """Respond to all queued commands."""
+        waiting, self.waiting = self.waiting, []
+        for datagram in waiting:
+            cookie, _, body = datagram.partition(b" ")
+            said = self.heard(bencode_loads(body)) if self.says is None else self.says
+            self.world.worker.features[MediaAnchor].engines.on_datagram(
+                cookie + b" " + bencode_dumps(said)
+            )
+
+    def heard(self, command: dict) -> dict:
+        self.commands.append(command)
+        kind, call = command[b"command"].decode(), command.get(b"call-id", b"")
+        text = command.get(b"sdp", b"")
+        port = PORT.search(text)
+        tags = [command[name].decode() for name in (b"from-tag", b"to-tag") if name in command]
+        self.told.append(" ".join([kind, *tags, *([port[1].decode()] if port else [])]))
+        if kind == "ping":
+            return {"result": "pong"}
+        if self.failure:
+            return {"result": "error", "error-reason": self.failure}
+        if kind == "delete":
+            self.calls.discard(call)
+            return {"result": "ok", **self.end}
+        if kind.endswith(" media"):
+            return {"result": "ok"} if self.plays else {"result": "error", "error-reason": "none"}
+        self.calls.add(call)
+        assert port is not None
+        moved = text.replace(b" %b " % port[1], b" %d " % (int(port[1]) + 10_000))
+        files = {"recordings": ["/rec/1.pcap"]} if b"record-call" in command else {}
+        return {"result": "ok", "sdp": moved.replace(b"10.0.0.1", b"192.0.2.200"), **files}
+
+    def said(self) -> list[str]:
+        """Return and clear the log of received commands."""
+        told, self.told = self.told, []
+        return told
+
+
+class Engines:
+    """The fake media relays of a test node, which outlive worker restarts."""
+
+    def __init__(self, world: World, number: int = 1, music: str = "") -> None:
+        self.world, self.music = world, music
+        self.table = GatewayTable.create(None, 16)
+        self.engines = [FakeEngine(f"192.0.2.{200 + n}:2223", world) for n in range(number)]
+        self.start_worker()
+
+    def restart(self) -> None:
+        """Simulate a worker crash and start a replacement."""
+        self.world.start_worker()
+        self.start_worker()
+
+    def start_worker(self) -> None:
+        """Connect the current worker to the fake media relays."""
+        by_name = {each.name: each for each in self.engines}
+        worker = self.world.worker
+        engines = MediaRelayClient(
+            worker, self.table, lambda name, data: by_name[name].send(data), "t"
+        )
+        rows = {name: self.table.claim_row(name.encode(), 1) for name in by_name}
+        engines.set_relays(
+            {0: [Gateway(GatewayEntry(name, ""), row) for name, row in rows.items()]}
+        )
+        install_media(worker, MediaAnchor(worker, engines))
+        worker.features[MediaAnchor].music = self.music
+
+    @property
+    def engine(self) -> FakeEngine:
+        return self.engines[0]
+
+
+class Stage(Engines):
+    """A proxy that anchors the media of every call, with its media relays and phones."""
+
+    def __init__(
+        self, folder: Path, policy: object = None, engines: int = 1, **options: Any
+    ) -> None:
+        settings = DialogSettings(enabled=True)
+        super().__init__(World(folder, policy or anchored, dialogs=settings, **options), engines)
+        self.phones: dict[str, Telephone] = {}
+
+    def phone(self, name: str, host: int | str) -> Telephone:
+        at = f"192.0.2.{host}:5060" if isinstance(host, int) else host
+        phone = self.phones[name] = Telephone(name, address(at))
+        self.send(phone, phone.register())
+        return phone
+
+    def send(self, phone: Telephone, data: bytes) -> list[Sent]:
+        return self.take(self.world.deliver(data, phone.at))
+
+    def take(self, sent: list[Sent]) -> list[Sent]:
+        """Deliver the sent messages to the phones and return them."""
+        for one in sent:
+            for phone in self.phones.values():
+                if phone.at == one.to:
+                    phone.received.append(one.message)
+        return sent
+
+    def wait(self, seconds: float) -> list[Sent]:
+        return self.take(self.world.wait(seconds))
+
+
+def anchoring(*words: Any, **wishes: Any) -> Callable[..., Any]:
+    """Return a policy that calls `anchor_media` with these arguments for every call."""
+
+    async def policy(request) -> None:
+        if request.method == "REGISTER":
+            request.save()
+        elif request.in_dialog:
+            request.relay()
+        else:
+            assert request.anchor_media(*words, **wishes)
+            request.relay(request.lookup())
+
+    return policy
+
+
+async def anchored(request) -> None:
+    await anchoring()(request)
+
+
+async def transferring(request) -> None:
+    """Anchor the media of every call, and handle REFER as a transfer."""
+    call = await request.transfer() if request.method == "REFER" else request
+    if call is not None:
+        await anchored(call)
+
+
+async def anchored_b2bua(request) -> None:
+    """Anchor the media of every call, in B2BUA mode."""
+    if request.method == "INVITE" and not request.in_dialog:
+        request.stand_between()
+    await anchored(request)

@@ -1,0 +1,180 @@
+"""A simulated office without sockets: phones that call each other and have BLF keys."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any, ClassVar
+
+from proxy.features.blf.notify import NotifySender
+from proxy.features.uac.dialog_requests import InDialogSender
+from proxy.registrar.expire import standalone_horizon
+from proxy.shm.change_reader import ChangeReader
+from proxy.shm.changes import ChangeRing
+from proxy.shm.table_ids import DIALOGS, LOCATION, SUBSCRIPTIONS
+from proxy.sip.header_ids import CONTACT, EVENT, SUBSCRIPTION_STATE
+from proxy.sip.headers import parse_contacts
+from proxy.sip.message import Message
+from proxy.subscriptions.notification import Notification
+from proxy.subscriptions.notifier import Notifier
+from proxy.subscriptions.subscriptions import watched_aor
+from proxy.subscriptions.user_calls import UserCalls
+from tests.support.calls.telephone import Telephone
+from tests.support.calls.world import Sent, World, address
+from workers.settings.storage import DialogSettings
+
+STATE = re.compile(rb"<state>(\w+)</state>")
+PRESENCE = re.compile(r"<basic>(\w+)</basic>|<note>([^<]+)</note>")
+VERSION = re.compile(rb' version="(\d+)"')
+
+
+class DeskPhone(Telephone):
+    """A phone with BLF keys that is as strict as real desk phones.
+
+    It responds to each NOTIFY. It fails the test on a CSeq or version lower than the last (Polycom
+    ignores those) and on a body without `<dialog>` (Yealink and Aastra cannot handle that).
+    """
+
+    def __init__(self, name: str, at: str) -> None:
+        super().__init__(name, address(at))
+        self.lamps: dict[str, str] = {}
+        self.heard: dict[bytes, tuple[int, int]] = {}
+        self.subscriptions: dict[str, Message] = {}  # the 200 to the SUBSCRIBE, by watched user
+        self.status = 200  # response status for a NOTIFY; 0 means no response
+        self.notified: list[Message] = []
+
+    def notify(self, message: Message) -> None:
+        if (message.header(EVENT) or b"").startswith(b"presence"):
+            assert b"<presence " in message.body
+            found = PRESENCE.findall(message.body.decode())
+            self.lamps[user_in(message.from_uri)] = ", ".join(map("".join, found))
+            return
+        body = message.body
+        states, version = STATE.findall(body), VERSION.search(body)
+        assert len(states) == 1, "one <dialog>, always"
+        assert version is not None
+        assert message.header(EVENT) == b"dialog"
+        number, last = (message.cseq, int(version[1])), self.heard.get(message.call_id, (0, 0))
+        assert number >= last, "this one would be ignored"
+        if number == last:  # retransmission
+            return
+        self.heard[message.call_id] = number
+        self.notified.append(message)
+        user = user_in(message.from_uri)
+        over = (message.header(SUBSCRIPTION_STATE) or b"").startswith(b"terminated")
+        self.lamps[user] = "off" if over else states[0].decode()
+
+
+def user_in(uri: bytes) -> str:
+    """Return the user part of a URI."""
+    return uri.decode().removeprefix("sip:").partition("@")[0]
+
+
+class Office:
+    """One node with the default policy, and a notifier process that the test steps manually."""
+
+    last: ClassVar[Office | None] = None  # the most recently created instance
+
+    def __init__(
+        self, folder: Path, *names: str, shows_callers: bool = False, **options: Any
+    ) -> None:
+        Office.last = self
+        self.shows_callers = shows_callers
+        options.setdefault("dialogs", DialogSettings(enabled=True, capacity=100))
+        self.world = World(folder, **options)
+        self.phones = {
+            name: DeskPhone(name, f"192.0.2.{n}:5060") for n, name in enumerate(names, 1)
+        }
+        for phone in self.phones.values():
+            self.send(phone, phone.register())
+        ring = ChangeRing.create(None, 4_096)
+        self.world.dialog_table.enable_change_log(ring, DIALOGS)
+        self.world.watchers.enable_change_log(ring, SUBSCRIPTIONS)
+        self.world.location.enable_change_log(ring, LOCATION)
+        self.reader = ChangeReader(ring)
+        self.start_notifier()
+
+    def start_notifier(self) -> None:
+        """Start a new notifier with empty state."""
+        worker = self.world.worker
+        assert worker.dialogs is not None
+        domains = worker.registrar.rules.domains
+        calls = UserCalls(self.world.dialog_table, self.world.location, domains)
+        horizon = lambda wall: standalone_horizon(1, wall)  # noqa: E731
+        self.acts, self.works = True, True
+        self.notifying = NotifySender(worker, worker.dialogs.subscriptions)
+        ways = (lambda _: self.acts, self.tell, self.ask, horizon)
+        self.notifier = Notifier(
+            worker.dialogs.subscriptions, calls, *ways, shows_callers=self.shows_callers
+        )
+        for key, payload in self.world.dialog_table.scan(0, 1_000)[0]:
+            self.notifier.on_call_change(calls.update_call(key, payload), self.world.now)
+        for key, _ in self.world.watchers.scan(0, 1_000)[0]:
+            self.notifier.on_user_scanned(watched_aor(key), self.world.now, worker.wall)
+
+    def tell(self, notice: Notification) -> bool:
+        if self.works:
+            self.notifying.send(notice.encode())
+        return self.works
+
+    def ask(self, key: bytes) -> bool:
+        worker = self.world.worker
+        assert worker.dialogs is not None
+        if self.works:
+            InDialogSender(worker, worker.dialogs).probe_dialog(key)
+        return self.works
+
+    def send(self, phone: Telephone, data: bytes) -> list[Message]:
+        """Send a datagram from `phone` and return the messages that it receives as a result."""
+        before = len(phone.received)
+        self.hand_out(self.world.deliver(data, phone.at))
+        return phone.received[before:]
+
+    def hand_out(self, sent: list[Sent]) -> None:
+        for one in sent:
+            for phone in self.phones.values():
+                if phone.at == one.to:
+                    phone.received.append(one.message)
+                    if one.message.method == "NOTIFY" and one.message.is_request:
+                        phone.notify(one.message)
+                        if phone.status:
+                            self.send(phone, phone.reply(phone.status, "NOTIFY"))
+
+    def turn(self, seconds: float = 0.0) -> None:
+        """Advance time by `seconds` while running the notifier's loop."""
+        step = 0.1 if seconds <= 2 else 0.5
+        for _ in range(max(1, round(seconds / step))):
+            self.hand_out(self.world.wait(min(step, seconds)))
+            now = self.world.now
+            for change in self.reader.read_changes(1_000, round(now * 1_000)):
+                if change.table == DIALOGS:
+                    payload = self.world.dialog_table.read(change.key)
+                    self.notifier.on_call_change(
+                        self.notifier.calls.update_call(change.key, payload), now
+                    )
+                elif change.table == LOCATION:
+                    self.notifier.on_registration_change(change.key, now, self.world.worker.wall)
+                else:
+                    self.notifier.on_subscription_change(watched_aor(change.key), now)
+            self.notifier.tick(now, self.world.worker.wall_ms)
+            self.hand_out(self.world.collect())
+
+    def subscribe(
+        self, watcher: str, user: str, expires: int = 1_800, event: str = "dialog", **options: str
+    ) -> Message:
+        """Subscribe to `user`, or refresh the subscription, and return the response."""
+        phone = self.phones[watcher]
+        lines = f"Event: {event}|Expires: {expires}|{options.pop('headers', '')}"
+        known = phone.subscriptions.get(user)
+        uri = f"sip:{user}@example.com"
+        if known is not None:
+            uri = parse_contacts(known.headers(CONTACT))[0].uri.decode()
+            options |= {
+                "from": f"<{phone.aor}>;tag={known.from_tag.decode()}",
+                "to": f"<sip:{user}@example.com>;tag={known.to_tag.decode()}",
+                "call_id": known.call_id.decode(),
+            }
+        answer = self.send(phone, phone.request("SUBSCRIBE", uri, headers=lines, **options))[-1]
+        if answer.status == 200:
+            phone.subscriptions[user] = answer
+        return answer

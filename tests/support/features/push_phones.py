@@ -1,0 +1,101 @@
+"""A test node with a mobile phone that is woken by push notifications."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+from proxy.constants import FIRST_STREAM_LISTENER, TCP
+from proxy.core.local_names import ServerIdentity
+from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookupClient
+from proxy.features.push.wake_up import PushNotifier
+from proxy.features.stored_requests.request_store import RequestStore
+from proxy.registrar.push import PushRules
+from proxy.registrar.rules import RegistrarRules
+from proxy.shm.flows import FlowTable, FlowTables
+from proxy.shm.location_table import LocationTable
+from proxy.sip.address import Address, address_with_transport
+from workers.testing.fake_worker import Sent, address
+from workers.testing.policy_kit import PolicyKit
+
+POLICY = Path(__file__).resolve().parents[3] / "conf" / "routing.py"
+TOKEN = ";pn-provider=apns;pn-param=TEAM.org.example.voip;pn-prid=00fc13ad"
+
+
+class Phones:
+    """A proxy with one mobile phone that connects and disconnects over TCP, and UDP desk phones."""
+
+    def __init__(self, folder: Path, rows: int = 100, policy: Path = POLICY) -> None:
+        self.kit = PolicyKit(policy)
+        self.kit.web.answers[PUSH_URL] = (200, b"")
+        self.table = LocationTable.create(str(folder / "waking.table"), rows)
+        self.open = FlowTable.create(0, 7)
+        self.open.reset()
+        self.slot = 0
+        self.way: Address | None = None
+        self.prepare(os.getpid())
+
+    def prepare(self, process: int) -> None:
+        """Set up the worker's listeners, flows, stored requests and push support."""
+        worker = self.kit.world.worker
+        here = address("192.0.2.100:5060")
+        worker.identity = ServerIdentity(
+            [here], (b"example.com",), (address_with_transport(here, TCP),)
+        )
+        worker.registrar.rules = RegistrarRules(
+            [b"example.com"], push=PushRules((b"apns",), 604_800), expires_jitter=0.0
+        )
+        worker.flows = FlowTables([self.open])
+        worker.features[HttpLookupClient] = self.kit.web
+        worker.features[RequestStore] = RequestStore(worker, self.table, process)
+        worker.features[PushNotifier] = PushNotifier(worker, worker.features.get(RequestStore))
+
+    def register(
+        self, token: str = TOKEN, port: int = 0, connects: bool = True, outbound: str = ""
+    ) -> None:
+        """Connect the mobile phone from a new port and register it."""
+        self.slot += 1
+        if connects:
+            place = address(f"203.0.113.9:{40_000 + self.slot}")
+            flow = self.open.open(self.slot, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr)
+            self.way = address_with_transport(place, TCP, flow)
+        text = f"""
+            REGISTER sip:example.com SIP/2.0
+            Via: SIP/2.0/TCP 10.0.0.7:5060;branch=z9hG4bK-r{self.slot}
+            Max-Forwards: 70
+            From: <sip:bob@example.com>;tag=r
+            To: <sip:bob@example.com>
+            Call-ID: registration
+            CSeq: {self.slot} REGISTER
+            Contact: <sip:bob@10.0.0.7:{port or 5060 + self.slot};transport=tcp{token}>{outbound}
+            Supported: outbound
+            Expires: 604800
+            Content-Length: 0
+            """
+        data = "\r\n".join(line.strip() for line in text.strip().splitlines()) + "\r\n\r\n"
+        (answer,) = self.kit.world.deliver(data.encode(), self.way, FIRST_STREAM_LISTENER)
+        assert answer.message.status == 200
+
+    def sleep(self) -> None:
+        """Close the mobile phone's connection."""
+        self.open.close(self.slot)
+
+    @property
+    def waiting(self) -> int:
+        """The number of stored requests that are waiting for a phone."""
+        return len(self.kit.world.worker.features[RequestStore].rows())
+
+    @property
+    def pushes(self) -> list[dict[str, str]]:
+        """The payloads sent to the push service."""
+        return [json.loads(body or b"") for url, body in self.kit.web.asked if url == PUSH_URL]
+
+    def goes_to_phone(self, sent: list[Sent]) -> Sent:
+        """Return the only message in `sent` that went to the mobile phone's current connection."""
+        (one,) = [each for each in sent if each.to == self.way]
+        return one
+
+
+def statuses(sent: list[Sent]) -> list[int]:
+    return [each.message.status for each in sent if not each.message.is_request]

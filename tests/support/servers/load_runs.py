@@ -1,0 +1,28 @@
+"""Runs a load test as a subprocess and returns its report."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from typing import Any
+
+from loadtests.nodes.servers import ROOT, json_line
+
+PATIENCE_S = 600  # a safety timeout, not a performance target
+
+
+def run(script: str, *options: object) -> dict[str, Any]:
+    """Run a load test, assert that it passes, and return its report."""
+    done = subprocess.run(
+        [sys.executable, "-m", f"loadtests.{script}", *map(str, options)],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
+        check=False,
+    )
+    assert "{" in done.stdout, f"{script}: {done.stdout}\n{done.stderr[-4000:]}"
+    report: dict[str, Any] = json_line(done.stdout)
+    assert done.returncode == 0, json.dumps(report, indent=1) + done.stderr[-2000:]
+    return report

@@ -1,0 +1,108 @@
+"""A real server on a free port, and helpers to talk to it."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Self
+
+import workers
+from loadtests.machine.processes import alive as is_alive  # noqa: F401
+from loadtests.nodes.servers import NO_LOAD_SHEDDING, wait_for
+from loadtests.nodes.warm_start import PATIENCE_S, START_S, WarmServer, starter  # noqa: F401
+
+HERE = Path(__file__).parent
+SOURCES = Path(workers.__file__).parent.parent
+
+
+class Server(WarmServer):
+    """A server process tree whose workers can be replaced with stubs from `echo_server`."""
+
+    def __init__(
+        self, folder: Path, settings: str = "", worker: str = "echo", policy: str = ""
+    ) -> None:
+        if policy:
+            settings += '\n[routing]\nscript = "policy.py"\n'
+            (folder / "policy.py").write_text(policy)
+        super().__init__(folder, settings)
+        self.worker = worker
+        self.program = SOURCES  # the source directory to run
+
+    def launch(self) -> Self:
+        self.log_path.touch()
+        words = [str(HERE / "echo_server.py"), str(self.file), self.worker]
+        environment = {**os.environ, "PYTHONPATH": str(self.program)}
+        if self.program == SOURCES:
+            self.process = starter().start(words, self.log_path, environment)
+            return self
+        with self.log_path.open("ab") as log:
+            self.process = subprocess.Popen([sys.executable, *words], stderr=log, env=environment)
+        return self
+
+    def children(self) -> dict[str, int]:
+        """Return the PIDs of the child processes by title."""
+        return {row["Type"]: row["PID"] for row in self.ctl("ps")["Processes"][1:]}
+
+    def workers(self) -> list[int]:
+        """Return the PIDs of the three workers, waiting until none is being replaced."""
+
+        def found() -> list[int]:
+            return [pid for title, pid in sorted(self.children().items()) if "worker" in title]
+
+        return list(wait_for(lambda: pids if len(pids := found()) == 3 else None))
+
+    def client(self) -> socket.socket:
+        client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        client.connect(("127.0.0.1", self.port))
+        client.settimeout(PATIENCE_S)
+        return client
+
+    def client_of(self, pid: int) -> socket.socket:
+        """Return a client socket whose datagrams reach worker `pid`."""
+        for _ in range(200):
+            client = self.client()
+            if ask_pid(client) == pid:
+                return client
+            client.close()
+        raise AssertionError(f"no client reaches {pid}")
+
+
+Make = Callable[..., Server]
+
+
+def ask_pid(client: socket.socket, what: bytes = b"pid") -> int:
+    client.send(what)
+    return int(client.recv(100))
+
+
+# Without PATIENT, a request that waits half a second on a busy machine is dropped.
+SETTINGS = f"""
+[node]
+runtime_dir = "var"
+[listen]
+udp = ["127.0.0.1:PORT"]
+receive_buffer = 65536
+[workers]
+udp = 3
+hang_seconds = 10
+drain_seconds = 5
+grace_seconds = 5
+inbox_bytes = 262144
+[location]
+capacity = 1000
+{NO_LOAD_SHEDDING}[log]
+level = "debug"
+"""
+# Short timeouts, for tests in which a worker hangs or ignores the request to stop.
+SHORT_TIMEOUT_SETTINGS = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 1").replace(
+    "grace_seconds = 5", "grace_seconds = 1"
+)
+
+
+def value(server, table, key):
+    rows = server.ctl("table_list", table)["Records"]
+    return {row["key"]: row["value"] for row in rows}.get(key)

@@ -1,0 +1,121 @@
+"""Servers that are set up as in the provider guide."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+
+from tests.support.servers.process_harness import SOURCES, START_S
+
+PAGE = (SOURCES / "docs" / "provider.md").read_text()
+ADDRESSES = {
+    "192.0.2.10": "127.0.1.10",
+    "192.0.2.11": "127.0.1.11",
+    "203.0.113.1": "127.0.2.1",
+    "203.0.113.2": "127.0.2.2",
+    "192.0.2.20": "127.0.2.3",
+}
+NORTH, SOUTH, VOICEMAIL = "127.0.2.1", "127.0.2.2", "127.0.2.3"
+# Stubs for programs that would change the machine.
+PROGRAMS = {
+    "apt-get": "",
+    "package": "",
+    "chown": "",
+    "runuser": 'shift 3; exec "$@"',  # -u sipherd --
+    # HOST:FILES DIRECTORY; also rewrites /var in the files to this machine's
+    "scp": 'file=${1#*:} there=${ROOT%/*}/${1%%:*}; cp "$there"${file#"$ROOT"} "$2"\n'
+    'sed -i "s|$there/|$ROOT/|" "$2"/*.toml',
+    "sipherd": '[[ $1 == keygen ]] || set -- "$@" -c "$ETC/sipherd/sipherd.toml"\n'
+    f'PYTHONPATH={SOURCES} exec {sys.executable} -m workers "$@"',
+    "systemctl": '[[ $* != "enable sipherd" && $* != *keepalived ]] || exit 0\n'
+    "[[ ! -e $ROOT/log ]] || sipherd stop &>/dev/null\n"
+    'touch "$ROOT/log"; runs() { grep -c " running " "$ROOT/log"; }; before=$(runs)\n'
+    'sipherd run &>>"$ROOT/log" </dev/null &\n'
+    # cheaper to poll than `sipherd health`
+    "while (($(runs) == before)); do kill -0 $! || exit 1; sleep 0.1; done\n"
+    "while sipherd health >/dev/null; (($? == 1)); do kill -0 $! || exit 1; done",
+}
+
+
+class Machine:
+    """One server from the guide, simulated in a directory."""
+
+    def __init__(self, folder: Path, address: str, port: int) -> None:
+        self.folder = folder
+        self.address = address
+        self.port = port
+        self.place = SOURCES  # the reader's current directory
+        for name in (
+            "bin",
+            "etc/sipherd",
+            "etc/keepalived",
+            "opt/sipherd/share",
+            "var/lib/sipherd",
+        ):
+            (folder / name).mkdir(parents=True)
+        (folder / "opt/sipherd/share/sipherd").symlink_to(SOURCES / "conf" / "failover")
+        for name, text in PROGRAMS.items():
+            program = folder / "bin" / name
+            program.write_text(f"#!/bin/bash\n{text}\n")
+            program.chmod(0o755)
+
+    def localize(self, text: str) -> str:
+        """Rewrite the guide's paths, addresses and ports for this machine."""
+        text = re.sub(r"(?<![\w.])/(etc|opt|usr|var)/", rf"{self.folder}/\1/", text)
+        text = text.replace("./package", "package").replace("192.0.2.100", self.address)
+        text = re.sub(r"sip:(203\.0\.113\.\d|192\.0\.2\.20)", rf"sip:\1:{self.port}", text)
+        for written, ours in ADDRESSES.items():
+            text = re.sub(rf"{re.escape(written)}(?!\d)", ours, text)
+        for number, written in enumerate(("5060", "5061", "5555")):
+            text = text.replace(f":{written}", f":{self.port + number}")
+        return text
+
+    def run(self, commands: str) -> str:
+        """Run shell commands from the guide and return their output."""
+        environment = {
+            **os.environ,
+            "PATH": f"{self.folder}/bin:{os.environ['PATH']}",
+            "ROOT": str(self.folder),
+            "BIN": f"{self.folder}/bin",
+            "ETC": f"{self.folder}/etc",
+        }
+        words = ["bash", "-e", "-c", f"{self.localize(commands)}\npwd >$ROOT/place"]
+        done = subprocess.run(
+            words,
+            cwd=self.place,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=3 * START_S,
+            check=False,
+        )
+        log = self.folder / "log"
+        assert done.returncode == 0, (done.stdout, done.stderr, log.exists() and log.read_text())
+        self.place = Path((self.folder / "place").read_text().strip())
+        return done.stdout
+
+    def follow(self, *titles: str) -> None:
+        """Write the files and run the commands of these sections."""
+        for title in titles:
+            for name, text, commands in parts(title):
+                if name:
+                    (self.place / name).write_text(self.localize(text))
+                else:
+                    self.run(commands)
+
+
+def parts(title: str) -> Iterator[tuple[str, str, str]]:
+    """Yield (name, text, commands) for each file or command block of a section."""
+    section = re.search(rf"^## {title}\n(.*?)(?=^## |\Z)", PAGE, re.MULTILINE | re.DOTALL)
+    assert section, title
+    found = re.finditer(
+        r"^`([\w.]+)`:\n\n```\w+\n(.*?)^```|((?:^ {4}[^\n]*\n)+)",
+        section[1],
+        re.MULTILINE | re.DOTALL,
+    )
+    return ((each[1], each[2], textwrap.dedent(each[3] or "")) for each in found)

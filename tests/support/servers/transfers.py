@@ -1,0 +1,61 @@
+"""Steps of a call transfer against a running server, and access to its CDRs."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from loadtests.nodes.servers import Sipherd, wait_until
+from loadtests.phones.party import Party
+from loadtests.phones.phone import Phone
+from loadtests.phones.wire import Dialog, Packet
+from tests.support.servers.rtp import RtpEndpoint
+from workers.control.commands.b2b import BRIDGED
+
+
+def records(server: Sipherd) -> list[dict[str, Any]]:
+    """Return the CDRs, ordered by start time."""
+    path = server.directory / "calls.json"
+    lines = path.read_text().splitlines() if path.exists() else []
+    return sorted(map(json.loads, lines), key=lambda call: call["start"])
+
+
+def expect_history(server: Sipherd, about: str, words: str) -> None:
+    """Wait for text in the history, which is updated after the CDR is written."""
+
+    def told() -> str:
+        return "\n".join(each["event"] for each in server.ctl("history", about=about)["events"])
+
+    assert wait_until(lambda: words in told(), 20, 0.1), told()
+
+
+def expect_bridged(server: Sipherd, party: Party) -> None:
+    """Wait until the transfer to a party is complete, including the transferor's BYE."""
+
+    def states() -> list[int]:
+        found = server.ctl("b2b_list")["Tuples"]
+        return [each["state"] for each in found if party.user in str(each["BRIDGE_ENTITIES"])]
+
+    assert wait_until(lambda: states() == [BRIDGED], 20, 0.1), states()
+
+
+def learn(ear: RtpEndpoint, message: Packet) -> None:
+    """Update the remote media address if the message has an SDP body."""
+    if message.body:
+        ear.set_remote_from_sdp(message)
+
+
+def refer(phone: Phone, call: Dialog, to: str) -> None:
+    """Send a REFER for the remote party and acknowledge the first NOTIFY."""
+    extra = f"Contact: {phone.contact}\r\nRefer-To: <sip:{to}>\r\n"
+    phone.send(call.request(phone, "REFER", extra=extra, via=phone.via()))
+    phone.expect(202, "REFER")
+    phone.respond(phone.expect(method="NOTIFY"), 200, "OK")
+
+
+def answer_reinvite(phone: Phone, ear: RtpEndpoint) -> None:
+    """Expect a re-INVITE and answer it."""
+    asked = phone.expect(method="INVITE")
+    learn(ear, asked)
+    phone.respond(asked, 200, "OK", body=ear.sdp)
+    learn(ear, phone.expect(method="ACK"))

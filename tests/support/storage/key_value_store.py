@@ -1,0 +1,123 @@
+"""A fake key-value store with a primary and a lagging replica."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Sequence
+
+from proxy.registrar.binding import Binding, encode
+from tests.support.storage.sharing import LOG
+from workers.storage.documents import document_version, encode_document, read_document_version
+from workers.storage.record_store import ChangeFeedBatch, DocumentReplacement, RecordStore
+
+ALICE = b"alice@example.com"
+
+
+class Contents:
+    """The data of one store server; a copy of it is a replica."""
+
+    def __init__(self, other: Contents | None = None) -> None:
+        self.documents = {} if other is None else dict(other.documents)
+        self.written = [] if other is None else list(other.written)
+        self.life = str(random.random())
+
+
+class Server:
+    """A fake store: the current primary and a lagging replica."""
+
+    def __init__(self) -> None:
+        self.serving = Contents()
+        self.replica = Contents()
+
+    def replicate(self) -> None:
+        self.replica = Contents(self.serving)
+
+    def fail_over(self) -> None:
+        self.serving = Contents(self.replica)
+
+
+class MemoryStore(RecordStore):
+    """One node's connection to the fake store."""
+
+    errors = (ConnectionError,)
+
+    def __init__(self, server: Server) -> None:
+        super().__init__("redis://memory", LOG)
+        self.server = server
+        self.is_cut = False
+        self.loses_answers = False
+        self.has_news = True  # False if the change log has lost entries
+        self.most_news = 1_000
+        self.told: Contents | None = None
+
+    def is_available(self) -> bool:
+        return True
+
+    def connect(self) -> str:
+        self.told = self.server.serving
+        self.contents()
+        return self.told.life
+
+    def disconnect(self) -> None:
+        self.told = None
+
+    def contents(self) -> Contents:
+        if self.is_cut or self.told is not self.server.serving:
+            raise ConnectionError("cut off")
+        return self.server.serving
+
+    def compare_and_set(self, changes: Sequence[DocumentReplacement]) -> dict[bytes, bytes]:
+        held, others = self.contents(), {}
+        for aor, before, document in changes:
+            found = held.documents.get(aor, b"")
+            if read_document_version(found) == before:
+                held.documents[aor] = document.text
+                held.written.append((aor, document.version))
+            else:
+                others[aor] = found
+        if self.loses_answers:
+            self.loses_answers = False
+            raise ConnectionError("no answer")
+        return others
+
+    def read_documents(self, aors: Sequence[bytes]) -> list[bytes]:
+        return [self.contents().documents.get(aor, b"") for aor in aors]
+
+    def scan_aors(self, cursor: str) -> tuple[list[bytes], str]:
+        keys, start = sorted(self.contents().documents), int(cursor or 0)
+        return keys[start : start + 2], str(start + 2) if start + 2 < len(keys) else ""
+
+    def feed_position(self) -> str:
+        return str(len(self.contents().written))
+
+    def last_write_time(self) -> int:
+        return len(self.contents().written)
+
+    def read_feed(self, place: str) -> ChangeFeedBatch:
+        written = self.contents().written[: int(place) + self.most_news]
+        news = dict(written[int(place) :]) if self.has_news else {}
+        return ChangeFeedBatch(news, str(len(written)), self.has_news)
+
+    @classmethod
+    def check_server(cls, url: str) -> list[str]:
+        return []
+
+    def probe(self) -> str:
+        return ""
+
+
+def contact(name: bytes, age_s: int, left_s: int, flags: int = 0) -> Binding:
+    """Return a binding that another node changed `age_s` seconds ago."""
+    made, now = Binding(b"sip:%b@192.0.2.7" % name, b"1"), int(time.time())
+    made.version, made.origin, made.flags = (now - age_s) * 65_536_000, 2, flags
+    made.modified, made.expires = now - age_s, now + left_s
+    return made
+
+
+def put(server: Server, *bindings: Binding, key: bytes = ALICE) -> None:
+    """Write a document to the store as another node would."""
+    record = encode([*bindings])
+    document = encode_document(record, document_version(record), 7_200)
+    server.serving.documents[key] = document.text
+    server.serving.written.append((key, document.version))

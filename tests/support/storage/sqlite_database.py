@@ -1,0 +1,55 @@
+"""SQLite databases, bindings and connection faults for tests of the storage process."""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from contextlib import closing
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from sqlalchemy.exc import DBAPIError
+
+from proxy.registrar.binding import Binding
+from workers.storage.mirror import SqlMirror
+from workers.storage.setup import create_tables
+
+LOST, DEADLOCK, SLOW, UNCLEAR = 2006, 1213, 1317, 1792
+
+
+def lose_connection(_: Any) -> None:
+    raise DBAPIError("COMMIT", {}, Exception(LOST, "words"))
+
+
+NOW = int(time.time())
+
+
+def phone(contact: bytes, flow: int = 0) -> Binding:
+    made = Binding(contact, b"call", 1)
+    made.expires, made.modified, made.origin = NOW + 3_600, NOW, 7
+    if flow:
+        made.instance, made.reg_id = b"<urn:uuid:1>", flow
+    return made
+
+
+def execute(mirror: SqlMirror, statement: str) -> list[Any]:
+    """Run `statement` as another database client and return the first result column."""
+    with closing(sqlite3.connect(str(mirror.database.url.database))) as plain, plain:
+        return [row[0] for row in plain.execute(statement)]
+
+
+def look_again(mirror: SqlMirror) -> None:
+    mirror.start_rescan()
+    while mirror.continue_rescan():
+        pass
+    mirror.flush()
+
+
+@cache
+def empty_database() -> bytes:
+    """Return the contents of an SQLite file with empty tables."""
+    with TemporaryDirectory() as folder:
+        create_tables(f"sqlite:///{folder}/empty.db")
+        return Path(folder, "empty.db").read_bytes()

@@ -1,0 +1,190 @@
+"""A standalone streams event loop, with real sockets and fake workers."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+from proxy.constants import FIRST_STREAM_LISTENER, INTERNAL_LISTENER, TCP
+from proxy.limits import measures
+from proxy.shm.flows import FlowTable
+from proxy.shm.inbox import Inbox
+from proxy.shm.process_table import ProcessTable
+from proxy.shm.shards import ShardTable
+from proxy.sip.address import Address, address_from_sockaddr
+from proxy.streams.admission import ConnectionAdmission, StreamLimits
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.mailbox import Mailbox
+from workers.settings.certificates import TlsContexts
+from workers.settings.streams import StreamSettings, TlsSettings
+from workers.settings.value_types import Endpoint
+from workers.streams.event_loop import StreamLoop
+from workers.streams.handshake import Handshaker
+from workers.streams.socket_calls import wait_epoll
+from workers.streams.worker_dispatch import WorkerDispatcher
+from workers.system.stream_listeners import StreamListener, open_socket
+
+REQUEST = (
+    b"OPTIONS sip:example.com SIP/2.0\r\nVia: SIP/2.0/TCP 192.0.2.9;branch=z9hG4bK%d\r\n"
+    b"Call-ID: %d\r\nCSeq: 1 OPTIONS\r\nContent-Length: 0\r\n\r\n"
+)
+ANSWER = (
+    b"SIP/2.0 200 OK\r\nVia: SIP/2.0/TCP 192.0.2.9;branch=z9hG4bK%d;received=127.0.0.1\r\n"
+    b"Call-ID: %d\r\nCSeq: 1 OPTIONS\r\nContent-Length: 0\r\n\r\n"
+)
+
+UNSENT = bytes([InternalMessage.UNSENT])
+
+
+class QuietLog:
+    """A logger that prints nothing and collects warnings in `warnings`."""
+
+    def __init__(self) -> None:
+        self.warnings: list[tuple[str, dict[str, Any]]] = []
+
+    def debug(self, event: str, **details: Any) -> None:
+        pass
+
+    info = error = debug
+
+    def warning(self, event: str, **details: Any) -> None:
+        self.warnings.append((event, details))
+
+
+class Counted:
+    """Fake counters backed by a dict."""
+
+    def __init__(self) -> None:
+        self.values: dict[int, int] = {}
+
+    def add(self, counter: int, n: int = 1) -> None:
+        self.values[counter] = self.values.get(counter, 0) + n
+
+    def set(self, counter: int, n: int) -> None:
+        self.values[counter] = n
+
+
+class Workers:
+    """Fake workers that record the messages and unsent notices in the last inbox."""
+
+    def __init__(self, count: int = 1) -> None:
+        self.inboxes = [Inbox.create() for _ in range(count)]
+        self.inbox = self.inboxes[-1]
+        self.heard: list[tuple[Address, bytes]] = []
+        self.ways: list[tuple[int, int]] = []  # listener and arrival time of each message
+        self.returned: list[bytes] = []
+        self.eventfd = os.eventfd(0, os.EFD_NONBLOCK)
+        tables = SimpleNamespace(
+            places=None,
+            inboxes=self.inboxes,
+            shards=ShardTable.create(None, count),
+            slots=ProcessTable.create(None, 1, measures.TOTAL_COLUMNS),
+        )
+        eventfds = [-1] * (count - 1) + [self.eventfd]
+        child = SimpleNamespace(tables=tables, slot=0, inbox_eventfds=eventfds)
+        self.delivery = WorkerDispatcher(child)
+
+    def listen(self) -> None:
+        for listener, sockaddr, received_ns, data in self.inbox.pop_batch(1_000):
+            if listener == INTERNAL_LISTENER:
+                self.returned.append(data.removeprefix(UNSENT))
+            else:
+                self.heard.append((address_from_sockaddr(sockaddr), data))
+                self.ways.append((listener, received_ns))
+
+    @property
+    def messages(self) -> list[tuple[Address, bytes]]:
+        self.listen()
+        return self.heard
+
+    @property
+    def unsent(self) -> list[bytes]:
+        self.listen()
+        return self.returned
+
+
+class Harness:
+    """A streams event loop that listens on one address and is stepped manually."""
+
+    def __init__(
+        self,
+        transport: int = TCP,
+        tls: TlsSettings | None = None,
+        host: str = "127.0.0.1",
+        workers: int = 1,
+        **settings: Any,
+    ) -> None:
+        self.settings = values = StreamSettings(**settings)
+        self.workers = Workers(workers)
+        self.counters = Counted()
+        self.flows = FlowTable.create(0, 7)
+        self.flows.reset()
+        self.mailbox = Mailbox.open(1 << 20)
+        sock = open_socket(transport, Endpoint(host, 0))
+        self.port = sock.getsockname()[1]
+        listener = StreamListener(FIRST_STREAM_LISTENER, transport, Endpoint(host, self.port), sock)
+        bounds = StreamLimits(
+            values.connections,
+            values.per_source,
+            values.handshakes,
+            lambda source: False,
+            1 << 20,
+            values.unsent_bytes,
+            600.0,
+            213.0,
+        )
+        self.log = QuietLog()
+        self.loop = StreamLoop(
+            self.flows,
+            self.mailbox,
+            self.workers.delivery,
+            (listener,),
+            ConnectionAdmission(bounds),
+            Handshaker(values, None if tls is None else TlsContexts(tls)),
+            self.counters,
+            self.log,
+        )
+        self.events: list[int] = []
+
+    def run_iterations(self, count: int = 4) -> None:
+        """Run `count` iterations of the event loop."""
+        for _ in range(count):
+            self.loop.run_iteration(self.events)
+            self.events = wait_epoll(self.loop.poll_fd, 0.01)
+
+    def call(self) -> socket.socket:
+        """Connect a client socket and let the loop accept it."""
+        phone = socket.create_connection(("127.0.0.1", self.port))
+        phone.settimeout(5)
+        self.run_iterations()
+        return phone
+
+    def send(self, to: Address, data: bytes) -> None:
+        """Queue `data` for sending, as a worker would."""
+        self.mailbox.inbox.push(FIRST_STREAM_LISTENER, to.sockaddr, 0, data)
+
+    def close(self) -> None:
+        for connection in list(self.loop.connections.values()):
+            self.loop.close(connection, "the test is over")
+        for listener in self.loop.listeners.values():
+            listener.sock.close()
+        self.loop.poller.close()
+        os.close(self.workers.eventfd)
+
+
+@contextlib.contextmanager
+def harness(**settings: Any) -> Iterator[Harness]:
+    made = Harness(**settings)
+    try:
+        yield made
+    finally:
+        made.close()
+
+
+def from_ring(address: Address) -> Address:
+    """Return the address as it is rebuilt after passing through a ring."""
+    return address_from_sockaddr(address.sockaddr)

@@ -1,0 +1,21 @@
+"""Configurations with one changed setting, and an idle event loop."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from workers.settings.sections import Config
+
+IDLE: Any = SimpleNamespace(  # a loop that reads nothing
+    set_flood_guard=lambda guard: None,
+    dispatch=SimpleNamespace(owns=lambda call_id: True),
+    sockets=[SimpleNamespace(siblings=None)],
+)
+
+
+def with_setting(config: Config, section: str, name: str, value: object) -> Config:
+    """Return a copy of `config` with one setting changed."""
+    settings = getattr(config, section)
+    changed = type(settings).model_validate({**settings.model_dump(exclude_none=True), name: value})
+    return config.model_copy(update={section: changed})

@@ -1,0 +1,103 @@
+"""Fixtures for a child without a process, and checks of descriptors and permissions."""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from workers.runtime.child import Child
+from workers.runtime.log_levels import LogLevels
+from workers.runtime.logs import Log, LogStyle
+from workers.runtime.revision import RevisionBoard
+from workers.settings.sections import Config
+from workers.tables.shared_files import open_tables
+
+
+class Lines(list[str]):
+    """Log sink that collects the lines in a list."""
+
+    def take(self, line: bytes) -> bool:
+        self.append(line.decode())
+        return True
+
+
+def is_readable(fd: int | socket.socket, within_ms: int = 0) -> bool:
+    poll = select.poll()  # select() cannot handle descriptors above 1,023
+    poll.register(fd, select.POLLIN)
+    return bool(poll.poll(within_ms))
+
+
+@contextmanager
+def without_root_privileges() -> Iterator[None]:
+    """Run the block as an unprivileged user if the tests run as root."""
+    before = os.geteuid()
+    os.seteuid(before or 65_534)
+    try:
+        yield
+    finally:
+        os.seteuid(before)
+
+
+@pytest.fixture
+def lines() -> Lines:
+    return Lines()
+
+
+@pytest.fixture
+def log(lines: Lines) -> Iterator[Log]:
+    levels = LogLevels("debug")
+    yield Log(LogStyle("test", 0, False), levels, lines.take)
+    os.close(levels.fd)
+
+
+@pytest.fixture
+def child(config: Config, log: Log) -> Iterator[Child]:
+    page, board = LogLevels(), RevisionBoard()
+    bell = os.eventfd(0, os.EFD_NONBLOCK)
+    tables = open_tables(config, log)
+    tables.slots.claim_row(0, os.getpid(), "supervisor", 1_000)
+    tables.slots.claim_row(3, 4_242, "udp worker 1", 1_001)
+    yield Child(
+        ready=lambda: None,
+        config=config,
+        role="control",
+        index=0,
+        first=True,
+        predecessors={},
+        slot=2,
+        sockets=[],
+        neighbours=[],
+        listeners=[],
+        inbox_eventfds=[-1 for _ in tables.inboxes],  # no worker needs a wakeup
+        wakeup_fd=bell,
+        tables=tables,
+        stop_fd=-1,
+        parent_fd=-1,
+        secret=b"s" * 32,
+        log=log,
+        log_levels=page,
+        revision_board=board,
+        previous_heartbeat_at=0.0,
+        script=b"",
+        streams=None,
+        clusterer=None,
+    )
+    tables.close(clean=True)
+    for fd in (page.fd, board.fd, bell):
+        os.close(fd)
+
+
+@pytest.fixture
+def tokyo(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Set the time zone to UTC+9, without daylight saving time."""
+    monkeypatch.setenv("TZ", "JST-9")
+    time.tzset()
+    yield
+    monkeypatch.undo()
+    time.tzset()

@@ -1,0 +1,26 @@
+"""Loads configuration text and returns the settings or the errors."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from proxy.errors import ConfigError
+from workers.settings.file import load
+from workers.settings.sections import Config
+
+
+def mistakes(tmp_path: Path, text: str) -> list[str]:
+    file = tmp_path / "s.toml"
+    file.write_text(text)
+    with pytest.raises(ConfigError) as caught:
+        load(file)
+    assert all(each.startswith(f"{file}:") and each.endswith(".") for each in caught.value.errors)
+    return [each.removeprefix(f"{file}:").removesuffix(".") for each in caught.value.errors]
+
+
+def loaded(tmp_path: Path, text: str) -> Config:
+    file = tmp_path / "s.toml"
+    file.write_text(text)
+    return load(file)

@@ -1,0 +1,14 @@
+"""Creates a log whose lines a test can read."""
+
+from __future__ import annotations
+
+from workers.runtime.log_levels import LogLevels
+from workers.runtime.logs import Log, LogStyle
+
+
+def log(lines: list[bytes], *, level: str = "info", json: bool = False) -> Log:
+    def write(line: bytes) -> bool:
+        lines.append(line)
+        return True
+
+    return Log(LogStyle("udp worker 1", 3, json), LogLevels(level), write)

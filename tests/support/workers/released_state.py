@@ -1,0 +1,71 @@
+"""The recorded upgrade state of released servers."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import tarfile
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+from loadtests.machine.ports import free_port
+from workers.runtime.revision import RevisionBoard
+from workers.settings.file import load
+from workers.supervisor.upgrade_state import UpgradeState
+
+RECORDED = Path(__file__).parents[2] / "released"
+FOLDER, PORT = "/var/lib/sipherd", 5060  # where the recorded servers ran
+
+
+class Running:
+    """Recorded upgrade state of a released server, with descriptors opened in this process."""
+
+    def __init__(self, archive: Path, folder: Path) -> None:
+        folder.mkdir()
+        with tarfile.open(archive) as files:
+            for member in files:
+                content = files.extractfile(member)
+                assert content is not None
+                (folder / member.name).write_bytes(content.read())
+        self.folder = folder
+        self.port = free_port()
+        for name in ("sipherd.toml", "state.json"):
+            text = (folder / name).read_text().replace(FOLDER, str(folder))
+            (folder / name).write_text(text.replace(f":{PORT}", f":{self.port}"))
+        self.config = load(folder / "sipherd.toml")
+        self.form = json.loads((folder / "state.json").read_text())
+        self.state = UpgradeState.model_validate(self.with_descriptors(dict(self.form)))
+
+    def with_descriptors(self, form: dict[str, Any]) -> dict[str, Any]:
+        events = {name: [self.event() for _ in fds] for name, fds in form["events"].items()}
+        children = [{**child, "stop_fd": self.event()} for child in form["children"]]
+        return form | {
+            "pid": os.getpid(),
+            "lock": self.open("sipherd.toml"),
+            "files": {name: self.open(name) for name in form["files"]},
+            "sockets": {
+                name: [self.socket() for _ in fds] for name, fds in form["sockets"].items()
+            },
+            "events": events,
+            "pipes": {name: os.pipe2(os.O_NONBLOCK) for name in form["pipes"]},
+            "children": children,
+            "before": form["before"] | {"area": RevisionBoard().fd},
+        }
+
+    def open(self, name: str) -> int:
+        return os.open(self.folder / name, os.O_RDWR)
+
+    def event(self) -> int:
+        return os.eventfd(0, os.EFD_NONBLOCK)
+
+    def socket(self) -> int:
+        made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        made.bind(("127.0.0.1", self.port))
+        return made.detach()
+
+    def close(self) -> None:
+        for fd in chain(*self.state.descriptors().values()):
+            os.close(fd)
