@@ -16,19 +16,22 @@ ENTRIES = ["@command", "@at_once", "@model_validator", "@compiles"]  # called vi
 
 # fmt: off
 USED_ELSEWHERE = {
-    "libraries and Python read them": {
+    "libraries and Python call them": {
         "_finalizer", "_warn_unawaited_coroutine", "cache_ok", "curve_publickey", "curve_secretkey",
         "curve_server", "curve_serverkey", "describe", "get_col_spec", "inherit_cache",
         "isolation_level", "linger", "model_config", "num_tickets",
     },
-    "commands of OpenSIPS have them": {
+    "parameters of OpenSIPS commands": {
         "partition_name",
     },
     "fields that are set by their names": {
         "last_reinvite", "return_reinvite_cseq", "target_reinvite_cseq", "transferor_hold_cseq",
         "transferor_reinvite_cseq",
     },
-    "tests look into a record with them": {
+    "fields of a tuple that is unpacked": {
+        "expected_version",
+    },
+    "only tests use them": {
         "CALLEE", "COUNT", "check_table", "corruption_count", "end_position", "fingerprints",
         "from_sockaddr", "get_usage", "leaks_recovered", "name_of", "notify_status", "read_aor",
         "remaining_state", "retransmission_count", "secret_hash_count", "totals", "version_counter",

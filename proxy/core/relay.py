@@ -279,12 +279,10 @@ class Relay:
     def build(self, target: Target, branch: bytes, listener: int, breadth: int) -> bytes:
         """Build the request for one branch, sent from `listener`; `breadth` 0 omits Max-Breadth."""
         if self.hiding is not None:
-            assert self.worker.features.topology is not None
-            return self.worker.features.topology.build_request(
-                self, target, branch, listener, breadth
-            )
-        message = self.message
-        identity = self.worker.identity
+            topology = self.worker.features.topology
+            assert topology is not None
+            return topology.build_request(self, target, branch, listener, breadth)
+        message, identity = self.message, self.worker.identity
         changes = self.changes
         own_lines = target.headers
         # phones are outside the trust domain

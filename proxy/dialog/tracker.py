@@ -89,11 +89,9 @@ class DialogTracker:
         `source` is the INVITE's source address, `reached` the caller's real address if it differs
         from its Contact, and `later` the encoded extension fields known so far.
 
-        A retransmission that reaches a replacement worker gets the existing dialog; if that has
-        failed meanwhile, it restarts with the same dialog ID. Any other INVITE is a separate call
-        even with the same Call-ID and tag, including a second branch forked upstream.
-
-        Raise `PolicyAborted` for a late retransmission that needs no response.
+        A retransmission that reaches a replacement worker gets the existing dialog, restarted with
+        the same ID if it has failed. Any other INVITE with that Call-ID and tag is a separate call,
+        such as a second branch forked upstream. A late retransmission raises `PolicyAborted`.
         """
         store = self.store
         key = dialog_key(invite.call_id, invite.from_tag)
@@ -101,9 +99,8 @@ class DialogTracker:
         for _ in range(MAX_COMMIT_ATTEMPTS):
             did = store.table.to_opensips_id(store.new_did(), invite.call_id)
             if store.rules.anycast:
-                did = shared_dialog_id(
-                    did, mix64(fnv1a(invite.call_id, branch ^ invite.cseq)) & U32_MASK
-                )
+                seed = mix64(fnv1a(invite.call_id, branch ^ invite.cseq))
+                did = shared_dialog_id(did, seed & U32_MASK)
             beside = False
             payload, stamp = store.read(key)
             if payload is not None:

@@ -31,7 +31,7 @@ class RouteTable:
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
         words = layout.read_header(arena, KIND, LAYOUT).geometry
-        self.recurrence_count, self._slots, self._slots_at, self._records_at = words[:4]
+        _, self._slots, self._slots_at, self._records_at = words[:4]
         self._text_at, self._text_bytes, self._lengths = words[4:7]
         if self._text_at + self._text_bytes > arena.size:
             raise ShmError(f"{arena.path} has an inconsistent header")

@@ -59,8 +59,7 @@ def build_response(
     received and rport are filled in for it instead. `to_tag` is added if the request's To has no
     tag. `headers` are complete header lines.
     """
-    data = request.data
-    at = request.via_at
+    data, at = request.data, request.via_at
     fills = source is not None and at[7] < 0 and at[9] >= 0 and at[9] == at[10] == at[11]
     if source is not None and not fills:
         via_params = top_via_with_received(request, source)

@@ -114,8 +114,7 @@ class Baresip:
             raise AssertionError("baresip is missing: apt-get install baresip (./test does it)")
         directory.mkdir()
         self.directory, self.user, self.tone = directory, user, tone
-        self.ctrl_port, rtp = free_port(), free_port(22)
-        self.sip_port = free_port(2)  # baresip uses the next port for TLS
+        self.ctrl_port, self.sip_port, rtp = free_port(), free_port(2), free_port(22)  # SIP + TLS
         self.taken = range(rtp, rtp + 22)
         rtp += rtp % 2  # RTP takes even ports
         self.rtp_ports = range(rtp, rtp + 20)

@@ -12,7 +12,6 @@ from workers.convert.generated_tests import generate_policy_tests
 from workers.convert.reading import read_script_text
 from workers.convert.report import DECIDE
 
-DEFAULT_OUTPUT_DIR: Final = Path("converted")
 _KEMI_PATTERN: Final = re.compile(r"\s*(?:cfgengine|loadmodule\s+\"app_(?:lua|python|ruby|jsdt))")
 
 

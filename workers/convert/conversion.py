@@ -88,9 +88,8 @@ def convert(script: Path, defined: dict[str, str]) -> ConversionResult:
     if read.ran_m4:
         remarks.append(f"{script.name} was preprocessed with m4.")
     if names := unmet_conditions(read.remarks):
-        remarks.append(
-            f"Blocks were skipped because {', '.join(names)}. Define names with -A NAME."
-        )
+        reasons = ", ".join(names)
+        remarks.append(f"Blocks were skipped because {reasons}. Define names with -A NAME.")
     files = {
         "sipherd.toml": settings.text(title),
         "routing.py": policy,

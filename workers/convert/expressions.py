@@ -179,6 +179,11 @@ def _translate_comparison(scope: TranslationScope, value: Binary) -> Code:
         return Code(f'b":" {among} request.source.host', BOOL, COMPARED)
     if left_word == "dst_ip" or (left_word == "src_ip" and value.sign != "=~"):
         return _translate_src_ip_test(scope, value)
+    return _compare_operands(scope, value)
+
+
+def _compare_operands(scope: TranslationScope, value: Binary) -> Code:
+    """Translate a comparison of two ordinary expressions, according to their types."""
     is_route = isinstance(value.left, Call) and value.left.name == "route"
     is_null = format_expression(value.right).lower() in ("$null", "null", '""')
     left = (translate_condition if is_route else _presence_value if is_null else translate_value)(

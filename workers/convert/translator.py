@@ -172,20 +172,7 @@ class Translator(TranslationScope):
         if self.path:
             self.returning = self.returning.merged_with(self.path)
         lines = [line for line in lines_in(nodes) if not self._has_no_effect(line)]
-        if (
-            self.pass_number
-            and not self.return_kinds.get(key)
-            and set(lines) <= {ANCHOR}
-            and (not lines or always_reaches(nodes, ANCHOR))
-            and "exit" not in jump_kinds(nodes)
-            and self.returning == entered
-            and not any(
-                self.function.variable_usage.get(each, VariableUsage()).kinds
-                for each in DESTINATIONS
-            )
-            and not has_side_effect_condition(nodes)
-            and all(each.verdict != DECIDE for _, _, each in self.report.marks[marks:])
-        ):
+        if self._only_anchors_media(key, nodes, lines, entered, marks):
             self.settled_next[key] = ANCHOR if lines else ""
         found, moves = jump_kinds(nodes), self._changes_destination()
         if not always_jumps(nodes):
@@ -226,6 +213,25 @@ class Translator(TranslationScope):
             return body
         back = Jump(last.first, last.last, "return", last.value, comments=last.comments)
         return [*body[:-1], back]
+
+    def _only_anchors_media(
+        self, key: str, nodes: Nodes, lines: list[str], entered: FlowState, marks: int
+    ) -> bool:
+        """Return True if a translated route has no effect other than anchoring the media."""
+        return bool(
+            self.pass_number
+            and not self.return_kinds.get(key)
+            and set(lines) <= {ANCHOR}
+            and (not lines or always_reaches(nodes, ANCHOR))
+            and "exit" not in jump_kinds(nodes)
+            and self.returning == entered
+            and not any(
+                self.function.variable_usage.get(each, VariableUsage()).kinds
+                for each in DESTINATIONS
+            )
+            and not has_side_effect_condition(nodes)
+            and all(each.verdict != DECIDE for _, _, each in self.report.marks[marks:])
+        )
 
     def _settled(self, key: str, block: RouteBlock) -> RouteSummary:
         """Return the summary of a route already known to only anchor media or only log."""
@@ -414,6 +420,19 @@ class Translator(TranslationScope):
         self.rc = _rc_after_if(statement, (after, self.path), (held_rc, failed_rc))
         self.path = after.merged_with(self.path) if after or self.path else FlowState({})
         self._report_dead_branch(statement, code, then, other)
+        is_conditional = self._emit_branches(code, then, other, asked, read)
+        if is_conditional and isinstance(made := self.nodes[-1], IfNode):
+            made.acted = acted
+
+    def _emit_branches(
+        self,
+        code: Code,
+        then: Nodes,
+        other: Nodes,
+        asked: list[tuple[int, int, ReportEntry]],
+        read: set[str],
+    ) -> bool:
+        """Emit a translated `if` in its simplest form; return True if it stays a conditional."""
         doing = {line for line in lines_in([*then, *other]) if not is_log_line(line)}
         may_act = has_unknown_side_effects(code.text) or any(
             ON_ITS_OWN in each.text for *_, each in asked
@@ -433,12 +452,12 @@ class Translator(TranslationScope):
             self.nodes += then if code == TRUE else other
         elif then or other:
             self.emit_if(code, then, other)
-            if isinstance(made := self.nodes[-1], IfNode):
-                made.acted = acted
+            return True
         elif acts:
             self.emit_side_effects(code)
         else:  # nothing depends on the condition
             self._discard_condition(asked, read)
+        return False
 
     def _join_results(self, after: FlowState, results: dict[str, Code]) -> None:
         """Keep only the saved return codes on which both branches of an `if` agree."""

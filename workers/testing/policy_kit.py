@@ -305,26 +305,24 @@ class PolicyKit:
         self._gateways = FakeGateways(self.world, sets, routes or {})
         self._addresses: list[list[bytes | None]] = []
         self._rules: list[list[bytes | None]] = []
-        self.web = FakeWebServers()
-        features = self.world.worker.features
-        features[HttpLookupClient] = self.web
-        self.database = FakeDatabase()
-        features[SqlQueries] = SqlQueries(self.database.ask, self.world.worker.counters)
-        self.banned = FakeBans()
-        self._policy_counters = FakePolicyCounters(
-            None if settings is None else config.metrics.counters
-        )
-        features[PolicyServices].bans, features[PolicyServices].custom_counters = (
-            self.banned,
-            self._policy_counters,
-        )
-        features[PolicyServices].tables = AutoCreatedTables(self.world.worker, folder)
+        self._install_fakes(folder, None if settings is None else config.metrics.counters)
         if settings is not None:
             apply_config(config, self.world, folder, self.web.answers)
         start_periodic_tasks(self.world)
         self._serial = 0
         self._callees: dict[tuple[bytes, int], list[tuple[bytes, bytes]]] = {}
         self._invites: list[tuple[Message, Address, int]] = []
+
+    def _install_fakes(self, folder: Path, counters: Sequence[str] | None) -> None:
+        """Replace the web servers, the database, bans, counters and tables by fakes."""
+        worker = self.world.worker
+        self.web = worker.features[HttpLookupClient] = FakeWebServers()
+        self.database = FakeDatabase()
+        worker.features[SqlQueries] = SqlQueries(self.database.ask, worker.counters)
+        services = worker.features[PolicyServices]
+        self.banned = services.bans = FakeBans()
+        self._policy_counters = services.custom_counters = FakePolicyCounters(counters)
+        services.tables = AutoCreatedTables(worker, folder)
 
     # -- test set-up ----------------------------------------------------------------------------
 

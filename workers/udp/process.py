@@ -90,9 +90,8 @@ class UdpWorker:
         self.poller = select.epoll()
         self.resolver = create_resolver(child, self.watch_socket)
         self.watched_fds: set[int] = set()
-        limits = child.config.limits
-        timers = TimerConfig(timer_c=float(limits.timer_c_seconds))
-        self.layer = TransactionLayer(timers, limits.transactions)
+        timers = TimerConfig(timer_c=float(child.config.limits.timer_c_seconds))
+        self.layer = TransactionLayer(timers, child.config.limits.transactions)
         self.worker = create_worker_context(
             self.layer,
             Signer(child.secret),
@@ -106,10 +105,7 @@ class UdpWorker:
         )
         self.state_log = enable_dialog_tracking(child, self.worker)
         self.worker.hand_over = dispatch.hand_over
-        if child.lookups is not None:
-            self.worker.features[HttpLookupClient] = create_http_lookups(
-                child, child.lookups, self.worker
-            )
+        self._setup_http_lookups()
         self.script = revision.script
         self.old_scripts: list[RoutingScript] = []
         self.loop = EventLoop(
@@ -131,18 +127,9 @@ class UdpWorker:
             _find_draining_workers(child),
             self._install_policy,
         )
-        self.neighbours = NeighbourSockets(
-            datagram_sockets(child.neighbours), self.loop, self.poller
-        )
-        tracing = TraceFollower(child, self.worker, self.loop.traffic)
-        self.loop.each_second.extend(
-            [
-                self.tallies.flush_counts,
-                self._trim_memory,
-                self._release_old_policies,
-                tracing.update_tap,
-            ]
-        )
+        neighbours = datagram_sockets(child.neighbours)
+        self.neighbours = NeighbourSockets(neighbours, self.loop, self.poller)
+        self._setup_housekeeping()
         self._setup_overload_control()
         self._setup_dialog_tasks()
         self._setup_media_relays()
@@ -153,6 +140,26 @@ class UdpWorker:
         self._apply_revision(revision)
         self._setup_gateways()
         child.prepare = self.prepare
+
+    def _setup_http_lookups(self) -> None:
+        """Connect the worker to the lookups process, if the node has one."""
+        child = self.child
+        if child.lookups is not None:
+            self.worker.features[HttpLookupClient] = create_http_lookups(
+                child, child.lookups, self.worker
+            )
+
+    def _setup_housekeeping(self) -> None:
+        """Schedule the once-a-second tasks that every worker has."""
+        tracing = TraceFollower(self.child, self.worker, self.loop.traffic)
+        self.loop.each_second.extend(
+            [
+                self.tallies.flush_counts,
+                self._trim_memory,
+                self._release_old_policies,
+                tracing.update_tap,
+            ]
+        )
 
     def _setup_gateways(self) -> None:
         """Set up the once-per-second update of the gateways and their state."""

@@ -66,8 +66,9 @@ cdef class CallTracker(DialogObserver):
     @cython.locals(dialog=Dialog, store=DialogStore, found=bytes)
     cdef bint is_handled_elsewhere(self, Relay relay, bint heard, list unheard) except *
     @cython.locals(relay=Relay, client=Transaction, dialog=Dialog, seen=Address, contact=bytes,
-                   listener=Address, socket=bytes, flags=int, aor=bytes)
+                   listener=Address, socket=bytes, flags=int)
     cdef on_response(self, BranchUser fork, int status, Message message, Branch branch)
+    cdef _record_callee(self, Dialog dialog, Relay relay, Target target, Address seen, int flags)
     cdef on_bye_response(self, Dialog dialog, unsigned int cseq, int status)
     @cython.locals(dialog=Dialog, asking=bytes, asking_reached=bytes)
     cdef _apply_target_refresh(self, Relay relay, bytes contact, bytes reached)

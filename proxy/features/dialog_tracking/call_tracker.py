@@ -278,18 +278,8 @@ class CallTracker(DialogObserver):
                     message, socket, seen.uri_target, contact, branch.responder_address, flags
                 )
             else:
-                if flags or (  # billing needs the number, also if the caller named the gateway
-                    not branch.target.methods
-                    and relay is not None
-                    and self.protected.contains(self.worker.identity, seen)
-                ):
-                    dialog.pending_extensions = route_cdr_fields(relay, branch.target)
-                aor = branch.target.aor
-                if aor and relay is not None and not _is_named_by_to(relay, aor):
-                    dialog.pending_extensions = {
-                        **(dialog.pending_extensions or {}),
-                        b"answered_by": aor,
-                    }
+                if relay is not None:
+                    self._record_callee(dialog, relay, branch.target, seen, flags)
                 # the target is not a registered contact
                 if self.stores_sdp and not branch.target.methods:
                     flags |= LEG_STORE_SDP
@@ -316,6 +306,17 @@ class CallTracker(DialogObserver):
             _store_dialog_sdp(dialog, message.to_tag, relay.message, message)
         else:
             _store_dialog_sdp(dialog, message.from_tag, message, relay.message)
+
+    def _record_callee(
+        self, dialog: Dialog, relay: Relay, target: Target, seen: Address, flags: int
+    ) -> None:
+        """Store the CDR fields that say where an answered call went, and which user answered."""
+        # Billing needs the number also if the caller named the gateway in the Request-URI.
+        if flags or (not target.methods and self.protected.contains(self.worker.identity, seen)):
+            dialog.pending_extensions = route_cdr_fields(relay, target)
+        if target.aor and not _is_named_by_to(relay, target.aor):
+            known = dialog.pending_extensions or {}
+            dialog.pending_extensions = {**known, b"answered_by": target.aor}
 
     def on_bye_response(self, dialog: Dialog, cseq: int, status: int) -> None:
         """Handle a BYE's final response, and end the other leg if the call is bridged."""

@@ -165,10 +165,10 @@ class Gateways(Feature):
     def load_timeouts(self, sets: Mapping[str, Any]) -> None:
         """Load each gateway set's failover timeouts from the configuration."""
         for title, each in sets.items():
-            patience = FailoverTimeouts(each.silence, each.ringing_within, each.next_after_183)
-            self.timeouts[title] = patience
+            timeouts = FailoverTimeouts(each.silence, each.ringing_within, each.next_after_183)
+            self.timeouts[title] = timeouts
             if each.table == "dr_gateways":
-                self.timeouts[PREFIX_ROUTING_KEY] = patience
+                self.timeouts[PREFIX_ROUTING_KEY] = timeouts
 
     def get_set(self, name: str) -> GatewaySet:
         """Return the gateway set with this name; a group missing from its table is an empty set."""
@@ -266,14 +266,14 @@ async def relay_to(
         members = gateways.filter_by_resource(members, resource)
     selection = gateways.select(members, worker, key, resource)
     title = PREFIX_ROUTING_KEY if isinstance(where, Routes) else where.partition(":")[0]
-    patience = gateways.timeouts.get(title, FailoverTimeouts())
+    timeouts = gateways.timeouts.get(title, FailoverTimeouts())
     if silence is not None:
-        patience = patience._replace(silence=silence)
-    way = GatewayResult(resource)
+        timeouts = timeouts._replace(silence=silence)
+    result = GatewayResult(resource)
 
     def others() -> bool:
         """Return True if an untried gateway has capacity and another attempt is allowed."""
-        if at_most and len(way.tried) >= at_most:
+        if at_most and len(result.tried) >= at_most:
             return False
         return any(
             each not in selection.tried and _has_free_channel(request, each, resource)
@@ -283,40 +283,36 @@ async def relay_to(
     may_wait = True
     while not request.answered and not request.cancelled:
         gateway = selection.next_gateway(worker.wall_ms)
-        if (
-            gateway is None
-            and not way.tried
-            and may_wait
-            and _is_quota_exhausted(request, members, resource)
-        ):
+        none_tried = gateway is None and not result.tried
+        if none_tried and may_wait and _is_quota_exhausted(request, members, resource):
             may_wait = False
             await request.pause(QUOTA_WAIT_S)
             selection = gateways.select(members, worker, key, resource)
             continue
-        if gateway is None or (at_most and len(way.tried) >= at_most):
+        if gateway is None or (at_most and len(result.tried) >= at_most):
             break
         if not _acquire_channel(request, gateway, resource):
             continue
-        way.tried.append(gateway)
-        if not await _try_gateway(request, gateway, way, try_next, timeout, patience, others):
+        result.tried.append(gateway)
+        if not await _try_gateway(request, gateway, result, try_next, timeout, timeouts, others):
             break
-    if not way.tried:
+    if not result.tried:
         request.fallback_status = UNAVAILABLE if members.members else NOT_FOUND
         request.refuser = NO_GATEWAY
-    return way
+    return result
 
 
 async def _relay_in_dialog(
     request: ProxyRequest, timeout: float | None, silence: float | None
 ) -> GatewayResult:
     """Forward an in-dialog request along its route set, ignoring the gateway set."""
-    way = GatewayResult()
+    result = GatewayResult()
     if request.came_by_our_route:
         outcome = await request.relay(None, timeout, silence)
-        way.status, way.response = outcome.status, outcome.response
+        result.status, result.response = outcome.status, outcome.response
     else:
-        way.status = request.fallback_status = NO_DIALOG
-    return way
+        result.status = request.fallback_status = NO_DIALOG
+    return result
 
 
 async def _try_gateway(

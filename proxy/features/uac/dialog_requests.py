@@ -360,20 +360,7 @@ class InDialogSender:
         before `report` receives its status.
         """
         if not to_caller and is_own_leg(record, leg):
-
-            def heard() -> None:
-                self.bridges.local_callee.on_local_request(
-                    record, leg, method, number, content.body, on_response
-                )
-                report(SUCCESS)
-
-            # deferred, so another worker can resume until earlier messages are sent
-            if method == "BYE":
-                self.worker.layer.timers.start(
-                    self.worker.now, LOCAL_BYE_DELAY_S, OneShotCallback(heard), 0
-                )
-            else:
-                heard()
+            self._send_to_local_leg(record, leg, method, number, report, content, on_response)
             return
         name = branch_seed(CallEnd(record.key, b"", leg.tag, to_caller), method, number)
         try:
@@ -414,6 +401,32 @@ class InDialogSender:
             if method == "BYE":
                 self.worker.counters.add(DIALOG_BYES, 1)
             request.send_to(way.next_hop, way.socket)
+
+    def _send_to_local_leg(
+        self,
+        record: DialogRecord,
+        leg: Leg,
+        method: str,
+        number: int,
+        report: Callable[[int], None],
+        content: RequestContent,
+        on_response: ResponseHandler | None,
+    ) -> None:
+        """Deliver an in-dialog request to a callee that is this server itself."""
+
+        def deliver() -> None:
+            self.bridges.local_callee.on_local_request(
+                record, leg, method, number, content.body, on_response
+            )
+            report(SUCCESS)
+
+        # deferred, so another worker can resume until earlier messages are sent
+        if method == "BYE":
+            self.worker.layer.timers.start(
+                self.worker.now, LOCAL_BYE_DELAY_S, OneShotCallback(deliver), 0
+            )
+        else:
+            deliver()
 
     def _resend_with_credentials(
         self,

@@ -241,7 +241,7 @@ def test_slow_and_failing_statements_are_counted(monkeypatch):
         ([SLOW], True, 1, 0, StatementTimeout),
     ],
 )
-def test_what_went_wrong_by_chance_is_done_again(errors, asks, tries, repeated, outcome):
+def test_transient_errors_are_retried(errors, asks, tries, repeated, outcome):
     database, done = Database("sqlite://", RecordingLog()), []  # type: ignore[arg-type]
     assert database.fetch(text("SELECT 1")) == [(1,)]
 
@@ -263,7 +263,7 @@ def test_what_went_wrong_by_chance_is_done_again(errors, asks, tries, repeated, 
 
 def test_no_retry_after_two_seconds(monkeypatch):
     monkeypatch.setattr(database_module, "RETRY_WINDOW_S", -1.0)
-    test_what_went_wrong_by_chance_is_done_again([DEADLOCK], False, 1, 0, Unavailable)
+    test_transient_errors_are_retried([DEADLOCK], False, 1, 0, Unavailable)
 
 
 def test_commit_with_unknown_outcome_is_not_retried():
@@ -302,7 +302,7 @@ def test_repeated_deadlocks_use_jittered_exponential_backoff(monkeypatch):
     draws, pauses = iter((1.0, 1.0, 0.5, 1.0, 1.0)), []
     monkeypatch.setattr("random.random", lambda: next(draws))
     monkeypatch.setattr(time, "sleep", pauses.append)
-    test_what_went_wrong_by_chance_is_done_again([DEADLOCK] * 9, False, 5, 4, Unavailable)
+    test_transient_errors_are_retried([DEADLOCK] * 9, False, 5, 4, Unavailable)
     assert pauses == [0.01, 0.02, 0.02, 0.08]
 
 
@@ -320,7 +320,7 @@ def test_long_idle_connection_is_replaced(monkeypatch, unused_s, connections):
 def test_unresponsive_server_is_not_waited_for_twice(monkeypatch):
     """The process would be considered hung."""
     monkeypatch.setattr(database_module, "CONNECT_TIMEOUT_S", 0)
-    test_what_went_wrong_by_chance_is_done_again([LOST], False, 1, 0, Unavailable)
+    test_transient_errors_are_retried([LOST], False, 1, 0, Unavailable)
 
 
 def test_sqlite_file_is_durable_and_has_one_writer(tmp_path):
