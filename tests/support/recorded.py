@@ -30,3 +30,14 @@ def recorded_row(request: pytest.FixtureRequest, path: Path, name: str, found: s
         rows[name] = found
         path.write_text("".join(f"{each}: {row}\n" for each, row in sorted(rows.items())))
     return rows[name]
+
+
+def recorded_section(request: pytest.FixtureRequest, path: Path, title: str, found: str) -> str:
+    """Return the expected text for a title; with --rewrite, add or replace its section first."""
+    known = dict(sections(path)) if path.exists() else {}
+    if request.config.getoption("--rewrite"):
+        known[title] = found
+        parts = (f"\n=== {each}\n{text}\n" for each, text in sorted(known.items()))
+        path.write_text(f"# Output of {request.path.name}; --rewrite updates it.\n{''.join(parts)}")
+    assert title in known, f"{path.name} has no section {title}: record it with --rewrite"
+    return known[title]

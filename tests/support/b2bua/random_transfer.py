@@ -32,7 +32,7 @@ class Mixture(BlindTransfer):
         self.gone: set[str] = set()
         self.byes: dict[str, bytes] = {}
         super().__init__(folder, policy=policies.with_registrar(policy))
-        Office.last = None  # no snapshot row in the file "heard"
+        Office.last = None  # no recording for the test as a whole
         self.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
         self.turn(1)
 

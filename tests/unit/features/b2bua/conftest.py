@@ -1,13 +1,20 @@
-"""Snapshot check that runs after every transfer test in this directory.
+"""Compares the outcome of every transfer test in this directory with its recording.
 
-The file "heard" has one row per test: the messages that each phone received and the final state of
-the calls. --rewrite only adds or updates rows, so delete the file first when removing a test.
+recordings/MODULE.txt has one section per test, with one fact per line:
+
+    102 <- INVITE/1 4000 x2    phone 102 received an INVITE with CSeq 1 and media port 4000, twice
+    102 <- NOTIFY/2 100        a NOTIFY with CSeq 2 and the sipfrag status 100
+    dialog 1.1.0               a dialog record at the end of the test, then its non-empty fields
+    leg 1.1.0                  a callee leg of that dialog, then its non-empty fields
+
+--rewrite only adds or updates sections, so delete the file first when removing or renaming a test.
 Review the diff.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from itertools import groupby
 from pathlib import Path
 
@@ -18,16 +25,16 @@ from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, parse_sdp
 from tests.support.calls.flow import format_fields
 from tests.support.features.office import Office
-from tests.support.recorded import recorded_row
+from tests.support.recorded import recorded_section
 from workers.testing.fake_worker import WALL_MS
 
-ROWS = Path(__file__).parent / "heard"
-USUAL = re.compile(  # fields left out of a row, and the session-level part of SDP
+RECORDINGS = Path(__file__).parent / "recordings"
+USUAL = re.compile(  # fields that are not recorded, and the session-level part of SDP
     r" (node|epoch|owner|lifetime|from_uri|to_uri|source|socket|destination)=\S*|v=0\\d.*?(?=m=)"
 )
 
 
-def heard(message: Message) -> str:
+def summarize_message(message: Message) -> str:
     """Summarise a message: method or status, CSeq, sipfrag status and media ports."""
     streams = parse_sdp(extract_sdp(message)).streams
     places = [f"{each.port} {each.direction}".removesuffix(" sendrecv") for each in streams]
@@ -36,17 +43,37 @@ def heard(message: Message) -> str:
     return " ".join(filter(None, [f"{what}/{message.cseq}", news, *places]))
 
 
-def row_of(office: Office) -> str:
-    """Build the snapshot row of a test from the received messages and the dialog records."""
-    said = []
+def recording_of(office: Office) -> list[str]:
+    """Return one line per received message and per field of the dialog records."""
+    lines = []
     for name, phone in office.phones.items():
-        each = [f"{what} x{len([*same])}" for what, same in groupby(map(heard, phone.received))]
-        said.append(re.sub(r" x1\b", "", f"{name}: {', '.join(each)}"))
+        for summary, copies in groupby(map(summarize_message, phone.received)):
+            count = len(list(copies))
+            lines.append(f"{name} <- {summary}" + (f" x{count}" if count > 1 else ""))
     for key, payload in office.world.dialog_table.scan(0, 99)[0]:
         record = decode(key, payload)
         for part in (record, *record.callees):
-            said.append(USUAL.sub("", f"{record.did} {format_fields(part, WALL_MS)}"))
-    return " | ".join(said)
+            lines.append(f"{'dialog' if part is record else 'leg'} {record.did}")
+            lines += field_lines(USUAL.sub("", " " + format_fields(part, WALL_MS)))
+    return lines
+
+
+def field_lines(fields: str) -> Iterator[str]:
+    """Split `a=1 b=(c=2 d=3)` into one indented line per field."""
+    nested = False
+    for field in re.split(r" (?=\w+=)", fields.strip()):
+        if opening := re.match(r"(\w+)=\(", field):
+            yield f" {opening[1]}:"
+            nested, field = True, field[opening.end() :]
+        yield f"   {field.removesuffix(')')}" if nested else f" {field}"
+        nested = nested and not field.endswith(")")
+
+
+def assert_as_recorded(request: pytest.FixtureRequest, title: str, lines: list[str]) -> None:
+    """Compare `lines` with a section of the test module's recording."""
+    path = RECORDINGS / f"{request.path.stem.removeprefix('test_')}.txt"
+    found = "\n".join(lines)
+    assert found == recorded_section(request, path, title, found)
 
 
 def assert_branches_differ(received: list[Message]) -> None:
@@ -65,6 +92,5 @@ def _is_as_recorded(request):
     for phone in office.phones.values():
         assert_branches_differ(phone.received)
     case = getattr(request.node, "callspec", None)
-    words = [request.path.stem, request.node.originalname, *(case.indices.values() if case else ())]
-    name, row = " ".join(map(str, words)).replace("test_", ""), row_of(office)
-    assert row == recorded_row(request, ROWS, name, row)
+    words = [request.node.originalname, *(case.indices.values() if case else ())]
+    assert_as_recorded(request, " ".join(map(str, words)), recording_of(office))

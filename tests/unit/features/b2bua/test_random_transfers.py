@@ -1,13 +1,12 @@
 """Randomised transfer tests: in any order of events, no party is left without a peer.
 
-The file "mixtures" has one snapshot row per seed, with the events and their outcome in the same
-format as the file "heard".
+recordings/random_transfers.txt has one section per seed: the kind of transfer, the policy and the
+events, their outcome in the notation of conftest.py, and the commands sent to the media relay.
 """
 
 from __future__ import annotations
 
 import random
-from pathlib import Path
 
 import pytest
 
@@ -22,10 +21,8 @@ from tests.support.b2bua.random_transfer import (
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.calls import policies
-from tests.support.recorded import recorded_row
-from tests.unit.features.b2bua.conftest import row_of
+from tests.unit.features.b2bua.conftest import assert_as_recorded, recording_of
 
-ROWS = Path(__file__).parent / "mixtures"
 POLICIES = [
     *(policies.renegotiates, policies.holds, policies.plays_music, policies.cancels),
     *(policies.plays_music_to_an_offer, policies.plays_music_and_dismisses, policies.dismisses),
@@ -130,8 +127,9 @@ def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     engine = office.engines and office.engines.engine
     told = zip(engine.told, engine.commands, strict=True) if engine else ()
     told = [what + " exactly" * (b"endpoint-learning" in command) for what, command in told]
-    row = " | ".join([", ".join(steps), row_of(office), ", ".join(told)])
-    assert row == recorded_row(request, ROWS, f"{seed:03}", row)
+    lines = [f"event: {each}" for each in steps] + recording_of(office)
+    lines += [f"relay: {each}" for each in told]
+    assert_as_recorded(request, f"seed {seed:03}", lines)
     for _ in range(5):  # from here on no phone sends anything
         office.world.wait(50)
         NotifyingSweep(office.world.joints).sweep()
