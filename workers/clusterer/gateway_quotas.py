@@ -29,7 +29,7 @@ DID_NODE_OFFSET: Final = 12
 
 
 class SharedChannelCounters:
-    """Implementation of `Places` on the shared profile and gateway tables."""
+    """Implementation of `ChannelCounters` on the shared profile and gateway tables."""
 
     def __init__(self, child: Child, members: ProfileTable) -> None:
         self._child = child

@@ -141,7 +141,7 @@ _CHECKS: Final = re.compile(
 class TranslationPass(Translator):
     """One translation pass over all reachable routes; its results feed the next pass."""
 
-    seen_values: list[set[str | bool]]  # all values seen in the previous pass, per `Fact` field
+    seen_values: list[set[str | bool]]  # all values seen in the previous pass, per `FlowFact` field
 
     def run(self, last: TranslationScope | None) -> None:
         """Translate the main route and every route reachable from it."""
