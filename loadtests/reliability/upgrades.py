@@ -52,8 +52,8 @@ DRAINING_FDS = 20  # allowance for workers still draining at the end of a short 
 class Upgradable(Sipherd):
     """A server that runs the version that the `current` symlink points to."""
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder, capacity=CAPACITY)
+    def __init__(self, folder: Path, settings: str = "") -> None:
+        super().__init__(folder, capacity=CAPACITY, settings=settings)
         place = folder / "programs"
         place.mkdir()
         self.programs = InstalledVersions(place)

@@ -62,6 +62,11 @@ def test_an_upgrade_under_load():
     assert report["registrations"] > 50
 
 
+def test_upgrade_keeps_hidden_b2bua_transferred_and_parked_calls():
+    report = run("reliability.upgrade_calls", "--calls", 1)
+    assert (report["calls"], report["lost"]) == (4, {})
+
+
 def test_registration_avalanche_of_2000_phones():
     report = run("speed.avalanche", "--phones", 2_000, "--seconds", 2)
     assert report["challenged"] >= 2_000

@@ -18,7 +18,7 @@ SERVER = """
 import asyncio, os, socket, sys
 from workers.control.connections import ConnectionServer
 
-class Told:
+class StdoutLog:
     def warning(self, event, **fields):
         os.write(1, f"{event} {fields}\\n".encode())
 
@@ -27,11 +27,11 @@ async def echo(stream):
         await stream.send(line)
 
 async def serve():
-    connections = ConnectionServer("test", 8, echo, Told())
+    connections = ConnectionServer("test", 8, echo, StdoutLog())
 
     def callback_failed(loop, context):
         os.write(1, f"callback failed {context}\\n".encode())
-        connections.hang_up()
+        connections.close_all()
 
     asyncio.get_running_loop().set_exception_handler(callback_failed)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)

@@ -137,7 +137,7 @@ BROKEN = {
         "uses a different inter-process protocol",
     ),
     "another layout": (
-        {"tables/shared_files": ('"shards.table", Shards', '"shards.table", Page')},
+        {"tables/shared_files": ('"shards.table", ShardTable', '"shards.table", SharedPage')},
         "is not a page",
     ),
     "other settings": (
@@ -168,8 +168,8 @@ def with_more(target: str) -> dict[str, tuple[str, str]]:
     """Return the edits for a version with an extra process role and more counters."""
     point = '        ChildSpec("timekeeper", "workers.timekeeper.process", grace_s=grace_s),\n'
     return {
-        "roles": (point, f'{point}        ChildSpec("further", {target}),\n'),
-        "tables/inherited": ("measures.COLUMNS -", "measures.COLUMNS + 9 -"),
+        "cli/roles": (point, f'{point}        ChildSpec("further", {target}),\n'),
+        "tables/inherited": ("measures.TOTAL_COLUMNS -", "measures.TOTAL_COLUMNS + 9 -"),
     }
 
 

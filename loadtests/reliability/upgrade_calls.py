@@ -1,0 +1,169 @@
+"""Upgrade a server in place while topology-hidden, B2BUA, transferred and parked calls are up.
+
+    python -m loadtests.reliability.upgrade_calls [--calls 5] [--first FOLDER]
+
+With --first the server starts from a compiled older version, so the new version has to read the
+dialog records that the old one wrote. After the upgrade the old workers are killed. Then every call
+must still pass requests between its parties, end with BYE and leave no dialog behind.
+
+Exit status: 1 if a call is lost.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+
+from loadtests.nodes.servers import wait_until
+from loadtests.phones.party import Party, Switch
+from loadtests.phones.wire import Dialog
+from loadtests.reliability.upgrades import PATIENCE_S, Upgradable
+from loadtests.results.command import Report, measure, options
+
+# Uses only the policy API of the released versions.
+POLICY = """
+async def on_request(request):
+    user = request.uri.user
+    if request.method == "OPTIONS":
+        request.reply(200)
+    elif request.method == "REGISTER":
+        request.save()
+    elif request.method == "REFER":
+        call = await request.transfer()
+        if call:
+            await on_request(call)
+    elif request.in_dialog:
+        request.relay()
+    elif user.startswith(b"slot"):
+        if request.transferred_by or not await request.fetch(user):
+            request.park(user, seconds=600)
+    else:
+        if user.startswith(b"hidden"):
+            request.hide(call_id=True)
+        elif user.startswith(b"b2bua"):
+            request.stand_between()
+        else:
+            request.record_route()
+        request.relay(request.lookup())
+"""
+SETTINGS = '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\n'
+
+MakeParty = Callable[[str], Party]
+FinishCall = Callable[[], None]  # continues a call after the upgrade and ends it
+
+
+def _check_and_hang_up(caller: Party, dialog: Dialog, callee: Party) -> None:
+    """Send a request in each direction, then BYE."""
+    caller.wait_until_bridged(dialog, callee)
+    callee.wait_until_bridged(callee.incoming_dialog(), caller)
+    caller.hang_up(dialog, callee)
+
+
+def _start_direct_call(party: MakeParty) -> FinishCall:
+    """Connect two parties. The policy picks the mode from the callee's name."""
+    caller, callee = party("caller"), party("callee")
+    return partial(_check_and_hang_up, caller, caller.talk_to(callee)[0], callee)
+
+
+def _call_and_refer(party: MakeParty, target_user: str) -> tuple[Party, Dialog]:
+    """Transfer a new call to `target_user`; return the transferee and its dialog."""
+    transferee, transferor = party("transferee"), party("transferor")
+    dialog, transferor_dialog = transferee.talk_to(transferor)
+    transferor.refer(transferor_dialog, f"{target_user}@{transferor.domain}")
+    transferor.expect("BYE")
+    return transferee, dialog
+
+
+def _start_transferred_call(party: MakeParty) -> FinishCall:
+    """Complete a blind transfer, which leaves two dialogs bridged."""
+    target = party("target")
+    return partial(_check_and_hang_up, *_call_and_refer(party, target.user), target)
+
+
+def _start_parked_call(party: MakeParty) -> FinishCall:
+    """Park a call; it is retrieved after the upgrade."""
+    retriever = party("retriever")
+    slot = f"slot-{retriever.user}"
+    parked, dialog = _call_and_refer(party, slot)
+
+    def retrieve_and_hang_up() -> None:
+        retrieval = retriever.call(f"sip:{slot}@{retriever.domain}")
+        parked.wait_until_bridged(dialog, retriever)
+        retriever.hang_up(retrieval, parked)
+
+    return retrieve_and_hang_up
+
+
+CALL_TYPES = {
+    "hidden": _start_direct_call,
+    "b2bua": _start_direct_call,
+    "transferred": _start_transferred_call,
+    "parked": _start_parked_call,
+}
+
+
+def _upgrade(server: Upgradable) -> bool:
+    """Upgrade to this version and kill the old workers, so that only the tables carry the calls."""
+    old_pids = set(server.versions())
+    server.programs.install("2")
+    os.kill(server.pid, signal.SIGUSR2)
+    if not wait_until(lambda: " upgraded version=2 " in server.log, PATIENCE_S, 0.1):
+        return False
+    for pid in old_pids.intersection(server.workers_alive()):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    return wait_until(lambda: set(server.versions().values()) == {"2"}, PATIENCE_S, 0.1)
+
+
+def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+    """Run the test and return the report and whether it passed."""
+    (folder / "policy.py").write_text(POLICY)
+    server = Upgradable(folder, SETTINGS)
+    if args.first:
+        server.programs.install_from("1", args.first)
+    else:
+        server.programs.install("1")
+    lost = {}
+    with server, ExitStack() as sockets:
+
+        def register_party(prefix: str, role: str) -> Party:
+            switch = Switch((server.host, server.port))
+            sockets.callback(switch.close)
+            party = Party(f"{prefix}-{role}", switch)
+            party.register()
+            return party
+
+        calls = {
+            f"{kind}{number}": start(partial(register_party, f"{kind}{number}"))
+            for kind, start in CALL_TYPES.items()
+            for number in range(args.calls)
+        }
+        is_upgraded = _upgrade(server)
+        for name, finish in calls.items():
+            try:
+                finish()
+            except AssertionError as error:
+                lost[name] = str(error)[:200]
+        active = "dialog:active_dialogs"
+        is_idle = wait_until(lambda: not server.statistics(active)[active], 20.0, 0.1)
+        tracebacks = server.tracebacks()
+    report = {
+        "calls": len(calls),
+        "upgraded": is_upgraded,
+        "lost": lost,
+        "all_dialogs_ended": is_idle,
+        "tracebacks": tracebacks,
+    }
+    return report, is_upgraded and is_idle and not lost and not tracebacks
+
+
+if __name__ == "__main__":
+    parser = options(__doc__, calls=(5, "calls of each type"))
+    parser.add_argument("--first", type=Path, help="compiled source tree of the older version")
+    sys.exit(measure(run, parser.parse_args()))
