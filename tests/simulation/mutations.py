@@ -84,11 +84,11 @@ MUTATIONS: dict[str, list[Patch]] = {
         (Node, "write_call", _forget_call),
         (Node, "write_destination", _forget_destination),
     ],
-    "sequence": [(LinkReceiver, "judge", _any_order)],
-    "epochs": [(Cluster, "_is_current", _any_epoch)],
+    "sequence": [(LinkReceiver, "classify_batch", _any_order)],
+    "epochs": [(Cluster, "_check_epoch", _any_epoch)],
     "tag-epochs": [(SharingTags, "is_newer", _any_tag)],
     "versions": [(MemoryStore, "apply", _last_arrival)],
-    "comparison": [(AntiEntropy, "_ask", _never_ask)],
+    "comparison": [(AntiEntropy, "_request_snapshot", _never_ask)],
 }
 
 
