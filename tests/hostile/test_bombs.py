@@ -18,6 +18,7 @@ USERS = 12
 # The maximum breadth times the number of hops that a request may spiral.
 PARALLEL = bounds.MAX_BREADTH * (bounds.MAX_SPIRALS + 2)
 TELEPHONES = 10
+REFLECTOR = "192.0.2.77"  # a host that sends every message back to the proxy
 
 
 def datagram(method: str, user: str, *lines: str) -> bytes:
@@ -43,7 +44,7 @@ def register_mesh(world: World, qs: bool) -> None:
     for number in range(USERS):
         others = [other for other in range(USERS) if other != number][:TELEPHONES]
         contacts = [
-            f"Contact: <sip:u{other}@example.com;maddr=192.0.2.100>" + (f";q=0.{place}" * qs)
+            f"Contact: <sip:u{other}@example.com;maddr={REFLECTOR}>" + (f";q=0.{place}" * qs)
             for place, other in enumerate(others)
         ]
         (answer,) = world.deliver(datagram("REGISTER", f"u{number}", *contacts), BOMBER)
@@ -52,15 +53,15 @@ def register_mesh(world: World, qs: bool) -> None:
 
 def count_amplification(world: World, data: bytes) -> int:
     """Deliver a datagram and return how many the proxy sends as a result, including spirals."""
-    proxy: Address = address(PROXY)
+    reflector: Address = address(f"{REFLECTOR}:5060")
     sent = 0
     waiting = [(data, BOMBER)]
     while waiting:
         for out in world.deliver(*waiting.pop()):
             sent += 1
             assert sent < 200_000, "it goes on and on"
-            if out.to == proxy:
-                waiting.append((out.data, proxy))
+            if out.to == reflector:
+                waiting.append((out.data.replace(f";maddr={REFLECTOR}".encode(), b""), reflector))
     return sent
 
 
@@ -75,7 +76,9 @@ def test_parallel_forking_amplification_is_limited(tmp_path, method):
 def test_serial_forking_amplification_is_limited(tmp_path, method):
     world = World(tmp_path, capacity=100_000)
     register_mesh(world, qs=True)
-    assert count_amplification(world, datagram(method, "u0")) < 4 * PARALLEL * TELEPHONES
+    assert (
+        TELEPHONES < count_amplification(world, datagram(method, "u0")) < 4 * PARALLEL * TELEPHONES
+    )
 
 
 def test_long_uris_are_not_cached(tmp_path):
@@ -96,7 +99,7 @@ def test_long_uris_are_not_cached(tmp_path):
 def test_chain_of_contacts_stops_at_spiral_limit(tmp_path):
     world = World(tmp_path)
     for number in range(60):
-        contact = f"Contact: <sip:u{number + 1}@example.com;maddr=192.0.2.100>"
+        contact = f"Contact: <sip:u{number + 1}@example.com;maddr={REFLECTOR}>"
         world.deliver(datagram("REGISTER", f"u{number}", contact), BOMBER)
     assert count_amplification(world, datagram("ACK", "u0")) == bounds.MAX_SPIRALS + 1
     assert count_amplification(world, datagram("INVITE", "u0")) < 6 * (bounds.MAX_SPIRALS + 2)

@@ -299,7 +299,7 @@ def test_rejected_register_does_not_hide_when_phone_expired(child, keeper):
 
 
 def test_history_is_limited_to_newest_events(child, keeper, monkeypatch):
-    for name in ("page.EVENTS", "commands.history.MAX_EVENTS"):
+    for name in ("status_page.MAX_EVENTS_SHOWN", "commands.history.MAX_EVENTS"):
         monkeypatch.setattr(f"workers.control.{name}", 2)
     for number in range(3):
         call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, **NORTH)

@@ -57,7 +57,7 @@ FIELDS = (  # substitutions that normalize the fields of a log line
     (re.escape(VERSION), "VERSION"),
     (re.escape(FOLDER), "FOLDER"),
     (r"<\w+\.(\w+): \d+>", r"\1"),
-    (r"Exit\(pid=\d+, code=(\w+), signal=(\w+)\)", r"\1/\2"),
+    (r"ProcessExit\(pid=\d+, code=(\w+), signal=(\w+)\)", r"\1/\2"),
     (r"'(\w+)': ", r" \1="),
     (r",(?= )|\}$", ""),
     ("  +", " "),
