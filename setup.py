@@ -27,7 +27,7 @@ from setuptools.command.build_py import build_py
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 from workers.system.version import NEXT, version_of
 
-PACKAGES = ("proxy", "workers")
+PACKAGES = ("proxy", "sipherd", "workers")
 # -O1 plus inlining and hot/cold splitting compiles in 60 % of the time of -O2, and calls use no
 # more CPU time. Modules that process each byte of a message get the full -O2.
 LIGHT_OPT_FLAGS = [

@@ -56,3 +56,4 @@ cdef class AuthorizeAwaitable:
 cdef AuthorizeAwaitable _make_authorize_awaitable(
     Request request, bytes realm, object www, bint own
 )
+cpdef User authenticated_at_once(Request request, bytes realm, object www, bint own)

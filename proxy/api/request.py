@@ -591,14 +591,22 @@ class AuthorizeAwaitable:
 
     def __await__(self) -> Generator[Any, Any, User | None]:
         request = self.request
-        request.auth_unawaited = False
-        auth = request.worker.features.get(Authentication)
-        is_usual = self.own and self.realm is None and self.www is not False
-        if is_usual and auth is not None and request.method == "REGISTER":
-            user = None if request.forwarder is not None else authenticate_fast(request, auth)
-            if user is not None:
-                return known(user)
+        user = authenticated_at_once(request, self.realm, self.www, self.own)
+        if user is not None:
+            return known(user)
         return authenticate(request, self.realm, self.www, self.own).__await__()
+
+
+def authenticated_at_once(
+    request: Request, realm: bytes | None, www: bool | None, own: bool
+) -> User | None:
+    """Mark `authorize` as awaited; return the user if the digest fast path accepts a REGISTER."""
+    request.auth_unawaited = False
+    auth = request.worker.features.get(Authentication)
+    is_usual = own and realm is None and www is not False and request.forwarder is None
+    if is_usual and auth is not None and request.method == "REGISTER":
+        return authenticate_fast(request, auth)
+    return None
 
 
 def _make_authorize_awaitable(

@@ -123,12 +123,17 @@ class Server(_Runner):
         Each `:name` in the statement is bound to the keyword argument of that name. A failure is
         reported in the result.
         """
+        return self._start_sql_query(statement, values, timeout, False)
+
+    def _start_sql_query(
+        self, statement: Text, values: dict[str, Value], timeout: float, is_typed: bool
+    ) -> Awaitable[SqlResult]:
         if SqlQueries not in self.worker.features:
             raise RuntimeError("this node has no databases")
         self.count_operation()
-        return CheckedAwaitable(
-            "sql_query", self.worker.features[SqlQueries].query(as_text(statement), values, timeout)
-        )
+        queries = self.worker.features[SqlQueries]
+        pending = queries.query(as_text(statement), values, timeout, is_typed)
+        return CheckedAwaitable("sql_query", pending)
 
     def sql_execute(
         self, statement: Text, *, timeout: float = 1.0, **values: Value

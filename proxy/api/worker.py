@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from proxy.api.branch_hook import BranchHandler, BranchHook
 from proxy.api.request import Request
 from proxy.core.context import EventLog, ReplyHandler, Resolve, WorkerContext
 from proxy.core.local_names import ServerIdentity
@@ -44,10 +45,15 @@ def create_worker_context(
 
 
 def apply_policy_traits(
-    worker: WorkerContext, on_reply: ReplyHandler | None, hides: bool, transfers: bool
+    worker: WorkerContext,
+    on_reply: ReplyHandler | None,
+    on_branch: BranchHandler | None,
+    hides: bool,
+    transfers: bool,
 ) -> None:
     """Tell the core and the features which handlers and operations a loaded policy uses."""
     worker.on_reply = on_reply
+    worker.features[BranchHook] = None if on_branch is None else BranchHook(on_branch)
     worker.features[TopologyHiding].used_by_policy = hides
     calls = worker.features.get(CallTracker)
     if calls is not None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from traceback import clear_frames, format_tb
-from types import TracebackType
+from types import FrameType, TracebackType
 
 from proxy.limits.bounds import MAX_POLICY_ERROR_KINDS
 
+POLICY_MODULE = "sipherd_routing"  # the `__name__` of a loaded policy
 SIGNATURE_FRAMES = 8  # innermost frames that identify an error
 TRACE_CHARACTERS = 2_500
 
@@ -42,15 +44,26 @@ def _error_signature(error: BaseException) -> tuple[object, ...]:
 
 
 def policy_error_location(error: BaseException) -> str:
-    """Return the policy file and line from which an exception came, skipping server frames."""
+    """Return the policy file and line from which an exception came, skipping library frames."""
     place = "end of the policy"  # a missing await is detected when the policy ends
     trace: TracebackType | None = error.__traceback__
     while trace is not None:
         frame = trace.tb_frame
-        if not str(frame.f_globals.get("__name__")).startswith("proxy."):
+        if _is_policy_frame(frame):
             place = f"{frame.f_code.co_filename}:{trace.tb_lineno}"
         trace = trace.tb_next
     return place
+
+
+def _is_policy_frame(frame: FrameType) -> bool:
+    """Return False for a frame of sipherd, the standard library or an installed package."""
+    module, file = str(frame.f_globals.get("__name__")), frame.f_code.co_filename
+    if module == POLICY_MODULE:
+        return True
+    package = module.partition(".")[0]
+    if package in ("proxy", "workers") or package in sys.stdlib_module_names:
+        return False
+    return "/site-packages/" not in file and "/dist-packages/" not in file
 
 
 def should_log_occurrence(times: int) -> bool:

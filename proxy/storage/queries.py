@@ -39,6 +39,7 @@ class QueryKind(enum.IntEnum):
     NODES = 15  # the rows of the `clusterer` table
     HASHES = 17  # whether any user has a SHA-256 hash, and a SHA-512/256 hash
     QUERY = 16  # SQL from a policy: [milliseconds, statement, name, value, …]
+    TYPED_QUERY = 40  # like QUERY, but each value of the result starts with its type
     CHANGE = 31  # like QUERY, but the result is the number of affected rows
     GATEWAYS = 18  # reload the gateway tables
     ROWS = 30  # provisioning sync message from a peer; the query id holds the peer's node id

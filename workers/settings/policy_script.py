@@ -9,25 +9,32 @@ from __future__ import annotations
 import inspect
 import marshal
 import sys
+import traceback
+from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from proxy.errors import ConfigError
 from proxy.limits.bounds import MAX_SCRIPT_TIMERS
-from workers.settings.script_modules import names_used_by
+from workers.settings.script_modules import local_modules, names_used_by
 from workers.settings.text_files import decode_text_file
 
 if TYPE_CHECKING:
+    from proxy.api.branch_hook import BranchHandler
     from proxy.api.password_source import FindPassword
+    from proxy.api.policy_tasks import TaskHandler
+    from proxy.api.public.handlers import Handlers
     from proxy.api.request import Policy
     from proxy.api.server import PolicyJob
     from proxy.core.context import ReplyHandler
 
 # Reference count of an idle handler: the `RoutingScript`, its namespace and getrefcount's argument.
 _IDLE_REFERENCES: Final = 3
+# As in proxy/api/public/decorators.py, which the supervisor must not import.
+_REGISTRATIONS: Final = "__sipherd_handlers__"
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,15 +46,36 @@ class RoutingScript:
     namespace: dict[str, object] = field(default_factory=dict, repr=False)
     # names used in the script or its local modules
     used_names: frozenset[str] = field(default=frozenset(), repr=False)
+    # the decorated functions; None for a script that uses the first API
+    handlers: Handlers | None = field(default=None, repr=False)
+
+    @property
+    def on_branch(self) -> BranchHandler | None:
+        """The script's `on_branch` handler, or None if it has none."""
+        return None if self.handlers is None else self.handlers.on_branch
+
+    @property
+    def on_start(self) -> Sequence[TaskHandler]:
+        """The script's `on_start` handlers."""
+        return () if self.handlers is None else self.handlers.on_start
+
+    @property
+    def on_event(self) -> Mapping[str, Sequence[TaskHandler]]:
+        """The script's `on_event` handlers, by event name."""
+        return {} if self.handlers is None else self.handlers.on_event
 
     @property
     def find_password(self) -> FindPassword | None:
         """The script's `find_password` hook, or None if it defines none."""
+        if self.handlers is not None:
+            return cast("FindPassword | None", self.handlers.find_password)
         return cast("FindPassword | None", self.namespace.get("find_password"))
 
     @property
     def periodic_tasks(self) -> list[PolicyJob]:
         """The script's periodic tasks: its functions decorated with `@every`."""
+        if self.handlers is not None:
+            return self.handlers.periodic_jobs
         functions = filter(inspect.isfunction, self.namespace.values())
         return [each for each in functions if hasattr(each, "every")]
 
@@ -59,11 +87,15 @@ class RoutingScript:
     @property
     def uses_topology_hiding(self) -> bool:
         """True if the script may use topology hiding or B2BUA mode."""
+        if self.handlers is not None:
+            return self._uses_any("hide_topology", "b2bua")
         return self._uses_any("hide", "stand_between")
 
     @property
     def uses_transfers(self) -> bool:
         """True if the script may transfer or park calls, or use `on_hang_up`."""
+        if self.handlers is not None:  # the server carries out transfers by default
+            return self.handlers.handles_calls
         return self._uses_any("transfer", "park", "on_hang_up")
 
     def _uses_any(self, *methods: str) -> bool:
@@ -126,22 +158,98 @@ def read_script_source(path: Path) -> str | bytes:
     return decode_text_file(source) if b"\0" in source else source
 
 
-def run_script(code: bytes, path: Path) -> RoutingScript:
-    """Run a compiled script and return its handlers. Raise ConfigError if it is invalid."""
+def run_script(
+    code: bytes, path: Path, preset: Mapping[str, object] | None = None
+) -> RoutingScript:
+    """Run a compiled script and return its handlers. Raise ConfigError if it is invalid.
+
+    `preset` holds global variables that the script starts with.
+    """
     module = ModuleType("sipherd_routing")
     namespace: dict[str, object] = vars(module)
-    namespace["__file__"] = str(path)
+    namespace.update(preset or {}, __file__=str(path))
     sys.modules[module.__name__] = module  # dataclasses resolve annotations through sys.modules
     try:
         exec(whole := marshal.loads(code), namespace)
     except (Exception, SystemExit) as error:
-        message = f"{path}: running the routing script failed: {error!r}."
+        message = f"{_error_location(error, path)}: running the routing script failed: {error!r}."
         raise ConfigError([message]) from error
     finally:
         sys.modules.pop(module.__name__, None)
+    used_names = names_used_by(whole, namespace)
+    modules = (namespace, *local_modules(namespace).values())
+    registrations = [each for names in modules for each in _registrations_in(names)]
+    if registrations:
+        script = _decorated_script(path, namespace, used_names, registrations)
+    else:
+        script = _first_api_script(path, namespace, used_names)
+    if len(script.periodic_tasks) > MAX_SCRIPT_TIMERS:
+        raise ConfigError(
+            [f"{path}: more than {MAX_SCRIPT_TIMERS} functions are decorated with @every."]
+        )
+    return script
+
+
+def _error_location(error: BaseException, path: Path) -> str:
+    """Return "file:line" of the script's innermost frame in a traceback, or only the file."""
+    frames = traceback.walk_tb(error.__traceback__)
+    lines = [line for frame, line in frames if frame.f_globals.get("__file__") == str(path)]
+    return f"{path}:{lines[-1]}" if lines else str(path)
+
+
+def _registrations_in(namespace: dict[str, object]) -> list[Any]:
+    return cast("list[Any]", namespace.get(_REGISTRATIONS, []))
+
+
+def _decorated_script(
+    path: Path, namespace: dict[str, object], used_names: frozenset[str], registrations: list[Any]
+) -> RoutingScript:
+    """Return a script whose handlers were registered with the decorators of `sipherd`."""
+    from proxy.api.public.handlers import POLICY, Handlers
+
+    registered = [each.function for each in registrations]
+    for name, value in namespace.items():
+        is_first_api = name in ("on_request", "on_reply", "find_password") or (
+            inspect.isfunction(value) and hasattr(value, "every")
+        )
+        is_own = inspect.isfunction(value) and value.__globals__ is namespace
+        if is_first_api and is_own and value not in registered:
+            raise _undecorated_handler_error(path, name, value)
+    handlers = Handlers(registrations, namespace, used_names)
+    policy = cast("Policy", namespace[POLICY])
+    return RoutingScript(policy, handlers.on_reply, namespace, used_names, handlers)
+
+
+def _undecorated_handler_error(path: Path, name: str, function: Any) -> ConfigError:
+    decorators = {
+        "on_request": "on_request()",
+        "on_reply": name,
+        "find_password": "password_source",
+    }
+    return ConfigError(
+        [
+            f"{path}:{function.__code__.co_firstlineno}: {name} needs the decorator "
+            f"@sipherd.{decorators.get(name, 'every()')}, because a policy cannot mix the first "
+            "API with that of `import sipherd`."
+        ]
+    )
+
+
+def _first_api_script(
+    path: Path, namespace: dict[str, object], used_names: frozenset[str]
+) -> RoutingScript:
+    """Return a script whose handlers are found by their names."""
     handler = namespace.get("on_request")
     if not inspect.iscoroutinefunction(handler):
-        raise ConfigError([f"{path}: the routing script has no `async def on_request(request)`."])
+        raise ConfigError(
+            [
+                f"{path}: the routing script has no `async def on_request(request)`, and no "
+                "handler with @sipherd.on_request()."
+            ]
+        )
+    annotations = map(str, handler.__annotations__.values())
+    if any("sipherd.Request" in each or "public.request.Request" in each for each in annotations):
+        raise _undecorated_handler_error(path, "on_request", handler)  # it would get bytes
     on_reply = namespace.get("on_reply")
     if on_reply is not None and not inspect.isfunction(on_reply):
         raise ConfigError([f"{path}: on_reply is not a function."])
@@ -149,11 +257,7 @@ def run_script(code: bytes, path: Path) -> RoutingScript:
         raise ConfigError(
             [f"{path}: on_reply must be a plain `def`: response handlers cannot await."]
         )
-    script = RoutingScript(handler, on_reply, namespace, names_used_by(whole, namespace))
+    script = RoutingScript(handler, on_reply, namespace, used_names)
     if script.find_password is not None and not inspect.iscoroutinefunction(script.find_password):
         raise ConfigError([f"{path}: find_password must be an `async def`."])
-    if len(script.periodic_tasks) > MAX_SCRIPT_TIMERS:
-        raise ConfigError(
-            [f"{path}: more than {MAX_SCRIPT_TIMERS} functions are decorated with @every."]
-        )
     return script

@@ -9,11 +9,14 @@ from __future__ import annotations
 import ast
 import builtins
 import inspect
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import FunctionType
 from typing import Final, NamedTuple
 
+from proxy.api.public import request as public_request
+from proxy.api.public import server as public_server
+from proxy.api.public.decorators import PARAMETERS
 from proxy.api.server import Server
 from proxy.core.reply import Reply
 from proxy.routing.request import Request
@@ -29,6 +32,12 @@ HANDLER_PARAMETER_TYPES: Final = {
 # for handlers whose parameter names do not follow from their types
 HANDLER_PARAMETER_NAMES: Final = {"find_password": "server, name, realm"}
 API_CLASSES: Final = {each.__name__: each for each in (Server, Request, Reply)}
+# the classes of both APIs whose methods may need `await` or a setting
+REQUEST_CLASSES: Final = (Request, public_request.Request)
+SERVER_CLASSES: Final = (Server, public_server.Server, *REQUEST_CLASSES)
+PUBLIC_CLASSES: Final = {
+    kind.__name__: kind for each in PARAMETERS.values() for kind in each.values() if kind is not str
+}
 
 
 class ParsedSource(NamedTuple):
@@ -47,6 +56,11 @@ class ScriptAnalysis:
     """
 
     def __init__(self, script: RoutingScript, path: Path) -> None:
+        self.uses_first_api = script.handlers is None
+        registrations = () if script.handlers is None else script.handlers.registrations
+        # the decorator of each handler, by the file and line at which its definition starts
+        self._decorators = {_start_of(each.function): each.kind for each in registrations}
+        self.request_handlers: list[FunctionNode] = []  # those with @sipherd.on_request
         self.sources = [ParsedSource(path, ast.parse(read_script_source(path)), script.namespace)]
         for file, names in local_modules(script.namespace).items():
             self.sources.append(ParsedSource(file, ast.parse(read_script_source(file)), names))
@@ -109,7 +123,13 @@ class ScriptAnalysis:
             first = min([node.lineno, *(each.lineno for each in node.decorator_list)])
             self._functions[str(text.path), first] = node
             is_handler = text is self.sources[0] and node in text.tree.body
-            self.parameter_types[node] = _declared_parameter_types(node, is_handler)
+            decorator = self._decorators.get((str(text.path), first), "")
+            if decorator == "on_request":
+                self.request_handlers.append(node)
+            if self.uses_first_api:
+                self.parameter_types[node] = _declared_parameter_types(node, is_handler)
+            else:
+                self.parameter_types[node] = _public_parameter_types(node, decorator)
             around = self.enclosing_function(node)
             self._local_names.setdefault(around, set()).add(node.name)
             self._nested_functions.setdefault((around, node.name), node)
@@ -273,6 +293,25 @@ class ScriptAnalysis:
             return False
         is_class = isinstance(self.static_value(called.value), type)
         return "classmethod" in marks or not is_class or ast.unparse(called.value) == "self"
+
+
+def _start_of(function: Callable[..., object]) -> tuple[str, int]:
+    code = inspect.unwrap(function).__code__
+    return code.co_filename, code.co_firstlineno
+
+
+def _public_parameter_types(function: FunctionNode, decorator: str) -> dict[str, type]:
+    """Return a function's `sipherd` parameter types, by its decorator or by annotation."""
+    arguments = [*function.args.posonlyargs, *function.args.args]
+    if decorator:
+        given = zip(arguments, PARAMETERS[decorator].values(), strict=False)
+        return {each.arg: kind for each, kind in given if kind is not str}
+    found: dict[str, type] = {}
+    for each in (*arguments, *function.args.kwonlyargs):
+        annotation = ast.unparse(each.annotation).strip("'") if each.annotation else ""
+        if kind := PUBLIC_CLASSES.get(annotation.removeprefix("sipherd.")):
+            found[each.arg] = kind
+    return found
 
 
 def _is_every_decorator(decorator: ast.expr) -> bool:

@@ -19,16 +19,15 @@ from pathlib import Path
 from types import CodeType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from proxy.api.server import Server
 from proxy.dialog.profiles import BUILTIN_PROFILES
 from proxy.errors import ConfigError
 from proxy.features.lookups.sql_query import Value, encode_change, encode_query
-from proxy.routing.request import Request
 from workers.runtime.gateways import ROUTING, SINGLE_SET_TABLES
 from workers.settings.policy_script import RoutingScript, compile_script
 from workers.settings.script_analysis import (
     HANDLER_PARAMETER_NAMES,
     HANDLER_PARAMETER_TYPES,
+    SERVER_CLASSES,
     ScriptAnalysis,
 )
 from workers.settings.script_modules import walk_code_objects
@@ -43,6 +42,16 @@ if TYPE_CHECKING:
 OPTIONAL_AWAIT_METHODS: Final = {"http_post", "relay", "send_request", "sql_execute"}
 # used by tests that drive a coroutine manually
 COROUTINE_METHODS: Final = {"__await__", "close", "send", "throw"}
+# the method that changes a read-only property
+CHANGED_BY: Final = {
+    "uri": "change_uri",
+    "from_uri": "change_from",
+    "from_name": "change_from",
+    "to_uri": "change_to",
+    "to_name": "change_to",
+    "body": "replace_body",
+    "status": "change_status",
+}
 
 
 class LintError(NamedTuple):
@@ -72,7 +81,7 @@ def lint_script(
         *_wrong_calls(calls),
     ]
     found += _undefined_names(marshal.loads(code), script.namespace, path)
-    found += _unknown_attributes(calls)
+    found += [*_unknown_attributes(calls), *_assigned_properties(calls)]
     if config is not None:
         found += [*_missing_settings(calls, config), *_unknown_tags(script, config, path)]
     if warnings:
@@ -102,6 +111,8 @@ def _format_errors(found: list[LintError] | Iterator[LintError]) -> list[str]:
 
 
 def _wrong_handler_signatures(script: RoutingScript, path: Path) -> Iterator[LintError]:
+    if script.handlers is not None:  # the decorators have checked them
+        return
     handlers = (script.on_request, script.on_reply, script.find_password)
     for handler, (name, kinds) in zip(handlers, HANDLER_PARAMETER_TYPES.items(), strict=True):
         if not inspect.isfunction(handler):
@@ -165,6 +176,22 @@ def _unknown_attributes(calls: ScriptAnalysis) -> Iterator[LintError]:
             owner = f"a {kind.__name__.lower()}" if is_given else f"`{ast.unparse(each.value)}`"
             what = f"{owner} has no attribute `{each.attr}`{_did_you_mean(each.attr, known)}."
             yield LintError(calls.source_file_of(each).path, each.lineno, what)
+
+
+def _assigned_properties(calls: ScriptAnalysis) -> Iterator[LintError]:
+    """Yield an error for each assignment to a read-only property of the policy API."""
+    for node in (node for text in calls.sources for node in ast.walk(text.tree)):
+        if isinstance(node, ast.Attribute) and _is_assigned(node):
+            member = calls.api_member(node)
+            if member is not None and member.is_read_only:
+                advice = f": use {CHANGED_BY[name]}()" if (name := _changed_part(node)) else ""
+                what = f"`{ast.unparse(node)}` is read-only{advice}."
+                yield LintError(calls.source_file_of(node).path, node.lineno, what)
+
+
+def _changed_part(node: ast.Attribute) -> str:
+    """Return the first name in an attribute chain that a method can change, or ""."""
+    return next((name for name in ast.unparse(node).split(".") if name in CHANGED_BY), "")
 
 
 def _is_assigned(node: ast.Attribute) -> bool:
@@ -236,7 +263,7 @@ def _awaitable_wrappers(calls: ScriptAnalysis) -> set[ast.AST]:
 
 def _is_server(calls: ScriptAnalysis, node: ast.expr) -> bool:
     """Return True if an expression is certainly a `Server` or a `Request`."""
-    return calls.api_class_of(node) in (Server, Request)
+    return calls.api_class_of(node) in SERVER_CLASSES
 
 
 def _awaitable_call_name(calls: ScriptAnalysis, call: ast.Call, givers: set[ast.AST]) -> str:
@@ -333,9 +360,10 @@ def _missing_settings(calls: ScriptAnalysis, config: Config) -> Iterator[LintErr
             continue
         if name == "authorize" and "must_authenticate" in named:
             continue  # the script checks whether [auth] is enabled
-        signature = class_members(Request)[name].signature
-        assert signature is not None
-        takes = signature.parameters
+        member = calls.api_member(call.func)
+        if member is None or member.signature is None:  # reported as an unknown attribute
+            continue
+        takes = member.signature.parameters
         given = dict(zip(takes, call.args, strict=False))
         given |= {str(each.arg): each.value for each in call.keywords}
         if what := CONFIG_CHECKS[name](
@@ -347,13 +375,22 @@ def _missing_settings(calls: ScriptAnalysis, config: Config) -> Iterator[LintErr
 def script_config_warnings(script: RoutingScript, path: Path, config: Config) -> Iterator[str]:
     """Yield warnings about media features that the script uses but are not configured."""
     calls = ScriptAnalysis(script, path)
+    danger = (
+        "forwards a request with a forged To tag to any host. Relay in-dialog requests only "
+        "if `request.came_by_our_route` is true"
+        if calls.uses_first_api
+        else "forwards any sender's request to the host in its Request-URI. Authenticate the "
+        "sender first, or pass targets"
+    )
     for call in find_open_relays(calls):
-        yield (
-            "warning: possible open relay at "
-            f"{calls.source_file_of(call).path}:{call.lineno}: relay() "
-            "forwards a request with a forged To tag to any host. Relay in-dialog requests only "
-            "if `request.came_by_our_route` is true"
-        )
+        location = f"{calls.source_file_of(call).path}:{call.lineno}"
+        yield f"warning: possible open relay at {location}: relay() {danger}"
+    needs_queue = set(script.on_event) - {"call_started", "call_ended"}
+    if needs_queue and not config.control.history_hours and not config.webhook.url:
+        names = ", ".join(sorted(needs_queue))
+        yield f"on_event() with [control] history_hours = 0 and no webhook misses {names}"
+    if {"call_started", "call_ended"} & set(script.on_event) and not config.dialog.enabled:
+        yield "on_event() without [dialog] enabled = true misses call_started and call_ended"
     called = {
         ast.unparse(call.func).rpartition(".")[2]
         for call in calls.calls
@@ -376,7 +413,7 @@ def _unknown_tags(script: RoutingScript, config: Config, path: Path) -> Iterator
         tag = work.every[1]  # type: ignore[attr-defined]
         if tag and tag not in names and config.cluster.is_used:
             what = f"every(): [cluster] tags does not list {tag}{_did_you_mean(tag, names)}."
-            yield LintError(path, work.__code__.co_firstlineno, what)
+            yield LintError(path, inspect.unwrap(work).__code__.co_firstlineno, what)
 
 
 CallArguments = dict[str, object]  # a call's arguments by name; None if not statically known
@@ -491,17 +528,21 @@ CONFIG_CHECKS: Final[dict[str, Callable[[CallArguments, Config], str]]] = {
     "http_get": _check_lookups_enabled,
     "http_post": _check_lookups_enabled,
     "fetch": _check_dialogs_enabled,
+    "has_free_gateway": _check_gateway_set,
     "join_profile": _check_profile_value,
     "leave_profile": _check_profile_value,
     "on_hang_up": _check_dialogs_enabled,
     "park": _check_dialogs_enabled,
     "pipe": _check_pipe,
     "profile_size": _check_profile,
+    "rate_limit": _check_pipe,
+    "redirect_on_hang_up": _check_dialogs_enabled,
     "relay_to": _check_gateway_set,
     "routes": _check_routing_table,
     "sql_execute": _check_sql_execute,
     "sql_query": _check_sql_query,
     "table": _check_table,
+    "unpark": _check_dialogs_enabled,
 }
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Final
 
-SIPHERD_PACKAGES: Final = {"proxy", "workers"}
+SIPHERD_PACKAGES: Final = {"proxy", "sipherd", "workers"}
 LIBRARY_PATHS: Final = [Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib")]
 
 

@@ -3,6 +3,9 @@
 A request is in-dialog as soon as its To header has a tag, which any sender can invent. This module
 follows the policy's control flow for such a request from an unauthenticated, unknown source.
 Where a condition cannot be evaluated, both branches are followed.
+
+Decorated handlers never get such a request. For them, the check follows an initial request from
+the same source, whose From and Request-URI are both foreign.
 """
 
 from __future__ import annotations
@@ -12,8 +15,7 @@ import operator
 from collections.abc import Callable
 from typing import Any, Final
 
-from proxy.routing.request import Request
-from workers.settings.script_analysis import ScriptAnalysis
+from workers.settings.script_analysis import REQUEST_CLASSES, ScriptAnalysis
 from workers.settings.script_types import FunctionNode
 
 _UNKNOWN: Final = object()
@@ -30,6 +32,15 @@ _FORGED_REQUEST: Final[dict[str, object]] = {
     "source_group": -1,
     "authorize": None,
     "check_source_address": None,
+}
+_FOREIGN_REQUEST: Final = _FORGED_REQUEST | {
+    "in_dialog": False,
+    "is_from_us": False,
+    "is_same_domain": False,
+    "must_authenticate": False,
+    "transferred_by": None,
+    "certificate_names": (),
+    "source_group": None,
 }
 _COMPARISONS: Final[dict[type, Callable[[Any, Any], object]]] = {
     ast.Eq: operator.eq,
@@ -48,10 +59,26 @@ Variables = dict[str, object]
 def find_open_relays(calls: ScriptAnalysis) -> list[ast.Call]:
     """Return the `relay()` calls that would forward a forged in-dialog request to any host."""
     tracer = _Tracer(calls)
+    if not calls.uses_first_api:
+        for handler in () if _sets_host(calls) else calls.request_handlers:
+            tracer.returned_by(handler)
+        return list(tracer.open_relays)
     for node in calls.sources[0].tree.body:
         if isinstance(node, ast.AsyncFunctionDef) and node.name == "on_request":
             tracer.returned_by(node)
     return list(tracer.open_relays)
+
+
+def _sets_host(calls: ScriptAnalysis) -> bool:
+    """Return True if the policy replaces the Request-URI or its host anywhere."""
+    for node in (node for source in calls.sources for node in ast.walk(source.tree)):
+        match node:
+            case ast.Attribute(attr="uri" | "next_hop", ctx=ast.Store()):
+                return True
+            case ast.Call(func=ast.Attribute(attr="change_uri"), keywords=keywords):
+                if any(each.arg == "host" for each in keywords):
+                    return True
+    return False
 
 
 class _Tracer:
@@ -59,6 +86,7 @@ class _Tracer:
 
     def __init__(self, calls: ScriptAnalysis) -> None:
         self._calls = calls
+        self._request = _FORGED_REQUEST if calls.uses_first_api else _FOREIGN_REQUEST
         self._returns: dict[FunctionNode, list[object]] = {}
         self._pending: list[list[object]] = []  # return values of the functions being traced
         self.open_relays: dict[ast.Call, None] = {}
@@ -148,8 +176,8 @@ class _Tracer:
                 operands = self._evaluate(left, variables), self._evaluate(right, variables)
                 return _compare(comparison, *operands)
             case ast.Attribute(value=owner, attr=name):
-                if self._calls.api_class_of(owner) is Request:
-                    return _FORGED_REQUEST.get(name, _UNKNOWN)
+                if self._calls.api_class_of(owner) in REQUEST_CLASSES:
+                    return self._request.get(name, _UNKNOWN)
                 if self._evaluate(owner, variables) is _UNLISTED_SOURCE:
                     return _UNLISTED_SOURCE
             case ast.Call():
@@ -183,9 +211,10 @@ class _Tracer:
     def _is_relay_without_targets(self, call: ast.Call) -> bool:
         match call.func:
             case ast.Attribute(value=owner, attr="relay") if (
-                self._calls.api_class_of(owner) is Request
+                self._calls.api_class_of(owner) in REQUEST_CLASSES
             ):
-                named = [each.value for each in call.keywords if each.arg in ("targets", None)]
+                routing = ("targets", "next_hop", None)
+                named = [each.value for each in call.keywords if each.arg in routing]
                 return all(ast.unparse(each) == "None" for each in (*call.args[:1], *named))
         return False
 

@@ -38,6 +38,7 @@ class ClassMember(NamedTuple):
     result_type: type | None = None
     signature: Signature | None = None
     is_awaitable: bool = False  # the result must be awaited
+    is_read_only: bool = False  # a property without a setter
 
 
 @cache
@@ -102,15 +103,24 @@ def _source_members(
         match node:
             case ast.Attribute(value=ast.Name(id="self"), attr=name, ctx=ast.Store()):
                 yield name, known.get(name, ClassMember())
+    with_setter = {
+        node.name
+        for node in definition.body
+        if isinstance(node, FunctionNode)
+        and f"{node.name}.setter" in map(ast.unparse, node.decorator_list)
+    }
     for node in definition.body:
         if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
             yield node.target.id, ClassMember(_resolve_annotation(node.annotation, owner, names)[0])
         elif isinstance(node, FunctionNode):
             gives, is_awaited = _resolve_annotation(node.returns, owner, names)
+            decorators = [ast.unparse(each) for each in node.decorator_list]
+            if f"{node.name}.setter" in decorators:
+                continue
             if any(
                 isinstance(each, ast.Name) and "prop" in each.id for each in node.decorator_list
             ):
-                yield node.name, ClassMember(gives)
+                yield node.name, ClassMember(gives, is_read_only=node.name not in with_setter)
             else:
                 is_awaited |= isinstance(node, ast.AsyncFunctionDef)
                 kinds = {

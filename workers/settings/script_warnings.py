@@ -35,9 +35,12 @@ def lint_warnings(calls: ScriptAnalysis) -> Iterator[LintWarning]:
             elif isinstance(node, ast.BinOp) and isinstance(node.op, ast.Add):
                 yield from _check_concatenation(calls, node, node.left, node.right)
                 yield from _check_concatenation(calls, node, node.right, node.left)
+            elif isinstance(node, ast.BinOp | ast.FormattedValue):
+                yield from _check_formatting(calls, node)
             elif isinstance(node, ast.Attribute):
                 yield from _check_uncalled_method(calls, node)
             elif isinstance(node, ast.Call):
+                yield from _check_formatting(calls, node)
                 yield from _check_string_arguments(calls, node)
                 yield from _check_argument_types(calls, node)
                 yield from _check_called_property(calls, node)
@@ -62,6 +65,30 @@ def _check_comparison(
         yield one, f"{what} and can never equal {wanted[0]!r}: write {how}"
 
 
+def _check_formatting(calls: ScriptAnalysis, node: ast.expr) -> Iterator[LintWarning]:
+    """Warn about bytes in an f-string, or in the arguments of `%`, `str` or `str.format`."""
+    for value in _formatted_values(calls, node):
+        if calls.type_of(value) is bytes:
+            name = ast.unparse(value)
+            yield value, f"`{name}` is bytes and is formatted as b'...': write `{name}.decode()`"
+
+
+def _formatted_values(calls: ScriptAnalysis, node: ast.expr) -> list[ast.expr]:
+    """Return the expressions that `node` converts to str, unless it asks for their repr."""
+    match node:
+        case ast.FormattedValue(value=value) if node.conversion not in (ord("r"), ord("a")):
+            return [value]
+        case ast.BinOp(left=left, op=ast.Mod(), right=right):
+            if isinstance(text := calls.static_value(left), str) and "%r" not in text:
+                return right.elts if isinstance(right, ast.Tuple) else [right]
+        case ast.Call(func=ast.Attribute(value=owner, attr="format")):
+            if isinstance(text := calls.static_value(owner), str) and "!r" not in text:
+                return [*node.args, *(each.value for each in node.keywords)]
+        case ast.Call(args=[value], keywords=[]) if calls.static_value(node.func) is str:
+            return [value]
+    return []
+
+
 def _check_match(calls: ScriptAnalysis, node: ast.Match) -> Iterator[LintWarning]:
     for part in (part for case in node.cases for part in ast.walk(case.pattern)):
         if isinstance(part, ast.MatchValue):
@@ -74,7 +101,7 @@ def _static_values(calls: ScriptAnalysis, node: ast.expr) -> list[object]:
     if isinstance(node, ast.Tuple | ast.List | ast.Set):
         return [calls.static_value(each) for each in node.elts]
     found = calls.static_value(node)
-    return [*found] if isinstance(found, tuple | frozenset) else [found]
+    return [*found] if isinstance(found, tuple | frozenset | set | list | dict) else [found]
 
 
 def _are_other_string_type(values: list[object], kind: type) -> bool:

@@ -21,6 +21,7 @@ import orjson
 from sqlalchemy import text
 
 from proxy.features.lookups.sql_query import Value, decode_query
+from proxy.features.lookups.typed_columns import column_to_typed_field
 from proxy.limits import counters as ids
 from proxy.limits.bounds import MAX_SQL_ROWS, SQL_RESULT_BYTES
 from proxy.shm.change_reader import ChangeReader
@@ -222,7 +223,8 @@ class PolicySqlPool:
             if not own.breaker.allowed:
                 continue
             try:
-                return reader.execute_query(job.statement, job.values, seconds)
+                is_typed = job.query.kind == QueryKind.TYPED_QUERY
+                return reader.execute_query(job.statement, job.values, seconds, is_typed)
             except Unavailable:
                 continue
             except UnsupportedCharacters:  # no row can contain these characters
@@ -283,19 +285,17 @@ class PolicySqlReader:
         self.database = Database(url, log, reading=True)
 
     def execute_query(
-        self, statement: str, values: dict[str, Value], seconds: float
+        self, statement: str, values: dict[str, Value], seconds: float, is_typed: bool = False
     ) -> tuple[int, list[Fields]]:
         """Run a query within `seconds`. Return the status and rows, column names first."""
+        encode = column_to_typed_field if is_typed else column_to_field
 
         def work(connection: Any) -> tuple[int, list[Fields]]:
             self.database.set_query_limits(connection, seconds, MAX_SQL_ROWS + 1)
             result = connection.execute(text(statement), values)
             columns = list(result.keys())
             rows: list[Fields] = [[name.encode() for name in columns]]
-            rows += [
-                [column_to_field(each) for each in row]
-                for row in result.fetchmany(MAX_SQL_ROWS + 1)
-            ]
+            rows += [[encode(each) for each in row] for row in result.fetchmany(MAX_SQL_ROWS + 1)]
             result.close()
             size = sum(len(each or b"") + 4 for row in rows for each in row)
             if len(rows) > MAX_SQL_ROWS + 1 or size > SQL_RESULT_BYTES:
@@ -347,6 +347,7 @@ class StorageProcess:
             QueryKind.RESTORE_DIALOGS: self._restore_dialogs,
             QueryKind.SET_DATABASE: self.set_database,
             QueryKind.QUERY: self.policy_sql.submit,
+            QueryKind.TYPED_QUERY: self.policy_sql.submit,
             QueryKind.CHANGE: self.policy_sql.submit,
             QueryKind.GATEWAYS: self.gateways.request_load,
             QueryKind.ROWS: self.provisioning.on_peer_message,

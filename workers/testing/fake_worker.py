@@ -172,6 +172,7 @@ class FakeWorker:
         apply_policy_traits(
             self.worker,
             self.script.on_reply,
+            self.script.on_branch,
             self.script.uses_topology_hiding,
             self.script.uses_transfers,
         )
@@ -288,6 +289,16 @@ class Sent:
         if message.is_request:
             return f"{message.method} {message.request_uri.decode()}"
         return f"{message.status} {message.reason.decode()}"
+
+    @property
+    def destination(self) -> str:
+        """The address to which the datagram was sent, as "host:port"."""
+        return self.to.hostport.decode()
+
+    @property
+    def body(self) -> bytes:
+        """The message body."""
+        return self.message.body
 
     def header(self, name: str) -> str | None:
         """Return the first value of a header, or None if it is absent."""

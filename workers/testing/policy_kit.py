@@ -20,6 +20,7 @@ import hashlib
 import re
 import shutil
 import sqlite3
+import sys
 import tempfile
 import textwrap
 import weakref
@@ -29,7 +30,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+import orjson
+
 from proxy.api.password_source import PolicyPasswords
+from proxy.api.policy_tasks import PolicyTasks
 from proxy.constants import SIP_PORT, TRANSPORT_NAMES, UDP
 from proxy.core.pending import Pending
 from proxy.errors import BadMessage, SipherdError
@@ -47,11 +51,13 @@ from proxy.features.lookups.http_lookup import (
     failed_http_result,
 )
 from proxy.features.lookups.sql_query import SqlQueries, decode_query
+from proxy.features.lookups.typed_columns import column_to_typed_field
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits.bounds import MAX_SQL_ROWS
 from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.nonce_table import NonceTable
 from proxy.sip.address import Address
+from proxy.sip.grammar import as_bytes
 from proxy.sip.header_ids import CONTACT, FROM, RECORD_ROUTE, TO, VIA
 from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message, parse
@@ -60,7 +66,6 @@ from proxy.sip.uri import parse_uri
 from proxy.storage.queries import Fields, QueryKind, QueryStatus, column_to_field
 from workers.runtime.storage_client import StorageResult
 from workers.settings.file import load
-from workers.settings.policy_script import load_policy
 from workers.settings.routing_rules import build_auth_rules
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
@@ -73,7 +78,8 @@ from workers.testing.configured import (
     start_periodic_tasks,
 )
 from workers.testing.fake_gateways import FakeGateways
-from workers.testing.fake_worker import SECRET, WALL_MS, FakeWorker, Sent, address
+from workers.testing.fake_worker import SECRET, WALL_MS, FakeWorker, RecordingLog, Sent, address
+from workers.testing.mixed_text import load_checked_policy
 
 CALLER = "192.0.2.1:5060"
 Headers = Mapping[str, str]
@@ -98,10 +104,15 @@ class FakeDatabase:
         """Record a policy's SQL query and finish `pending` with its result immediately."""
         _, statement, values = decode_query(fields)
         self.asked.append((statement, dict(values)))
-        pending.finish(self.answer(statement, dict(values), kind == QueryKind.CHANGE))
+        is_change, is_typed = kind == QueryKind.CHANGE, kind == QueryKind.TYPED_QUERY
+        pending.finish(self.answer(statement, dict(values), is_change, is_typed))
 
     def answer(
-        self, statement: str, values: dict[str, object], changes: bool = False
+        self,
+        statement: str,
+        values: dict[str, object],
+        changes: bool = False,
+        is_typed: bool = False,
     ) -> StorageResult:
         """Execute an SQL statement and return the result as the storage process would."""
         if self.away:
@@ -116,10 +127,11 @@ class FakeDatabase:
             return StorageResult(QueryStatus.FAILED, [])
         if len(rows) > MAX_SQL_ROWS:
             return StorageResult(QueryStatus.TOO_LARGE, [])
+        encode = column_to_typed_field if is_typed else column_to_field
         names: Fields = [column[0].encode() for column in found.description]
         return StorageResult(
             QueryStatus.ANSWERED,
-            [names, *([column_to_field(each) for each in row] for row in rows)],
+            [names, *([encode(each) for each in row] for row in rows)],
         )
 
 
@@ -252,6 +264,17 @@ def _dialog_settings_for_test(
     return settings.model_copy(update=more) if is_enabled else None
 
 
+def _report_mixed_text(log: RecordingLog, location: str, problem: str) -> None:
+    log.warning("bytes mixed with text", at=location, problem=problem)
+    print(f"{location}: {problem}", file=sys.stderr)
+
+
+def _with_body(head: list[str], body: bytes | str) -> bytes:
+    """Join header lines, Content-Length and a body into a datagram."""
+    data = as_bytes(body)
+    return as_bytes("\r\n".join([*head, f"Content-Length: {len(data)}", "", ""])) + data
+
+
 class PolicyKit:
     """Test harness that runs a policy in a simulated proxy and plays the user agents.
 
@@ -288,9 +311,10 @@ class PolicyKit:
             options["listeners"] = tuple(listeners)
         folder = Path(tempfile.mkdtemp(prefix="sipherd-policy-"))
         self._finalizer = weakref.finalize(self, shutil.rmtree, folder, True)
+        policy, checker = load_checked_policy(Path(script or config.routing.script))
         self.world = FakeWorker(
             folder,
-            load_policy(Path(script or config.routing.script)),
+            policy,
             names={
                 name.encode(): tuple(address(each) for each in found)
                 for name, found in (names or {}).items()
@@ -309,6 +333,9 @@ class PolicyKit:
         if settings is not None:
             apply_config(config, self.world, folder, self.web.answers)
         start_periodic_tasks(self.world)
+        checker.report = partial(_report_mixed_text, self.world.log)
+        self._tasks = PolicyTasks(self.world.worker)
+        self._tasks.set_handlers(policy.on_start, policy.on_event)
         self._serial = 0
         self._callees: dict[tuple[bytes, int], list[tuple[bytes, bytes]]] = {}
         self._invites: list[tuple[Message, Address, int]] = []
@@ -389,6 +416,7 @@ class PolicyKit:
         to: str = "",
         source: str = CALLER,
         headers: Headers | None = None,
+        body: bytes | str = b"",
         password: str = "",
         listener: int = 0,
     ) -> list[Sent]:
@@ -400,17 +428,23 @@ class PolicyKit:
         if method == "INVITE" and not any(name.lower() == "contact" for name in headers or {}):
             user = caller.partition(":")[2].partition("@")[0]
             lines.append(f"Contact: <sip:{user}@{source}>")
-        data = self._build_request(method, uri, caller, to or uri, source, lines)
+        data = self._build_request(method, uri, caller, to or uri, source, lines, body)
         sent = self.receive(data, source=source, listener=listener)
         if password and sent and _is_digest_challenge(sent[-1].message):
             user = caller.partition(":")[2].partition("@")[0]
             lines.append(credentials(sent[-1].message, method, uri, user, password))
-            data = self._build_request(method, uri, caller, to or uri, source, lines)
+            data = self._build_request(method, uri, caller, to or uri, source, lines, body)
             sent = self.receive(data, source=source, listener=listener)
         return sent
 
     def answer(
-        self, sent: Sent, status: int, reason: str = "", *, headers: Headers | None = None
+        self,
+        sent: Sent,
+        status: int,
+        reason: str = "",
+        *,
+        headers: Headers | None = None,
+        body: bytes | str = b"",
     ) -> list[Sent]:
         """Respond to the forwarded request `sent` and return what the proxy sends."""
         request = sent.message
@@ -426,8 +460,7 @@ class PolicyKit:
         lines += [f"{name}: {value}" for name, value in (headers or {}).items()]
         if 100 < status < 300 and not any(name.lower() == "contact" for name in headers or {}):
             lines.append(f"Contact: <{request.request_uri.decode()}>")
-        text = "\r\n".join([*lines, "Content-Length: 0", "", ""])
-        return self._deliver(text.encode(), sent.to, sent.listener)
+        return self._deliver(_with_body(lines, body), sent.to, sent.listener)
 
     def hang_up(self) -> list[Sent]:
         """Send a CANCEL for the last INVITE and return what the proxy sends."""
@@ -459,7 +492,15 @@ class PolicyKit:
 
     def advance(self, seconds: float) -> list[Sent]:
         """Advance the clock, firing timers on time, and return what the proxy sends."""
-        return self._ack_failures(self.world.wait(seconds))
+        self._tasks.run_start_handlers()
+        return self._ack_failures(self.world.collect() + self.world.wait(seconds))
+
+    def event(self, name: str, /, **data: object) -> list[Sent]:
+        """Pass an event to the policy's `on_event` handlers and return what the proxy sends."""
+        self._tasks.run_start_handlers()
+        fields = {"type": name, "time": self.world.worker.wall, "node": 1, "data": data}
+        self._tasks.on_event(orjson.dumps(fields))
+        return self.world.collect()
 
     # -- results --------------------------------------------------------------------------------
 
@@ -490,6 +531,7 @@ class PolicyKit:
         return self._deliver(data, source, listener)
 
     def _deliver(self, data: bytes, source: Address, listener: int) -> list[Sent]:
+        self._tasks.run_start_handlers()
         if source.transport != UDP and not listener:
             listener = self.world.worker.identity.compatible_listener(source, 0)
         return self._ack_failures(self.world.deliver(data, source, listener))
@@ -509,7 +551,14 @@ class PolicyKit:
         return sent
 
     def _build_request(
-        self, method: str, uri: str, caller: str, to: str, source: str, lines: list[str]
+        self,
+        method: str,
+        uri: str,
+        caller: str,
+        to: str,
+        source: str,
+        lines: list[str],
+        body: bytes | str = b"",
     ) -> bytes:
         self._serial += 1
         number = self._serial
@@ -526,11 +575,8 @@ class PolicyKit:
             build_via_line(address(source), number),
             *(f"{name}: {value}" for name, value in usual.items() if name.lower() not in given),
             *lines,
-            "Content-Length: 0",
-            "",
-            "",
         ]
-        return "\r\n".join(head).encode()
+        return _with_body(head, body)
 
 
 def build_via_line(sender: Address, number: int) -> str:

@@ -1,7 +1,7 @@
 """Writes webhook events as JSON to the outbox file, from which `lookups` sends them.
 
 An event written twice has the same ID and is stored once, so work interrupted by a crash can safely
-be repeated.
+be repeated. Events that the policy handles with `on_event` also go to a worker.
 """
 
 from __future__ import annotations
@@ -25,7 +25,9 @@ from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.outbox import ID_BYTES, Outbox
 from proxy.shm.table_ids import DIALOGS
+from proxy.shm.wanted_events import POLICY_EVENT_MESSAGE, read_wanted_events
 from proxy.shm.words import get_u64
+from workers.runtime.internal_messages import send_to_owner
 from workers.tables.runtime_dir import WEBHOOK_FILE
 from workers.timekeeper.event_files import open_event_file
 
@@ -38,6 +40,7 @@ MAX_CHANGES_PER_TICK: Final = 100_000  # change ring entries per tick: more than
 SCAN_BATCH: Final = 500  # records read per chunk
 # per tick, so that floods of rejected requests do not displace other events
 MAX_REJECTIONS_PER_TICK: Final = 200
+MAX_REMEMBERED_EVENTS: Final = 20_000  # IDs of the events that the policy has got
 LATE_MS: Final = 10_000  # maximum delay between a call's answer and its detection
 
 BINDING_FIELDS: Final = {"aor": "who", "source": "source", "user_agent": "phrase"}
@@ -82,11 +85,15 @@ class WebhookWriter:
         self._failures = 0
         self._refusals = 0  # rejection events since the last tick
         self.outbox: Outbox | None = None
+        self._policy_events: frozenset[str] = frozenset()
+        self._sent_to_policy: dict[str, None] = {}  # event IDs, the oldest first
+        self._processed_until_ms = 0  # without an outbox, which would store it
 
     def tick(self, now: float) -> None:
         """Open the outbox file if a webhook URL is configured, or delete it if not."""
         settings = self._child.config.webhook
         self._refusals = 0
+        self._policy_events = read_wanted_events(self._child.tables.runs)
         if not settings.url:
             self._path.unlink(missing_ok=True)
         elif self.outbox is None and now >= self._open_at:
@@ -106,7 +113,21 @@ class WebhookWriter:
         return is_open or self._failures > MAX_OPEN_FAILURES
 
     def is_subscribed(self, name: str) -> bool:
-        """Return True if the outbox is open and the webhook subscribes to this event type."""
+        """Return True if the webhook or the policy subscribes to this event type."""
+        return name in self._policy_events or self._is_for_webhook(name)
+
+    @property
+    def processed_until_ms(self) -> int:
+        """The wall-clock time up to which answered calls have been reported; 0 if unknown."""
+        return self._processed_until_ms if self.outbox is None else self.outbox.processed_until_ms
+
+    @processed_until_ms.setter
+    def processed_until_ms(self, wall_ms: int) -> None:
+        self._processed_until_ms = wall_ms
+        if self.outbox is not None:
+            self.outbox.processed_until_ms = wall_ms
+
+    def _is_for_webhook(self, name: str) -> bool:
         return self.outbox is not None and name in self._wanted
 
     @property
@@ -115,8 +136,8 @@ class WebhookWriter:
 
     @property
     def reports_calls(self) -> bool:
-        """True if the webhook subscribes to any call event."""
-        return self.outbox is not None and any(name in CALL_EVENTS for name in self._wanted)
+        """True if the webhook or the policy subscribes to any call event."""
+        return any(map(self.is_subscribed, CALL_EVENTS))
 
     def queue_event(self, event: HistoryEvent) -> None:
         """Queue a local history event for the webhook, if it subscribes to that type."""
@@ -144,17 +165,15 @@ class WebhookWriter:
 
     def queue_call_ended(self, detail: CdrDict, answered_ms: int, at_ms: int) -> None:
         """Queue a `call_ended` or `call_failed` event from a call's CDR."""
-        assert self.outbox is not None
         name = "call_ended" if detail["answer"] else "call_failed"
         # the answer may not have been reported yet
-        is_new = answered_ms > self.outbox.processed_until_ms - LATE_MS
+        is_new = answered_ms > self.processed_until_ms - LATE_MS
         if answered_ms and is_new and self.is_subscribed("call_started"):
             self.queue_call_started(detail, answered_ms)
         if self.is_subscribed(name):
             self._add(name, str(detail["did"]).encode(), at_ms, detail)
 
     def _add(self, name: str, what: bytes, at_ms: int, data: CdrDict) -> None:
-        assert self.outbox is not None
         event_id = blake2b(name.encode() + b"\0" + what, digest_size=ID_BYTES // 2).hexdigest()
         node = self._child.config.node.id
         told: dict[str, Any] = {
@@ -163,7 +182,15 @@ class WebhookWriter:
             "node": node,
             "data": data,
         }
-        self.outbox.add(event_id.encode(), orjson.dumps(told))
+        if self.outbox is not None and self._is_for_webhook(name):
+            self.outbox.add(event_id.encode(), orjson.dumps(told))
+        if name in self._policy_events and event_id not in self._sent_to_policy:
+            self._sent_to_policy[event_id] = None
+            if len(self._sent_to_policy) > MAX_REMEMBERED_EVENTS:
+                del self._sent_to_policy[next(iter(self._sent_to_policy))]
+            # One worker gets all events of a call or a user, and so gets them in order.
+            key = str(data.get("call_id") or data.get("aor") or "").encode()
+            send_to_owner(self._child, key, POLICY_EVENT_MESSAGE, orjson.dumps(told))
 
 
 class AnsweredCallReporter:
@@ -187,15 +214,14 @@ class AnsweredCallReporter:
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Report the calls answered since the last tick."""
-        outbox = self._writer.outbox
-        if outbox is None or not self.is_enabled:
+        if not self.is_enabled:
             self._is_whole = False
             return
         cluster = self._child.tables.cluster
         tags = 0 if cluster is None else cluster.tag_change_count()
         is_whole = self._is_whole and tags == self._tags
         self._tags = tags
-        self._since_ms = (outbox.processed_until_ms or wall_ms) - LATE_MS
+        self._since_ms = (self._writer.processed_until_ms or wall_ms) - LATE_MS
         self._told = {key: at for key, at in self._told.items() if at >= self._since_ms}
         if not (is_whole and self._check_changes(now)):
             self._reader.resume()
@@ -204,7 +230,7 @@ class AnsweredCallReporter:
                     self._report_if_answered(key, payload)
                 self._child.heartbeat_and_yield()
         self._is_whole = True
-        outbox.processed_until_ms = wall_ms
+        self._writer.processed_until_ms = wall_ms
 
     def _check_changes(self, now: float) -> bool:
         """Check the dialogs in the change ring; return False if a full scan is needed instead."""

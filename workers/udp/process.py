@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 
 from proxy.api.periodic_tasks import PeriodicJobs
+from proxy.api.policy_tasks import PolicyTasks
 from proxy.api.worker import create_worker_context
 from proxy.constants import TCP, TRANSPORT_NAMES, UDP
 from proxy.core.context import WorkerContext
@@ -34,6 +35,7 @@ from proxy.shm.location_table import LocationTable
 from proxy.shm.process_table import Counters
 from proxy.shm.table_ids import READER_STORAGE
 from proxy.shm.timed_runs import PeriodicTaskRuns
+from proxy.shm.wanted_events import POLICY_EVENT_MESSAGE, publish_wanted_events
 from proxy.shm.worker_table import WorkerCommand
 from proxy.storage.modes import SQL_ONLY, SYNCHRONOUS_MODES
 from proxy.storage.rejected_writes import RejectedWrites
@@ -135,8 +137,7 @@ class UdpWorker:
         self._setup_media_relays()
         self._setup_contact_reachability()
         self._setup_storage()
-        self.periodic_tasks = create_task_scheduler(child, self.worker)
-        self.loop.each_second.append(self._run_periodic_tasks)
+        self._setup_policy_tasks()
         self._apply_revision(revision)
         self._setup_gateways()
         child.prepare = self.prepare
@@ -229,6 +230,7 @@ class UdpWorker:
             self.gateways.tick()
             if self.database_lists is not None:
                 self.database_lists.reload_all()
+            self.policy_tasks.run_start_handlers()
 
         return commit
 
@@ -236,6 +238,8 @@ class UdpWorker:
         """Switch the worker to a revision's settings and policy."""
         self.script = revision.script
         self.periodic_tasks.set_jobs(self.script.periodic_tasks)
+        self.policy_tasks.set_handlers(self.script.on_start, self.script.on_event)
+        publish_wanted_events(self.child.tables.runs, self.script.on_event)
         revision.apply(self.worker, self.loop)
         self._install_policy()
 
@@ -245,6 +249,13 @@ class UdpWorker:
         """
         self.loop.core.policy = self.lifecycle.wrap_policy(self.script.on_request)
         self.loop.core.rewrites_caller = self.script.uses_change_from
+
+    def _setup_policy_tasks(self) -> None:
+        """Set up the policy's handlers that have no request: timers, start-up and events."""
+        self.periodic_tasks = create_task_scheduler(self.child, self.worker)
+        self.loop.each_second.append(self._run_periodic_tasks)
+        self.policy_tasks = PolicyTasks(self.worker)
+        self.worker.internal_messages[POLICY_EVENT_MESSAGE] = self.policy_tasks.on_event
 
     def _run_periodic_tasks(self) -> None:
         """Start the policy's due periodic tasks, unless the worker is draining."""
@@ -350,6 +361,8 @@ class UdpWorker:
                 self.child.log.warning("serving before the database is fully loaded")
                 break
         self.gateways.refresh()  # in case something was published since the last check
+        self.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
+        self.policy_tasks.run_start_handlers()
         self.loop.core.receive_batch(waiting)
 
     def finish_and_exit(self) -> int:

@@ -59,6 +59,7 @@ class WorkerRevision:
         apply_policy_traits(
             worker,
             self.script.on_reply,
+            self.script.on_branch,
             self.script.uses_topology_hiding,
             self.script.uses_transfers,
         )

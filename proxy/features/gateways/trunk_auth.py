@@ -42,7 +42,7 @@ class TrunkAuthentication:
         self.relay = relay
         self.gateway = gateway
         self.target = target
-        self.headers = target.headers  # without credentials, which are for this target only
+        self.credentials = b""  # the header lines that the last attempt added to the target
         self.login = DigestClient(gateway.username, gateway.password)
 
     def is_challenged(self, branch: Branch) -> bool:
@@ -64,7 +64,8 @@ class TrunkAuthentication:
         method, body = message.method.encode(), message.body
         cnonce = new_cnonce(gateways.uniform)
         lines = self.login.authorization_headers(method, self.target.uri, cnonce, body)
-        self.target.headers = self.headers + lines
+        self.target.headers = self.target.headers.removesuffix(self.credentials) + lines
+        self.credentials = lines
         number = self._retry_cseq()
         if number != message.cseq or relay.original_cseq:
             increase_cseq(relay, number - message.cseq)

@@ -120,12 +120,15 @@ class SqlQueries:
         self.send_request = send_request
         self.counters = counters
 
-    def query(self, statement: str, values: dict[str, Value], seconds: float) -> PendingSqlQuery:
+    def query(
+        self, statement: str, values: dict[str, Value], seconds: float, is_typed: bool = False
+    ) -> PendingSqlQuery:
         """Start a read-only query; the returned object completes within `seconds`."""
         fields = encode_query(statement, values, seconds)
         self.counters.add(SQL_QUERIES, 1)
         asked = PendingSqlQuery(self.counters)
-        self.send_request(int(QueryKind.QUERY), fields, asked, seconds)
+        kind = QueryKind.TYPED_QUERY if is_typed else QueryKind.QUERY
+        self.send_request(int(kind), fields, asked, seconds)
         return asked
 
     def change(self, statement: str, values: dict[str, Value], seconds: float) -> PendingSqlChange:

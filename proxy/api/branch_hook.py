@@ -1,0 +1,31 @@
+"""Calls the policy's `on_branch` handler for each target of an initial request."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from proxy.core.hooks import Feature
+from proxy.registrar.lookup import Target
+
+# (request, target, name of the gateway or None)
+BranchHandler = Callable[[Any, Target, str | None], None]
+
+
+class BranchHook(Feature):
+    """The feature that is installed while the policy has an `on_branch` handler."""
+
+    def __init__(self, handler: BranchHandler) -> None:
+        self._handler = handler
+
+    def before_relay(self, request: Any, targets: list[Target] | None) -> None:
+        """Pass each new target to the handler; an exception fails the policy's `relay`."""
+        if not targets or request.in_dialog or request.is_from_peer_node or request.answered:
+            return
+        # A request that is repeated with trunk credentials has the same target, already changed.
+        sent = [] if request.context is None else [each.target for each in request.context.branches]
+        gateways = dict(request.relaying.gateways_tried or ())
+        for target in targets:
+            if target not in sent:
+                name = gateways.get(target)
+                self._handler(request, target, None if name is None else name.decode())

@@ -1,0 +1,56 @@
+"""Runs the policy's `on_start` and `on_event` handlers in one worker."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any
+
+import orjson
+
+from proxy.api.server import Task
+from proxy.core.context import WorkerContext
+
+TaskHandler = Callable[..., Coroutine[Any, Any, None]]
+
+
+class PolicyTasks:
+    """The `on_start` and `on_event` handlers of a worker's current policy."""
+
+    def __init__(self, worker: WorkerContext) -> None:
+        self._worker = worker
+        self._on_start: Sequence[TaskHandler] = ()
+        self._on_event: Mapping[str, Sequence[TaskHandler]] = {}
+
+    def set_handlers(
+        self, on_start: Sequence[TaskHandler], on_event: Mapping[str, Sequence[TaskHandler]]
+    ) -> None:
+        """Replace the handlers; those that are running continue."""
+        self._on_start, self._on_event = on_start, on_event
+
+    def run_start_handlers(self) -> None:
+        """Start the `on_start` handlers, unless they have run since they were set."""
+        handlers, self._on_start = self._on_start, ()
+        for handler in handlers:
+            HandlerRun(self._worker, handler.__name__).start(handler)
+
+    def on_event(self, message: bytes) -> None:
+        """Start the handlers for an event, which is in the webhook's JSON format."""
+        for handler in self._on_event.get(orjson.loads(message)["type"], ()):
+            run = HandlerRun(self._worker, handler.__name__)
+            run.start_with(handler, orjson.loads(message))  # each handler may change its copy
+
+
+class HandlerRun(Task):
+    """One run of an `on_start` or `on_event` handler."""
+
+    def __init__(self, worker: WorkerContext, name: str) -> None:
+        super().__init__(worker)
+        self._name = name
+
+    def start_with(self, handler: TaskHandler, argument: object) -> None:
+        """Run a handler that takes a second argument."""
+        self.start(lambda task: handler(task, argument))
+
+    def log_context(self) -> dict[str, object]:
+        """Return the handler's name as a context field for log lines."""
+        return {"work": self._name}

@@ -1,0 +1,263 @@
+"""The decorators that register a policy's handlers.
+
+A registration is stored in the namespace of the module that is being executed. So there is no
+global state, and a module that the policy imports keeps its handlers when the policy is reloaded.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections.abc import Callable, Coroutine
+from types import FrameType
+from typing import Any, Final, NamedTuple, TypeVar, overload
+
+from proxy.api import server as first_api
+from proxy.api.public.dispatch import ANY_METHOD
+from proxy.api.public.records import Event
+from proxy.api.public.reply import Reply
+from proxy.api.public.request import Request
+from proxy.api.public.server import Server
+from proxy.api.public.values import Branch
+from proxy.shm.wanted_events import EVENT_NAMES
+
+REGISTRATIONS: Final = "__sipherd_handlers__"  # the name of the list in a module's namespace
+# The parameters of each kind of handler.
+PARAMETERS: Final[dict[str, dict[str, type]]] = {
+    "on_request": {"request": Request},
+    "on_in_dialog": {"request": Request},
+    "on_reply": {"request": Request, "reply": Reply},
+    "on_branch": {"request": Request, "branch": Branch},
+    "on_start": {"server": Server},
+    "on_event": {"server": Server, "event": Event},
+    "every": {"server": Server},
+    "password_source": {"server": Server, "username": str, "realm": str},
+}
+_SYNCHRONOUS: Final = ("on_reply", "on_branch")
+_METHOD: Final = re.compile(r"[A-Z][A-Z0-9_-]*")
+
+RequestHandler = TypeVar("RequestHandler", bound=Callable[[Request], Coroutine[Any, Any, None]])
+ReplyHandler = TypeVar("ReplyHandler", bound=Callable[[Request, Reply], None])
+BranchHandler = TypeVar("BranchHandler", bound=Callable[[Request, Branch], None])
+TaskHandler = TypeVar("TaskHandler", bound=Callable[[Server], Coroutine[Any, Any, None]])
+EventHandler = TypeVar("EventHandler", bound=Callable[[Server, Event], Coroutine[Any, Any, None]])
+PasswordSource = TypeVar(
+    "PasswordSource", bound=Callable[[Server, str, str], Coroutine[Any, Any, str | None]]
+)
+
+
+class Registration(NamedTuple):
+    """One use of a decorator: its name, the function, the methods or events, and its options."""
+
+    kind: str
+    function: Callable[..., Any]
+    keys: tuple[str, ...]
+    options: dict[str, Any]
+    location: str  # "file:line" of the decorator
+
+
+@overload
+def on_request(handler: RequestHandler, /) -> RequestHandler: ...
+@overload
+def on_request(
+    *methods: str, record_route: bool = True, preloaded_route: bool = False
+) -> Callable[[RequestHandler], RequestHandler]: ...
+def on_request(*methods: Any, record_route: bool = True, preloaded_route: bool = False) -> Any:
+    """Register `async def handler(request)` for initial requests, which are outside a dialog.
+
+    Without a handler, a method gets 405, and an OPTIONS request to the server itself gets 200.
+    Forwarded and transferred calls enter the INVITE handler too.
+
+    Args:
+        methods: The methods to handle. With none, the handler gets all that have no other handler,
+            except OPTIONS requests to the server itself.
+        record_route: Add Record-Route to INVITE, SUBSCRIBE and REFER requests.
+        preloaded_route: Also pass requests with a Route to another host, which otherwise get 403.
+            `relay` follows such a Route, so the handler must trust the sender.
+
+    Raises:
+        TypeError: The handler is not an `async def` with one parameter.
+        ValueError: A method is invalid, or is ACK or CANCEL, which the server handles.
+
+    Example:
+        @sipherd.on_request("INVITE", "MESSAGE")
+        async def to_phones(request: sipherd.Request) -> None:
+            request.relay(request.lookup())
+    """
+    options = {"record_route": record_route, "preloaded_route": preloaded_route}
+    return _register_for_methods("on_request", methods, options)
+
+
+@overload
+def on_in_dialog(handler: RequestHandler, /) -> RequestHandler: ...
+@overload
+def on_in_dialog(*methods: str) -> Callable[[RequestHandler], RequestHandler]: ...
+def on_in_dialog(*methods: Any) -> Any:
+    """Register `async def handler(request)` for in-dialog requests that have our signed Route.
+
+    If the handler neither replies, relays nor drops, the server then does what it would do without
+    a handler: it carries out the REFER of a tracked call, and relays any other request.
+
+    Args:
+        methods: The methods to handle. With none, the handler gets all that have no other handler.
+
+    Raises:
+        TypeError: The handler is not an `async def` with one parameter.
+        ValueError: A method is invalid, or is ACK or CANCEL, which the server handles.
+
+    Example:
+        @sipherd.on_in_dialog("INVITE", "UPDATE")
+        async def no_video(request: sipherd.Request) -> None:
+            request.sdp.disable_media("video")
+    """
+    return _register_for_methods("on_in_dialog", methods, {})
+
+
+def on_reply(handler: ReplyHandler) -> ReplyHandler:
+    """Register `def handler(request, reply)` for each response that is forwarded upstream.
+
+    That includes responses to in-dialog requests and retransmitted 2xx responses. If the handler
+    raises an exception, the response is forwarded unchanged.
+
+    Raises:
+        TypeError: The handler is not a plain `def` with two parameters.
+
+    Example:
+        @sipherd.on_reply
+        def hide_software(request: sipherd.Request, reply: sipherd.Reply) -> None:
+            del reply.headers["Server"]
+    """
+    return _register("on_reply", handler)
+
+
+def on_branch(handler: BranchHandler) -> BranchHandler:
+    """Register `def handler(request, branch)` for each target of an initial request.
+
+    It runs inside `relay`, and inside `relay_to` for each gateway, before anything is sent.
+
+    Raises:
+        TypeError: The handler is not a plain `def` with two parameters.
+
+    Example:
+        @sipherd.on_branch
+        def per_carrier(request: sipherd.Request, branch: sipherd.Branch) -> None:
+            if branch.gateway == "south":
+                branch.uri = branch.uri.replace(user=branch.uri.user.removeprefix("+"))
+    """
+    return _register("on_branch", handler)
+
+
+def on_start(handler: TaskHandler) -> TaskHandler:
+    """Register `async def handler(server)` to run in each worker that has loaded the policy.
+
+    That happens at start-up, after a reload, and when a worker is replaced. The worker already
+    handles requests while the handler awaits something.
+
+    Raises:
+        TypeError: The handler is not an `async def` with one parameter.
+
+    Example:
+        @sipherd.on_start
+        async def load_names(server: sipherd.Server) -> None:
+            result = await server.sql_query("SELECT number, name FROM phone_book")
+            NAMES.update((row["number"], row["name"]) for row in result.rows)
+    """
+    return _register("on_start", handler)
+
+
+def on_event(*names: str) -> Callable[[EventHandler], EventHandler]:
+    """Register `async def handler(server, event)` for events of this node. No webhook is needed.
+
+    One worker gets each event. An event is lost if that worker crashes or is overloaded, so use
+    CDRs or the webhook for billing.
+
+    Args:
+        names: The event types of docs/webhook.md, such as "registered" or "call_ended".
+
+    Raises:
+        TypeError: The handler is not an `async def` with two parameters.
+        ValueError: A name is unknown, or none is given.
+
+    Example:
+        @sipherd.on_event("registered")
+        async def welcome(server: sipherd.Server, event: sipherd.Event) -> None:
+            server.log("new phone", aor=event.data["aor"])
+    """
+    if not names or not all(name in EVENT_NAMES for name in names):
+        raise ValueError(f"on_event() takes one or more of these names: {', '.join(EVENT_NAMES)}")
+    return lambda handler: _register("on_event", handler, names)
+
+
+def every(seconds: float, *, tag: str = "") -> Callable[[TaskHandler], TaskHandler]:
+    """Register `async def handler(server)` to run at start-up and then periodically.
+
+    One worker per node runs it, and runs never overlap. A policy may have 32 such handlers.
+
+    Args:
+        seconds: The interval, from 1 second to 30 days.
+        tag: Run only on the node that is active for this sharing tag.
+
+    Raises:
+        TypeError: The handler is not an `async def` with one parameter.
+        ValueError: The interval is out of range.
+
+    Example:
+        @sipherd.every(300)
+        async def clean_up(server: sipherd.Server) -> None:
+            await server.sql_execute("DELETE FROM vouchers WHERE used = 1")
+    """
+    schedule = first_api.every(seconds, tag)
+    return lambda handler: _register("every", handler, options={"schedule": schedule})
+
+
+def password_source(handler: PasswordSource) -> PasswordSource:
+    """Register `async def handler(server, username, realm)` in place of the `subscriber` table.
+
+    The handler returns the password, "0x" followed by an HA1, or None for an unknown user. It has
+    two seconds. It raises LookupError or OSError if its source is down. Results are cached.
+
+    Raises:
+        TypeError: The handler is not an `async def` with three parameters.
+
+    Example:
+        @sipherd.password_source
+        async def password(server: sipherd.Server, username: str, realm: str) -> str | None:
+            return PASSWORDS.get(username)
+    """
+    return _register("password_source", handler)
+
+
+def _register_for_methods(kind: str, methods: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    if len(methods) == 1 and callable(methods[0]):  # the decorator was written without ()
+        return _register(kind, methods[0], (ANY_METHOD,), options)
+    for method in methods:
+        if not isinstance(method, str) or not _METHOD.fullmatch(method):
+            raise ValueError(f'{kind}() takes methods in upper case, as in "INVITE": {method!r}')
+        if method in ("ACK", "CANCEL"):
+            raise ValueError(f"{method} never reaches a handler, because the server handles it")
+    return lambda handler: _register(kind, handler, methods or (ANY_METHOD,), options)
+
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+def _register(
+    kind: str, handler: Function, keys: tuple[str, ...] = (), options: dict[str, Any] | None = None
+) -> Function:
+    """Check a handler's signature, and store it in the module whose code is being executed."""
+    is_async = kind not in _SYNCHRONOUS
+    wanted = f"{'async ' if is_async else ''}def handler({', '.join(PARAMETERS[kind])})"
+    if not inspect.isfunction(handler) or inspect.iscoroutinefunction(handler) != is_async:
+        raise TypeError(f"@sipherd.{kind} must decorate `{wanted}`")
+    try:
+        inspect.signature(handler).bind(*PARAMETERS[kind])
+    except TypeError:
+        raise TypeError(f"@sipherd.{kind} must decorate `{wanted}`") from None
+    frame: FrameType = sys._getframe(1)
+    while frame.f_code.co_name != "<module>" and frame.f_back is not None:
+        frame = frame.f_back
+    location = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+    registration = Registration(kind, handler, keys, options or {}, location)
+    frame.f_globals.setdefault(REGISTRATIONS, []).append(registration)
+    return handler

@@ -1,0 +1,160 @@
+"""Routes each request to its handler, or applies the safe default for it.
+
+The defaults run in compiled code, so a BYE or an OPTIONS ping never enters the interpreter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Any
+
+import cython
+
+from proxy.api.public.reply import wrap_reply
+from proxy.api.public.request import transfer_call, wrap_request
+from proxy.api.request import Request as InternalRequest
+from proxy.errors import BadMessage
+from proxy.features.blf.subscribe import watch
+
+ANY_METHOD = "*"  # the key of a handler for all methods that have none of their own
+
+
+class InitialHandler:
+    """An `on_request` handler with its options."""
+
+    def __init__(
+        self, function: Callable[..., Any], record_route: bool, preloaded_route: bool
+    ) -> None:
+        self.function = function
+        self.record_route = record_route
+        self.preloaded_route = preloaded_route
+
+
+@cython.no_gc
+@cython.freelist(8)
+@cython.cclass
+class DefaultAction:
+    """A stand-in for a handler's coroutine that replies with `status`, or relays if that is 0.
+
+    It acts when it is run and not when it is created, so that the runner handles its exceptions.
+    """
+
+    request: InternalRequest
+    status: int
+    reason: str
+    headers: bytes
+
+    def __await__(self) -> DefaultAction:
+        return self
+
+    def __next__(self) -> None:
+        if self.status:
+            self.request.reply(self.status, self.reason, self.headers, b"")
+        else:
+            self.request.relay(None, None, None, False)
+        raise StopIteration
+
+
+class Dispatcher:
+    """The request and reply handlers of one policy. `route` is the policy that the core runs."""
+
+    def __init__(
+        self,
+        initial: dict[str, InitialHandler],
+        in_dialog: dict[str, Callable[..., Any]],
+        on_reply: Any,
+        accepts_quality_reports: bool,
+    ) -> None:
+        self._any_initial = initial.get(ANY_METHOD)
+        self._any_in_dialog = in_dialog.get(ANY_METHOD)
+        self._initial = initial
+        self._in_dialog = in_dialog
+        self._on_reply = on_reply
+        self._accepts_quality_reports = accepts_quality_reports
+        self._allow = allow_header(initial)
+
+    def route(self, request: InternalRequest) -> Any:
+        """Return the coroutine, or its stand-in, that handles a request."""
+        try:
+            if request.in_dialog:
+                return self._route_in_dialog(request)
+            return self._route_initial(request)
+        except BadMessage as error:
+            return _raise_in_runner([error])
+
+    def call_on_reply(self, request: InternalRequest, reply: Any) -> None:
+        """Pass a response to the `on_reply` handler."""
+        self._on_reply(wrap_request(request), wrap_reply(request, reply))
+
+    def _route_initial(self, request: InternalRequest) -> Any:
+        method = request.method
+        if request.last_hop and not (method in ("REGISTER", "OPTIONS") and request.is_for_us):
+            return _action(request, 483)
+        handler = self._initial.get(method)
+        has_route = len(request.relaying.routes()) > 0
+        if handler is None:
+            is_ping = method == "OPTIONS" and not has_route and request.is_for_us
+            if is_ping and not request._parsed_uri().user:
+                return _action(request, 200)
+            handler = self._any_initial
+        if has_route and (handler is None or not handler.preloaded_route):
+            return _action(request, 403, "Preload Route denied")
+        if handler is None:
+            return _action(request, 405, "", self._allow)
+        if handler.record_route and method in ("INVITE", "SUBSCRIBE", "REFER"):
+            request.relaying.record_route = True
+        return handler.function(wrap_request(request))
+
+    def _route_in_dialog(self, request: InternalRequest) -> Any:
+        if not request.own_route:
+            return _handle_unrouted(request, self._accepts_quality_reports)
+        if not self._in_dialog:
+            return _default_in_dialog(request)
+        handler = self._in_dialog.get(request.method, self._any_in_dialog)
+        return _default_in_dialog(request) if handler is None else _run_in_dialog(handler, request)
+
+
+def allow_header(methods: Collection[str]) -> bytes:
+    """Return the Allow line of a 405 response, for a policy that handles these methods."""
+    calls = ["INVITE", "ACK", "CANCEL", "BYE"] if "INVITE" in methods else []
+    others = sorted({*methods, "OPTIONS"} - {"INVITE", ANY_METHOD, *calls})
+    return f"Allow: {', '.join(calls + others)}\r\n".encode()
+
+
+def _default_in_dialog(request: InternalRequest) -> Any:
+    """Carry out the REFER of a tracked call, and relay any other in-dialog request."""
+    if request.method == "REFER":
+        dialog = request._dialog()
+        if dialog is not None and dialog.leg >= 0:
+            return transfer_call(request)
+    return _action(request, 0)
+
+
+async def _run_in_dialog(handler: Callable[..., Any], request: InternalRequest) -> None:
+    """Run an `on_in_dialog` handler, then the default unless the handler has decided."""
+    await handler(wrap_request(request))
+    is_decided = request.answered or request.dropped or request.fallback_status
+    if not is_decided and request.outcome is None:
+        await _default_in_dialog(request)
+
+
+async def _handle_unrouted(request: InternalRequest, accepts_quality_reports: bool) -> None:
+    """Reject an in-dialog request without our signed Route, unless it is for the server itself."""
+    if request.method == "SUBSCRIBE" and await watch(request, False):
+        return
+    if not (accepts_quality_reports and request.take_report()):
+        request.reply(404, "Not here")
+
+
+async def _raise_in_runner(errors: list[BadMessage]) -> None:
+    """Raise an error where the runner responds to it. The list avoids a reference cycle."""
+    raise errors.pop()
+
+
+def _action(request: InternalRequest, status: int, reason: str = "", headers: bytes = b"") -> Any:
+    action = DefaultAction.__new__(DefaultAction)
+    action.request = request
+    action.status = status
+    action.reason = reason
+    action.headers = headers
+    return action

@@ -1,0 +1,112 @@
+"""Turns the registrations of a policy into the functions that a worker calls."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from functools import partial, wraps
+from typing import Any, Final
+
+from proxy.api.branch_hook import BranchHandler
+from proxy.api.public.decorators import Registration
+from proxy.api.public.dispatch import ANY_METHOD, Dispatcher, InitialHandler
+from proxy.api.public.records import Event
+from proxy.api.public.request import wrap_request
+from proxy.api.public.server import wrap_server
+from proxy.api.public.values import decode_text, wrap_branch
+from proxy.errors import ConfigError
+from proxy.registrar.lookup import Target
+
+POLICY: Final = "__sipherd_policy__"  # the name of `Dispatcher.route` in the policy's namespace
+_REPEATABLE: Final = ("on_start", "on_event", "every")
+
+
+class Handlers:
+    """The decorated functions of one policy, adapted to the internal request and task classes.
+
+    The loader frees a replaced policy once nothing refers to `namespace[POLICY]` any more. Requests
+    refer to it anyway, and each task does so while it runs.
+    """
+
+    def __init__(
+        self,
+        registrations: Sequence[Registration],
+        namespace: dict[str, object],
+        used_names: Collection[str],
+    ) -> None:
+        _reject_duplicates(registrations)
+        self.registrations = registrations
+        initial = {
+            method: InitialHandler(each.function, **each.options)
+            for each in self._of("on_request")
+            for method in each.keys
+        }
+        in_dialog = {key: each.function for each in self._of("on_in_dialog") for key in each.keys}
+        on_reply, on_branch = self._only("on_reply"), self._only("on_branch")
+        dispatcher = Dispatcher(initial, in_dialog, on_reply, "accept_quality_report" in used_names)
+        namespace[POLICY] = dispatcher.route
+        self.handles_calls = "INVITE" in initial or ANY_METHOD in initial
+        self.on_reply = None if on_reply is None else dispatcher.call_on_reply
+        self.on_branch: BranchHandler | None = on_branch and partial(_call_on_branch, on_branch)
+        source = self._only("password_source")
+        self.find_password = source and _task(source, namespace, _decode_arguments)
+        self.on_start = [_task(each.function, namespace) for each in self._of("on_start")]
+        self.periodic_jobs = [
+            each.options["schedule"](_task(each.function, namespace)) for each in self._of("every")
+        ]
+        self.on_event: dict[str, list[Callable[..., Any]]] = {}
+        for each in self._of("on_event"):
+            for name in each.keys:
+                task = _task(each.function, namespace, _event_arguments)
+                self.on_event.setdefault(name, []).append(task)
+
+    def _of(self, kind: str) -> list[Registration]:
+        return [each for each in self.registrations if each.kind == kind]
+
+    def _only(self, kind: str) -> Any:
+        return next((each.function for each in self._of(kind)), None)
+
+
+def _reject_duplicates(registrations: Sequence[Registration]) -> None:
+    """Raise ConfigError if two handlers compete for the same messages or the same timer."""
+    first: dict[tuple[str, str], Registration] = {}
+    for each in registrations:
+        if each.kind == "every":  # its schedule is stored under its name
+            keys: Sequence[str] = (each.function.__name__,)
+        elif each.kind in _REPEATABLE:
+            continue
+        else:
+            keys = each.keys or (ANY_METHOD,)
+        for key in keys:
+            other = first.setdefault((each.kind, key), each)
+            if other is not each:
+                what = each.kind if key == ANY_METHOD else f"{each.kind} for {key}"
+                raise ConfigError([f"{each.location}: {what} is already at {other.location}."])
+
+
+def _call_on_branch(
+    handler: Callable[..., Any], request: Any, target: Target, gateway: str | None
+) -> None:
+    handler(wrap_request(request), wrap_branch(target, gateway))
+
+
+def _task(
+    handler: Callable[..., Any],
+    namespace: dict[str, object],
+    convert: Callable[..., Sequence[object]] = lambda: (),
+) -> Any:
+    """Adapt a handler whose first parameter is a `Server`; `convert` returns the other ones."""
+
+    @wraps(handler)
+    async def run(runner: Any, *arguments: Any) -> Any:
+        _policy = namespace.get(POLICY)  # keeps the policy loaded across a reload
+        return await handler(wrap_server(runner), *convert(*arguments))
+
+    return run
+
+
+def _decode_arguments(username: bytes, realm: bytes) -> tuple[str, str]:
+    return decode_text(username), decode_text(realm)
+
+
+def _event_arguments(fields: dict[str, Any]) -> tuple[Event]:
+    return (Event(fields["type"], fields["time"], fields["node"], fields["data"]),)

@@ -1,0 +1,29 @@
+cimport cython
+from proxy.api.public.values cimport decode_text, encode_text, header_line
+from proxy.core.header_changes cimport HeaderChanges
+from proxy.core.relay cimport Relay
+from proxy.core.reply cimport Reply
+from proxy.sip.headers cimport split_commas
+from proxy.sip.message cimport Message
+
+cdef dict _HEADER_IDS
+cdef Py_ssize_t _MAX_CACHED_NAMES
+
+@cython.final
+cdef class Headers:
+    cdef Relay _relay
+    cdef Reply _reply
+    cdef Message _received
+    cdef Message _message(self)
+    cdef HeaderChanges _changes(self)
+    cdef HeaderChanges _writable(self)
+    @cython.locals(changes=HeaderChanges, header=int, value=bytes, found=list)
+    cdef str _first(self, object name)
+    @cython.locals(changes=HeaderChanges, message=Message, found=list, edits=dict, line=bytes)
+    cdef list _values(self, bytes name)
+
+@cython.locals(view=Headers)
+cpdef Headers wrap_headers(Relay relay, Reply reply, Message received)
+@cython.locals(lines=bytes)
+cpdef bytes header_lines(object headers)
+cdef int _cached_header_id(object name) except -1

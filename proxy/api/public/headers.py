@@ -1,0 +1,234 @@
+# cython: binding=True
+"""The headers of a message by name, including the changes that the policy has made."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, TypeVar, overload
+
+import cython
+
+from proxy.api.public.values import decode_text, encode_text, header_line
+from proxy.core.header_changes import HeaderChanges, header_name_key
+from proxy.core.relay import Relay
+from proxy.core.reply import Reply
+from proxy.sip.header_ids import header_id
+from proxy.sip.headers import split_commas
+from proxy.sip.message import Message
+
+T = TypeVar("T")
+# headers for a message that the policy creates; pairs allow a name to repeat
+NewHeaders = Mapping[str, str] | Iterable[tuple[str, str]]
+_HEADER_IDS: dict[str, int] = {}
+_MAX_CACHED_NAMES = 256
+
+
+@cython.no_gc
+@cython.freelist(8)
+@cython.cclass
+class Headers:
+    """The headers of a message, as a mapping from name to the value of the first line.
+
+    Names ignore case, and a compact form such as "f" is the same as its full name. Changes apply
+    to the forwarded message, and later reads see them. Assignment replaces all lines of a header.
+    `del` removes all of them, and does nothing if there are none.
+
+    Raises:
+        KeyError: `headers[name]` is read and the header is absent. `get` returns a default.
+        ValueError: A new value has a line break or another control character, or the server
+            manages the header: Via, Route, Record-Route, From, To, Call-ID, CSeq, Max-Forwards,
+            Max-Breadth or Content-Length.
+        TypeError: A name or value is not a str, or the message can no longer be changed.
+
+    Example:
+        if "scanner" in request.headers.get("User-Agent", ""):
+            request.drop()
+        request.headers["X-Account"] = request.from_uri.user
+        del request.headers["User-Agent"]
+    """
+
+    __slots__ = ("_received", "_relay", "_reply")
+
+    def __init__(self) -> None:
+        # exactly one of the three is set
+        self._relay: Relay | None
+        self._reply: Reply | None
+        self._received: Any
+        raise TypeError("headers come from a message, as in request.headers")
+
+    @overload
+    def get(self, name: str) -> str | None: ...
+    @overload
+    def get(self, name: str, default: T) -> str | T: ...
+    def get(self, name: str, default: Any = None) -> Any:
+        """Return the value of a header's first line, or `default` if the header is absent.
+
+        Example:
+            agent = request.headers.get("User-Agent", "")
+        """
+        value = self._first(name)
+        return default if value is None else value
+
+    def get_all(self, name: str, *, split: bool = False) -> list[str]:
+        """Return the values of all lines of a header, in the order of the forwarded message.
+
+        Args:
+            name: The header name.
+            split: Also split each line at commas outside quotes and angle brackets.
+
+        Example:
+            if "100rel" in request.headers.get_all("Supported", split=True):
+                request.log("caller supports PRACK")
+        """
+        values = self._values(encode_text(name))
+        if split:
+            values = [part for value in values for part in split_commas(value)]
+        return [decode_text(value) for value in values]
+
+    def add(self, name: str, value: str) -> None:
+        """Add a line above the existing lines of a header.
+
+        Raises:
+            ValueError: The server manages this header, or the value has a control character.
+
+        Example:
+            request.headers.add("Diversion", f"<{request.uri}>;reason=no-answer")
+        """
+        self._writable().add(encode_text(name), encode_text(value))
+
+    def pop(self, name: str, default: str | None = None) -> str | None:
+        """Remove all lines of a header; return the first value, or `default` if there was none.
+
+        Example:
+            account = request.headers.pop("X-Account")
+        """
+        value = self._first(name)
+        self._writable().remove(encode_text(name))
+        return default if value is None else value
+
+    def keys(self) -> list[str]:
+        """Return each header's name once, spelled as in its first line.
+
+        Example:
+            for name in request.headers.keys():
+                if name.lower().startswith("x-"):
+                    del request.headers[name]
+        """
+        names: dict[object, str] = {}
+        for name, _ in self.items():
+            names.setdefault(header_name_key(encode_text(name)), name)
+        return list(names.values())
+
+    def items(self) -> list[tuple[str, str]]:
+        """Return the name and value of every header line.
+
+        Example:
+            custom = [(name, value) for name, value in request.headers.items() if name[:2] == "X-"]
+        """
+        message, changes = self._message(), self._changes()
+        edits = {} if changes is None else dict(changes.edits)
+        lines = [] if changes is None else [line.split(b":", 1) for line in changes.lines]
+        for index in range(message.header_count):
+            value = edits.get(index, message.value(index))
+            if value is not None:
+                _, start, end, _, _ = message.span(index)
+                lines.append([message.data[start:end].rstrip(b": \t\r\n"), value])
+        return [(decode_text(name), decode_text(value.strip())) for name, value in lines]
+
+    def __getitem__(self, name: str) -> str:
+        value = self._first(name)
+        if value is None:
+            raise KeyError(name)
+        return value
+
+    def __setitem__(self, name: str, value: str) -> None:
+        self._writable().replace(encode_text(name), encode_text(value))
+
+    def __delitem__(self, name: str) -> None:
+        self._writable().remove(encode_text(name))
+
+    def __contains__(self, name: str) -> bool:
+        return self._first(name) is not None
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.keys())
+
+    def __len__(self) -> int:
+        return len(self.keys())
+
+    def __repr__(self) -> str:
+        return f"Headers({self.items()!r})"
+
+    def _message(self) -> Message:
+        if self._relay is not None:
+            return self._relay.message
+        return self._received if self._reply is None else self._reply.sent
+
+    def _changes(self) -> HeaderChanges | None:
+        if self._relay is not None:
+            return self._relay.changes
+        return None if self._reply is None else self._reply.changes
+
+    def _writable(self) -> HeaderChanges:
+        if self._relay is not None:
+            return self._relay.header_changes()
+        if self._reply is None:
+            raise TypeError("this response is read-only: change responses in an on_reply handler")
+        return self._reply.changes
+
+    def _first(self, name: str) -> str | None:
+        changes, header = self._changes(), _cached_header_id(name)
+        if header and changes is None:
+            value = self._message().header(header)
+        else:
+            found = self._values(encode_text(name))
+            value = found[0] if found else None
+        return None if value is None else decode_text(value)
+
+    def _values(self, name: bytes) -> list[bytes]:
+        message, changes = self._message(), self._changes()
+        if changes is None or not (changes.lines or changes.edits):
+            return message.named(name)
+        found: list[bytes] = []
+        for line in changes.lines:
+            added_name, _, added_value = line.partition(b":")
+            if header_name_key(added_name) == header_name_key(name):
+                found.append(added_value.strip())
+        edits = dict(changes.edits)
+        for index in message.lines_named(name):
+            value = edits.get(index, message.value(index))
+            if value is not None:
+                found.append(value)
+        return found
+
+
+def wrap_headers(relay: Relay | None, reply: Reply | None, received: Message | None) -> Headers:
+    """Return the headers of a request, of a response in transit, or of a read-only message."""
+    view = Headers.__new__(Headers)
+    view._relay = relay
+    view._reply = reply
+    view._received = received
+    return view
+
+
+def header_lines(headers: NewHeaders | None) -> bytes:
+    """Format headers for a message that the policy creates; raise ValueError for invalid ones."""
+    lines = b""
+    if headers is None:
+        return lines
+    if isinstance(headers, (str, bytes)):
+        raise TypeError('headers must be a dict, such as {"Retry-After": "30"}')
+    pairs: Any = headers.items() if hasattr(headers, "items") else headers
+    for name, value in pairs:
+        lines += header_line(name, value)
+    return lines
+
+
+def _cached_header_id(name: str) -> int:
+    """Return the parser's ID of a header name, or 0 if it has none."""
+    found = _HEADER_IDS.get(name)
+    if found is None:
+        found = header_id(encode_text(name))
+        if len(_HEADER_IDS) < _MAX_CACHED_NAMES:
+            _HEADER_IDS[name] = found
+    return found

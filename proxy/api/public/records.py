@@ -1,0 +1,232 @@
+"""Stored data as a policy sees it: dialogs, tables, SQL rows, translations and events."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, TypeVar, overload
+
+from proxy.api.public.values import decode_text, encode_text
+from proxy.dialog.dialog import Dialog as InternalDialog
+from proxy.dialog.states import DialogState
+from proxy.script_tables.table import ScriptTable
+
+T = TypeVar("T")
+_STATE_NAMES = {
+    DialogState.UNCONFIRMED: "trying",
+    DialogState.EARLY: "early",
+    DialogState.CONFIRMED_NA: "answered",
+    DialogState.CONFIRMED: "confirmed",
+    DialogState.DELETED: "terminated",
+}
+
+
+class Dialog:
+    """A tracked call. Its variables are replicated, and can appear in the CDR.
+
+    Example:
+        if request.dialog:
+            request.dialog.set_variable("tariff", "flat")
+    """
+
+    __slots__ = ("_dialog",)
+
+    def __init__(self, dialog: InternalDialog) -> None:
+        self._dialog = dialog
+
+    @property
+    def id(self) -> str:
+        """The dialog ID, as in Record-Route and in `sipherd ctl dlg_list`."""
+        return decode_text(self._dialog.did)
+
+    @property
+    def call_id(self) -> str:
+        """The Call-ID."""
+        return decode_text(self._dialog.call_id)
+
+    @property
+    def state(self) -> str:
+        """The state: "trying", "early", "answered" (no ACK yet), "confirmed" or "terminated"."""
+        return _STATE_NAMES[DialogState(self._dialog.state)]
+
+    @property
+    def caller(self) -> str:
+        """The From URI of the initial INVITE."""
+        return decode_text(self._dialog.record().from_uri)
+
+    @property
+    def callee(self) -> str:
+        """The To URI of the initial INVITE."""
+        return decode_text(self._dialog.record().to_uri)
+
+    @property
+    def started_at(self) -> float:
+        """The time of the initial INVITE, in seconds since the Unix epoch."""
+        return self._dialog.record().created_ms / 1_000
+
+    @property
+    def answered_at(self) -> float | None:
+        """The time of the answer, in seconds since the Unix epoch; None if there is none yet."""
+        return self._dialog.record().answered_ms / 1_000 or None
+
+    @property
+    def profiles(self) -> list[tuple[str, str]]:
+        """The name and value of each profile in which the call is counted."""
+        return [(decode_text(name), decode_text(value)) for name, value in self._dialog.profiles()]
+
+    def variable(self, name: str) -> str | None:
+        """Return the value of a dialog variable, or None if it is not set.
+
+        Example:
+            tariff = request.dialog.variable("tariff")
+        """
+        value = self._dialog.variable(encode_text(name))
+        return None if value is None else decode_text(value)
+
+    def set_variable(self, name: str, value: str) -> bool:
+        """Set a dialog variable; return False if it does not fit or the dialog is gone.
+
+        Example:
+            request.dialog.set_variable("carrier", result.gateway.name)
+        """
+        return self._dialog.set_variable(encode_text(name), encode_text(value))
+
+
+class Table:
+    """A key-value table that all workers and nodes share, declared by `[tables.NAME]`.
+
+    Keys are str. Values are str of up to 1,024 bytes, or int. Entries survive a restart.
+
+    Example:
+        if request.table("calls_today").increment(user.aor) > 50:
+            request.reply(403, "Daily limit reached")
+    """
+
+    __slots__ = ("_table",)
+
+    def __init__(self, table: ScriptTable) -> None:
+        self._table = table
+
+    @overload
+    def get(self, key: str) -> str | int | None: ...
+    @overload
+    def get(self, key: str, default: T) -> str | int | T: ...
+    def get(self, key: str, default: Any = None) -> Any:
+        """Return the value of `key`, or `default` if it is absent or has expired.
+
+        Example:
+            forward_to = request.table("forwarding").get(request.uri.user)
+        """
+        value = self._table.get(encode_text(key))
+        return default if value is None else _decode_value(value)
+
+    def set(self, key: str, value: str | int, seconds: float | None = None) -> None:
+        """Store a value. `seconds` overrides the table's lifetime; 0 never expires.
+
+        Raises:
+            ValueError: The value is too large.
+
+        Example:
+            request.table("last_caller").set(request.uri.user, request.from_uri.user, seconds=600)
+        """
+        self._table.set(encode_text(key), value, seconds)
+
+    def setdefault(self, key: str, value: str | int, seconds: float | None = None) -> str | int:
+        """Return the value of `key`, after storing `value` if it was absent, in one atomic step.
+
+        Raises:
+            ValueError: The value is too large.
+
+        Example:
+            host = request.table("rooms").setdefault(request.uri.user, "192.0.2.21")
+        """
+        return _decode_value(self._table.setdefault(encode_text(key), value, seconds))
+
+    def increment(self, key: str, by: int = 1) -> int:
+        """Add to a counter atomically and return its new value. Its expiry does not change.
+
+        Example:
+            calls = request.table("calls_today").increment(user.aor)
+        """
+        return self._table.increment(encode_text(key), by)
+
+    def remove(self, key: str) -> bool:
+        """Remove a key; return True if it had a value.
+
+        Example:
+            request.table("forwarding").remove(user.name)
+        """
+        return self._table.remove(encode_text(key))
+
+    def __contains__(self, key: str) -> bool:
+        return self.get(key) is not None
+
+
+def _decode_value(value: bytes | int) -> str | int:
+    return decode_text(value) if isinstance(value, bytes) else value
+
+
+@dataclass(frozen=True, slots=True)
+class SqlResult:
+    """The result of `sql_query`.
+
+    Attributes:
+        rows: One dict per row, by column name. Values are str, int, float, Decimal, bytes for
+            binary columns, or None for NULL. Dates and times are str.
+        failure: Why the query failed; "" if it succeeded.
+
+    Example:
+        result = await request.sql_query("SELECT credit FROM accounts WHERE name = :n", n=user.name)
+        if result.ok and result.first.get("credit", 0) > 0:
+            await request.relay_to("carriers")
+    """
+
+    rows: list[dict[str, Any]] = field(default_factory=list)
+    failure: str = ""
+
+    @property
+    def ok(self) -> bool:
+        """True if the query succeeded, even if it found no rows."""
+        return not self.failure
+
+    @property
+    def first(self) -> dict[str, Any]:
+        """The first row, or an empty dict if there is none."""
+        return self.rows[0] if self.rows else {}
+
+
+class Translation(NamedTuple):
+    """The result of `translate`.
+
+    Attributes:
+        number: The number after the matching rule was applied.
+        attrs: The rule's `attrs` column.
+
+    Example:
+        if translation := request.translate(request.uri.user):
+            request.change_uri(user=translation.number)
+    """
+
+    number: str
+    attrs: str
+
+
+@dataclass(frozen=True, slots=True)
+class Event:
+    """An event for an `on_event` handler. It has the same content as a webhook event.
+
+    Attributes:
+        type: The event's name, such as "call_ended".
+        time: When it happened, in seconds since the Unix epoch.
+        node: The ID of the node that reports it.
+        data: The fields of this type of event, which docs/webhook.md lists.
+
+    Example:
+        @sipherd.on_event("gateway_down")
+        async def alert(server: sipherd.Server, event: sipherd.Event) -> None:
+            server.log("carrier lost", level="warning", gateway=event.data["gateway"])
+    """
+
+    type: str
+    time: float
+    node: int
+    data: dict[str, Any]

@@ -1,0 +1,33 @@
+cimport cython
+from proxy.api.public.headers cimport wrap_headers
+from proxy.api.public.values cimport decode_text, encode_text, wrap_address, wrap_target
+from proxy.constants cimport reason_phrase
+from proxy.core.context cimport WorkerContext
+from proxy.core.pending cimport Pending
+from proxy.core.reply cimport Reply as InternalReply
+from proxy.sip.message cimport Message, parse
+
+cdef class Response:
+    cdef Message _received
+    cdef InternalReply _reply
+    cdef object _runner
+    cpdef Message _message(self)
+
+@cython.final
+cdef class Reply(Response):
+    @cython.locals(sent=Message)
+    cdef _set_status_line(self, bytes line)
+
+@cython.final
+cdef class RelayResult:
+    cdef object _outcome
+    cdef object _runner
+
+@cython.locals(view=Reply)
+cpdef Reply wrap_reply(object runner, InternalReply reply)
+@cython.locals(view=Response)
+cdef Response _wrap_response(object runner, Message message)
+@cython.locals(view=RelayResult)
+cpdef RelayResult wrap_result(object runner, object outcome)
+cpdef object unwrap_result(RelayResult result)
+cdef bytes _status_line(Message message)

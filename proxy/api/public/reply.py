@@ -1,0 +1,284 @@
+# cython: binding=True
+"""Responses as a policy sees them: in transit (`Reply`), and as the result of a relay."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Any
+
+import cython
+
+from proxy.api.public.headers import Headers, wrap_headers
+from proxy.api.public.sdp import Sdp
+from proxy.api.public.values import (
+    Address,
+    Gateway,
+    Target,
+    decode_text,
+    encode_text,
+    wrap_address,
+    wrap_gateway,
+    wrap_target,
+)
+from proxy.constants import reason_phrase
+from proxy.core.pending import Pending
+from proxy.core.reply import Reply as InternalReply
+from proxy.sip.message import Message, parse
+
+
+@cython.no_gc
+@cython.freelist(8)
+@cython.cclass
+class Response:
+    """A received response. It is read-only, unless it is a `Reply`.
+
+    Example:
+        result = await request.relay(request.lookup())
+        if result.response:
+            request.log("call failed", reason=result.response.headers.get("Reason"))
+    """
+
+    __slots__ = ("_received", "_reply", "_runner")
+
+    def __init__(self) -> None:
+        self._received: Message
+        self._reply: Any  # the internal reply; None if the response is read-only
+        self._runner: Any  # the internal request or task that the response belongs to
+        raise TypeError("responses come from the server")
+
+    @property
+    def status(self) -> int:
+        """The status code."""
+        return self._message().status
+
+    @property
+    def reason(self) -> str:
+        """The reason phrase."""
+        return decode_text(self._message().reason)
+
+    @property
+    def method(self) -> str:
+        """The method of the request that this response belongs to."""
+        return self._received.cseq_method
+
+    @property
+    def headers(self) -> Headers:
+        """The headers by name."""
+        return wrap_headers(None, self._reply, self._received)
+
+    @property
+    def body(self) -> bytes:
+        """The body; empty if there is none."""
+        return self._message().body
+
+    @property
+    def sdp(self) -> Sdp:
+        """The SDP in the body; false if there is none."""
+        return Sdp(self._message, getattr(self, "replace_body", None))
+
+    @property
+    def source(self) -> Address | None:
+        """The address of the next hop that responded, to which this server sent the request.
+
+        It is None if the response's transaction and branch are no longer known.
+        """
+        message = self._received
+        client = self._runner.worker.layer.find_client(message.branch, message.cseq_method)
+        fork = getattr(self._runner, "context", None)
+        if client is None and fork is not None:  # over TCP, a failure ends its transaction at once
+            for branch in fork.branches:
+                if branch.response is message:
+                    client = branch.client
+        return None if client is None else wrap_address(client.address)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.status} {self.reason}>"
+
+    def _message(self) -> Message:
+        return self._received if self._reply is None else self._reply.sent
+
+
+@cython.no_gc
+@cython.cclass
+class Reply(Response):
+    """A response on its way to the caller, as passed to an `on_reply` handler.
+
+    Changes to `headers` and `sdp` apply to the forwarded response.
+
+    Example:
+        @sipherd.on_reply
+        def hide_software(request: sipherd.Request, reply: sipherd.Reply) -> None:
+            del reply.headers["Server"]
+    """
+
+    __slots__ = ()
+
+    @property
+    def target(self) -> Target:
+        """The target of the branch on which the response arrived."""
+        return wrap_target(self._reply.target)
+
+    def change_status(self, status: int, reason: str = "") -> None:
+        """Change the status code that the caller gets. The CDR keeps the callee's.
+
+        Args:
+            status: The new code. A provisional response must stay provisional (101 to 199), a
+                success a success, and a failure a failure (300 to 699).
+            reason: The reason phrase; by default the standard one.
+
+        Raises:
+            ValueError: The code is of another kind, or the reason has a control character.
+
+        Example:
+            if reply.status == 603:
+                reply.change_status(486)
+        """
+        old = self._received.status
+        low, high = (101, 199) if old < 200 else (200, 299) if old < 300 else (300, 699)
+        if not low <= status <= high:
+            raise ValueError(f"a {old} response can only become {low} to {high}, not {status}")
+        if not reason.isprintable():
+            raise ValueError("a reason phrase must not contain control characters")
+        phrase = encode_text(reason) if reason else reason_phrase(status)
+        self._set_status_line(b"SIP/2.0 %d %b\r\n" % (status, phrase))
+
+    def replace_body(self, body: bytes | str, content_type: str | None = None) -> None:
+        """Replace the body; an empty one removes it.
+
+        Args:
+            body: The new body. A str is encoded as UTF-8.
+            content_type: The new Content-Type; by default the existing one.
+
+        Raises:
+            ValueError: There is no content type, or the message would be too large.
+
+        Example:
+            if reply.status == 183:
+                reply.replace_body(b"")
+                reply.change_status(180)
+        """
+        line = _status_line(self._reply.sent)
+        self._reply.replace_body(body, content_type or "")
+        self._set_status_line(line)
+
+    def drop(self) -> None:
+        """Do not forward this provisional response.
+
+        A reliable one (RFC 3262) is forwarded anyway, because the callee needs its PRACK.
+
+        Raises:
+            ValueError: The response is final.
+
+        Example:
+            if reply.status == 183:
+                reply.drop()
+        """
+        self._reply.drop()
+
+    def _set_status_line(self, line: bytes) -> None:
+        sent = self._reply.sent
+        if line != _status_line(sent):
+            self._reply.sent = parse(line + sent.data[sent.first_line_end :])
+
+
+@cython.no_gc
+@cython.freelist(8)
+@cython.cclass
+class RelayResult:
+    """The result of `relay`, `relay_to`, `follow_redirect` or `send_request`.
+
+    Awaiting it waits for the final response and returns the same object.
+
+    Raises:
+        TypeError: The result is used as a condition. Test `ok` or `status`.
+
+    Example:
+        result = await request.relay(request.lookup(), timeout=20)
+        if not result.ok:
+            await request.relay_to("voicemail")
+    """
+
+    __slots__ = ("_outcome", "_runner")
+
+    def __init__(self) -> None:
+        self._outcome: Any
+        self._runner: Any
+        raise TypeError("results come from the server")
+
+    @property
+    def status(self) -> int:
+        """The final status code; 0 while there is none.
+
+        It is 408 after a timeout, 480 if there was no target, 487 if the caller cancelled, and 503
+        if no gateway was available.
+        """
+        status: int = self._outcome.status
+        return status
+
+    @property
+    def ok(self) -> bool:
+        """True if the request got a 2xx response."""
+        return 200 <= self.status < 300
+
+    @property
+    def response(self) -> Response | None:
+        """The best failure response, or the response to `send_request`; None if none arrived."""
+        message = self._outcome.response
+        return None if message is None else _wrap_response(self._runner, message)
+
+    @property
+    def gateway(self) -> Gateway | None:
+        """The gateway that accepted the request in `relay_to`; None if none did."""
+        gateway = getattr(self._outcome, "gateway", None)
+        return None if gateway is None else wrap_gateway(gateway)
+
+    @property
+    def tried(self) -> list[Gateway]:
+        """The gateways that `relay_to` tried, in order."""
+        return [wrap_gateway(each) for each in getattr(self._outcome, "tried", ())]
+
+    def __await__(self) -> Generator[Any, None, RelayResult]:
+        outcome = self._outcome
+        if isinstance(outcome, Pending) and not outcome.done:
+            yield outcome
+        return self
+
+    def __bool__(self) -> bool:
+        raise TypeError("a RelayResult is neither true nor false: test its `ok` or `status`")
+
+    def __repr__(self) -> str:
+        return f"<RelayResult {self.status}>"
+
+
+def wrap_reply(runner: Any, reply: InternalReply) -> Reply:
+    """Return the public view of a response in transit."""
+    view = Reply.__new__(Reply)
+    view._received = reply.message
+    view._reply = reply
+    view._runner = runner
+    return view
+
+
+def _wrap_response(runner: Any, message: Message) -> Response:
+    view = Response.__new__(Response)
+    view._received = message
+    view._reply = None
+    view._runner = runner
+    return view
+
+
+def wrap_result(runner: Any, outcome: Any) -> RelayResult:
+    """Return the public view of an `Outcome`, a `GatewayResult` or a `SendResult`."""
+    view = RelayResult.__new__(RelayResult)
+    view._outcome = outcome
+    view._runner = runner
+    return view
+
+
+def unwrap_result(result: RelayResult) -> Any:
+    """Return the internal object behind a result."""
+    return result._outcome
+
+
+def _status_line(message: Message) -> bytes:
+    return message.data[message.start : message.first_line_end]

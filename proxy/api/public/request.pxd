@@ -1,0 +1,49 @@
+cimport cython
+from proxy.api.public.headers cimport header_lines, wrap_headers
+from proxy.api.public.reply cimport RelayResult, unwrap_result, wrap_result
+from proxy.api.public.server cimport Converted, Server
+from proxy.api.public.values cimport (
+    checked_next_hop,
+    checked_uri,
+    decode_text,
+    encode_text,
+    unwrap_target,
+    wrap_address,
+    wrap_gateway,
+    wrap_target,
+    wrap_uri,
+    wrap_user,
+)
+from proxy.api.request cimport Request as InternalRequest, authenticated_at_once
+from proxy.api.slots cimport known
+from proxy.core.relay cimport Relay
+from proxy.core.request cimport Outcome, _default_target
+from proxy.core.targets cimport target_for_request_uri
+from proxy.registrar.lookup cimport Target as InternalTarget
+from proxy.sip.headers cimport NameAddr, parse_name_addr
+from proxy.sip.message cimport Message
+from proxy.sip.uri cimport parse_uri
+
+cdef int FROM, TO
+
+@cython.final
+cdef class Request(Server):
+    @cython.locals(relay=Relay, changed=bytes)
+    cdef NameAddr _name_addr(self, int header)
+
+@cython.final
+cdef class Authorization:
+    cdef InternalRequest _request
+    cdef bytes _realm
+    cdef object _www
+    cdef bint _check_user
+
+@cython.locals(view=Request)
+cpdef Request wrap_request(InternalRequest request)
+@cython.locals(awaitable=Authorization)
+cdef Authorization _authorization(InternalRequest request, bytes realm, object www, bint check_user)
+cdef list _unwrap_targets(object targets)
+@cython.locals(target=InternalTarget)
+cdef list _with_route(InternalRequest request, list targets, object next_hop, object socket)
+@cython.locals(outcome=Outcome)
+cdef Outcome _fail_without_targets(InternalRequest request)

@@ -1,0 +1,1071 @@
+# cython: binding=True
+"""`sipherd.Request`: everything that a policy can read from and do with a SIP request."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Collection, Generator, Iterable
+from typing import Any, Literal
+
+import cython
+
+from proxy.api.branch_hook import BranchHook
+from proxy.api.public.headers import Headers, NewHeaders, header_lines, wrap_headers
+from proxy.api.public.records import Dialog
+from proxy.api.public.reply import RelayResult, unwrap_result, wrap_result
+from proxy.api.public.sdp import Sdp
+from proxy.api.public.server import Converted, Server
+from proxy.api.public.values import (
+    Address,
+    Gateway,
+    Target,
+    Uri,
+    User,
+    checked_next_hop,
+    checked_uri,
+    decode_text,
+    encode_text,
+    unwrap_target,
+    wrap_address,
+    wrap_gateway,
+    wrap_target,
+    wrap_uri,
+    wrap_user,
+)
+from proxy.api.request import Request as InternalRequest
+from proxy.api.request import authenticated_at_once
+from proxy.core.policy_usage import CheckedAwaitable
+from proxy.core.request import Outcome
+from proxy.core.targets import target_for_request_uri
+from proxy.dialog.rejection_sources import NO_PHONE
+from proxy.dialog.validation import Validity
+from proxy.features.auth.address_groups import AddressRow
+from proxy.features.auth.sender import authenticate
+from proxy.features.b2bua.parking import retrieve_parked_call
+from proxy.features.blf.subscribe import watch
+from proxy.features.gateways.failover import TRY_NEXT, Gateways, _has_free_channel
+from proxy.features.redirect.call_forwarding import follow_redirect
+from proxy.gateways.routes import Routes
+from proxy.registrar.lookup import Target as InternalTarget
+from proxy.sip.header_ids import FROM, TO
+from proxy.sip.headers import NameAddr, parse_name_addr
+from proxy.sip.message import Message
+from proxy.sip.uri import parse_uri
+
+if not cython.compiled:
+    from proxy.api.request import known
+    from proxy.core.request import _default_target
+
+Targets = Target | Uri | str | Iterable[Target | Uri | str]
+
+
+@cython.no_gc
+@cython.cclass
+class Request(Server):
+    """A SIP request, as passed to a handler.
+
+    The handler must `reply`, `save`, `relay` or `drop`. After an awaited relay has failed, it may
+    relay again or reply; if it just returns, the caller gets the best failure response.
+
+    Example:
+        @sipherd.on_request("INVITE")
+        async def call(request: sipherd.Request) -> None:
+            if await request.authorize():
+                await request.relay(request.lookup(), timeout=25)
+    """
+
+    __slots__ = ()
+
+    # -- the message ------------------------------------------------------------------------------
+
+    @property
+    def method(self) -> str:
+        """The method, such as "INVITE"."""
+        return self._request.method
+
+    @property
+    def uri(self) -> Uri:
+        """The Request-URI. Assign a str or a `Uri` to replace it, or use `change_uri`."""
+        return wrap_uri(self._request._parsed_uri())
+
+    @uri.setter
+    def uri(self, uri: str | Uri) -> None:
+        self._request.redirect(unwrap_target(uri).uri)
+
+    @property
+    def from_uri(self) -> Uri:
+        """The URI in the From header, including changes by `change_from`."""
+        return wrap_uri(parse_uri(self._name_addr(FROM).uri))
+
+    @property
+    def from_name(self) -> str:
+        """The display name in the From header, without quotes; "" if there is none."""
+        return decode_text(self._name_addr(FROM).display)
+
+    @property
+    def from_tag(self) -> str:
+        """The tag of the From header."""
+        return decode_text(self._request.message.from_tag)
+
+    @property
+    def to_uri(self) -> Uri:
+        """The URI in the To header, including changes by `change_to`."""
+        return wrap_uri(parse_uri(self._name_addr(TO).uri))
+
+    @property
+    def to_name(self) -> str:
+        """The display name in the To header, without quotes; "" if there is none."""
+        return decode_text(self._name_addr(TO).display)
+
+    @property
+    def to_tag(self) -> str:
+        """The tag of the To header; "" for an initial request."""
+        return decode_text(self._request.message.to_tag)
+
+    @property
+    def call_id(self) -> str:
+        """The Call-ID."""
+        return decode_text(self._request.message.call_id)
+
+    @property
+    def cseq(self) -> int:
+        """The CSeq number."""
+        return self._request.message.cseq
+
+    @property
+    def headers(self) -> Headers:
+        """The headers by name. Changes apply to the forwarded request."""
+        return wrap_headers(self._request.relaying, None, None)
+
+    @property
+    def body(self) -> bytes:
+        """The body, including changes by the policy; empty if there is none."""
+        return self._request.relaying.message.body
+
+    @property
+    def sdp(self) -> Sdp:
+        """The SDP in the body, for reading and editing; false if there is none."""
+        return Sdp(self._forwarded_message, self._request.replace_body)
+
+    @property
+    def values(self) -> dict[Any, Any]:
+        """A dict for the policy's own data, shared with the request's reply and branch handlers."""
+        return self._request.values
+
+    # -- the sender -------------------------------------------------------------------------------
+
+    @property
+    def source(self) -> Address:
+        """The address from which the request arrived."""
+        return wrap_address(self._request.source)
+
+    @property
+    def transport(self) -> str:
+        """The transport on which the request arrived: "udp", "tcp", "tls", "ws" or "wss"."""
+        return self._request.transport
+
+    @property
+    def socket(self) -> str:
+        """The listener on which the request arrived, as "host:port"."""
+        request = self._request
+        return decode_text(request.worker.identity.listeners[request.listener].hostport)
+
+    @property
+    def gateway(self) -> Gateway | None:
+        """The gateway that sent the request, identified by its source address; else None."""
+        gateway = self._request.gateway
+        return None if gateway is None else wrap_gateway(gateway)
+
+    @property
+    def source_group(self) -> int | None:
+        """The group of the source address in the `address` table; None if it is not listed."""
+        group = self._request.source_group
+        return None if group < 0 else group
+
+    @property
+    def certificate_names(self) -> tuple[str, ...]:
+        """The names in the sender's TLS certificate, if `[tls] client_ca` has verified it."""
+        return self._request.peer_names
+
+    @property
+    def behind_nat(self) -> bool:
+        """True if the sender advertises another address than the one it sends from."""
+        return self._request.behind_nat
+
+    @property
+    def is_from_us(self) -> bool:
+        """True if the caller claims to be in a local domain. Only `authorize` proves the claim."""
+        return self._request.is_from_us
+
+    @property
+    def is_same_domain(self) -> bool:
+        """True if the caller claims to be in the called local domain, that is, the same tenant."""
+        return self._request._is_from_colleague()
+
+    @property
+    def must_authenticate(self) -> bool:
+        """True if `[auth]` is enabled, and this is a REGISTER or `is_from_us` is true."""
+        return self._request.must_authenticate
+
+    @property
+    def is_anonymous(self) -> bool:
+        """True if the From header withholds the caller's identity."""
+        return self._request.is_anonymous
+
+    @property
+    def has_identity(self) -> bool:
+        """True if P-Asserted-Identity, P-Preferred-Identity or Remote-Party-ID was received."""
+        return self._request.has_identity
+
+    @property
+    def transferred_by(self) -> User | None:
+        """The user whose transfer or 3xx redirect caused this call, and who pays; else None."""
+        return wrap_user(self._request.forwarder)
+
+    def authorize(
+        self, realm: str | None = None, *, www: bool | None = None, check_user: bool = True
+    ) -> Awaitable[User | None]:
+        """Authenticate the sender by digest (RFC 3261 §22).
+
+        Args:
+            realm: The realm; by default the configured one or the user's domain.
+            www: True challenges with 401, False with 407. By default only REGISTER gets 401.
+            check_user: Require the To of a REGISTER, or the From of any other request, to be the
+                authenticated user's own address.
+
+        Returns:
+            The user; for a forwarded or transferred call, the user in `transferred_by`. None if the
+            server has responded with 401, 407, 403 or 503; the handler must then return.
+
+        Raises:
+            RuntimeError: `[auth]` is not enabled.
+
+        Example:
+            user = await request.authorize()
+            if user is None:
+                return
+        """
+        encoded_realm = None if realm is None else encode_text(realm)
+        return _authorization(self._request, encoded_realm, www, check_user)
+
+    def challenge(self, realm: str | None = None, *, www: bool | None = None) -> None:
+        """Send a digest challenge, whatever credentials the request has.
+
+        Args:
+            realm: The realm; by default the configured one or the user's domain.
+            www: True sends 401, False 407. By default only REGISTER gets 401.
+
+        Raises:
+            RuntimeError: `[auth]` is not enabled.
+
+        Example:
+            request.challenge()
+        """
+        self._request.challenge(realm, www)
+
+    def check_source_address(self, group: int, pattern: str = "") -> AddressRow | None:
+        """Look up the source address, port and transport in the `address` table.
+
+        Args:
+            group: The group to search; 0 searches all.
+            pattern: Text that the row's `pattern` column must match.
+
+        Returns:
+            The matching row, or None.
+
+        Example:
+            if trunk := request.check_source_address(1):
+                request.headers["X-Trunk"] = trunk.context_info
+        """
+        return self._request.check_source_address(group, pattern)
+
+    # -- the destination --------------------------------------------------------------------------
+
+    @property
+    def is_for_us(self) -> bool:
+        """True if the Request-URI names a local domain, a listener or an emergency service."""
+        return self._request.is_for_us
+
+    @property
+    def is_emergency(self) -> bool:
+        """True for an emergency call by `[routing] emergency`, to which no limit applies."""
+        return self._request.is_emergency
+
+    @property
+    def is_registered(self) -> bool:
+        """True if the Request-URI has contacts that support this method, even unreachable ones."""
+        return self._request.is_registered
+
+    @property
+    def is_method_unsupported(self) -> bool:
+        """True if the Request-URI has contacts, but none of them supports this method."""
+        return self._request.is_unsupported
+
+    @property
+    def has_route(self) -> bool:
+        """True if Route entries remain after this server's own were removed."""
+        return len(self._request.relaying.routes()) > 0
+
+    @property
+    def next_hop(self) -> Uri:
+        """Where `relay()` without targets would send the request: by Route or Request-URI."""
+        relay = self._request.relaying
+        self._request._dialog()  # a tracked dialog knows the real address of a party behind NAT
+        return wrap_uri(relay.next_hop(target_for_request_uri(relay)))
+
+    def lookup(self, uri: str | Uri | None = None) -> list[Target]:
+        """Return the reachable registered contacts that support this method, highest q first.
+
+        Args:
+            uri: The user's address of record; by default the Request-URI.
+
+        Raises:
+            ValueError: The URI is invalid.
+
+        Example:
+            await request.relay(request.lookup() + request.lookup("sip:reception@example.com"))
+        """
+        found = self._request.lookup(None if uri is None else checked_uri(uri).raw)
+        return [wrap_target(each) for each in found]
+
+    def alias_lookup(self) -> Awaitable[bool]:
+        """Replace an alias in the Request-URI with its user, from the `dbaliases` table.
+
+        Returns:
+            False if the Request-URI is not an alias.
+
+        Example:
+            await request.alias_lookup()
+            request.relay(request.lookup())
+        """
+        return self._request.alias_lookup()
+
+    def routes(self, number: str = "", *, group: int | None = None) -> Routes:
+        """Return the gateways that the `dr_rules` table lists for a number, for `relay_to`.
+
+        Args:
+            number: The number; by default the user part of the Request-URI.
+            group: The rule group; by default the caller's group in `dr_groups`.
+
+        Returns:
+            The gateways. The result is false if no rule matches.
+
+        Raises:
+            RuntimeError: No gateway set has `table = "dr_gateways"`.
+
+        Example:
+            if routes := request.routes():
+                await request.relay_to(routes)
+        """
+        return self._request.routes(number, group=group)
+
+    def has_free_gateway(self, gateways: str | Routes, *, resource: str = "") -> bool:
+        """Return True if a gateway of a set is enabled, up and below its call limit.
+
+        No channel is reserved, so a `relay_to` that follows can still fail with 503.
+
+        Args:
+            gateways: The name of a `[gateways.NAME]` section, or the result of `routes()`.
+            resource: Count only this load_balancer resource.
+
+        Raises:
+            ValueError: There is no such set.
+
+        Example:
+            await request.relay_to("agents" if request.has_free_gateway("agents") else "voicemail")
+        """
+        installed = self._request.worker.features[Gateways]
+        members = gateways if isinstance(gateways, Routes) else installed.get_set(gateways)
+        if resource and not isinstance(members, Routes):
+            members = installed.filter_by_resource(members, resource)
+        return any(_has_free_channel(self._request, each, resource) for each in members.members)
+
+    # -- responding and forwarding ----------------------------------------------------------------
+
+    @property
+    def cancelled(self) -> bool:
+        """True if the caller has cancelled this INVITE."""
+        return self._request.cancelled
+
+    def reply(
+        self,
+        status: int,
+        reason: str = "",
+        headers: NewHeaders | None = None,
+        body: bytes | str = b"",
+    ) -> None:
+        """Send a response. Nothing is sent if the request already has a final one.
+
+        Args:
+            status: The status code.
+            reason: The reason phrase; by default the standard one.
+            headers: Further headers, as a dict or as (name, value) pairs.
+            body: The body, which needs a Content-Type header.
+
+        Raises:
+            ValueError: The status is out of range, or some text has a control character.
+
+        Example:
+            request.reply(503, "Trunk Full", headers={"Retry-After": "5"})
+        """
+        self._request.reply(status, reason, header_lines(headers), body)
+
+    def save(self) -> None:
+        """Store the bindings of a REGISTER and send the response (RFC 3261 §10.3).
+
+        Example:
+            if await request.authorize():
+                request.save()
+        """
+        self._request.save()
+
+    def drop(self) -> None:
+        """Discard the request without a response.
+
+        Example:
+            if "friendly-scanner" in request.headers.get("User-Agent", ""):
+                request.drop()
+        """
+        self._request.drop()
+
+    def relay(
+        self,
+        targets: Targets | None = None,
+        *,
+        timeout: float | None = None,
+        response_timeout: float | None = None,
+        continue_on_6xx: bool = False,
+        next_hop: str | Uri | None = None,
+        socket: str | None = None,
+    ) -> RelayResult:
+        """Forward the request statefully (RFC 3261 §16). Await the result to act on a failure.
+
+        If an earlier relay is still running, the targets are added to it.
+
+        Args:
+            targets: A target or URI, or up to 60 of them. Those with equal q are forked in
+                parallel, and lower q follow serially. None follows the Route or the Request-URI.
+            timeout: Seconds to wait for a final response, before cancelling with the result 408.
+            response_timeout: Seconds to wait for any response, before trying the next address.
+            continue_on_6xx: Let the other branches continue after a 6xx response.
+            next_hop: The SIP URI of a server to which all branches are sent.
+            socket: The listener to send from, as "host:port".
+
+        Returns:
+            The result. With an empty list of targets it is 480 at once, which the caller gets
+            unless the handler does something else.
+
+        Raises:
+            ValueError: A URI is invalid, or the socket is not a listener.
+
+        Example:
+            result = await request.relay(request.lookup(), timeout=20)
+            if result.status in (408, 480, 486):
+                request.relay("sip:voicemail@192.0.2.20")
+        """
+        request = self._request
+        chosen = None if targets is None else _unwrap_targets(targets)
+        if next_hop is not None or socket is not None:
+            chosen = _with_route(request, chosen, next_hop, socket)
+        elif chosen is None and not request.in_dialog and BranchHook in request.worker.features:
+            chosen = _with_route(request, None, None, None)
+        if chosen == [] and (request.context is None or not request.context.open_branches):
+            return wrap_result(request, _fail_without_targets(request))
+        outcome = request.relay(chosen, timeout, response_timeout, continue_on_6xx)
+        return wrap_result(request, outcome)
+
+    def relay_to(
+        self,
+        gateways: str | Routes,
+        *,
+        key: str | None = None,
+        max_attempts: int = 0,
+        failover_on: Collection[int] = TRY_NEXT,
+        timeout: float | None = None,
+        response_timeout: float | None = None,
+        resource: str = "",
+    ) -> Awaitable[RelayResult]:
+        """Forward the request to a gateway set, failing over until one gateway accepts it.
+
+        Args:
+            gateways: The name of a `[gateways.NAME]` section, or the result of `routes()`.
+            key: Requests with the same key go to the same gateway while it is up.
+            max_attempts: The maximum number of gateways to try; 0 tries all.
+            failover_on: The status codes that cause failover, unless the call has rung.
+            timeout: Seconds to wait for each gateway's final response.
+            response_timeout: Seconds to wait for each gateway's first response.
+            resource: Count the call against this load_balancer resource only.
+
+        Returns:
+            The result. Its `gateway` is None if all attempts failed. Unless the handler does
+            something else, the caller then gets the best failure, or 503 if no gateway was free.
+
+        Raises:
+            ValueError: There is no such set.
+
+        Example:
+            result = await request.relay_to("carriers")
+            if result.gateway is None:
+                request.log("no carrier", status=result.status)
+        """
+        relaying = self._request.relay_to(
+            gateways,
+            key=None if key is None else encode_text(key),
+            at_most=max_attempts,
+            try_next=failover_on,
+            timeout=timeout,
+            silence=response_timeout,
+            resource=resource,
+        )
+        return Converted(relaying, self._wrap_result)
+
+    def follow_redirect(
+        self, result: RelayResult, *, max_redirects: int = 5
+    ) -> Awaitable[RelayResult]:
+        """Follow a registered phone's 3xx response (call forwarding).
+
+        The request enters its handler again with the new Request-URI, as a call that is placed by,
+        and billed to, the user of that phone.
+
+        Args:
+            result: The result of an awaited `relay`.
+            max_redirects: The maximum number of redirects per call.
+
+        Returns:
+            The result at the new destination, or that of `result` if it was not a 3xx.
+
+        Example:
+            result = await request.follow_redirect(await request.relay(request.lookup()))
+        """
+        following = follow_redirect(self._request, unwrap_result(result), max_redirects)
+        return Converted(CheckedAwaitable("follow_redirect", following), self._wrap_result)
+
+    # -- changes before forwarding ----------------------------------------------------------------
+
+    def change_uri(
+        self, *, user: str | None = None, host: str | None = None, port: int | None = None
+    ) -> None:
+        """Change parts of the Request-URI, for `lookup` and for forwarding.
+
+        Args:
+            user: The new user part.
+            host: The new host. The old port is dropped with the old host.
+            port: The new port; 0 removes it.
+
+        Raises:
+            ValueError: The Request-URI is no SIP or SIPS URI, or a new part is invalid.
+
+        Example:
+            request.change_uri(user="+49" + request.uri.user.removeprefix("0"))
+        """
+        self._request.change_uri(user, host, port)
+
+    def change_from(
+        self,
+        *,
+        name: str | None = None,
+        uri: str | Uri | None = None,
+        user: str | None = None,
+        host: str | None = None,
+    ) -> None:
+        """Change the From header that the callee sees. The caller keeps seeing its own.
+
+        Args:
+            name: The new display name; "" removes it.
+            uri: The new URI.
+            user: The new user part of the URI.
+            host: The new host of the URI.
+
+        Raises:
+            ValueError: The request is in a dialog, or a new part is invalid.
+
+        Example:
+            request.change_from(name="Example Ltd", user="+4930123456")
+        """
+        self._request.change_from(name, None if uri is None else encode_text(uri), user, host)
+
+    def change_to(
+        self,
+        *,
+        name: str | None = None,
+        uri: str | Uri | None = None,
+        user: str | None = None,
+        host: str | None = None,
+    ) -> None:
+        """Change the To header that the callee sees. The caller keeps seeing its own.
+
+        Args:
+            name: The new display name; "" removes it.
+            uri: The new URI.
+            user: The new user part of the URI.
+            host: The new host of the URI.
+
+        Raises:
+            ValueError: The request is in a dialog, or a new part is invalid.
+
+        Example:
+            request.change_to(user=request.uri.user)
+        """
+        self._request.change_to(name, None if uri is None else encode_text(uri), user, host)
+
+    def replace_body(self, body: bytes | str, content_type: str | None = None) -> None:
+        """Replace the body of the forwarded request; an empty one removes it.
+
+        Args:
+            body: The new body. A str is encoded as UTF-8.
+            content_type: The new Content-Type; by default the existing one.
+
+        Raises:
+            ValueError: There is no content type, or the message would be too large.
+
+        Example:
+            request.replace_body(request.body.strip(), "text/plain")
+        """
+        self._request.replace_body(body, content_type)
+
+    def remove_identity(self) -> int:
+        """Remove P-Asserted-Identity, P-Preferred-Identity and Remote-Party-ID.
+
+        Returns:
+            The number of lines that were removed.
+
+        Example:
+            if not request.gateway:
+                request.remove_identity()
+        """
+        return self._request.remove_identity()
+
+    def remove_auto_answer(self) -> int:
+        """Remove the intercom hints that make a phone answer by itself.
+
+        Returns:
+            The number of header lines that were changed or removed.
+
+        Example:
+            if not request.is_same_domain:
+                request.remove_auto_answer()
+        """
+        return self._request.remove_auto_answer()
+
+    def record_route(self) -> None:
+        """Add Record-Route. The server does so by default for INVITE, SUBSCRIBE and REFER.
+
+        Example:
+            @sipherd.on_request("INVITE", record_route=False)
+            async def call(request: sipherd.Request) -> None:
+                if request.behind_nat:
+                    request.record_route()
+                request.relay(request.lookup())
+        """
+        self._request.record_route()
+
+    def add_path(self) -> None:
+        """Add Path to a REGISTER for another registrar, which then calls via this server.
+
+        Raises:
+            ValueError: The request is not a REGISTER.
+
+        Example:
+            request.add_path()
+            await request.relay_to("pbx")
+        """
+        self._request.add_path()
+
+    def hide_topology(
+        self,
+        *,
+        call_id: str | bool = False,
+        keep_user: bool = False,
+        dialog_id_in_user: bool = False,
+    ) -> None:
+        """Hide Via, Record-Route and Contact, so that each party sees only this server.
+
+        Args:
+            call_id: Also mask the Call-ID towards the callee. A str becomes its prefix.
+            keep_user: Keep the user part of each Contact.
+            dialog_id_in_user: Put the dialog ID into the user part of each Contact, for user agents
+                that drop URI parameters.
+
+        Raises:
+            ValueError: The prefix is not valid in a Call-ID.
+
+        Example:
+            request.hide_topology(call_id=True)
+            await request.relay_to("carriers")
+        """
+        self._request.hide(call_id, keep_user, dialog_id_in_user)
+
+    def b2bua(self, *, keep_user: bool = False) -> None:
+        """Act as a B2BUA: hide the topology, and give each leg its own Call-ID, tags and timers.
+
+        Args:
+            keep_user: Keep the user part of each Contact.
+
+        Example:
+            request.b2bua()
+            await request.relay_to("carriers")
+        """
+        self._request.stand_between(keep_user)
+
+    def anchor_media(
+        self,
+        *,
+        caller: str = "",
+        callee: str = "",
+        networks: tuple[str, str] | None = None,
+        record: bool = False,
+        relay_set: int = 0,
+        codecs: Collection[str] = (),
+    ) -> bool:
+        """Route the call's media through a relay (rtpengine) of `[media]`.
+
+        Args:
+            caller: The caller's media profile, such as "rtp", "srtp" or "webrtc".
+            callee: The callee's media profile.
+            networks: The relay's interfaces towards the caller and towards the callee.
+            record: Record the call.
+            relay_set: The number of the set of relays.
+            codecs: Offer the callee only these codecs, and transcode.
+
+        Returns:
+            False if there is no such relay, or the request does not start a tracked call.
+
+        Raises:
+            ValueError: A profile or codec name is invalid.
+            RuntimeError: The request has already been relayed.
+
+        Example:
+            request.anchor_media(caller="webrtc", callee="rtp")
+        """
+        return self._request.anchor_media(caller, callee, networks, record, relay_set, codecs)
+
+    # -- dialogs ----------------------------------------------------------------------------------
+
+    @property
+    def in_dialog(self) -> bool:
+        """True for an in-dialog request, which only `on_in_dialog` and `on_reply` handlers see."""
+        return self._request.in_dialog
+
+    @property
+    def dialog(self) -> Dialog | None:
+        """The tracked dialog that this request belongs to or has created; None if there is none."""
+        dialog = self._request._dialog()
+        return None if dialog is None else Dialog(dialog)
+
+    def create_dialog(self, flags: str = "", *, timeout: int = 0, tag: str = "") -> bool:
+        """Start tracking the call now and set its options. Call this before `relay`.
+
+        Args:
+            flags: OpenSIPS' dialog flags: B, P, p, R, r and E.
+            timeout: The maximum call duration in seconds; by default `[dialog] default_timeout`.
+            tag: The sharing tag; by default `[dialog] sharing_tag`.
+
+        Returns:
+            False if the dialog table is full.
+
+        Raises:
+            ValueError: The request is not an initial INVITE, or a flag or the tag is unknown.
+            RuntimeError: `[dialog]` is not enabled.
+
+        Example:
+            request.create_dialog("B", timeout=3600)
+        """
+        return self._request.create_dialog(flags, timeout, tag)
+
+    def join_profile(self, name: str, value: str = "", *, limit: int | None = None) -> bool:
+        """Count the call in a dialog profile until it ends. The check and the count are atomic.
+
+        Args:
+            name: A profile that `[dialog]` declares.
+            value: The value to count under, such as an account.
+            limit: The maximum number of concurrent calls. Emergency calls ignore it.
+
+        Returns:
+            False if the limit is reached or the dialog table is full.
+
+        Raises:
+            RuntimeError: `[dialog]` is not enabled.
+
+        Example:
+            if not request.join_profile("caller", user.aor, limit=2):
+                request.reply(486, "Too many calls")
+        """
+        return self._request.join_profile(name, value, limit)
+
+    def leave_profile(self, name: str, value: str = "") -> bool:
+        """Stop counting the call in a profile; return False if it was not counted there.
+
+        Example:
+            request.leave_profile("trunk", "north")
+        """
+        return self._request.leave_profile(name, value)
+
+    def validate_dialog(self) -> Validity:
+        """Check the CSeq, Request-URI and Route of an in-dialog request against its dialog.
+
+        Returns:
+            `VALID`, `BAD_CSEQ`, `BAD_TARGET`, `BAD_ROUTES` or `NO_DIALOG`.
+
+        Example:
+            if request.validate_dialog() == sipherd.Validity.BAD_CSEQ:
+                request.reply(403, "Out of order")
+        """
+        return self._request.validate_dialog()
+
+    def fix_route(self) -> bool:
+        """Restore the Request-URI and Route of an in-dialog request from its tracked dialog.
+
+        Returns:
+            False if the dialog is not tracked.
+
+        Example:
+            @sipherd.on_in_dialog("BYE")
+            async def hang_up(request: sipherd.Request) -> None:
+                request.fix_route()
+        """
+        return self._request.fix_route()
+
+    def peer_supports(self, method: str) -> bool:
+        """Return True if the receiver of this in-dialog request can be sent `method`.
+
+        In a tracked dialog, only a registered phone that allows the method counts. Otherwise the
+        result is True, because the server could not act in the receiver's place.
+
+        Example:
+            @sipherd.on_in_dialog("REFER")
+            async def refer(request: sipherd.Request) -> None:
+                if request.peer_supports("REFER"):
+                    request.relay()
+        """
+        return self._request.other_side.takes(method)
+
+    # -- PBX features -----------------------------------------------------------------------------
+
+    def transfer(
+        self,
+        *,
+        cancel_on_hang_up: bool = False,
+        notify: Literal["progress", "result", "never"] = "progress",
+        music: str = "",
+        renegotiate: bool = False,
+    ) -> Awaitable[None]:
+        """Carry out an in-dialog REFER with other options than the server's defaults.
+
+        The call to the transfer target enters the INVITE handler, and is billed to the transferor.
+
+        Args:
+            cancel_on_hang_up: Cancel that call if the transferor hangs up before it is answered.
+            notify: The transferor gets a NOTIFY for all "progress", only for the "result", or
+                "never" and a BYE at once.
+            music: The URI of a music-on-hold server for the transferee, or "hold".
+            renegotiate: Ask the transferee for a new SDP offer.
+
+        Raises:
+            ValueError: The request is not an in-dialog REFER, or an option is invalid.
+            RuntimeError: `[dialog]` is not enabled.
+
+        Example:
+            @sipherd.on_in_dialog("REFER")
+            async def refer(request: sipherd.Request) -> None:
+                await request.transfer(music="sip:moh@192.0.2.20")
+        """
+        on_leave = "cancel" if cancel_on_hang_up else "go on"
+        transferring = transfer_call(self._request, on_leave, notify, music, renegotiate)
+        return CheckedAwaitable("transfer", transferring)
+
+    def park(
+        self, slot: str, *, timeout: int = 120, recall_to: str | Uri | None = None, music: str = ""
+    ) -> bool:
+        """Answer this INVITE and park the caller. This needs `[dialog]`.
+
+        Args:
+            slot: The name of the parking slot.
+            timeout: Seconds until the call is recalled.
+            recall_to: The URI to recall; by default the user who parked the call.
+            music: The URI of a music-on-hold server; by default `[media] music` is played.
+
+        Returns:
+            False if the slot is occupied.
+
+        Example:
+            if request.transferred_by:
+                request.park("701")
+        """
+        return self._request.park(slot, timeout, encode_text(recall_to or ""), music)
+
+    def unpark(self, slot: str, *, other_domains: bool = False) -> Awaitable[bool]:
+        """Connect this INVITE to the call that is parked in a slot.
+
+        Args:
+            slot: The name of the parking slot.
+            other_domains: Also allow callers who are not users of the same domain.
+
+        Returns:
+            False if the slot is empty; no response has then been sent.
+
+        Example:
+            if not await request.unpark("701"):
+                request.reply(404)
+        """
+        retrieving = retrieve_parked_call(self._request, encode_text(slot), other_domains)
+        return CheckedAwaitable("unpark", retrieving)
+
+    def pick_up(self, user: str, *, other_domains: bool = False) -> Awaitable[bool]:
+        """Connect this INVITE to a call that is ringing at another user (call pickup).
+
+        Args:
+            user: The user whose phone is ringing.
+            other_domains: Also allow callers who are not users of the same domain.
+
+        Returns:
+            False if no call is ringing there; no response has then been sent.
+
+        Example:
+            if not await request.pick_up(request.uri.user.removeprefix("**")):
+                request.reply(404)
+        """
+        return self._request.pick_up(user, other_domains)
+
+    def redirect_on_hang_up(self, uri: str | Uri) -> None:
+        """Connect the caller to `uri` when the callee hangs up. Call this before `relay`.
+
+        The new call enters the INVITE handler. This needs `[dialog]`.
+
+        Example:
+            request.redirect_on_hang_up("sip:sales@example.com")
+            request.relay("sip:announcement@192.0.2.20")
+        """
+        self._request.on_hang_up(encode_text(uri))
+
+    def accept_subscription(self, *, other_domains: bool = False) -> Awaitable[bool]:
+        """Handle a BLF or presence SUBSCRIBE for a local user, including its authentication.
+
+        Args:
+            other_domains: Also allow subscribers who are not users of the same domain.
+
+        Returns:
+            True if a response was sent. False for any other request, and without `[dialog]`.
+
+        Example:
+            if not await request.accept_subscription():
+                request.reply(489)
+        """
+        return CheckedAwaitable("accept_subscription", watch(self._request, other_domains))
+
+    def accept_quality_report(self) -> bool:
+        """Store a phone's voice quality report (PUBLISH, RFC 6035) with its call, and reply 200.
+
+        Returns:
+            False for any other request; no response has then been sent.
+
+        Example:
+            if not request.accept_quality_report():
+                request.reply(489)
+        """
+        return self._request.take_report()
+
+    def __repr__(self) -> str:
+        return f"<Request {self.method} {decode_text(self._request.relaying.request_uri)}>"
+
+    def _forwarded_message(self) -> Message:
+        return self._request.relaying.message
+
+    def _name_addr(self, header: int) -> NameAddr:
+        """Return From or To as it would be forwarded."""
+        relay = self._request.relaying
+        changed = b"" if relay.changes is None else relay.changes.changed_value(header)
+        return parse_name_addr(changed or relay.message.value(relay.message.first_of(header)))
+
+
+@cython.no_gc
+@cython.freelist(8)
+@cython.cclass
+class Authorization:
+    """The awaitable that `authorize` returns; cheaper than a coroutine on the fast path."""
+
+    _request: InternalRequest
+    _realm: bytes | None
+    _www: bool | None
+    _check_user: bool
+
+    def __await__(self) -> Generator[Any, Any, User | None]:
+        user = authenticated_at_once(self._request, self._realm, self._www, self._check_user)
+        if user is not None:
+            return known(wrap_user(user))
+        authenticating = authenticate(self._request, self._realm, self._www, self._check_user)
+        return _wrapping_user(authenticating)
+
+
+def _wrapping_user(authenticating: Awaitable[Any]) -> Generator[Any, Any, User | None]:
+    return wrap_user((yield from authenticating.__await__()))
+
+
+def _authorization(
+    request: InternalRequest, realm: bytes | None, www: bool | None, check_user: bool
+) -> Authorization:
+    request.auth_unawaited = True
+    awaitable = Authorization.__new__(Authorization)
+    awaitable._request = request
+    awaitable._realm = realm
+    awaitable._www = www
+    awaitable._check_user = check_user
+    return awaitable
+
+
+def wrap_request(request: InternalRequest) -> Request:
+    """Return the public view of a request."""
+    view = Request.__new__(Request)
+    view._runner = view._request = request
+    return view
+
+
+async def transfer_call(
+    refer: InternalRequest,
+    on_leave: str = "go on",
+    notify: str = "progress",
+    music: str = "",
+    renegotiate: bool = False,
+) -> None:
+    """Carry out a REFER, and run the policy for the INVITE to the transfer target."""
+    call = await refer.transfer(on_leave, notify, music, renegotiate)
+    if call is not None:
+        assert call.policy is not None
+        await call.policy(call)
+
+
+def _unwrap_targets(targets: Any) -> list[InternalTarget]:
+    if not isinstance(targets, list) and isinstance(targets, (Target, Uri, str, bytes)):
+        targets = [targets]
+    return [unwrap_target(each) for each in targets]
+
+
+def _with_route(
+    request: InternalRequest,
+    targets: list[InternalTarget] | None,
+    next_hop: str | Uri | None,
+    socket: str | None,
+) -> list[InternalTarget]:
+    """Set the next hop and socket of the targets; None stands for the default target."""
+    if targets is None:
+        # As in `forward`, the toll-fraud check of a REFER must precede the choice of the target.
+        for feature in request.worker.features.before_relay:
+            feature.before_relay(request, None)
+        request._dialog()
+        targets = [_default_target(request.relaying, request.own_route)]
+    for target in targets:
+        if next_hop is not None:
+            target.next_hop = checked_next_hop(next_hop)
+        if socket is not None:
+            target.socket = encode_text(socket)
+            if target.socket not in request.worker.identity.sockets:
+                raise ValueError(f"socket {socket!r} is not one of the listeners")
+    return targets
+
+
+def _fail_without_targets(request: InternalRequest) -> Outcome:
+    """Return the outcome 480, which the caller gets only if the handler does nothing else."""
+    request.count_operation()
+    request.fallback_status = 480
+    request.refuser = NO_PHONE
+    outcome = Outcome()
+    outcome.end(487 if request.cancelled else 480)
+    return outcome

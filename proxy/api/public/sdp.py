@@ -1,0 +1,139 @@
+"""The SDP of a request or response, for reading and editing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+
+from proxy.api.public.values import decode_text, encode_text
+from proxy.sip.message import Message
+from proxy.sip.sdp import MediaStream, extract_sdp, parse_sdp, with_sdp
+from proxy.sip.sdp_editing import AUXILIARY_FORMATS, disable_streams, filter_codecs
+
+_parse_cached = lru_cache(1)(parse_sdp)  # a policy often reads several properties of one SDP
+
+
+class Sdp:
+    """The session description in a message's body, which may be multipart.
+
+    The object is false if the message has no SDP; its lists are then empty. Changes apply to the
+    forwarded message, and leave other parts of a multipart body as they are.
+
+    Example:
+        request.sdp.disable_media("video")
+        if not request.sdp.keep_codecs("PCMA", "PCMU"):
+            request.reply(488)
+    """
+
+    __slots__ = ("_get_message", "_replace_body")
+
+    def __init__(
+        self, get_message: Callable[[], Message], replace_body: Callable[[bytes], None] | None
+    ) -> None:
+        self._get_message = get_message
+        self._replace_body = replace_body
+
+    @property
+    def text(self) -> str:
+        """The SDP, with CRLF line endings; "" if there is none. Assign to it to edit the SDP.
+
+        Assignment raises ValueError if the message has no SDP; use `replace_body` to add one.
+        """
+        return decode_text(self._data())
+
+    @text.setter
+    def text(self, text: str) -> None:
+        data, old = encode_text(text), self._data()
+        if data == old:
+            return
+        if self._replace_body is None:
+            raise TypeError("this response is read-only: change responses in an on_reply handler")
+        if not old:
+            raise ValueError("the message has no SDP to edit: add one with replace_body()")
+        self._replace_body(with_sdp(self._get_message(), data).body)
+
+    @property
+    def streams(self) -> list[MediaStream]:
+        """A copy of each media section: its kind, port, protocol, codecs, address and direction."""
+        return parse_sdp(self._data()).streams
+
+    @property
+    def codecs(self) -> list[str]:
+        """The codec names of all streams in upper case and in order, such as ["PCMA", "OPUS"]."""
+        return _parse_cached(self._data()).codecs
+
+    @property
+    def addresses(self) -> list[str]:
+        """The distinct connection addresses (c=) of the active streams."""
+        return _parse_cached(self._data()).addresses
+
+    @property
+    def has_video(self) -> bool:
+        """True if there is an active video stream."""
+        return _parse_cached(self._data()).has_video
+
+    @property
+    def is_hold(self) -> bool:
+        """True if all audio streams are on hold (RFC 3264 §8.4)."""
+        return _parse_cached(self._data()).is_hold
+
+    def keep_codecs(self, *names: str, media: str = "audio") -> bool:
+        """Remove all other codecs. DTMF events and comfort noise stay.
+
+        Args:
+            names: The codec names, in any case.
+            media: The type of the streams to filter.
+
+        Returns:
+            False if a stream would be left without a codec; the SDP is then unchanged. True
+            otherwise, also if there is no SDP.
+
+        Example:
+            if not request.sdp.keep_codecs("PCMA", "PCMU"):
+                request.reply(488)
+        """
+        wanted = AUXILIARY_FORMATS | _codec_names(names)
+        return self._apply(filter_codecs(self.text, media, wanted.__contains__))
+
+    def remove_codecs(self, *names: str) -> bool:
+        """Remove codecs from all streams, together with their rtpmap, fmtp and rtcp-fb lines.
+
+        Args:
+            names: The codec names, in any case.
+
+        Returns:
+            False if a stream would be left without a codec; the SDP is then unchanged.
+
+        Example:
+            request.sdp.remove_codecs("G729", "GSM")
+        """
+        unwanted = _codec_names(names)
+        return self._apply(filter_codecs(self.text, "", lambda name: name not in unwanted))
+
+    def disable_media(self, media: str) -> None:
+        """Reject all streams of a type, such as "video", by setting their port to 0.
+
+        Example:
+            request.sdp.disable_media("video")
+        """
+        self.text = disable_streams(self.text, media)
+
+    def __bool__(self) -> bool:
+        return bool(self._data())
+
+    def __str__(self) -> str:
+        return self.text
+
+    def _data(self) -> bytes:
+        return extract_sdp(self._get_message())
+
+    def _apply(self, filtered: str | None) -> bool:
+        if filtered is not None:
+            self.text = filtered
+        return filtered is not None
+
+
+def _codec_names(names: tuple[str, ...]) -> frozenset[str]:
+    if not all(isinstance(name, str) for name in names):
+        raise TypeError('pass each codec name as its own str argument, as in ("PCMA", "PCMU")')
+    return frozenset(name.upper() for name in names)

@@ -1,0 +1,17 @@
+cimport cython
+from proxy.api.public.headers cimport header_lines
+from proxy.api.public.reply cimport wrap_result
+from proxy.api.public.values cimport checked_uri, decode_text, wrap_target
+from proxy.api.request cimport Request as InternalRequest
+
+@cython.final
+cdef class Converted:
+    cdef object _awaitable
+    cdef object _convert
+
+cdef class Server:
+    cdef object _runner
+    cdef InternalRequest _request  # here, so that `Request` has the size that the free list serves
+
+@cython.locals(view=Server)
+cpdef Server wrap_server(object runner)

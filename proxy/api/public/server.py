@@ -1,0 +1,328 @@
+# cython: binding=True
+"""The part of the policy API that needs no request."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Generator
+from typing import Any, Literal
+
+import cython
+
+from proxy.api.public.headers import NewHeaders, header_lines
+from proxy.api.public.records import SqlResult, Table, Translation
+from proxy.api.public.reply import RelayResult, wrap_result
+from proxy.api.public.values import Target, Uri, checked_uri, decode_text, wrap_target
+from proxy.api.request import Request as InternalRequest
+from proxy.api.server import Server as InternalServer
+from proxy.features.lookups.http_lookup import HttpResult
+from proxy.features.lookups.sql_query import SqlChange
+from proxy.features.lookups.typed_columns import typed_field_to_column
+
+SqlValue = str | bytes | int | float | None
+_LOGGED_AS_IS = (str, bytes, int, float, type(None), list, tuple, dict)
+
+
+class Converted:
+    """An awaitable that converts the result of another, which still reports a missing `await`."""
+
+    def __init__(self, awaitable: Awaitable[Any], convert: Callable[[Any], Any]) -> None:
+        self._awaitable = awaitable
+        self._convert = convert
+
+    def __await__(self) -> Generator[Any, Any, Any]:
+        return self._convert((yield from self._awaitable.__await__()))
+
+    def __bool__(self) -> bool:
+        return bool(self._awaitable)
+
+
+@cython.no_gc
+@cython.freelist(8)
+@cython.cclass
+class Server:
+    """The operations that need no request. `Request` has them too.
+
+    Handlers for timers, events, start-up and passwords get a `Server` as their first argument.
+
+    Example:
+        @sipherd.every(300)
+        async def fetch_bans(server: sipherd.Server) -> None:
+            for address in (await server.http_get("http://192.0.2.80/bans")).json([]):
+                server.ban(address, seconds=900)
+    """
+
+    __slots__ = ("_request", "_runner")
+
+    def __init__(self) -> None:
+        self._runner: InternalServer
+        self._request: InternalRequest  # set only in a `Request`
+        raise TypeError("the server passes this object to handlers; tests use sipherd.testing")
+
+    def log(
+        self,
+        event: str,
+        level: Literal["debug", "info", "warning", "error"] = "info",
+        **fields: object,
+    ) -> None:
+        """Write a log line. For a request, it includes the Call-ID and the method.
+
+        Args:
+            event: A constant phrase.
+            level: The log level.
+            fields: The variable data.
+
+        Raises:
+            ValueError: The level is unknown.
+
+        Example:
+            request.log("no gateway", level="warning", number=request.uri.user)
+        """
+        for name, value in fields.items():
+            if not isinstance(value, _LOGGED_AS_IS):
+                fields[name] = str(value)
+        self._runner.log(event, level, **fields)
+
+    def sleep(self, seconds: float) -> Awaitable[None]:
+        """Suspend the handler for up to five minutes, without blocking the worker.
+
+        Example:
+            await request.sleep(0.5)
+        """
+        return self._runner.sleep(seconds)
+
+    def lookup(self, uri: str | Uri) -> list[Target]:
+        """Return the registered contacts of a user, highest q first.
+
+        Raises:
+            ValueError: The URI is invalid.
+
+        Example:
+            is_online = bool(server.lookup("sip:bob@example.com"))
+        """
+        return [wrap_target(each) for each in self._runner.lookup(checked_uri(uri).raw)]
+
+    def http_get(self, url: str, timeout: float = 1.0) -> Awaitable[HttpResult]:
+        """Send an HTTP GET request. This needs `[lookups]`.
+
+        Args:
+            url: The URL. Apply `urllib.parse.quote` to any text from the network.
+            timeout: The time limit in seconds.
+
+        Returns:
+            The result. If no response arrived, its `status` is 0 and `failure` says why.
+
+        Raises:
+            ValueError: The URL is invalid.
+
+        Example:
+            result = await request.http_get(f"http://192.0.2.80/route?to={quote(number)}")
+            gateway = result.json({}).get("gateway")
+        """
+        return self._runner.http_get(url, timeout)
+
+    def http_post(
+        self,
+        url: str,
+        body: str | bytes,
+        timeout: float = 1.0,
+        content_type: str = "application/json",
+    ) -> Awaitable[HttpResult]:
+        """Send an HTTP POST request, even if the result is not awaited. This needs `[lookups]`.
+
+        Args:
+            url: The URL.
+            body: The body. A str is encoded as UTF-8.
+            timeout: The time limit in seconds.
+            content_type: The Content-Type.
+
+        Returns:
+            The result. If no response arrived, its `status` is 0 and `failure` says why.
+
+        Raises:
+            ValueError: The URL is invalid, or the body is too large.
+
+        Example:
+            request.http_post("http://192.0.2.80/missed", json.dumps({"to": request.uri.user}))
+        """
+        return self._runner.http_post(url, body, timeout, content_type)
+
+    def sql_query(
+        self, statement: str, *, timeout: float = 1.0, **values: SqlValue
+    ) -> Awaitable[SqlResult]:
+        """Run a SELECT on the `[storage]` databases. At most 200 rows and 64 kB are returned.
+
+        Args:
+            statement: The SQL, with a `:name` placeholder for each value.
+            timeout: The time limit in seconds.
+            values: The values. They are sent apart from the statement, which prevents injection.
+
+        Returns:
+            The rows. A database error or a timeout is reported in `failure`.
+
+        Raises:
+            ValueError: The statement is not a query, contains quotes or comments, or its
+                placeholders do not match the values.
+
+        Example:
+            result = await request.sql_query("SELECT * FROM blocked WHERE number = :n", n=number)
+        """
+        return Converted(
+            self._runner._start_sql_query(statement, values, timeout, True), _sql_result
+        )
+
+    def sql_execute(
+        self, statement: str, *, timeout: float = 1.0, **values: SqlValue
+    ) -> Awaitable[SqlChange]:
+        """Run an INSERT, UPDATE, DELETE or REPLACE, even if the result is not awaited.
+
+        A retransmitted request may run the statement twice, so give inserted rows a unique key.
+
+        Args:
+            statement: The SQL, with a `:name` placeholder for each value.
+            timeout: The time limit in seconds.
+            values: The values. They are sent apart from the statement, which prevents injection.
+
+        Returns:
+            The number of changed rows in `count`, or the error in `failure`.
+
+        Raises:
+            ValueError: The statement is of another kind, contains quotes or comments, or its
+                placeholders do not match the values.
+
+        Example:
+            await request.sql_execute("DELETE FROM vouchers WHERE code = :code", code=code)
+        """
+        return self._runner.sql_execute(statement, timeout=timeout, **values)
+
+    def send_request(
+        self,
+        method: str,
+        uri: str | Uri,
+        *,
+        headers: NewHeaders | None = None,
+        body: bytes | str = b"",
+        from_uri: str | Uri | None = None,
+        timeout: float = 32.0,
+    ) -> Awaitable[RelayResult]:
+        """Send an out-of-dialog request, even if the result is not awaited.
+
+        Args:
+            method: The method, such as "MESSAGE" or "NOTIFY"; not one that belongs to calls.
+            uri: The Request-URI. For a local user, all registered contacts get the request.
+            headers: Further headers by name.
+            body: The body, which needs a Content-Type header.
+            from_uri: The From URI; by default this server.
+            timeout: The time limit in seconds.
+
+        Returns:
+            The result. Its `status` is 480 if the user has no contact, and 408 after a timeout.
+
+        Raises:
+            ValueError: The method, a URI or a header is not allowed.
+
+        Example:
+            server.send_request("NOTIFY", "sip:bob@example.com", headers={"Event": "check-sync"})
+        """
+        sending = self._runner.send_request(
+            method,
+            checked_uri(uri).raw,
+            headers=header_lines(headers),
+            body=body,
+            caller=None if from_uri is None else checked_uri(from_uri).raw,
+            timeout=timeout,
+        )
+        return Converted(sending, self._wrap_result)
+
+    def table(self, name: str) -> Table:
+        """Return the key-value table `[tables.NAME]`, which all workers and nodes share.
+
+        Raises:
+            ValueError: The configuration has no such table.
+
+        Example:
+            calls = request.table("calls_today").increment(user.aor)
+        """
+        return Table(self._runner.table(name))
+
+    def rate_limit(self, name: str, limit: int | None = None, algorithm: str | None = None) -> bool:
+        """Check a rate limit (an OpenSIPS pipe), and count this use if it is within the limit.
+
+        Args:
+            name: The pipe's name.
+            limit: The uses per second. It is needed unless `[ratelimit] pipes` declares the pipe.
+            algorithm: The algorithm, such as "TAILDROP"; by default the configured one.
+
+        Returns:
+            True if the use is allowed. Emergency calls are always allowed.
+
+        Example:
+            if not request.rate_limit(f"cps {user.aor}", limit=5):
+                request.reply(503, headers={"Retry-After": "1"})
+        """
+        return self._runner.pipe(name, limit, algorithm)
+
+    def ban(self, address: str, seconds: float) -> bool:
+        """Make all nodes drop the traffic of an IP address. Remember that UDP can be spoofed.
+
+        Returns:
+            False if the address is trusted, and was therefore not banned.
+
+        Raises:
+            RuntimeError: `[flood]` is not enabled.
+
+        Example:
+            request.ban(request.source.host, seconds=3600)
+        """
+        return self._runner.ban(address, seconds)
+
+    def translate(self, number: str, plan: int = 1) -> Translation | None:
+        """Translate a number by the rules with `dpid` = `plan` in the `dialplan` table.
+
+        Returns:
+            The new number and the rule's attributes, or None if no rule matches.
+
+        Example:
+            if translation := request.translate(request.uri.user):
+                request.change_uri(user=translation.number)
+        """
+        found = self._runner.translate(number, plan)
+        if found is None:
+            return None
+        return Translation(decode_text(found.number), decode_text(found.attrs))
+
+    def count(self, name: str, by: int = 1) -> None:
+        """Increase the custom counter `policy:NAME`.
+
+        Raises:
+            ValueError: `[metrics] counters` does not list the name, or `by` is negative.
+
+        Example:
+            request.count("blocked_calls")
+        """
+        self._runner.count(name, by)
+
+    def profile_size(self, name: str, value: str = "") -> int:
+        """Return the number of calls in a dialog profile; without `value`, for all its values.
+
+        Raises:
+            RuntimeError: `[dialog]` is not enabled.
+
+        Example:
+            is_busy = request.profile_size("caller", user.aor) > 0
+        """
+        return self._runner.profile_size(name, value)
+
+    def _wrap_result(self, outcome: Any) -> RelayResult:
+        return wrap_result(self._runner, outcome)
+
+
+def _sql_result(result: Any) -> SqlResult:
+    rows = [{name: typed_field_to_column(row[name]) for name in row} for row in result.rows]
+    return SqlResult(rows, result.failure)
+
+
+def wrap_server(runner: InternalServer) -> Server:
+    """Return the public view of a task that has no request."""
+    view = Server.__new__(Server)
+    view._runner = runner
+    return view

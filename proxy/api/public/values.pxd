@@ -1,0 +1,54 @@
+cimport cython
+from proxy.core.header_changes cimport HeaderChanges
+from proxy.core.user cimport User as InternalUser
+from proxy.registrar.lookup cimport Target as InternalTarget, target_for
+from proxy.sip.address cimport Address as InternalAddress
+from proxy.sip.grammar cimport contains_text
+from proxy.sip.uri cimport Uri as InternalUri, parse_uri, uri_with
+
+cpdef str decode_text(bytes data)
+cpdef bytes encode_text(object text)
+
+@cython.final
+cdef class Uri:
+    cdef InternalUri _uri
+
+@cython.final
+cdef class Address:
+    cdef InternalAddress _address
+
+@cython.final
+cdef class User:
+    cdef InternalUser _user
+
+@cython.final
+cdef class Gateway:
+    cdef object _gateway
+
+cdef class Target:
+    cdef InternalTarget _target
+
+@cython.final
+cdef class Branch(Target):
+    cdef str _gateway
+
+@cython.locals(view=Uri)
+cpdef Uri wrap_uri(InternalUri uri)
+@cython.locals(view=Address)
+cpdef Address wrap_address(InternalAddress address)
+@cython.locals(view=User)
+cpdef User wrap_user(InternalUser user)
+@cython.locals(view=Gateway)
+cpdef Gateway wrap_gateway(object gateway)
+@cython.locals(view=Target)
+cpdef Target wrap_target(InternalTarget target)
+@cython.locals(view=Branch)
+cpdef Branch wrap_branch(InternalTarget target, str gateway)
+@cython.locals(view=Target)
+cpdef InternalTarget unwrap_target(object target)
+@cython.locals(view=Uri)
+cpdef InternalUri checked_uri(object uri)
+@cython.locals(parsed=InternalUri)
+cpdef bytes checked_next_hop(object uri)
+@cython.locals(changes=HeaderChanges)
+cpdef bytes header_line(object name, object value)

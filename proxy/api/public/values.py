@@ -1,0 +1,504 @@
+# cython: binding=True
+"""The small value classes of the policy API: URIs, addresses, users, gateways and targets."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import cython
+
+from proxy.constants import TRANSPORT_NAMES
+from proxy.core.header_changes import HeaderChanges
+from proxy.core.user import User as InternalUser
+from proxy.errors import BadMessage
+from proxy.limits.bounds import ADDED_HEADERS_BYTES
+from proxy.registrar.lookup import Target as InternalTarget
+from proxy.registrar.lookup import target_for
+from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD
+from proxy.sip.address import Address as InternalAddress
+from proxy.sip.uri import Uri as InternalUri
+from proxy.sip.uri import escape_user, parse_uri, uri_with
+
+if not cython.compiled:
+    from proxy.sip.grammar import contains_text
+
+_ESCAPE = re.compile(rb"%([0-9A-Fa-f]{2})")
+_TARGET_SCHEMES = (b"sip", b"sips", b"tel", b"urn")
+
+
+def decode_text(data: bytes) -> str:
+    """Decode UTF-8 so that `encode_text` restores even invalid bytes."""
+    return data.decode("utf-8", "surrogateescape")
+
+
+def encode_text(text: object) -> bytes:
+    """Encode a str or a `Uri`; raise TypeError for anything else, bytes included."""
+    if isinstance(text, str):
+        return text.encode("utf-8", "surrogateescape")
+    if isinstance(text, Uri):
+        return encode_text(str(text))
+    raise TypeError(f"expected str, not {type(text).__name__}: {text!r}")
+
+
+def _canonical_escape(escape: re.Match[bytes]) -> bytes:
+    return escape_user(bytes.fromhex(escape[1].decode()))
+
+
+@cython.no_gc
+@cython.freelist(8)
+@cython.cclass
+class Uri:
+    """A parsed SIP, SIPS, tel or other URI. It is immutable; `str(uri)` returns its text.
+
+    A URI is equal to another URI, or to a str, that has exactly the same text.
+
+    Args:
+        text: The URI, without angle brackets.
+
+    Raises:
+        ValueError: The text is not a valid URI.
+
+    Example:
+        uri = sipherd.Uri("sip:+4930123@example.com;user=phone")
+        assert (uri.user, uri.host, uri.params) == ("+4930123", "example.com", {"user": "phone"})
+    """
+
+    __slots__ = ("_uri",)
+
+    def __init__(self, text: str) -> None:
+        self._uri: InternalUri = checked_uri(text)
+
+    @property
+    def scheme(self) -> str:
+        """The scheme in lower case, such as "sip", "sips", "tel" or "urn"."""
+        return decode_text(self._uri.scheme)
+
+    @property
+    def user(self) -> str:
+        """The user part, or "". For a tel or urn URI, everything after the scheme.
+
+        Needless escapes are decoded, so "%2B49" reads as "+49" and cannot bypass a block list.
+        Required escapes stay ("%23" for "#"), so the value can be put into another URI.
+        """
+        user = self._uri.user
+        if contains_text(user, b"%"):
+            user = _ESCAPE.sub(_canonical_escape, user)
+        return decode_text(user)
+
+    @property
+    def host(self) -> str:
+        """The host in lower case, without brackets; "" unless this is a SIP or SIPS URI."""
+        return decode_text(self._uri.host)
+
+    @property
+    def port(self) -> int | None:
+        """The port, or None if the URI has none."""
+        return self._uri.port or None
+
+    @property
+    def params(self) -> dict[str, str]:
+        """A copy of the URI parameters by lower-case name; one without a value has ""."""
+        pairs = [each.partition("=") for each in decode_text(self._uri.params).split(";") if each]
+        return {name.lower(): value for name, _, value in pairs}
+
+    def replace(
+        self, *, user: str | None = None, host: str | None = None, port: int | None = None
+    ) -> Uri:
+        """Return a copy of a SIP or SIPS URI with another user, host or port.
+
+        Args:
+            user: The new user part; "" removes it.
+            host: The new host. The old port is dropped with the old host.
+            port: The new port; 0 removes it.
+
+        Raises:
+            ValueError: This is no SIP or SIPS URI, or a new part is invalid.
+
+        Example:
+            request.relay(request.uri.replace(host="192.0.2.20"))
+        """
+        new_user = None if user is None else encode_text(user)
+        new_host = None if host is None else encode_text(host)
+        return wrap_uri(parse_uri(uri_with(self._uri, new_user, new_host, port)))
+
+    def __str__(self) -> str:
+        return decode_text(self._uri.raw)
+
+    def __repr__(self) -> str:
+        return f"Uri({str(self)!r})"
+
+    def __eq__(self, other: object) -> bool:
+        return str(self) == str(other) if isinstance(other, (Uri, str)) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(str(self))
+
+
+@cython.no_gc
+@cython.freelist(8)
+@cython.cclass
+class Address:
+    """An IP address with port and transport. `str(address)` returns "host:port".
+
+    Raises:
+        TypeError: The address is compared with a str. Compare `host` or `str(address)`.
+
+    Example:
+        if request.source.host == "192.0.2.20":
+            request.relay(request.lookup())
+    """
+
+    __slots__ = ("_address",)
+
+    def __init__(self) -> None:
+        self._address: InternalAddress
+        raise TypeError("addresses come from the server, as in request.source")
+
+    @property
+    def host(self) -> str:
+        """The IP address, without brackets."""
+        return decode_text(self._address.host)
+
+    @property
+    def port(self) -> int:
+        """The port."""
+        return self._address.port
+
+    @property
+    def transport(self) -> str:
+        """The transport: "udp", "tcp", "tls", "ws" or "wss"."""
+        return decode_text(TRANSPORT_NAMES[self._address.transport])
+
+    def __str__(self) -> str:
+        return decode_text(self._address.hostport)
+
+    def __repr__(self) -> str:
+        return f"<Address {self.transport}:{self}>"
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, (str, bytes)):
+            raise TypeError("an Address is never equal to text: compare its `host`")
+        return repr(self) == repr(other) if isinstance(other, Address) else NotImplemented
+
+
+@cython.no_gc
+@cython.freelist(8)
+@cython.cclass
+class User:
+    """A user who has passed digest authentication. `str(user)` returns `aor`.
+
+    Raises:
+        TypeError: The user is compared with a str. Compare `name` or `aor`.
+
+    Example:
+        if user := await request.authorize():
+            request.headers["P-Asserted-Identity"] = f"<sip:{user.aor}>"
+    """
+
+    __slots__ = ("_user",)
+
+    def __init__(self) -> None:
+        self._user: InternalUser
+        raise TypeError("users come from request.authorize()")
+
+    @property
+    def name(self) -> str:
+        """The user name, without a domain."""
+        return decode_text(self._user.name)
+
+    @property
+    def domain(self) -> str:
+        """The user's domain."""
+        return decode_text(self._user.domain)
+
+    @property
+    def realm(self) -> str:
+        """The digest realm in which the user was authenticated."""
+        return decode_text(self._user.realm)
+
+    @property
+    def aor(self) -> str:
+        """The address of record, as "name@domain"."""
+        return decode_text(self._user.name + b"@" + self._user.domain)
+
+    def __str__(self) -> str:
+        return self.aor
+
+    def __repr__(self) -> str:
+        return f"<User {self.aor}>"
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, (str, bytes)):
+            raise TypeError("a User is never equal to text: compare its `name` or `aor`")
+        return self.aor == other.aor if isinstance(other, User) else NotImplemented
+
+
+@cython.no_gc
+@cython.freelist(8)
+@cython.cclass
+class Gateway:
+    """A member of a gateway set: a carrier, a PBX or a media server. `str(gateway)` is its name.
+
+    Raises:
+        TypeError: The gateway is compared with a str. Compare `name`.
+
+    Example:
+        if request.gateway and request.gateway.name == "pbx":
+            await request.relay_to("carriers")
+    """
+
+    __slots__ = ("_gateway",)
+
+    def __init__(self) -> None:
+        self._gateway: Any
+        raise TypeError("gateways come from the configuration, as in request.gateway")
+
+    @property
+    def name(self) -> str:
+        """The gateway's name in the configuration or in its database table."""
+        return str(self._gateway.name)
+
+    @property
+    def uri(self) -> Uri:
+        """The gateway's SIP URI."""
+        return wrap_uri(parse_uri(self._gateway.uri))
+
+    @property
+    def attrs(self) -> str:
+        """The free text of the gateway's `attrs` setting or column."""
+        return str(self._gateway.attrs)
+
+    def __str__(self) -> str:
+        return self.name
+
+    def __repr__(self) -> str:
+        return f"<Gateway {self.name}>"
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, (str, bytes)):
+            raise TypeError("a Gateway is never equal to text: compare its `name`")
+        return self.name == other.name if isinstance(other, Gateway) else NotImplemented
+
+
+@cython.no_gc
+@cython.freelist(8)
+@cython.cclass
+class Target:
+    """A destination for `Request.relay`: a registered contact from `lookup()`, or any URI.
+
+    Args:
+        uri: The Request-URI to send.
+        next_hop: The SIP URI of the server to send the request to, instead of the host in `uri`.
+        socket: The listener to send from, as "host:port".
+
+    Raises:
+        ValueError: `uri` or `next_hop` is invalid.
+
+    Example:
+        request.relay(sipherd.Target("sip:100@example.net", next_hop="sip:192.0.2.7"))
+    """
+
+    __slots__ = ("_target",)
+
+    def __init__(
+        self, uri: str | Uri, *, next_hop: str | Uri | None = None, socket: str | None = None
+    ) -> None:
+        self._target: InternalTarget = target_for(
+            _checked_target_uri(uri), checked_next_hop(next_hop), encode_text(socket or "")
+        )
+
+    @property
+    def uri(self) -> Uri:
+        """The Request-URI that is sent to this target. Assign a str or a `Uri` to change it."""
+        return wrap_uri(parse_uri(self._target.uri))
+
+    @uri.setter
+    def uri(self, uri: str | Uri) -> None:
+        self._target.uri = _checked_target_uri(uri)
+
+    @property
+    def next_hop(self) -> Uri | None:
+        """The server to send the request to; None follows Path, Route or `uri`. Writable."""
+        return wrap_uri(parse_uri(self._target.next_hop)) if self._target.next_hop else None
+
+    @next_hop.setter
+    def next_hop(self, uri: str | Uri | None) -> None:
+        self._target.next_hop = checked_next_hop(uri)
+
+    @property
+    def socket(self) -> str | None:
+        """The listener to send from, as "host:port"; None selects one by routing. Writable."""
+        return decode_text(self._target.socket) or None
+
+    @socket.setter
+    def socket(self, socket: str | None) -> None:
+        self._target.socket = encode_text(socket or "")
+
+    @property
+    def q(self) -> float:
+        """The preference, from 0 to 1. Equal values fork in parallel, others serially. Writable."""
+        return self._target.q / 1_000.0
+
+    @q.setter
+    def q(self, q: float) -> None:
+        if not 0 <= q <= 1:
+            raise ValueError(f"q must be between 0 and 1, not {q!r}")
+        self._target.q = round(q * 1_000)
+
+    @property
+    def aor(self) -> str | None:
+        """The "user@domain" that registered this contact; None if it is not a registered one."""
+        return decode_text(self._target.aor) or None
+
+    @property
+    def received(self) -> str | None:
+        """The "host:port" at which a contact behind NAT or on a connection is reached, or None."""
+        return decode_text(self._target.received) or None
+
+    @property
+    def path(self) -> str | None:
+        """The Path of the contact's registration (RFC 3327), or None."""
+        return decode_text(self._target.path) or None
+
+    @property
+    def flags(self) -> int:
+        """The flags of the contact's binding, as a bit mask; 0 for any other target."""
+        return self._target.flags
+
+    def supports(self, method: str) -> bool:
+        """Return True if this is a registered contact whose REGISTER allowed `method`.
+
+        Example:
+            phones = [each for each in request.lookup() if each.supports("UPDATE")]
+        """
+        return self._target.methods & METHOD_BITS.get(method, OTHER_METHOD) > 0
+
+    def add_header(self, name: str, value: str) -> None:
+        """Add a header line to the request for this target only.
+
+        Raises:
+            ValueError: The server manages this header, or the value has a control character.
+
+        Example:
+            target.add_header("Alert-Info", "<urn:alert:source:internal>")
+        """
+        lines = self._target.headers + header_line(name, value)
+        if len(lines) > ADDED_HEADERS_BYTES:
+            raise ValueError(f"at most {ADDED_HEADERS_BYTES} bytes of headers may be added")
+        self._target.headers = lines
+
+    def __repr__(self) -> str:
+        return f"<Target {self.uri}>"
+
+
+@cython.no_gc
+@cython.cclass
+class Branch(Target):
+    """A target to which a request is about to be forwarded, as passed to an `on_branch` handler.
+
+    Example:
+        @sipherd.on_branch
+        def tag(request: sipherd.Request, branch: sipherd.Branch) -> None:
+            if branch.gateway == "north":
+                branch.add_header("X-Customer", "4711")
+    """
+
+    __slots__ = ("_gateway",)
+
+    def __init__(self) -> None:
+        self._gateway: str | None
+        raise TypeError("branches come from the server; create a sipherd.Target instead")
+
+    @property
+    def gateway(self) -> str | None:
+        """The name of the gateway that `relay_to` has selected; None for any other target."""
+        return self._gateway
+
+
+def wrap_uri(uri: InternalUri) -> Uri:
+    """Return the public view of a parsed URI."""
+    view = Uri.__new__(Uri)
+    view._uri = uri
+    return view
+
+
+def wrap_address(address: InternalAddress) -> Address:
+    """Return the public view of an address."""
+    view = Address.__new__(Address)
+    view._address = address
+    return view
+
+
+def wrap_user(user: InternalUser | None) -> User | None:
+    """Return the public view of a user; None for None."""
+    if user is None:
+        return None
+    view = User.__new__(User)
+    view._user = user
+    return view
+
+
+def wrap_gateway(gateway: Any) -> Gateway:
+    """Return the public view of a gateway."""
+    view = Gateway.__new__(Gateway)
+    view._gateway = gateway
+    return view
+
+
+def wrap_target(target: InternalTarget) -> Target:
+    """Return the public view of a target."""
+    view = Target.__new__(Target)
+    view._target = target
+    return view
+
+
+def wrap_branch(target: InternalTarget, gateway: str | None) -> Branch:
+    """Return the view of a target that an `on_branch` handler gets."""
+    view = Branch.__new__(Branch)
+    view._target = target
+    view._gateway = gateway
+    return view
+
+
+def unwrap_target(target: Target | Uri | str) -> InternalTarget:
+    """Return the internal target for a `Target` or a URI."""
+    if isinstance(target, Target):
+        view = target
+        return view._target
+    return target_for(_checked_target_uri(target), b"", b"")
+
+
+def checked_uri(uri: Uri | str) -> InternalUri:
+    """Parse a URI from the policy; raise ValueError, and not a SIP error, if it is invalid."""
+    if isinstance(uri, Uri):
+        view = uri
+        return view._uri
+    try:
+        return parse_uri(encode_text(uri))
+    except BadMessage as error:
+        raise ValueError(f"{uri!r} is not a valid URI: {error.reason}") from None
+
+
+def _checked_target_uri(uri: Uri | str) -> bytes:
+    parsed = checked_uri(uri)
+    if parsed.scheme not in _TARGET_SCHEMES:  # "pbx.example.com:5060" is a valid absolute URI
+        raise ValueError(f'a target must start with "sip:", "sips:", "tel:" or "urn:": {uri!r}')
+    return parsed.raw
+
+
+def checked_next_hop(uri: Uri | str | None) -> bytes:
+    """Return a next hop as a SIP URI, or empty bytes for None."""
+    if uri is None:
+        return b""
+    parsed = checked_uri(uri)
+    if not parsed.is_sip:
+        raise ValueError(f'a next hop must start with "sip:" or "sips:": {uri!r}')
+    return parsed.raw
+
+
+def header_line(name: str, value: str) -> bytes:
+    """Return one header line; raise ValueError if the name or the value could break out of it."""
+    changes = HeaderChanges(None)  # type: ignore[arg-type]  # adding a line reads no message
+    changes.add(encode_text(name), encode_text(value))
+    return changes.added_lines()

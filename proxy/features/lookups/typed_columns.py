@@ -1,0 +1,33 @@
+"""SQL column values with a one-letter type prefix, as in the result of a `TYPED_QUERY`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from decimal import Decimal
+from typing import Final
+
+_PREFIXES: Final[dict[type, bytes]] = {bool: b"t", int: b"i", float: b"f", Decimal: b"d"}
+_DECODERS: Final[dict[bytes, Callable[[str], object]]] = {
+    b"t": lambda text: text == "True",
+    b"i": int,
+    b"f": float,
+    b"d": Decimal,
+    b"s": str,
+}
+
+
+def column_to_typed_field(value: object) -> bytes | None:
+    """Encode a column value. A type without a prefix of its own, such as a date, becomes text."""
+    if value is None:
+        return None
+    if isinstance(value, bytes | memoryview):
+        return b"b" + bytes(value)
+    return _PREFIXES.get(type(value), b"s") + str(value).encode("utf-8", "replace")
+
+
+def typed_field_to_column(field: bytes | None) -> object:
+    """Decode the result of `column_to_typed_field`."""
+    if field is None:
+        return None
+    prefix, data = field[:1], field[1:]
+    return data if prefix == b"b" else _DECODERS[prefix](data.decode())

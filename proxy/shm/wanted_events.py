@@ -1,0 +1,37 @@
+"""The shared word in which workers list the events that the policy has handlers for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from proxy.shm.named_words import NamedWords
+
+# The events of the webhook and of `on_event`. Append only: each has a bit in the shared word.
+EVENT_NAMES: Final = (
+    *("registered", "moved", "unregistered", "expired", "registration_refused"),
+    *("call_started", "call_ended", "call_failed"),
+    *("gateway_down", "gateway_up", "banned", "node_lost", "node_back"),
+)
+POLICY_EVENT_MESSAGE: Final = 47  # the `InternalMessage` that takes an event to a worker
+# A word in the table of periodic jobs; no job can have this name. The bits of the events lie above
+# the 16 bits in which a job's word names the process that runs it. The top bit keeps the word from
+# being reused, because the table reuses the smallest word when it is full.
+_WANTED_EVENTS: Final = b"@events"
+_FIRST_BIT: Final = 16
+_IN_USE: Final = 1 << 62
+
+
+def publish_wanted_events(words: NamedWords, names: Iterable[str]) -> None:
+    """Tell the timekeeper, which does not load the policy, for which events it has handlers."""
+    bits = sum(1 << _FIRST_BIT + EVENT_NAMES.index(name) for name in names)
+    offset = words.find_or_allocate(_WANTED_EVENTS) if bits else words.find_offset(_WANTED_EVENTS)
+    if offset:
+        words.arena.compare_swap_u64(offset, words.arena.u64(offset), bits | _IN_USE)
+
+
+def read_wanted_events(words: NamedWords) -> frozenset[str]:
+    """Return the names of the events for which the policy has handlers."""
+    offset = words.find_offset(_WANTED_EVENTS)
+    bits = words.arena.u64(offset) >> _FIRST_BIT if offset else 0
+    return frozenset(name for bit, name in enumerate(EVENT_NAMES) if bits >> bit & 1)

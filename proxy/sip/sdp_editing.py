@@ -1,0 +1,61 @@
+"""Removal of codecs and rejection of media streams in SDP text (RFC 4566, RFC 3264)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+from proxy.sip.sdp import STATIC_PAYLOAD_TYPES
+
+# Payload formats that accompany a codec; a stream with only these carries no media.
+AUXILIARY_FORMATS: Final = frozenset({"TELEPHONE-EVENT", "CN", "RTX", "RED", "ULPFEC"})
+_SECTION_START: Final = re.compile(r"(?m)^(?=m=)")
+_MEDIA_LINE: Final = re.compile(r"m=(\S+) +(\S+) +(\S+)([^\r\n]*)")
+_RTPMAP: Final = re.compile(r"(?m)^a=rtpmap:(\d+) +([^/\s]+)")
+_RETRANSMISSION: Final = re.compile(r"(?m)^a=fmtp:(\d+) [^\r\n]*\bapt=(\d+)")  # RFC 4588 §8.1
+_FORMAT_ATTRIBUTE: Final = re.compile(r"(?m)^a=(?:rtpmap|fmtp|rtcp-fb):(\d+)\b[^\n]*\n?")
+
+
+def filter_codecs(sdp: str, media: str, is_wanted: Callable[[str], bool]) -> str | None:
+    """Return the SDP without the unwanted codecs of its active RTP streams of type `media`.
+
+    `is_wanted` gets each codec name in upper case. An empty `media` selects all streams. The
+    result is None if a stream would be left without a codec.
+    """
+    sections = _SECTION_START.split(sdp)
+    for index, section in enumerate(sections):
+        line = _MEDIA_LINE.match(section)
+        if line is None or media not in ("", line[1]) or line[2] == "0" or "RTP" not in line[3]:
+            continue
+        filtered = _filter_section(section, line, is_wanted)
+        if filtered is None:
+            return None
+        sections[index] = filtered
+    return "".join(sections)
+
+
+def _filter_section(
+    section: str, line: re.Match[str], is_wanted: Callable[[str], bool]
+) -> str | None:
+    names = STATIC_PAYLOAD_TYPES | {key: name.upper() for key, name in _RTPMAP.findall(section)}
+    formats = line[4].split()
+    removed = {each for each in formats if not is_wanted(names.get(each, each))}
+    removed |= {rtx for rtx, original in _RETRANSMISSION.findall(section) if original in removed}
+    if not removed:
+        return section
+    kept = [each for each in formats if each not in removed]
+    if all(names.get(each) in AUXILIARY_FORMATS for each in kept):
+        return None
+    attributes = _FORMAT_ATTRIBUTE.sub(
+        lambda attribute: "" if attribute[1] in removed else attribute[0], section[line.end() :]
+    )
+    return " ".join([section[: line.end(3)], *kept]) + attributes
+
+
+def disable_streams(sdp: str, media: str) -> str:
+    """Return the SDP with port 0 in each stream of type `media`.
+
+    The m= lines stay, because an answer must have as many as its offer (RFC 3264 §6).
+    """
+    return re.sub(rf"(?m)^(m={re.escape(media)} +)\S+", r"\g<1>0", sdp)

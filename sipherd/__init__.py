@@ -1,0 +1,80 @@
+"""The routing policy API of sipherd, a SIP registrar and proxy.
+
+A policy is a Python file that registers handlers with decorators:
+
+    import sipherd
+
+
+    @sipherd.on_request("REGISTER")
+    async def register(request: sipherd.Request) -> None:
+        if await request.authorize():
+            request.save()
+
+
+    @sipherd.on_request("INVITE")
+    async def call(request: sipherd.Request) -> None:
+        if await request.authorize():
+            await request.relay(request.lookup())
+
+The server handles in-dialog requests, Record-Route, preloaded routes, OPTIONS pings and transfers
+by itself. Text is `str`, and bodies are `bytes`. `sipherd.testing` runs a policy without a network.
+"""
+
+from proxy.api.public.decorators import (
+    every,
+    on_branch,
+    on_event,
+    on_in_dialog,
+    on_reply,
+    on_request,
+    on_start,
+    password_source,
+)
+from proxy.api.public.headers import Headers
+from proxy.api.public.records import Dialog, Event, SqlResult, Table, Translation
+from proxy.api.public.reply import RelayResult, Reply, Response
+from proxy.api.public.request import Request
+from proxy.api.public.sdp import Sdp
+from proxy.api.public.server import Server
+from proxy.api.public.values import Address, Branch, Gateway, Target, Uri, User
+from proxy.dialog.validation import Validity
+from proxy.features.auth.address_groups import AddressRow
+from proxy.features.lookups.http_lookup import HttpResult
+from proxy.features.lookups.sql_query import SqlChange
+from proxy.gateways.routes import Routes
+from proxy.sip.sdp import MediaStream
+
+__all__ = [
+    "Address",
+    "AddressRow",
+    "Branch",
+    "Dialog",
+    "Event",
+    "Gateway",
+    "Headers",
+    "HttpResult",
+    "MediaStream",
+    "RelayResult",
+    "Reply",
+    "Request",
+    "Response",
+    "Routes",
+    "Sdp",
+    "Server",
+    "SqlChange",
+    "SqlResult",
+    "Table",
+    "Target",
+    "Translation",
+    "Uri",
+    "User",
+    "Validity",
+    "every",
+    "on_branch",
+    "on_event",
+    "on_in_dialog",
+    "on_reply",
+    "on_request",
+    "on_start",
+    "password_source",
+]

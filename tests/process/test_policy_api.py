@@ -1,0 +1,81 @@
+"""A policy that uses `import sipherd`, on a real server."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from loadtests.phones.phone import Phone, establish_call, hang_up
+from tests.support.servers.process_harness import SETTINGS, value, wait_for
+
+pytestmark = pytest.mark.compiled
+
+MORE = """
+[dialog]
+enabled = true
+capacity = 1000
+delete_delay = 0
+[tables.seen]
+[storage]
+urls = ["sqlite:///DATABASE"]
+"""
+POLICY = """
+import sipherd
+
+row = {}
+
+
+@sipherd.on_start
+async def start(server):
+    query = "SELECT 6 + :one AS number, :word AS word, NULL AS missing"
+    row.update((await server.sql_query(query, one=1, word="VERSION", timeout=3)).first)
+    server.table("seen").increment("start VERSION")
+
+
+@sipherd.on_event("registered", "call_started", "call_ended")
+async def count(server, event):
+    server.table("seen").increment(f"{event.type} {event.data.get('aor') or event.data['caller']}")
+
+
+@sipherd.on_request("REGISTER")
+async def register(request):
+    request.save()
+
+
+@sipherd.on_request("INVITE")
+async def call(request):
+    await request.relay(request.lookup())
+
+
+@sipherd.on_request("MESSAGE")
+async def message(request):
+    request.reply(200, headers={"X-Row": repr(row)})
+"""
+
+
+def test_calls_events_start_handlers_and_reload(make_server, tmp_path):
+    settings = SETTINGS.replace("[node]", '[node]\ndomains = ["example.com"]')
+    settings += MORE.replace("DATABASE", str(tmp_path / "sipherd.db"))
+    server = make_server(settings, "sip", POLICY.replace("VERSION", "old")).start()
+    workers = len(server.workers())
+    wait_for(lambda: value(server, "seen", "start old") == workers)
+    to = ("127.0.0.1", server.port)
+    with Phone("alice", to) as alice, Phone("bob", to) as bob:
+        bob.register()
+        call = establish_call(alice, bob)
+        wait_for(lambda: value(server, "seen", f"call_started {alice.aor}"))
+
+        (server.file.parent / "policy.py").write_text(POLICY.replace("VERSION", "new"))
+        os.kill(server.process.pid, signal.SIGHUP)
+        wait_for(lambda: value(server, "seen", "start new") == workers)
+        alice.send(alice.request("MESSAGE", bob.aor))
+        row = alice.expect(200, "MESSAGE").header("X-Row")
+        assert row == repr({"number": 7, "word": "new", "missing": None})
+
+        hang_up(alice, alice, bob, call)
+        wait_for(lambda: value(server, "seen", f"call_ended {alice.aor}"))
+    events = ("registered bob@example.com", f"call_started {alice.aor}", f"call_ended {alice.aor}")
+    assert [value(server, "seen", each) for each in events] == [1, 1, 1]
+    assert server.stop() == 0

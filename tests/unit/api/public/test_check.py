@@ -1,0 +1,123 @@
+"""`sipherd check` on decorated policies, and the reports of bytes mixed with text."""
+
+import textwrap
+
+import pytest
+
+from sipherd.testing import PolicyKit
+from tests.support.decorated_policies import BOB, REFERENCE, invite_handler, logged, write_policy
+from workers.settings.policy_script import compile_script, load_policy
+from workers.settings.script_lint import lint_script, script_config_warnings
+from workers.settings.sections import Config
+
+
+def findings(path, config=None):
+    """Return the lint errors and warnings, each as "line: message"."""
+    found = lint_script(compile_script(path), load_policy(path), path, config, True)
+    return [each.removeprefix(f"{path}:") for each in found]
+
+
+def test_reference_policy_has_no_findings(tmp_path):
+    assert findings(write_policy(tmp_path, REFERENCE)) == []
+
+
+@pytest.mark.parametrize(
+    ("statement", "message"),
+    [
+        ("if request.authorize(): pass", "request.authorize() is never awaited"),
+        ("request.relay_to('a')", "request.relay_to() is never awaited"),
+        ("request.unpark('701')", "request.unpark() is never awaited"),
+        ("request.hide()", "has no attribute `hide`"),
+        ("request.from_uri.usr", "has no attribute `usr`: perhaps you mean user"),
+        ("request.uri.user = '7'", "`request.uri.user` is read-only"),
+        ("request.relay(silence=3)", "`relay` has no parameter `silence`"),
+        ("await request.reply(404)", "`reply` is not awaitable"),
+        ("request.uri.user == b'110'", "is str and can never equal b'110'"),
+        ("request.body == 'text'", "is bytes and can never equal 'text'"),
+        ("request.source.host()", "is not a method"),
+        ("(await request.relay()).stats", "has no attribute `stats`"),
+        ("request.b2bua(); request.rate_limit('cps')", "rate_limit(): cps is not declared"),
+        ("await request.unpark('701')", "unpark(): [dialog] is not enabled"),
+        ("request.has_free_gateway('pbx')", "there is no [gateways.pbx]"),
+    ],
+)
+def test_mistake_is_reported_with_its_line(tmp_path, statement, message):
+    found = findings(write_policy(tmp_path, invite_handler(statement)), Config())
+    assert [each for each in found if each.startswith("4: ") and message in each], found
+
+
+def test_parameter_types_follow_from_the_decorator_or_the_annotation(tmp_path):
+    source = """
+        @sipherd.on_reply
+        def first(a, b):
+            b.remove_header("Server")
+        @sipherd.on_event("moved")
+        async def second(a, b):
+            a.reply(404)
+        def third(a: sipherd.Request):
+            a.pipe("x")
+    """
+    found = findings(write_policy(tmp_path, textwrap.dedent(source) + invite_handler("pass")))
+    assert [each[:2] for each in found if "has no attribute" in each] == ["4:", "7:", "9:"]
+
+
+@pytest.mark.parametrize(
+    ("body", "is_open"),
+    [
+        ("request.relay()", True),
+        ("if not request.is_for_us:\n    request.relay(timeout=5)", True),
+        ("request.relay(request.lookup())", False),
+        ("request.relay(next_hop='sip:192.0.2.30')", False),
+        ("request.change_uri(host='192.0.2.30')\nrequest.relay()", False),
+        ("if await request.authorize():\n    request.relay()", False),
+        ("if request.gateway or request.source_group is not None:\n    request.relay()", False),
+    ],
+)
+def test_relay_that_any_sender_can_reach_gets_a_warning(tmp_path, body, is_open):
+    path = write_policy(tmp_path, invite_handler(body))
+    warnings = script_config_warnings(load_policy(path), path, Config())
+    assert any("open relay" in each for each in warnings) == is_open
+
+
+def first_api_policy(tmp_path, expression):
+    path = tmp_path / "routing.py"
+    path.write_text(
+        'BLOCKED, ROUTES, RAW = {"110"}, {"110": 1}, [b"110"]\n'
+        "async def on_request(request):\n"
+        "    user = request.uri.user\n"
+        f"    request.reply(403 if {expression} else 404)\n"
+    )
+    return path
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [
+        'user == "110"',
+        "user in BLOCKED",
+        "user not in ROUTES",
+        'f"sip:{user}@example.com"',
+        '"sip:%s@%s" % (user, "example.com")',
+        '"sip:{}@example.com".format(user)',
+        "str(user)",
+    ],
+)
+def test_bytes_mixed_with_text_are_reported_by_check_and_by_the_kit(tmp_path, expression, capsys):
+    path = first_api_policy(tmp_path, expression)
+    assert [each[:14] for each in findings(path)] == ["4: `user` is b"]
+    kit = PolicyKit(path)
+    statuses = [kit.request("INVITE", "sip:110@example.com")[-1].message.status for _ in range(2)]
+    assert statuses == 2 * [404 if expression in ('user == "110"', "user in BLOCKED") else 403]
+    assert [each["at"] for each in logged(kit, "bytes mixed with text")] == [f"{path}:4"]
+    assert f"{path}:4" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "expression",
+    ["user in RAW", 'f"{user!r} {user.decode()}"', 'b"%b" % user', 'str(user, "utf-8")', "7 % 2"],
+)
+def test_correct_use_of_bytes_is_not_reported(tmp_path, expression):
+    path = first_api_policy(tmp_path, expression)
+    kit = PolicyKit(path)
+    kit.request("INVITE", BOB)
+    assert findings(path) == logged(kit, "bytes mixed with text") == []

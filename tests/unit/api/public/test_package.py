@@ -1,0 +1,56 @@
+"""The package `sipherd` shows only documented names, and type-checks a user's policy."""
+
+import inspect
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import sipherd
+from proxy.shm.wanted_events import EVENT_NAMES
+from tests.support.decorated_policies import REFERENCE, write_policy
+from workers.settings import webhook
+
+ROOT = Path(__file__).parents[4]
+MANUAL = (ROOT / "docs/policy.md").read_text()
+DOCUMENTED = set(re.findall(r"\w+", " ".join(re.findall(r"`([^`\n]+)`", MANUAL))))
+OWN = [
+    getattr(sipherd, name)
+    for name in sipherd.__all__
+    if getattr(sipherd, name).__module__.startswith("proxy.api.public")
+]
+
+
+def public_members(kind):
+    return {name: member for name, member in vars(kind).items() if not name.startswith("_")}
+
+
+def test_package_has_exactly_the_names_in_all():
+    assert {*public_members(sipherd)} - {"testing"} == {*sipherd.__all__} <= DOCUMENTED
+
+
+@pytest.mark.parametrize("exported", OWN, ids=lambda each: each.__name__)
+def test_every_public_name_is_in_the_manual_and_has_a_docstring_with_an_example(exported):
+    assert "Example:" in exported.__doc__
+    for name, member in public_members(exported).items() if inspect.isclass(exported) else ():
+        assert name in DOCUMENTED
+        if inspect.isdatadescriptor(member):
+            assert member.__doc__ or f"{name}: " in exported.__doc__, name
+        else:
+            assert "Example:" in member.__doc__, name
+            assert next(iter(inspect.signature(member).parameters)) == "self"
+
+
+def test_events_are_those_of_the_webhook():
+    assert EVENT_NAMES == webhook.EVENTS
+
+
+def test_mypy_strict_accepts_policies_and_finds_a_bytes_comparison(tmp_path):
+    policy = write_policy(tmp_path, REFERENCE + '    assert request.uri.user != b"110"\n')
+    shipped = [ROOT / "conf/routing.py", *sorted(ROOT.glob("conf/examples/*.py"))]
+    command = [sys.executable, "-m", "mypy", "--strict", policy.rename(tmp_path / "p.py"), *shipped]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    (error,) = [line for line in done.stdout.splitlines() if ": error:" in line]
+    assert re.search(r"p\.py:\d+: error: Non-overlapping equality", error)

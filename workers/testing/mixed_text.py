@@ -1,0 +1,114 @@
+"""Reports where a first-API policy under test mixes bytes with str, as `python -b` would.
+
+`b"110" == "110"` is false and `f"{b'110'}"` is "b'110'", and neither raises an error. The policy
+is compiled with a check around each comparison and formatting operation. The checks change no
+result.
+"""
+
+from __future__ import annotations
+
+import ast
+import marshal
+import operator
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from workers.settings.policy_script import (
+    RoutingScript,
+    compile_script,
+    load_policy,
+    read_script_source,
+    run_script,
+)
+
+CHECKER: Final = "__sipherd_mixed_text__"  # the name of the `MixedTextChecker` in the policy
+_OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
+    "Eq": operator.eq,
+    "NotEq": operator.ne,
+    "In": lambda item, container: item in container,
+    "NotIn": lambda item, container: item not in container,
+}
+_CONTAINERS: Final = (tuple, list, set, frozenset, dict)
+
+
+class MixedTextChecker:
+    """The checks that a policy calls. `report` gets each finding once: location and problem."""
+
+    def __init__(self, path: Path) -> None:
+        self.report: Callable[[str, str], None] | None = None
+        self._path = path
+        self._reported: set[tuple[int, str]] = set()
+
+    def compare(self, line: int, name: str, left: object, right: Any) -> object:
+        """Return the result of a comparison, and report it if bytes meet only str."""
+        others = right if name.endswith("In") and isinstance(right, _CONTAINERS) else [right]
+        kinds = {type(each) for each in others} & {str, bytes}
+        if type(left) in (str, bytes) and kinds and type(left) not in kinds:
+            self._found(line, "bytes are compared with str, and are never equal")
+        return _OPERATORS[name](left, right)
+
+    def formatted(self, line: int, value: object) -> object:
+        """Return a value that is about to be formatted into a str, and report it if it is bytes."""
+        if isinstance(value, bytes):
+            self._found(line, "bytes are formatted into a str as b'...'")
+        return value
+
+    def modulo(self, line: int, left: Any, right: object) -> object:
+        """Return `left % right`, and report bytes that are formatted into a str."""
+        if isinstance(left, str) and "%r" not in left:
+            for value in right if isinstance(right, tuple) else (right,):
+                self.formatted(line, value)
+        return left % right
+
+    def _found(self, line: int, problem: str) -> None:
+        if self.report is not None and (line, problem) not in self._reported:
+            self._reported.add((line, problem))
+            self.report(f"{self._path}:{line}", problem)
+
+
+class _Instrumenter(ast.NodeTransformer):
+    """Replaces comparisons and formatting in a policy with calls of the checker."""
+
+    def visit(self, node: ast.AST) -> ast.AST:
+        self.generic_visit(node)
+        match node:
+            case ast.Compare(left=left, ops=[comparison], comparators=[right]):
+                if (name := type(comparison).__name__) in _OPERATORS:
+                    return _check(MixedTextChecker.compare, node, ast.Constant(name), left, right)
+            case ast.BinOp(left=left, op=ast.Mod(), right=right):
+                return _check(MixedTextChecker.modulo, node, left, right)
+            case ast.FormattedValue() if node.conversion not in (ord("r"), ord("a")):
+                node.value = _check_formatted(node.value)
+            case ast.Call(func=ast.Name(id="str"), args=[value], keywords=[]):
+                node.args = [_check_formatted(value)]
+            case ast.Call(func=ast.Attribute(value=ast.Constant(value=str(text)), attr="format")):
+                if "!r" not in text:
+                    node.args = [_check_formatted(each) for each in node.args]
+                    for keyword in node.keywords:
+                        keyword.value = _check_formatted(keyword.value)
+        return node
+
+
+def _check_formatted(value: ast.expr) -> ast.expr:
+    is_starred = isinstance(value, ast.Starred)
+    return value if is_starred else _check(MixedTextChecker.formatted, value, value)
+
+
+def _check(method: Callable[..., object], original: ast.expr, *arguments: ast.expr) -> ast.expr:
+    function = ast.Attribute(ast.Name(CHECKER, ast.Load()), method.__name__, ast.Load())
+    call = ast.Call(function, [ast.Constant(original.lineno), *arguments], [])
+    return ast.copy_location(call, original)
+
+
+def load_checked_policy(path: Path) -> tuple[RoutingScript, MixedTextChecker]:
+    """Load a policy; one that defines a plain `on_request` is loaded with the checks."""
+    compile_script(path)  # raises ConfigError for an unreadable file or a syntax error
+    checker = MixedTextChecker(path)
+    tree = ast.parse(read_script_source(path))
+    functions = [each for each in tree.body if isinstance(each, ast.AsyncFunctionDef)]
+    if not any(each.name == "on_request" and not each.decorator_list for each in functions):
+        return load_policy(path), checker
+    tree = ast.fix_missing_locations(_Instrumenter().visit(tree))
+    code = marshal.dumps(compile(tree, str(path), "exec", dont_inherit=True))
+    return run_script(code, path, {CHECKER: checker}), checker
