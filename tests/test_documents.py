@@ -105,9 +105,10 @@ def test_every_policy_snippet_runs(page, text, tmp_path):
     """Each snippet is wrapped in a full script and run for a call to a gateway number."""
     script = tmp_path / "routing.py"
     script.write_text(
-        "async def on_request(request):\n    account = user = b'alice'\n"
+        "import sipherd, types\n@sipherd.on_request()\nasync def handle(request):\n"
+        "    user = types.SimpleNamespace(aor='alice@example.com')\n"
         + textwrap.indent(text, "    ")
-        + "    if request.context is None:\n        request.relay(request.lookup())\n"
+        + "    request.relay(request.lookup())  # does nothing if the call is already answered\n"
     )
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
     kit = PolicyKit(script, profiles=["caller"], gateways=gateways, routes={"": ["north"]})
@@ -164,8 +165,8 @@ def test_rules_cited_in_code_exist_in_architecture():
 # -- policy.md ------------------------------------------------------------------------------------
 
 
-def policy_api() -> Iterator[str]:
-    """Yield the policy API: the public members of `Request` and `Server`."""
+def first_policy_api() -> Iterator[str]:
+    """Yield the first policy API: the public members of `Request` and `Server`."""
     for module, name in (
         ("proxy/api/request.py", "Request"),
         ("proxy/api/server.py", "Server"),
@@ -183,14 +184,14 @@ def public_members(body: list[ast.stmt]) -> Iterator[str]:
             yield member.name
 
 
-@pytest.mark.parametrize("name", sorted(set(policy_api())))
-def test_the_whole_policy_api_is_documented(name):
-    assert re.search(rf"^- (?:`[^`]+`, )*`{name}(?:\([^`]*\))?`[,:] ", POLICY, re.MULTILINE)
+@pytest.mark.parametrize("name", sorted(set(first_policy_api())))
+def test_the_whole_first_policy_api_is_documented(name):
+    assert re.search(rf"`{name}\b[^`]*`", (DOCS / "policy-first-api.md").read_text())
 
 
 EXAMPLES = re.findall(r"^```python\n(.*?)^```", POLICY, re.MULTILINE | re.DOTALL)
 SMALLEST, VOICEMAIL, HEADERS, WEB = range(4)
-KIT_EXAMPLE = re.findall(r"^```py\n(.*?)^```", POLICY, re.MULTILINE | re.DOTALL)[0]
+KIT_EXAMPLE = re.findall(r"^```py\n(.*?)^```", POLICY, re.MULTILINE | re.DOTALL)[-1]
 
 
 class Office:
