@@ -29,6 +29,7 @@ LAYERS = (
     ("proxy.api",),
     ("proxy.routing",),
     ("workers",),
+    ("sipherd",),
 )
 RANK = {package: rank for rank, layer in enumerate(LAYERS) for package in layer}
 
@@ -138,7 +139,7 @@ def sources() -> list[Path]:
     """Return all source files of the product, sorted."""
     return sorted(
         path
-        for package in ("proxy", "workers")
+        for package in ("proxy", "sipherd", "workers")
         for path in (ROOT / package).rglob("*")
         if path.suffix in {".py", ".pyi", ".pyx", ".pxd"}
     )
@@ -408,7 +409,7 @@ def test_only_listed_modules_are_written_in_pyx():
 
 def test_the_shipped_policy_uses_only_the_policy_api():
     tree = ast.parse((ROOT / "conf" / "routing.py").read_text())
-    assert {name.partition(".")[0] for name in python_imports(tree, "routing")} <= {"proxy"}
+    assert {name.partition(".")[0] for name in python_imports(tree, "routing")} == {"sipherd"}
 
 
 def test_every_exception_is_still_needed():
@@ -454,10 +455,12 @@ def fields_of(tree: ast.AST) -> Iterator[str]:
 def test_compiled_classes_declare_their_fields():
     """Otherwise only the compiled build raises AttributeError."""
     declared: dict[str, tuple[Path, str, set[str]]] = {}
+    classes = []  # names are not unique: the policy API has its own `Request` and `Uri`
     for path in [each for each in sources() if each.suffix == ".pxd"]:
         for name, base, body in EXTENSION.findall(path.read_text(encoding="utf-8")):
             declared[name] = path, base, set(NAMES.findall(body))
-    for name, (path, base, names) in declared.items():
+            classes.append((name, *declared[name]))
+    for name, path, base, names in classes:
         source = path.with_suffix(".py")
         while base in declared:
             names, base = names | declared[base][2], declared[base][1]

@@ -3,28 +3,19 @@
 `sipherd ctl dr_number_routing 493012345` shows which carriers a number would use now.
 """
 
-from proxy.routing.request import Request
+import sipherd
 
-MOST = 3  # maximum number of carriers to try
+MAX_CARRIERS = 3  # per call
 
 
-async def on_request(request: Request) -> None:
-    """Route a new SIP request."""
-    if request.in_dialog:
-        if request.came_by_our_route:
-            request.relay()
-        else:
-            request.reply(404, "Not here")
-    elif request.method != "INVITE":
-        request.reply(405, headers=b"Allow: INVITE, ACK, CANCEL, BYE\r\n")
-    elif request.gateway or request.has_route or not request.is_for_us:
+@sipherd.on_request("INVITE")
+async def call(request: sipherd.Request) -> None:
+    """Send a customer's call to the cheapest carrier that accepts it."""
+    if request.gateway or not request.is_for_us:
         request.reply(403, "Relay Forbidden")
-    elif request.source_group < 0:
+    elif request.source_group is None:
         request.reply(403, "Not a customer")  # only known customers may place chargeable calls
+    elif routes := request.routes():
+        await request.relay_to(routes, max_attempts=MAX_CARRIERS)
     else:
-        request.record_route()
-        routes = request.routes()
-        if routes:
-            await request.relay_to(routes, at_most=MOST)
-        else:
-            request.reply(404, "No route to this number")
+        request.reply(404, "No route to this number")

@@ -25,50 +25,43 @@ residential.toml.
 
 import re
 
-from proxy.dialog.validation import Validity
-from proxy.registrar.lookup import Target, target_for
-from proxy.routing.auth.authentication import User
-from proxy.routing.reply import Reply
-from proxy.routing.request import Request
-from proxy.sip.uri import parse_uri
+import sipherd
 
 GATEWAYS = 1  # the gateway's group in the `address` table
-GATEWAY = b"192.0.2.50:5060"
-VOICEMAIL = b"192.0.2.20:5060"
+GATEWAY = "192.0.2.50:5060"
+VOICEMAIL = "192.0.2.20:5060"
 RING_SECONDS = 25
-IDENTITY = (b"P-Asserted-Identity", b"P-Preferred-Identity", b"Remote-Party-ID")
+IDENTITY = ("P-Asserted-Identity", "P-Preferred-Identity", "Remote-Party-ID")
 NO_ANSWER = {408, 480, 486}
 # Dialled numbers: 030123456, +49-30-123456, 110, *21#. A URI escapes # as %23.
-NUMBER = re.compile(rb"(?:[+*(]|%23)*\d(?:[\d*.()-]|%23)*(?:;.*)?")
-EMERGENCY = b"112"  # number sent to the gateway for urn:service:sos
+NUMBER = re.compile(r"(?:[+*(]|%23)*\d(?:[\d*.()-]|%23)*(?:;.*)?", re.ASCII)
+EMERGENCY = "112"  # number sent to the gateway for urn:service:sos
 
 
-async def on_request(request: Request) -> None:
-    """Route a new SIP request."""
+@sipherd.on_request("REGISTER")
+async def register(request: sipherd.Request) -> None:
+    """Store the contact of an authenticated phone."""
+    if await request.authorize():
+        request.save()
+
+
+@sipherd.on_request()
+async def route(request: sipherd.Request) -> None:
+    """Identify the sender of any other initial request, and route it."""
     method = request.method
-    if request.last_hop and not (method in ("REGISTER", "OPTIONS") and request.is_for_us):
-        request.reply(483, "Too Many Hops")
-        return
-    if method == "SUBSCRIBE" and await request.watch():  # BLF subscription
-        return
-    if request.in_dialog:
-        await inside_a_call(request)
+    if method == "SUBSCRIBE" and await request.accept_subscription():  # BLF
         return
 
     # MWI from the voicemail server, whose From may be the user's own address.
-    if method == "NOTIFY" and request.source.hostport == VOICEMAIL:
+    if method == "NOTIFY" and str(request.source) == VOICEMAIL:
         request.relay(request.lookup())
         return
 
-    # Identify the sender: a local user, the gateway, or an outside caller of a local user.
+    # The sender is a local user, the gateway, or an outside caller of a local user.
     from_gateway = request.check_source_address(GATEWAYS) is not None
     user = None
-    if method == "REGISTER":
-        if await request.authorize() is not None:
-            request.save()
-        return
     to_number = request.is_emergency or is_number(request.uri.user)
-    for_us = request.is_for_us or request.uri.scheme == b"tel"
+    for_us = request.is_for_us or request.uri.scheme == "tel"
     if not from_gateway and (request.is_from_us or (to_number and request.is_anonymous)):
         user = await request.authorize()
         if user is None:
@@ -76,119 +69,109 @@ async def on_request(request: Request) -> None:
     if user is None and not for_us:
         request.reply(403, "Relay Forbidden")
         return
-    if request.has_route:
-        request.reply(403, "Preload Route denied")
-        return
 
     # Only this server and the gateway may assert an identity.
     if not from_gateway:
         request.remove_identity()
     if user is not None and request.transferred_by is None:
         assert_identity(request, user)
-    if method != "MESSAGE":
-        request.record_route()
     if method == "INVITE" and not request.create_dialog("B") and not request.is_emergency:
-        request.reply(503, headers=b"Retry-After: 5\r\n")
+        request.reply(503, headers={"Retry-After": "5"})
         return
     request.anchor_media()  # NAT traversal for RTP, if [media] configures a relay
 
-    if not for_us:
+    if for_us:
+        await route_to_user(request, user is not None)
+    elif user is not None:
         request.relay()  # a local user calls another domain
-        return
-    await to_our_user(request, user is not None)
 
 
-async def to_our_user(request: Request, from_user: bool) -> None:
+async def route_to_user(request: sipherd.Request, from_user: bool) -> None:
     """Route to a local user's contacts, or to the PSTN number that a local user dialled."""
     if request.method in ("PUBLISH", "SUBSCRIBE"):
-        about_events(request, from_user)
+        route_event_request(request, from_user)
         return
-    is_colleague = from_user and request.is_from_colleague
+    is_same_domain = from_user and request.is_same_domain
     if request.method in ("NOTIFY", "REFER"):  # these can reboot a phone or make it call
-        if is_colleague:
+        if is_same_domain:
             request.relay(request.lookup()[:1])
         else:
             request.reply(403, "Not Yours")
         return
     if request.method not in ("INVITE", "MESSAGE", "OPTIONS"):
-        request.reply(405, headers=b"Allow: INVITE, ACK, CANCEL, BYE, MESSAGE, OPTIONS\r\n")
+        request.reply(405, headers={"Allow": "INVITE, ACK, CANCEL, BYE, MESSAGE, OPTIONS"})
         return
-    if not is_colleague:
+    if not is_same_domain:
         request.remove_auto_answer()
     if not request.uri.user:
-        request.reply(200 if request.method == "OPTIONS" else 484)
+        request.reply(484)
         return
     await request.alias_lookup()
     phones = request.lookup()
     if not request.is_emergency and (phones or not is_number(request.uri.user)):
-        await to_phones(request, phones)
+        await ring_phones(request, phones)
     elif not from_user:
         request.reply(404)
     else:
         if request.transferred_by is not None:  # carriers reject identities they do not serve
             assert_identity(request, request.transferred_by)
-        number = EMERGENCY if request.uri.scheme == b"urn" else request.uri.user
-        request.relay([target_for(b"sip:%b@%b" % (number, GATEWAY))])
+        number = EMERGENCY if request.uri.scheme == "urn" else request.uri.user
+        request.relay(f"sip:{number}@{GATEWAY}")
 
 
-def about_events(request: Request, from_user: bool) -> None:
+def route_event_request(request: sipherd.Request, from_user: bool) -> None:
     """Forward a local user's MWI subscription to voicemail, and accept quality reports.
 
     All other event packages get 489.
     """
-    if from_user and b"message-summary" in request.message.named("Event"):
-        request.relay([target_for(b"sip:%b@%b" % (request.uri.user, VOICEMAIL))])
-    elif not request.take_report():  # call quality report
+    if from_user and request.headers.get("Event") == "message-summary":
+        request.relay(voicemail_uri(request))
+    elif not request.accept_quality_report():
         request.reply(489)
 
 
-def assert_identity(request: Request, user: User) -> None:
-    """Add P-Asserted-Identity for the calling or billed user."""
-    request.add_header(b"P-Asserted-Identity", b"<sip:%b@%b>" % (user.name, user.realm))
-
-
-async def inside_a_call(request: Request) -> None:
-    """Validate an in-dialog request and forward it along its route set."""
-    if not request.came_by_our_route:
-        if not request.take_report():
-            request.reply(404, "Not here")
-    elif request.dialog is not None and request.validate_dialog() == Validity.BAD_CSEQ:
-        request.reply(403, "Out of order")
-    elif request.method == "REFER" and not request.other_side.takes("REFER"):
-        if call := await request.transfer():  # the other party cannot handle REFER
-            await on_request(call)
-    else:
-        if request.check_source_address(GATEWAYS) is None:
-            request.remove_identity()
-        request.relay()
-
-
-def on_reply(request: Request, reply: Reply) -> None:
-    """Remove identity headers from responses, unless they come from the gateway."""
-    sender = reply.target
-    if sender.received or parse_uri(sender.uri).host != GATEWAY.partition(b":")[0]:
-        for name in IDENTITY:
-            reply.remove_header(name)
-
-
-async def to_phones(request: Request, targets: list[Target]) -> None:
+async def ring_phones(request: sipherd.Request, phones: list[sipherd.Target]) -> None:
     """Ring the user's contacts, then forward to voicemail on busy or no answer."""
     if request.method != "INVITE":
-        if targets:
-            request.relay(targets)
+        if phones:
+            request.relay(phones)
         else:
             request.reply(404)
         return
-    status = 480
-    if targets:
-        outcome = await request.relay(targets, timeout=RING_SECONDS)
-        status = (await request.follow(outcome)).status  # follow a 3xx redirect
-    if status in NO_ANSWER:
-        reason = b"user-busy" if status == 486 else b"no-answer"
-        request.add_header(b"Diversion", b"<%b>;reason=%b" % (request.message.request_uri, reason))
-        request.relay([target_for(b"sip:%b@%b" % (request.uri.user, VOICEMAIL))])
+    result = await request.follow_redirect(await request.relay(phones, timeout=RING_SECONDS))
+    if result.status in NO_ANSWER:
+        reason = "user-busy" if result.status == 486 else "no-answer"
+        request.headers.add("Diversion", f"<{request.original_uri}>;reason={reason}")
+        request.relay(voicemail_uri(request))
 
 
-def is_number(user: bytes) -> bool:
+@sipherd.on_in_dialog()
+async def check_in_dialog(request: sipherd.Request) -> None:
+    """Validate an in-dialog request. The server then relays it, or carries out a REFER."""
+    if request.dialog is not None and request.validate_dialog() == sipherd.Validity.BAD_CSEQ:
+        request.reply(403, "Out of order")
+    elif request.check_source_address(GATEWAYS) is None:
+        request.remove_identity()
+
+
+@sipherd.on_reply
+def remove_identity(request: sipherd.Request, reply: sipherd.Reply) -> None:
+    """Remove identity headers from responses, unless they come from the gateway."""
+    if reply.source is None or reply.source.host != GATEWAY.partition(":")[0]:
+        for name in IDENTITY:
+            del reply.headers[name]
+
+
+def assert_identity(request: sipherd.Request, user: sipherd.User) -> None:
+    """Add P-Asserted-Identity for the calling or billed user."""
+    request.headers.add("P-Asserted-Identity", f"<sip:{user.name}@{user.realm}>")
+
+
+def voicemail_uri(request: sipherd.Request) -> str:
+    """Return the URI of the called user's mailbox."""
+    return str(sipherd.Uri(f"sip:{VOICEMAIL}").replace(user=request.uri.user))
+
+
+def is_number(user: str) -> bool:
     """Return True if the user part of a URI is a dialled number."""
     return NUMBER.fullmatch(user) is not None

@@ -18,77 +18,60 @@ Requires [dialog] with the profile `trunk`, trunks in group 1 of the `address` t
 limit in `context_info`, and gateways in group 2: see trunking.toml.
 """
 
-from proxy.registrar.lookup import target_for
-from proxy.routing.reply import Reply
-from proxy.routing.request import Request
+import sipherd
 
 TRUNKS = 1
 GATEWAY_GROUP = 2
-GATEWAYS = (b"192.0.2.50:5060", b"192.0.2.51:5060", b"192.0.2.52:5060")
-EMERGENCY = b"112"  # number sent to the gateways for urn:service:sos
+GATEWAYS = ("192.0.2.50:5060", "192.0.2.51:5060", "192.0.2.52:5060")
+EMERGENCY = "112"  # number sent to the gateways for urn:service:sos
 DEFAULT_CAP = 10  # call limit if a trunk's context_info is not a number
-TRY_NEXT = {408, 500, 502, 503, 504}
-PATIENCE = 6.0  # seconds to wait for a gateway's first response
+FAILOVER_ON = {408, 500, 502, 503, 504}
+RESPONSE_TIMEOUT = 6.0  # seconds to wait for a gateway's first response
 
 
-async def on_request(request: Request) -> None:
-    """Route a new SIP request."""
-    if request.last_hop:
-        request.reply(483, "Too Many Hops")
-        return
-
-    # Accept requests only from trunks and gateways. This includes in-dialog requests.
+@sipherd.on_request("INVITE")
+async def call(request: sipherd.Request) -> None:
+    """Accept a call from a trunk, up to the trunk's limit."""
     trunk = request.check_source_address(TRUNKS)
-    if trunk is None and request.check_source_address(GATEWAY_GROUP) is None:
-        request.reply(403, "Forbidden")
-        return
-    if request.in_dialog:
-        if not request.came_by_our_route:
-            request.reply(404, "Not here")
-        elif request.method == "REFER" and not request.other_side.takes("REFER"):
-            if call := await request.transfer():  # the other party cannot handle REFER
-                await on_request(call)
-        else:
-            request.relay()
-        return
-    if request.method == "OPTIONS" and request.is_for_us and not request.uri.user:
-        request.reply(200)
-        return
     if trunk is None:
-        request.reply(403, "Not from trunk")
-        return
-    if request.method != "INVITE":
-        request.reply(405, headers=b"Allow: INVITE, ACK, CANCEL, BYE, OPTIONS\r\n")
+        request.reply(403, "Not from trunk" if is_gateway(request) else "Forbidden")
         return
     if not request.uri.user:
         request.reply(484, "Address Incomplete")
         return
-    if request.has_route:
-        request.reply(403, "Preload Route denied")
-        return
-
-    request.record_route()
-    name = request.source.host.decode()
+    name = request.source.host
     cap = int(trunk.context_info) if trunk.context_info.isdecimal() else DEFAULT_CAP
-    if not request.join_profile("trunk", name, limit=None if request.is_emergency else cap):
-        request.reply(503, "Trunk Full", headers=b"Retry-After: 5\r\n")
+    if not request.join_profile("trunk", name, limit=cap):  # emergency calls ignore the limit
+        request.reply(503, "Trunk Full", headers={"Retry-After": "5"})
         return
-    request.replace_header(b"X-Trunk", name.encode())
-    await to_gateways(request)
+    request.headers["X-Trunk"] = name
+    await relay_to_gateways(request)
 
 
-async def to_gateways(request: Request) -> None:
+@sipherd.on_in_dialog()
+async def check_sender(request: sipherd.Request) -> None:
+    """Accept in-dialog requests only from trunks and gateways."""
+    if request.check_source_address(TRUNKS) is None and not is_gateway(request):
+        request.reply(403, "Forbidden")
+
+
+@sipherd.on_reply
+def note_ringing(request: sipherd.Request, reply: sipherd.Reply) -> None:
+    """Record that the call has rung, which prevents failover to the next gateway."""
+    if 180 <= reply.status <= 189:
+        request.values["rang"] = True
+
+
+async def relay_to_gateways(request: sipherd.Request) -> None:
     """Try the gateways in order until one accepts the call."""
-    number = request.uri.user if request.uri.is_sip else EMERGENCY
+    number = request.uri.user if request.uri.scheme in ("sip", "sips") else EMERGENCY
     for gateway in GATEWAYS:
-        target = target_for(b"sip:%b@%b" % (number, gateway))
-        outcome = await request.relay([target], silence=PATIENCE)
-        if outcome.status not in TRY_NEXT or "rang" in request.values or request.cancelled:
+        result = await request.relay(f"sip:{number}@{gateway}", response_timeout=RESPONSE_TIMEOUT)
+        if result.status not in FAILOVER_ON or "rang" in request.values or request.cancelled:
             return
     request.reply(500, "All gateways are down")
 
 
-def on_reply(request: Request, reply: Reply) -> None:
-    """Record that the call has rung, which prevents failover to the next gateway."""
-    if 180 <= reply.status <= 189:
-        request.values["rang"] = True
+def is_gateway(request: sipherd.Request) -> bool:
+    """Return True if the request comes from one of the gateways."""
+    return request.check_source_address(GATEWAY_GROUP) is not None

@@ -108,7 +108,7 @@ BOX = f"192.0.2.20:5060 INVITE {BOB.partition('@')[0]}@192.0.2.20"
         ("a lamp", "192.0.2.1:5060 200 OK"),
         ("a parking place", "192.0.2.1:5060 200 OK"),
         ("MESSAGE", "192.0.2.1:5060 404 Not Found"),
-        ("OPTIONS", "192.0.2.1:5060 200 OK"),
+        ("OPTIONS", "192.0.2.1:5060 405 Method Not Allowed"),
     ],
 )
 def test_provider_guide_example_routes_calls(tmp_path, situation, told):

@@ -44,10 +44,12 @@ REQUEST_URIS = (
 def published_policies() -> dict[str, str]:
     """Return the source of every complete policy, by file name and position."""
     sources = {path.name: path.read_text() for path in sorted((ROOT / "conf").rglob("*.py"))}
+    released = sorted((ROOT / "tests/released/policies").glob("*.py"))
+    sources |= {f"released-{path.name}": path.read_text() for path in released}
     for page in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]:
         blocks = re.findall(r"(?ms)^```python\n(.*?)^```", page.read_text())
         sources |= {f"{page.name}-{number}": text for number, text in enumerate(blocks, 1)}
-    return {name: text for name, text in sources.items() if "def on_request" in text}
+    return {name: text for name, text in sources.items() if "on_request(" in text}
 
 
 POLICIES = published_policies()

@@ -18,7 +18,7 @@ ROOT = EXAMPLES.parents[1]
 BOB, BOBS_PHONE = "sip:bob@example.com", "192.0.2.2:5060"
 CAROL, CAROLS_PHONE = "sip:carol@example.com", "192.0.2.3:5060"
 PICK_UP = """
-    if request.uri.user.startswith(b"*8") and await request.pick_up(request.uri.user[2:]):
+    if request.uri.user.startswith("*8") and await request.pick_up(request.uri.user[2:]):
         return
 """
 SENDERS = {
@@ -46,7 +46,7 @@ class Office:
 
     def __init__(self, folder: Path, who: str) -> None:
         text = (EXAMPLES.parent / "routing.py").read_text()
-        before = "    # Forward in-dialog requests"
+        before = "    # Do not act as an open relay"
         assert before in text
         (folder / "routing.py").write_text(text.replace(before, PICK_UP + before))
         self.kit = PolicyKit(

@@ -71,7 +71,7 @@ def test_calls_events_start_handlers_and_reload(make_server, tmp_path):
         os.kill(server.process.pid, signal.SIGHUP)
         wait_for(lambda: value(server, "seen", "start new") == workers)
         alice.send(alice.request("MESSAGE", bob.aor))
-        row = alice.expect(200, "MESSAGE").header("X-Row")
+        row = alice.expect(200, "MESSAGE").get("X-Row")
         assert row == repr({"number": 7, "word": "new", "missing": None})
 
         hang_up(alice, alice, bob, call)

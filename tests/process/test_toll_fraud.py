@@ -74,7 +74,7 @@ def provider(tmp_path: Any) -> Iterator[Provider]:
     for name, old, new in (
         ("sipherd.toml", "[dialog]\n", cdrs),
         ("sipherd.toml", "calls = 30", "enabled = false"),  # nobody plays the carrier "north"
-        ("routing.py", "request.park(number)", "request.park(number, seconds=1)"),
+        ("routing.py", "request.park(number)", "request.park(number, timeout=1)"),
     ):
         file = machine.place / name
         assert old in file.read_text()

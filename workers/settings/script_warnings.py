@@ -7,7 +7,7 @@ stall a worker. Only `sipherd check` reports them; a running server still accept
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Final
 
 from workers.settings.script_analysis import ScriptAnalysis
@@ -101,7 +101,25 @@ def _static_values(calls: ScriptAnalysis, node: ast.expr) -> list[object]:
     if isinstance(node, ast.Tuple | ast.List | ast.Set):
         return [calls.static_value(each) for each in node.elts]
     found = calls.static_value(node)
-    return [*found] if isinstance(found, tuple | frozenset | set | list | dict) else [found]
+    is_fixed = isinstance(found, set | list | dict) and _is_only_read(calls, node)
+    if isinstance(found, Collection) and (is_fixed or isinstance(found, tuple | frozenset)):
+        return [*found]
+    return [found]
+
+
+def _is_only_read(calls: ScriptAnalysis, node: ast.expr) -> bool:
+    """Return True if a name's collection is only searched and indexed, so it cannot change."""
+    if not isinstance(node, ast.Name):
+        return False
+    for use in calls.variable_reads.get((calls.defining_scope(node), node.id), ()):
+        match calls.parent(use):
+            case ast.Compare() | ast.Subscript(ctx=ast.Load()) | ast.For() | ast.comprehension():
+                pass
+            case ast.Attribute(attr="get" | "items" | "keys" | "values"):
+                pass
+            case _:
+                return False
+    return True
 
 
 def _are_other_string_type(values: list[object], kind: type) -> bool:

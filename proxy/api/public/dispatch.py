@@ -76,6 +76,8 @@ class Dispatcher:
     def route(self, request: InternalRequest) -> Any:
         """Return the coroutine, or its stand-in, that handles a request."""
         try:
+            if request.last_hop and not _may_end_here(request):
+                return _action(request, 483)
             if request.in_dialog:
                 return self._route_in_dialog(request)
             return self._route_initial(request)
@@ -88,8 +90,6 @@ class Dispatcher:
 
     def _route_initial(self, request: InternalRequest) -> Any:
         method = request.method
-        if request.last_hop and not (method in ("REGISTER", "OPTIONS") and request.is_for_us):
-            return _action(request, 483)
         handler = self._initial.get(method)
         has_route = len(request.relaying.routes()) > 0
         if handler is None:
@@ -119,6 +119,11 @@ def allow_header(methods: Collection[str]) -> bytes:
     calls = ["INVITE", "ACK", "CANCEL", "BYE"] if "INVITE" in methods else []
     others = sorted({*methods, "OPTIONS"} - {"INVITE", ANY_METHOD, *calls})
     return f"Allow: {', '.join(calls + others)}\r\n".encode()
+
+
+def _may_end_here(request: InternalRequest) -> bool:
+    """Return True if a request needs no further hop (RFC 3261 §16.3 step 3)."""
+    return request.method in ("REGISTER", "OPTIONS") and request.is_for_us
 
 
 def _default_in_dialog(request: InternalRequest) -> Any:

@@ -92,6 +92,11 @@ class Request(Server):
         self._request.redirect(unwrap_target(uri).uri)
 
     @property
+    def original_uri(self) -> Uri:
+        """The Request-URI as it was received, before any change, alias or redirect."""
+        return wrap_uri(parse_uri(self._request.message.request_uri))
+
+    @property
     def from_uri(self) -> Uri:
         """The URI in the From header, including changes by `change_from`."""
         return wrap_uri(parse_uri(self._name_addr(FROM).uri))

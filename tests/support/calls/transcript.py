@@ -43,7 +43,8 @@ SIGNED = re.compile(r"(;did=|;k=|;tag=|nonce=\")[0-9a-f.-]{8,}")
 class Transcript:
     """The interpreter state of one transcript."""
 
-    def __init__(self) -> None:
+    def __init__(self, policies: Path = EXAMPLES) -> None:
+        self.policies = policies
         self.kits: list[PolicyKit] = []
         self.shown: list[str] = []
         self.requests: dict[str, Sent] = {}
@@ -85,7 +86,7 @@ class Transcript:
         named = [] if profiles == "none" else profiles.split(",")
         settings = tomllib.loads((EXAMPLES / f"{script}.toml").read_text())
         gateways = settings.get("gateways")
-        path = EXAMPLES / f"{script}.py"
+        path = self.policies / f"{script}.py"
         self.kits.append(PolicyKit(path, users=known, profiles=named, gateways=gateways))
         return []
 

@@ -233,7 +233,7 @@ def test_refer_to_does_not_bypass_the_routing_of_the_policy(tmp_path, policy):
 
 def test_contact_of_a_call_pickup_does_not_lead_to_the_carrier(tmp_path):
     pick_up = (
-        f'if number == b"*8":\n        await request.pick_up("{BOB}")\n    elif number in PARKING'
+        f'if number == "*8":\n        await request.pick_up("{BOB}")\n    elif number in PARKING'
     )
     site = Site(tmp_path, tutorial_policy().replace("if number in PARKING", pick_up))
     site.bob.status = 180

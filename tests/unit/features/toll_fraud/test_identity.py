@@ -16,6 +16,7 @@ from tests.support.features.toll_fraud_agents import (
     PBX,
     PREMIUM,
     RESIDENTIAL,
+    ROOT,
     TRUSTED,
     Agent,
     Call,
@@ -24,9 +25,11 @@ from tests.support.features.toll_fraud_agents import (
 )
 
 TO_PREMIUM = f"sip:{PREMIUM}@example.com"
-RELAYING = DEFAULT.replace('method == "REFER" and not request.other_side', "False and not request")
-HIDING = DEFAULT.replace("request.record_route()", "request.stand_between()")
+RELAYING = f'{DEFAULT}@sipherd.on_in_dialog("REFER")\nasync def f(request):\n    request.relay()\n'
+HIDING = DEFAULT.replace("    if for_us:\n", "    request.b2bua()\n    if for_us:\n")
+assert HIDING != DEFAULT
 POLICIES = {"default": DEFAULT, "residential": RESIDENTIAL, "relay": RELAYING, "b2bua": HIDING}
+POLICIES["first API"] = (ROOT / "tests/released/policies/routing.py").read_text()
 
 
 @pytest.fixture
@@ -68,7 +71,7 @@ def test_outsider_who_poses_as_a_user_is_challenged(tmp_path, tracked, forgery):
 
 @pytest.mark.parametrize("tracked", [True, False])
 def test_users_of_one_domain_transfer_each_other(tmp_path, tracked):
-    site = Site(tmp_path, DEFAULT, tracked)
+    site = Site(tmp_path, RELAYING, tracked)
     call = site.alice.dial(BOB)
     assert (call.refer(site.carol.aor), site.bob.calls[0].refer(site.carol.aor)) == (202, 202)
     assert len(site.bob.requests("REFER")) == len(site.alice.requests("REFER")) == 1
@@ -98,7 +101,8 @@ def test_forged_source_address_does_not_bill_a_transfer_to_the_callee(tmp_path):
     assert site.carrier.requests() == []
 
 
-def test_trusted_pbx_transfers_a_phone(site):
+def test_trusted_pbx_transfers_a_phone(tmp_path):
+    site = Site(tmp_path, RELAYING)
     assert site.pbx.dial(BOB).refer(site.carol.aor) == 202
     assert len(site.bob.requests("REFER")) == 1
 

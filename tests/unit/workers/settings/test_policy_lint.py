@@ -867,7 +867,7 @@ def test_str_pattern_matched_against_bytes_gives_warning(tmp_path):
         "asyncio.iscoroutine(number), request.save or 1, number % 'x', request.reply(*[], 'x')",
         'number == b"100" or number in ("1", "2", b"1") or number in MIXED or number is None',
         'number.decode("utf-8") == "100"',
-        "number in request.values or number in BLOCKED",
+        "number in request.values or number in BLOCKED or BLOCKED.append(number)",
         "request.gateway and request.gateway.name == VOICEMAIL",
         "hook = (number and request.save) or (request.save if number else None)\n    hook()",
         "request.dialog is not None and request.dialog.variable('account') == b'1'",
