@@ -55,7 +55,7 @@ async def call(request: sipherd.Request) -> None:
 
 @sipherd.on_in_dialog("REFER")
 async def refer(request: sipherd.Request) -> None:
-    """Never relay a REFER, even in an untracked dialog: a carrier would dial it unchecked."""
+    """Never relay a REFER: a carrier would dial its target unchecked."""
     await request.transfer()
 
 

@@ -97,7 +97,7 @@ def on_in_dialog(*methods: Any) -> Any:
     """Register `async def handler(request)` for in-dialog requests that have our signed Route.
 
     If the handler neither replies, relays nor drops, the server then does what it would do without
-    a handler: it carries out the REFER of a tracked call, and relays any other request.
+    a handler: it carries out a call transfer, and relays any other request.
 
     Args:
         methods: The methods to handle. With none, the handler gets all that have no other handler.

@@ -2,7 +2,8 @@ cimport cython
 from proxy.api.public.reply cimport wrap_reply
 from proxy.api.public.request cimport wrap_request
 from proxy.api.request cimport Request as InternalRequest
-from proxy.dialog.dialog cimport Dialog
+
+cdef int ROUTE
 
 @cython.final
 cdef class InitialHandler:
@@ -24,11 +25,10 @@ cdef class Dispatcher:
     cdef bint _accepts_quality_reports
     cdef bytes _allow
     cpdef object route(self, InternalRequest request)
-    @cython.locals(method=str, handler=InitialHandler)
+    @cython.locals(method=str, handler=InitialHandler, has_route=bint, is_ping=bint)
     cdef object _route_initial(self, InternalRequest request)
     cdef object _route_in_dialog(self, InternalRequest request)
 
-@cython.locals(dialog=Dialog)
 cdef object _default_in_dialog(InternalRequest request)
 @cython.locals(action=DefaultAction)
 cdef DefaultAction _action(InternalRequest request, int status, str reason=*, bytes headers=*)

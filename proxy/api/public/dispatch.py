@@ -15,18 +15,20 @@ from proxy.api.public.request import transfer_call, wrap_request
 from proxy.api.request import Request as InternalRequest
 from proxy.errors import BadMessage
 from proxy.features.blf.subscribe import watch
+from proxy.sip.header_ids import ROUTE
 
+DIALOG_FORMING = ("INVITE", "SUBSCRIBE", "REFER")
 ANY_METHOD = "*"  # the key of a handler for all methods that have none of their own
 
 
 class InitialHandler:
-    """An `on_request` handler with its options."""
+    """An `on_request` handler, with its options as they apply to one method."""
 
     def __init__(
-        self, function: Callable[..., Any], record_route: bool, preloaded_route: bool
+        self, method: str, function: Callable[..., Any], record_route: bool, preloaded_route: bool
     ) -> None:
         self.function = function
-        self.record_route = record_route
+        self.record_route = record_route and method in DIALOG_FORMING
         self.preloaded_route = preloaded_route
 
 
@@ -91,7 +93,7 @@ class Dispatcher:
     def _route_initial(self, request: InternalRequest) -> Any:
         method = request.method
         handler = self._initial.get(method)
-        has_route = len(request.relaying.routes()) > 0
+        has_route = request.message.has(ROUTE) and len(request.relaying.routes()) > 0
         if handler is None:
             is_ping = method == "OPTIONS" and not has_route and request.is_for_us
             if is_ping and not request._parsed_uri().user:
@@ -101,7 +103,7 @@ class Dispatcher:
             return _action(request, 403, "Preload Route denied")
         if handler is None:
             return _action(request, 405, "", self._allow)
-        if handler.record_route and method in ("INVITE", "SUBSCRIBE", "REFER"):
+        if handler.record_route:
             request.relaying.record_route = True
         return handler.function(wrap_request(request))
 
@@ -127,11 +129,9 @@ def _may_end_here(request: InternalRequest) -> bool:
 
 
 def _default_in_dialog(request: InternalRequest) -> Any:
-    """Carry out the REFER of a tracked call, and relay any other in-dialog request."""
-    if request.method == "REFER":
-        dialog = request._dialog()
-        if dialog is not None and dialog.leg >= 0:
-            return transfer_call(request)
+    """Carry out a REFER that must not be passed on, and relay any other in-dialog request."""
+    if request.method == "REFER" and not request.other_side.takes("REFER"):
+        return transfer_call(request)
     return _action(request, 0)
 
 

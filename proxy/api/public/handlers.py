@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from proxy.api.branch_hook import BranchHandler
 from proxy.api.public.decorators import Registration
-from proxy.api.public.dispatch import ANY_METHOD, Dispatcher, InitialHandler
+from proxy.api.public.dispatch import ANY_METHOD, DIALOG_FORMING, Dispatcher, InitialHandler
 from proxy.api.public.records import Event
 from proxy.api.public.request import wrap_request
 from proxy.api.public.server import wrap_server
@@ -35,16 +35,18 @@ class Handlers:
     ) -> None:
         _reject_duplicates(registrations)
         self.registrations = registrations
+        by_method = {method: each for each in self._of("on_request") for method in each.keys}
+        if ANY_METHOD in by_method:  # these need entries of their own, which add Record-Route
+            by_method = dict.fromkeys(DIALOG_FORMING, by_method[ANY_METHOD]) | by_method
         initial = {
-            method: InitialHandler(each.function, **each.options)
-            for each in self._of("on_request")
-            for method in each.keys
+            method: InitialHandler(method, each.function, **each.options)
+            for method, each in by_method.items()
         }
         in_dialog = {key: each.function for each in self._of("on_in_dialog") for key in each.keys}
         on_reply, on_branch = self._only("on_reply"), self._only("on_branch")
         dispatcher = Dispatcher(initial, in_dialog, on_reply, "accept_quality_report" in used_names)
         namespace[POLICY] = dispatcher.route
-        self.handles_calls = "INVITE" in initial or ANY_METHOD in initial
+        self.handles_calls = "INVITE" in initial
         self.on_reply = None if on_reply is None else dispatcher.call_on_reply
         self.on_branch: BranchHandler | None = on_branch and partial(_call_on_branch, on_branch)
         source = self._only("password_source")

@@ -1,4 +1,4 @@
-# cython: binding=True
+# cython: embedsignature=True, embedsignature.format=clinic
 """The headers of a message by name, including the changes that the policy has made."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# cython: binding=True
+# cython: embedsignature=True, embedsignature.format=clinic
 """Responses as a policy sees them: in transit (`Reply`), and as the result of a relay."""
 
 from __future__ import annotations

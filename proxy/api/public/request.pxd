@@ -19,6 +19,7 @@ from proxy.api.slots cimport known
 from proxy.core.relay cimport Relay
 from proxy.core.request cimport Outcome, _default_target
 from proxy.core.targets cimport target_for_request_uri
+from proxy.features.auth.sender cimport needs_authentication
 from proxy.registrar.lookup cimport Target as InternalTarget
 from proxy.sip.headers cimport NameAddr, parse_name_addr
 from proxy.sip.message cimport Message

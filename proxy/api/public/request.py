@@ -1,4 +1,4 @@
-# cython: binding=True
+# cython: embedsignature=True, embedsignature.format=clinic
 """`sipherd.Request`: everything that a policy can read from and do with a SIP request."""
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from proxy.core.targets import target_for_request_uri
 from proxy.dialog.rejection_sources import NO_PHONE
 from proxy.dialog.validation import Validity
 from proxy.features.auth.address_groups import AddressRow
-from proxy.features.auth.sender import authenticate
+from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.b2bua.parking import retrieve_parked_call
 from proxy.features.blf.subscribe import watch
 from proxy.features.gateways.failover import TRY_NEXT, Gateways, _has_free_channel
@@ -209,7 +209,7 @@ class Request(Server):
     @property
     def must_authenticate(self) -> bool:
         """True if `[auth]` is enabled, and this is a REGISTER or `is_from_us` is true."""
-        return self._request.must_authenticate
+        return needs_authentication(self._request)
 
     @property
     def is_anonymous(self) -> bool:
@@ -484,7 +484,7 @@ class Request(Server):
         *,
         key: str | None = None,
         max_attempts: int = 0,
-        failover_on: Collection[int] = TRY_NEXT,
+        failover_on: Collection[int] | None = None,
         timeout: float | None = None,
         response_timeout: float | None = None,
         resource: str = "",
@@ -495,7 +495,8 @@ class Request(Server):
             gateways: The name of a `[gateways.NAME]` section, or the result of `routes()`.
             key: Requests with the same key go to the same gateway while it is up.
             max_attempts: The maximum number of gateways to try; 0 tries all.
-            failover_on: The status codes that cause failover, unless the call has rung.
+            failover_on: The status codes that cause failover, unless the call has rung; by default
+                408, 500, 502, 503 and 504.
             timeout: Seconds to wait for each gateway's final response.
             response_timeout: Seconds to wait for each gateway's first response.
             resource: Count the call against this load_balancer resource only.
@@ -516,7 +517,7 @@ class Request(Server):
             gateways,
             key=None if key is None else encode_text(key),
             at_most=max_attempts,
-            try_next=failover_on,
+            try_next=TRY_NEXT if failover_on is None else failover_on,
             timeout=timeout,
             silence=response_timeout,
             resource=resource,
@@ -833,13 +834,14 @@ class Request(Server):
         """Return True if the receiver of this in-dialog request can be sent `method`.
 
         In a tracked dialog, only a registered phone that allows the method counts. Otherwise the
-        result is True, because the server could not act in the receiver's place.
+        result is True, because the server could not act in the receiver's place. For a REFER, the
+        result is False whenever the server would carry it out by default.
 
         Example:
             @sipherd.on_in_dialog("REFER")
             async def refer(request: sipherd.Request) -> None:
-                if request.peer_supports("REFER"):
-                    request.relay()
+                if not request.peer_supports("REFER"):
+                    await request.transfer(music="hold")
         """
         return self._request.other_side.takes(method)
 

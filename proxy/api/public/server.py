@@ -1,4 +1,4 @@
-# cython: binding=True
+# cython: embedsignature=True, embedsignature.format=clinic
 """The part of the policy API that needs no request."""
 
 from __future__ import annotations

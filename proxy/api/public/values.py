@@ -1,4 +1,4 @@
-# cython: binding=True
+# cython: embedsignature=True, embedsignature.format=clinic
 """The small value classes of the policy API: URIs, addresses, users, gateways and targets."""
 
 from __future__ import annotations
