@@ -17,14 +17,16 @@ async def register(request: sipherd.Request) -> None:
         request.save()
 
 
+@sipherd.on_request("SUBSCRIBE")
+async def subscribe(request: sipherd.Request) -> None:
+    """Accept BLF subscriptions (requires [dialog]), and route the others."""
+    if not await request.accept_subscription():
+        await route(request)
+
+
 @sipherd.on_request()
 async def route(request: sipherd.Request) -> None:
     """Route any other initial request."""
-    method = request.method
-    # BLF subscriptions (requires [dialog]).
-    if method == "SUBSCRIBE" and await request.accept_subscription():
-        return
-
     # Do not act as an open relay: the caller or the callee must be local.
     for_us = request.is_for_us
     if not for_us and not request.is_from_us:
@@ -39,17 +41,14 @@ async def route(request: sipherd.Request) -> None:
     if request.has_identity and request.source_group is None:
         request.remove_identity()
 
-    if for_us:
-        route_to_phones(request, method)
-    else:  # from a local user to another domain
+    if not for_us:  # from a local user to another domain
         request.headers.add("P-hint", "outbound")
         request.relay()
+        return
 
-
-def route_to_phones(request: sipherd.Request, method: str) -> None:
-    """Route a request to the contacts of a local user."""
     # Only users of the same domain and sources in the `address` table may make a phone reboot,
     # place a call or auto-answer.
+    method = request.method
     if not request.is_same_domain and request.source_group is None:
         if method not in FROM_ANYBODY:
             request.reply(403, f"{method.title()} Forbidden")

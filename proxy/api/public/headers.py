@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any
 
 import cython
 
@@ -16,7 +16,11 @@ from proxy.sip.header_ids import header_id
 from proxy.sip.headers import split_commas
 from proxy.sip.message import Message
 
-T = TypeVar("T")
+if TYPE_CHECKING:  # in place of `@overload`, which a compiled class does not support
+    from typing_extensions import TypeVar
+
+    T = TypeVar("T", default=None)
+
 # headers for a message that the policy creates; pairs allow a name to repeat
 NewHeaders = Mapping[str, str] | Iterable[tuple[str, str]]
 _HEADER_IDS: dict[str, int] = {}
@@ -56,11 +60,7 @@ class Headers:
         self._received: Any
         raise TypeError("headers come from a message, as in request.headers")
 
-    @overload
-    def get(self, name: str) -> str | None: ...
-    @overload
-    def get(self, name: str, default: T) -> str | T: ...
-    def get(self, name: str, default: Any = None) -> Any:
+    def get(self, name: str, default: T = None) -> str | T:  # type: ignore[assignment]
         """Return the value of a header's first line, or `default` if the header is absent.
 
         Example:

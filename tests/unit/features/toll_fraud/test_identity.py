@@ -26,7 +26,7 @@ from tests.support.features.toll_fraud_agents import (
 
 TO_PREMIUM = f"sip:{PREMIUM}@example.com"
 RELAYING = f'{DEFAULT}@sipherd.on_in_dialog("REFER")\nasync def f(request):\n    request.relay()\n'
-HIDING = DEFAULT.replace("    if for_us:\n", "    request.b2bua()\n    if for_us:\n")
+HIDING = DEFAULT.replace("    if not for_us:", "    request.b2bua()\n    if not for_us:")
 assert HIDING != DEFAULT
 POLICIES = {"default": DEFAULT, "residential": RESIDENTIAL, "relay": RELAYING, "b2bua": HIDING}
 POLICIES["first API"] = (ROOT / "tests/released/policies/routing.py").read_text()
