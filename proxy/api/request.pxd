@@ -57,3 +57,4 @@ cdef AuthorizeAwaitable _make_authorize_awaitable(
     Request request, bytes realm, object www, bint own
 )
 cpdef User authenticated_at_once(Request request, bytes realm, object www, bint own)
+cpdef bint has_identity_headers(Message message) except -1

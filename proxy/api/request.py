@@ -123,12 +123,7 @@ class Request(ProxyRequest, Server):
     @property
     def has_identity(self) -> bool:
         """True if there is a P-Asserted-Identity, P-Preferred-Identity or Remote-Party-ID."""
-        message = self.message
-        return (
-            message.has(P_ASSERTED_IDENTITY)
-            or message.has(P_PREFERRED_IDENTITY)
-            or message.has(REMOTE_PARTY_ID)
-        )
+        return has_identity_headers(self.message)
 
     @property
     def is_registered(self) -> bool:
@@ -595,6 +590,15 @@ class AuthorizeAwaitable:
         if user is not None:
             return known(user)
         return authenticate(request, self.realm, self.www, self.own).__await__()
+
+
+def has_identity_headers(message: Message) -> bool:
+    """Return True if there is a P-Asserted-Identity, P-Preferred-Identity or Remote-Party-ID."""
+    return (
+        message.has(P_ASSERTED_IDENTITY)
+        or message.has(P_PREFERRED_IDENTITY)
+        or message.has(REMOTE_PARTY_ID)
+    )
 
 
 def authenticated_at_once(

@@ -109,6 +109,7 @@ def load_checked_policy(path: Path) -> tuple[RoutingScript, MixedTextChecker]:
     functions = [each for each in tree.body if isinstance(each, ast.AsyncFunctionDef)]
     if not any(each.name == "on_request" and not each.decorator_list for each in functions):
         return load_policy(path), checker
-    tree = ast.fix_missing_locations(_Instrumenter().visit(tree))
+    _Instrumenter().visit(tree)
+    ast.fix_missing_locations(tree)
     code = marshal.dumps(compile(tree, str(path), "exec", dont_inherit=True))
     return run_script(code, path, {CHECKER: checker}), checker

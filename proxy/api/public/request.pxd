@@ -14,7 +14,8 @@ from proxy.api.public.values cimport (
     wrap_uri,
     wrap_user,
 )
-from proxy.api.request cimport Request as InternalRequest, authenticated_at_once
+from proxy.api.request cimport Request as InternalRequest
+from proxy.api.request cimport authenticated_at_once, has_identity_headers
 from proxy.api.slots cimport known
 from proxy.core.relay cimport Relay
 from proxy.core.request cimport Outcome, _default_target
@@ -43,6 +44,7 @@ cdef class Authorization:
 cpdef Request wrap_request(InternalRequest request)
 @cython.locals(awaitable=Authorization)
 cdef Authorization _authorization(InternalRequest request, bytes realm, object www, bint check_user)
+@cython.locals(given=list)
 cdef list _unwrap_targets(object targets)
 @cython.locals(target=InternalTarget)
 cdef list _with_route(InternalRequest request, list targets, object next_hop, object socket)

@@ -32,7 +32,7 @@ from proxy.api.public.values import (
     wrap_user,
 )
 from proxy.api.request import Request as InternalRequest
-from proxy.api.request import authenticated_at_once
+from proxy.api.request import authenticated_at_once, has_identity_headers
 from proxy.core.policy_usage import CheckedAwaitable
 from proxy.core.request import Outcome
 from proxy.core.targets import target_for_request_uri
@@ -219,7 +219,7 @@ class Request(Server):
     @property
     def has_identity(self) -> bool:
         """True if P-Asserted-Identity, P-Preferred-Identity or Remote-Party-ID was received."""
-        return self._request.has_identity
+        return has_identity_headers(self._request.message)
 
     @property
     def transferred_by(self) -> User | None:
@@ -473,7 +473,8 @@ class Request(Server):
             chosen = _with_route(request, chosen, next_hop, socket)
         elif chosen is None and not request.in_dialog and BranchHook in request.worker.features:
             chosen = _with_route(request, None, None, None)
-        if chosen == [] and (request.context is None or not request.context.open_branches):
+        is_empty = chosen is not None and len(chosen) == 0
+        if is_empty and (request.context is None or not request.context.open_branches):
             return wrap_result(request, _fail_without_targets(request))
         outcome = request.relay(chosen, timeout, response_timeout, continue_on_6xx)
         return wrap_result(request, outcome)
@@ -1040,9 +1041,10 @@ async def transfer_call(
 
 
 def _unwrap_targets(targets: Any) -> list[InternalTarget]:
-    if not isinstance(targets, list) and isinstance(targets, (Target, Uri, str, bytes)):
-        targets = [targets]
-    return [unwrap_target(each) for each in targets]
+    if not isinstance(targets, list):
+        targets = [targets] if isinstance(targets, (Target, Uri, str, bytes)) else list(targets)
+    given = targets
+    return [unwrap_target(each) for each in given]
 
 
 def _with_route(

@@ -268,3 +268,34 @@ def test_missing_await_fails_the_request(tmp_path, call):
     kit = kit_for(tmp_path, invite_handler(body), users={}, gateways=CARRIERS)
     assert [each.message.status for each in kit.request("INVITE", BOB)] == [500]
     assert call.partition("(")[0] in logged(kit, "policy failed")[0]["error"]
+
+
+def test_transfer_with_options_also_enters_the_invite_handler(tmp_path):
+    handler = """
+        @sipherd.on_in_dialog("REFER")
+        async def refer(request):
+            await request.transfer(notify="never")
+    """
+    kit = kit_for(tmp_path, REFERENCE, handler, users={"alice": "pw"}, gateways=CARRIERS)
+    _, answer = answered_call(kit, password="pw")
+    sent = lines(refer(kit, answer, NUMBER, password="pw") + kit.advance(0))
+    assert {"202 Accepted", "BYE sip:alice@192.0.2.1:5060", "INVITE sip:+4930123@192.0.2.50"} == {
+        *sent
+    }
+    assert kit.log == []
+
+
+def test_call_after_an_announcement_enters_the_invite_handler(tmp_path):
+    body = """
+        if request.dialog is None:
+            request.redirect_on_hang_up(request.uri)
+            request.relay("sip:credit@192.0.2.9")
+        else:
+            request.relay(request.lookup())
+    """
+    kit = kit_for(tmp_path, invite_handler(body), profiles=[])
+    invite, answer = answered_call(kit)
+    headers = {"From": answer.header("To"), "To": answer.header("From")}
+    headers |= {"Call-ID": answer.header("Call-ID"), "Route": invite.header("Record-Route")}
+    sent = kit.request("BYE", "sip:alice@192.0.2.1:5060", source="192.0.2.9:5060", headers=headers)
+    assert f"INVITE sip:bob@{BOBS_PHONE}" in lines(sent + kit.advance(2))

@@ -313,3 +313,46 @@ def test_start_timer_event_and_password_handlers_get_a_server(tmp_path):
     assert (message.destination, message.body) == (BOBS_PHONE, b"moved")
     assert kit.event("expired", aor="bob@example.com") == []
     assert kit.request("INVITE", BOB, password="pw")[-1].message.status == 404
+
+
+@pytest.mark.parametrize(
+    ("expression", "expected"),
+    [
+        ("(r.headers.get('X-A', 'a'), r.headers.get('X-A'), len(r.headers))", ("a", None, 8)),
+        ("(r.to_name, r.to_tag, r.cseq, r.transport, r.in_dialog)", ("", "", 2, "udp", False)),
+        ("(r.source.port, r.source.transport, r.source == r.source)", (5060, "udp", True)),
+        ("(r.behind_nat, r.is_anonymous, r.certificate_names)", (False, False, ())),
+        ("(r.is_registered, r.is_method_unsupported, r.has_route)", (True, False, False)),
+        ("(r.source_group, r.check_source_address(3).context_info)", (3, "pbx")),
+        ("(r.change_uri(user='7'), r.uri.user, r.original_uri.user)", (None, "7", "bob")),
+        ("(r.change_to(name='Ä'), r.to_name)", (None, "Ä")),
+        ("(r.replace_body('a', 'text/plain'), r.body, r.headers['c'])", (None, b"a", "text/plain")),
+        ("(tuple(r.translate('030')), r.translate('1'))", (("+4930", "city"), None)),
+        ("[r.rate_limit('a', 1, 'TAILDROP') for _ in range(200)][::199]", [True, False]),
+        ("(r.ban('198.51.100.1', 9), r.count('n'))", (True, None)),
+        ("(r.create_dialog('B', timeout=9), r.dialog.call_id)", (True, "kit-2")),
+        ("(r.join_profile('p', 'v'), r.profile_size('p'))", (True, 1)),
+        (
+            "(r.leave_profile('p', 'v'), r.fix_route(), r.peer_supports('INFO'))",
+            (False, False, True),
+        ),
+        ("(await r.sql_execute('INSERT INTO t VALUES (:a)', a='ä')).count", 1),
+        ("(await r.http_post('http://192.0.2.80/', 'a')).status", 204),
+        ("(await r.send_request('MESSAGE', 'sip:carol@example.com')).status", 480),
+        ("(r.has_free_gateway(r.routes('49')), bool(r.routes('1')))", (True, False)),
+        (
+            "[(t.q, t.aor, t.path, t.next_hop, t.supports('BYE')) for t in r.lookup()]",
+            [(1.0, "bob@example.com", None, None, True)],
+        ),
+    ],
+)
+def test_view_returns_the_value_of_its_feature(tmp_path, expression, expected):
+    body = f"r = request\nr.log('seen', value={expression})\nr.reply(404)"
+    options = {"profiles": ["p"], "gateways": CARRIERS, "routes": {"49": ["north"]}}
+    kit = kit_for(tmp_path, invite_handler(body), **options)
+    kit.add_address(3, "192.0.2.1", info="pbx")
+    kit.add_rule("^0(.*)", r"+49\1", attrs="city")
+    kit.database.script("CREATE TABLE t (a)")
+    kit.web.answers["http://192.0.2.80/"] = (204, b"")
+    kit.request("INVITE", BOB)
+    assert logged(kit) == [{"value": expected}]
