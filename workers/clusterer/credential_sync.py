@@ -101,8 +101,9 @@ def _decode(body: bytes) -> CacheDrop:
     except orjson.JSONDecodeError:
         fields = None
     match fields:
-        case [str(user), str(realm), bool(is_removed), int(issued_ms), *_] if (
+        case [str(user), str(realm), bool(is_removed), int(issued_ms), *rest] if (
             0 <= issued_ms < 1_000 << 31 and len(user) + len(realm) <= AOR_BYTES
         ):
-            return CacheDrop(user, realm, is_removed, issued_ms)
+            table = rest[0] if rest and isinstance(rest[0], str) else ""
+            return CacheDrop(user, realm, is_removed, issued_ms, table)
     raise BadFrame("malformed AUTH_DROP frame")

@@ -42,6 +42,8 @@ class InternalMessage(enum.IntEnum):
     SUBSCRIBERS_AT_LIMIT = 30  # names of subscribers that have reached their limit of watched users
     EVENT = 21  # for the history of other nodes (proxy/shm/history.py)
     AUTH_DROP = 24  # cached credentials that other nodes must drop (workers/runtime/user_cache.py)
+    SYNC_LISTS = 40  # apply the latest lists now, and confirm it (workers/runtime/worker_sync.py)
+    SYNC_GATEWAYS = 41  # apply the latest gateways and routes now, and confirm it
     TRACES = 25  # tracing was started or stopped: reread the tracer's shared page
     DIALOG = 5  # a timer is due in the dialog with this key
     PICKUP = PICKUP_MESSAGE  # call pickup: add a branch to a ringing call

@@ -7,16 +7,20 @@ from typing import Final, NamedTuple
 import orjson
 
 from proxy.features.auth.result_cache import ABSENT, UserCache
-from proxy.features.auth.user_queries import subscriber_key
+from proxy.features.auth.user_queries import AliasQuery, UrisQuery, subscriber_key
 from proxy.registrar.domains import normalize_domain
 from proxy.shm.in_parts import iter_batches
+from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.runtime.child import Child
+from workers.runtime.gateways import ROUTING
 from workers.runtime.internal_messages import CLUSTERER, InternalMessage, send_internal
+from workers.runtime.storage_client import storage_mailbox
 from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
-from workers.tables.users import AccessTables, build_query_cache
+from workers.tables.users import ADDRESSES_LIST, DOMAINS_LIST, AccessTables, build_query_cache
 
 SCAN_BATCH: Final = 500
+LIST_IDS: Final = {"domain": DOMAINS_LIST, "address": ADDRESSES_LIST}
 # How long a peer denies a removed user without asking its own copy of the table `subscriber`.
 # Replication can hold a deletion back for a minute (workers/storage/provisioning.py).
 REMOVAL_HOLD_S: Final = 90
@@ -29,6 +33,8 @@ class CacheDrop(NamedTuple):
     realm: str
     is_removed: bool  # the user was deleted, not merely changed
     issued_ms: int
+    # If set, the node reloads this table instead. Older versions clear their credential cache.
+    table: str = ""
 
 
 def subscriber_cache_keys(config: Config, user: str, realm: str) -> list[bytes]:
@@ -62,11 +68,11 @@ def clear_subscriber_cache(child: Child, answers: UserCache) -> None:
         child.heartbeat()
 
 
-def drop_on_peers(child: Child, user: str, realm: str, is_removed: bool) -> bool:
+def drop_on_peers(child: Child, user: str, realm: str, is_removed: bool, table: str = "") -> bool:
     """Tell all peers to drop cached credentials; return False if the clusterer is overloaded."""
     if child.clusterer is None:
         return True
-    body = orjson.dumps(tuple(CacheDrop(user, realm, is_removed, wall_ms())))
+    body = orjson.dumps(tuple(CacheDrop(user, realm, is_removed, wall_ms(), table)))
     return send_internal(child, CLUSTERER, InternalMessage.AUTH_DROP, body)
 
 
@@ -75,17 +81,31 @@ def apply_drop(child: Child, drop: CacheDrop) -> None:
     tables, config = child.tables.access, child.config
     if tables is None:
         return
+    if drop.table:
+        _request_reload(child, drop.table)
+        return
     cache = get_subscriber_cache(child, tables)
     if not drop.user:
         clear_subscriber_cache(child, cache)
         return
     for key in subscriber_cache_keys(config, drop.user, drop.realm):
         cache.invalidate(key)
+    user, domain = drop.user.encode(), normalize_domain(drop.realm.encode())
+    for query in (AliasQuery, UrisQuery):  # the name may be an alias, or have rows in `uri`
+        cache.invalidate(query(user, domain).key)
     if drop.is_removed and "subscriber" in config.cluster.provisioned:
         # This node's database has the row until the deletion is replicated, which clears these
         # entries again. Without them the user could register here in the meantime.
-        domain = normalize_domain(drop.realm.encode())
-        user, realm = drop.user.encode(), config.auth.realm.encode() or domain
+        realm = config.auth.realm.encode() or domain
         for full_name in (b"", user + b"@" + domain):
             key = subscriber_key(user, realm, domain, full_name)
             cache.store_result(key, ABSENT, b"", drop.issued_ms // 1_000 + REMOVAL_HOLD_S)
+
+
+def _request_reload(child: Child, table: str) -> None:
+    """Start reloading a table that another node has written, in case the database is shared."""
+    if table in LIST_IDS:
+        worker = child.tables.shards.owner(0)  # any active worker will do
+        send_internal(child, worker, InternalMessage.RELOAD_LIST, bytes((LIST_IDS[table],)))
+    elif any(each.table == ROUTING for each in child.config.gateways.values()):
+        storage_mailbox(child).put(encode_storage_query(StorageQuery(QueryKind.GATEWAYS, 0, 0, [])))

@@ -30,6 +30,7 @@ from proxy.storage.queries import QueryKind, QueryStatus
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage, send_internal
+from workers.runtime.worker_sync import confirm_sync
 from workers.settings.phones import AuthSettings
 from workers.settings.routing_rules import build_auth_rules
 from workers.tables.users import (
@@ -79,6 +80,7 @@ class DatabaseLists:
         self.being_applied: set[int] = set()
         self.load_count = 0  # number of list loads by this worker
         self.published: dict[int, int] = {}  # per list: the last load that was published
+        self.publishing = 0  # number of loads that are not yet published
 
     def tick(self) -> None:
         """Query the lists that are due and apply newly published ones; called once a second."""
@@ -144,6 +146,24 @@ class DatabaseLists:
             if is_new and number not in self.being_applied:
                 self._run_in_steps(self._apply_list(number))
 
+    def on_sync(self, reply_address: bytes) -> None:
+        """Confirm once all earlier queries have their results and the latest lists are applied.
+
+        The storage process sends results in order, so a query for no user marks that point.
+        """
+
+        def on_result(_result: Any) -> None:
+            StepwiseTask(self.worker, self._sync(reply_address)).on_timer(0, self.worker.now)
+
+        self.ask(QueryKind.SUBSCRIBER, [b"", b""], ListQuery(on_result))
+
+    def _sync(self, reply_address: bytes) -> Iterator[None]:
+        self.refresh()
+        while self.publishing or self.being_applied:
+            yield
+            self.refresh()
+        confirm_sync(self.child, reply_address)
+
     def _run_in_steps(self, steps: Iterator[None]) -> None:
         """Run a long task in timed steps while serving, or to completion before that."""
         if self.is_serving:
@@ -183,9 +203,11 @@ class DatabaseLists:
         """Publish a list to all workers, in steps, unless a newer load was published first."""
         reading = self.load_count = self.load_count + 1
         data = [len(rows).to_bytes(4, "little")]
+        self.publishing += 1
         for place in range(0, len(rows), ROWS_PER_STEP):
             data.append(pack_row_chunk(rows[place : place + ROWS_PER_STEP]))
             yield
+        self.publishing -= 1
         if reading < self.published.get(number, 0):
             return
         self.published[number] = reading
@@ -294,6 +316,7 @@ def setup_database_access(
         UserLookup
     ].on_worker_notification
     worker.internal_messages[int(InternalMessage.RELOAD_LIST)] = lambda data: lists.load(data[0])
+    worker.internal_messages[int(InternalMessage.SYNC_LISTS)] = lists.on_sync
     lists.refresh()
     return lists
 

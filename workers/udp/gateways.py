@@ -17,6 +17,7 @@ from workers.runtime.gateways import (
 )
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.media_relays import RELAYS_KEY, build_media_relay_sets
+from workers.runtime.worker_sync import confirm_sync
 from workers.settings.sections import Config
 from workers.udp.media import MediaRelayUpdater
 
@@ -37,6 +38,7 @@ class GatewayUpdater:
         self._addresses = GatewayAddresses(worker)
         worker.internal_messages[int(InternalMessage.PROBE)] = GatewayProber(worker).start_probe
         worker.internal_messages[int(InternalMessage.REGISTER)] = self._register
+        worker.internal_messages[int(InternalMessage.SYNC_GATEWAYS)] = self._on_sync
         self.tick()
 
     @property
@@ -71,6 +73,11 @@ class GatewayUpdater:
                     build_media_relay_sets(config.media, self._source.table_data),
                     config.media.music,
                 )
+
+    def _on_sync(self, reply_address: bytes) -> None:
+        """Apply the latest gateways now and confirm it."""
+        self.refresh()
+        confirm_sync(self._child, reply_address)
 
     def _register(self, data: bytes) -> None:
         """Start an outbound registration with a carrier, as requested by the timekeeper."""

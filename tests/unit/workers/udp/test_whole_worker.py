@@ -216,7 +216,7 @@ def test_worker_has_handler_for_every_internal_message(office):
     heard = office.worker.worker.internal_messages
     to_others = {"CLUSTER_COMMAND", "ROWS", "EVENT", "AUTH_DROP"}
     # it has neither a database nor connections
-    by_databases = {"DURABLE", "CREDENTIALS", "RELOAD_LIST"}
+    by_databases = {"DURABLE", "CREDENTIALS", "RELOAD_LIST", "SYNC_LISTS"}
     unheard = {each.name for each in InternalMessage if each not in heard}
     assert unheard == to_others | by_databases | {"UNSENT", "HTTP_RESULT"}
 

@@ -1,0 +1,46 @@
+"""Lets a process wait until all workers use the latest database lists or gateways.
+
+Workers check for new tables only once a second. A sync message makes them check at once. Its
+payload is the address of a Unix datagram socket, to which each worker sends its slot number when it
+is done.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from contextlib import suppress
+from typing import Final
+
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import InternalMessage, send_internal
+
+SYNC_TIMEOUT_S: Final = 5.0
+RESEND_S: Final = 0.25  # a full inbox or socket drops messages
+
+
+def sync_workers(child: Child, message: InternalMessage) -> None:
+    """Send SYNC_LISTS or SYNC_GATEWAYS to all workers and wait for their confirmations.
+
+    A timeout is not an error: a worker that is being replaced loads the tables when it starts, and
+    one of an older version has checked for new tables by then.
+    """
+    waiting = set(child.tables.places.active_slots())
+    deadline = time.monotonic() + SYNC_TIMEOUT_S
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
+        receiver.bind("")  # the kernel assigns an abstract address
+        receiver.settimeout(RESEND_S)
+        while waiting and time.monotonic() < deadline:
+            for slot in waiting:
+                send_internal(child, slot, message, receiver.getsockname())
+            with suppress(TimeoutError):
+                while waiting:
+                    waiting.discard(int.from_bytes(receiver.recv(2), "little"))
+            waiting &= set(child.tables.places.active_slots())
+
+
+def confirm_sync(child: Child, address: bytes) -> None:
+    """Send a worker's confirmation of a sync message, without blocking."""
+    kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
+    with suppress(OSError), socket.socket(socket.AF_UNIX, kind) as sender:
+        sender.sendto(child.index.to_bytes(2, "little"), address)
