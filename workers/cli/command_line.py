@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 Work = TypeVar("Work", bound=Callable[..., int | None])
 EXIT_USAGE: Final = 2  # same exit status as argparse
+MAX_SINGLE_DROPS: Final = 20  # an import of more users clears the whole credential cache
 COLUMNS: Final = 78  # help width; querying the terminal needs a module that is slow to import
 GROUPS: Final = {"table": "Inspect shared table files.", "db": "Manage databases and users."}
 
@@ -344,7 +345,7 @@ def db_add_user(user: str, config: Path) -> None:
     from workers.storage import subscribers
 
     settings = _load(config)
-    name, domain = subscribers.parse_user(user, _own_domains(settings))
+    name, domain = subscribers.parse_user(user, subscribers.own_domains(settings))
     password = _read_password()
     realm = settings.auth.realm or domain
     _first_sql_url(settings)
@@ -365,7 +366,7 @@ def db_remove_user(user: str, config: Path) -> None:
     from workers.storage import subscribers
 
     settings = _load(config)
-    name, domain = subscribers.parse_user(user, _own_domains(settings))
+    name, domain = subscribers.parse_user(user, subscribers.own_domains(settings))
     _first_sql_url(settings)
     is_found = False
     try:
@@ -387,6 +388,56 @@ def db_users(config: Path) -> None:
 
     for user in subscribers.list_subscribers(_first_sql_url(_load(config))):
         print(user)
+
+
+@command(
+    "db import",
+    argument("file", help="a CSV file, or - for standard input"),
+    argument("--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"),
+    CONFIG,
+)
+def db_import(file: str, encoding: str | None, config: Path) -> None:
+    """Add users and change passwords from a CSV file.
+
+    The columns are username, domain, and password or ha1. If any row is invalid, nothing changes.
+    """
+    from workers.provisioning.user_csv import UserImport
+    from workers.storage.subscribers import WriteOutcome
+
+    settings = _load(config)
+    _first_sql_url(settings)
+    data = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
+    try:
+        users = UserImport(data, encoding, settings)
+    except SipherdError as error:
+        raise SipherdError(f"nothing was imported from {file}:\n{error}") from None
+    for warning in users.warnings():
+        print(f"sipherd: warning: {warning}.", file=sys.stderr)
+    written: set[tuple[str, str]] = set()
+    try:
+        for url in settings.storage.sql_urls:
+            database = f"database {settings.storage.urls.index(url)}"
+            try:
+                outcomes = users.write(url)
+            except SipherdError as error:
+                raise SipherdError(f"nothing was imported into {database}: {error}") from None
+            written.update(user for user in outcomes if outcomes[user] != WriteOutcome.UNCHANGED)
+            results = list(outcomes.values())
+            counts = (f"{results.count(each)} {each.value}" for each in WriteOutcome)
+            print(f"{database}: {', '.join(counts)}.")
+    finally:  # even if a later database is unreachable
+        drops = [{"user": name, "realm": domain} for name, domain in written]
+        for params in drops if len(drops) <= MAX_SINGLE_DROPS else [{}]:
+            _notify_server(config, "auth_drop", params)
+
+
+@command("db export", CONFIG)
+def db_export(config: Path) -> None:
+    """Write the users and their password hashes to standard output as CSV."""
+    from workers.provisioning.user_csv import export_users
+
+    settings = _load(config)
+    print(export_users(_first_sql_url(settings), settings), end="")
 
 
 def _load(config: Path) -> Config:
@@ -419,11 +470,6 @@ def _prompt_password_twice() -> str:
         if password and getpass("Repeat password: ") == password:
             return password
         print("The passwords were empty or did not match.", file=sys.stderr)
-
-
-def _own_domains(settings: Config) -> tuple[str, ...]:
-    """Return the local domains; the first is the default for users given without a domain."""
-    return settings.node.domains or (settings.listen.udp[0].host,)
 
 
 def _notify_server(config: Path, method: str, params: dict[str, str]) -> None:

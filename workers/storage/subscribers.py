@@ -1,13 +1,29 @@
-"""`sipherd db add-user`, `remove-user` and `list_subscribers`, which manage the `subscriber` table.
+"""Reads and writes the `subscriber` table for `sipherd db` and the provisioning API.
 
 Only hashes are stored, unless the server needs the plaintext password (`calculate_ha1`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import enum
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, and_, delete, insert, inspect, select, update
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    Executable,
+    RowMapping,
+    and_,
+    bindparam,
+    delete,
+    insert,
+    inspect,
+    select,
+    update,
+)
+from sqlalchemy.dialects import mysql
 
 from proxy.errors import SipherdError
 from proxy.limits.bounds import AOR_BYTES, PASSWORD_BYTES
@@ -15,10 +31,49 @@ from proxy.registrar.domains import Domains, normalize_domain
 from proxy.sip.digest import compute_all_ha1s, compute_ha1
 from proxy.storage import schema
 from proxy.storage.queries import column_to_field
-from workers.storage.query_handlers import domain_condition
+from workers.settings.sections import Config
+from workers.storage.query_handlers import SELECT_SUBSCRIBERS, domain_condition
+from workers.storage.row_writer import chunked, dialect_family
 from workers.storage.setup import with_database
 
+HASH_LENGTHS: Final = {"ha1": 32, "ha1_sha256": 64, "ha1_sha512t256": 64, "ha1b": 32}  # hex digits
+MAX_NAME_CHARS: Final = 64  # the width of the columns `username` and `domain`
+BULK_ROWS: Final = 2_000  # per statement
+
 _user = schema.subscriber.c
+
+
+class UserWrite(NamedTuple):
+    """A user and its new credentials, by column.
+
+    If the given columns already have these values, the row is left alone. Otherwise the other
+    credential columns are cleared.
+    """
+
+    name: str
+    domain: str
+    credentials: dict[str, str]
+
+
+class WriteOutcome(enum.Enum):
+    """What writing a user did to the table."""
+
+    ADDED = "added"
+    CHANGED = "changed"
+    UNCHANGED = "unchanged"
+
+
+class UserRejected(SipherdError):
+    """The user at `index` of a write cannot be stored because of its `field`."""
+
+    def __init__(self, index: int, field: str, reason: str) -> None:
+        super().__init__(reason)
+        self.index, self.field = index, field
+
+
+def own_domains(config: Config) -> tuple[str, ...]:
+    """Return the local domains; the first is the default for users given without a domain."""
+    return config.node.domains or (config.listen.udp[0].host,)
 
 
 def parse_user(user: str, domains: Sequence[str]) -> tuple[str, str]:
@@ -26,13 +81,10 @@ def parse_user(user: str, domains: Sequence[str]) -> tuple[str, str]:
 
     A bare USER, or a user at this server's own address, belongs to the first domain.
     """
-    ours = Domains([domain.encode() for domain in domains])
     name, at, domain = user.removeprefix("sip:").rpartition("@")
     if not at:
         name, domain = domain, domains[0]
-    domain = (
-        ours.local_domain_of(domain.lower().encode()) or normalize_domain(domain.encode())
-    ).decode()
+    domain = _canonical_domain(domain, tuple(domains))
     if not name or not domain or len(user.encode()) > AOR_BYTES:
         raise SipherdError(f'"{user}" is not a valid user: write alice@example.com')
     if any(character in name + domain for character in '"\\ ') or not (name + domain).isprintable():
@@ -42,6 +94,13 @@ def parse_user(user: str, domains: Sequence[str]) -> tuple[str, str]:
     return name, domain
 
 
+@lru_cache(maxsize=1_024)
+def _canonical_domain(domain: str, domains: tuple[str, ...]) -> str:
+    ours = Domains([each.encode() for each in domains])
+    local_domain = ours.local_domain_of(domain.lower().encode())
+    return (local_domain or normalize_domain(domain.encode())).decode()
+
+
 def add_user(
     url: str, name: str, domain: str, realm: str, password: str, store_plaintext: bool = False
 ) -> str:
@@ -49,27 +108,12 @@ def add_user(
 
     With `store_plaintext`, the plaintext password is stored too.
     """
-    secret = password.encode()
-    if not 0 < len(secret) <= PASSWORD_BYTES:
-        raise SipherdError(f"a password must have 1 to {PASSWORD_BYTES} bytes")
-    hashes = _credential_columns(name, domain, realm, secret)
-    if store_plaintext:
-        hashes["password"] = password
+    user = with_password(name, domain, realm, password, store_plaintext)
 
     def work(connection: Connection) -> list[str]:
-        columns = {each["name"] for each in inspect(connection).get_columns("subscriber")}
-        for missing in hashes.keys() - columns:  # other schema versions lack some of these columns
-            del hashes[missing]
-        if other := _conflicting_username(connection, name, domain):
-            raise SipherdError(
-                f"the database cannot distinguish {name}@{domain} from {other}@{domain}"
-            )
-        chosen = _user_condition(name, domain)
-        if connection.execute(update(schema.subscriber).where(chosen).values(hashes)).rowcount:
-            return [f"{name}@{domain} has a new password"]
-        row = {"username": name, "domain": domain, **hashes}
-        connection.execute(insert(schema.subscriber).values(row))
-        return [f"{name}@{domain} added"]
+        if write_users(connection, [user], store_plaintext) == [WriteOutcome.ADDED]:
+            return [f"{name}@{domain} added"]
+        return [f"{name}@{domain} has a new password"]
 
     return with_database(url, work)[0]
 
@@ -78,21 +122,168 @@ def remove_user(url: str, name: str, domain: str) -> bool:
     """Delete a user with its `dbaliases` and `uri` rows. Return False if there is none."""
 
     def work(connection: Connection) -> list[str]:
-        if _conflicting_username(connection, name, domain):
-            return []
-        if not connection.execute(
-            delete(schema.subscriber).where(_user_condition(name, domain))
-        ).rowcount:
-            return []
-        have = set(inspect(connection).get_table_names())
-        for table in (schema.dbaliases, schema.uri):
-            if table.name in have:
-                columns = table.c
-                others = and_(columns.username == name, domain_condition(columns.domain, domain))
-                connection.execute(delete(table).where(others))
-        return [name]
+        return [] if delete_user(connection, name, domain) is None else [name]
 
     return len(with_database(url, work)) > 0
+
+
+def with_password(
+    name: str, domain: str, realm: str, password: str, store_plaintext: bool
+) -> UserWrite:
+    """Return the write that sets a user's password. Raise SipherdError if it is unsuitable."""
+    secret = password.encode()
+    if not 0 < len(secret) <= PASSWORD_BYTES:
+        raise SipherdError(f"a password must have 1 to {PASSWORD_BYTES} bytes")
+    credentials = _credential_columns(name, domain, realm, secret)
+    if store_plaintext:
+        credentials["password"] = password
+    return UserWrite(name, domain, credentials)
+
+
+def find_user(connection: Connection, name: str, domain: str) -> RowMapping | None:
+    """Return a user's row, or None. The name is case-sensitive even if the database is not."""
+    rows = connection.execute(SELECT_SUBSCRIBERS.where(_user_condition(name, domain))).mappings()
+    return next((row for row in rows.all() if _text(row["username"]) == name), None)
+
+
+def delete_user(connection: Connection, name: str, domain: str) -> list[tuple[str, str]] | None:
+    """Delete a user with its `dbaliases` and `uri` rows.
+
+    Return the names and domains of the deleted aliases, or None if the user does not exist.
+    """
+    if _conflicting_username(connection, name, domain):
+        return None
+    removal = delete(schema.subscriber).where(_user_condition(name, domain))
+    if not connection.execute(removal).rowcount:
+        return None
+    aliases = []
+    have = set(inspect(connection).get_table_names())
+    for table in (schema.dbaliases, schema.uri):
+        if table.name in have:
+            columns = table.c
+            others = and_(columns.username == name, domain_condition(columns.domain, domain))
+            if table is schema.dbaliases:
+                query = select(columns.alias_username, columns.alias_domain).where(others)
+                aliases = [(_text(user), _text(host)) for user, host in connection.execute(query)]
+            connection.execute(delete(table).where(others))
+    return aliases
+
+
+def write_users(
+    connection: Connection,
+    users: Sequence[UserWrite],
+    needs_plaintext: bool,
+    on_progress: Callable[[int, int], None] | None = None,
+) -> list[WriteOutcome]:
+    """Add distinct users or change their credentials, and return the outcome for each.
+
+    `needs_plaintext` is `[auth] calculate_ha1`. `on_progress` receives the number of rows written
+    and their total. Raises UserRejected before anything is written.
+    """
+    planner = _WritePlanner(connection, users, needs_plaintext)
+    outcomes = [planner.plan(index, user) for index, user in enumerate(users)]
+    done, total = 0, len(planner.inserts) + len(planner.updates)
+    for statement, rows in planner.statements():
+        for chunk in chunked(rows, BULK_ROWS):
+            connection.execute(statement, chunk)
+            done += len(chunk)
+            if on_progress is not None:
+                on_progress(done, total)
+    return outcomes
+
+
+class _WritePlanner:
+    """Compares users with their stored rows, and collects the rows to insert and to update."""
+
+    def __init__(
+        self, connection: Connection, users: Sequence[UserWrite], needs_plaintext: bool
+    ) -> None:
+        self._connection, self._needs_plaintext = connection, needs_plaintext
+        types = {
+            each["name"]: each["type"] for each in inspect(connection).get_columns("subscriber")
+        }
+        # Other schema versions lack some of the credential columns.
+        self._blank = {name: "" for name in ("password", *HASH_LENGTHS) if name in types}
+        is_unlimited = connection.dialect.name == "sqlite"
+        self._password_width = None if is_unlimited else getattr(types["password"], "length", None)
+        self._is_single = len(users) == 1
+        self._stored: dict[tuple[str, str], list[RowMapping]] = {}
+        query = select(_user.id, _user.username, _user.domain, *(_user[n] for n in self._blank))
+        query = query.where(_user.username.in_(bindparam("names", expanding=True)))
+        for names in chunked(sorted({user.name for user in users}), BULK_ROWS):
+            for row in connection.execute(query, {"names": names}).mappings():
+                key = _text(row["username"]), _normalized(row["domain"])
+                self._stored.setdefault(key, []).append(row)
+        self._folded = {(name.casefold(), domain) for name, domain in self._stored}
+        self.inserts: list[dict[str, Any]] = []
+        self.updates: list[dict[str, Any]] = []
+
+    def plan(self, index: int, user: UserWrite) -> WriteOutcome:
+        """Add the rows to write for one user."""
+        rows = self._stored.get((user.name, user.domain), [])
+        given = {name: value for name, value in user.credentials.items() if name in self._blank}
+        if user.credentials and not given:
+            raise UserRejected(index, "ha1", "the table has no column for these hashes")
+        if rows and all(row[name] == value for row in rows for name, value in given.items()):
+            return WriteOutcome.UNCHANGED
+        self._check_credentials(index, given)
+        for row in rows:
+            identity = {"id": row["id"], "username": row["username"], "domain": row["domain"]}
+            self.updates.append(identity | self._blank | given)
+        if rows:
+            return WriteOutcome.CHANGED
+        self._check_new_name(index, user)
+        self.inserts.append({"username": user.name, "domain": user.domain, **self._blank, **given})
+        return WriteOutcome.ADDED
+
+    def statements(self) -> list[tuple[Executable, list[dict[str, Any]]]]:
+        """Return the statements, each with the rows to run it for."""
+        additions = insert(schema.subscriber), self.inserts
+        if len(self.updates) > 1 and dialect_family(self._connection.dialect) == "mysql":
+            # Its driver sends many INSERTs as one statement, but each UPDATE as a round trip.
+            upsert = mysql.insert(schema.subscriber)
+            values = {name: upsert.inserted[name] for name in self._blank}
+            return [(upsert.on_duplicate_key_update(values), self.updates), additions]
+        change = update(schema.subscriber).where(_user.id == bindparam("row_id"))
+        rows = [{"row_id": row["id"], **{n: row[n] for n in self._blank}} for row in self.updates]
+        return [(change, rows), additions]
+
+    def _check_credentials(self, index: int, given: dict[str, str]) -> None:
+        password, width = given.get("password", ""), self._password_width
+        if not given:
+            raise UserRejected(index, "password", "a new user needs a password or ha1")
+        if self._needs_plaintext and not password and any(given.values()):
+            raise UserRejected(index, "password", "[auth] calculate_ha1 needs the password itself")
+        if width and len(password) > width:
+            reason = f"the column password holds at most {width} characters"
+            raise UserRejected(index, "password", reason)
+        if password.endswith(" ") and dialect_family(self._connection.dialect) == "mysql":
+            raise UserRejected(index, "password", "the column password drops trailing spaces")
+
+    def _check_new_name(self, index: int, user: UserWrite) -> None:
+        """Reject a name that the database confuses with an existing one.
+
+        In bulk, only names that differ in letter case are queried; the unique index catches others.
+        """
+        name, domain = user.name, user.domain
+        if not self._is_single and (name.casefold(), domain) not in self._folded:
+            return
+        if other := _conflicting_username(self._connection, name, domain):
+            reason = f"the database cannot distinguish {name}@{domain} from {other}@{domain}"
+            raise UserRejected(index, "id", reason)
+
+
+def _text(value: Any) -> str:
+    """Return a column as text, which a binary column is not."""
+    return (
+        value
+        if isinstance(value, str)
+        else (column_to_field(value) or b"").decode("utf-8", "replace")
+    )
+
+
+def _normalized(domain: Any) -> str:
+    return normalize_domain(_text(domain).encode()).decode()
 
 
 def list_subscribers(url: str) -> list[str]:

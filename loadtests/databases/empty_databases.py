@@ -1,0 +1,35 @@
+"""Temporary databases of any supported kind, for load tests that compare the kinds."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from loadtests.databases.mariadb import MariaDb
+from loadtests.databases.postgresql import PostgreSql
+from workers.storage.setup import create_tables
+
+SERVERS: Final = {"mariadb": MariaDb, "postgresql": PostgreSql}
+
+
+@contextmanager
+def empty_databases(kind: str, folder: Path) -> Iterator[Callable[[str], str]]:
+    """Yield a function that creates a database with empty tables and returns its URL."""
+
+    def create_file(name: str) -> str:
+        create_tables(url := f"sqlite:///{folder}/{name}.db")
+        return url
+
+    if kind == "sqlite":
+        yield create_file
+        return
+    with tempfile.TemporaryDirectory(prefix="sipherd-sql-") as data:
+        server = SERVERS[kind](Path(data))
+        try:
+            server.start()
+            yield server.prepared
+        finally:
+            server.stop()

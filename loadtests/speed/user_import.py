@@ -1,0 +1,54 @@
+"""Measure `sipherd db import` and `sipherd db export`.
+
+    python -m loadtests.speed.user_import [--users 100000] [--databases sqlite]
+
+Each database gets new users, then new passwords for all of them, and then its own export. Times
+include the start of the command. The exit status is 1 if importing the export changes anything.
+"""
+
+from __future__ import annotations
+
+import argparse
+import resource
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from loadtests.databases.empty_databases import empty_databases
+from loadtests.results.command import Report, measure, options
+
+
+def timed(config: Path, *words: str) -> tuple[Report, str]:
+    """Run `sipherd db`; return its elapsed and CPU time, without the database's, and its output."""
+    before, started = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
+    command = [sys.executable, "-m", "workers", "db", *words, "-c", str(config)]
+    output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
+    elapsed, after = time.monotonic() - started, resource.getrusage(resource.RUSAGE_CHILDREN)
+    cpu = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+    return {"elapsed_s": round(elapsed, 1), "cpu_s": round(cpu, 1)}, output
+
+
+def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+    """Time the commands on each kind of database."""
+    report: Report = {"users": args.users}
+    config, file, is_unchanged = folder / "sipherd.toml", folder / "users.csv", True
+    for kind in args.databases.split(","):
+        times = report[kind] = {}
+        with empty_databases(kind, folder) as create:
+            url = create("users")
+            config.write_text(f'[node]\ndomains = ["example.com"]\n[storage]\nurls = ["{url}"]\n')
+            for step in ("add", "change"):
+                rows = (f"user{n},example.com,{step}-{n}\n" for n in range(args.users))
+                file.write_text("username,domain,password\n" + "".join(rows))
+                times[step], _ = timed(config, "import", str(file))
+            times["export"], exported = timed(config, "export")
+            file.write_text(exported)
+            times["unchanged"], summary = timed(config, "import", str(file))
+            is_unchanged &= f"0 added, 0 changed, {args.users} unchanged" in summary
+    return report, is_unchanged
+
+
+if __name__ == "__main__":
+    parser = options(__doc__, users=100_000, databases="sqlite,mariadb,postgresql")
+    sys.exit(measure(run, parser.parse_args()))

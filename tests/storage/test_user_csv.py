@@ -1,0 +1,225 @@
+"""`sipherd db import` and `sipherd db export`."""
+
+from __future__ import annotations
+
+import csv
+import hashlib
+import io
+import re
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from loadtests.phones.credentials import Credentials
+from loadtests.phones.phone import Phone
+from proxy.errors import SipherdError
+from tests.storage.conftest import only_on
+from workers.cli.command_line import run_command
+from workers.provisioning.spreadsheet import Sheet, write_csv
+
+HEADER = "username,domain,password\n"
+PLAIN = f"{HEADER}alice,example.com,pä ss\n007,example.com,0123\n"
+USERS = "SELECT username, domain, password, ha1, ha1_sha256, ha1b FROM subscriber ORDER BY 1, 2"
+on_sqlite = only_on("sqlite")
+
+
+def md5(user: str, password: str) -> str:
+    return hashlib.md5(f"{user}:example.com:{password}".encode()).hexdigest()
+
+
+class Commands:
+    """Runs the two commands in this process."""
+
+    def __init__(self, folder: Path, url: str, capsys: pytest.CaptureFixture[str]) -> None:
+        self.config, self.file, self.capsys = folder / "s.toml", folder / "users.csv", capsys
+        self.config.write_text(f'[node]\ndomains = ["example.com"]\n[storage]\nurls = ["{url}"]\n')
+
+    def load(self, content: str | bytes, *options: str) -> tuple[str, str]:
+        self.file.write_bytes(content.encode() if isinstance(content, str) else content)
+        assert not run_command(["db", "import", str(self.file), *options, "-c", str(self.config)])
+        return tuple(self.capsys.readouterr())
+
+    def export(self) -> str:
+        assert not run_command(["db", "export", "-c", str(self.config)])
+        return self.capsys.readouterr().out
+
+
+@pytest.fixture
+def db(tmp_path, url, capsys) -> Commands:
+    return Commands(tmp_path, url, capsys)
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    "content",
+    [
+        PLAIN,
+        PLAIN.replace(",", ";").replace("\n", "\r\n").encode("utf-8-sig"),
+        PLAIN.replace(",", "\t").encode("utf-16"),
+        PLAIN.replace("\n", "\r").rstrip(),
+        PLAIN.replace(",", ", "),
+        "sep=;\n" + PLAIN.replace(",", ";"),
+        'Customers,,\n"As of May, with username",,\n,,\n' + PLAIN.replace("\n0", "\n\n,,\n0"),
+        PLAIN.replace(HEADER, " User Name ,DOMAIN,Password\n").replace("example", "Example"),
+        PLAIN.replace("\n", ",\n"),
+        PLAIN.replace("\n0", f"\n# second file\n\ufeff{HEADER}0") + "007,example.com,0123\n",
+        'password,username\npä ss,alice@example.com\n="0123",="007"\n',
+        f"username,domain,password,ha1\nalice,example.com,,{md5('alice', 'pä ss').upper()}\n"
+        f"007,example.com,0123,{md5('007', 'outdated')}\n",
+    ],
+)
+def test_spreadsheet_variants_give_the_same_users(db, rows, content):
+    assert db.load(content) == ("database 0: 2 added, 0 changed, 0 unchanged.\n", "")
+    found = [(row["username"], row["domain"], row["password"], row["ha1"]) for row in rows(USERS)]
+    assert found == [
+        ("007", "example.com", "", md5("007", "0123")),
+        ("alice", "example.com", "", md5("alice", "pä ss")),
+    ]
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [
+        (",example.com,secret", "username is empty"),
+        ("bob,example.com,", "password is empty"),
+        ("bob,example.com", "password is empty"),
+        ("bob,example.com,secret,rest", "more cells than the header"),
+        ("bob,my secret,example.com", "domain is not a host name"),
+        ("bob@example.net,example.com,secret", "another domain"),
+        ("my secret,example.com,bob", "contains a space"),
+        (f"{'b' * 65},example.com,secret", "too long"),
+        ("4.93012E+11,example.com,secret", "rounded"),
+        ('bob,example.com,"secret\ncarol,example.com,x', "quotation marks"),
+        ('bob,example.com,"secret\ncarol,example.com,x"', "line break"),
+        ("alice,example.com,secret", "line 2 has the same user"),
+    ],
+)
+def test_bad_row_is_reported_with_its_line_and_nothing_is_imported(db, rows, row, message):
+    with pytest.raises(SipherdError, match=f"line 4: .*{message}") as raised:
+        db.load(f"{PLAIN}{row}\n")
+    assert "secret" not in str(raised.value)
+    assert rows(USERS) == []
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (b"", "no header"),
+        (b"alice,example.com,secret\n", "no header"),
+        (b"username,domain\nalice,example.com\n", "no column password or ha1"),
+        (b"username,password,Password\n", "column password occurs twice"),
+        (b"username,ha1\nalice,1234\n", "line 2: ha1 must have 32"),
+        (b"PK\x03\x04", "workbook"),
+        (b"username,password\nalice,\x81\n", "line 2 has invalid characters"),
+    ],
+)
+def test_unusable_file_is_rejected(db, content, message):
+    with pytest.raises(SipherdError, match=message):
+        db.load(content)
+
+
+@on_sqlite
+def test_assumptions_and_unserved_domains_are_reported(db, engine, rows):
+    with engine.begin() as connection:
+        columns = "domain (domain, accept_subdomain)"
+        connection.exec_driver_sql(f"INSERT INTO {columns} VALUES ('example.net', 1)")
+    content = "username;domain;password;Notes\na;;ä\nb;x.example.net;b \nc;exmaple.com;c\n"
+    warnings = db.load(content.encode("cp1252"))[1].splitlines()
+    expected = ["Windows-1252", "'Notes'", "line 2: the domain is", "line 3: the pass", "exmaple"]
+    assert [text for text, line in zip(expected, warnings, strict=True) if text not in line] == []
+    assert rows(USERS)[0]["ha1"] == md5("a", "ä")
+    db.load(f"{HEADER}a,example.com,ж".encode("cp1251"), "--encoding=cp1251")
+    assert rows(USERS)[0]["ha1"] == md5("a", "ж")
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("row", "warning"),
+    [
+        ("", "no users"),
+        ("alice,example.com,pa\u0308ss", "line 2: the password has combining accents"),
+        ("<b>alice</b>,example.com,x", "line 2: the username contains <"),
+    ],
+)
+def test_suspicious_file_is_imported_with_a_warning(db, row, warning):
+    assert warning in db.load(HEADER + row)[1]
+
+
+def test_database_error_in_a_late_row_rolls_everything_back(db, engine, rows):
+    db.load(PLAIN)
+    before = rows(USERS)
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE UNIQUE INDEX one_hash ON subscriber (ha1)")
+    users = "".join(f"user{number},{number:032}\n" for number in range(1, 1_200))
+    with pytest.raises(SipherdError):
+        db.load(f"username,ha1\nalice,{'a' * 32}\n{users}last,{1:032}\n")
+    assert rows(USERS) == before
+
+
+def test_export_imports_again_unchanged(db, engine, rows):
+    db.load(f"{PLAIN}+4930123,example.com,x\n=1+1,example.com,x\n''-1,example.com,x\n")
+    assert "2 changed" in db.load(PLAIN.replace("0123", "new").replace("ss\n", "sse\n"))[0]
+    with engine.begin() as connection:
+        connection.exec_driver_sql("INSERT INTO subscriber (username, domain) VALUES ('off', 'x')")
+    before, exported = rows(USERS), db.export()
+    cells = [cell for row in csv.reader(io.StringIO(exported)) for cell in row]
+    assert {"'+4930123", "'=1+1", "''-1"} < {*cells}
+    assert not [cell for cell in cells if cell.startswith(("=", "+", "-", "@"))]
+    assert "0 added, 0 changed, 6 unchanged" in db.load(exported)[0]
+    with engine.begin() as connection:
+        connection.exec_driver_sql("DELETE FROM subscriber")
+    db.load(exported)
+    assert (rows(USERS), db.export()) == (before, exported)
+
+
+@only_on("mariadb")
+def test_plaintext_passwords_are_exported_and_must_fit_their_column(db):
+    db.config.write_text(db.config.read_text() + "[auth]\ncalculate_ha1 = true\n")
+    db.load(f"{HEADER}alice,example.com,=cmd|x\n")
+    assert db.export() == f"{HEADER}alice,example.com,'=cmd|x\n"
+    assert "1 unchanged" in db.load(db.export())[0]
+    for content, message in [
+        (f"{HEADER}bob,example.com,{'x' * 26}\n", "25 characters"),
+        (f"username,ha1\nbob,{'0' * 32}\n", "calculate_ha1"),
+        (f"{PLAIN}ALICE,example.com,x\n", "line 4: .*ALICE"),
+    ]:
+        with pytest.raises(SipherdError, match=message):
+            db.load(content)
+
+
+@given(st.text("'=+-@ ;,\t\"a", max_size=8))
+def test_written_cell_is_no_formula_and_reads_back(cell):
+    file = io.StringIO()
+    write_csv(file, [["username", "password"], ["x", cell]])
+    assert not re.search(r'[;\t]"? *[=+\-@]|^x,"? *[=+\-@\t]', file.getvalue(), re.MULTILINE)
+    (record,) = Sheet(file.getvalue().encode(), ("username", "password")).records()
+    assert record.cells["password"] == cell
+
+
+@on_sqlite
+def test_progress_is_shown_at_a_terminal(db, monkeypatch):
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    assert "Reading lines: 2 of 3 (66%)" in db.load(PLAIN)[1]
+
+
+@on_sqlite
+@pytest.mark.parametrize("others", [0, 50])
+def test_running_server_rejects_the_old_password_at_once(db, url, make_node, others):
+    node = make_node(f'urls = ["{url}"]', "[auth]\nenabled = true")
+    db.config = node.file
+    db.load(f"{HEADER}alice,example.com,old\n")
+    node.start()
+    with Phone("alice", ("127.0.0.1", node.port)) as phone:
+
+        def register(password: str) -> int:
+            return phone.send_authenticated("REGISTER", "", Credentials("alice", password)).status
+
+        assert register("old") == 200
+        more = "".join(f"user{number},example.com,x\n" for number in range(others))
+        db.load(f"{HEADER}alice,example.com,new\n{more}")
+        assert register("old") != 200
+        assert register("new") == 200

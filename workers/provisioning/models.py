@@ -1,0 +1,195 @@
+"""The request bodies and identifiers of the provisioning API.
+
+The OpenAPI document is generated from these models, and their docstrings are its descriptions.
+Values are checked by the same functions that parse the rows when the server loads a table.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Annotated, Final, Literal
+
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+
+from proxy.features.auth.address_groups import parse_address_row
+from proxy.limits.bounds import PASSWORD_BYTES
+from workers.runtime.recurrence import parse_timerec
+from workers.settings.gateways import validate_sip_uri
+from workers.storage.gateway_rows import UnknownSocket, resolve_socket
+
+MAX_BATCH_ENTRIES: Final = 1_000
+MAX_ADDRESSES: Final = 1_000  # in one group
+MAX_RULES: Final = 100  # for one prefix
+MAX_NUMBER: Final = 1_000_000
+
+HOST: Final = r"(?:[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*\.?|\[[0-9A-Fa-f:.]+\])"
+GATEWAY: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
+GROUP: Final = r"(?:0|[1-9][0-9]{0,8})"
+PREFIX: Final = r"(?:-|\+|\+?[0-9*#]{1,62}|[A-Za-z][0-9A-Za-z+*#._-]{0,62})"
+OCTET: Final = r"(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+IP: Final = rf"(?:(?:{OCTET}\.){{3}}{OCTET}|[0-9A-Fa-f]{{0,4}}:[0-9A-Fa-f:.]{{1,40}})"
+ANY_NUMBER: Final = "-"  # stands for the empty prefix, which a URL path cannot express
+PRINTABLE: Final = r"^[^\x00-\x1f\x7f]*$"
+
+UserId = Annotated[str, Field(pattern=rf'^[^\x00-\x20\x7f"\\@]{{1,64}}@{HOST}$', max_length=129)]
+DomainId = Annotated[str, Field(pattern=f"^{HOST}$", max_length=64)]
+GatewayId = Annotated[str, Field(pattern=f"^{GATEWAY}$")]
+AddressGroupId = Annotated[str, Field(pattern="^(?:0|[1-9][0-9]{0,4})$")]
+RouteGroup = Annotated[str, Field(pattern=f"^{GROUP}$")]
+RoutePrefix = Annotated[str, Field(pattern=f"^{PREFIX}$")]
+RouteId = Annotated[str, Field(pattern=f"^{GROUP}/{PREFIX}$")]
+# MySQL drops trailing spaces from CHAR columns, and the server strips them when it loads a row.
+Text = Annotated[str, Field(pattern=PRINTABLE), AfterValidator(str.strip)]
+
+
+def _validate_ip(value: str) -> str:
+    parse_address_row([None, value.encode(), None, None, None, None, None])
+    return value
+
+
+def _validate_timerec(value: str) -> str:
+    if value:
+        parse_timerec(value)
+    return value
+
+
+def _validate_socket(value: str) -> str:
+    # In a cluster the socket may belong to another node, so only its syntax is checked.
+    no_listeners: dict[str, tuple[()]] = dict.fromkeys(("udp", "tcp", "tls", "ws", "wss"), ())
+    with suppress(UnknownSocket):
+        resolve_socket(value, no_listeners)
+    return value
+
+
+class Body(BaseModel):
+    """Base class of request bodies: no unknown fields and no type conversions."""
+
+    model_config = ConfigDict(extra="forbid", strict=True, use_attribute_docstrings=True)
+
+
+class User(Body):
+    """A subscriber's credentials. A new user needs `password` or `ha1`."""
+
+    password: Annotated[str, Field(min_length=1, max_length=PASSWORD_BYTES, pattern=PRINTABLE)] = (
+        Field(
+            default_factory=str, json_schema_extra={"writeOnly": True}, examples=["correct horse"]
+        )
+    )
+    """The SIP password, at most 256 bytes of UTF-8. If omitted, the credentials are kept."""
+
+    ha1: Annotated[str, Field(pattern="^[0-9A-Fa-f]{32}$")] = Field(
+        default_factory=str, json_schema_extra={"writeOnly": True}
+    )
+    """The MD5 hash of `username:realm:password`, instead of `password`."""
+
+
+class Alias(Body):
+    """A second address of a user, such as a DID."""
+
+    user: UserId = Field(examples=["alice@example.com"])
+    """The user who receives the calls, who must exist."""
+
+
+class Domain(Body):
+    """A SIP domain that this server is responsible for."""
+
+    accept_subdomain: bool = False
+    """Serve all its subdomains too."""
+
+    attrs: Text = Field("", max_length=255)
+    """Free text."""
+
+
+class Address(Body):
+    """A trusted source address or network."""
+
+    ip: Annotated[str, Field(pattern=f"^{IP}(?:/[0-9]{{1,3}})?$"), AfterValidator(_validate_ip)] = (
+        Field(examples=["192.0.2.0/24"])
+    )
+    """An IPv4 or IPv6 address, or a network in CIDR notation."""
+
+    port: int = Field(0, ge=0, le=65_535)
+    """The source port; 0 matches any."""
+
+    proto: Literal["any", "udp", "tcp", "tls", "sctp", "ws", "wss"] = "any"
+    """The transport."""
+
+    pattern: Text = Field("", max_length=64)
+    """A shell pattern that the policy can match a value against."""
+
+    context_info: Text = Field("", max_length=32)
+    """Free text for the policy, such as a customer number."""
+
+
+class AddressGroup(Body):
+    """All addresses of one group."""
+
+    addresses: list[Address] = Field(min_length=1, max_length=MAX_ADDRESSES)
+
+
+class Gateway(Body):
+    """A carrier or PBX that routes send calls to."""
+
+    address: Annotated[
+        str, Field(pattern=r"^[\x21-\x7e]+$", max_length=128), AfterValidator(validate_sip_uri)
+    ] = Field(examples=["sip:192.0.2.50:5060"])
+    """Its SIP URI. `sip:` may be omitted."""
+
+    enabled: bool = True
+    """A disabled gateway receives no new calls."""
+
+    strip: int = Field(0, ge=0, le=64)
+    """The number of digits to remove from the front of the called number."""
+
+    prefix: str = Field("", pattern=r"^(?:\+?[0-9*#]*|[A-Za-z][0-9A-Za-z+*#._-]*)$", max_length=16)
+    """Digits to prepend after `strip`."""
+
+    probe: Literal["never", "while_down", "always"] = "never"
+    """When to send OPTIONS pings."""
+
+    socket: Annotated[Text, AfterValidator(_validate_socket)] = Field("", max_length=128)
+    """The listener to send from, such as `udp:192.0.2.10:5060`."""
+
+    attrs: Text = Field("", max_length=255)
+    """Free text for the policy."""
+
+    description: Text = Field("", max_length=128)
+    """A comment."""
+
+
+class Destination(Body):
+    """A gateway or carrier in a rule."""
+
+    name: str = Field(pattern=f"^#?{GATEWAY}$", examples=["north"])
+    """An existing gateway, or `#` and a carrier of the table `dr_carriers`."""
+
+    weight: int = Field(1, ge=0, le=MAX_NUMBER)
+    """Its share of the calls if the rule's `order` is `weight`."""
+
+
+class Rule(Body):
+    """One routing rule for a prefix."""
+
+    gateways: list[Destination] = Field(min_length=1, max_length=128)
+    """The failover list."""
+
+    order: Literal["listed", "weight"] = "listed"
+    """Try the gateways as listed, or in weighted random order."""
+
+    priority: int = Field(0, ge=-MAX_NUMBER, le=MAX_NUMBER)
+    """Among the rules that apply at the time of the call, the highest priority wins."""
+
+    timerec: Annotated[Text, AfterValidator(_validate_timerec)] = Field("", max_length=255)
+    """When the rule applies, as an OpenSIPS time recurrence. Empty means always."""
+
+    attrs: Text = Field("", max_length=255)
+    """Free text for the policy."""
+
+    description: Text = Field("", max_length=128)
+    """A comment."""
+
+
+class Route(Body):
+    """All rules of one routing group for one prefix."""
+
+    rules: list[Rule] = Field(min_length=1, max_length=MAX_RULES)

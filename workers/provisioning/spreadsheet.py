@@ -1,0 +1,150 @@
+"""Reads CSV as spreadsheets save it, and writes CSV that is safe to open in one."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from json import detect_encoding
+from typing import Final, NamedTuple, TextIO
+
+from proxy.errors import SipherdError
+
+DELIMITERS: Final = ",;\t|"
+MAX_LINES_ABOVE_HEADER: Final = 50
+LEGACY_ENCODING: Final = "cp1252"  # what Excel saves as "CSV" in western locales
+WORKBOOK_SIGNATURES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # .xlsx and .ods; .xls
+
+# A spreadsheet evaluates a cell that starts with one of these characters. It may also start a new
+# cell at a semicolon or tab, whatever delimiter the file has. An apostrophe in front prevents the
+# evaluation. Apostrophes that are already there get one more, which makes the escaping reversible.
+_FORMULA_START: Final = r"(?='*[ ]*[=+\-@\t\r])"
+_TO_ESCAPE: Final = re.compile(rf"(^|[;\t\r\n]){_FORMULA_START}")
+_ESCAPED: Final = re.compile(rf"(^|[;\t\r\n])'{_FORMULA_START}")
+_TEXT_FORMULA: Final = re.compile(r'="([^"]*)"')  # ="007" keeps leading zeros in Excel
+_NOT_IN_COLUMN_NAME: Final = re.compile(r"[\W_]")
+
+
+class Record(NamedTuple):
+    """A data row: its first line number, its known cells, and whether it has surplus cells."""
+
+    line: int
+    cells: dict[str, str]
+    has_surplus: bool
+
+
+class Sheet:
+    """A CSV file, of which the given `columns` are read. The header must have the first of them.
+
+    Raises SipherdError if the file is not text or has no header. `warnings` lists what was assumed
+    or ignored.
+    """
+
+    def __init__(self, data: bytes, columns: Sequence[str], encoding: str | None = None) -> None:
+        self.warnings: list[str] = []
+        self._lines = io.StringIO(self._decode(data, encoding), newline=None).readlines()
+        self._names = {_NOT_IN_COLUMN_NAME.sub("", name): name for name in columns}
+        self._header_index, self._delimiter, self._header = self._find_header(columns[0])
+        self._positions = self._locate_columns()
+
+    @property
+    def columns(self) -> Collection[str]:
+        """The known columns that the file has."""
+        return self._positions.keys()
+
+    @property
+    def line_count(self) -> int:
+        """The number of lines in the file."""
+        return len(self._lines)
+
+    def records(self) -> Iterator[Record]:
+        """Yield the data rows, skipping empty rows, comments and repetitions of the header."""
+        header, first_line = self._header, self._header_index + 2
+        # "a, b, c": if the header has a space after each delimiter, so have the rows
+        is_spaced = all(cell.startswith(" ") for cell in header[1:]) and header[0][:1] != " "
+        lines = islice(self._lines, first_line - 1, None)
+        reader = csv.reader(
+            lines, delimiter=self._delimiter, skipinitialspace=is_spaced, strict=True
+        )
+        named = {index for index, cell in enumerate(header) if cell.strip()}
+        # A blank header cell on the left is a row index; on the right it is a trailing delimiter.
+        width, stripped_header = max(named) + 1, [cell.strip() for cell in header]
+        line = first_line
+        try:
+            for row in reader:
+                stripped = [cell.strip().lstrip("\ufeff") for cell in row]
+                is_comment = "".join(stripped[:1]).startswith("#") and not any(stripped[1:])
+                if any(stripped) and not is_comment and stripped != stripped_header:
+                    row += [""] * (width - len(row))
+                    cells = {name: _unescape(row[at]) for name, at in self._positions.items()}
+                    yield Record(line, cells, any(stripped[width:]))
+                line = first_line + reader.line_num
+        except csv.Error as error:
+            raise SipherdError(f"line {line}: check the quotation marks ({error})") from None
+
+    def _decode(self, data: bytes, encoding: str | None) -> str:
+        if data.startswith(WORKBOOK_SIGNATURES):
+            raise SipherdError("this is a workbook; save it as CSV UTF-8")
+        try:
+            return data.decode(encoding or detect_encoding(data)).lstrip("\ufeff").rstrip("\x1a")
+        except LookupError:
+            raise SipherdError(f'unknown encoding "{encoding}"') from None
+        except UnicodeError as error:
+            line = data.count(b"\n", 0, getattr(error, "start", 0)) + 1
+        if not encoding and detect_encoding(data) == "utf-8":
+            with suppress(UnicodeError):
+                text = data.decode(LEGACY_ENCODING)
+                self.warnings.append(
+                    f"line {line} is not UTF-8, so the file was read as Windows-1252; "
+                    "if that is wrong, import it again with --encoding"
+                )
+                return text
+        raise SipherdError(f"line {line} has invalid characters; name the encoding with --encoding")
+
+    def _find_header(self, required: str) -> tuple[int, str, list[str]]:
+        """Return the header's line index, delimiter and cells. It has two known columns."""
+        for index, line in enumerate(self._lines[: MAX_LINES_ABOVE_HEADER + 1]):
+            for delimiter in DELIMITERS:
+                with suppress(csv.Error):
+                    cells = next(csv.reader([line], delimiter=delimiter), [])
+                    known = {self._column_of(cell) for cell in cells} - {""}
+                    if required in known and len(known) > 1:
+                        return index, delimiter, cells
+        others = ", ".join(name for name in self._names.values() if name != required)
+        raise SipherdError(f"no header found; it needs {required} and any of {others}")
+
+    def _locate_columns(self) -> dict[str, int]:
+        positions: dict[str, int] = {}
+        unknown = []
+        for index, cell in enumerate(self._header):
+            name = self._column_of(cell)
+            if name in positions:
+                raise SipherdError(f"line {self._header_index + 1}: column {name} occurs twice")
+            if name:
+                positions[name] = index
+            elif cell.strip():
+                unknown.append(repr(cell.strip()))
+        if unknown:
+            self.warnings.append(f"unknown columns are ignored: {', '.join(unknown)}")
+        return positions
+
+    def _column_of(self, cell: str) -> str:
+        """Return the column that a header cell names, ignoring case and punctuation, or ""."""
+        return self._names.get(_NOT_IN_COLUMN_NAME.sub("", cell.lower()), "")
+
+
+def _unescape(cell: str) -> str:
+    if "'" in cell:
+        return _ESCAPED.sub(r"\1", cell)
+    if cell.startswith("=") and (quoted := _TEXT_FORMULA.fullmatch(cell)):
+        return quoted[1]
+    return cell
+
+
+def write_csv(file: TextIO, rows: Iterable[Sequence[str]]) -> None:
+    """Write comma-separated rows, escaping cells that a spreadsheet would run as formulas."""
+    writer = csv.writer(file, lineterminator="\n")
+    writer.writerows([_TO_ESCAPE.sub(r"\1'", cell) for cell in row] for row in rows)

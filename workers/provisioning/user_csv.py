@@ -1,0 +1,266 @@
+"""`sipherd db import` and `sipherd db export`: the table `subscriber` as CSV."""
+
+from __future__ import annotations
+
+import io
+import re
+import sys
+import time
+import unicodedata
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any, Final
+
+from sqlalchemy import Connection, inspect, select
+
+from proxy.errors import SipherdError
+from proxy.registrar.domains import Domains, normalize_domain
+from proxy.storage import schema
+from workers.provisioning.models import HOST
+from workers.provisioning.spreadsheet import Record, Sheet, write_csv
+from workers.settings.sections import Config
+from workers.storage import subscribers
+from workers.storage.query_handlers import SELECT_SUBSCRIBERS, row_to_fields, select_domains
+from workers.storage.setup import with_database
+from workers.storage.subscribers import (
+    HASH_LENGTHS,
+    MAX_NAME_CHARS,
+    UserRejected,
+    UserWrite,
+    WriteOutcome,
+)
+
+COLUMNS: Final = ("username", "domain", "password", *HASH_LENGTHS)
+NO_CREDENTIALS: Final = "none"  # in the column `ha1`: a user who cannot authenticate
+MAX_REPORTED: Final = 20  # errors or unserved domains
+PROGRESS_INTERVAL_S: Final = 0.1
+
+_HOST: Final = re.compile(HOST)
+_HEX: Final = re.compile(r"[0-9a-fA-F]+")
+_CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
+_ROUNDED_NUMBER: Final = re.compile(r"[0-9][.,][0-9]+E\+[0-9]+")  # such as 4.93012E+11
+
+
+class Progress:
+    """A progress line on standard error, shown only if that is a terminal."""
+
+    def __init__(self) -> None:
+        self._is_terminal = sys.stderr.isatty()
+        self._next_at = 0.0
+
+    def show(self, activity: str, done: int, total: int) -> None:
+        """Update the line, at most ten times a second."""
+        if self._is_terminal and (now := time.monotonic()) >= self._next_at:
+            self._next_at = now + PROGRESS_INTERVAL_S
+            percent = 100 * done // max(total, 1)
+            line = f"\r\x1b[K{activity}: {done:,} of {total:,} ({percent}%)"
+            print(line, end="", file=sys.stderr, flush=True)
+
+    def clear(self) -> None:
+        """Erase the line."""
+        if self._is_terminal:
+            self._next_at = 0.0
+            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+
+
+class UserImport:
+    """The users of one CSV file. The constructor validates all rows or raises SipherdError."""
+
+    def __init__(self, data: bytes, encoding: str | None, config: Config) -> None:
+        self._config, self._progress = config, Progress()
+        self._own_domains = subscribers.own_domains(config)
+        self._served = Domains(each.encode() for each in self._own_domains)
+        self._without_domain: set[str] = set()  # existing users whose row has an empty domain
+        self._remarks: dict[str, list[int]] = {}  # the lines that each warning applies to
+        self._lines: dict[tuple[str, str], int] = {}
+        self._users: dict[tuple[str, str], UserWrite] = {}
+        self._sheet = Sheet(data, COLUMNS, encoding)
+        if not {"password", *HASH_LENGTHS} & {*self._sheet.columns}:
+            raise SipherdError("the header has no column password or ha1")
+        with_database(config.storage.sql_urls[0], self._read_context)
+        try:
+            self._parse_all()
+        finally:
+            self._progress.clear()
+
+    def warnings(self) -> list[str]:
+        """Return what the operator should check, although the file can be imported."""
+        found = [*self._sheet.warnings]
+        if not self._users:
+            found.append("the file has a header but no users")
+        for remark, lines in self._remarks.items():
+            others = f" and {len(lines) - 1:,} more" if lines[1:] else ""
+            found.append(f"line {lines[0]}{others}: {remark}")
+        counts = Counter(domain for _, domain in self._users if domain)
+        unserved = [each for each in counts if not self._served.serves(each.encode())]
+        found += [
+            f"domain {each} is not served (users: {counts[each]:,}); "
+            "add it to [node] domains or to the table domain"
+            for each in unserved[:MAX_REPORTED]
+        ]
+        if more := len(unserved[MAX_REPORTED:]):
+            found.append(f"{more:,} more domains are not served")
+        return found
+
+    def write(self, url: str) -> dict[tuple[str, str], WriteOutcome]:
+        """Write all users to a database in one transaction, and return the outcome for each."""
+        users = list(self._users.values())
+        outcomes: list[WriteOutcome] = []
+
+        def show_progress(done: int, total: int) -> None:
+            self._progress.show("Writing users", done, total)
+
+        def work(connection: Connection) -> list[str]:
+            plaintext = self._config.auth.calculate_ha1
+            outcomes.extend(subscribers.write_users(connection, users, plaintext, show_progress))
+            return []
+
+        try:
+            with_database(url, work)
+        except UserRejected as error:
+            user = users[error.index]
+            raise SipherdError(f"line {self._lines[user.name, user.domain]}: {error}") from None
+        finally:
+            self._progress.clear()
+        return dict(zip(self._users, outcomes, strict=True))
+
+    def _read_context(self, connection: Connection) -> list[str]:
+        """Read what the database contributes to the interpretation of the file."""
+        if inspect(connection).has_table(schema.domain.name):
+            rows = [row_to_fields(row) for row in connection.execute(select_domains([]))]
+            self._served.load_rows(rows)
+        user = schema.subscriber.c
+        names = connection.scalars(select(user.username).where(user.domain == ""))
+        self._without_domain = set(names)
+        return []
+
+    def _parse_all(self) -> None:
+        errors = []
+        for record in self._sheet.records():
+            self._progress.show("Reading lines", record.line, self._sheet.line_count)
+            try:
+                self._add(record)
+            except SipherdError as error:
+                errors.append(f"line {record.line}: {error}")
+        if more := len(errors[MAX_REPORTED:]):
+            errors[MAX_REPORTED:] = [f"{more:,} more lines have errors"]
+        if errors:
+            raise SipherdError("\n".join(errors))
+
+    def _add(self, record: Record) -> None:
+        # The messages quote no cell: if the columns are shifted, any cell may be a password.
+        if record.has_surplus:
+            raise SipherdError(
+                "more cells than the header; quote values that contain the delimiter"
+            )
+        for column in ("username", "password"):
+            if _ROUNDED_NUMBER.fullmatch(record.cells.get(column, "").strip()):
+                raise SipherdError(
+                    f"the {column} is a number that a spreadsheet has rounded; "
+                    "format the column as text and enter it again"
+                )
+        key = self._parse_name(record)
+        for column in ("username", "password"):
+            if not unicodedata.is_normalized("NFC", record.cells.get(column, "")):
+                remark = f"the {column} has combining accents, which phones may not send that way"
+                self._remark(remark, record)
+        if "<" in key[0]:
+            self._remark("the username contains <, which looks like markup", record)
+        user = self._parse_credentials(record, *key)
+        if self._users.setdefault(key, user) != user:
+            raise SipherdError(f"line {self._lines[key]} has the same user with other credentials")
+        self._lines.setdefault(key, record.line)
+
+    def _parse_name(self, record: Record) -> tuple[str, str]:
+        name, domain = record.cells["username"].strip(), record.cells.get("domain", "").strip()
+        if not name:
+            raise SipherdError("the username is empty")
+        if not domain and name in self._without_domain:
+            return name, ""
+        local_part, at, own_domain = name.rpartition("@")
+        if at and (not domain or _normalized(own_domain) == _normalized(domain)):
+            name, domain = local_part, own_domain
+        if not domain:
+            domain = self._own_domains[0]
+            if "domain" in record.cells:
+                self._remark(f"the domain is empty, so {domain} is used", record)
+        if not _HOST.fullmatch(domain):
+            raise SipherdError("the domain is not a host name such as example.com")
+        if "@" in name:
+            raise SipherdError("the username includes another domain than the column domain")
+        if max(len(name), len(domain)) > MAX_NAME_CHARS:
+            raise SipherdError(
+                f"the username or domain is too long: {MAX_NAME_CHARS} characters fit"
+            )
+        try:
+            return subscribers.parse_user(f"{name}@{domain}", self._own_domains)
+        except SipherdError:
+            reason = "the username contains a space, quote or control character"
+            raise SipherdError(reason) from None
+
+    def _parse_credentials(self, record: Record, name: str, domain: str) -> UserWrite:
+        """Return the user with the row's password or, if it has none, with its hashes."""
+        auth, password = self._config.auth, record.cells.get("password", "")
+        if password.strip():
+            if _CONTROL.search(password):
+                raise SipherdError("the password contains a line break or control character")
+            if password != password.strip():
+                self._remark("the password starts or ends with a space, which is kept", record)
+            realm = auth.realm or domain or self._own_domains[0]
+            return subscribers.with_password(name, domain, realm, password, auth.calculate_ha1)
+        hashes = {
+            column: value
+            for column in HASH_LENGTHS
+            if (value := record.cells.get(column, "").strip().lower())
+        }
+        if hashes == {"ha1": NO_CREDENTIALS}:
+            return UserWrite(name, domain, dict.fromkeys(("password", *HASH_LENGTHS), ""))
+        if not hashes:
+            raise SipherdError("the password is empty and there is no ha1")
+        for column, value in hashes.items():
+            if not _is_hash(column, value):
+                raise SipherdError(f"{column} must have {HASH_LENGTHS[column]} hexadecimal digits")
+        return UserWrite(name, domain, hashes)
+
+    def _remark(self, text: str, record: Record) -> None:
+        self._remarks.setdefault(text, []).append(record.line)
+
+
+def export_users(url: str, config: Config) -> str:
+    """Return all users as CSV, sorted by domain and username, in a form that imports again."""
+    users: list[dict[str, str]] = []
+
+    def read(connection: Connection) -> list[str]:
+        rows = connection.execute(SELECT_SUBSCRIBERS).mappings()
+        users.extend(_exported_cells(row, config.auth.calculate_ha1) for row in rows)
+        return []
+
+    with_database(url, read)
+    users.sort(key=lambda cells: (cells["domain"], cells["username"]))
+    used = {"username", "domain", "password" if config.auth.calculate_ha1 else "ha1"}.union(*users)
+    header = [column for column in COLUMNS if column in used]
+    file = io.StringIO()
+    write_csv(file, [header])
+    write_csv(file, ([cells.get(column, "") for column in header] for cells in users))
+    return file.getvalue()
+
+
+def _exported_cells(row: Mapping[Any, Any], calculate_ha1: bool) -> dict[str, str]:
+    """Return a user's cells. A plaintext password is exported only if it is needed."""
+    hashes = {
+        column: value
+        for column in HASH_LENGTHS
+        if _is_hash(column, value := str(row.get(column) or "").strip().lower())
+    }
+    credentials = hashes or {"ha1": NO_CREDENTIALS}
+    if row.get("password") and (calculate_ha1 or not hashes):
+        credentials = {"password": row["password"]}
+    return {"username": row["username"], "domain": _normalized(row["domain"]), **credentials}
+
+
+def _is_hash(column: str, value: str) -> bool:
+    return len(value) == HASH_LENGTHS[column] and _HEX.fullmatch(value) is not None
+
+
+def _normalized(domain: str) -> str:
+    return normalize_domain(domain.encode()).decode()
