@@ -19,14 +19,14 @@ USED_ELSEWHERE = {
     "libraries and Python call them": {
         "_finalizer", "_warn_unawaited_coroutine", "cache_ok", "curve_publickey", "curve_secretkey",
         "curve_server", "curve_serverkey", "describe", "get_col_spec", "inherit_cache",
-        "isolation_level", "linger", "model_config", "num_tickets",
+        "isolation_level", "linger", "model_config", "num_tickets", "field_title_should_be_set",
     },
     "parameters of OpenSIPS commands": {
         "partition_name",
     },
     "fields that are set by their names": {
         "last_reinvite", "return_reinvite_cseq", "target_reinvite_cseq", "transferor_hold_cseq",
-        "transferor_reinvite_cseq",
+        "transferor_reinvite_cseq", "timerec",
     },
     "fields of a tuple that is unpacked": {
         "expected_version",

@@ -12,6 +12,7 @@ import socket
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, ClassVar, Final, NamedTuple
 
@@ -27,6 +28,7 @@ from workers.settings.value_types import Endpoint
 MAX_HEADER_BYTES: Final = 16_384
 MAX_BODY_BYTES: Final = 1 << 20
 REQUEST_TIMEOUT_S: Final = 5.0  # time allowed for receiving a request
+DRAIN_TIMEOUT_S: Final = 2.0  # time allowed for sending the rest of a rejected request
 TEXT_PLAIN: Final = "text/plain; charset=utf-8"
 CONTINUE: Final = HTTPStatus.CONTINUE
 READ_METHODS: Final = (b"GET", b"HEAD")
@@ -81,6 +83,7 @@ class HttpReply(NamedTuple):
     body: ResponseBody
     content_type: str = TEXT_PLAIN
     headers: tuple[tuple[str, str], ...] = ()
+    drains_request: bool = False  # the client may still be sending a body, which is discarded
 
 
 class HttpRejection(Exception):
@@ -95,8 +98,8 @@ class HttpRejection(Exception):
 class WrongPassword(HttpRejection):
     """A 401 response to an HTTP request with wrong credentials."""
 
-    def __init__(self, user: str) -> None:
-        super().__init__(HTTPStatus.UNAUTHORIZED, WWW_Authenticate=CHALLENGE)
+    def __init__(self, user: str, challenge: str = CHALLENGE) -> None:
+        super().__init__(HTTPStatus.UNAUTHORIZED, WWW_Authenticate=challenge)
         self.user = user
 
 
@@ -145,6 +148,16 @@ class HttpEndpoint(ABC):
     async def handle_request(self, path: bytes, body: bytes, method: bytes) -> HttpReply:
         """Return the response to a complete request. For a GET, `body` is the query string."""
 
+    async def respond(self, request: h11.Request, body: bytes) -> HttpReply:
+        """Pass a complete request to `handle_request`. Override this to read its headers."""
+        if request.method in READ_METHODS:
+            body = request.target.partition(b"?")[2]
+        return await self.handle_request(request_path(request), body, request.method)
+
+    def rejection_response(self, request: h11.Request, rejection: HttpRejection) -> HttpReply:
+        """Return the response to a rejected request. Override this for another format."""
+        return rejection.response
+
     async def serve(self) -> None:
         """Accept connections for the lifetime of the process."""
         await _keep_listening(self._address, self.connections, self.log_messages, self._log)
@@ -152,27 +165,26 @@ class HttpEndpoint(ABC):
     async def handle_connection(self, stream: BufferedStream) -> None:
         """Read one HTTP request from a connection and send the response."""
         http = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEADER_BYTES)
-        has_body = True
+        has_body, request = True, None
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 request = await _read_request(stream, http)
                 has_body = request.method != b"HEAD"
                 self._throttle_and_check(request, stream)
                 body = await _read_body(stream, http)
-            if request.method in READ_METHODS:
-                body = request.target.partition(b"?")[2]
             self.connections.mark_recently_used(stream)
-            answer = await self.handle_request(request_path(request), body, request.method)
-        except WrongPassword as error:
-            answer = error.response
-            await self._delay_failed_auth(stream, error.user)
+            answer = await self.respond(request, body)
         except HttpRejection as error:
-            answer = error.response
+            answer = error.response if request is None else self.rejection_response(request, error)
+            if isinstance(error, WrongPassword):
+                await self._delay_failed_auth(stream, error.user)
         except h11.RemoteProtocolError as error:
             answer = HttpReply(HTTPStatus(error.error_status_hint), f"{error}\n".encode())
         async with asyncio.timeout(self.response_timeout_s):
             for part in _serialize_response(http, answer, has_body):
                 await stream.send(part)
+        if answer.drains_request and http.their_state is h11.SEND_BODY:
+            await _drain(stream)
 
     def _throttle_and_check(self, request: h11.Request, stream: BufferedStream) -> None:
         """Validate a request, replying 429 to a source with too many recent wrong passwords."""
@@ -254,6 +266,18 @@ async def _read_body(stream: BufferedStream, http: h11.Connection) -> bytes:
     return bytes(body)
 
 
+async def _drain(stream: BufferedStream) -> None:
+    """Discard input until the client closes, as a TCP reset could destroy the response.
+
+    See RFC 9112 §9.6.
+    """
+    with suppress(OSError):  # includes the timeout
+        stream.connection.shutdown(socket.SHUT_WR)
+        async with asyncio.timeout(DRAIN_TIMEOUT_S):
+            while await stream.read():
+                await asyncio.sleep(0)  # let other connections run
+
+
 def _serialize_response(
     http: h11.Connection, answer: HttpReply, has_body: bool
 ) -> Iterator[ResponseBody]:
@@ -265,6 +289,8 @@ def _serialize_response(
         *answer.headers,
     ]
     status = answer.status
+    if status == HTTPStatus.NO_CONTENT:  # RFC 9110 §8.6
+        del headers[:2]
     head = h11.Response(status_code=status, headers=headers, reason=status.phrase)
     yield http.send(head) or b""
     if has_body and answer.body:

@@ -98,11 +98,12 @@ def _serve_http(
     if commands is not None:
         from workers.control.http_commands import HttpCommandEndpoint
 
-        found.append(
-            HttpCommandEndpoint(
-                child, commands, endpoint.handle_line, endpoint.commands, endpoint.forks
-            )
-        )
+        kind = HttpCommandEndpoint
+        if child.config.control.api_token:
+            from workers.control.api.endpoint import ApiEndpoint  # imports SQLAlchemy
+
+            kind = ApiEndpoint
+        found.append(kind(child, commands, endpoint.handle_line, endpoint.commands, endpoint.forks))
     endpoint.forks.inherited_servers += [each.connections for each in found]
     loop = asyncio.get_running_loop()
     return [(each, loop.create_task(each.serve())) for each in found]

@@ -41,6 +41,11 @@ class ControlSettings(Section):
     `"env:NAME"` and `"file:NAME"` read it from an environment variable or a file.
     """
 
+    api_token: Annotated[Secret, Field(repr=False, examples=["env:SIPHERD_API_TOKEN"])] = ""
+    """Bearer token that enables the provisioning API at `/api/v1`; see docs/provisioning.md.
+    `"env:NAME"` and `"file:NAME"` read it from an environment variable or a file.
+    """
+
     changes: StrictBool = False
     """Add buttons to the status page that end a call and disable or enable a gateway."""
 
@@ -59,6 +64,10 @@ class ControlSettings(Section):
         is_open = self.http is not None and not ipaddress.ip_address(self.http.host).is_loopback
         if is_open and not self.password:
             raise ValueError("http needs a password on any address other than 127.0.0.1")
+        if self.api_token and self.http is None:
+            raise ValueError("api_token needs http, the address at which the API is served")
+        if not all("!" <= character <= "~" for character in self.api_token):
+            raise ValueError("api_token may only contain printable ASCII characters, and no spaces")
         if ":" in self.username:
             raise ValueError("username may not contain a colon")
         return self

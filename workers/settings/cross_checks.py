@@ -77,6 +77,7 @@ def _check_sql_requirements(config: Config) -> Iterator[SettingProblem]:
     """Yield an error for each feature that needs an SQL database if none is configured."""
     switched_on: dict[tuple[str, ...], bool] = {
         ("auth", "enabled"): config.auth.enabled,
+        ("control", "api_token"): bool(config.control.api_token),
         ("dialog", "db_mode"): config.dialog.is_stored,
         ("cluster", "from_database"): config.cluster.from_database,
         ("cluster", "provisioned"): bool(config.cluster.provisioned),

@@ -121,7 +121,7 @@ class Config(Section):
         """True if a storage process is needed: a database is configured or a feature uses one."""
         named = "urls" in self.storage.model_fields_set
         asked = self.auth.enabled or self.dialog.uses_database or self.cluster.uses_database
-        return named or asked or self.storage.mode != NO_DB
+        return named or asked or bool(self.control.api_token) or self.storage.mode != NO_DB
 
     def replicated_contents(self, member: MemberSettings) -> frozenset[str]:
         """Return what a cluster replicates: its `contents`, or else every enabled feature."""

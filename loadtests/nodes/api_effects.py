@@ -1,0 +1,199 @@
+"""Makes each kind of write through the provisioning API and checks its effect with SIP requests.
+
+The node that receives the write must show the effect at the first attempt. Other nodes get time.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import select
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+from loadtests.nodes.api_client import ApiClient
+from loadtests.nodes.servers import wait_until
+from loadtests.phones.credentials import Credentials
+from loadtests.phones.phone import PATIENCE_S, Phone
+from loadtests.phones.wire import Packet
+
+POLICY: Final = """
+async def on_request(request):
+    if request.method == "OPTIONS":
+        request.reply(200)
+    elif not request.is_for_us:
+        request.reply(421)
+    elif request.method == "REGISTER":
+        if await request.authorize() is not None:
+            request.save()
+    elif request.source_group != 7:
+        request.reply(403)
+    elif await request.alias_lookup() or request.is_registered:
+        request.relay(request.lookup())
+    elif routes := request.routes():
+        await request.relay_to(routes)
+    else:
+        request.reply(404)
+"""
+ALICE: Final = "alice@example.com"
+DID: Final = "+12125550100"
+
+Address = tuple[str, int]
+
+
+def routing_settings(folder: Path) -> str:
+    """Write the test policy into a directory and return the settings that it needs."""
+    script = folder / "api_policy.py"
+    script.write_text(POLICY)
+    return (
+        f'[routing]\nscript = "{script}"\n[auth]\nenabled = true\n'
+        '[gateways.carriers]\ntable = "dr_gateways"\n'
+    )
+
+
+class Effects:
+    """The scenario. `api` belongs to the first of the nodes with the given SIP addresses."""
+
+    def __init__(self, api: ApiClient, nodes: Sequence[Address]) -> None:
+        self.api, self.nodes = api, nodes
+        self.peer_delays: list[float] = []  # seconds from each response to its effect on a peer
+        self._stack = ExitStack()
+        names = ("caller", "alice", "bob", "north", "south")
+        self.phones = {name: self._stack.enter_context(Phone(name, nodes[0])) for name in names}
+
+    def run(self) -> None:
+        """Run all steps; raise AssertionError if one has no effect."""
+        with self._stack:
+            self._check_users()
+            self._check_domains()
+            self._check_addresses()
+            self._check_aliases()
+            self._check_routes()
+            self._check_deleted_user()
+
+    def _check_users(self) -> None:
+        self._expect(False, self._can_register, ALICE, "first")  # caches "no such user"
+        self.api.expect(201, "PUT", f"users/{ALICE}", {"password": "first"})
+        self._expect(True, self._can_register, ALICE, "first")
+        self.api.expect(200, "PUT", f"users/{ALICE}", {"password": "second"})
+        self._expect(False, self._can_register, ALICE, "first")
+        self._expect(True, self._can_register, ALICE, "second")
+        self.api.expect(200, "PUT", f"users/{ALICE}", {})
+        self._expect(True, self._can_register, ALICE, "second")
+        ha1 = hashlib.md5(b"alice:example.com:third").hexdigest()
+        users = [{"id": ALICE, "ha1": ha1}, {"id": "bob@example.com", "password": "bob's"}]
+        self.api.expect(200, "PATCH", "users", {"put": users})
+        self._expect(False, self._can_register, ALICE, "second")
+        self._expect(True, self._can_register, ALICE, "third")
+        self._expect(True, self._can_register, "bob@example.com", "bob's")
+
+    def _check_domains(self) -> None:
+        self.api.expect(201, "PUT", "users/bob@example.net", {"password": "tenant"})
+        self._expect(421, self._register, "bob@example.net", "tenant")
+        self.api.expect(201, "PUT", "domains/example.net", {})
+        self._expect(200, self._register, "bob@example.net", "tenant")
+        self.api.expect(204, "DELETE", "domains/example.net")
+        self._expect(421, self._register, "bob@example.net", "tenant")
+
+    def _check_addresses(self) -> None:
+        self._expect("403", self._call, "nobody")
+        self.api.expect(201, "PUT", "addresses/7", {"addresses": [{"ip": "127.0.0.0/8"}]})
+        self._expect("404", self._call, "nobody")
+        self.api.expect(204, "DELETE", "addresses/7")
+        self._expect("403", self._call, "nobody")
+        group = {"id": "7", "addresses": [{"ip": "127.0.0.1"}]}
+        self.api.expect(200, "PATCH", "addresses", {"put": [group]})
+        self._expect("404", self._call, "nobody")
+
+    def _check_aliases(self) -> None:
+        path = f"aliases/{DID}@example.com"
+        self._expect("404", self._call, DID)
+        self.api.expect(201, "PUT", path, {"user": "bob@example.com"})
+        self._expect("bob got bob", self._call, DID)
+        self.api.expect(204, "DELETE", path)
+        self._expect("404", self._call, DID)
+        self.api.expect(201, "PUT", path, {"user": "bob@example.com"})
+        self._expect("bob got bob", self._call, DID)
+        self.api.expect(200, "PUT", path, {"user": ALICE})
+        self._expect("alice got alice", self._call, DID)
+
+    def _check_routes(self) -> None:
+        north, south = (f"sip:{self.phones[name].address}" for name in ("north", "south"))
+        gateways = [{"id": "north", "address": north}, {"id": "south", "address": south}]
+        self.api.expect(200, "PATCH", "gateways", {"put": gateways})
+        rule = {"gateways": [{"name": "north"}, {"name": "south"}]}
+        self.api.expect(201, "PUT", "routes/0/49", {"rules": [rule]})
+        self._expect("north got 4930123", self._call, "4930123")
+        self.api.expect(200, "PUT", "gateways/north", {"address": north, "strip": 2, "prefix": "0"})
+        self._expect("north got 030123", self._call, "4930123")
+        self.api.expect(200, "PUT", "gateways/north", {"address": north, "enabled": False})
+        self._expect("south got 4930123", self._call, "4930123")
+        self.api.expect(409, "DELETE", "gateways/north")
+        self.api.expect(204, "DELETE", "routes/0/49")
+        self._expect("404", self._call, "4930123")
+        self.api.expect(204, "DELETE", "gateways/north")
+
+    def _check_deleted_user(self) -> None:
+        self.api.expect(201, "PUT", "domains/example.net", {})
+        self._expect("bob got bob", self._call, "sip:bob@example.net")
+        self.api.expect(204, "DELETE", "users/bob@example.net")
+        self._expect("404", self._call, "sip:bob@example.net")
+        self._expect("bob got bob", self._call, "bob")
+        self._expect("alice got alice", self._call, "alice")
+        self.api.expect(204, "DELETE", f"users/{ALICE}")
+        self._expect(False, self._can_register, ALICE, "third")
+        self._expect("404", self._call, "alice")
+        self._expect("404", self._call, DID)
+
+    def _expect(self, wanted: object, probe: Callable[..., object], *values: str) -> None:
+        started = time.monotonic()
+        first, *peers = self.nodes
+        found = probe(first, *values)
+        assert found == wanted, (probe.__name__, values, found, wanted)
+        for peer in peers:
+            has_effect = lambda: probe(peer, *values) == wanted  # noqa: B023, E731
+            assert wait_until(has_effect, PATIENCE_S, 0.25), (peer, probe.__name__, values, wanted)
+            self.peer_delays.append(time.monotonic() - started)
+
+    def _can_register(self, node: Address, aor: str, password: str) -> bool:
+        status = self._register(node, aor, password)
+        assert status in (200, 401, 403), status
+        return status == 200
+
+    def _register(self, node: Address, aor: str, password: str) -> int:
+        """Register with digest authentication and return the final status."""
+        user, _, domain = aor.partition("@")
+        phone, credentials, uri = self.phones[user], Credentials(user, password), f"sip:{domain}"
+        phone.aor = f"sip:{aor}"
+        for _ in range(3):  # no credentials, the strongest algorithm, MD5
+            authorization = credentials.authorization_header("REGISTER", uri, "cnonce")
+            headers = f"Contact: {phone.contact}\r\n{authorization}"
+            phone.send(phone.request("REGISTER", uri, headers=headers), node)
+            response = phone.final("REGISTER")
+            if not credentials.store_challenge(response):
+                break
+        return response.status
+
+    def _call(self, node: Address, number: str) -> str:
+        """Call a number. Return who received it with which user part, or else the final status."""
+        caller = self.phones["caller"]
+        caller.server = node
+        invite, outcome = caller.invite(number), ""
+        call_id = Packet(invite.encode()).get("call-id")
+        caller.send(invite)
+        by_socket = {phone.sock: phone for phone in self.phones.values()}
+        while readable := select.select([*by_socket], [], [], PATIENCE_S)[0]:
+            phone = by_socket[readable[0]]
+            data, sender = phone.sock.recvfrom(65_535)
+            message = Packet(data)
+            if message.get("call-id") != call_id:
+                continue
+            if data.startswith(b"INVITE sip:"):
+                outcome = f"{phone.user} got {data[11:].partition(b'@')[0].decode()}"
+                phone.respond(message, 486, "Busy Here", to=sender)
+            elif message.status >= 300:
+                caller.ack_failure(invite, message)
+                return outcome or str(message.status)
+        raise AssertionError(f"no final response to the call to {number}")

@@ -1,0 +1,12 @@
+"""The short form of `loadtests/reliability/provisioning_api.py`."""
+
+from __future__ import annotations
+
+import json
+
+
+def test_generated_client_provisions_both_nodes_and_api_matches_its_document(perform):
+    short = ("--databases=sqlite", "--examples=2", "--phases=fuzzing", "--paths=}")
+    done = perform("loadtests.reliability.provisioning_api", *short)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert json.loads(done.stdout)["sqlite"]["requests"] >= 18

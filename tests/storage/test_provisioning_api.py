@@ -1,0 +1,285 @@
+"""The provisioning API of a real node."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import sqlite3
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+
+from loadtests.machine.ports import free_port
+from loadtests.nodes.api_client import TOKEN, ApiClient, Reply, control_settings
+from loadtests.nodes.api_effects import Effects, routing_settings
+from loadtests.nodes.servers import wait_for
+from loadtests.nodes.stored_node import Node
+from loadtests.nodes.warm_start import starter
+from tests.storage.conftest import only_on
+from workers.storage.setup import create_tables
+
+SECRET = "very secret"
+ALICE = "users/alice@example.com"
+GATEWAY = {"address": "sip:127.0.0.1:9"}
+StartNode = Callable[..., tuple[ApiClient, Node]]
+
+
+def start_api_node(node: Node, urls: list[str], more: str = "") -> ApiClient:
+    starter().load("workers.control.api.endpoint")
+    api = ApiClient(free_port())
+    node.configure(f"urls = {urls!r}\nlist_bytes = 4096", control_settings(api.port) + more)
+    node.start()
+    wait_for(api.is_up)
+    return api
+
+
+@pytest.fixture
+def start(make_node, url) -> StartNode:
+    """A function that starts a node with the API on the test's database and further ones."""
+
+    def start_node(more: str = "", *urls: str) -> tuple[ApiClient, Node]:
+        node = make_node("")
+        return start_api_node(node, [url, *urls], more), node
+
+    return start_node
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory) -> Iterator[tuple[ApiClient, Node, Path]]:
+    """One node, with alice and the gateway north, for tests that change nothing."""
+    folder = tmp_path_factory.mktemp("api")
+    create_tables(url := f"sqlite:///{folder}/users.db")
+    node = Node(folder, "")
+    try:
+        api = start_api_node(node, [url])
+        api.expect(201, "PUT", ALICE, {"password": SECRET})
+        api.expect(201, "PUT", "gateways/north", GATEWAY)
+        yield api, node, folder / "users.db"
+    finally:
+        node.cleanup()
+
+
+def dump(file: Path) -> list[str]:
+    with closing(sqlite3.connect(file)) as database:
+        return list(database.iterdump())
+
+
+def assert_problem(reply: Reply, status: int, field: str = "") -> None:
+    assert reply.status == reply.body["status"] == status, reply
+    assert reply.headers["Content-Type"] == "application/problem+json"
+    assert [each["field"] for each in reply.body["errors"]] == ([field] if field else [])
+    assert field in reply.body["detail"]
+    assert SECRET not in str(reply.body)
+
+
+def test_each_kind_of_write_is_in_effect_when_the_response_arrives(start, tmp_path):
+    api, node = start(routing_settings(tmp_path))
+    Effects(api, [("127.0.0.1", node.port)]).run()
+    assert "provisioned" in node.log
+    assert not re.search(r"bob's|tenant|[0-9a-f]{32}|" + TOKEN, node.log)
+
+
+def rule(*names: str, **more: object) -> dict[str, object]:
+    return {"rules": [{"gateways": [{"name": name} for name in names], **more}]}
+
+
+BOB = {"id": "bob@example.com", "password": SECRET}
+MANY = [f"user{number}@example.com" for number in range(1_001)]
+
+
+# fmt: off
+BAD_REQUESTS = [
+    ("PUT", ALICE, b'{"password": "very secret"', 400, "body"),
+    ("PUT", ALICE, [SECRET], 422, "body"),
+    ("PUT", ALICE, {"pasword": SECRET}, 422, "pasword"),
+    ("PUT", ALICE, {"password": ""}, 422, "password"),
+    ("PUT", ALICE, {"password": 1234}, 422, "password"),
+    ("PUT", ALICE, {"password": SECRET + "ä" * 200}, 422, "password"),
+    ("PUT", ALICE, {"ha1": SECRET}, 422, "ha1"),
+    ("PUT", ALICE, {"password": SECRET, "ha1": "0" * 32}, 422, "ha1"),
+    pytest.param("PUT", ALICE, {"password": SECRET * 300_000}, 413, "body", id="too large"),
+    ("PUT", "users/new@example.com", {}, 422, "password"),
+    ("PUT", "users/a%20b@example.com", {"password": SECRET}, 422, "user"),
+    ("PUT", "users/%FF@example.com", {"password": SECRET}, 422, "user"),
+    ("PUT", f"users/{'a' * 65}@example.com", {"password": SECRET}, 422, "user"),
+    ("PUT", f"aliases/1@{'a' * 65}", {"user": "alice@example.com"}, 422, "alias"),
+    ("PATCH", "users", {"put": [BOB, {"id": "carol@example.com"}]}, 422, "put[1].password"),
+    ("PATCH", "users", {"put": [BOB], "delete": ["bob@EXAMPLE.com"]}, 422, "delete[0]"),
+    pytest.param("PATCH", "users", {"delete": MANY}, 422, "delete", id="long list"),
+    pytest.param("PATCH", "users", {"put": [BOB], "delete": MANY[1:]}, 422, "body", id="in total"),
+    ("PUT", "aliases/100@example.com", {"user": "nobody@example.com"}, 409, "user"),
+    ("PUT", "addresses/1", {"addresses": [{"ip": "192.0.2.300"}]}, 422, "addresses[0].ip"),
+    ("PUT", "addresses/1", {"addresses": [{"ip": "192.0.2.0/33"}]}, 422, "addresses[0].ip"),
+    ("PUT", "addresses/1", {"addresses": [{"ip": "192.0.2.1"}] * 200}, 409, "body"),
+    ("PUT", "addresses/65536", {"addresses": [{"ip": "192.0.2.1"}]}, 422, "group"),
+    ("PUT", "gateways/south", {"address": "sip:@"}, 422, "address"),
+    ("PUT", "gateways/south", {**GATEWAY, "socket": "udp:nowhere"}, 422, "socket"),
+    ("PUT", "routes/0/49", rule("north", "south"), 409, "rules[0].gateways[1].name"),
+    ("PUT", "routes/0/49", rule("north", timerec="soon"), 422, "rules[0].timerec"),
+    ("PUT", "routes/0/4x9", rule("north"), 422, "prefix"),
+    ("GET", "users?limit=1001", None, 422, "limit"),
+    ("GET", "users?offset=5", None, 422, "offset"),
+    ("GET", "users/ALICE@example.com", None, 404, ""),
+    ("DELETE", "users/bob@example.com", None, 404, ""),
+    ("GET", "calls", None, 404, ""),
+    ("DELETE", "users", None, 405, ""),
+]
+# fmt: on
+
+
+@pytest.mark.parametrize(("method", "path", "body", "status", "field"), BAD_REQUESTS)
+def test_bad_request_names_the_field_and_changes_nothing(shared, method, path, body, status, field):
+    api, node, file = shared
+    before = dump(file)
+    assert_problem(api.request(method, path, body), status, field)
+    assert dump(file) == before
+    assert SECRET not in node.log
+
+
+@pytest.mark.parametrize(
+    ("headers", "status", "field"),
+    [
+        ({"Authorization": ""}, 401, ""),
+        ({"Authorization": f"Bearer {SECRET}"}, 401, ""),
+        ({"Origin": "https://portal.example.com"}, 403, ""),
+        ({"If-None-Match": "*"}, 412, ""),
+        ({"If-Match": '"1"'}, 422, "If-Match"),
+    ],
+)
+def test_request_is_rejected_because_of_a_header(shared, headers, status, field):
+    api, node, file = shared
+    before = dump(file)
+    reply = api.request("PUT", ALICE, {"password": "other"}, headers)
+    assert_problem(reply, status, field)
+    assert reply.headers.get("WWW-Authenticate", "").startswith("Bearer") == (status == 401)
+    assert dump(file) == before
+    assert SECRET not in node.log
+
+
+def test_user_is_returned_without_credentials(shared):
+    api, _, _ = shared
+    alice = {
+        "id": "alice@example.com",
+        "username": "alice",
+        "domain": "example.com",
+        "algorithms": ["MD5", "SHA-256", "SHA-512-256"],
+    }
+    assert api.expect(200, "GET", "users/alice%40Example.COM.") == alice
+    assert api.expect(200, "GET", "users") == {"items": [alice], "next": None}
+
+
+def test_commands_are_served_while_api_requests_wait_for_the_database(shared):
+    api, _, file = shared
+    command = b'{"jsonrpc": "2.0", "id": 1, "method": "auth_cache"}'  # this needs a fork too
+    with closing(sqlite3.connect(file)) as blocker, ThreadPoolExecutor(6) as pool:
+        blocker.execute("BEGIN IMMEDIATE")
+        writes = [pool.submit(api.request, "PUT", ALICE, {}) for _ in range(6)]
+        time.sleep(0.3)
+        with closing(HTTPConnection("127.0.0.1", api.port, timeout=20)) as connection:
+            connection.request("POST", "/mi", command)
+            assert b'"result"' in connection.getresponse().read()
+        assert sum(write.done() for write in writes) < 2
+        blocker.rollback()
+    assert {write.result().status for write in writes} <= {200, 503}
+
+
+def test_lists_are_paged_without_gaps(start):
+    api, _ = start()
+    ids = [f"{name}@{domain}.example" for name in ("100", "bob", "zoë") for domain in "abc"]
+    batch = {"put": [{"id": each, "password": "x"} for each in ids]}
+    assert api.expect(200, "PATCH", "users", batch) == {"created": 9, "updated": 0, "deleted": 0}
+    api.expect(200, "PATCH", "aliases", {"put": [{"id": each, "user": each} for each in ids]})
+    names = [f"gw{number}" for number in range(9)]
+    api.expect(200, "PATCH", "gateways", {"put": [{"id": each, **GATEWAY} for each in names]})
+    for resource, expected in (("users", ids), ("aliases", ids), ("gateways", names)):
+        found, after = [], ""
+        while after is not None:
+            page = api.expect(200, "GET", f"{resource}?limit=4&after={quote(after)}")
+            found, after = found + [item["id"] for item in page["items"]], page["next"]
+        assert found == expected
+
+
+@only_on("postgresql")
+def test_concurrent_writes_of_one_record_leave_one_record(start, rows):
+    api, _ = start()
+    group = {"addresses": [{"ip": "192.0.2.1"}]}
+    with ThreadPoolExecutor(4) as pool:
+        replies = pool.map(lambda _: api.request("PUT", "addresses/1", group), range(4))
+    assert sorted(reply.status for reply in replies) == [200, 200, 200, 201]
+    assert rows("SELECT ip, mask FROM address") == [{"ip": "192.0.2.1", "mask": 32}]
+
+
+@only_on("sqlite")
+def test_route_shared_with_another_group_is_split(start, engine, rows):
+    api, _ = start()
+    api.expect(200, "PATCH", "gateways", {"put": [{"id": n, **GATEWAY} for n in ("a", "b")]})
+    with engine.begin() as connection:
+        columns = "dr_rules (groupid, prefix, gwlist)"
+        connection.exec_driver_sql(f"INSERT INTO {columns} VALUES ('1;2', '33 1', 'a=5')")
+    route = api.expect(200, "GET", "routes/1/331")
+    assert route["rules"][0]["gateways"] == [{"name": "a", "weight": 5}]
+    route["rules"][0]["gateways"].append({"name": "b", "weight": 1})
+    assert api.expect(200, "PUT", "routes/1/331", route) == route
+    api.expect(201, "PUT", "routes/1/-", rule("b"))
+    found = rows("SELECT groupid, prefix, gwlist FROM dr_rules ORDER BY ruleid")
+    expected = [("2", "33 1", "a=5"), ("1", "331", "a=5,b"), ("1", "", "b")]
+    assert [tuple(row.values()) for row in found] == expected
+
+
+@only_on("sqlite")
+def test_users_and_aliases_are_written_to_kamailio_tables(start, engine, rows):
+    with engine.begin() as connection:
+        connection.exec_driver_sql("DROP TRIGGER sipherd_one_password")
+        for column in ("ha1_sha256", "ha1_sha512t256"):
+            connection.exec_driver_sql(f"ALTER TABLE subscriber DROP COLUMN {column}")
+        connection.exec_driver_sql("ALTER TABLE domain DROP COLUMN accept_subdomain")
+        connection.exec_driver_sql("ALTER TABLE address RENAME COLUMN ip TO ip_addr")
+    api, _ = start()
+    assert api.expect(201, "PUT", ALICE, {"password": "old"})["algorithms"] == ["MD5"]
+    api.expect(200, "PUT", ALICE, {"password": "new"})
+    ha1 = hashlib.md5(b"alice:example.com:new").hexdigest()
+    assert rows("SELECT ha1, password FROM subscriber") == [{"ha1": ha1, "password": ""}]
+    api.expect(201, "PUT", "aliases/100@example.com", {"user": "alice@example.com"})
+    api.expect(204, "DELETE", ALICE)
+    assert rows("SELECT * FROM dbaliases") == []
+    api.expect(201, "PUT", "domains/example.net")
+    reply = api.request("PUT", "domains/example.net", {"accept_subdomain": True})
+    assert_problem(reply, 409, "accept_subdomain")
+    assert_problem(api.request("GET", "addresses"), 409)
+
+
+@only_on("mariadb")
+def test_names_that_the_database_confuses_are_rejected(start):
+    api, _ = start()
+    api.expect(201, "PUT", ALICE, {"password": SECRET})
+    assert_problem(api.request("PUT", "users/Alice@example.com", {"password": "x"}), 409, "id")
+    assert_problem(api.request("DELETE", "users/Alice@example.com"), 404)
+    api.expect(201, "PUT", "gateways/north", GATEWAY)
+    assert_problem(api.request("PUT", "gateways/NORTH", GATEWAY), 409, "body")
+
+
+@only_on("postgresql")
+def test_database_error_does_not_reveal_the_row(start, engine):
+    with engine.begin() as connection:
+        connection.exec_driver_sql("ALTER TABLE subscriber ADD CHECK (username <> 'alice')")
+    api, node = start()
+    reply = api.request("PUT", ALICE, {"password": SECRET})
+    assert_problem(reply, 409, "body")
+    assert not re.search("[0-9a-f]{32}", str(reply.body) + node.log)
+
+
+@only_on("sqlite")
+def test_every_database_is_written_or_none(start, rows, mariadb):
+    api, _ = start("", mariadb.prepared("second_api"))
+    api.expect(201, "PUT", ALICE, {"password": SECRET})
+    assert mariadb.sql("SELECT username FROM subscriber", "second_api") == "alice\n"
+    mariadb.sql("DROP DATABASE second_api")
+    assert_problem(api.request("DELETE", ALICE), 503)
+    assert rows("SELECT username FROM subscriber") == [{"username": "alice"}]
+    api.expect(200, "GET", ALICE)

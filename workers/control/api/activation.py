@@ -1,0 +1,82 @@
+"""Makes the running server use a change that has been committed to the database."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from proxy.sip.uri import escape_user
+from workers.control.commands import Commands
+from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, CommandGroup
+from workers.provisioning.store import Changes
+from workers.runtime.child import Child
+from workers.runtime.gateways import ROUTING
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.user_cache import CacheDrop, apply_drop, drop_on_peers
+from workers.runtime.worker_sync import sync_workers
+
+LIST_RELOADS: Final = {"domain": "domain_reload", "address": "address_reload"}
+CLUSTERER_TIMEOUT_S: Final = 5.0
+
+
+class ActivationFailed(Exception):
+    """The server may still be using the data from before the change."""
+
+
+class Activator(CommandGroup):
+    """Updates the caches of this node, and asks the other nodes to update theirs."""
+
+    def __init__(self, child: Child, commands: Commands) -> None:
+        super().__init__(child)
+        self._commands = commands
+
+    def activate(self, changes: Changes) -> None:
+        """Return once every worker of this node uses the changes; else raise ActivationFailed."""
+        try:
+            if changes.table:
+                self._reload_table(changes.table)
+            if changes.names or changes.removed_users:
+                self._drop_users(changes)
+        except CommandError as error:
+            raise ActivationFailed(str(error)) from None
+        finally:
+            self._child.readers.wake()  # storage and the clusterer pass on removed registrations
+
+    def _reload_table(self, table: str) -> None:
+        child = self._child
+        self._notify_peers("", "", False, table)
+        if table in LIST_RELOADS:
+            self._commands.call(LIST_RELOADS[table], {})
+            # The command can return for an older load. After the first round the first worker has
+            # published the latest one, and after the second round all workers use it.
+            for _ in range(2):
+                sync_workers(child, InternalMessage.SYNC_LISTS)
+        elif any(each.table == ROUTING for each in child.config.gateways.values()):
+            self._commands.call("dr_reload", {})
+            sync_workers(child, InternalMessage.SYNC_GATEWAYS)
+
+    def _drop_users(self, changes: Changes) -> None:
+        # A lookup that read the old row must be cached before the drop, not after it.
+        sync_workers(self._child, InternalMessage.SYNC_LISTS)
+        names = changes.names | changes.removed_users
+        for user, domain in names:
+            apply_drop(self._child, CacheDrop(user, domain, is_removed=False, issued_ms=0))
+        for user, domain in changes.removed_users:
+            self._remove_bindings(user, domain)
+        for user, domain in names:
+            self._notify_peers(user, domain, (user, domain) in changes.removed_users)
+
+    def _remove_bindings(self, user: str, domain: str) -> None:
+        aor = f"sip:{escape_user(user.encode()).decode()}@{domain}"
+        try:
+            self._commands.call("ul_rm", {"table_name": "location", "aor": aor})
+        except CommandError as error:
+            # A name that is no valid AoR cannot have registered.
+            if error.code not in (NOT_FOUND, INVALID_PARAMS):
+                raise
+
+    def _notify_peers(self, user: str, domain: str, is_removed: bool, table: str = "") -> None:
+        """Send a cache drop to the other nodes, waiting while the clusterer's inbox is full."""
+        send = partial(drop_on_peers, self._child, user, domain, is_removed, table)
+        if not send() and not self._poll_until(lambda: send() or None, CLUSTERER_TIMEOUT_S):
+            raise ActivationFailed("the other nodes could not be notified")

@@ -1,0 +1,151 @@
+"""The `[control] http` endpoint with the provisioning API added to it.
+
+The control process only authenticates a request and checks its path. Everything that takes time
+runs in a fork, so that `/health`, `/metrics` and commands never wait for the API.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import os
+from functools import partial
+from http import HTTPStatus
+from typing import Final
+
+import h11
+import orjson
+from sqlalchemy.engine import make_url
+
+from workers.control.api.handler import RequestHandler
+from workers.control.api.openapi import JSON, PROBLEM_JSON, build_document
+from workers.control.api.requests import BASE_PATH, Target, find_target
+from workers.control.commands import Commands
+from workers.control.forks import ForkRunner
+from workers.control.http_commands import HttpCommandEndpoint, RpcHandler
+from workers.control.http_endpoint import (
+    MAX_BODY_BYTES,
+    READ_METHODS,
+    HttpRejection,
+    HttpReply,
+    WrongPassword,
+    request_path,
+)
+from workers.provisioning.problems import Problem
+from workers.provisioning.resources import RESOURCES
+from workers.runtime.child import Child
+from workers.settings.value_types import Endpoint
+from workers.storage.database import make_engine
+
+DOCUMENT_PATH: Final = f"{BASE_PATH}/openapi.json"
+CHALLENGE: Final = 'Bearer realm="sipherd"'
+MAX_OPEN_REQUESTS: Final = 32  # half of the endpoint's connections; the rest is left for `/mi`
+
+
+class ApiEndpoint(HttpCommandEndpoint):
+    """Serves `/api/v1`, and passes other paths to the endpoint for commands."""
+
+    def __init__(
+        self,
+        child: Child,
+        address: Endpoint,
+        run: RpcHandler,
+        commands: Commands,
+        forks: ForkRunner,
+    ) -> None:
+        super().__init__(child, address, run, commands, forks)
+        self._token = child.config.control.api_token.encode()
+        self._api_forks = ForkRunner(child)  # separate slots, which commands do not wait for
+        self._api_forks.inherited_servers = forks.inherited_servers
+        self._open_requests: set[asyncio.Task[HttpReply]] = set()
+        self._write_lock_fd = os.memfd_create("api-write-lock")
+        # Build the models and import the database drivers once, instead of in every fork.
+        self._document = orjson.dumps(build_document(RESOURCES.values()))
+        for url in child.config.storage.sql_urls:
+            make_engine(make_url(url)).dispose()
+
+    def check_request(self, request: h11.Request) -> None:
+        """Reject an API request from a browser, without the token, or with a wrong path."""
+        if not _is_api_request(request):
+            super().check_request(request)
+            return
+        headers, path = dict(request.headers), request_path(request).decode()
+        if b"origin" in headers:
+            raise HttpRejection(HTTPStatus.FORBIDDEN, "Requests from web pages are not accepted.")
+        if path == DOCUMENT_PATH:
+            methods = tuple(each.decode() for each in READ_METHODS)
+        else:
+            self._authenticate(headers.get(b"authorization", b""))
+            methods = _target_of(request).methods
+        if request.method.decode() not in methods:
+            raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow=", ".join(methods))
+
+    def _authenticate(self, authorization: bytes) -> None:
+        scheme, _, token = authorization.partition(b" ")
+        if scheme.lower() != b"bearer":
+            reason = "Send [control] api_token in the header Authorization: Bearer TOKEN."
+            raise HttpRejection(HTTPStatus.UNAUTHORIZED, reason, WWW_Authenticate=CHALLENGE)
+        if not hmac.compare_digest(token.strip(), self._token):
+            raise WrongPassword("", CHALLENGE)
+
+    def rejection_response(self, request: h11.Request, rejection: HttpRejection) -> HttpReply:
+        """Return `application/problem+json` for a rejected API request."""
+        plain = super().rejection_response(request, rejection)
+        if not _is_api_request(request):
+            return plain
+        problem = Problem(plain.status, str(rejection))
+        if plain.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            problem = Problem(plain.status, errors=[((), f"exceeds {MAX_BODY_BYTES:,} bytes")])
+        reply = _reply(plain.status, orjson.dumps(problem.document()))
+        headers = {**dict(reply.headers), **dict(plain.headers)}
+        return reply._replace(headers=tuple(headers.items()), drains_request=True)
+
+    async def respond(self, request: h11.Request, body: bytes) -> HttpReply:
+        """Return the response to a complete request that `check_request` has accepted."""
+        if not _is_api_request(request):
+            return await super().respond(request, body)
+        if request_path(request).decode() == DOCUMENT_PATH:
+            return _reply(HTTPStatus.OK, self._document)
+        if len(self._open_requests) >= MAX_OPEN_REQUESTS:
+            reason = f"More than {MAX_OPEN_REQUESTS} requests are in progress."
+            raise HttpRejection(HTTPStatus.TOO_MANY_REQUESTS, reason, Retry_After="1")
+        task = asyncio.create_task(self._run_in_fork(request, body))
+        self._open_requests.add(task)
+        task.add_done_callback(self._open_requests.discard)
+        # A closed connection must not kill the fork between the commit and the cache update.
+        return await asyncio.shield(task)
+
+    async def _run_in_fork(self, request: h11.Request, body: bytes) -> HttpReply:
+        try:
+            output = await self._api_forks.run_in_fork(partial(self._execute, request, body))
+        except (OSError, TimeoutError) as error:
+            self._log.error("API request failed", error=repr(error))
+            problem = Problem(HTTPStatus.SERVICE_UNAVAILABLE, "The outcome is unknown. Repeat it.")
+            return _reply(problem.status, orjson.dumps(problem.document()))
+        return _reply(HTTPStatus(int(output[:3])), output[3:])
+
+    def _execute(self, request: h11.Request, body: bytes) -> bytes:
+        """Handle a request in the fork. Return the three digits of the status and the body."""
+        target = _target_of(request)
+        handler = RequestHandler(self._child, self._commands, self._write_lock_fd, target)
+        status, document = handler.handle(request, body)
+        return b"%d%b" % (status, b"" if document is None else orjson.dumps(document))
+
+
+def _is_api_request(request: h11.Request) -> bool:
+    return (request_path(request) + b"/").startswith(f"{BASE_PATH}/".encode())
+
+
+def _target_of(request: h11.Request) -> Target:
+    target = find_target(request_path(request).decode())
+    if target is None:
+        raise HttpRejection(HTTPStatus.NOT_FOUND, f"Unknown path. {DOCUMENT_PATH} lists all paths.")
+    return target
+
+
+def _reply(status: HTTPStatus, body: bytes) -> HttpReply:
+    headers = [("Cache-Control", "no-store")]
+    if status == HTTPStatus.SERVICE_UNAVAILABLE:
+        headers.append(("Retry-After", "5"))
+    content_type = PROBLEM_JSON if status >= HTTPStatus.BAD_REQUEST else JSON
+    return HttpReply(status, body, content_type, tuple(headers))

@@ -1,0 +1,194 @@
+"""Executes one provisioning request on the databases. This runs in a fork and may block."""
+
+from __future__ import annotations
+
+import fcntl
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from http import HTTPStatus
+from traceback import format_tb
+from typing import Any, Final, NamedTuple, TypeVar
+
+import h11
+from sqlalchemy import Connection
+
+from workers.control.api.activation import ActivationFailed, Activator
+from workers.control.api.requests import (
+    Target,
+    Write,
+    parse_batch,
+    parse_paging,
+    parse_put,
+    parse_record_id,
+)
+from workers.control.commands import Commands
+from workers.provisioning.problems import Problem, conflict, invalid
+from workers.provisioning.store import Changes, Document, Store
+from workers.runtime.child import Child
+from workers.storage.circuit_breaker import Unavailable
+from workers.storage.database import BadSchema, BadStatement, Database, StatementTimeout
+
+# Captures a database's error message up to where it quotes the row, which may hold credentials.
+# MySQL's messages start like this: (1062, "Duplicate entry
+_WITHOUT_VALUES: Final = re.compile(r"""(?s)^(?:\(\d+, ['"])?(.*?)(?:DETAIL:|['"]|$).*""")
+
+Result = TypeVar("Result")
+Response = tuple[HTTPStatus, Document | None]
+
+
+class WriteResult(NamedTuple):
+    """The outcome of a write on one database. `record` is the result of a PUT."""
+
+    created: int
+    deleted: int
+    record: Document | None
+
+
+class RequestHandler:
+    """Executes one authenticated request whose path and method are known to be valid."""
+
+    def __init__(self, child: Child, commands: Commands, lock_fd: int, target: Target) -> None:
+        self._child, self._config = child, child.config
+        self._activator = Activator(child, commands)
+        self._lock_fd = lock_fd
+        self._target, self._resource = target, target.resource
+        self._databases = [Database(url, child.log) for url in self._config.storage.sql_urls]
+
+    def handle(self, request: h11.Request, body: bytes) -> Response:
+        """Return the status and body of the response, also if the request fails."""
+        try:
+            return self._dispatch(request, body)
+        except Problem as problem:
+            return problem.status, problem.document()
+        except Exception as error:  # noqa: BLE001 - its message might contain a password
+            trace = "".join(format_tb(error.__traceback__))[-2_500:]
+            self._child.log.error("API request failed", error=type(error).__name__, trace=trace)
+            failure = Problem(HTTPStatus.INTERNAL_SERVER_ERROR, "See the server's log.")
+            return failure.status, failure.document()
+        finally:
+            for database in self._databases:
+                database.close()
+
+    def _dispatch(self, request: h11.Request, body: bytes) -> Response:
+        headers = dict(request.headers)
+        if b"if-match" in headers:  # ignoring it would overwrite what the client wants to protect
+            raise invalid(("If-Match",), "is not supported, because records have no entity tags")
+        if request.method == b"PATCH":
+            return self._patch(parse_batch(self._resource, body, self._config))
+        if not self._target.segments:
+            after, limit = parse_paging(request.target.partition(b"?")[2].decode())
+            return HTTPStatus.OK, self._read(lambda store: store.page(after, limit))._asdict()
+        record_id = parse_record_id(self._target, self._config)
+        if request.method == b"PUT":
+            write = parse_put(self._resource, record_id, body, headers)
+            result = self._write(write, record_id)[0]
+            return HTTPStatus.CREATED if result.created else HTTPStatus.OK, result.record
+        if request.method == b"DELETE":
+            write = Write(delete=[(record_id, (self._resource.parameters[0].name,))])
+            if any(result.deleted for result in self._write(write, record_id)):
+                return HTTPStatus.NO_CONTENT, None
+        elif record := self._read(lambda store: store.get(record_id)):
+            return HTTPStatus.OK, record
+        raise Problem(HTTPStatus.NOT_FOUND, f"{self._resource.name}/{record_id} does not exist.")
+
+    def _patch(self, write: Write) -> Response:
+        created, deleted, _ = self._write(write)[0]
+        counts = {"created": created, "updated": len(write.put) - created, "deleted": deleted}
+        return HTTPStatus.OK, counts
+
+    def _read(self, query: Callable[[Store[Any]], Result]) -> Result:
+        """Run a query on the first database that is reachable."""
+        for url in self._config.storage.sql_urls:
+            database = Database(url, self._child.log, reading=True)
+            try:
+                with self._database_errors():
+                    return database.transaction(
+                        lambda each: query(self._resource.store(each, self._config, Changes()))
+                    )
+            except Unavailable:
+                continue
+            finally:
+                database.close()
+        raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, "No database is reachable.")
+
+    def _write(self, write: Write, record_id: str = "") -> list[WriteResult]:
+        """Store the changes in every database, and wait until this node uses them."""
+        changes, results = Changes(), list[WriteResult]()
+        try:
+            self._store_everywhere(write, record_id, changes, results)
+        except Unavailable:
+            detail = f"Database {len(results)} is unavailable or read-only. Repeat the request."
+            raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
+        except Problem as problem:
+            if not results:
+                raise
+            detail = f"Stored in database 0, but database {len(results)} rejected it: {problem}"
+            raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
+        finally:
+            if results:
+                self._child.log.info(
+                    "provisioned",
+                    resource=self._resource.name,
+                    id=record_id,
+                    written=len(write.put),
+                    deleted=results[0].deleted,
+                )
+                self._activate(changes)
+        return results
+
+    def _store_everywhere(
+        self, write: Write, record_id: str, changes: Changes, results: list[WriteResult]
+    ) -> None:
+        """Run one transaction per database, and append the result of each commit to `results`."""
+        for number, database in enumerate(self._databases[1:], 1):
+            if database.probe():  # fail before the databases start to differ
+                detail = f"Database {number} is unavailable. Nothing was changed."
+                raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail)
+        # Requests read before they write, so those of one node must not interleave.
+        fcntl.lockf(self._lock_fd, fcntl.LOCK_EX)
+        try:
+            for database in self._databases:
+                with self._database_errors():
+                    work = partial(self._store, write, record_id, changes)
+                    results.append(database.transaction(work))
+                write.only_create = False  # the next database may be a replica of this one
+        finally:
+            fcntl.lockf(self._lock_fd, fcntl.LOCK_UN)
+
+    def _store(
+        self, write: Write, record_id: str, changes: Changes, connection: Connection
+    ) -> WriteResult:
+        new_store = partial(self._resource.store, connection, self._config, changes)
+        store = new_store()
+        if write.only_create and store.get(record_id) is not None:
+            detail = f"{self._resource.name}/{record_id} already exists."
+            raise Problem(HTTPStatus.PRECONDITION_FAILED, detail)
+        deleted = sum(store.delete(*each) for each in write.delete)
+        created = store.put(write.put)
+        # A store may hold a snapshot of its table, so read the result through a new one.
+        record = new_store().get(record_id) if write.put and record_id else None
+        return WriteResult(created, deleted, record)
+
+    def _activate(self, changes: Changes) -> None:
+        try:
+            self._activator.activate(changes)
+        except ActivationFailed as error:
+            detail = f"The change is stored but not yet in effect. Repeat the request. ({error})"
+            raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
+
+    @contextmanager
+    def _database_errors(self) -> Iterator[None]:
+        """Convert a statement that the database has rejected to a `Problem`."""
+        table = self._resource.store.table_name
+        try:
+            yield
+        except StatementTimeout:
+            raise Unavailable from None
+        except BadSchema as error:
+            detail = f"Table {table} is not usable; run `sipherd db check`. ({error})"
+            raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
+        except BadStatement as error:
+            reason = _WITHOUT_VALUES.sub(r"\1", str(error)).strip()
+            raise conflict((), f"table {table} rejected the values: {reason}") from None

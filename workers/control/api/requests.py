@@ -1,0 +1,151 @@
+"""Parses and validates the URL, headers and body of a provisioning request."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from typing import Any, Final, NamedTuple, TypeVar
+from urllib.parse import parse_qsl, unquote
+
+import orjson
+from pydantic import BaseModel, ValidationError
+
+from workers.provisioning.models import MAX_BATCH_ENTRIES
+from workers.provisioning.problems import FieldPath, Problem, from_validation_error, invalid
+from workers.provisioning.resources import RESOURCES, Resource
+from workers.provisioning.store import Entry
+from workers.settings.sections import Config
+
+BASE_PATH: Final = "/api/v1"
+COLLECTION_METHODS: Final = ("GET", "HEAD", "PATCH")
+RECORD_METHODS: Final = ("GET", "HEAD", "PUT", "DELETE")
+DEFAULT_PAGE_SIZE: Final = 100
+MAX_PAGE_SIZE: Final = 1_000
+MAX_CURSOR_CHARS: Final = 256
+
+Model = TypeVar("Model", bound=BaseModel)
+
+
+class Target(NamedTuple):
+    """What a URL path refers to. `segments` is empty for a collection, and still URL-encoded."""
+
+    resource: Resource
+    segments: list[str]
+
+    @property
+    def methods(self) -> tuple[str, ...]:
+        """The HTTP methods that the path supports."""
+        return RECORD_METHODS if self.segments else COLLECTION_METHODS
+
+
+@dataclass
+class Write:
+    """The validated changes of a PUT, DELETE or PATCH."""
+
+    put: list[Entry[Any]] = field(default_factory=list)
+    delete: list[tuple[str, FieldPath]] = field(default_factory=list)  # ids and their locations
+    only_create: bool = False
+
+
+def find_target(path: str) -> Target | None:
+    """Return what a path below `BASE_PATH` refers to, or None."""
+    name, *segments = path.removeprefix(f"{BASE_PATH}/").split("/")
+    resource = RESOURCES.get(name)
+    if resource is None or len(segments) not in (0, len(resource.parameters)):
+        return None
+    return Target(resource, segments)
+
+
+def parse_record_id(target: Target, config: Config) -> str:
+    """Return the canonical id of the record that a URL names."""
+    values = []
+    for parameter, segment in zip(target.resource.parameters, target.segments, strict=True):
+        try:
+            values.append(parameter.adapter.validate_python(unquote(segment, errors="strict")))
+        except UnicodeDecodeError:
+            raise invalid((parameter.name,), "is not UTF-8") from None
+        except ValidationError:
+            reason = f'is malformed; an example is "{parameter.example}"'
+            raise invalid((parameter.name,), reason) from None
+    path = (target.resource.parameters[0].name,)
+    return _canonical_id(target.resource, "/".join(values), path, config)
+
+
+def parse_paging(query: str) -> tuple[str, int]:
+    """Return the `after` and `limit` parameters of a query string."""
+    pairs = parse_qsl(query, keep_blank_values=True)
+    values = dict(pairs)
+    for name in values:
+        if name not in ("after", "limit"):
+            raise invalid((name,), "is not a query parameter; use after and limit")
+        if sum(name == other for other, _ in pairs) > 1:
+            raise invalid((name,), "is given more than once")
+    after, limit = values.get("after", ""), values.get("limit", str(DEFAULT_PAGE_SIZE))
+    if len(after) > MAX_CURSOR_CHARS or "\0" in after:
+        raise invalid(("after",), "must be the value of `next` from the previous page")
+    is_number = limit.isascii() and limit.isdecimal() and len(limit) < 10
+    if not is_number or not 1 <= int(limit) <= MAX_PAGE_SIZE:
+        raise invalid(("limit",), f"must be an integer from 1 to {MAX_PAGE_SIZE}")
+    return after, int(limit)
+
+
+def parse_put(
+    resource: Resource, record_id: str, body: bytes, headers: dict[bytes, bytes]
+) -> Write:
+    """Validate a PUT request."""
+    condition = headers.get(b"if-none-match")
+    if condition not in (None, b"*"):
+        raise invalid(("If-None-Match",), "must be *, because records have no entity tags")
+    fields = _load_json(body)
+    if isinstance(fields, dict) and fields.get("id") == record_id:
+        del fields["id"]  # lets a client send back what it got from GET
+    entry = Entry(record_id, _validate(resource.body, fields))
+    return Write(put=[entry], only_create=condition is not None)
+
+
+def parse_batch(resource: Resource, body: bytes, config: Config) -> Write:
+    """Validate a PATCH request."""
+    batch: Any = _validate(resource.batch, _load_json(body))
+    if len(batch.put) + len(batch.delete) > MAX_BATCH_ENTRIES:
+        raise invalid((), f"put and delete may have {MAX_BATCH_ENTRIES:,} entries in total")
+    write = Write()
+    for index, record in enumerate(batch.put):
+        record_id = _canonical_id(resource, record.id, ("put", index, "id"), config)
+        write.put.append(Entry(record_id, record, ("put", index)))
+    for index, given in enumerate(batch.delete):
+        path = ("delete", index)
+        write.delete.append((_canonical_id(resource, given, path, config), path))
+    _reject_duplicates([*((each.id, (*each.path, "id")) for each in write.put), *write.delete])
+    return write
+
+
+def _reject_duplicates(ids: Iterable[tuple[str, FieldPath]]) -> None:
+    seen = set()
+    for record_id, path in ids:
+        if record_id in seen:
+            raise invalid(path, f"{record_id} occurs more than once")
+        seen.add(record_id)
+
+
+def _canonical_id(resource: Resource, record_id: str, path: FieldPath, config: Config) -> str:
+    try:
+        return resource.store.canonical_id(record_id, config)
+    except ValueError as error:
+        raise invalid(path, str(error)) from None
+
+
+def _load_json(body: bytes) -> Any:
+    """Parse a body as JSON, whatever its Content-Type. No body counts as an empty object."""
+    try:
+        return orjson.loads(body or b"{}")
+    except orjson.JSONDecodeError as error:
+        reason = f"is not valid JSON in UTF-8 (line {error.lineno}, column {error.colno})"
+        raise Problem(HTTPStatus.BAD_REQUEST, errors=[((), reason)]) from None
+
+
+def _validate(model: type[Model], fields: Any) -> Model:
+    try:
+        return model.model_validate(fields)
+    except ValidationError as error:
+        raise from_validation_error(error) from None

@@ -1,0 +1,67 @@
+"""Errors of the provisioning API, in the format of RFC 9457."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from http import HTTPStatus
+from typing import Any, Final
+
+from pydantic import ValidationError
+
+MAX_REPORTED_FIELDS: Final = 20
+MAX_FIELD_NAME: Final = 100  # the name of an unknown field comes from the client
+
+# Replacements for pydantic's messages that mention regular expressions or Python classes.
+_REASONS: Final = {
+    "string_pattern_mismatch": "is malformed or contains a character that is not allowed",
+    "model_type": "must be a JSON object",
+    "extra_forbidden": "is not a known field",
+}
+
+FieldPath = tuple[str | int, ...]
+
+
+class Problem(Exception):
+    """A rejected request. `errors` holds the path of each invalid field and the reason."""
+
+    def __init__(
+        self, status: HTTPStatus, detail: str = "", errors: Iterable[tuple[FieldPath, str]] = ()
+    ) -> None:
+        self.status = status
+        self.errors = [(_dotted(path), reason) for path, reason in errors][:MAX_REPORTED_FIELDS]
+        super().__init__(detail or "; ".join(map(": ".join, self.errors)) or status.phrase)
+
+    def document(self) -> dict[str, Any]:
+        """Return the body of the `application/problem+json` response."""
+        return {
+            "type": "about:blank",
+            "title": self.status.phrase,
+            "status": self.status.value,
+            "detail": str(self),
+            "errors": [{"field": field, "detail": reason} for field, reason in self.errors],
+        }
+
+
+def invalid(path: FieldPath, reason: str) -> Problem:
+    """Return a 422 for a value that is wrong whatever the database contains."""
+    return Problem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=[(path, reason)])
+
+
+def conflict(path: FieldPath, reason: str) -> Problem:
+    """Return a 409 for a value that does not fit the database's contents or columns."""
+    return Problem(HTTPStatus.CONFLICT, errors=[(path, reason)])
+
+
+def from_validation_error(error: ValidationError) -> Problem:
+    """Convert pydantic's errors to a 422, leaving out the input, which may be a password."""
+    errors = [
+        (each["loc"], _REASONS.get(each["type"]) or each["msg"].removeprefix("Value error, "))
+        for each in error.errors(include_input=False)
+    ]
+    return Problem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=errors)
+
+
+def _dotted(path: Sequence[str | int]) -> str:
+    """Format a field path, such as put[2].password. The empty path is the whole body."""
+    text = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path)
+    return text.removeprefix(".")[:MAX_FIELD_NAME] or "body"

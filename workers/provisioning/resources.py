@@ -1,0 +1,112 @@
+"""The resources of the provisioning API. URL routing and the OpenAPI document use this table."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Final
+
+from pydantic import BaseModel, Field, TypeAdapter, create_model
+
+from workers.provisioning import models
+from workers.provisioning.models import MAX_BATCH_ENTRIES, Body
+from workers.provisioning.store import Store
+from workers.provisioning.table_stores import AddressStore, DomainStore, GatewayStore, RouteStore
+from workers.provisioning.user_stores import AliasStore, UserStore
+
+
+class PathParameter:
+    """One segment of a record's URL."""
+
+    def __init__(self, name: str, annotation: Any, description: str, example: str) -> None:
+        self.name = name
+        self.adapter: TypeAdapter[str] = TypeAdapter(annotation)
+        self.description = description
+        self.example = example
+
+
+@dataclass(frozen=True)
+class Resource:
+    """A collection of records. A record's id is its path parameters, joined by "/"."""
+
+    name: str  # the first segment of the URL
+    singular: str
+    store: type[Store[Any]]
+    body: type[Body]
+    id_type: Any
+    parameters: tuple[PathParameter, ...]
+
+    @cached_property
+    def record(self) -> type[Body]:
+        """The model of a body together with its id."""
+        name, base = f"{self.body.__name__}Record", self.body
+        return create_model(name, __base__=base, __doc__=base.__doc__, id=(self.id_type, ...))
+
+    @cached_property
+    def batch(self) -> type[BaseModel]:
+        """The model of a PATCH body."""
+        optional_list: Any = Field(default_factory=list, max_length=MAX_BATCH_ENTRIES)
+        record, id_type = self.record, self.id_type
+        return create_model(
+            f"{self.body.__name__}Batch",
+            __base__=Body,
+            __doc__=f"Up to {MAX_BATCH_ENTRIES:,} changes in total, with distinct ids.",
+            put=(list[record], optional_list),  # type: ignore[valid-type]
+            delete=(list[id_type], optional_list),  # type: ignore[valid-type]
+        )
+
+
+_RESOURCES: Final = (
+    Resource(
+        "users",
+        "user",
+        UserStore,
+        models.User,
+        models.UserId,
+        (PathParameter("user", models.UserId, "USER@DOMAIN", "alice@example.com"),),
+    ),
+    Resource(
+        "aliases",
+        "alias",
+        AliasStore,
+        models.Alias,
+        models.UserId,
+        (PathParameter("alias", models.UserId, "NUMBER@DOMAIN", "+12125550100@example.com"),),
+    ),
+    Resource(
+        "domains",
+        "domain",
+        DomainStore,
+        models.Domain,
+        models.DomainId,
+        (PathParameter("name", models.DomainId, "The domain name", "example.net"),),
+    ),
+    Resource(
+        "addresses",
+        "address_group",
+        AddressStore,
+        models.AddressGroup,
+        models.AddressGroupId,
+        (PathParameter("group", models.AddressGroupId, "The group number, 0 to 65535", "1"),),
+    ),
+    Resource(
+        "gateways",
+        "gateway",
+        GatewayStore,
+        models.Gateway,
+        models.GatewayId,
+        (PathParameter("name", models.GatewayId, "The gateway's name", "north"),),
+    ),
+    Resource(
+        "routes",
+        "route",
+        RouteStore,
+        models.Route,
+        models.RouteId,
+        (
+            PathParameter("group", models.RouteGroup, "The routing group", "0"),
+            PathParameter("prefix", models.RoutePrefix, "The prefix; `-` for all numbers", "1212"),
+        ),
+    ),
+)
+RESOURCES: Final = {resource.name: resource for resource in _RESOURCES}

@@ -1,0 +1,76 @@
+"""The interface between the provisioning API and a database table."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+
+from sqlalchemy import Connection
+
+from workers.provisioning.models import Body
+from workers.provisioning.problems import FieldPath
+from workers.settings.sections import Config
+
+Document = dict[str, Any]  # a record as the API returns it
+BodyT = TypeVar("BodyT", bound=Body)
+
+
+class Entry(NamedTuple, Generic[BodyT]):
+    """A record to write. `path` locates it in a batch, and is empty for a PUT."""
+
+    id: str
+    body: BodyT
+    path: FieldPath = ()
+
+
+class Page(NamedTuple):
+    """One page of a list, and the `after` parameter for the next page if there is one."""
+
+    items: list[Document]
+    next: str | None
+
+
+@dataclass
+class Changes:
+    """What a write has changed, so that the running server can update its caches."""
+
+    names: set[tuple[str, str]] = field(default_factory=set)  # users and aliases, with domains
+    removed_users: set[tuple[str, str]] = field(default_factory=set)
+    table: str = ""  # a table that the server keeps in memory as a whole
+
+
+class Store(ABC, Generic[BodyT]):
+    """Reads and writes one kind of record within one transaction.
+
+    The methods raise `Problem` to reject a request, which rolls the transaction back.
+    """
+
+    table_name: ClassVar[str]
+
+    def __init__(self, connection: Connection, config: Config, changes: Changes) -> None:
+        self.connection = connection
+        self.config = config
+        self.changes = changes
+
+    @staticmethod
+    def canonical_id(record_id: str, config: Config) -> str:
+        """Return the spelling under which a record is stored. Raise ValueError if invalid."""
+        return record_id
+
+    @abstractmethod
+    def get(self, record_id: str) -> Document | None:
+        """Return a record, or None if it does not exist."""
+
+    @abstractmethod
+    def page(self, after: str, limit: int) -> Page:
+        """Return up to `limit` records that follow the id `after`."""
+
+    @abstractmethod
+    def put(self, entries: Sequence[Entry[BodyT]]) -> int:
+        """Create or replace records with distinct ids, and return how many were created."""
+
+    @abstractmethod
+    def delete(self, record_id: str, path: FieldPath) -> bool:
+        """Delete a record. Return False if it does not exist."""

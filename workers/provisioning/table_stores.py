@@ -1,0 +1,405 @@
+"""Domains, address groups, gateways and routes: the tables that the server loads as a whole.
+
+Other tools write these tables too, with variant spellings such as the prefix "33 1". Each request
+therefore reads the whole table and derives the record ids in the way the server does.
+"""
+
+from __future__ import annotations
+
+import re
+from abc import abstractmethod
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import cached_property
+from http import HTTPStatus
+from ipaddress import ip_address
+from typing import Any, ClassVar, Final
+
+from sqlalchemy import Connection, column, delete, insert, inspect, table, text, update
+
+from proxy.features.auth.address_groups import AddressRow, parse_address_row
+from proxy.gateways.routes import BY_WEIGHT, WeightedNames
+from proxy.limits.bounds import MAX_GATEWAYS
+from proxy.registrar.domains import normalize_domain
+from proxy.shm.row_page import pack_rows
+from proxy.storage import schema
+from proxy.storage.queries import column_to_field
+from workers.provisioning.models import ANY_NUMBER, AddressGroup, Domain, Gateway, Route, Rule
+from workers.provisioning.problems import FieldPath, Problem, conflict, invalid
+from workers.provisioning.store import BodyT, Changes, Document, Entry, Page, Store
+from workers.settings.sections import Config
+from workers.storage import gateway_rows
+from workers.storage.gateway_rows import text_column
+from workers.storage.gateway_tables import ADDRESS_COLUMNS
+from workers.storage.query_handlers import DOMAIN_COLUMNS
+
+MAX_ADDRESS_GROUP: Final = 65_535
+MAX_URI_CHARS: Final = 128  # the width of `dr_gateways.address`
+MAX_GWLIST_CHARS: Final = 255  # the width of `dr_rules.gwlist`
+PROBE_MODES: Final = ("never", "while_down", "always")  # indexed by `probe_mode`
+
+Row = dict[str, Any]
+
+
+class TableStore(Store[BodyT]):
+    """Base class for tables in which a record consists of one or more rows."""
+
+    row_key: ClassVar[str] = "id"
+    opensips_column: ClassVar[str] = ""  # a column that Kamailio's table of this name lacks
+    # If set, the columns that the server copies into a shared list of `[storage] list_bytes`.
+    list_columns: ClassVar[Sequence[str]] = ()
+
+    def __init__(self, connection: Connection, config: Config, changes: Changes) -> None:
+        super().__init__(connection, config, changes)
+        no_rows = connection.execute(text(f"SELECT * FROM {self.table_name} WHERE 1 = 0"))
+        self._columns = tuple(no_rows.keys())
+        no_rows.close()
+        if self.opensips_column and self.opensips_column not in self._columns:
+            detail = f"Table {self.table_name} does not have the columns of OpenSIPS 3."
+            raise Problem(HTTPStatus.CONFLICT, detail)
+        self._table = table(self.table_name, *map(column, self._columns))
+        self._records: defaultdict[str, list[Row]] = defaultdict(list)
+        for row in _read_rows(connection, self.table_name):
+            with suppress(ValueError):  # the server ignores this row too; `db check` reports it
+                for record_id in self.ids_of(row):
+                    self._records[record_id].append(row)
+
+    @abstractmethod
+    def ids_of(self, row: Row) -> Iterable[str]:
+        """Return the ids of the records that a row belongs to; ValueError if it is unusable."""
+
+    @abstractmethod
+    def render(self, rows: list[Row]) -> Document:
+        """Convert the rows of a record to its fields."""
+
+    @abstractmethod
+    def rows_for(self, entry: Entry[BodyT]) -> list[Row]:
+        """Convert a record to rows."""
+
+    def take_rows(self, record_id: str) -> list[Row]:
+        """Remove a record from the index and return the rows to overwrite or delete."""
+        return sorted(self._records.pop(record_id, []), key=lambda row: row[self.row_key])
+
+    def get(self, record_id: str) -> Document | None:
+        """Return a record."""
+        if record_id not in self._records:
+            return None
+        rows = sorted(self._records[record_id], key=lambda row: row[self.row_key])
+        return {"id": record_id, **self.render(rows)}
+
+    def page(self, after: str, limit: int) -> Page:
+        """Return records, sorted by id as text."""
+        ids = sorted(each for each in self._records if each > after)
+        items = [document for each in ids[:limit] if (document := self.get(each))]
+        return Page(items, ids[limit - 1] if len(ids) > limit else None)
+
+    def put(self, entries: Sequence[Entry[BodyT]]) -> int:
+        """Write records, reusing their rows so that row ids and unknown columns are kept."""
+        created = sum(entry.id not in self._records for entry in entries)
+        for entry in entries:
+            rows = [self._fit_to_table(row, entry.path) for row in self.rows_for(entry)]
+            old_rows = self.take_rows(entry.id)
+            for old, new in zip(old_rows, rows, strict=False):
+                self._update(old, new)
+            self._delete(old_rows[len(rows) :])
+            if added := rows[len(old_rows) :]:
+                self.connection.execute(insert(self._table), added)
+        if entries and self.list_columns:
+            self._check_list_size()
+        self.changes.table = self.table_name
+        return created
+
+    def delete(self, record_id: str, path: FieldPath) -> bool:
+        """Delete a record."""
+        exists = record_id in self._records
+        self._delete(self.take_rows(record_id))
+        self.changes.table = self.table_name
+        return exists
+
+    def _update(self, row: Row, values: Row) -> None:
+        is_row = self._table.c[self.row_key] == row[self.row_key]
+        self.connection.execute(update(self._table).where(is_row).values(values))
+        row.update(values)
+
+    def _delete(self, rows: list[Row]) -> None:
+        if rows:
+            keys = [row[self.row_key] for row in rows]
+            self.connection.execute(
+                delete(self._table).where(self._table.c[self.row_key].in_(keys))
+            )
+
+    def _fit_to_table(self, row: Row, path: FieldPath) -> Row:
+        """Drop default values for columns that this schema version lacks; reject other values."""
+        for name in row.keys() - self._columns:
+            default = getattr(
+                schema.METADATA.tables[self.table_name].c[name].server_default, "arg", ""
+            )
+            if str(row[name]) != default:
+                raise conflict((*path, name), f"table {self.table_name} has no column {name}")
+        return {name: value for name, value in row.items() if name in self._columns}
+
+    def _check_list_size(self) -> None:
+        """Reject a write after which the server could no longer load the table."""
+        rows = _read_rows(self.connection, self.table_name)
+        fields = [[column_to_field(row.get(name)) for name in self.list_columns] for row in rows]
+        if len(pack_rows(fields)) > self.config.storage.list_bytes:
+            raise conflict((), f"table {self.table_name} would exceed [storage] list_bytes")
+
+
+class DomainStore(TableStore[Domain]):
+    """The table `domain`."""
+
+    table_name = "domain"
+    list_columns = DOMAIN_COLUMNS
+
+    @staticmethod
+    def canonical_id(record_id: str, config: Config) -> str:
+        """Return the domain in lower case and without a trailing dot."""
+        return normalize_domain(record_id.encode()).decode()
+
+    def ids_of(self, row: Row) -> Iterable[str]:
+        """Return the row's domain."""
+        return [self.canonical_id(text_column(row, "domain"), self.config)]
+
+    def render(self, rows: list[Row]) -> Document:
+        """Return the fields of a domain."""
+        row = rows[0]
+        return {
+            "accept_subdomain": text_column(row, "accept_subdomain") not in ("", "0"),
+            "attrs": text_column(row, "attrs"),
+        }
+
+    def rows_for(self, entry: Entry[Domain]) -> list[Row]:
+        """Return the row for a domain."""
+        body = entry.body
+        subdomains = int(body.accept_subdomain)
+        return [{"domain": entry.id, "attrs": body.attrs, "accept_subdomain": subdomains}]
+
+
+class AddressStore(TableStore[AddressGroup]):
+    """The table `address`."""
+
+    table_name = "address"
+    opensips_column = "ip"
+    list_columns = ADDRESS_COLUMNS
+
+    @staticmethod
+    def canonical_id(record_id: str, config: Config) -> str:
+        """Check that the group number fits its column."""
+        if int(record_id) > MAX_ADDRESS_GROUP:
+            raise ValueError(f"the highest group number is {MAX_ADDRESS_GROUP}")
+        return record_id
+
+    def ids_of(self, row: Row) -> Iterable[str]:
+        """Return the row's group number."""
+        return [str(_parse_address(row).group)]
+
+    def render(self, rows: list[Row]) -> Document:
+        """Return the addresses of a group."""
+        addresses = []
+        for entry in map(_parse_address, rows):
+            ip = ip_address(entry.ip)
+            ip = getattr(ip, "ipv4_mapped", None) or ip  # as the mask counts the IPv4 bits only
+            addresses.append(
+                {
+                    "ip": str(ip) if entry.mask == ip.max_prefixlen else f"{ip}/{entry.mask}",
+                    "port": entry.port,
+                    "proto": entry.proto,
+                    "pattern": entry.pattern,
+                    "context_info": entry.context_info,
+                }
+            )
+        return {"addresses": addresses}
+
+    def rows_for(self, entry: Entry[AddressGroup]) -> list[Row]:
+        """Return one row per address, with the CIDR prefix length in the column `mask`."""
+        rows = []
+        for address in entry.body.addresses:
+            row = {"grp": int(entry.id), **address.model_dump()}
+            parsed = _parse_address(row)
+            rows.append(row | {"ip": parsed.ip, "mask": parsed.mask})
+        return rows
+
+
+def _parse_address(row: Row) -> AddressRow:
+    return parse_address_row([text_column(row, name).encode() for name in ADDRESS_COLUMNS])[0]
+
+
+class GatewayStore(TableStore[Gateway]):
+    """The table `dr_gateways`."""
+
+    table_name = "dr_gateways"
+    opensips_column = "state"
+
+    def ids_of(self, row: Row) -> Iterable[str]:
+        """Return the row's gateway name."""
+        return [text_column(row, "gwid")]
+
+    def render(self, rows: list[Row]) -> Document:
+        """Return the fields of a gateway."""
+        row = rows[0]
+        mode = text_column(row, "probe_mode")
+        return {
+            "address": text_column(row, "address"),
+            "enabled": text_column(row, "state") != str(gateway_rows.OPENSIPS_INACTIVE),
+            "strip": row.get("strip") or 0,
+            "prefix": text_column(row, "pri_prefix"),
+            "probe": PROBE_MODES[int(mode)] if mode in ("0", "1") else "always",
+            **{name: text_column(row, name) for name in ("socket", "attrs", "description")},
+        }
+
+    def rows_for(self, entry: Entry[Gateway]) -> list[Row]:
+        """Return the row for a gateway."""
+        body = entry.body
+        if len(body.address) > MAX_URI_CHARS:
+            raise invalid((*entry.path, "address"), f"exceeds {MAX_URI_CHARS} characters with sip:")
+        row = body.model_dump(include={"address", "strip", "socket", "attrs", "description"})
+        return [
+            row
+            | {
+                "gwid": entry.id,
+                "state": 0 if body.enabled else gateway_rows.OPENSIPS_INACTIVE,
+                "pri_prefix": body.prefix,
+                "probe_mode": PROBE_MODES.index(body.probe),
+            }
+        ]
+
+    def put(self, entries: Sequence[Entry[Gateway]]) -> int:
+        """Write gateways, unless the server could not load all of them."""
+        added = {entry.id for entry in entries} - self._records.keys()
+        if added:
+            names = {*added, *self._records, *_carrier_names(self.connection)}
+            names.update(name for each in self.config.gateways.values() for name in each.members)
+            if len(names) > MAX_GATEWAYS:
+                raise conflict(
+                    (), f"a node supports at most {MAX_GATEWAYS:,} gateways and carriers"
+                )
+        return super().put(entries)
+
+    def delete(self, record_id: str, path: FieldPath) -> bool:
+        """Delete a gateway, unless a route or a carrier uses it."""
+        if record_id in self._records and (user := self._references.get(record_id)):
+            raise conflict(path, f"gateway {record_id} is used by {user}")
+        return super().delete(record_id, path)
+
+    @cached_property
+    def _references(self) -> dict[str, str]:
+        """For each gateway that is in use, a description of one route or carrier that uses it."""
+        found = {}
+        for row in _optional_rows(self.connection, "dr_carriers"):
+            for name, _ in _split_gwlist(row):
+                found[name] = f"carrier {text_column(row, 'carrierid')}"
+        for row in _optional_rows(self.connection, "dr_rules"):
+            for name, _ in _split_gwlist(row):
+                found[name] = f"route {row['groupid']}/{row['prefix'] or ANY_NUMBER}"
+        return found
+
+
+class RouteStore(TableStore[Route]):
+    """The table `dr_rules`. One of its rows can belong to several groups."""
+
+    table_name = "dr_rules"
+    opensips_column = "sort_alg"
+    row_key = "ruleid"
+
+    def ids_of(self, row: Row) -> Iterable[str]:
+        """Return GROUP/PREFIX for each of the row's groups."""
+        prefix = gateway_rows.prefix_column(row, "prefix") or ANY_NUMBER
+        _priority(row)  # raises for a row that `render` could not convert
+        return {f"{group}/{prefix}" for group in _group_ids(row)}
+
+    def take_rows(self, record_id: str) -> list[Row]:
+        """Return a route's own rows, after removing its group from the rows that it shares."""
+        group, own_rows = int(record_id.partition("/")[0]), []
+        for row in super().take_rows(record_id):
+            if others := [each for each in _group_ids(row) if each != group]:
+                self._update(row, {"groupid": ",".join(map(str, others))})
+            else:
+                own_rows.append(row)
+        return own_rows
+
+    def render(self, rows: list[Row]) -> Document:
+        """Return the rules of a route."""
+        rules = [
+            {
+                "gateways": [{"name": name, "weight": share} for name, share in _split_gwlist(row)],
+                "order": "weight"
+                if text_column(row, "sort_alg").upper() == BY_WEIGHT
+                else "listed",
+                "priority": _priority(row),
+                **{name: text_column(row, name) for name in ("timerec", "attrs", "description")},
+            }
+            for row in rows
+        ]
+        return {"rules": rules}
+
+    def rows_for(self, entry: Entry[Route]) -> list[Row]:
+        """Return one row per rule."""
+        group, _, prefix = entry.id.partition("/")
+        return [
+            {
+                "groupid": group,
+                "prefix": "" if prefix == ANY_NUMBER else prefix,
+                "gwlist": self._gwlist(rule, (*entry.path, "rules", index, "gateways")),
+                "sort_alg": BY_WEIGHT if rule.order == "weight" else "N",
+                **rule.model_dump(include={"priority", "timerec", "attrs", "description"}),
+            }
+            for index, rule in enumerate(entry.body.rules)
+        ]
+
+    def _gwlist(self, rule: Rule, path: FieldPath) -> str:
+        for index, each in enumerate(rule.gateways):
+            if each.name not in self._destinations:
+                raise conflict((*path, index, "name"), f"gateway {each.name} does not exist")
+        gwlist = ",".join(
+            each.name if each.weight == 1 else f"{each.name}={each.weight}"
+            for each in rule.gateways
+        )
+        if len(gwlist) > MAX_GWLIST_CHARS:
+            raise invalid(path, f"the names and weights exceed {MAX_GWLIST_CHARS} characters")
+        return gwlist
+
+    @cached_property
+    def _destinations(self) -> set[str]:
+        """The names that a rule may refer to."""
+        gateways = _read_rows(self.connection, "dr_gateways")
+        return {text_column(row, "gwid") for row in gateways} | _carrier_names(self.connection)
+
+
+def _priority(row: Row) -> int:
+    return int(text_column(row, "priority") or 0)
+
+
+def _list_column(row: Row, name: str) -> list[str]:
+    return [part.strip() for part in re.split("[,;]", text_column(row, name)) if part.strip()]
+
+
+def _group_ids(row: Row) -> list[int]:
+    return [int(each.removesuffix(".0")) for each in _list_column(row, "groupid")]
+
+
+def _split_gwlist(row: Row) -> WeightedNames:
+    """Return the names and weights in a row's `gwlist`. A malformed weight counts as 1."""
+    found = []
+    for part in _list_column(row, "gwlist"):
+        name, _, weight = map(str.strip, part.partition("="))
+        found.append((name, int(weight) if weight.isdecimal() else 1))
+    return found
+
+
+def _carrier_names(connection: Connection) -> set[str]:
+    return {
+        f"#{text_column(row, 'carrierid')}" for row in _optional_rows(connection, "dr_carriers")
+    }
+
+
+def _optional_rows(connection: Connection, name: str) -> Iterable[Row]:
+    return _read_rows(connection, name) if inspect(connection).has_table(name) else ()
+
+
+def _read_rows(connection: Connection, name: str) -> list[Row]:
+    """Return all rows of a table, with whichever columns it has."""
+    result = connection.execute(text(f"SELECT * FROM {name}"))
+    columns = tuple(result.keys())
+    return [dict(zip(columns, values, strict=True)) for values in result]

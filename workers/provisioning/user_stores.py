@@ -1,0 +1,202 @@
+"""Users and aliases. These tables can be large, so the database searches and sorts them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from sqlalchemy import ColumnElement, Select, and_, delete, insert, or_, select, update
+
+from proxy.errors import SipherdError
+from proxy.registrar.domains import normalize_domain
+from proxy.storage import schema
+from workers.provisioning.models import Alias, User
+from workers.provisioning.problems import FieldPath, conflict, invalid
+from workers.provisioning.store import Document, Entry, Page, Store
+from workers.settings.sections import Config
+from workers.storage import subscribers
+from workers.storage.query_handlers import SELECT_SUBSCRIBERS, domain_condition
+from workers.storage.subscribers import UserRejected, UserWrite, WriteOutcome
+
+ALGORITHMS: Final = {"ha1": "MD5", "ha1_sha256": "SHA-256", "ha1_sha512t256": "SHA-512-256"}
+_subscriber, _alias = schema.subscriber.c, schema.dbaliases.c
+
+Row = Mapping[Any, Any]
+
+
+def _canonical_user(record_id: str, config: Config) -> str:
+    try:
+        name, domain = subscribers.parse_user(record_id, subscribers.own_domains(config))
+    except SipherdError as error:
+        raise ValueError(str(error)) from None
+    if len(domain) > subscribers.MAX_NAME_CHARS:
+        raise ValueError(f"the domain exceeds {subscribers.MAX_NAME_CHARS} characters")
+    if name.startswith("sip:"):  # the id that is returned would name another user
+        raise ValueError("the username starts with sip:")
+    return f"{name}@{domain}"
+
+
+def _split(record_id: str) -> tuple[str, str]:
+    name, _, domain = record_id.rpartition("@")
+    return name, domain
+
+
+def _joined(name: str, domain: str) -> str:
+    return f"{name}@{normalize_domain(domain.encode()).decode()}"
+
+
+def _read_page(
+    store: Store[Any],
+    query: Select[Any],
+    key: tuple[ColumnElement[str], ColumnElement[str]],
+    render: Callable[[Row], Document],
+    after: str,
+    limit: int,
+) -> Page:
+    """Read one page in the order of the table's unique index on `key`: name and domain."""
+    name, domain = key
+    if after:
+        last_name, last_domain = _split(after) if "@" in after else (after, "")
+        query = query.where(name >= last_name, or_(name > last_name, domain > last_domain))
+    rows = store.connection.execute(query.order_by(*key).limit(limit + 1)).mappings().all()
+    cursor = None
+    if len(rows) > limit:
+        cursor = "@".join(rows[limit - 1][str(column.key)] for column in key)
+    return Page([render(row) for row in rows[:limit]], cursor)
+
+
+class UserStore(Store[User]):
+    """The table `subscriber`."""
+
+    table_name = "subscriber"
+    canonical_id = staticmethod(_canonical_user)
+
+    def get(self, record_id: str) -> Document | None:
+        """Return a user without its credentials."""
+        row = subscribers.find_user(self.connection, *_split(record_id))
+        return None if row is None else self._render(row)
+
+    def page(self, after: str, limit: int) -> Page:
+        """Return users, sorted by username and domain."""
+        key = _subscriber.username, _subscriber.domain
+        return _read_page(self, SELECT_SUBSCRIBERS, key, self._render, after, limit)
+
+    def put(self, entries: Sequence[Entry[User]]) -> int:
+        """Add users or change their credentials."""
+        users = [self._user_write(entry) for entry in entries]
+        try:
+            outcomes = subscribers.write_users(
+                self.connection, users, self.config.auth.calculate_ha1
+            )
+        except UserRejected as error:
+            problem = invalid if error.field == "password" else conflict
+            raise problem((*entries[error.index].path, error.field), str(error)) from None
+        self.changes.names.update((user.name, user.domain) for user in users)
+        return outcomes.count(WriteOutcome.ADDED)
+
+    def delete(self, record_id: str, path: FieldPath) -> bool:
+        """Delete a user with its aliases."""
+        user = _split(record_id)
+        aliases = subscribers.delete_user(self.connection, *user)
+        # Also if the row is gone, because the request may repeat one that failed after its commit.
+        self.changes.names.add(user)
+        if aliases is None:
+            return False
+        self.changes.removed_users.add(user)
+        self.changes.names.update(aliases)
+        return True
+
+    def _user_write(self, entry: Entry[User]) -> UserWrite:
+        name, domain = _split(entry.id)
+        body, auth = entry.body, self.config.auth
+        if body.password and body.ha1:
+            raise invalid((*entry.path, "ha1"), "give either password or ha1, not both")
+        if not body.password:
+            return UserWrite(name, domain, {"ha1": body.ha1.lower()} if body.ha1 else {})
+        try:
+            return subscribers.with_password(
+                name, domain, auth.realm or domain, body.password, auth.calculate_ha1
+            )
+        except SipherdError as error:
+            raise invalid((*entry.path, "password"), str(error)) from None
+
+    def _render(self, row: Row) -> Document:
+        record_id = _joined(row["username"], row["domain"])
+        is_plaintext = self.config.auth.calculate_ha1
+        return {
+            "id": record_id,
+            "username": row["username"],
+            "domain": _split(record_id)[1],
+            "algorithms": [
+                algorithm
+                for column, algorithm in ALGORITHMS.items()
+                if row.get("password" if is_plaintext else column)
+            ],
+        }
+
+
+class AliasStore(Store[Alias]):
+    """The table `dbaliases`."""
+
+    table_name = "dbaliases"
+    canonical_id = staticmethod(_canonical_user)
+
+    def get(self, record_id: str) -> Document | None:
+        """Return an alias."""
+        name, _ = _split(record_id)
+        rows = [row for row in self._matching_rows(record_id) if row["alias_username"] == name]
+        return self._render(rows[0]) if rows else None
+
+    def page(self, after: str, limit: int) -> Page:
+        """Return aliases, sorted by name and domain."""
+        key = _alias.alias_username, _alias.alias_domain
+        return _read_page(self, select(schema.dbaliases), key, self._render, after, limit)
+
+    def put(self, entries: Sequence[Entry[Alias]]) -> int:
+        """Add aliases or point them to other users."""
+        return sum(self._put_one(entry) for entry in entries)
+
+    def delete(self, record_id: str, path: FieldPath) -> bool:
+        """Delete an alias."""
+        self.changes.names.add(_split(record_id))
+        if self.get(record_id) is None:
+            return False
+        ids = [row["id"] for row in self._matching_rows(record_id)]
+        self.connection.execute(delete(schema.dbaliases).where(_alias.id.in_(ids)))
+        return True
+
+    def _put_one(self, entry: Entry[Alias]) -> bool:
+        """Write one alias and return True if it is new."""
+        try:
+            username, domain = _split(_canonical_user(entry.body.user, self.config))
+        except ValueError as error:
+            raise invalid((*entry.path, "user"), str(error)) from None
+        if subscribers.find_user(self.connection, username, domain) is None:
+            raise conflict((*entry.path, "user"), f"user {username}@{domain} does not exist")
+        alias_username, alias_domain = _split(entry.id)
+        rows = self._matching_rows(entry.id)
+        if others := [row for row in rows if row["alias_username"] != alias_username]:
+            reason = f"the database cannot distinguish it from {self._render(others[0])['id']}"
+            raise conflict((*entry.path, "id"), reason)
+        values = {"username": username, "domain": domain}
+        if rows:
+            existing = _alias.id.in_([row["id"] for row in rows])
+            self.connection.execute(update(schema.dbaliases).where(existing), values)
+        else:
+            values |= {"alias_username": alias_username, "alias_domain": alias_domain}
+            self.connection.execute(insert(schema.dbaliases), values)
+        self.changes.names.add((alias_username, alias_domain))
+        return not rows
+
+    def _matching_rows(self, record_id: str) -> Sequence[Row]:
+        """Return the rows for an alias. MySQL also returns one that differs in letter case."""
+        name, domain = _split(record_id)
+        match = and_(_alias.alias_username == name, domain_condition(_alias.alias_domain, domain))
+        return self.connection.execute(select(schema.dbaliases).where(match)).mappings().all()
+
+    @staticmethod
+    def _render(row: Row) -> Document:
+        return {
+            "id": _joined(row["alias_username"], row["alias_domain"]),
+            "user": _joined(row["username"], row["domain"]),
+        }
