@@ -22,7 +22,7 @@ MAX_ADDRESSES: Final = 1_000  # in one group
 MAX_RULES: Final = 100  # for one prefix
 MAX_NUMBER: Final = 1_000_000
 
-HOST: Final = r"(?:[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*\.?|\[[0-9A-Fa-f:.]+\])"
+HOST: Final = r"(?:[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*\.?|\[[0-9A-Fa-f]*:[0-9A-Fa-f:.]+\])"
 GATEWAY: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
 GROUP: Final = r"(?:0|[1-9][0-9]{0,8})"
 PREFIX: Final = r"(?:-|\+|\+?[0-9*#]{1,62}|[A-Za-z][0-9A-Za-z+*#._-]{0,62})"

@@ -61,7 +61,7 @@ class Sheet:
         return len(self._lines)
 
     def records(self) -> Iterator[Record]:
-        """Yield the data rows, skipping empty rows, comments and repetitions of the header."""
+        """Yield the data rows, skipping empty rows, comments and repeated headers."""
         header, first_line = self._header, self._header_index + 2
         # "a, b, c": if the header has a space after each delimiter, so have the rows
         is_spaced = all(cell.startswith(" ") for cell in header[1:]) and header[0][:1] != " "

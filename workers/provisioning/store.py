@@ -34,7 +34,7 @@ class Page(NamedTuple):
 
 @dataclass
 class Changes:
-    """What a write has changed, so that the running server can update its caches."""
+    """The records that a write has changed, so that the running server can update its caches."""
 
     names: set[tuple[str, str]] = field(default_factory=set)  # users and aliases, with domains
     removed_users: set[tuple[str, str]] = field(default_factory=set)

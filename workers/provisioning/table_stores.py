@@ -16,7 +16,7 @@ from http import HTTPStatus
 from ipaddress import ip_address
 from typing import Any, ClassVar, Final
 
-from sqlalchemy import Connection, column, delete, insert, inspect, table, text, update
+from sqlalchemy import Connection, bindparam, column, delete, insert, inspect, table, text, update
 
 from proxy.features.auth.address_groups import AddressRow, parse_address_row
 from proxy.gateways.routes import BY_WEIGHT, WeightedNames
@@ -33,6 +33,7 @@ from workers.storage import gateway_rows
 from workers.storage.gateway_rows import text_column
 from workers.storage.gateway_tables import ADDRESS_COLUMNS
 from workers.storage.query_handlers import DOMAIN_COLUMNS
+from workers.storage.row_writer import chunked
 
 MAX_ADDRESS_GROUP: Final = 65_535
 MAX_URI_CHARS: Final = 128  # the width of `dr_gateways.address`
@@ -97,14 +98,20 @@ class TableStore(Store[BodyT]):
     def put(self, entries: Sequence[Entry[BodyT]]) -> int:
         """Write records, reusing their rows so that row ids and unknown columns are kept."""
         created = sum(entry.id not in self._records for entry in entries)
+        changed: list[tuple[Row, Row]] = []
+        surplus: list[Row] = []
+        added: list[Row] = []
         for entry in entries:
             rows = [self._fit_to_table(row, entry.path) for row in self.rows_for(entry)]
             old_rows = self.take_rows(entry.id)
-            for old, new in zip(old_rows, rows, strict=False):
-                self._update(old, new)
-            self._delete(old_rows[len(rows) :])
-            if added := rows[len(old_rows) :]:
-                self.connection.execute(insert(self._table), added)
+            pairs = zip(old_rows, rows, strict=False)
+            changed += [(old, new) for old, new in pairs if old | new != old]
+            surplus += old_rows[len(rows) :]
+            added += rows[len(old_rows) :]
+        self._delete(surplus)
+        self._update(changed)
+        if added:
+            self.connection.execute(insert(self._table), added)
         if entries and self.list_columns:
             self._check_list_size()
         self.changes.table = self.table_name
@@ -117,17 +124,19 @@ class TableStore(Store[BodyT]):
         self.changes.table = self.table_name
         return exists
 
-    def _update(self, row: Row, values: Row) -> None:
-        is_row = self._table.c[self.row_key] == row[self.row_key]
-        self.connection.execute(update(self._table).where(is_row).values(values))
-        row.update(values)
+    def _update(self, changes: list[tuple[Row, Row]]) -> None:
+        """Give each row its new values, which must have the same columns for all rows."""
+        if changes:
+            is_row = self._table.c[self.row_key] == bindparam("row_id")
+            values = [new | {"row_id": old[self.row_key]} for old, new in changes]
+            self.connection.execute(update(self._table).where(is_row), values)
+        for old, new in changes:
+            old.update(new)
 
     def _delete(self, rows: list[Row]) -> None:
-        if rows:
-            keys = [row[self.row_key] for row in rows]
-            self.connection.execute(
-                delete(self._table).where(self._table.c[self.row_key].in_(keys))
-            )
+        for keys in chunked([row[self.row_key] for row in rows]):
+            is_listed = self._table.c[self.row_key].in_(keys)
+            self.connection.execute(delete(self._table).where(is_listed))
 
     def _fit_to_table(self, row: Row, path: FieldPath) -> Row:
         """Drop default values for columns that this schema version lacks; reject other values."""
@@ -314,7 +323,7 @@ class RouteStore(TableStore[Route]):
         group, own_rows = int(record_id.partition("/")[0]), []
         for row in super().take_rows(record_id):
             if others := [each for each in _group_ids(row) if each != group]:
-                self._update(row, {"groupid": ",".join(map(str, others))})
+                self._update([(row, {"groupid": ",".join(map(str, others))})])
             else:
                 own_rows.append(row)
         return own_rows

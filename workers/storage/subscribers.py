@@ -56,7 +56,7 @@ class UserWrite(NamedTuple):
 
 
 class WriteOutcome(enum.Enum):
-    """What writing a user did to the table."""
+    """The result of writing one user."""
 
     ADDED = "added"
     CHANGED = "changed"

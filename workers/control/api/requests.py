@@ -28,7 +28,7 @@ Model = TypeVar("Model", bound=BaseModel)
 
 
 class Target(NamedTuple):
-    """What a URL path refers to. `segments` is empty for a collection, and still URL-encoded."""
+    """A resource and the path segments after it. `segments` are URL-encoded; a list has none."""
 
     resource: Resource
     segments: list[str]
