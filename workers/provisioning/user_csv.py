@@ -231,8 +231,12 @@ def export_users(url: str, config: Config) -> str:
     users: list[dict[str, str]] = []
 
     def read(connection: Connection) -> list[str]:
-        rows = connection.execute(SELECT_SUBSCRIBERS).mappings()
-        users.extend(_exported_cells(row, config.auth.calculate_ha1) for row in rows)
+        # Read in pages, because the database ends a transaction that is idle for some seconds.
+        row_id, last_id = schema.subscriber.c.id, -1
+        page = SELECT_SUBSCRIBERS.order_by(row_id).limit(subscribers.BULK_ROWS)
+        while rows := connection.execute(page.where(row_id > last_id)).mappings().all():
+            users.extend(_exported_cells(row, config.auth.calculate_ha1) for row in rows)
+            last_id = rows[-1]["id"]
         return []
 
     with_database(url, read)

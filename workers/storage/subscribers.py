@@ -177,18 +177,17 @@ def write_users(
 ) -> list[WriteOutcome]:
     """Add distinct users or change their credentials, and return the outcome for each.
 
-    `needs_plaintext` is `[auth] calculate_ha1`. `on_progress` receives the number of rows written
-    and their total. Raises UserRejected before anything is written.
+    `needs_plaintext` is `[auth] calculate_ha1`. `on_progress` receives the number of users done
+    and their total. After UserRejected, the caller must roll the transaction back.
     """
     planner = _WritePlanner(connection, users, needs_plaintext)
-    outcomes = [planner.plan(index, user) for index, user in enumerate(users)]
-    done, total = 0, len(planner.inserts) + len(planner.updates)
-    for statement, rows in planner.statements():
-        for chunk in chunked(rows, BULK_ROWS):
-            connection.execute(statement, chunk)
-            done += len(chunk)
-            if on_progress is not None:
-                on_progress(done, total)
+    outcomes: list[WriteOutcome] = []
+    # Work in chunks, because the database ends a transaction that is idle for some seconds.
+    for chunk in chunked(users, BULK_ROWS):
+        outcomes += [planner.plan(index, user) for index, user in enumerate(chunk, len(outcomes))]
+        planner.flush()
+        if on_progress is not None:
+            on_progress(len(outcomes), len(users))
     return outcomes
 
 
@@ -208,13 +207,14 @@ class _WritePlanner:
         self._password_width = None if is_unlimited else getattr(types["password"], "length", None)
         self._is_single = len(users) == 1
         self._stored: dict[tuple[str, str], list[RowMapping]] = {}
+        self._folded: set[tuple[str, str]] = set()
         query = select(_user.id, _user.username, _user.domain, *(_user[n] for n in self._blank))
         query = query.where(_user.username.in_(bindparam("names", expanding=True)))
         for names in chunked(sorted({user.name for user in users}), BULK_ROWS):
             for row in connection.execute(query, {"names": names}).mappings():
                 key = _text(row["username"]), _normalized(row["domain"])
                 self._stored.setdefault(key, []).append(row)
-        self._folded = {(name.casefold(), domain) for name, domain in self._stored}
+                self._folded.add((key[0].casefold(), key[1]))
         self.inserts: list[dict[str, Any]] = []
         self.updates: list[dict[str, Any]] = []
 
@@ -236,7 +236,16 @@ class _WritePlanner:
         self.inserts.append({"username": user.name, "domain": user.domain, **self._blank, **given})
         return WriteOutcome.ADDED
 
-    def statements(self) -> list[tuple[Executable, list[dict[str, Any]]]]:
+    def flush(self) -> None:
+        """Write the collected rows."""
+        if not self.inserts and not self.updates:
+            self._connection.execute(select(1))  # keeps the transaction from being idle
+        for statement, rows in self._statements():
+            if rows:
+                self._connection.execute(statement, rows)
+        self.inserts, self.updates = [], []
+
+    def _statements(self) -> list[tuple[Executable, list[dict[str, Any]]]]:
         """Return the statements, each with the rows to run it for."""
         additions = insert(schema.subscriber), self.inserts
         if len(self.updates) > 1 and dialect_family(self._connection.dialect) == "mysql":
