@@ -152,6 +152,13 @@ class TransferState(StoredFields):
     transferor_hold_cseq: int = 0
     moh_offer_sdp: bytes = b""  # the SDP offer that connected the transferee to the music
     session_refresh_cseq: int = 0  # CSeq of a re-INVITE that refreshes the transferee's session
+    connected_line: bytes = b""  # header line that names the transferee to a consulted target
+    # the consulted target is sent `transferee_updated_sdp` instead of being asked for an offer
+    target_needs_offer: int = 0
+    accepted_target_sdp: bytes = b""  # the target's SDP that the transferee has already answered
+    renegotiations: int = 0  # times that a party has changed its SDP during this transfer
+    # CSeq of the re-INVITE with an offer to a transferor who rejected one without
+    transferor_offer_cseq: int = 0
 
     STORED_NAMES: ClassVar[dict[str, str]] = {
         "refer_cseq": "number",
@@ -231,6 +238,7 @@ class ParkingState(StoredFields):
     retrieved_call_key: bytes = b""  # key of the parked call that this caller retrieves
     offer_sdp: bytes = b""  # the caller's SDP offer, if it has already been sent an answer
     answer_sdp: bytes = b""  # the SDP answer sent to the caller
+    connected_line: bytes = b""  # header line that names the parked party to the retrieving one
 
     STORED_NAMES: ClassVar[dict[str, str]] = {
         "local_tag": "tag",

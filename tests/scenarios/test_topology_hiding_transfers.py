@@ -60,7 +60,7 @@ def test_blind_transfer_keeps_call_ids_separate(tmp_path: Path, policy: str) -> 
     assert call_ids_seen(flow, "carrier") == {"x"}
     assert len(call_ids_seen(flow, "carol")) == 1
     assert call_ids_seen(flow, "carol").isdisjoint(call_ids_seen(flow, "bob"))
-    assert ("x" not in call_ids_seen(flow, "carol")) == ("carol" in POLICIES[policy])
+    assert "x" not in call_ids_seen(flow, "carol")
     if "carol" in POLICIES[policy]:
         asked = (flow.phones["carol"].last(method) for method in ("INVITE", "INFO"))
         assert len({each.header(CONTACT) for each in asked}) == 1, "that of her own call"

@@ -16,6 +16,7 @@ from proxy.dialog.bridge import (
     STEP_OFFERING,
     CallEnd,
     TransferState,
+    is_own_leg,
     read_parking_state,
     store_transfer_state,
 )
@@ -30,7 +31,7 @@ from proxy.features.b2bua.reinvite import Reinvite, ignore_sdp
 from proxy.features.topology_hiding.b2bua_tags import parse_internal_replaces
 from proxy.features.uac.dialog_requests import plan_byes
 from proxy.sip.message import Message
-from proxy.sip.sdp import extract_sdp
+from proxy.sip.sdp import NULL_ADDRESSES, extract_sdp, parse_sdp, with_sdp
 from proxy.subscriptions.user_calls import normalize_contact
 
 if TYPE_CHECKING:
@@ -82,9 +83,12 @@ def cancel_early_consultation(joints: BridgedCalls, end: CallEnd, record: Dialog
     return record.to_uri
 
 
-def request_target_offer(joints: BridgedCalls, key: bytes, plan: TransferState) -> bool:
-    """Ask the consultation call's worker to get an SDP offer from the transfer target.
+def request_target_offer(
+    joints: BridgedCalls, key: bytes, plan: TransferState, offer: bytes, connected_line: bytes
+) -> bool:
+    """Ask the consultation call's worker to get the SDP of the transfer target.
 
+    `offer` is the transferee's SDP, for a target that makes no usable offer itself.
     Return False if that call has ended or is used by another transfer.
     """
     other = joints.open(plan.target_call_key)
@@ -94,14 +98,19 @@ def request_target_offer(joints: BridgedCalls, key: bytes, plan: TransferState) 
             record.transfer and TransferState.decode(record.transfer).target_call_key != key
         ):
             return False
-        if not record.transfer:
+        if record.transfer:
+            asked = TransferState.decode(record.transfer)
+        else:
             asked = TransferState(
                 STEP_OFFERING,
                 callee_tag=plan.target_call_tag,
                 transferor_is_caller=int(not plan.target_is_caller),
                 suppress_notify=1,
             )
-            asked.target_call_key = key
+            asked.target_call_key, asked.connected_line = key, connected_line
+        if not record.transfer or asked.renegotiations != plan.renegotiations:
+            asked.renegotiations, asked.transferee_updated_sdp = plan.renegotiations, offer
+            asked.target_reinvite_cseq = 0
             joints.store_plan(record, asked)
         return True
 
@@ -112,12 +121,19 @@ def request_target_offer(joints: BridgedCalls, key: bytes, plan: TransferState) 
 
 
 class TargetOfferRequest(Reinvite):
-    """A re-INVITE without SDP that asks the transfer target for an offer in its existing call."""
+    """The re-INVITE that gets the transfer target's SDP in its existing call.
+
+    It has no SDP, and so asks for an offer. If the target rejects that, or offers to stay on hold,
+    a second re-INVITE offers the transferee's SDP, and the transfer continues with the answer.
+    """
 
     def __init__(self, transfer: Transfer, plan: TransferState) -> None:
         self.joints = transfer.bridges
         end = plan.transferor_end(transfer.key).opposite
         super().__init__(transfer, end, "transferee_reinvite_cseq", b"", ignore_sdp)
+        if plan.target_needs_offer:
+            self.cseq_field, self.offer = "target_reinvite_cseq", plan.transferee_updated_sdp
+        self.connected_line, self.renegotiations = plan.connected_line, plan.renegotiations
         layer = transfer.worker.layer
         layer.timers.start(
             transfer.worker.now, FORGET_AFTER_TIMEOUTS * layer.transaction_timeout, self, 1
@@ -128,6 +144,8 @@ class TargetOfferRequest(Reinvite):
 
         The callback is set only now, to avoid a cycle if it is never sent.
         """
+        if not self.glare_retries:
+            self.joints.offer_requests[self.end.key] = self
         self.on_sdp = self._on_target_offer
         super().begin()
 
@@ -142,9 +160,15 @@ class TargetOfferRequest(Reinvite):
         """Pass the target's offer, via any media relay, or its failure on to the transfer."""
         dialog, reply, self.on_sdp = self.transfer.dialog(), self.reply, ignore_sdp
         if self.joints.offer_requests.get(self.end.key) is not self:
-            if raw_sdp:  # the transfer has been abandoned
+            if raw_sdp and not self.offer:  # the transfer has been abandoned
                 self.send_ack(inactive_sdp(raw_sdp))
+        elif self.offer and offer:
+            self._report_to_transfer(offer, b"")
+        elif (self.is_offer_refused or self._is_held(raw_sdp)) and self._retry_with_offer():
+            return
         elif offer and dialog is not None and reply is not None:
+            if self._is_held(raw_sdp):
+                reply = with_sdp(reply, SDP_DIRECTION.sub(b"", raw_sdp))
             tell = self._report_to_transfer
             rewrite_sdp_for_leg(
                 self.transfer.worker, dialog, reply, lambda seen: tell(extract_sdp(seen), b"")
@@ -156,11 +180,35 @@ class TargetOfferRequest(Reinvite):
                 b"", b"488 No Offer" if reply.status < 300 else b"%d Refused" % reply.status
             )
 
+    def _is_held(self, offer: bytes) -> bool:
+        """Return True if the target's offer only continues the transferor's hold."""
+        found = self.joints.find_party(self.end)
+        if found is None or (not self.end.is_caller and is_own_leg(found.record, found.leg)):
+            return False
+        return continues_hold(offer)
+
+    def _retry_with_offer(self) -> bool:
+        """Offer the transferee's SDP to the target; return False if that SDP is not known."""
+        _, plan = self.transfer.load_plan()
+        found = self.joints.find_party(self.end)
+        if plan is None or found is None or not plan.transferee_updated_sdp:
+            return False
+        if self.received_sdp:
+            self.send_ack(inactive_sdp(self.received_sdp))
+        plan.target_needs_offer = 1
+        self.transfer.set_plan_fields(target_needs_offer=1)
+        TargetOfferRequest(self.transfer, plan).begin()
+        return True
+
     def close(self, plan: TransferState) -> None:
         """End the failed transfer in the consultation call, sending ACK for any open offer."""
         self.joints.offer_requests.pop(self.end.key, None)
         dialog = self.transfer.dialog()
-        if plan.transferee_sdp:
+        if plan.target_needs_offer:  # the target must stop sending to the transferee
+            held = inactive_sdp(plan.transferee_updated_sdp)
+            if plan.transferee_sdp:
+                Reinvite(self.transfer, self.end, "transferor_hold_cseq", held, ignore_sdp).begin()
+        elif plan.transferee_sdp:
             self.cseq = plan.transferee_reinvite_cseq
             self.send_ack(plan.transferee_sdp)
         if dialog is not None:
@@ -176,8 +224,9 @@ class TargetOfferRequest(Reinvite):
 
         def note(record: DialogRecord) -> bool:
             wanted = TransferState.decode(record.transfer) if record.transfer else TransferState()
-            if wanted.step != STEP_AWAITING_OFFER:
+            if wanted.step != STEP_AWAITING_OFFER or wanted.renegotiations != self.renegotiations:
                 return False
+            wanted.sdp_offered_to_target = self.offer
             wanted.target_sdp, wanted.failure_reason = offer, outcome
             store_transfer_state(record, wanted)
             return True
@@ -208,6 +257,18 @@ def _release_target(joints: BridgedCalls, dialog: Dialog) -> None:
     parked = read_parking_state(dialog.payload)
     if parked is not None and parked.retrieved_call_key:  # the server was its only peer
         joints.sender.end_call(dialog, EndReason.UPSTREAM_BYE)
+
+
+def continues_hold(offer: bytes) -> bool:
+    """Return True if an offer sends no audio, as from a party that is still on hold.
+
+    RFC 6337 §5.3 wants such a party to offer sendrecv, but many repeat their last direction.
+    """
+    audio = [each for each in parse_sdp(offer).streams if each.kind == "audio" and each.port]
+    return bool(audio) and all(
+        each.direction in ("recvonly", "inactive") or each.address in NULL_ADDRESSES
+        for each in audio
+    )
 
 
 def inactive_sdp(offer: bytes) -> bytes:

@@ -29,6 +29,7 @@ from proxy.errors import BadMessage
 from proxy.features.b2bua.local_leg import LocalCallee
 from proxy.features.b2bua.loopback import Loopback
 from proxy.features.b2bua.messages import AckRequest
+from proxy.features.b2bua.sdp_origin import continue_session
 from proxy.features.toll_fraud.destinations import own_request_may_reach
 from proxy.features.topology_hiding.b2bua_tags import externalize_request
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
@@ -112,6 +113,10 @@ class BridgedCalls:
         if dialog is not None and dialog.is_live:
             self.sender.end_call(dialog, reason)
 
+    def continue_session(self, party: CallEnd, sdp: bytes) -> bytes:
+        """Return `sdp` with the o= line that continues the SDP session of `party`."""
+        return continue_session(self.tracker, party, sdp)
+
     # -- the transfer target ----------------------------------------------------------------------
 
     def build_target_ack(self, plan: TransferState) -> AckRequest | None:
@@ -128,6 +133,7 @@ class BridgedCalls:
         if not to_caller and is_own_leg(record, leg):
             self.local_callee.on_local_request(record, leg, "ACK", number, body)
             return None
+        body = self.continue_session(end, body)
         try:
             way = current_route(self.worker, record, leg, to_caller)
         except BadMessage:

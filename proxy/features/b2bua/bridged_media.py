@@ -22,6 +22,7 @@ from proxy.dialog.bridge import (
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG
 from proxy.dialog.record import leg_string
+from proxy.features.b2bua.sdp_origin import store_relay_origins
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import (
     MediaAnchor,
@@ -47,6 +48,7 @@ def rewrite_sdp_for_leg(
 
     A request here is server-generated and carries the SDP of a party in another call.
     """
+    store_relay_origins(dialog)
     if message.is_request:
         source, receiver = _connecting_dialog(worker, dialog), _receiver_address(dialog, message)
         _pass_through_relay(worker, dialog, message, callback, source, receiver)

@@ -7,7 +7,7 @@ calls, so all others have no overhead.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from proxy.core.context import WorkerContext
 from proxy.core.relay import Relay
@@ -32,7 +32,7 @@ from proxy.dialog.bridge import (
     read_transfer_state,
 )
 from proxy.dialog.cseq_shift import original_cseq
-from proxy.dialog.decoded import Leg
+from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import AT_INVITE_CSEQ
 from proxy.dialog.states import DialogState, EndReason
@@ -48,22 +48,27 @@ from proxy.features.b2bua.bridged_calls import BridgedCalls, callee_tag_of
 from proxy.features.b2bua.bridged_media import BridgedMedia, with_header_values
 from proxy.features.b2bua.local_leg import has_local_callee
 from proxy.features.b2bua.parking import run_parking_actions, start_recall
+from proxy.features.b2bua.recall import may_recall
 from proxy.features.b2bua.reinvite import RefreshHandler, record_reinvite_2xx
+from proxy.features.b2bua.sdp_origin import OriginRewriter, has_origins
 from proxy.features.b2bua.transfer import Transfer, bye_end_reason
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.cseq import shift_request_cseq
+from proxy.features.dialog_tracking.identity import header_line
 from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.hooks import install_media
 from proxy.features.topology_hiding.b2bua_tags import internalize_response
 from proxy.features.topology_hiding.call_ids import internal_call_id
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
 from proxy.features.uac.dialog_requests import (
+    END_HEADERS,
     InDialogSender,
     ResponseHandler,
     branch_seed,
     plan_byes,
 )
 from proxy.shm.words import get_u32
-from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, TO
+from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REASON, TO
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import extract_sdp
 
@@ -72,6 +77,7 @@ FORWARD_TO_OTHER_LEG: Final = 0
 RESPONSE_PREFIX: Final = b"SIP/2.0 "
 # limit on resuming a transfer, which may itself be crashing the workers
 MAX_RESUME_ATTEMPTS: Final = 3
+MAX_REASON_BYTES: Final = 512
 SESSION_METHODS: Final = ("INVITE", "UPDATE")
 IGNORABLE_METHODS: Final = ("INFO", "OPTIONS")  # safe to acknowledge without forwarding
 ORPHANED_AFTER_MS: Final = 5_000  # a crashed worker's calls are resumed sooner than this
@@ -168,12 +174,15 @@ class BridgeManager(BridgedCalls):
             if has_asked:  # the transferor needs no final NOTIFY
                 self.transfer(dialog.key).set_plan_fields(suppress_notify=1)
             self.transfer(dialog.key).cancel()
+        elif plan is not None and _is_bye_before_recall(dialog, plan):
+            self.transfer(dialog.key).on_transferor_left()
+            return 200
         elif plan is not None:
             self.transfer(dialog.key).end_music_on_hold()
         is_open = read_bridge(dialog.payload) is not None or has_local_callee(dialog)
         if not is_open and (plan is None or not plan.transferor_left):
             return FORWARD_NORMALLY
-        partner = self._mark_other_leg_ended(dialog)
+        partner = self._mark_other_leg_ended(dialog, headers=_reason_lines(bye))
         dialog.on_bye_response(bye.cseq, 200)
         if partner is not None:
             self.notify_owner(partner.key)
@@ -186,14 +195,23 @@ class BridgeManager(BridgedCalls):
             self.notify_owner(partner.key)
 
     def _mark_other_leg_ended(
-        self, dialog: Dialog, reason: EndReason | None = None
+        self, dialog: Dialog, reason: EndReason | None = None, headers: bytes = b""
     ) -> Dialog | None:
-        """Mark the other leg for termination and return it; the default reason is a BYE."""
+        """Mark the other leg for termination and return it; the default reason is a BYE.
+
+        `headers` are extra header lines for that leg's BYE.
+        """
         partner = self.other_leg(dialog)
         if partner is None or not partner.is_live:
             return None
         why, wall = reason or bye_end_reason(partner.from_caller), self.worker.wall
-        partner.edit_record(lambda record: plan_byes(record, why, wall))
+
+        def end(record: DialogRecord) -> bool:
+            if headers:
+                record.variables.setdefault(END_HEADERS, headers)
+            return plan_byes(record, why, wall)
+
+        partner.edit_record(end)
         return partner
 
     def local_callee_dialog(self, dialog: Dialog) -> Dialog | None:
@@ -270,22 +288,23 @@ class BridgeManager(BridgedCalls):
             return response  # another worker has the requester; this untranslated copy is dropped
         return message
 
-    def bridged_streams(self, dialog: Dialog) -> BridgedMedia | None:
-        """Return the media relay sessions that an SDP passes between two legs, or None.
+    def sdp_handler(self, dialog: Dialog, may_be_transferred: bool) -> Any:
+        """Return the object that rewrites in-dialog SDP like a `MediaAnchor`; None if none does.
 
         `dialog` is the sender's leg, or the receiving leg as returned by `other_leg`.
         """
-        media, joint, other = (
-            self.worker.features.get(MediaAnchor),
-            read_bridge(dialog.payload),
-            self.other_leg(dialog),
-        )
-        if media is None or joint is None or other is None:
-            return None
-        if bool(joint.is_caller_vacant) != dialog.from_caller:
-            return BridgedMedia(media, dialog, other)
-        other.from_caller = not other.from_caller
-        return BridgedMedia(media, other, dialog)
+        media: Any = self.worker.features.get(MediaAnchor)
+        if not (may_be_transferred or has_bridge_state(dialog.payload) or has_origins(dialog)):
+            return media
+        joint, other = read_bridge(dialog.payload), self.other_leg(dialog)
+        if joint is None or other is None:
+            return OriginRewriter(self.tracker, media, dialog, dialog)
+        sender, receiver = dialog, other
+        if bool(joint.is_caller_vacant) == dialog.from_caller:
+            other.from_caller = not other.from_caller
+            sender, receiver = other, dialog
+        relays: Any = None if media is None else BridgedMedia(media, sender, receiver)
+        return OriginRewriter(self.tracker, relays, sender, receiver)
 
     def on_target_refresh(self, dialog: Dialog, contact: bytes, reached: bytes) -> None:
         """Apply a party's target refresh, seen on the other leg, to that party's own dialog."""
@@ -328,14 +347,7 @@ class BridgeManager(BridgedCalls):
                 run_parking_actions(self, dialog, parked)
             return
         if plan.step == STEP_OFFERING:
-            question = self.offer_requests.get(dialog.key) or TargetOfferRequest(
-                self.transfer(dialog.key), plan
-            )
-            if plan.failure_reason:
-                question.close(plan)
-            elif dialog.key not in self.offer_requests:
-                self.offer_requests[dialog.key] = question
-                question.begin()
+            self._negotiate_with_target(dialog.key, plan)
             return
         has_to_call = self.must_call_target(plan)
         if (
@@ -370,6 +382,14 @@ class BridgeManager(BridgedCalls):
             transfer.fail(
                 self.final_status_line(plan.target_call_key) or b"500 Server Internal Error"
             )
+
+    def _negotiate_with_target(self, key: bytes, plan: TransferState) -> None:
+        """Send the re-INVITE that an attended transfer needs in the consultation call `key`."""
+        running = self.offer_requests.get(key)
+        if plan.failure_reason:
+            (running or TargetOfferRequest(self.transfer(key), plan)).close(plan)
+        elif running is None or running.renegotiations != plan.renegotiations:
+            TargetOfferRequest(self.transfer(key), plan).begin()
 
     def must_call_target(self, plan: TransferState) -> bool:
         """Return True if the transfer target's INVITE must be sent, or resent after a crash."""
@@ -476,6 +496,18 @@ class BridgeManager(BridgedCalls):
         self.end_other_leg(dialog, reason)
 
 
+def _is_bye_before_recall(dialog: Dialog, plan: TransferState) -> bool:
+    """Return True for a transferor's BYE that has crossed the NOTIFY with the failure."""
+    is_transferor = bool(plan.transferor_is_caller) == dialog.from_caller
+    return plan.step == STEP_FAILED and is_transferor and may_recall(plan)
+
+
+def _reason_lines(bye: Message) -> bytes:
+    """Return the Reason header lines of a BYE (RFC 3326); none if they are too long to store."""
+    lines = b"".join(header_line(b"Reason", value) for value in bye.headers(REASON))
+    return lines if len(lines) <= MAX_REASON_BYTES else b""
+
+
 def _is_late_2xx(answer: Message, dialog: Dialog, joint: Bridge) -> bool:
     """Return True for a 2xx to a server INVITE from a callee other than the bridged one."""
     is_other = bool(joint.is_caller_vacant) and joint.callee_tag not in (b"", callee_tag_of(dialog))
@@ -496,4 +528,5 @@ def enable_bridging(worker: WorkerContext, tracker: DialogTracker) -> BridgeMana
     joints = BridgeManager(worker, tracker, InDialogSender(worker, tracker))
     if CallTracker in worker.features:
         worker.features[CallTracker].bridges = joints
+    install_media(worker, worker.features.get(MediaAnchor))  # its hooks also rewrite o= lines
     return joints

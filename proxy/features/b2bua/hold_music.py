@@ -29,9 +29,10 @@ from proxy.dialog.bridge import (
 )
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.states import EndReason
-from proxy.features.b2bua.attended_transfer import inactive_sdp
+from proxy.features.b2bua.attended_transfer import SDP_DIRECTION, inactive_sdp
 from proxy.features.b2bua.messages import AckRequest
-from proxy.features.b2bua.offer_answer import is_sdp_compatible
+from proxy.features.b2bua.offer_answer import is_sdp_compatible, reusable_offer
+from proxy.features.b2bua.refer import party_leg
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback, ignore_sdp
 from proxy.features.b2bua.session_refresh import SessionRefreshReinvite
 from proxy.features.media.music_on_hold import start_music
@@ -232,6 +233,8 @@ class MusicOnHold(TimerOwner):
 
     def reconnect_transferor(self, plan: TransferState) -> None:
         """Reconnect transferee and transferor after the transfer has failed."""
+        if plan.transferor_offer_cseq and self._offer_to_transferor():
+            return
         leaver = plan.transferor_end(self.transfer.key)
         self.transferor_reinvite = Reinvite(
             self.transfer, leaver, "transferor_reinvite_cseq", b"", self._on_transferor_offer
@@ -240,11 +243,36 @@ class MusicOnHold(TimerOwner):
 
     def _on_transferor_offer(self, raw_sdp: bytes, offer: bytes) -> None:
         """Pass the transferor's offer on to the transferee; end the call if there is none."""
+        request = self.transferor_reinvite
         if offer:
             self._reinvite_transferee("return_reinvite_cseq", offer, self._on_transferee_answer)
-        else:
+        elif request is None or not request.is_offer_refused or not self._offer_to_transferor():
             self.transfer.close()
             self.joints.end_call(self.transfer.key, EndReason.UPSTREAM_BYE)
+
+    def _offer_to_transferor(self) -> bool:
+        """Send the transferee's SDP to a transferor that makes no offer; False if it is unknown."""
+        _, plan = self.transfer.load_plan()
+        found = self.joints.find_party(self.transferee)
+        if plan is None or found is None:
+            return False
+        offer = reusable_offer(found.dialog, self.transferee)
+        side = party_leg(found.record, self.transferee)
+        if offer and side is not None and self.transferee.key == self.transfer.key:
+            offer = SDP_DIRECTION.sub(b"", side.sdp)  # it has yet to pass this call's media relay
+        if not offer:
+            return False
+        leaver, self.transferor_reinvite = plan.transferor_end(self.transfer.key), None
+        Reinvite(
+            self.transfer, leaver, "transferor_offer_cseq", offer, self._on_transferor_answer
+        ).begin()
+        return True
+
+    def _on_transferor_answer(self, raw_sdp: bytes, answer: bytes) -> None:
+        """Offer the transferor's answer to the transferee; end the call if there is none."""
+        self._on_transferor_offer(
+            raw_sdp, raw_sdp if self.transferee.key == self.transfer.key else answer
+        )
 
     def _on_transferee_answer(self, raw_sdp: bytes, answer: bytes) -> None:
         """Send the transferee's answer in the transferor's ACK, and close the transfer."""

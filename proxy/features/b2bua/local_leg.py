@@ -27,6 +27,7 @@ from proxy.dialog.layout import LEG_TAG
 from proxy.dialog.profiles import PARKED
 from proxy.dialog.record import leg_string
 from proxy.features.b2bua.messages import request_for_media_relay
+from proxy.features.b2bua.sdp_origin import with_next_version
 from proxy.features.media.anchoring import MediaAnchor, caller_tag_of, is_anchored
 from proxy.features.media.music_on_hold import start_music, stop_music
 from proxy.features.media.session import MediaSession
@@ -121,11 +122,12 @@ class LocalCallee:
             _via_media_relay(media, dialog, unhide_response(self.worker, said), tell)
 
         def tell(said: Message) -> None:
-            respond(said)
-            is_caller, call = said.from_tag == caller_tag_of(dialog), self.calls.open(dialog.key)
+            is_caller = said.from_tag == caller_tag_of(dialog)
             tag = said.to_tag if is_caller else said.from_tag
-            if call is not None:
-                store_sent_sdp(call, CallEnd(call.key, call.did, tag, is_caller), extract_sdp(said))
+            party = CallEnd(dialog.key, dialog.did, tag, is_caller)
+            respond(with_next_version(self.calls.tracker, party, said))
+            if (call := self.calls.open(dialog.key)) is not None:
+                store_sent_sdp(call, party, extract_sdp(said))
 
         _via_media_relay(media, dialog, request.message, reply)
 
@@ -134,6 +136,7 @@ class LocalCallee:
         parked = read_parking_state(ours.payload) or ParkingState()
         identity, media = self.worker.identity, self.worker.features.get(MediaAnchor)
         headers, body = b"Contact: <sip:%b>\r\n" % identity.contact_address(listener, b""), b""
+        headers += parked.connected_line
         if offer or request.method == "INVITE":
             has_music = media is not None and bool(media.music) and is_anchored(ours)
             # a retrieving party gets audio soon

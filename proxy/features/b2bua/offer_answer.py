@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.bridge import STEP_UPDATING_TARGET, CallEnd, TransferState
 from proxy.dialog.dialog import Dialog
-from proxy.features.b2bua.attended_transfer import SDP_DIRECTION, inactive_sdp
+from proxy.features.b2bua.attended_transfer import SDP_DIRECTION, continues_hold, inactive_sdp
 from proxy.features.b2bua.bridged_media import has_media_relay, rewrite_sdp_for_leg
+from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.messages import request_for_media_relay
 from proxy.features.b2bua.refer import party_leg
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 SINGLE_USE_ATTRIBUTES: Final = re.compile(rb"(?m)^a=(?:crypto|fingerprint|ice-ufrag|candidate):")
 RTPMAP: Final = re.compile(rb"(?m)^a=rtpmap:(\S+ [^/\r\n]+)")  # payload type and codec name
 REQUEST_PENDING: Final = 491
+MAX_RENEGOTIATIONS: Final = 4  # two parties may each change their port in every answer
 
 
 def reusable_offer(dialog: Dialog, end: CallEnd) -> bytes:
@@ -134,25 +136,37 @@ class TransfereeOfferRequest(Reinvite):
 
 
 def on_transferee_offer(transfer: Transfer, raw_sdp: bytes, offer: bytes) -> None:
-    """Pass the transferee's offer on to the transfer target, or fail the transfer with 488."""
-    reply = None if transfer.offer_request is None else transfer.offer_request.reply
-    if offer and reply is not None:
-        transfer.pass_sdp_to_target(reply)
-    else:
+    """Pass the transferee's offer on to the transfer target, or send it the target's SDP.
+
+    The latter is for a transferee that makes no offer, or one that continues a hold.
+    """
+    request = transfer.offer_request
+    if request is None or request.reply is None or not (offer or request.is_offer_refused):
         transfer.abort_after_answer(b"488 Not Acceptable Here")
+    elif offer and not continues_hold(offer):
+        transfer.pass_sdp_to_target(request.reply)
+    elif not offer or not request.send_answer(b"", partial(_offer_to_transferee, transfer)):
+        _offer_to_transferee(transfer, interim_ack_cseq=0)
+
+
+def _offer_to_transferee(transfer: Transfer, **values: int) -> None:
+    """Re-INVITE the transferee with the target's SDP, instead of asking for an offer."""
+    transfer.set_plan_fields(needs_transferee_offer=0, transferee_reinvite_cseq=0, **values)
+    transfer.retry_transferee_reinvite()
 
 
 class TransfereeReinvite(Reinvite):
     """The re-INVITE that gives the transferee the transfer target's SDP."""
 
-    def __init__(self, transfer: Transfer, moved: CallEnd, offer: bytes) -> None:
+    def __init__(self, transfer: Transfer, moved: CallEnd, plan: TransferState) -> None:
         super().__init__(
             transfer,
             moved,
             "transferee_reinvite_cseq",
-            offer,
+            plan.target_sdp,
             partial(_on_transferee_gone, transfer),
         )
+        self.connected_line = connected_line_header(transfer.bridges.tracker, plan.target_end)
 
     def on_final_status(self, status: int) -> None:
         """Handle the final status: continue, fail the transfer, or back off after glare."""
@@ -202,9 +216,17 @@ class TargetReinvite(Reinvite):
 def update_target_sdp(transfer: Transfer, text: bytes) -> None:
     """Send the transferee's changed SDP to the target; if attended, request a new offer."""
     _, plan = transfer.load_plan()
-    if plan is not None and plan.is_attended:
+    if plan is not None and plan.renegotiations >= MAX_RENEGOTIATIONS:
+        transfer.set_plan_fields(moh_reinvite_cseq=plan.transferee_reinvite_cseq)
+        transfer.abort_after_answer(b"488 Not Acceptable Here")
+    elif plan is not None and plan.is_attended:
         transfer.advance(
-            TransferEvent.TARGET_OFFER_NEEDED, target_sdp=b"", sdp_offered_to_target=b""
+            TransferEvent.TARGET_OFFER_NEEDED,
+            target_sdp=b"",
+            sdp_offered_to_target=b"",
+            accepted_target_sdp=plan.target_sdp,
+            transferee_updated_sdp=text,
+            renegotiations=plan.renegotiations + 1,
         )
         transfer.target_tag = b""
         transfer.continue_attended()
@@ -214,6 +236,7 @@ def update_target_sdp(transfer: Transfer, text: bytes) -> None:
             TransferEvent.TRANSFEREE_CHANGED_SDP,
             transferee_updated_sdp=text,
             target_reinvite_cseq=0,
+            renegotiations=plan.renegotiations + 1,
         )
         TargetReinvite(transfer, plan).begin()
 
@@ -230,7 +253,11 @@ def _on_target_answer(transfer: Transfer, raw_sdp: bytes, answer: bytes) -> None
         return
     elif has_media_moved(answer, plan.target_sdp):
         transfer.advance(
-            TransferEvent.TARGET_CHANGED_SDP, transferee_reinvite_cseq=0, needs_transferee_offer=1
+            TransferEvent.TARGET_CHANGED_SDP,
+            transferee_reinvite_cseq=0,
+            needs_transferee_offer=1,
+            target_sdp=answer,
+            sdp_offered_to_target=plan.transferee_updated_sdp,
         )
         transfer.retry_transferee_reinvite()
     else:

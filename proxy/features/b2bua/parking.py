@@ -37,10 +37,12 @@ from proxy.dialog.rejection_sources import LIMIT
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.transitions import storable_sdp
 from proxy.features.auth.sender import authenticate, needs_authentication
+from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.local_leg import store_parked
 from proxy.features.b2bua.offer_answer import is_valid_answer, reusable_offer
 from proxy.features.b2bua.refer import is_sip_uri, synthetic_transfer_plan
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.dialog_tracking.identity import store_caller_identity
 from proxy.features.media.anchoring import is_anchored
 from proxy.features.pickup.call_pickup import reject_unauthorized_pickup
 from proxy.sip.uri import parse_uri, uri_with
@@ -112,6 +114,9 @@ async def retrieve_parked_call(request: ProxyRequest, place: bytes, strangers: b
     offer, told = storable_sdp(message), _parked_party_sdp(waiting)
     if not is_anchored(dialog) and is_valid_answer(told, offer):
         wanted.offer_sdp, wanted.answer_sdp = offer, told
+    if request.is_from_us:
+        parked_party = CallEnd(waiting.key, waiting.did, b"", True)
+        wanted.connected_line = connected_line_header(joints.tracker, parked_party)
     joints.local_callee.answer_call(request, dialog, wanted)
     return True
 
@@ -135,6 +140,7 @@ def _create_waiting_dialog(request: ProxyRequest) -> Dialog | None:
     relay.record_route = True
     if not calls.create_dialog(relay, 0, 0, b"") or relay.dialog is None:
         request.reject(503)
+    store_caller_identity(relay)
     return relay.dialog
 
 

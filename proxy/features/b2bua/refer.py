@@ -7,17 +7,23 @@ from urllib.parse import unquote_to_bytes
 
 from proxy.constants import ALLOW
 from proxy.core.header_changes import check_value
+from proxy.core.privacy import is_anonymous_uri, withholds_identity
+from proxy.core.user import User
 from proxy.dialog.bridge import STEP_CALLING_TARGET, CallEnd, TransferState
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.record import dialog_key
 from proxy.errors import BadMessage
+from proxy.features.dialog_tracking.identity import header_line
+from proxy.features.redirect.call_forwarding import diversion_value
+from proxy.features.topology_hiding.call_ids import sibling_call_id
 from proxy.registrar.domains import Domains
-from proxy.sip.header_ids import REFER_TO
+from proxy.sip.header_ids import REFER_TO, REFERRED_BY
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr
 from proxy.sip.message import Message
-from proxy.sip.uri import parse_uri, uri_with
+from proxy.sip.uri import Uri, escape_user, parse_uri, uri_with
 
 INITIAL_CSEQ: Final = 1  # can start at 1 because the From tag is new
+VISUAL_SEPARATORS: Final = b"-.()"  # RFC 3966 §5.1.1
 
 
 class ReferTarget(NamedTuple):
@@ -27,11 +33,14 @@ class ReferTarget(NamedTuple):
     replaces: bytes = b""
 
 
-def parse_refer_to(refer: Message, domains: Domains) -> ReferTarget | None:
+def parse_refer_to(
+    refer: Message, domains: Domains, user: User | None = None, is_phone: bool = True
+) -> ReferTarget | None:
     """Parse a REFER's Refer-To; return None if it is invalid or does not ask for an INVITE.
 
-    Many phones append their own host to the number that the user entered; it is replaced by the
-    sender's domain.
+    A `tel:` URI becomes a number in the local domain of the transferor, who is `user` if known. So
+    does a number at the sender's own host if `is_phone`, because many phones append their address
+    to the number that the user entered.
     """
     value = refer.header(REFER_TO)
     if value is None:
@@ -39,21 +48,86 @@ def parse_refer_to(refer: Message, domains: Domains) -> ReferTarget | None:
     try:
         address = parse_name_addr(value)
         named, _, headers = address.uri.partition(b"?")
-        uri, sender = parse_uri(named), parse_uri(refer.from_uri)
+        uri, replaces = parse_uri(named), _replaces_from_uri_headers(headers)
         method = uri.param(b"method") or b"INVITE"
         if method.upper() != b"INVITE" or not (uri.is_sip or uri.scheme == b"tel"):
             return None
+        home = _local_sender_uri(refer, domains, user)
+        if uri.scheme == b"tel":
+            home = home or _default_uri(refer, domains)
+            number = uri.user.partition(b";")[0].translate(None, VISUAL_SEPARATORS)
+            return ReferTarget(uri_with(home, number, None, None) if home else named, replaces)
         own = {
             parse_uri(each).host for each in map(_uri_of_contact, refer.named(b"Contact")) if each
         }
-        home = domains.local_domain_of(sender.host)
-        if home and (uri.scheme == b"tel" or uri.host in own):
-            return ReferTarget(
-                uri_with(sender, uri.user, None, None), _replaces_from_uri_headers(headers)
-            )
-        return ReferTarget(_without_method(named), _replaces_from_uri_headers(headers))
+        if home is not None and is_phone and uri.user and uri.host in own:
+            return ReferTarget(uri_with(home, uri.user, None, None), replaces)
+        return ReferTarget(_without_method(named), replaces)
     except (BadMessage, ValueError):
         return None
+
+
+def _local_sender_uri(refer: Message, domains: Domains, user: User | None) -> Uri | None:
+    """Return the transferor's URI in its local domain; None if it is not known to have one.
+
+    A callee's From repeats the To of the INVITE, where a carrier may have put any URI.
+    """
+    sender = parse_uri(refer.from_uri)
+    home = domains.local_domain_of(sender.host) if sender.is_sip else None
+    if user is not None and home != user.domain and domains.serves(user.domain):
+        return parse_uri(user_uri(user))
+    return sender if home else None
+
+
+def _default_uri(refer: Message, domains: Domains) -> Uri | None:
+    """Return a URI in the transferee's local domain, else in the first one; None without any."""
+    transferee = parse_uri(refer.to_addr.uri)
+    host = domains.local_domain_of(transferee.host) if transferee.is_sip else None
+    host = host or domains.default_domain or b"".join(domains.configured[:1])
+    return parse_uri(b"sip:" + _bracketed(host)) if host else None
+
+
+def _bracketed(host: bytes) -> bytes:
+    return b"[%b]" % host if b":" in host and not host.startswith(b"[") else host
+
+
+def user_uri(user: User) -> bytes:
+    """Return the address of record of a local user as a SIP URI."""
+    return b"sip:%b@%b" % (escape_user(user.name), _bracketed(user.domain))
+
+
+def decode_billed_user(text: bytes) -> User | None:
+    """Decode the billed user stored in a transfer plan; None if there is none."""
+    return User(*text.split(b"\0")) if text else None
+
+
+def transferor_headers(refer: Message, user: User | None, domains: Domains) -> bytes:
+    """Return the Referred-By and Diversion lines that name the transferor to the target.
+
+    Referred-By is copied from the REFER (RFC 3892 §2.2). Carriers accept a foreign caller ID only
+    with one of the customer's numbers in Diversion, as after a 3xx.
+    """
+    sender = parse_uri(refer.from_uri)
+    is_anonymous = sender.is_sip and is_anonymous_uri(sender)
+    is_own_from = is_anonymous or (sender.is_sip and domains.serves(sender.host))
+    own = refer.from_uri if user is None else user_uri(user)
+    referrer = refer.header(REFERRED_BY) or b"<%b>" % (refer.from_uri if is_own_from else own)
+    is_private = is_anonymous or withholds_identity(refer, None)
+    return header_line(b"Referred-By", referrer) + diversion_line(own, is_private)
+
+
+def diversion_line(diverter: bytes, is_private: bool = False) -> bytes:
+    """Return the Diversion header line for a call that `diverter` transfers."""
+    value = diversion_value(diverter, b"deflection")
+    return header_line(b"Diversion", value + (b";privacy=full" if is_private else b""))
+
+
+def new_call_key(key: bytes, token: bytes) -> bytes:
+    """Return the dialog key for a call that the server places for the dialog `key`.
+
+    The call has its own Call-ID, because a trunk that has seen the old one rejects it with 482.
+    """
+    return dialog_key(sibling_call_id(token, key.partition(b"\0")[0]), token)
 
 
 def is_sip_uri(uri: bytes) -> bool:
@@ -104,26 +178,29 @@ def transferee_name_addr(refer: Message, record: DialogRecord, end: CallEnd) -> 
 
 def build_target_invite(
     wish: ReferTarget,
-    refer: Message,
+    key: bytes,
     caller: bytes,
-    tag: bytes,
+    headers: bytes,
     contact: bytes,
     via: bytes,
     offer: bytes,
 ) -> bytes:
-    """Build the INVITE from the transferee to the transfer target; `offer` may be empty."""
+    """Build the INVITE from the transferee to the transfer target; `offer` may be empty.
+
+    `key` is the key of the new dialog, and `headers` are extra header lines.
+    """
+    call_id, tag = key.split(b"\0")[:2]
     lines = [
         b"INVITE %b SIP/2.0\r\n" % wish.uri,
         via,
         b"Max-Forwards: 70\r\n",
         b"From: %b;tag=%b\r\n" % (caller, tag),
         b"To: <%b>\r\n" % wish.uri,
-        b"Call-ID: %b\r\n" % refer.call_id,
+        b"Call-ID: %b\r\n" % call_id,
         b"CSeq: %d INVITE\r\n" % INITIAL_CSEQ,
         b"Contact: <%b>\r\n" % contact,
         ALLOW,
-        # omitted for a command
-        b"Referred-By: <%b>\r\n" % refer.from_uri if refer.has(REFER_TO) else b"",
+        headers,
         b"Replaces: %b\r\n" % wish.replaces if wish.replaces else b"",
         b"Content-Type: application/sdp\r\n" if offer else b"",
         b"Content-Length: %d\r\n\r\n%b" % (len(offer), offer),
@@ -158,7 +235,7 @@ def synthetic_transfer_plan(
         command=command,
     )
     plan.transferor_is_caller, plan.target = int(transferor.is_caller), target
-    plan.target_call_key = dialog_key(call_id, token)
+    plan.target_call_key = new_call_key(transferor.key, token)
     return plan
 
 

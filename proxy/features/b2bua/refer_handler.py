@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from proxy.constants import BRANCH_COOKIE
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
+from proxy.core.privacy import without_identity
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
 from proxy.dialog.bridge import (
@@ -30,7 +31,6 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import user_at_host
 from proxy.dialog.layout import HAS_BRIDGE_STATE
-from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import (
     FLAG_B2BUA,
@@ -54,19 +54,27 @@ from proxy.features.b2bua.offer_answer import reusable_offer
 from proxy.features.b2bua.refer import (
     ReferTarget,
     build_target_invite,
+    decode_billed_user,
+    diversion_line,
     has_refer_sub_false,
     is_sip_uri,
+    new_call_key,
     parse_refer_to,
     party_leg,
     transferee_name_addr,
+    transferor_headers,
+    user_uri,
 )
 from proxy.features.b2bua.transfer import OPEN_OFFER_TIMEOUT_S, Transfer, transferee_party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.dialog_tracking.identity import is_restricted, stored_identity
 from proxy.features.gateways.failover import sending_gateway
+from proxy.features.toll_fraud.parties import local_aor, parties_of, party_at
 from proxy.features.toll_fraud.payers import user_with
 from proxy.features.toll_fraud.refer import UNKNOWN_SENDER, is_exempt, reject_refer
 from proxy.limits.counters import TRANSFERS
 from proxy.sip.address import Address, parse_address
+from proxy.sip.header_ids import REFER_TO
 from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri, unescape_user
 
@@ -132,7 +140,8 @@ class AcceptedTransfer:
     def _start_music_on_hold(self, kind: type[ServerRequest]) -> None:
         """Call the music-on-hold server for the transferee, unless that call is already over."""
         joints, plan, worker = self.transfer.bridges, self.plan, self.transfer.worker
-        key = dialog_key(self.invite.call_id, _tag_from_refer(worker, b"music", parse(plan.refer)))
+        tag = _tag_from_refer(worker, b"music", parse(plan.refer))
+        key = plan.moh_call_key or new_call_key(self.transfer.key, tag)
         dialog, known = joints.open(self.transfer.key), joints.open(key)
         moved = None if dialog is None else transferee_party(dialog, plan)
         other = None if moved is None else joints.open(moved.key)
@@ -155,7 +164,7 @@ class AcceptedTransfer:
 
         def invite(offer: bytes) -> None:
             made = _build_transfer_invite(
-                worker, plan, moved, record, key, ReferTarget(plan.moh_uri), offer
+                worker, plan, moved, other, key, ReferTarget(plan.moh_uri), offer
             )
             call = waits.call = kind(worker, made, self.receiver, plan.listener)
             joints.loopback.inject_request(call, self.receiver, waits.on_response)
@@ -185,20 +194,24 @@ async def accept_refer(
     joints: BridgeManager = worker.features[CallTracker].bridges
     if request.method != "REFER" or not request.came_by_our_route:
         raise ValueError("transfer() needs an in-dialog REFER")
-    wish = parse_refer_to(request.message, worker.registrar.rules.domains)
+    domains = worker.registrar.rules.domains
+    wish = parse_refer_to(request.message, domains)
     if wish is None:
         request.reply(400, "Bad Refer-To")
         return None
     known = _dialog_transfer_plan(request.dialog)
     # retransmission after a worker crash
     if known is not None and known.refer == request.message.data:
-        user = _decode_billed_user(known.billed_user)
+        user = decode_billed_user(known.billed_user)
     else:
         user = await billed_user(request)
         if request.answered:
             return None
     if not request.ensure_transaction():
         return None
+    gateway = sending_gateway(request)
+    is_phone = gateway is None or not gateway.our_name  # Teams wants the call back at its own host
+    wish = parse_refer_to(request.message, domains, user, is_phone) or wish
     plan = TransferState(
         cancel_on_hangup=int(on_leave == "cancel"), final_notify_only=int(notify == "result")
     )
@@ -230,10 +243,20 @@ async def billed_user(request: ProxyRequest) -> User | None:
     if not request.is_from_us:
         if not is_exempt(request.relaying):
             reject_refer(request, UNKNOWN_SENDER)
-        return None
+            return None
+        return _registered_sender(request)
     uri = parse_uri(request.message.from_uri)
     home = request.worker.registrar.rules.domains.local_domain_of(uri.host) or uri.host
     return User(unescape_user(uri.user), home, home)
+
+
+def _registered_sender(request: ProxyRequest) -> User | None:
+    """Return the user whose registered phone is the sender's end of the dialog, or None."""
+    dialog = request.dialog
+    if dialog is None or dialog.leg < 0:
+        return None
+    aor = parties_of(request.worker, dialog)[0].aor
+    return user_with(request.worker, aor) if aor else None
 
 
 async def _authorize_party(request: ProxyRequest) -> User | None:
@@ -310,7 +333,7 @@ def _fill_plan_from_refer(
     plan.billed_user = b"" if user is None else b"\0".join([user.name, user.realm, user.domain])
     plan.suppress_notify = int(has_refer_sub_false(refer))
     plan.transferor_left = plan.release_transferor  # the transferor is about to get a BYE
-    plan.target_call_key = dialog_key(refer.call_id, _tag_from_refer(request.worker, b"tag", refer))
+    plan.target_call_key = new_call_key(dialog.key, _tag_from_refer(request.worker, b"tag", refer))
     plan.target, plan.replaces = wish
     if end is not None:
         plan.step, plan.is_attended, plan.target_call_key = STEP_AWAITING_OFFER, 1, end.key
@@ -336,9 +359,9 @@ def prepare_target_call(
         plan.sdp_offered_to_target = reusable_offer(other, moved)
         transfer.set_plan_fields(sdp_offered_to_target=plan.sdp_offered_to_target)
     wish = ReferTarget(plan.target, plan.replaces)
-    invite = _build_transfer_invite(
-        joints.worker, plan, moved, record, plan.target_call_key, wish, plan.sdp_offered_to_target
-    )
+    key, offer = plan.target_call_key, plan.sdp_offered_to_target
+    headers = _diverter_headers(joints.worker, plan, user, record, moved)
+    invite = _build_transfer_invite(joints.worker, plan, moved, other, key, wish, offer, headers)
     seen = record.source if moved.is_caller else side.destination
     # with a media relay, the relay receives the SDP instead
     receiver = None if has_media_relay(other) else parse_stored_address(seen)
@@ -347,17 +370,44 @@ def prepare_target_call(
     )
 
 
+def _diverter_headers(
+    worker: WorkerContext,
+    plan: TransferState,
+    user: User | None,
+    record: DialogRecord,
+    transferee: CallEnd,
+) -> bytes:
+    """Return the header lines that name the transferor, or else the user who pays for a command."""
+    refer = parse(plan.refer)
+    if refer.has(REFER_TO):
+        return transferor_headers(refer, user, worker.registrar.rules.domains)
+    if user is None:
+        return b""
+    caller = record.from_uri if transferee.is_caller else record.to_uri
+    leg = record.find_callee(transferee.tag) or Leg()
+    own = party_at(worker, record, leg, transferee.is_caller).aor
+    is_party = user.aor in (own, local_aor(worker, caller), local_aor(worker, plan.target))
+    return b"" if is_party else diversion_line(user_uri(user))
+
+
 def _build_transfer_invite(
     worker: WorkerContext,
     plan: TransferState,
     transferee: CallEnd,
-    record: DialogRecord,
+    dialog: Dialog,
     key: bytes,
     wish: ReferTarget,
-    offer: bytes = b"",
+    offer: bytes,
+    headers: bytes = b"",
 ) -> Message:
-    """Build an INVITE on behalf of the transferee; `key` is the new dialog's key."""
-    refer, tag = parse(plan.refer), key.split(b"\0")[1]
+    """Build an INVITE on behalf of the transferee in `dialog`; `key` is the new dialog's key."""
+    refer, record = parse(plan.refer), dialog.record()
+    identity = stored_identity(dialog, transferee)
+    # Otherwise a transferor could learn a restricted number at a server of its own choice.
+    if is_restricted(identity) and not worker.identity.is_ours(parse_uri(wish.uri)):
+        identity = without_identity(identity)
+    if key != plan.target_call_key:  # music on hold
+        identity = b""
     here = worker.identity.contact_address(plan.listener, b"").partition(b";")[0]
     branch = _branch_from_refer(
         worker, refer, b"transfer " if key == plan.target_call_key else b"music "
@@ -365,7 +415,7 @@ def _build_transfer_invite(
     via = b"Via: SIP/2.0/UDP %b;branch=%b\r\n" % (here, branch)
     side = party_leg(record, transferee) or Leg()
     name = transferee_name_addr(refer, record, transferee)
-    return parse(build_target_invite(wish, refer, name, tag, side.contact, via, offer))
+    return parse(build_target_invite(wish, key, name, headers + identity, side.contact, via, offer))
 
 
 def _inherited_hiding(record: DialogRecord, end: CallEnd) -> HidingState | None:
@@ -423,11 +473,6 @@ def _track_transfer_call(
 def _dialog_transfer_plan(dialog: Dialog | None) -> TransferState | None:
     """Return the plan of the transfer in progress in a dialog, or None."""
     return None if dialog is None else read_transfer_state(dialog.payload)
-
-
-def _decode_billed_user(text: bytes) -> User | None:
-    """Decode the billed user stored in a transfer plan; None if there is none."""
-    return User(*text.split(b"\0")) if text else None
 
 
 class PolicyHandover(Pending):

@@ -14,6 +14,7 @@ from proxy.dialog.nat import is_private_address, real_address_for_contact
 from proxy.dialog.route_set import remote_target
 from proxy.errors import BadMessage
 from proxy.features.b2bua.bridged_media import parse_stored_address, rewrite_sdp_for_leg
+from proxy.features.b2bua.connected_line import shows_connected_line
 from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, request_for_media_relay
 from proxy.features.b2bua.refer import party_leg
 from proxy.features.topology_hiding.session_timers import (
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
 MAX_GLARE_RETRIES: Final = 5  # limit on retries after glare
+UNRELATED_TO_OFFER: Final = frozenset({401, 407, 408, 481, 491})  # an offer would fail as well
 SdpCallback = Callable[[bytes, bytes], None]
 
 
@@ -54,6 +56,7 @@ class Reinvite(TimerOwner):
         self.cseq = 0
         self.glare_retries = 0
         self.sent_sdp = b""  # the offer after the media relay has rewritten it
+        self.connected_line = b""  # header line that names the party's new peer
         self.reply: Message | None = None
         self.acknowledgement: AckRequest | None = None
 
@@ -62,6 +65,14 @@ class Reinvite(TimerOwner):
         """The SDP of the 2xx; empty for a failure, whose SDP is no offer (RFC 3261 §21.4.26)."""
         reply = self.reply
         return b"" if reply is None or reply.status >= 300 else extract_sdp(reply)
+
+    @property
+    def is_offer_refused(self) -> bool:
+        """True if the party is still in the call, but has responded without the requested offer."""
+        reply = self.reply
+        if reply is None or self.offer or self.received_sdp:
+            return False
+        return reply.status not in UNRELATED_TO_OFFER
 
     def begin(self) -> None:
         """Send the re-INVITE; after a worker crash, resend it with the stored CSeq."""
@@ -75,9 +86,15 @@ class Reinvite(TimerOwner):
 
         def send(message: Message) -> None:
             self.sent_sdp = extract_sdp(message)
-            content = RequestContent(
-                reinvite_timer_headers(record, self.end.is_caller), self.sent_sdp
+            headers, worker = (
+                reinvite_timer_headers(record, self.end.is_caller),
+                self.transfer.worker,
             )
+            if self.connected_line and shows_connected_line(
+                worker, record, leg, self.end.is_caller
+            ):
+                headers += self.connected_line
+            content = RequestContent(headers, self.sent_sdp)
             what = ("INVITE", self.cseq, self.on_final_status, content)
             self.transfer.sender.send(
                 record, leg, self.end.is_caller, *what, None, self.on_response

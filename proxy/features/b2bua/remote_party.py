@@ -6,7 +6,10 @@ from proxy.core.context import WorkerContext
 from proxy.core.relay import Relay
 from proxy.dialog.bridge import has_bridge_state
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.states import DialogState
+from proxy.features.b2bua.refer import parse_refer_to
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.toll_fraud.destinations import is_trusted
 from proxy.features.toll_fraud.parties import parties_of
 from proxy.features.toll_fraud.refer import objection_to
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD
@@ -28,6 +31,9 @@ class OtherSide:
         Unregistered parties such as carriers count as not supporting it, because they may advertise
         a method and ignore it. Without dialog tracking the result is True, because the server could
         not act in their place.
+
+        For a phone's REFER that transfers a call, the result is False, so that `transfer()` carries
+        it out. A relayed REFER would come back as an unrelated call by the transferee.
         """
         dialog = self.dialog
         if dialog is None or dialog.leg < 0:
@@ -41,5 +47,20 @@ class OtherSide:
         receiver = parties_of(self.worker, dialog)[1]
         if method == "REFER" and self.relay is not None and objection_to(self.relay, None):
             return False  # transfer() then bills the transferor, or rejects an unknown one
+        if method == "REFER" and self._is_transfer_by_phone(dialog):
+            return False
         wanted = METHOD_BITS.get(method, OTHER_METHOD)
         return receiver.binding is not None and receiver.binding.methods & wanted > 0
+
+    def _is_transfer_by_phone(self, dialog: Dialog) -> bool:
+        """Return True if a phone transfers an answered call, and the policy can carry that out.
+
+        A gateway or a PBX is excepted: its transfer would be routed with the rights of its address,
+        which seldom include the transferee's outgoing calls.
+        """
+        relay, calls = self.relay, self.worker.features.get(CallTracker)
+        if relay is None or calls is None or not calls.stores_sdp:
+            return False
+        if dialog.state == DialogState.EARLY or is_trusted(self.worker, relay.source):
+            return False
+        return parse_refer_to(relay.message, self.worker.registrar.rules.domains) is not None

@@ -19,7 +19,7 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.b2bua.bridged_media import parse_stored_address
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.click_to_dial import start_click_to_call
-from proxy.features.b2bua.refer import party_leg
+from proxy.features.b2bua.refer import decode_billed_user, party_leg
 from proxy.features.b2bua.refer_handler import prepare_target_call
 from proxy.features.b2bua.transfer import transferee_party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -56,7 +56,7 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, plan: TransferState) 
     talkers = [(record, leaver)] + ([] if other is None else [(other.record(), moved)])
     plan.listener = 0 if side is None else worker.identity.sockets.get(side.socket, 0)
     recalls = _is_recall(dialog, plan)
-    user = (
+    user = decode_billed_user(plan.billed_user) or (
         recall_payer(worker, record, plan.target)
         if recalls
         else existing_call_payer(worker, talkers)
@@ -68,7 +68,7 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, plan: TransferState) 
     seen = parse_stored_address(record.source if leaver.is_caller or recalls else side.destination)
     source = seen or parse_address(b"127.0.0.1", 0)
     invite = make_billed_request(worker, accepted.invite, source, plan.listener, accepted.user)
-    if recalls:
+    if recalls or plan.billed_user:
         invite.relaying.referred_uri = plan.target
     accepted.inject_invite(invite)
     invite.run(core.policy)

@@ -37,6 +37,7 @@ class TransferEvent(Enum):
     SDP_AGREED = 6  # both parties have each other's current SDP
     LEGS_BRIDGED = 7  # both dialog records name each other
     FAILURE = 8  # the target or the transferee rejected a request, hung up or timed out
+    RECALL = 9  # the transferor has hung up, and becomes the target of a new transfer
 
 
 _E = TransferEvent
@@ -65,7 +66,10 @@ TRANSITIONS: Final[dict[bytes, dict[TransferEvent, bytes]]] = {
         _E.FAILURE: STEP_FAILED,
     },
     STEP_BRIDGED: {},
-    STEP_FAILED: {_E.FAILURE: STEP_FAILED},  # the later reason is reported
+    STEP_FAILED: {
+        _E.FAILURE: STEP_FAILED,  # the later reason is reported
+        _E.RECALL: STEP_CALLING_TARGET,
+    },
 }
 
 

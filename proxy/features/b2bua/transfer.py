@@ -5,7 +5,8 @@
     AGREEING  re-INVITE to the target if the transferee's SDP has changed
     JOINING   SDP is agreed; the two dialog records are bridged
     JOINED    the transferor gets the final NOTIFY and a BYE
-    FAILED    the transferor is notified of the failure; the call is unchanged
+    FAILED    the transferor is notified of the failure; the call is unchanged. A transferor
+              who has hung up is recalled, which starts again at CALLING
 
 Each step is stored in the dialog's `TransferState` before anything is sent. After a crash another
 worker resends with the same branches and CSeq numbers, so receivers see retransmissions.
@@ -42,7 +43,7 @@ from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.deadlines import next_check_time
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, MEDIA
+from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, END_REQUESTED, MEDIA
 from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
@@ -53,6 +54,7 @@ from proxy.features.b2bua.attended_transfer import (
 )
 from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg
+from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.hold_music import MusicOnHold
 from proxy.features.b2bua.local_leg import free_parking_slot
 from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, request_for_media_relay
@@ -60,10 +62,13 @@ from proxy.features.b2bua.offer_answer import (
     TargetReinvite,
     TransfereeOfferRequest,
     TransfereeReinvite,
+    has_media_moved,
     is_sdp_compatible,
     on_transferee_offer,
+    reusable_offer,
     update_target_sdp,
 )
+from proxy.features.b2bua.recall import may_recall, recall_plan
 from proxy.features.b2bua.refer import refer_notify_content
 from proxy.features.b2bua.reinvite import MAX_GLARE_RETRIES, SdpCallback, ignore_sdp
 from proxy.features.b2bua.session_refresh import due_refresh_sdp
@@ -221,7 +226,11 @@ class Transfer(TimerOwner):
         if plan.failure_reason:
             self.abort_after_answer(plan.failure_reason)
         elif not plan.target_sdp:
-            if not request_target_offer(self.bridges, self.key, plan):
+            moved = transferee_party(dialog, plan)
+            other = self.bridges.open(moved.key)
+            offer = plan.transferee_updated_sdp or (reusable_offer(other, moved) if other else b"")
+            name = connected_line_header(self.bridges.tracker, moved, plan.refer)
+            if not request_target_offer(self.bridges, self.key, plan, offer, name):
                 self.fail(b"481 Call/Transaction Does Not Exist")
         elif not self.target_tag:
             self.target_tag = plan.target_call_tag
@@ -243,6 +252,8 @@ class Transfer(TimerOwner):
             self.control_relay_music(moved, stop_music)
         if plan.bye_pending:
             self.abort_after_answer(b"487 Request Terminated")
+        elif _has_transferee_accepted_target(plan):
+            self.start_bridging(plan.target_ack_cseq, b"")
         elif plan.sdp_offered_to_target and plan.needs_transferee_offer:
             self.request_transferee_offer(partial(on_transferee_offer, self))
         elif plan.sdp_offered_to_target and self.answer_open_offer(
@@ -250,7 +261,7 @@ class Transfer(TimerOwner):
         ):
             return  # the target's SDP answered the transferee's open offer
         elif not self.answer_open_offer(b"", self._reinvite_transferee):
-            TransfereeReinvite(self, moved, plan.target_sdp).begin()
+            TransfereeReinvite(self, moved, plan).begin()
 
     def request_transferee_offer(self, then: SdpCallback) -> None:
         """Get an SDP offer from the transferee, reusing an open one, and pass it to `then`."""
@@ -268,6 +279,9 @@ class Transfer(TimerOwner):
             # the previous offer has been answered
             self.set_plan_fields(interim_answer_sdp=b"", interim_ack_cseq=0)
         self.offer_request = TransfereeOfferRequest(self, transferee_party(dialog, plan), then)
+        if plan.target_call_tag:
+            name = connected_line_header(self.bridges.tracker, plan.target_end)
+            self.offer_request.connected_line = name
         self.offer_request.begin()
 
     def answer_open_offer(self, answer: bytes, then: Callable[[], None]) -> bool:
@@ -538,15 +552,44 @@ class Transfer(TimerOwner):
         """Enter step FAILED and notify the transferor, which keeps the call."""
         if self.advance(TransferEvent.FAILURE, failure_reason=status):
             self.worker.counters.add(TRANSFERS_FAILED, 1)
+            self._log_failure(status)
             self.notify_transferor(status, self.clean_up_failed)
 
+    def _log_failure(self, status: bytes) -> None:
+        """Log a failed transfer; as a warning if the call was challenged or forbidden."""
+        _, plan = self.load_plan()
+        log = self.worker.log
+        write = log.warning if status[:3] in (b"401", b"403", b"407") else log.info
+        target = b"" if plan is None else plan.target
+        write("transfer failed", call_id=self.key.partition(b"\0")[0], target=target, status=status)
+
+    def _recall_transferor(self) -> bool:
+        """Replace a failed transfer by a call to its transferor; return False if none is due."""
+
+        def replace(record: DialogRecord) -> bool:
+            failed = TransferState.decode(record.transfer)
+            if record.state == DialogState.DELETED or record.flags & END_REQUESTED:
+                return False
+            if not failed.transferor_left or not may_recall(failed):
+                return False
+            plan = recall_plan(self.worker.signer, self.key, failed)
+            plan.step = failed.step
+            return _take_step(plan, TransferEvent.RECALL) and self.bridges.store_plan(record, plan)
+
+        dialog = self.dialog()
+        if dialog is None or self.is_retired or not dialog.edit_record(replace):
+            return False
+        self.retire()
+        self.sender.run_due_actions(self.key)
+        return True
+
     def clean_up_failed(self) -> None:
-        """Clean up after the failure NOTIFY: restore the call, or end it if the transferor left."""
+        """Clean up after the failure NOTIFY: restore the call, recall the transferor, or end it."""
         if self.music_on_hold is not None and self.music_on_hold.defer_if_pending(
             self.clean_up_failed
         ):
             return
-        if self.answer_open_offer(b"", self.clean_up_failed):
+        if self.answer_open_offer(b"", self.clean_up_failed) or self._recall_transferor():
             return
         dialog, plan = self.load_plan()
         if (
@@ -788,6 +831,13 @@ def _take_step(plan: TransferState, event: TransferEvent) -> bool:
     if step is not None:
         plan.step = step
     return step is not None
+
+
+def _has_transferee_accepted_target(plan: TransferState) -> bool:
+    """Return True if a consulted target has accepted the transferee's answer without moving."""
+    if not plan.accepted_target_sdp or not plan.sdp_offered_to_target:
+        return False
+    return not has_media_moved(plan.target_sdp, plan.accepted_target_sdp)
 
 
 def transferee_party(dialog: Dialog, plan: TransferState) -> CallEnd:

@@ -21,7 +21,7 @@ from proxy.features.dialog_tracking.cseq cimport (
 )
 from proxy.core.branch cimport Branch, BranchUser
 from proxy.core.header_changes cimport HeaderChanges, policy_contact
-from proxy.core.privacy cimport is_anonymous_uri
+from proxy.core.privacy cimport has_privacy_header, is_anonymous_uri, withholds_identity
 from proxy.core.relay cimport Relay
 from proxy.core.loop_detection cimport first_pass_branch
 from proxy.core.context cimport WorkerContext
@@ -35,6 +35,7 @@ from proxy.transaction.layer cimport Transaction
 cdef int FAILED, UNCONFIRMED, DELETED
 cdef int AT_ANSWERED, AT_FLAGS, AT_LEGS, AT_OWNER, AT_STATE
 cdef int FROM, RECORD_ROUTE, TO, VIA, LEG_NOT_REGISTERED, LEG_REAL_ADDRESS, REAL_ADDRESS
+cdef int DIVERSION, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID
 cdef int AUTHENTICATED_FROM, ANONYMOUS_FROM
 cdef int FORWARD_NORMALLY, HAS_BRIDGE_STATE, LEG_STORE_SDP
 cdef unsigned int STORE_CALLER_SDP, NEEDS_SDP_FLAGS
@@ -96,6 +97,7 @@ cdef class CallTracker(DialogObserver):
 
 @cython.locals(uri=bytes)
 cdef int _from_identity_flags(Relay relay) except -1
+cdef bint _has_identity_headers(Message invite) except -1
 @cython.locals(uri=bytes, domains=Domains)
 cdef bint _is_named_by_to(Relay relay, bytes aor) except -1
 cdef bint _is_external_target(Relay relay, Target target) except *

@@ -16,7 +16,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.header_changes import policy_contact
 from proxy.core.hooks import DialogObserver
 from proxy.core.loop_detection import first_pass_branch
-from proxy.core.privacy import is_anonymous_uri
+from proxy.core.privacy import has_privacy_header, is_anonymous_uri, withholds_identity
 from proxy.core.reject_reasons import MAX_FIELD_BYTES, record_branch_failure, route_cdr_fields
 from proxy.core.relay import Relay
 from proxy.dialog.cseq_shift import set_initial_cseq_shift
@@ -59,13 +59,23 @@ from proxy.features.dialog_tracking.cseq import (
     restore_response_cseq,
     shift_request_cseq,
 )
+from proxy.features.dialog_tracking.identity import store_callee_privacy, store_caller_identity
 from proxy.features.dialog_tracking.unreplicated import recover_unreplicated_dialog
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.features.topology_hiding.glare import reply_locally_if_needed
 from proxy.registrar.lookup import Target
 from proxy.shm.named_values import encode_pairs
 from proxy.sip.address import Address
-from proxy.sip.header_ids import FROM, RECORD_ROUTE, TO, VIA
+from proxy.sip.header_ids import (
+    DIVERSION,
+    FROM,
+    HISTORY_INFO,
+    P_ASSERTED_IDENTITY,
+    RECORD_ROUTE,
+    REMOTE_PARTY_ID,
+    TO,
+    VIA,
+)
 from proxy.sip.headers import parse_name_addr, parse_via
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
@@ -117,6 +127,10 @@ class CallTracker(DialogObserver):
         if self.create_dialog(relay, 0, 0, NOTHING):
             if relay.changes is not None:
                 self._store_rewritten_headers(relay)
+            if withholds_identity(relay.message, relay.changes) or (
+                self.stores_sdp and _has_identity_headers(relay.message)
+            ):
+                store_caller_identity(relay)
             return 0
         return 503 if rules.refuse_when_full else 0
 
@@ -146,7 +160,7 @@ class CallTracker(DialogObserver):
             account = (
                 NOTHING if flags & AUTHENTICATED_FROM else encode_pairs([(b"account", account)])
             )
-        elif self.stores_sdp:
+        if self.stores_sdp:
             flags |= STORE_CALLER_SDP
         dialog = self.tracker.create(
             message, listener.uri_target, flags, lifetime, source.uri_target, reached, tag, account
@@ -280,12 +294,13 @@ class CallTracker(DialogObserver):
             else:
                 if relay is not None:
                     self._record_callee(dialog, relay, branch.target, seen, flags)
-                # the target is not a registered contact
-                if self.stores_sdp and not branch.target.methods:
+                if self.stores_sdp:
                     flags |= LEG_STORE_SDP
                 dialog.on_answer(
                     message, socket, seen.uri_target, contact, branch.responder_address, flags
                 )
+                if has_privacy_header(message):
+                    store_callee_privacy(dialog, message)
             # resent with credentials and a higher CSeq
             if branch.outgoing_cseq > fork.original_cseq:
                 tag, sent = message.to_tag, branch.outgoing_cseq
@@ -505,6 +520,13 @@ def _from_identity_flags(relay: Relay) -> int:
     if user_at_host(uri) == relay.account:
         return AUTHENTICATED_FROM
     return ANONYMOUS_FROM if is_anonymous_uri(parse_uri(uri)) else 0
+
+
+def _has_identity_headers(invite: Message) -> bool:
+    """Return True if an INVITE has an asserted identity or a forwarding history."""
+    if invite.has(P_ASSERTED_IDENTITY) or invite.has(REMOTE_PARTY_ID):
+        return True
+    return invite.has(DIVERSION) or invite.has(HISTORY_INFO)
 
 
 def _is_named_by_to(relay: Relay, aor: bytes) -> bool:

@@ -11,6 +11,6 @@ cdef int AT_FLAGS, MEDIA
 
 cdef class MediaHooks(Feature):
     cdef WorkerContext worker
-    @cython.locals(dialog=Dialog)
+    @cython.locals(dialog=Dialog, message=Message)
     cpdef object create_fork(self, Relay relay)
     cpdef bint delay_stateless(self, Message message, object resume, Address receiver) except -1

@@ -22,17 +22,22 @@ if not cython.compiled:
 
 
 class MediaHooks(Feature):
-    """Passes the SDP of anchored calls through their media relay."""
+    """Passes the SDP of anchored calls through their relay, and in-dialog SDP to the B2BUA."""
 
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
 
     def create_fork(self, relay: Relay) -> Any:
-        """Return a fork that waits for the media relay, if the request's call is anchored."""
+        """Return a fork that rewrites SDP, for an anchored call or an in-dialog offer."""
         dialog = relay.dialog
-        if dialog is None or not get_u32(dialog.payload, AT_FLAGS) & MEDIA:
+        if dialog is None:
             return None
-        return create_anchored_fork(relay, dialog)
+        if get_u32(dialog.payload, AT_FLAGS) & MEDIA:
+            return create_anchored_fork(relay, dialog)
+        message = relay.message
+        if dialog.leg >= 0 and (relay.invite or message.body_end > message.body_start):
+            return create_anchored_fork(relay, dialog)
+        return None
 
     def delay_stateless(
         self, message: Message, resume: Callable[[Message], None], receiver: Address | None
@@ -44,4 +49,5 @@ class MediaHooks(Feature):
 def install_media(worker: WorkerContext, media: MediaAnchor | None) -> None:
     """Turn media anchoring on in a worker, or off with None."""
     worker.features[MediaAnchor] = media
-    worker.features[MediaHooks] = None if media is None else MediaHooks(worker)
+    is_needed = media is not None or worker.dialogs is not None
+    worker.features[MediaHooks] = MediaHooks(worker) if is_needed else None

@@ -7,10 +7,8 @@ from functools import partial
 
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import AT_FLAGS, HAS_BRIDGE_STATE
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import SDP_METHODS, MediaAnchor
-from proxy.shm.words import get_u32
 from proxy.sip.address import Address
 from proxy.sip.header_ids import VIA
 from proxy.sip.headers import parse_via
@@ -28,7 +26,7 @@ def rewrite_stateless_sdp(
     Return False if no relay is involved and the message can be forwarded at once.
     """
     media = worker.features.get(MediaAnchor)
-    if media is None or message.method not in SDP_METHODS:
+    if (media is None and not message.body) or message.method not in SDP_METHODS:
         return False
     dialog = _find_message_dialog(worker, message)
     media = None if dialog is None else media_handler_for(worker, dialog)
@@ -45,10 +43,10 @@ def rewrite_stateless_sdp(
 def media_handler_for(worker: WorkerContext, dialog: Dialog) -> MediaAnchor | None:
     """Return the object that rewrites a call's SDP; for bridged calls it covers both relays."""
     calls = worker.features.get(CallTracker)
-    if calls is None or dialog.leg < 0 or not get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE:
+    if calls is None or calls.bridges is None or dialog.leg < 0:
         return worker.features.get(MediaAnchor)
-    streams: MediaAnchor | None = calls.bridges.bridged_streams(dialog)
-    return streams or worker.features.get(MediaAnchor)
+    handler: MediaAnchor | None = calls.bridges.sdp_handler(dialog, calls.stores_sdp)
+    return handler
 
 
 def _deliver_rewritten(

@@ -44,7 +44,7 @@ async def follow_redirect(
     if phone is None or not place:
         return _completed_outcome(480)
     return await _route_redirected(
-        request, place, phone.aor, _diversion_value(called, response), at_most
+        request, place, phone.aor, _redirect_diversion(called, response), at_most
     )
 
 
@@ -137,10 +137,15 @@ def _next_redirect_uri(
     return b""
 
 
-def _diversion_value(called: Uri, response: Message) -> bytes:
+def _redirect_diversion(called: Uri, response: Message) -> bytes:
     """Build the Diversion header value (RFC 5806) with the forwarding user and the reason."""
     said = REASON.search(b",".join(response.named(b"Diversion")))
-    return b"<%b>;reason=%b;counter=1" % (called.raw, said[1].lower() if said else b"unconditional")
+    return diversion_value(called.raw, said[1].lower() if said else b"unconditional")
+
+
+def diversion_value(diverter: bytes, reason: bytes) -> bytes:
+    """Build a Diversion header value (RFC 5806) for a forwarded or transferred call."""
+    return b"<%b>;reason=%b;counter=1" % (diverter, reason)
 
 
 def _consume_redirects(context: Fork | None, first: int) -> Target | None:

@@ -2,9 +2,9 @@
 
     th.x0Jc9kq…R7b      a prefix, the encrypted Call-ID, and three letters
 
-No table is needed. The letters make both Call-IDs hash to the same worker (R3). A call that the
-server places on a party's behalf reuses that party's Call-ID with a new tag, and some callees would
-mistake it for the earlier, ended call. The caller's tag is therefore included too.
+No table is needed. The letters make both Call-IDs hash to the same worker (R3). The caller's tag
+is included too, because some callees mistake a new call with the Call-ID of an ended one for that
+call.
 """
 
 from __future__ import annotations
@@ -45,6 +45,11 @@ def external_call_id(signer: Signer, prefix: bytes, call_id: bytes, caller: byte
         made += _shard_suffix(hash_call_id(made), hash_call_id(call_id))
         cache_put(signer.external_id_cache, name, made)
     return made
+
+
+def sibling_call_id(token: bytes, call_id: bytes) -> bytes:
+    """Return a new Call-ID that starts with `token` and belongs to the same worker as `call_id`."""
+    return token + _shard_suffix(hash_call_id(token), hash_call_id(call_id))
 
 
 def _shard_suffix(prefix_hash: int, target_hash: int) -> bytes:

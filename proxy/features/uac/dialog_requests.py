@@ -74,6 +74,7 @@ LOCAL_BYE_DELAY_S = 0.1
 REQUEST_PENDING = 491
 GLARE_STATUSES = frozenset({REQUEST_PENDING, 500})  # glare, RFC 3261 §14.2
 GLARE_RETRY_S = 5
+SESSION_METHODS = ("INVITE", "UPDATE")
 CODE_OF_CANCELLED = 487
 PING_END_REASONS = {
     "OPTIONS": EndReason.PING_TIMEOUT,
@@ -368,6 +369,9 @@ class InDialogSender:
         except BadMessage:
             report(0)
             return
+        if method in SESSION_METHODS and content.body:
+            party = CallEnd(record.key, b"", leg.tag, to_caller)
+            content = replace(content, body=self.bridges.continue_session(party, content.body))
         said = content
         if login is not None:
             cnonce = new_cnonce(self.worker.features[Gateways].uniform)

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import re
+
+from proxy.sip.message import Message
+from proxy.sip.sdp import extract_sdp
 from tests.support.b2bua.transferor_phone import SDP, Phone
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.calls.policies import holds, renegotiates, with_registrar
@@ -66,9 +70,9 @@ def assert_reconnected(office) -> None:
     second, carrier = office.second, office.carrier
     assert second.last("INVITE").body == b""
     office.answer(second, build_sdp(5000))
-    assert carrier.last("INVITE").body.decode() == build_sdp(5000)
+    assert media_of(carrier.last("INVITE").body) == media_of(build_sdp(5000))
     office.answer(carrier, CARRIER)
-    assert second.last("ACK").body.decode() == CARRIER
+    assert media_of(second.last("ACK").body) == media_of(CARRIER)
 
 
 def follow(office, asked) -> list[str]:
@@ -85,3 +89,23 @@ def follow(office, asked) -> list[str]:
     assert heard[-1] == "INVITE"
     assert asked.last("INVITE").branch == before.branch
     return heard
+
+
+def media_of(sdp: str | bytes) -> str:
+    """Return an SDP without its o= line, which `assert_sessions_continue` checks per dialog."""
+    return re.sub(r"(?m)^o=.*\n", "", sdp if isinstance(sdp, str) else sdp.decode())
+
+
+def assert_sessions_continue(received: list[Message]) -> None:
+    """Assert that each dialog has one SDP session, whose version rises with each change."""
+    last: dict[tuple[bytes, frozenset[bytes]], tuple[list[bytes], int, str]] = {}
+    for message in {each.data: each for each in received}.values():
+        sdp = extract_sdp(message)
+        if (origin := re.search(rb"(?m)^o=(\S+ \S+) (\d+) (.*)", sdp)) is None:
+            continue
+        session, version, media = [origin[1], origin[3]], int(origin[2]), media_of(sdp)
+        dialog = message.call_id, frozenset((message.from_tag, message.to_tag))
+        before = last.get(dialog) or last.get((message.call_id, frozenset((message.from_tag, b""))))
+        if before is not None:
+            assert (session, version) == (before[0], before[1] + (media != before[2])), sdp
+        last[dialog] = session, version, media

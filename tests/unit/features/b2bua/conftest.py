@@ -23,6 +23,7 @@ import pytest
 from proxy.dialog.decoded import decode
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, parse_sdp
+from tests.support.b2bua.blind_transfer import assert_sessions_continue
 from tests.support.calls.flow import format_fields
 from tests.support.features.office import Office
 from tests.support.recorded import recorded_section
@@ -30,7 +31,9 @@ from workers.testing.fake_worker import WALL_MS
 
 RECORDINGS = Path(__file__).parent / "recordings"
 USUAL = re.compile(  # fields that are not recorded, and the session-level part of SDP
-    r" (node|epoch|owner|lifetime|from_uri|to_uri|source|socket|destination)=\S*|v=0\\d.*?(?=m=)"
+    r" (node|epoch|owner|lifetime|from_uri|to_uri|source|socket|destination)=\S*|"
+    r" (?:sdp_origins|identity)=.*?(?= \w+=|$)|"
+    r"v=0\\d.*?(?=m=)"
 )
 
 
@@ -91,6 +94,7 @@ def _is_as_recorded(request):
         return
     for phone in office.phones.values():
         assert_branches_differ(phone.received)
+        assert_sessions_continue(phone.received)
     case = getattr(request.node, "callspec", None)
     words = [request.node.originalname, *(case.indices.values() if case else ())]
     assert_as_recorded(request, " ".join(map(str, words)), recording_of(office))

@@ -14,6 +14,7 @@ from tests.support.b2bua.blind_transfer import (
     assert_reconnected,
     build_sdp,
     follow,
+    media_of,
 )
 from tests.support.b2bua.parked_call import ParkRetrieval
 from tests.support.b2bua.transferor_phone import SDP
@@ -39,13 +40,13 @@ def test_media_server_answers_offer_of_transferee(tmp_path):
     office = MusicOnHoldTransfer(tmp_path)
     third, carrier, media = office.third, office.carrier, office.media
     office.answer(carrier, CARRIER)
-    assert media.last("INVITE").body.decode() == CARRIER
+    assert media_of(media.last("INVITE").body) == media_of(CARRIER)
     assert office.news(carrier) == []
     office.answer(media, MUSIC)
-    assert carrier.last("ACK").body.decode() == MUSIC
+    assert media_of(carrier.last("ACK").body) == media_of(MUSIC)
     assert (office.news(media), media.last("ACK").body) == (["INVITE", "ACK"], b"")
     office.answer(third, THIRD)
-    assert carrier.last("INVITE").body.decode() == THIRD
+    assert media_of(carrier.last("INVITE").body) == media_of(THIRD)
     office.answer(carrier, build_sdp(4000, "0"))
     assert office.news(third) == ["INVITE", "ACK"]  # the INVITE is a retransmission of the first
     assert office.news(media) == ["BYE"]
@@ -58,11 +59,11 @@ def test_transferee_that_makes_no_offer_gets_media_servers_offer(tmp_path):
     office.answer(carrier, CARRIER, status=488)  # a 488 may carry SDP (RFC 3261 §21.4.26)
     assert media.last("INVITE").body == b""
     office.answer(media, MUSIC)
-    assert carrier.last("INVITE").body.decode() == MUSIC
+    assert media_of(carrier.last("INVITE").body) == media_of(MUSIC)
     office.answer(carrier, CARRIER)
-    assert media.last("ACK").body.decode() == CARRIER
+    assert media_of(media.last("ACK").body) == media_of(CARRIER)
     office.answer(office.third, THIRD)
-    assert carrier.last("INVITE").body.decode() == THIRD
+    assert media_of(carrier.last("INVITE").body) == media_of(THIRD)
 
 
 def test_offerless_reinvite_is_retried_after_491_a_limited_number_of_times(tmp_path):
@@ -104,7 +105,7 @@ def test_transferee_is_put_on_hold_if_media_server_fails(tmp_path, status):
     if status:
         office.answer(media, status=status)
     office.turn(5 if status < 300 else 0)
-    assert carrier.last("ACK").body == inactive_sdp(CARRIER.encode())
+    assert media_of(carrier.last("ACK").body) == media_of(inactive_sdp(CARRIER.encode()))
     assert (
         office.news(media) == ["INVITE", "CANCEL" if status == 180 else "ACK"][: 1 + (status > 0)]
     )
@@ -132,7 +133,7 @@ def test_target_may_answer_before_media_server(tmp_path):
     office.answer(carrier, CARRIER)
     office.answer(media, status=180)
     office.answer(third, THIRD)
-    assert (office.news(carrier), carrier.last("ACK").body.decode()) == (["ACK"], THIRD)
+    assert (office.news(carrier), media_of(carrier.last("ACK").body)) == (["ACK"], media_of(THIRD))
     assert office.news(third) == ["INVITE", "ACK"]
     assert office.news(media) == ["INVITE", "CANCEL"]
     office.send(carrier, carrier.in_dialog("INFO"))
@@ -145,12 +146,12 @@ def test_renegotiation_with_target_outlasts_music_timeout(tmp_path):
     third, carrier = office.third, office.carrier
     office.answer(carrier, build_sdp(4000, "0 8 9"))
     office.answer(third, THIRD)
-    assert third.last("INVITE").body.decode() == build_sdp(4000, "0 8 9")
+    assert media_of(third.last("INVITE").body) == media_of(build_sdp(4000, "0 8 9"))
     office.answer(office.media, status=503)
     office.turn(6)
     assert "ACK" not in office.news(carrier)
     office.answer(third, THIRD)
-    assert carrier.last("ACK").body.decode() == THIRD
+    assert media_of(carrier.last("ACK").body) == media_of(THIRD)
     assert office.news(office.second)[-1] == "BYE"
 
 
@@ -161,7 +162,7 @@ def test_media_server_2xx_without_sdp_gets_bye(tmp_path):
     assert office.news(office.media) == ["INVITE", "ACK", "BYE"]
     office.send(office.media, office.media.sent_before("200")), office.turn()
     assert office.news(office.media) == ["ACK"], "it was lost"
-    assert office.carrier.last("ACK").body == inactive_sdp(CARRIER.encode())
+    assert media_of(office.carrier.last("ACK").body) == media_of(inactive_sdp(CARRIER.encode()))
 
 
 def test_late_2xx_from_media_server_does_not_delay_transfer(tmp_path):
@@ -172,7 +173,7 @@ def test_late_2xx_from_media_server_does_not_delay_transfer(tmp_path):
     office.answer(office.media, MUSIC)
     assert office.news(office.media) == ["INVITE", "CANCEL", "ACK", "BYE"]
     office.answer(office.third, THIRD)
-    assert office.carrier.last("INVITE").body.decode() == THIRD
+    assert media_of(office.carrier.last("INVITE").body) == media_of(THIRD)
 
 
 @pytest.mark.parametrize("offer", [CARRIER, ""])
@@ -204,7 +205,7 @@ def test_media_server_answering_after_target_gets_bye(tmp_path):
     office.answer(office.third, THIRD)
     office.answer(office.media, MUSIC)
     assert office.news(office.media)[-2:] == ["ACK", "BYE"]
-    assert office.carrier.last("INVITE").body.decode() == THIRD
+    assert media_of(office.carrier.last("INVITE").body) == media_of(THIRD)
 
 
 def test_ack_goes_once_to_new_contact_of_transferee(tmp_path):
@@ -214,8 +215,10 @@ def test_ack_goes_once_to_new_contact_of_transferee(tmp_path):
     office.turn(2)
     office.send(carrier, carrier.reply(200, "INVITE", SDP, contact=there, body=CARRIER))
     office.answer(office.media, MUSIC)
-    acks = [(one.request_uri, one.body) for one in carrier.received if one.method == "ACK"]
-    assert acks[1:] == [(there.encode(), MUSIC.encode())]
+    acks = [
+        (one.request_uri, media_of(one.body)) for one in carrier.received if one.method == "ACK"
+    ]
+    assert acks[1:] == [(there.encode(), media_of(MUSIC))]
 
 
 def test_transferee_hangup_ends_all_legs(tmp_path):
@@ -237,7 +240,7 @@ def test_media_server_gets_sdp_answer_when_transferee_rejects_offer(tmp_path):
     office.answer(office.media, MUSIC)
     office.answer(office.carrier, status=488)
     assert office.news(office.media) == ["INVITE", "ACK", "BYE"]
-    assert office.media.last("ACK").body == inactive_sdp(MUSIC.encode())
+    assert media_of(office.media.last("ACK").body) == media_of(inactive_sdp(MUSIC.encode()))
 
 
 @pytest.mark.parametrize("is_taken", [False, True])
@@ -261,7 +264,21 @@ def test_transferor_is_put_on_hold_if_transferee_rejects_reconnect(tmp_path):
     office.answer(office.third, status=486)
     office.answer(office.second, build_sdp(5000))
     office.answer(office.carrier, status=488)
-    assert office.second.last("ACK").body == inactive_sdp(build_sdp(5000).encode())
+    assert media_of(office.second.last("ACK").body) == media_of(
+        inactive_sdp(build_sdp(5000).encode())
+    )
+
+
+def test_transferor_that_rejects_offerless_reinvite_gets_offer(tmp_path):
+    office = MusicOnHoldTransfer(tmp_path)
+    office.answer(office.carrier, CARRIER)
+    office.answer(office.media, MUSIC)
+    office.answer(office.third, status=486)
+    office.answer(office.second, status=488)
+    office.answer(office.second, build_sdp(5000))
+    assert media_of(office.carrier.last("INVITE").body) == media_of(build_sdp(5000))
+    office.answer(office.carrier, CARRIER)
+    assert (office.news(office.carrier)[-1], office.news(office.media)[-1]) == ("ACK", "BYE")
 
 
 def test_call_ends_if_transferor_rejects_reconnect(tmp_path):
@@ -270,6 +287,8 @@ def test_call_ends_if_transferor_rejects_reconnect(tmp_path):
     office.answer(office.media, MUSIC)
     office.answer(office.third, status=486)
     assert office.second.last("INVITE").body == b""
+    office.answer(office.second, status=488)
+    assert media_of(office.second.last("INVITE").body) == media_of(CARRIER)
     office.answer(office.second, status=488)
     for phone in (office.carrier, office.media):
         assert office.news(phone)[-1] == "BYE"
@@ -284,7 +303,7 @@ def test_target_may_reject_before_media_server_answers(tmp_path, is_late):
     office.answer(office.third, status=486)
     if not is_late:
         office.answer(carrier, CARRIER)
-    assert carrier.last("ACK").body == inactive_sdp(CARRIER.encode())
+    assert media_of(carrier.last("ACK").body) == media_of(inactive_sdp(CARRIER.encode()))
     assert_reconnected(office)
 
 
@@ -308,7 +327,7 @@ def test_replacement_worker_resumes_music_on_hold_at_any_step(tmp_path, step):
         office.world.joints.sender.run_due_actions(transferred_call_key(office))
         office.turn(1)
         assert office.news(carrier) == ["ACK"]
-    assert carrier.last("ACK").body.decode() == MUSIC
+    assert media_of(carrier.last("ACK").body) == media_of(MUSIC)
     office.answer(third, THIRD)
     if step == "moved":
         follow(office, carrier)
@@ -338,14 +357,17 @@ class ClickToDial(Office):
 def test_second_party_answers_offer_of_first_party(tmp_path):
     office = ClickToDial(tmp_path)
     first, second = office.first, office.second
-    assert second.last("INVITE").body.decode() == CARRIER
+    assert media_of(second.last("INVITE").body) == media_of(CARRIER)
     names = [phone.last("INVITE").from_addr.display for phone in (first, second)]
     assert names == [b"For 101", b"For 102"]
     office.send(first, first.sent_before("200"))  # the ACK must wait for the SDP answer
     office.turn()
     assert office.asked(first) == ["INVITE"]
     office.answer(second, THIRD)
-    assert (office.asked(first), first.last("ACK").body.decode()) == (["INVITE", "ACK"], THIRD)
+    assert (office.asked(first), media_of(first.last("ACK").body)) == (
+        ["INVITE", "ACK"],
+        media_of(THIRD),
+    )
     assert (office.asked(second), second.last("ACK").body) == (["INVITE", "ACK"], b"")
     office.send(first, first.sent_before("200"))
     office.turn()
@@ -360,9 +382,9 @@ def test_first_party_is_put_on_hold_if_second_is_slow(tmp_path, own):
     office = ClickToDial(tmp_path, own)
     first, second = office.first, office.second
     office.turn(5 if own == CARRIER else 0)
-    assert first.last("ACK").body == inactive_sdp(own.encode())
+    assert media_of(first.last("ACK").body) == media_of(inactive_sdp(own.encode()))
     office.answer(second, THIRD)
-    assert first.last("INVITE").body.decode() == THIRD
+    assert media_of(first.last("INVITE").body) == media_of(THIRD)
     office.answer(first, CARRIER)
     assert office.asked(first) == ["INVITE", "ACK", "INVITE", "ACK"]
 
@@ -404,7 +426,10 @@ def test_replacement_worker_accepts_answer_of_second_party(tmp_path):
     office.world.joints.sender.run_due_actions(transferred_call_key(office))
     office.turn()
     office.answer(second, THIRD)
-    assert (office.asked(first), first.last("ACK").body.decode()) == (["INVITE", "ACK"], THIRD)
+    assert (office.asked(first), media_of(first.last("ACK").body)) == (
+        ["INVITE", "ACK"],
+        media_of(THIRD),
+    )
 
 
 def test_bye_from_second_fork_of_first_party_does_not_end_call(tmp_path):
@@ -414,7 +439,7 @@ def test_bye_from_second_fork_of_first_party_does_not_end_call(tmp_path):
     office.turn()
     assert office.send(first, first.in_dialog("BYE"))[-1].status == 200
     office.answer(second, THIRD)
-    assert (first.last("ACK").to_tag, first.last("ACK").body.decode()) == (b"101", THIRD)
+    assert (first.last("ACK").to_tag, media_of(first.last("ACK").body)) == (b"101", media_of(THIRD))
 
 
 def test_media_server_call_inherits_topology_hiding(tmp_path):
@@ -433,5 +458,5 @@ def test_media_server_call_inherits_topology_hiding(tmp_path):
 def test_first_party_with_oversized_offer_is_put_on_hold_immediately(tmp_path):
     own = build_sdp(4000, more="a=" + "x" * DIALOG_SDP_BYTES)
     office = ClickToDial(tmp_path, own)
-    assert office.first.last("ACK").body == inactive_sdp(own.encode())
+    assert media_of(office.first.last("ACK").body) == media_of(inactive_sdp(own.encode()))
     assert office.second.last("INVITE").body == b""

@@ -14,6 +14,7 @@ from tests.support.b2bua.blind_transfer import (
     assert_reconnected,
     build_sdp,
     follow,
+    media_of,
 )
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.features.office import Office
@@ -22,11 +23,11 @@ from tests.support.features.office import Office
 def test_target_gets_offer_in_invite_and_ack_without_sdp(tmp_path):
     office = BlindTransfer(tmp_path)
     third, carrier = office.third, office.carrier
-    assert third.last("INVITE").body.decode() == CARRIER
+    assert media_of(third.last("INVITE").body) == media_of(CARRIER)
     office.answer(third, THIRD)
     assert (office.news(third), office.news(carrier)) == (["ACK"], ["INVITE"])
     assert third.last("ACK").body == b""
-    assert carrier.last("INVITE").body.decode() == THIRD
+    assert media_of(carrier.last("INVITE").body) == media_of(THIRD)
     office.answer(carrier, build_sdp(4000, "0"))
     assert (office.news(third), office.news(carrier)) == ([], ["ACK"])
     assert office.news(office.second) == ["NOTIFY", "BYE"]
@@ -74,14 +75,14 @@ def test_sdp_answer_from_183_of_same_fork_is_used(tmp_path, by):
     office.send(third, third.reply(183, "INVITE", headers=SDP, body=THIRD, tag=tag))
     office.send(third, third.reply(180, "INVITE", tag=tag))
     office.answer(third)
-    offers = {each.body.decode() for each in office.carrier.received if each.is_request}
-    assert offers == ({THIRD} if by == "103" else set())
+    offers = {media_of(each.body) for each in office.carrier.received if each.is_request}
+    assert offers == ({media_of(THIRD)} if by == "103" else set())
 
 
 def test_hold_attributes_are_removed_from_offer_to_target(tmp_path):
     video = "m=video 4002 RTP/AVP 34\r\n"
     office = BlindTransfer(tmp_path, build_sdp(4000, more="a=recvonly") + video + "a=inactive\r\n")
-    assert office.third.last("INVITE").body.decode() == CARRIER + video
+    assert media_of(office.third.last("INVITE").body) == media_of(CARRIER + video)
 
 
 @pytest.mark.parametrize(
@@ -100,7 +101,7 @@ def test_unusable_transferee_sdp_leads_to_late_offer(tmp_path, said):
     assert office.third.last("INVITE").body == b""
     office.answer(office.third, THIRD)
     office.answer(office.carrier, CARRIER)
-    assert office.third.last("ACK").body.decode() == CARRIER
+    assert media_of(office.third.last("ACK").body) == media_of(CARRIER)
 
 
 def test_unresponsive_transferor_gets_final_notify_and_bye(tmp_path):
@@ -118,7 +119,7 @@ def test_changed_port_of_transferee_is_offered_to_target(tmp_path):
     office.answer(third, THIRD)
     office.answer(carrier, build_sdp(4002, "0"))
     assert office.news(third) == ["ACK", "INVITE"]
-    assert third.last("INVITE").body.decode() == build_sdp(4002, "0")
+    assert media_of(third.last("INVITE").body) == media_of(build_sdp(4002, "0"))
     assert office.news(second) == []
     office.answer(third, THIRD)
     assert office.news(third) == ["ACK"]
@@ -133,7 +134,7 @@ def assert_renegotiated(office) -> None:
     third, carrier = office.third, office.carrier
     assert carrier.last("INVITE").body == b""
     office.answer(carrier, build_sdp(4004))
-    assert third.last("INVITE").body.decode() == build_sdp(4004)
+    assert media_of(third.last("INVITE").body) == media_of(build_sdp(4004))
     office.answer(third, build_sdp(6004, "0", host="192.0.2.3"))
     assert parse_sdp(carrier.last("ACK").body).streams[0].port == 6004
 
@@ -186,15 +187,15 @@ def test_offer_of_target_goes_first_after_glare(tmp_path, policy):
     office.answer(third, THIRD)
     office.answer(carrier, build_sdp(4002))
     office.answer(third, status=491)
-    assert carrier.last("ACK").body.decode() == (THIRD if policy else "")
+    assert media_of(carrier.last("ACK").body) == media_of(THIRD if policy else "")
     office.news(carrier)
     office.send(third, third.in_dialog("INFO"))
     assert office.send(carrier, carrier.in_dialog("UPDATE"))[-1].status == 491
     assert office.news(carrier) == [], "nothing else joins them"
     office.send(third, third.in_dialog("INVITE", headers=SDP, body=build_sdp(6002, "0")))
-    assert carrier.last("INVITE").body.decode() == build_sdp(6002, "0")
+    assert media_of(carrier.last("INVITE").body) == media_of(build_sdp(6002, "0"))
     office.answer(carrier, build_sdp(4002))
-    assert third.final_response().body.decode() == build_sdp(4002)
+    assert media_of(third.final_response().body) == media_of(build_sdp(4002))
     office.news(third)
     office.turn(5)
     assert (office.news(third), office.news(carrier)) == ([], ["INVITE"])
@@ -210,9 +211,9 @@ def test_offer_is_retried_if_target_sends_491_but_no_offer(tmp_path, policy):
     office.news(carrier)
     office.turn(3)
     assert office.news(carrier) == ["INVITE"]
-    assert carrier.last("INVITE").body.decode() == ("" if policy else THIRD)
+    assert media_of(carrier.last("INVITE").body) == media_of("" if policy else THIRD)
     office.answer(carrier, build_sdp(4002))
-    assert third.last("INVITE").body.decode() == build_sdp(4002)
+    assert media_of(third.last("INVITE").body) == media_of(build_sdp(4002))
     office.answer(third, THIRD)
     assert office.news(office.second) == ["NOTIFY", "BYE"]
 
@@ -255,7 +256,7 @@ def test_replacement_worker_delivers_answer_to_offer(tmp_path):
 def test_policy_can_force_renegotiation(tmp_path):
     office = BlindTransfer(tmp_path, policy=ASKS)
     third, carrier = office.third, office.carrier
-    assert third.last("INVITE").body.decode() == CARRIER
+    assert media_of(third.last("INVITE").body) == media_of(CARRIER)
     office.answer(third, THIRD)
     assert office.news(third) == ["ACK"]
     assert_renegotiated(office)
@@ -312,9 +313,14 @@ def test_transfer_fails_if_transferee_gives_no_offer_or_answer(tmp_path, policy,
     """The transfer target has already answered, and the transferor keeps the original call."""
     office = BlindTransfer(tmp_path, policy=policy)
     office.answer(office.third, THIRD)
+    if policy:  # the offerless re-INVITE is followed by one with the target's SDP
+        office.answer(office.carrier, said, status)
+        assert office.news(office.carrier) == ["INVITE", "ACK", "INVITE"]
+        assert media_of(office.carrier.last("INVITE").body) == media_of(THIRD)
+        office.heard[office.carrier.name] -= 1
     office.answer(office.carrier, said, status)
     assert office.news(office.third) == ["ACK", "BYE"]
-    told = 488 if policy or status == 200 else status
+    told = 488 if status == 200 else status
     assert b" %d " % told in office.second.last("NOTIFY").body
     assert office.news(office.carrier) == ["INVITE", "ACK"], "a refusal makes no offer"
     assert office.news(office.second) == ["NOTIFY"]

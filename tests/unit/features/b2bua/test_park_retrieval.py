@@ -11,7 +11,7 @@ from proxy.features.b2bua.parking import parker_uri
 from proxy.sip.message import Message
 from proxy.sip.sdp import parse_sdp
 from tests.support.b2bua.attended_transfer import AttendedTransfer
-from tests.support.b2bua.blind_transfer import CARRIER, BlindTransfer, build_sdp
+from tests.support.b2bua.blind_transfer import CARRIER, BlindTransfer, build_sdp, media_of
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.b2bua.parked_call import OWN, POLICY, ParkRetrieval
 from tests.support.b2bua.transferor_phone import SDP
@@ -33,8 +33,8 @@ def assert_joined(office) -> None:
 def test_retriever_is_answered_with_sdp_of_parked_caller(tmp_path):
     office = ParkRetrieval(tmp_path)
     desk, carrier = office.desk, office.carrier
-    assert desk.final_response().body.decode() == CARRIER
-    assert carrier.last("INVITE").body.decode() == OWN
+    assert media_of(desk.final_response().body) == media_of(CARRIER)
+    assert media_of(carrier.last("INVITE").body) == media_of(OWN)
     office.answer(carrier, CARRIER)
     assert (office.asked(desk), office.asked(carrier)) == ([], ["INVITE", "ACK"])
     assert_joined(office)
@@ -59,7 +59,7 @@ def test_incompatible_sdp_is_renegotiated(tmp_path, said, own):
     assert (office.asked(desk), office.asked(carrier)) == (["INVITE"], [])
     office.answer(desk, OWN)
     office.answer(carrier, CARRIER)
-    assert desk.last("ACK").body.decode() == CARRIER
+    assert media_of(desk.last("ACK").body) == media_of(CARRIER)
     assert_joined(office)
 
 
@@ -70,7 +70,7 @@ def test_changed_media_port_of_parked_caller_is_renegotiated(tmp_path):
     assert desk.last("INVITE").body == b""
     office.answer(desk, OWN)
     office.answer(carrier, build_sdp(4002))
-    assert desk.last("ACK").body.decode() == build_sdp(4002)
+    assert media_of(desk.last("ACK").body) == media_of(build_sdp(4002))
     assert_joined(office)
 
 

@@ -30,6 +30,7 @@ def refer(*targets: str, to: bytes = b"<sip:bob@example.com>") -> Message:
         ),
         (["<sip:123@192.0.2.1:5062>"], ReferTarget(b"sip:123@example.com")),
         (["tel:123"], ReferTarget(b"sip:123@example.com")),
+        (["<tel:1-2.3;phone-context=example.com>"], ReferTarget(b"sip:123@example.com")),
         (
             [f"<sip:123@192.0.2.1{CALL}>"],
             ReferTarget(b"sip:123@example.com", b"y;to-tag=1;from-tag=2"),
@@ -52,7 +53,10 @@ def test_transfer_target_is_parsed_from_refer_to(targets, wish):
     """A phone's own host in Refer-To stands for the local domain; other hosts are kept."""
     assert parse_refer_to(refer(*targets), Domains([b"example.com"])) == wish
     uri = targets[0].strip("<>").partition("?")[0].encode() if wish else b""
-    if uri.startswith(b"tel:") or b"192.0.2.1" in uri:
+    if uri.startswith(b"tel:"):
+        other = parse_refer_to(refer(*targets), Domains([b"other.example"]))
+        assert other == ReferTarget(b"sip:123@other.example")
+    elif b"192.0.2.1" in uri:
         assert parse_refer_to(refer(*targets), Domains([b"other.example"])) == wish._replace(
             uri=uri
         )

@@ -255,7 +255,7 @@ def test_call_that_ended_during_worker_crash_is_not_bridged(tmp_path, ends):
 
 @pytest.mark.parametrize("status", [200, 486])
 def test_second_transferor_that_hangs_up_gets_no_bye(tmp_path, status):
-    """If the second transfer fails, the transferee's call ends."""
+    """If the second transfer and the recall fail, the transferee's call ends."""
     office, call = joined(tmp_path)
     third = office.third
     office.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
@@ -264,6 +264,8 @@ def test_second_transferor_that_hangs_up_gets_no_bye(tmp_path, status):
     office.answer(office.phones["101"], build_sdp(7000, host="192.0.2.1"), status)
     if status == 200:
         office.answer(office.carrier, CARRIER)
+    else:
+        office.answer(third, status=status)
     assert "BYE" not in office.news(third)
     assert ("BYE" in office.news(office.carrier)) == (status != 200)
     (leg,) = office.world.joints.open(call.key).record().callees

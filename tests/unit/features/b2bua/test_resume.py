@@ -155,13 +155,13 @@ def test_leg_claimed_by_one_transfer_is_denied_to_another():
         target_call_tag=caller.tag,
         target_is_caller=1,
     )
-    assert request_target_offer(joints, b"a call", plan)
-    assert request_target_offer(joints, b"a call", plan), "its worker has died"
-    assert not request_target_offer(joints, b"another call", plan)
+    assert request_target_offer(joints, b"a call", plan, b"", b"")
+    assert request_target_offer(joints, b"a call", plan, b"", b""), "its worker has died"
+    assert not request_target_offer(joints, b"another call", plan, b"", b"")
     assert joints.open(before.key).edit_record(
         lambda record: vacate_end(record, caller, caller) is None
     )
-    assert not request_target_offer(joints, b"a call", plan)
+    assert not request_target_offer(joints, b"a call", plan, b"", b"")
 
 
 def test_transferee_is_not_moved_into_ended_call():
@@ -172,6 +172,8 @@ def test_transferee_is_not_moved_into_ended_call():
         call.kit.world.joints,
         b"a call",
         TransferState(STEP_AWAITING_OFFER, target_call_key=before.key),
+        b"",
+        b"",
     )
 
 

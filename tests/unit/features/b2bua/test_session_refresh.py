@@ -8,6 +8,7 @@ from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.session_timers import active_session_timers
 from proxy.features.b2bua.session_refresh import due_refresh_sdp
 from proxy.features.media.anchor_options import anchor_request_media
+from tests.support.b2bua.blind_transfer import media_of
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.b2bua.random_transfer import SAID, Mixture, elsewhere
 from tests.support.b2bua.transferor_phone import SDP
@@ -141,7 +142,7 @@ def test_media_server_and_target_wait_for_pending_refresh(tmp_path):
     assert office.asked_after(45) == ["INVITE"]
     office.react("moh"), office.react("103")
     for name in ("102", "moh", "103"):
-        assert office.carrier.last("INVITE").body.decode() == SAID[name]
+        assert media_of(office.carrier.last("INVITE").body) == media_of(SAID[name])
         office.react("carrier")
 
 
@@ -233,4 +234,4 @@ def test_491_to_refresh_of_held_party_does_not_delay_transfer(tmp_path):
     assert office.asked_after(45) == ["INVITE"]
     office.react("carrier", 491)
     office.answer(office.third, SAID["103"])
-    assert office.carrier.last("INVITE").body.decode() == SAID["103"]
+    assert media_of(office.carrier.last("INVITE").body) == media_of(SAID["103"])

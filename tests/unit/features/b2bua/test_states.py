@@ -25,9 +25,10 @@ def test_transfer_can_fail_at_every_step_until_the_legs_are_bridged():
     assert failing == set(TRANSITIONS) - {STEP_BRIDGED}
 
 
-def test_no_event_revives_a_finished_transfer():
+def test_only_a_recall_follows_a_finished_transfer():
     assert reachable_from(STEP_BRIDGED) == set()
-    assert reachable_from(STEP_FAILED) == {STEP_FAILED}
+    leaving = {event for event, step in TRANSITIONS[STEP_FAILED].items() if step != STEP_FAILED}
+    assert leaving == {TransferEvent.RECALL}
 
 
 def test_step_of_a_later_version_ignores_events():

@@ -4,7 +4,7 @@ import pytest
 
 from proxy.sip.message import Message, parse
 from tests.support.b2bua.attended_transfer import AttendedTransfer, AutoAnswerTransfer
-from tests.support.b2bua.blind_transfer import ASKS, CARRIER, THIRD, build_sdp
+from tests.support.b2bua.blind_transfer import ASKS, CARRIER, THIRD, build_sdp, media_of
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.calls.flow import Flow
@@ -43,7 +43,7 @@ def test_target_that_placed_consultation_call_gets_ack_with_right_cseq(tmp_path)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, CARRIER)
     asked, ack = (office.third.last(method) for method in ("INVITE", "ACK"))
-    assert (ack.cseq, ack.body.decode()) == (asked.cseq, CARRIER)
+    assert (ack.cseq, media_of(ack.body)) == (asked.cseq, media_of(CARRIER))
 
 
 def test_transferor_is_notified_of_target_timeout(tmp_path):
@@ -110,4 +110,4 @@ def test_offerless_reinvite_is_retried_after_491(tmp_path):
     office.turn(2)
     assert office.third.last("INVITE").cseq == first.cseq + 1
     office.answer(office.third, THIRD)
-    assert office.carrier.last("INVITE").body.decode() == THIRD
+    assert media_of(office.carrier.last("INVITE").body) == media_of(THIRD)

@@ -6,6 +6,7 @@ import pytest
 
 from proxy.dialog.bridge import STEP_BRIDGING, read_transfer_state
 from proxy.features.b2bua.transfer import Transfer
+from tests.support.b2bua.blind_transfer import media_of
 from tests.support.b2bua.transferor_phone import SDP, Phone
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.features.blf_calls import answer, ring
@@ -79,4 +80,4 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
     office.world.start_worker()
     office.world.joints.sender.run_due_actions(transferred_call_key(office))
     office.turn(1)
-    assert third.last("INVITE").body.decode() == SAID
+    assert media_of(third.last("INVITE").body) == media_of(SAID)

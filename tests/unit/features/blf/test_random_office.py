@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.sip.message import Message
 from tests.support.calls.telephone import Telephone
 from tests.support.features.office import DeskPhone, Office
@@ -113,6 +114,7 @@ def wanted(talks: list[Talk]) -> dict[str, str]:
 @pytest.mark.parametrize("seed", range(3))
 def test_blf_always_matches_call_state(tmp_path, seed):
     chance, office, talks = random.Random(seed), Office(tmp_path, *NAMES), []
+    office.world.worker.features[CallTracker].stores_sdp = False  # so that REFER is relayed
     for watcher in NAMES:
         for user in NAMES:
             assert watcher == user or office.subscribe(watcher, user).status == 200

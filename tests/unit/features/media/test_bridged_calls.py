@@ -61,7 +61,7 @@ def test_transferred_browser_gets_webrtc_sdp_for_target(tmp_path, has_engine):
     browser = stage.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
     alice, carol = call.alice, stage.phone("carol", 3)
     call.ask(alice, "INVITE", sdp(4000), uri=browser.aor, outside=True)
-    call.reply(browser, 200, "INVITE", sdp(7000))
+    call.reply(browser, 200, "INVITE", sdp(7000) + ("" if has_engine else "a=ice-ufrag:x\r\n"))
     call.ack()
     call.transfer(alice)
     stage.engine.commands.clear()

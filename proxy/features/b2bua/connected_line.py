@@ -1,0 +1,56 @@
+"""Connected line updates: P-Asserted-Identity tells a phone whom it now talks to (RFC 5876).
+
+Only registered phones get one. A carrier would pass a user's extension or mobile number on to an
+outside caller, or reject a number that does not belong to the trunk.
+"""
+
+from __future__ import annotations
+
+from proxy.core.context import WorkerContext
+from proxy.core.relay import ANONYMOUS_FROM
+from proxy.dialog.bridge import CallEnd, is_party_present
+from proxy.dialog.bridged import bridged_dialog
+from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import LEG_TAG
+from proxy.dialog.record import leg_string
+from proxy.dialog.tracker import DialogTracker
+from proxy.features.b2bua.refer import transferee_name_addr
+from proxy.features.dialog_tracking.identity import is_restricted, stored_identity
+from proxy.features.toll_fraud.parties import party_at
+from proxy.sip.message import parse
+
+
+def connected_line_header(tracker: DialogTracker, party: CallEnd, refer: bytes = b"") -> bytes:
+    """Return the header line that names `party` to its new peer; empty if its call is gone.
+
+    If `party` has been replaced, the party of the bridged call is named. `refer` is the REFER that
+    transfers `party`, whose To may have its display name.
+    """
+    dialog: Dialog | None = tracker.get_dialog(party.key)
+    if dialog is not None and not is_party_present(dialog.record(), party.is_caller):
+        dialog = bridged_dialog(tracker, dialog)
+        if dialog is not None:
+            tag = leg_string(dialog.payload, dialog.leg, LEG_TAG)
+            party = CallEnd(dialog.key, dialog.did, tag, not dialog.from_caller)
+    if dialog is None:
+        return b""
+    record = dialog.record()
+    if is_restricted(stored_identity(dialog, party)):
+        name = ANONYMOUS_FROM
+    elif record.answered_by and not party.is_caller:
+        name = b"<sip:%b>" % record.answered_by
+    elif refer:
+        name = transferee_name_addr(parse(refer), record, party)
+    elif party.is_caller:
+        name = b"<%b>" % (record.mangled_from_uri or record.from_uri)
+    else:
+        name = b"<%b>" % record.to_uri
+    return b"P-Asserted-Identity: %b\r\n" % name
+
+
+def shows_connected_line(
+    worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: bool
+) -> bool:
+    """Return True if a party is a registered phone, and so gets connected line updates."""
+    return party_at(worker, record, leg, is_caller).binding is not None

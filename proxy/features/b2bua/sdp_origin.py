@@ -1,0 +1,200 @@
+"""One SDP session per dialog: each party keeps seeing the same o= line (RFC 3264 §8).
+
+After a transfer, the SDP that a party receives comes from another user agent. Stacks that compare
+versions ignore it unless it has the previous origin with a higher version. So the dialog record
+stores the origin last sent to each party. It is only observed until the server first takes part in
+the call, and rewritten from then on.
+
+The version rises only if the rest of the SDP has changed. A request that is repeated after a worker
+crash therefore stays identical, and so does a session refresh (RFC 4028 §7.4).
+"""
+
+from __future__ import annotations
+
+import re
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+from proxy.dialog.bridge import CallEnd, has_bridge_state, read_extension_field
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import LEG_TAG
+from proxy.dialog.record import leg_string
+from proxy.dialog.tracker import DialogTracker
+from proxy.features.media.anchoring import (
+    MediaAnchor,
+    SdpRewriteCallback,
+    is_anchored,
+    load_media_session,
+)
+from proxy.shm.named_values import decode_pairs, encode_pairs
+from proxy.sip.address import Address
+from proxy.sip.message import Message
+from proxy.sip.sdp import extract_sdp, with_sdp
+
+FIELD: Final = b"origins"
+MAX_TAG_BYTES: Final = 64  # of the callee's tag in the name of an entry
+# user name and session ID, version, address
+ORIGIN_LINE: Final = re.compile(rb"(?m)^o=(\S{1,80} \S{1,40}) (\d{1,20}) ([^\r\n]{1,120})(?=\r?$)")
+
+
+class Origin(NamedTuple):
+    """The o= line that a party received last, with a digest of the rest of that SDP."""
+
+    is_rewritten: bool
+    digest: bytes
+    session: bytes
+    version: int
+    address: bytes
+
+    def line(self) -> bytes:
+        """Return the o= line, without its line break."""
+        return b"o=%b %d %b" % (self.session, self.version, self.address)
+
+    def encode(self) -> bytes:
+        """Serialize the origin for the dialog record."""
+        return b"%d%b\n%b" % (self.is_rewritten, self.digest, self.line())
+
+
+def parse_origin(sdp: bytes) -> Origin | None:
+    """Return the origin of an SDP; None if it has no valid o= line."""
+    found = ORIGIN_LINE.search(sdp)
+    if found is None:
+        return None
+    digest = blake2b(sdp[: found.start()] + sdp[found.end() :], digest_size=6).hexdigest()
+    return Origin(False, digest.encode(), found[1], int(found[2]), found[3])
+
+
+def _decode_origin(stored: bytes) -> Origin | None:
+    head, _, line = stored.partition(b"\n")
+    origin = parse_origin(line)
+    return origin and origin._replace(is_rewritten=head[:1] == b"1", digest=head[1:])
+
+
+def _entry_name(party: CallEnd) -> bytes:
+    return (b"caller " if party.is_caller else b"callee ") + party.tag[:MAX_TAG_BYTES]
+
+
+def _stored_origins(payload: bytes) -> dict[bytes, bytes]:
+    return dict(decode_pairs(read_extension_field(payload, FIELD)))
+
+
+def has_origins(dialog: Dialog) -> bool:
+    """Return True if a dialog's record has an origin for any party."""
+    return read_extension_field(dialog.payload, FIELD) != b""
+
+
+def continue_session(tracker: DialogTracker, party: CallEnd, sdp: bytes) -> bytes:
+    """Return `sdp` as the next version of the session that `party` knows, and store its origin."""
+    own = parse_origin(sdp)
+    dialog = None if own is None else tracker.get_dialog(party.key)
+    if own is None or dialog is None:
+        return sdp
+    name, sent = _entry_name(party), [own]
+
+    def update(payload: bytes) -> dict[bytes, bytes]:
+        known = _stored_origins(payload)
+        last = _decode_origin(known.get(name, b"")) or _initial_origin(dialog, party)
+        sent[0] = own
+        if last is not None and (last.is_rewritten or has_bridge_state(payload)):
+            version = last.version + (last.digest != own.digest)
+            sent[0] = last._replace(is_rewritten=True, digest=own.digest, version=version)
+        if known.get(name) == sent[0].encode():
+            return {}
+        return {FIELD: encode_pairs([*(known | {name: sent[0].encode()}).items()])}
+
+    dialog.update_extensions(update)
+    if sent[0].line() == own.line():
+        return sdp
+    return ORIGIN_LINE.sub(lambda _: sent[0].line(), sdp, count=1)
+
+
+def _initial_origin(dialog: Dialog, party: CallEnd) -> Origin | None:
+    """Return the origin that a party received during call setup, unless a relay rewrote it."""
+    record = dialog.record()
+    leg = record.find_callee(party.tag)
+    if leg is None or (is_anchored(dialog) and load_media_session(dialog).engine):
+        return None
+    return parse_origin(leg.sdp if party.is_caller else record.caller.sdp)
+
+
+def store_relay_origins(dialog: Dialog) -> None:
+    """Store the origins that the media relay has sent, before a new SDP replaces them there."""
+    if not is_anchored(dialog):
+        return
+    record, sides = dialog.record(), load_media_session(dialog).sides
+    sent = {}
+    for leg in record.callees:
+        for is_caller, peer_tag in ((True, leg.tag), (False, record.caller.tag)):
+            origin = parse_origin(sides[peer_tag].sent) if peer_tag in sides else None
+            if origin is not None and leg.is_confirmed:
+                sent[_entry_name(CallEnd(record.key, b"", leg.tag, is_caller))] = origin.encode()
+
+    def update(payload: bytes) -> dict[bytes, bytes]:
+        known = _stored_origins(payload)
+        return (
+            {} if sent.keys() <= known.keys() else {FIELD: encode_pairs([*(sent | known).items()])}
+        )
+
+    dialog.update_extensions(update)
+
+
+class OriginRewriter:
+    """Replacement for `MediaAnchor` that continues the session in forwarded in-dialog SDP.
+
+    `media` is the call's media relay handler, if any, which gets the SDP first. The dialogs are
+    those of the request's sender and receiver, as for `BridgedMedia`.
+    """
+
+    def __init__(
+        self,
+        tracker: DialogTracker,
+        media: MediaAnchor | None,
+        sender_dialog: Dialog,
+        receiver_dialog: Dialog,
+    ) -> None:
+        self.tracker = tracker
+        self.media = media
+        self.sender = _party_in(sender_dialog, sender_dialog.from_caller)
+        self.receiver = _party_in(receiver_dialog, not receiver_dialog.from_caller)
+
+    def rewrite_sdp(
+        self,
+        dialog: Dialog,
+        message: Message,
+        callback: SdpRewriteCallback,
+        receiver: Address | None = None,
+        branch: bytes = b"",
+    ) -> bool:
+        """Rewrite a message's SDP and call `callback`; see `MediaAnchor.rewrite_sdp`."""
+        media = self.media
+        if not extract_sdp(message):
+            return media is not None and media.rewrite_sdp(
+                dialog, message, callback, receiver, branch
+            )
+        party = self.receiver if message.is_request else self.sender
+
+        def finish(seen: Message | None) -> None:
+            callback(None if seen is None else with_next_version(self.tracker, party, seen))
+
+        if media is not None and (current := self.tracker.get_dialog(party.key)) is not None:
+            store_relay_origins(current)
+        if media is None or not media.rewrite_sdp(dialog, message, finish, receiver, branch):
+            finish(message)
+        return True
+
+    def roll_back_offer(self, dialog: Dialog, request: Message) -> None:
+        """Roll back a rejected offer at the media relay; its version stays used."""
+        if self.media is not None:
+            self.media.roll_back_offer(dialog, request)
+
+
+def with_next_version(tracker: DialogTracker, party: CallEnd, message: Message) -> Message:
+    """Return a message for `party` whose SDP continues the session that it knows."""
+    sdp = extract_sdp(message)
+    continued = continue_session(tracker, party, sdp)
+    return message if continued == sdp else with_sdp(message, continued)
+
+
+def _party_in(dialog: Dialog, is_caller: bool) -> CallEnd:
+    tag = leg_string(dialog.payload, dialog.leg, LEG_TAG)
+    return CallEnd(dialog.key, dialog.did, tag, is_caller)

@@ -1,0 +1,82 @@
+"""The identity and privacy headers of a call's parties, stored for calls that the server places.
+
+A call that is forwarded by a 3xx keeps these headers because the INVITE itself is sent on. A
+transfer builds a new INVITE much later, and copies them from the dialog record.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from proxy.core.header_changes import HeaderChanges
+from proxy.core.privacy import IDENTITY_HEADERS, is_trusted, withholds_identity
+from proxy.core.relay import Relay
+from proxy.dialog.bridge import CallEnd, read_extension_field
+from proxy.dialog.dialog import Dialog
+from proxy.shm.named_values import decode_pairs, encode_pairs
+from proxy.sip.message import Message
+
+FIELD: Final = b"identity"
+MAX_IDENTITY_BYTES: Final = 1_024  # per party; further lines are not stored
+MAX_TAG_BYTES: Final = 64  # of a callee's tag, which is the name of its entry
+PRIVACY_ID: Final = b"Privacy: id\r\n"
+
+
+def store_caller_identity(relay: Relay) -> None:
+    """Store the identity headers of an initial INVITE, as the policy has left them.
+
+    An identity that the caller asserts itself counts only from a trusted source (RFC 3325 §5).
+    """
+    message, dialog = relay.message, relay.dialog
+    if dialog is None:
+        return
+    changes = relay.changes or HeaderChanges(message)
+    is_source_trusted = is_trusted(relay.worker, relay.source)
+    lines = _privacy_line(changes)
+    for name in (*IDENTITY_HEADERS, b"Diversion", b"History-Info"):
+        untrusted = [] if is_source_trusted or name not in IDENTITY_HEADERS else message.named(name)
+        for value in changes.final_values(name):
+            line = header_line(name, value)
+            if value not in untrusted and len(lines) + len(line) <= MAX_IDENTITY_BYTES:
+                lines += line
+    _store(dialog, b"", lines)
+
+
+def store_callee_privacy(dialog: Dialog, answer: Message) -> None:
+    """Store the Privacy header of a callee's 2xx, which restricts the connected number."""
+    _store(dialog, answer.to_tag[:MAX_TAG_BYTES], _privacy_line(HeaderChanges(answer)))
+
+
+def stored_identity(dialog: Dialog, party: CallEnd) -> bytes:
+    """Return the stored header lines of a party; empty if it has none."""
+    known = dict(decode_pairs(read_extension_field(dialog.payload, FIELD)))
+    return known.get(b"" if party.is_caller else party.tag[:MAX_TAG_BYTES], b"")
+
+
+def is_restricted(lines: bytes) -> bool:
+    """Return True if the result of `stored_identity` asks for privacy."""
+    return lines.startswith(b"Privacy:")
+
+
+def header_line(name: bytes, value: bytes) -> bytes:
+    """Return a complete header line with a received value, without line folding."""
+    return b"%b: %b\r\n" % (name, b" ".join(part.strip() for part in value.splitlines()))
+
+
+def _privacy_line(changes: HeaderChanges) -> bytes:
+    """Return the Privacy line of a message that withholds its sender's identity, else nothing."""
+    if not withholds_identity(changes.message, changes):
+        return b""
+    values = [each for each in changes.final_values(b"Privacy") if each.lower() != b"none"]
+    line = header_line(b"Privacy", b";".join(values))
+    return line if values and len(line) <= MAX_IDENTITY_BYTES else PRIVACY_ID
+
+
+def _store(dialog: Dialog, name: bytes, lines: bytes) -> None:
+    def update(payload: bytes) -> dict[bytes, bytes]:
+        known = dict(decode_pairs(read_extension_field(payload, FIELD)))
+        if known.get(name, b"") == lines:
+            return {}
+        return {FIELD: encode_pairs([*(known | {name: lines}).items()])}
+
+    dialog.update_extensions(update)

@@ -1,0 +1,237 @@
+"""Tests for what carriers and phones need from a transfer: identity, SDP rules and the recall."""
+
+import pytest
+
+from proxy.features.auth.address_groups import AddressGroups
+from proxy.shm.shards import SHARDS
+from proxy.sip.scanner import hash_call_id
+from proxy.sip.sdp import parse_sdp
+from tests.support.b2bua.answered_call import Call
+from tests.support.b2bua.attended_transfer import AttendedTransfer
+from tests.support.b2bua.blind_transfer import (
+    ASKS,
+    CARRIER,
+    THIRD,
+    BlindTransfer,
+    build_sdp,
+    follow,
+    media_of,
+)
+from tests.support.b2bua.parked_call import ParkRetrieval
+from tests.support.b2bua.transferor_phone import SDP
+from tests.support.b2bua.transferred_dialog import transferred_call_key
+from tests.support.calls.policies import transfers_for_bob
+
+RESTRICTED = "Privacy: id|P-Asserted-Identity: <sip:4940@carrier.example>"
+TEAMS_TARGET = "sip:198.51.100.7:5060;x-m=8:orgid:0a1b"
+TEAMS_REFERRER = "<sip:198.51.100.7:5060;x-m=8:orgid:2c3d;x-t=4e;x-ti=5f;x-tt=aGk%3D>"
+BACK_TO_GATEWAY = """
+async def on_request(request):
+    if request.method == "REFER":
+        if call := await request.transfer():
+            await call.relay_to("teams")
+    elif request.method == "REGISTER":
+        request.save()
+    else:
+        request.record_route()
+        request.relay()
+"""
+
+
+def header(message, name: str) -> list[str]:
+    """Return the values of a header as text."""
+    return [each.decode() for each in message.named(name.encode())]
+
+
+def place(message) -> tuple[int, str]:
+    """Return the port and direction of a message's first stream."""
+    stream = parse_sdp(message.body).streams[0]
+    return stream.port, stream.direction
+
+
+def calls_with(headers: str, kind: type[BlindTransfer] = BlindTransfer) -> type[BlindTransfer]:
+    """Return a scenario whose carrier is trusted and adds `headers` to its INVITE."""
+
+    class Scenario(kind):
+        def connect(self, said: str) -> None:
+            row = [b"1", b"198.51.100.7", b"32", b"0", b"any", None, b""]
+            self.world.worker.features[AddressGroups].replace([row])
+            carrier, lines = self.carrier, f"{SDP}|{headers}"
+            self.send(carrier, carrier.request("INVITE", self.second.aor, headers=lines, body=said))
+            self.answer(self.second, build_sdp(5000))
+            self.send(carrier, carrier.ack(carrier.final_response()))
+
+    return Scenario
+
+
+def bridged(folder) -> BlindTransfer:
+    """Return a completed blind transfer."""
+    office = BlindTransfer(folder)
+    office.answer(office.third, THIRD)
+    office.answer(office.carrier, CARRIER)
+    return office
+
+
+def test_target_gets_new_call_id_of_same_worker(tmp_path):
+    office = BlindTransfer(tmp_path)
+    old, new = (each.last("INVITE").call_id for each in (office.second, office.third))
+    assert old != new
+    assert hash_call_id(old) % SHARDS == hash_call_id(new) % SHARDS
+
+
+def test_target_gets_privacy_and_forwarding_history(tmp_path):
+    office = calls_with(f"{RESTRICTED}|Diversion: <sip:4950@carrier.example>")(tmp_path)
+    invite = office.third.last("INVITE")
+    assert header(invite, "Privacy") == ["id"]
+    assert header(invite, "P-Asserted-Identity") == [], "a phone is outside the trust domain"
+    assert header(invite, "Diversion") == [
+        "<sip:102@example.com>;reason=deflection;counter=1",
+        "<sip:4950@carrier.example>",
+    ]
+    office.third.received.clear()
+    office.world.start_worker()
+    office.world.joints.sender.run_due_actions(transferred_call_key(office))
+    office.turn(0.1)
+    assert office.third.last("INVITE").data == invite.data
+
+
+@pytest.mark.parametrize(
+    ("target", "asserted"),
+    [("sip:0170@example.com", ["<sip:4940@carrier.example>"]), ("sip:x@203.0.113.9", [])],
+)
+def test_restricted_identity_goes_only_where_policy_routes_it(tmp_path, target, asserted):
+    seen = []
+
+    async def policy(request):
+        if request.method == "REFER":
+            seen.append((await request.transfer()).message)
+        elif request.method == "REGISTER":
+            request.save()
+        else:
+            await transfers_for_bob(request)
+
+    class Scenario(calls_with(RESTRICTED)):
+        def refer(self) -> None:
+            self.send(self.second, self.second.in_dialog("REFER", headers=f"Refer-To: <{target}>"))
+
+    Scenario(tmp_path, policy=policy)
+    assert header(seen[0], "P-Asserted-Identity") == asserted
+    assert header(seen[0], "Privacy") == ["id"]
+
+
+def test_gateway_gets_its_refer_to_and_referred_by_back(tmp_path):
+    (tmp_path / "routing.py").write_text(BACK_TO_GATEWAY)
+    member = {"uri": "sip:198.51.100.7", "our_name": "sbc.example.com:5060"}
+    call = Call(script=tmp_path / "routing.py", gateways={"teams": {"members": {"one": member}}})
+    call.refer(TEAMS_TARGET, 10, f"Referred-By: {TEAMS_REFERRER}", by_callee=True)
+    (invite,) = call.kit.advance(0)
+    assert invite.line == f"INVITE {TEAMS_TARGET}"
+    assert invite.header("Referred-By") == TEAMS_REFERRER
+    assert "sbc.example.com" in invite.header("Contact")
+
+
+def test_forwarded_sdp_continues_session_after_transfer(tmp_path):
+    office = bridged(tmp_path)
+    third, carrier, held = office.third, office.carrier, THIRD + "a=sendonly\r\n"
+    for _ in range(2):  # the second one only refreshes the session
+        office.send(third, third.in_dialog("INVITE", headers=SDP, body=held))
+        assert b"o=- 1 3 IN IP4 198.51.100.7\r\n" in carrier.last("INVITE").body
+        office.answer(carrier, CARRIER + "a=recvonly\r\n")
+        assert b"o=- 1 2 IN IP4 198.51.100.7\r\n" in third.final_response().body
+        office.send(third, third.ack(third.final_response()))
+
+
+def test_reason_of_bye_reaches_other_leg(tmp_path):
+    office = bridged(tmp_path)
+    office.send(office.carrier, office.carrier.in_dialog("BYE", headers="Reason: Q.850;cause=31"))
+    assert header(office.third.last("BYE"), "Reason") == ["Q.850;cause=31"]
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+@pytest.mark.parametrize(("status", "more"), [(488, ""), (200, ""), (200, "a=recvonly\r\n")])
+def test_consulted_target_without_usable_offer_gets_one(tmp_path, status, more, crashes):
+    office = AttendedTransfer(tmp_path)
+    third, carrier = office.third, office.carrier
+    office.answer(third, more and THIRD + more, status)
+    if crashes:
+        office.world.start_worker()
+        for key, _ in office.world.dialog_table.scan(0, 9)[0]:
+            office.world.joints.sender.run_due_actions(key)
+        office.turn(0.1)
+    assert media_of(third.last("INVITE").body) == media_of(CARRIER)
+    office.answer(third, THIRD)
+    assert place(carrier.last("INVITE")) == (6000, "sendrecv")
+    office.answer(carrier, build_sdp(4002, "0"))
+    assert place(third.last("INVITE")) == (4002, "sendrecv")
+    office.answer(third, THIRD)
+    assert office.second.last("NOTIFY").body == b"SIP/2.0 200 OK\r\n"
+    assert office.news(carrier) == ["INVITE", "ACK"]
+
+
+def test_consulted_target_is_held_again_if_transferee_rejects(tmp_path):
+    office = AttendedTransfer(tmp_path)
+    office.answer(office.third, status=488)
+    office.answer(office.third, THIRD)
+    office.answer(office.carrier, status=488)
+    assert place(office.third.last("INVITE")) == (4000, "inactive")
+
+
+@pytest.mark.parametrize(("status", "said"), [(488, ""), (200, CARRIER + "a=recvonly\r\n")])
+def test_transferee_without_usable_offer_gets_one(tmp_path, status, said):
+    office = BlindTransfer(tmp_path, policy=ASKS)
+    office.answer(office.third, THIRD)
+    office.answer(office.carrier, said, status)
+    assert place(office.carrier.last("INVITE")) == (6000, "sendrecv")
+    office.answer(office.carrier, CARRIER)
+    assert office.second.last("NOTIFY").body == b"SIP/2.0 200 OK\r\n"
+
+
+@pytest.mark.parametrize(
+    ("headers", "shown"),
+    [
+        ("Subject: none", "<sip:49301234567@example.com>"),
+        (RESTRICTED, '"Anonymous" <sip:anonymous@anonymous.invalid>'),
+    ],
+)
+def test_only_phones_get_connected_line_after_attended_transfer(tmp_path, headers, shown):
+    office = calls_with(headers, AttendedTransfer)(tmp_path)
+    assert header(office.third.last("INVITE"), "P-Asserted-Identity") == [shown]
+    office.answer(office.third, THIRD)
+    assert header(office.carrier.last("INVITE"), "P-Asserted-Identity") == []
+
+
+def test_retrieving_phone_gets_connected_line(tmp_path):
+    office = ParkRetrieval(tmp_path)
+    shown = header(office.desk.final_response(), "P-Asserted-Identity")
+    assert shown == ["<sip:49301234567@example.com>"]
+
+
+def test_refer_between_phones_is_carried_out_with_an_offer(tmp_path):
+    class Internal(BlindTransfer):
+        def connect(self, said: str) -> None:
+            self.carrier = self.phones["101"]
+            super().connect(said)
+
+    office = Internal(tmp_path)
+    assert office.third.last("INVITE").body.decode() == CARRIER
+    office.answer(office.third, THIRD)
+    assert office.news(office.carrier) == ["INVITE"]
+    assert header(office.carrier.last("INVITE"), "P-Asserted-Identity") == ["<sip:103@example.com>"]
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_transferor_is_recalled_if_target_is_busy(tmp_path, crashes):
+    office = BlindTransfer(tmp_path)
+    second, carrier = office.second, office.carrier
+    office.send(second, second.in_dialog("BYE"))
+    office.answer(office.third, status=486)
+    assert (office.news(second), office.news(carrier)) == (["INVITE"], [])
+    if crashes:
+        follow(office, second)
+    assert second.last("INVITE").body.decode() == CARRIER
+    office.answer(second, build_sdp(5002))
+    assert place(carrier.last("INVITE")) == (5002, "sendrecv")
+    office.answer(carrier, CARRIER)
+    office.send(carrier, carrier.in_dialog("BYE"))
+    assert office.news(second) == ["ACK", "BYE"]
+    assert second.last("BYE").call_id == second.last("INVITE").call_id
