@@ -363,16 +363,14 @@ class InDialogSender:
         if not to_caller and is_own_leg(record, leg):
             self._send_to_local_leg(record, leg, method, number, report, content, on_response)
             return
-        name = branch_seed(CallEnd(record.key, b"", leg.tag, to_caller), method, number)
+        party = CallEnd(record.key, b"", leg.tag, to_caller)
+        name = branch_seed(party, method, number)
         try:
             way = current_route(self.worker, record, leg, to_caller)
         except BadMessage:
             report(0)
             return
-        if method in SESSION_METHODS and content.body:
-            party = CallEnd(record.key, b"", leg.tag, to_caller)
-            content = replace(content, body=self.bridges.continue_session(party, content.body))
-        said = content
+        said = content = self._with_next_sdp_version(party, method, content)
         if login is not None:
             cnonce = new_cnonce(self.worker.features[Gateways].uniform)
             lines = login.authorization_headers(
@@ -405,6 +403,14 @@ class InDialogSender:
             if method == "BYE":
                 self.worker.counters.add(DIALOG_BYES, 1)
             request.send_to(way.next_hop, way.socket)
+
+    def _with_next_sdp_version(
+        self, party: CallEnd, method: str, content: RequestContent
+    ) -> RequestContent:
+        """Return the content of a request with an o= line that continues the party's session."""
+        if method not in SESSION_METHODS or not content.body:
+            return content
+        return replace(content, body=self.bridges.continue_session(party, content.body))
 
     def _send_to_local_leg(
         self,
