@@ -156,11 +156,17 @@ class NatPingScheduler:
             self.bucket += 1
 
     def _needs_ping(self, payload: bytes, at: int, now: int, interval: int) -> bool:
-        """Return True for a live NAT binding of this node that was not refreshed recently."""
+        """Return True for a live NAT binding of this node, unless its refreshes replace pings.
+
+        They do so if it was granted at most one interval. A recent REGISTER is no reason to skip a
+        ping, because the next one would then come up to two intervals after that REGISTER.
+        """
         return (
             get_u16(payload, at + AT_FLAGS) & BEHIND_NAT != 0
             and is_live(payload, at, now)
-            and get_u32(payload, at + AT_MODIFIED) + interval <= now
+            and not 0
+            < get_u32(payload, at + AT_EXPIRES)
+            <= get_u32(payload, at + AT_MODIFIED) + interval
             and (
                 self.cluster is None
                 or self.cluster.is_responsible_for(

@@ -54,7 +54,6 @@ def test_ping_is_an_options_request_to_the_received_address(registrar):
     before = registrar.table.read_with_stamp(AOR)
     clock = Round(registrar)
     clock.pings.node_parameter = b";node=2"
-    assert clock.play(INTERVAL - 1) == []  # it has just registered
     ((datagram, address, listener),) = clock.play(INTERVAL)
     message = parse(datagram)
     assert (message.method, message.request_uri) == ("OPTIONS", b"sip:alice@192.168.1.5:5060;ob")
@@ -108,7 +107,7 @@ def test_invalid_received_address_does_not_block_other_pings(registrar, received
     binding.received, binding.socket, binding.flags = received, LISTENER, BEHIND_NAT
     registrar.editor.add_binding(AOR, binding, NOW, NOW * 1_000)
     registrar.register(CONTACT)
-    assert len(Round(registrar).play(2 * INTERVAL)) == 1
+    assert len(Round(registrar).play(2 * INTERVAL)) == 2
 
 
 def test_unresponsive_permanent_contact_is_tried_last_but_kept(registrar):
@@ -218,10 +217,10 @@ def test_in_a_cluster_the_active_node_pings(registrar, active, tmp_path):
     registrar.register(CONTACT)
     page = ClusterPage.create(None, 1, ("vip",))
     page.set_tag(b"vip", 1, active)
-    assert len(Round(registrar, page).play(2 * INTERVAL)) == int(active)
+    assert len(Round(registrar, page).play(2 * INTERVAL)) == 2 * active
 
 
-@pytest.mark.parametrize(("node", "pings"), [(7, 1), (8, 0)])
+@pytest.mark.parametrize(("node", "pings"), [(7, 2), (8, 0)])
 def test_without_a_tag_each_node_pings_its_own(registrar, node, pings):
     registrar.use(node=7, replicated=True)
     registrar.register(CONTACT)
@@ -291,3 +290,15 @@ def test_locked_record_does_not_block_ping_responses(registrar):
     table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
     clock.play(INTERVAL)
     assert not registrar.bindings()[0].is_unresponsive
+
+
+def test_first_ping_comes_within_one_interval(registrar):
+    for number in range(40):
+        add(registrar, b"u%d@example.com" % number)
+    assert len(Round(registrar).play(INTERVAL + 0.1)) >= 40
+
+
+def test_phone_that_must_refresh_within_one_interval_is_not_pinged(registrar):
+    registrar.use(min_expires=1)
+    registrar.register(CONTACT, b"Expires: %d" % INTERVAL)
+    assert Round(registrar).play(INTERVAL) == []
