@@ -183,9 +183,8 @@ def is_behind_nat(request: Message, source: Address, contacts: list[ContactValue
 
 
 def _check_required(options: list[bytes], rules: RegistrarRules) -> None:
-    unknown = [
-        option for option in options if not (option.lower() == b"path" and rules.accepts_path)
-    ]
+    known = (b"outbound", b"path") if rules.accepts_path else (b"outbound",)
+    unknown = [option for option in options if option.lower() not in known]
     if unknown:
         lines = b"Unsupported: " + b", ".join(unknown) + b"\r\n"
         raise RequestRejected("Bad Extension", 420, lines)

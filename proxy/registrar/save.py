@@ -23,6 +23,7 @@ from proxy.registrar.layout import (
     USER_AGENT,
 )
 from proxy.registrar.lookup import Target, lookup, registered_from
+from proxy.registrar.outbound import require_outbound_line
 from proxy.registrar.record import (
     binding_count,
     binding_string_equals,
@@ -49,6 +50,7 @@ if not cython.compiled:
     from proxy.shm.words import get_u32
 
 MAX_COMMIT_ATTEMPTS = 8  # commit conflicts in a row before replying 503
+REG_ID_PARAM = b";reg-id="  # in a Contact line of the response, if that binding is a flow
 
 
 @cython.freelist(16)
@@ -113,6 +115,8 @@ class Registrar:
                 table, request, source, listener, now, now_ms, rules, self.clock
             )
             if headers is not None:
+                if REG_ID_PARAM in headers:
+                    headers += require_outbound_line(request, rules.accepts_path)
                 refreshed = _make_result(200, b"OK", headers, usual.aor)
                 refreshed.changed = True
                 return refreshed
@@ -270,6 +274,8 @@ def _ok_result(wanted: Registration, record: bytes | None, count: int) -> Regist
     headers = b""
     if record is not None and count:
         headers = contact_lines(record, count, wanted.now)
+        if REG_ID_PARAM in headers:
+            headers += require_outbound_line(wanted.request, wanted.rules.accepts_path)
     if wanted.path and wanted.supports_path and wanted.rules.echoes_path:
         headers += b"Path: " + wanted.path + b"\r\nSupported: path\r\n"
     if wanted.feature_caps:

@@ -363,7 +363,7 @@ def test_path(registrar, mode, supported, status, headers, stored):
     [
         ("lazy", b"path", 200, b""),
         ("none", b"path", 420, b"Unsupported: path\r\n"),
-        ("lazy", b"Path, outbound, x", 420, b"Unsupported: outbound, x\r\n"),
+        ("lazy", b"Path, outbound, gruu, x", 420, b"Unsupported: gruu, x\r\n"),
     ],
 )
 def test_require(registrar, mode, required, status, unsupported):
