@@ -49,13 +49,14 @@ def target_for_request_uri(relay: Relay) -> Target:
     comes from the tracked dialog, else from the flow token in our Route. A call that spirals
     through another registrar has one dialog, but one Route per pass.
     """
-    if not relay.routes() and not relay.message.to_tag:
+    if not relay.message.to_tag:
         if relay.tokens:
             for feature in relay.worker.features.find_target:
                 found = feature.find_target(relay)
                 if found is not None:
                     return found
-        return _out_of_dialog_target(relay.worker, relay.message, relay.request_uri)
+        if not relay.routes():
+            return _out_of_dialog_target(relay.worker, relay.message, relay.request_uri)
     target = target_for(relay.request_uri)
     if relay.message.to_tag:
         target.provenance = IN_DIALOG

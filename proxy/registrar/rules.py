@@ -29,7 +29,7 @@ class RegistrarRules:
 
     def __init__(
         self,
-        domains: Iterable[bytes],
+        domains: Iterable[bytes] | Domains,
         *,
         default_expires: int = 3600,
         min_expires: int = 60,
@@ -51,7 +51,9 @@ class RegistrarRules:
         hosts: Iterable[bytes] = (),
         push: PushRules | None = None,
     ) -> None:
-        self.domains = Domains(domains, use_domain, hosts)
+        self.domains = (
+            domains if isinstance(domains, Domains) else Domains(domains, use_domain, hosts)
+        )
         self.default_expires = default_expires
         self.min_expires = min_expires
         self.max_expires = max_expires or MAX_EXPIRES_SECONDS

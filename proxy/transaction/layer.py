@@ -279,6 +279,11 @@ class TransactionLayer:
         found: Transaction | None = self.servers.find(method, server_key(request))
         return found
 
+    def last_response(self, request: Message) -> bytes:
+        """Return the response that a request's server transaction would retransmit, or b""."""
+        server = self.find_server(request, request.method)
+        return b"" if server is None else server.datagram
+
     def find_client(self, branch: bytes, method: str) -> Transaction | None:
         """Return the client transaction with this branch and method, or None."""
         found: Transaction | None = self.clients.find(method, branch)

@@ -4,6 +4,7 @@ from proxy.core.relay cimport Relay
 from proxy.registrar.lookup cimport Target, target_for
 
 cdef class EdgeProxy(Feature):
+    cdef tuple _registrar
     @cython.locals(target=Target)
     cpdef Target find_target(self, Relay relay)
     cpdef on_fork_succeeded(self, Relay relay)

@@ -3,13 +3,20 @@
 The registrar stores our Path with the contact and routes all requests for the phone along it. Any
 of our nodes can thus reach the phone's connection or NAT mapping without a table:
 
-    Path: <sip:192.0.2.100:5060;lr;phone=203.0.113.8:40001~transport+tls~flow+1f~0123456789abcdef>
+    Path: <sip:192.0.2.100:5060;lr;phone=203.0.113.8:40001~transport+tls~flow+1f~0123456789abcdef
+           ;contact=10.0.0.7:5061~tls;socket=192.0.2.100:5061~tls;ob>
 
-The flow token is signed together with the phone's Contact, which comes back as the Request-URI.
+`phone` is the flow token: the phone's real address, signed together with the host and port of its
+Contact. That Contact normally comes back as the Request-URI. A registrar may replace its host and
+port by ours (Asterisk's `rewrite_contact`), so `contact` repeats them. It needs no signature of its
+own, because the token is valid only for the right value. `socket` is the listener that the phone
+uses, for registrars that keep only the first of two Path entries.
 """
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
 from typing import Final
 
 from proxy.core.branch import FLOW_FAILED
@@ -18,16 +25,26 @@ from proxy.core.next_hop.flows import is_reachable
 from proxy.core.relay import Relay
 from proxy.core.signing.flow_token import flow_token, flow_token_address
 from proxy.core.targets import update_closed_flow
-from proxy.errors import RequestRejected
+from proxy.errors import BadMessage, RequestRejected
+from proxy.features.path.granted_bindings import register_as_granted, unrestricted_registrar
+from proxy.registrar.layout import BINDING_URI
 from proxy.registrar.lookup import Target, target_for
 from proxy.registrar.methods import ALL_METHODS
+from proxy.registrar.rules import RegistrarRules
+from proxy.registrar.save import Registrar
 from proxy.sip.address import Address
 from proxy.sip.header_ids import CONTACT, SUPPORTED
-from proxy.sip.headers import parse_contacts
+from proxy.sip.headers import parse_contacts, parse_name_addr
+from proxy.sip.message import parse
+from proxy.sip.uri import Uri, parse_uri
 
 PHONE_PARAM: Final = b";phone="
+CONTACT_PARAM: Final = b";contact="
+SOCKET_PARAM: Final = b";socket="
 # signed instead of a Call-ID, because the token outlives the REGISTER's
 PATH_TOKEN_CONTEXT: Final = b"path"
+ENDPOINT: Final = rb"([\w.:\[\]-]+)(?:~([a-z]+))?"  # host and port, then the transport
+TRANSPORT_PARAM: Final = re.compile(rb";transport=[^;]*", re.IGNORECASE)
 
 
 def add_path(relay: Relay) -> None:
@@ -38,11 +55,16 @@ def add_path(relay: Relay) -> None:
     """
     message = relay.message
     signer, reach = relay.worker.signer, relay.source.uri_target
+    params: list[bytes] = []
     for contact in parse_contacts(message.headers(CONTACT)):
         if contact.uri:
-            token = flow_token(signer, PHONE_PARAM, PATH_TOKEN_CONTEXT, contact.uri, reach)
-            relay.path += b"" if token in relay.path else token
-    relay.path = relay.path or b";ob"  # an unregistration needs no token
+            params.append(flow_token(signer, PHONE_PARAM, PATH_TOKEN_CONTEXT, contact.uri, reach))
+            params.append(_endpoint_param(CONTACT_PARAM, parse_uri(contact.uri)))
+    listener = relay.worker.identity.contact_address(relay.listener, b"")
+    params.append(_endpoint_param(SOCKET_PARAM, parse_uri(b"sip:" + listener)))
+    if message.via_count == 1:  # only the first hop has a flow to the phone (RFC 5626 §5.1)
+        params.append(b";ob")
+    relay.path = b"".join(dict.fromkeys(params))
     if b"path" not in [option.lower() for option in message.values(SUPPORTED)]:
         relay.hides_path = True
         relay.header_changes().add(b"Supported", b"path")
@@ -51,17 +73,27 @@ def add_path(relay: Relay) -> None:
 class EdgeProxy(Feature):
     """Routes requests that arrive along our Path, and keeps the NAT bindings of its phones open."""
 
+    def __init__(self) -> None:
+        # the registrar for accepted bindings, with the worker's rules that it was derived from
+        self._registrar: tuple[RegistrarRules, Registrar] | None = None
+
     def find_target(self, relay: Relay) -> Target | None:
         """Return the phone that our Path token names, on its current connection.
 
         Raises:
-            Refused: With 430 Flow Failed, if the phone has no open connection (RFC 5626 §5.3).
+            RequestRejected: With 430 Flow Failed (RFC 5626 §5.3), if the phone has no open
+                connection, or if the token is invalid and the Request-URI leads back to us.
         """
-        target = target_for(relay.request_uri)
-        target.received = flow_token_address(
-            relay.worker.signer, relay.tokens, PHONE_PARAM, PATH_TOKEN_CONTEXT, target.uri
-        )
+        if PHONE_PARAM not in relay.tokens:
+            return None
+        target = _target_from_token(relay)
+        if target.received == relay.source.uri_target:
+            return None  # the phone itself uses the Path as its route (RFC 5626 §5.3)
+        if relay.routes():
+            return _target_behind_proxy(target, relay.routes()[0])
         if not target.received:
+            if relay.worker.identity.is_ours(parse_uri(target.uri)):
+                raise RequestRejected("Flow Failed", FLOW_FAILED)
             return None
         target.methods = ALL_METHODS  # like a local contact, so a large request does not try TCP
         update_closed_flow(relay, target)
@@ -74,7 +106,70 @@ class EdgeProxy(Feature):
         if not relay.path:
             return
         worker = relay.worker
-        local: Address = worker.identity.listeners[relay.listener]
-        worker.registrar.save(relay.message, relay.source, local.uri_target, worker.wall_ms)
         if relay.source.flow and worker.flows is not None:
             worker.flows.mark_registered(relay.source.flow)
+        if self._registrar is None or self._registrar[0] is not worker.registrar.rules:
+            self._registrar = worker.registrar.rules, unrestricted_registrar(worker.registrar)
+        local: Address = worker.identity.listeners[relay.listener]
+        with suppress(BadMessage):  # the phone already has its 200
+            response = parse(worker.layer.last_response(relay.message))
+            granted = register_as_granted(relay.message, response)
+            self._registrar[1].save(granted, relay.source, local.uri_target, worker.wall_ms)
+
+
+def _target_from_token(relay: Relay) -> Target:
+    """Return the phone's Contact and real address, and select the listener that it uses.
+
+    Without a valid token, return the Request-URI with an empty `received`.
+    """
+    signer, tokens = relay.worker.signer, relay.tokens
+    for uri in (relay.request_uri, *_restored_contacts(relay)):
+        with suppress(BadMessage):
+            if reach := flow_token_address(signer, tokens, PHONE_PARAM, PATH_TOKEN_CONTEXT, uri):
+                for endpoint in _endpoints_in(tokens, SOCKET_PARAM)[:1]:
+                    relay.outgoing_listener = relay.worker.identity.listener_of_route(
+                        parse_uri(b"sip:" + endpoint), relay.outgoing_listener
+                    )
+                target = target_for(uri)
+                target.received = reach
+                return target
+    return target_for(relay.request_uri)
+
+
+def _target_behind_proxy(phone: Target, route: bytes) -> Target:
+    """Return the target for a request with further Route entries, from the REGISTER's own Path.
+
+    The sender of the REGISTER chose those entries. Unless the next one, `route`, names that sender,
+    it is marked as part of a binding, so that it cannot lead to a protected address.
+    """
+    hop = parse_uri(parse_name_addr(route).uri)
+    target = target_for(phone.uri)
+    if not phone.received or (hop.maddr or hop.host) != parse_uri(b"sip:" + phone.received).host:
+        target.provenance = BINDING_URI
+    return target
+
+
+def _restored_contacts(relay: Relay) -> list[bytes]:
+    """Return the Request-URI with the host, port and transport of each Contact in our Path."""
+    scheme, _, rest = relay.request_uri.partition(b":")
+    user, at, rest = rest.rpartition(b"@")
+    _, semicolon, params = rest.partition(b";")
+    params = TRANSPORT_PARAM.sub(b"", semicolon + params)
+    return [
+        scheme + b":" + user + at + endpoint + params
+        for endpoint in _endpoints_in(relay.tokens, CONTACT_PARAM)
+    ]
+
+
+def _endpoint_param(name: bytes, uri: Uri) -> bytes:
+    """Return a Path parameter with a URI's host, port and transport; empty if they do not fit."""
+    value = uri.hostport + (b"~" + uri.transport if uri.transport else b"")
+    return name + value if re.fullmatch(ENDPOINT, value) else b""
+
+
+def _endpoints_in(tokens: bytes, name: bytes) -> list[bytes]:
+    """Return the values of the Path parameter `name`, each as a URI without scheme and user."""
+    return [
+        hostport + (b";transport=" + transport if transport else b"")
+        for hostport, transport in re.findall(name + ENDPOINT, tokens)
+    ]

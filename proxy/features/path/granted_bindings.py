@@ -1,0 +1,118 @@
+"""The edge proxy's copy of the bindings that another registrar has accepted.
+
+The copy is what NAT keepalives are sent for, so it must last exactly as long as the registrar has
+granted (RFC 3261 §10.2.4). This node's own limits on expiry and on contacts do not apply.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from proxy.errors import BadMessage
+from proxy.limits.bounds import MAX_EXPIRES_SECONDS
+from proxy.registrar.registration import reg_id_of
+from proxy.registrar.rules import RegistrarRules
+from proxy.registrar.save import Registrar
+from proxy.sip.header_ids import (
+    ALLOW,
+    CALL_ID,
+    CONTACT,
+    CSEQ,
+    EXPIRES,
+    FROM,
+    PATH,
+    TO,
+    USER_AGENT,
+    VIA,
+)
+from proxy.sip.headers import ContactValue, parse_contacts, parse_expires
+from proxy.sip.message import Message, parse
+from proxy.sip.uri import parse_uri, uri_equal
+
+# The headers of a REGISTER that a binding is made from, apart from Contact and Expires.
+COPIED_HEADERS: Final = (
+    (b"Via", VIA),
+    (b"From", FROM),
+    (b"To", TO),
+    (b"Call-ID", CALL_ID),
+    (b"CSeq", CSEQ),
+    (b"Path", PATH),
+    (b"Allow", ALLOW),
+    (b"User-Agent", USER_AGENT),
+)
+
+
+def unrestricted_registrar(own: Registrar) -> Registrar:
+    """Return a registrar for the same table and domains that grants every requested expiry."""
+    rules = own.rules
+    unrestricted = RegistrarRules(
+        rules.domains,
+        default_expires=rules.default_expires,
+        min_expires=0,
+        max_expires=0,
+        max_contacts=0,
+        cseq_delay=rules.cseq_delay,
+        match_call_id=rules.match_call_id,
+        replicated=rules.replicated,
+        node=rules.node,
+        tag=rules.tag,
+        push=rules.push and rules.push._replace(max_expires=MAX_EXPIRES_SECONDS),
+    )
+    return Registrar(own.table, unrestricted, own.clock, own.error_counts, own.on_binding_event)
+
+
+def register_as_granted(request: Message, response: Message) -> Message:
+    """Return a REGISTER that requests, for each contact, the expiry granted in `response`."""
+    lines = [b"REGISTER %b SIP/2.0" % request.to_uri]
+    for name, header in COPIED_HEADERS:
+        lines += [b"%b: %b" % (name, value) for value in request.headers(header)]
+    requested = _expires_header(request)
+    if requested >= 0:
+        lines.append(b"Expires: %d" % requested)
+    for contact in parse_contacts(request.headers(CONTACT)):
+        seconds = requested if contact.expires < 0 else contact.expires
+        if seconds != 0 and not contact.star and (granted := _granted(contact, response)) >= 0:
+            seconds = granted
+        lines.append(b"Contact: " + _contact_with_expiry(contact, seconds))
+    return parse(b"\r\n".join([*lines, b"Content-Length: 0", b"", b""]))
+
+
+def _granted(contact: ContactValue, response: Message) -> int:
+    """Return the seconds that a response grants to a contact; -1 if it does not say.
+
+    A registrar that rewrites contacts lists them with another host and port. If several then have
+    the contact's user, the longest expiry counts, because that binding was refreshed last.
+    """
+    try:
+        uri = parse_uri(contact.uri)
+        listed = [
+            (parse_uri(each.uri), each)
+            for each in parse_contacts(response.headers(CONTACT))
+            if not each.star
+        ]
+    except BadMessage:
+        return _expires_header(response)
+    matches = [each for other, each in listed if uri_equal(other, uri)]
+    matches = matches or [each for other, each in listed if other.user == uri.user]
+    seconds = max((each.expires for each in matches), default=-1)
+    return seconds if seconds >= 0 else _expires_header(response)
+
+
+def _expires_header(message: Message) -> int:
+    """Return the seconds in a message's Expires header; -1 if it has none."""
+    value = message.header(EXPIRES)
+    return -1 if value is None else parse_expires(value)
+
+
+def _contact_with_expiry(contact: ContactValue, seconds: int) -> bytes:
+    """Return a Contact value with the parameters that a binding stores; -1 omits the expiry."""
+    if contact.star:
+        return b"*"
+    value = b"<%b>" % contact.uri
+    if contact.instance:
+        value += b';+sip.instance="%b"' % contact.instance
+    if reg_id_of(contact):
+        value += b";reg-id=%d" % contact.reg_id
+    if contact.q >= 0:
+        value += b";q=%d.%03d" % divmod(contact.q, 1_000)
+    return value if seconds < 0 else value + b";expires=%d" % seconds
