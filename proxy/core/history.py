@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from proxy.core.privacy import is_anonymous_uri
-from proxy.core.reject_reasons import CdrFields, record_branch_failure
-from proxy.dialog.ended_call import user_at_host
+from proxy.core.reject_reasons import CdrFields, is_ordinary_challenge, record_branch_failure
+from proxy.dialog.ended_call import FAILURE_DETAILS, user_at_host
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.uri import parse_uri
 
@@ -39,6 +39,7 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
             cdr_fields.get(b"gateways", b""),
             cdr_fields.get(b"number", b""),
             status,
+            details=cdr_fields.get(FAILURE_DETAILS, b""),
         )
     )
 
@@ -47,6 +48,8 @@ def add_failed_call_event(request: ServerRequest) -> None:
     """Add an untracked call to the history when its best failure is forwarded upstream."""
     context = request.context
     if context is None or not context.branches:
+        return
+    if is_ordinary_challenge(request.relaying, context.best_branch()):
         return
     told = (
         {} if request.cancelled else record_branch_failure(request.relaying, context.best_branch())

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from proxy.core.branch import Branch
 from proxy.core.relay import Relay
+from proxy.dialog.ended_call import FAILURE_DETAILS
 from proxy.dialog.rejection_sources import (
     FORBIDDEN_TARGET,
     GATEWAY,
@@ -27,6 +28,7 @@ from proxy.sip.uri import parse_uri
 
 # only these statuses are attributed to an empty lookup
 NO_CONTACT_STATUSES = frozenset({404, 410, 480, 604})
+CHALLENGES = frozenset({401, 407})
 MAX_FIELD_BYTES = 200  # maximum bytes kept of values from the network
 COUNTERS = {
     kind.strip(): BY_NAME["sipherd:refusals_" + kind.decode().strip().replace(" ", "_")]
@@ -47,13 +49,40 @@ def record_rejection(
         refuser = POLICY if branch is None else _failure_source(relay, branch)
     kind = refuser if refuser in COUNTERS else refuser.partition(b" ")[0]
     relay.worker.counters.add(COUNTERS[kind])
+    if branch is not None and branch.status == status and (details := _failure_details(branch)):
+        told[FAILURE_DETAILS] = details
     return {**told, b"refuser": refuser[:MAX_FIELD_BYTES], b"phrase": phrase[:MAX_FIELD_BYTES]}
 
 
 def record_branch_failure(relay: Relay, branch: Branch) -> CdrFields:
     """Count a branch failure that is forwarded upstream, and return its CDR fields."""
     phrase = b"" if branch.response is None else branch.response.reason
+    if is_ordinary_challenge(relay, branch):  # no rejection, so it has no source and is not counted
+        return {**route_cdr_fields(relay, branch.target), b"phrase": phrase[:MAX_FIELD_BYTES]}
     return record_rejection(relay, branch, _failure_source(relay, branch), branch.status, phrase)
+
+
+def is_ordinary_challenge(relay: Relay, branch: Branch) -> bool:
+    """Return True if a branch ended with a server's challenge that the sender will respond to.
+
+    A sender that has authenticated to this server has no credentials for the next hop. For that
+    sender a challenge is a failure, usually of a trunk that lacks its `username`.
+    """
+    is_challenge = branch.status in CHALLENGES and branch.response is not None
+    return is_challenge and not relay.account and not branch.target.methods
+
+
+def _failure_details(branch: Branch) -> bytes:
+    """Return the Reason (RFC 3326) and Warning headers of a branch's response, as one line."""
+    response = branch.response
+    if response is None:
+        return b""
+    lines = [
+        b"%b: %b" % (name, b" ".join(value.split()))
+        for name in (b"Reason", b"Warning")
+        for value in response.named(name)
+    ]
+    return b", ".join(lines)[:MAX_FIELD_BYTES]
 
 
 def _failure_source(relay: Relay, branch: Branch) -> bytes:

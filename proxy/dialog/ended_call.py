@@ -36,6 +36,8 @@ if not cython.compiled:
 CALL = int(EventKind.CALL)
 MAX_EVENT_TEXT_BYTES = MAX_TEXT_BYTES
 SUCCESS = 200
+# extension field of a failed call: the Reason and Warning headers of the response
+FAILURE_DETAILS = b"details"
 NOTHING = b""
 COLON = ord(":")
 SEMICOLON = ord(";")
@@ -162,6 +164,7 @@ def call_history_event(record: DialogRecord) -> HistoryEvent:
         max(0, record.ended_ms - answered_ms) if answered_ms else 0,
         account=b"" if is_hidden else record.hidden_account,
         transferred_by=record.transferred_by,
+        details=b"" if answered_ms else dict(record.unknown).get(FAILURE_DETAILS, b""),
     )
 
 

@@ -18,17 +18,22 @@ from proxy.shm.event_file import EventFile, split_text_fields
 from proxy.shm.event_ring import EVENT_HEADER_BYTES, bucket_for_name, search_key, without_port
 from proxy.shm.layout import KIND_WORDS_AT
 
-EVENT_STRUCT: Final = Struct("<BBHHBxQIII8B")
+EVENT_STRUCT: Final = Struct("<BBHHBBQIII8B")
 TIMES_AT: Final = EVENT_HEADER_BYTES + 20
 UNTIL_AT: Final = EVENT_HEADER_BYTES + 24
 CATEGORY_LINK_AT: Final = 4
 HEADS_AT: Final = KIND_WORDS_AT + 24  # after the ring's own header words
 MAX_TEXT_BYTES: Final = 120  # maximum size of each text field
+MAX_DETAILS_BYTES: Final = 200
 MAX_NUMBER_DIGITS: Final = 15  # digits
 DIGITS: Final = b"0123456789"
 SCAN_CHUNK_BYTES: Final = 8 << 20  # bytes of the file searched at a time
 DUPLICATE_SEARCH_DEPTH: Final = 16  # recent events of a user that are checked for duplicates
-MERGE_WINDOW_MS: Final = 4 * 3_600_000  # repeats within this time are merged into the first event
+MERGE_WINDOW_MS: Final = 4 * 3_600_000  # repeats within this time are merged into one event
+# A repeated call replaces the stored event, so that this has the newest Call-ID. After this many
+# repeats, calls that follow each other within FLOOD_GAP_MS only increase the count.
+MAX_QUICK_REPEATS: Final = 10
+FLOOD_GAP_MS: Final = 2_000
 
 
 class EventKind(IntEnum):
@@ -86,11 +91,12 @@ class HistoryEvent(NamedTuple):
     number: bytes = b""  # the number as it was sent
     code: int = 0
     duration_ms: int = 0  # of an answered call or a ban
-    times: int = 1
+    times: int = 1  # 0 if a later repeat has replaced this event
     until_s: int = 0  # seconds from the first occurrence to the last
     node: int = 0
     account: bytes = b""  # the caller's account, if it differs from `who`
     transferred_by: bytes = b""  # the transferor, if a transfer created the call
+    details: bytes = b""  # the Reason and Warning headers of a failure response
 
     def encode(self) -> bytes:
         """Serialize the event for storage and replication."""
@@ -98,7 +104,9 @@ class HistoryEvent(NamedTuple):
         duration_ms = min(self.duration_ms, 0xFFFF_FFFF)
         # These fields come last because older versions do not know them.
         later = [self.account[:MAX_TEXT_BYTES], self.transferred_by[:MAX_TEXT_BYTES]]
-        numbers = (self.kind, len(later[0]), self.code, self.node, len(later[1]), self.at_ms)
+        later.append(self.details[:MAX_DETAILS_BYTES])
+        account, by, details = map(len, later)
+        numbers = (self.kind, account, self.code, self.node, by, details, self.at_ms)
         fixed = EVENT_STRUCT.pack(*numbers, duration_ms, self.times, self.until_s, *map(len, texts))
         return b"".join([fixed, *texts, *later])
 
@@ -107,10 +115,10 @@ class HistoryEvent(NamedTuple):
         """Parse a serialized event, ignoring fields from newer versions; ShmError if truncated."""
         if len(body) < EVENT_STRUCT.size:
             raise ShmError("truncated event")
-        kind, account, code, node, by, at_ms, *numbers = EVENT_STRUCT.unpack_from(body)
-        sizes = [*numbers[3:], account, by]
-        *texts, account, by = split_text_fields(body, EVENT_STRUCT.size, sizes)
-        return cls._make([kind, at_ms, *texts, code, *numbers[:3], node, account, by])
+        kind, account, code, node, by, details, at_ms, *numbers = EVENT_STRUCT.unpack_from(body)
+        sizes = [*numbers[3:], account, by, details]
+        *texts, account, by, details = split_text_fields(body, EVENT_STRUCT.size, sizes)
+        return cls._make([kind, at_ms, *texts, code, *numbers[:3], node, account, by, details])
 
     @property
     def seconds(self) -> int:
@@ -187,7 +195,15 @@ class HistoryEvent(NamedTuple):
             and without_port(self.source) == without_port(before.source)
             and self.code == before.code != 200
             and (self.refuser, self.phrase) == (before.refuser, before.phrase)
+            and self.details == before.details
             and 0 <= self.at_ms - before.at_ms < MERGE_WINDOW_MS
+        )
+
+    def replaces(self, before: HistoryEvent) -> bool:
+        """Return True if this repeat is a newer call than `before`, and no part of a flood."""
+        gap_ms = self.at_ms - before.last_ms
+        return self.call_id not in (b"", before.call_id) and gap_ms >= (
+            0 if before.times < MAX_QUICK_REPEATS else FLOOD_GAP_MS
         )
 
 
@@ -195,24 +211,36 @@ class History(EventFile):
     """The file of registration and call events, searchable by participant."""
 
     def add(self, event: HistoryEvent) -> bool:
-        """Store an event; return False if it is a duplicate or was merged into an earlier one."""
+        """Store an event; return False if it is a duplicate or only increased an earlier count."""
         body = event.encode()
         if len(body) >= EVENT_STRUCT.size + MAX_TEXT_BYTES:  # a text field may have been truncated
             event = HistoryEvent.decode(body)
         earlier = self.find_earlier_match(event)
         if earlier is None:
-            buckets = [bucket_for_name(name) for name in event.index_keys]
-            self.ring.append(body, *buckets)
-            if event.category:
-                self._link_to_category(self.ring.newest_in_bucket(buckets[0]), event.category)
+            self._append(event, body)
             return True
         position, before = earlier
-        if not event.is_duplicate_of(before):
-            at, arena = self.ring.file_offset(position), self.ring.arena
-            last_ms = max(event.last_ms, before.last_ms)
-            arena.put_u32(at + UNTIL_AT, (last_ms - before.at_ms) // 1_000)
-            arena.put_u32(at + TIMES_AT, before.times + event.times)
+        if event.is_duplicate_of(before):
+            return False
+        at, arena = self.ring.file_offset(position), self.ring.arena
+        until_s = (max(event.last_ms, before.last_ms) - before.at_ms) // 1_000
+        times = before.times + event.times
+        if event.replaces(before):
+            event = event._replace(at_ms=before.at_ms, until_s=until_s, times=times)
+            self._append(event, event.encode())
+            if self.ring.has_event(position):  # unless the new event has overwritten it
+                arena.put_u32(at + TIMES_AT, 0)
+            return True
+        arena.put_u32(at + UNTIL_AT, until_s)
+        arena.put_u32(at + TIMES_AT, times)
         return False
+
+    def _append(self, event: HistoryEvent, body: bytes) -> None:
+        """Append an event, encoded as `body`, and link it into its indexes and its category."""
+        buckets = [bucket_for_name(name) for name in event.index_keys]
+        self.ring.append(body, *buckets)
+        if event.category:
+            self._link_to_category(self.ring.newest_in_bucket(buckets[0]), event.category)
 
     def _link_to_category(self, position: int, thread: EventCategory) -> None:
         """Link the event at `position` into a category list. A crash may leave it unlinked."""
@@ -233,7 +261,8 @@ class History(EventFile):
             body = self.ring.read_body(position)
             if not body:
                 return
-            yield HistoryEvent.decode(body)
+            if (event := HistoryEvent.decode(body)).times:
+                yield event
             if not step:
                 return
             position -= 8 * step
@@ -243,7 +272,7 @@ class History(EventFile):
         chain = self.bucket_events(bucket_for_name(event.search_keys[0]))
         for position, body in islice(chain, DUPLICATE_SEARCH_DEPTH + 1):
             before = HistoryEvent.decode(body)
-            if event.is_duplicate_of(before) or event.is_repeat_of(before):
+            if event.is_duplicate_of(before) or (before.times and event.is_repeat_of(before)):
                 return position, before
         return None
 
@@ -271,16 +300,20 @@ class History(EventFile):
     def _matching_events(self, bucket: int, text: bytes) -> Iterator[HistoryEvent]:
         has_domain = b"@" in text  # if so, it appears verbatim in the event
         for _, body in self.bucket_events(bucket):
-            if (not has_domain or text in body) and (
-                event := HistoryEvent.decode(body)
-            ).matches_search(text):
+            if has_domain and text not in body:
+                continue
+            event = HistoryEvent.decode(body)
+            if event.times and event.matches_search(text):
                 yield event
+            elif event.call_id == text:  # a replaced event is found only by its own Call-ID
+                yield event._replace(times=1)
 
     def events(self) -> Iterator[HistoryEvent]:
         """Yield all events, oldest first."""
         position = self.ring.oldest_position()
         while position and (body := self.ring.read_body(position)):
-            yield HistoryEvent.decode(body)
+            if (event := HistoryEvent.decode(body)).times:
+                yield event
             position = self.ring.next_position(position)
 
     def numbers_ending_with(self, end: bytes) -> Iterator[bytes]:

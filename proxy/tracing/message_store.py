@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple, Self
 
-from proxy.errors import ShmError
+from proxy.errors import BadMessage, ShmError
 from proxy.shm.event_file import EventFile, split_text_fields
 from proxy.shm.event_ring import bucket_for_name, search_key
+from proxy.sip.message import Message, parse
 
 RECORD_STRUCT: Final = Struct("<QBBHI")
 MAX_CALL_ID_BYTES: Final = 255
@@ -60,6 +62,20 @@ class TracedMessageStore(EventFile):
             if each.call_id == call_id[:MAX_CALL_ID_BYTES]
         ]
         return found[:most][::-1]
+
+    def initial_invites(self) -> list[tuple[TracedMessage, Message]]:
+        """Return the first INVITE of each traced call, stored and parsed, newest first."""
+        found: dict[bytes, tuple[TracedMessage, Message]] = {}
+        position = self.ring.oldest_position()
+        while position and (body := self.ring.read_body(position)):
+            position = self.ring.next_position(position)
+            if b"INVITE " not in body:
+                continue
+            traced = TracedMessage.decode(body)
+            if traced.call_id not in found and traced.data.startswith(b"INVITE "):
+                with suppress(BadMessage):
+                    found[traced.call_id] = traced, parse(traced.data)
+        return [*reversed(found.values())]
 
     def _bucket_messages(self, call_id: bytes) -> list[TracedMessage]:
         bucket = bucket_for_name(search_key(call_id))

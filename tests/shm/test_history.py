@@ -227,19 +227,21 @@ def test_same_username_in_two_domains_is_two_phones():
 def test_late_reported_repeat_does_not_move_the_last_time_back():
     """Calls are reported when they end, with their start time."""
     history = History.create(None, MIN_FILE_BYTES)
+    newest = call(0, code=487, call_id=b"call-50@x")
     for number in (0, 50, 20):
         history.add(call(number, code=487))
-    assert history.search(ALICE, 9) == [call(0, code=487, times=3, until_s=50)]
+    assert history.search(ALICE, 9) == [newest._replace(times=3, until_s=50)]
     history.add(call(30, code=487, times=2, until_s=40))
-    assert history.search(ALICE, 9) == [call(0, code=487, times=5, until_s=70)]
+    assert history.search(ALICE, 9) == [newest._replace(times=5, until_s=70)]
 
 
 def test_truncated_fields_are_still_found_and_deduplicated():
     history = History.create(None, MIN_FILE_BYTES)
     long = call(1, call_id=b"c" * 130 + b"@x", code=403, phrase=b"p" * 130)
     again = long._replace(at_ms=NOON + 3_000, call_id=b"another@x")
-    assert [history.add(each) for each in (long, long, again)] == [True, False, False]
-    assert [event.times for event in history.search(long.call_id, 9)] == [2]
+    assert [history.add(each) for each in (long, long, again)] == [True, False, True]
+    assert [event.times for event in history.search(ALICE, 9)] == [2]
+    assert [event.times for event in history.search(long.call_id, 9)] == [1]
     assert long.matches_search(long.call_id), "a call that is still up"
 
 
@@ -339,3 +341,20 @@ def test_only_one_process_can_be_the_writer(tmp_path):
         History.open_exclusive(path)
     writer.add(call(1))
     assert History.open_shared(path).search(ALICE, 9) == [call(1)]
+
+
+def test_repeated_failure_has_the_newest_call_id_and_earlier_calls_stay_findable():
+    history = History.create(None, MIN_FILE_BYTES)
+    for number in (1, 2, 3):
+        history.add(call(number, code=403, details=b"Reason: Q.850;cause=21"))
+    merged = call(1, code=403, details=b"Reason: Q.850;cause=21")
+    merged = merged._replace(call_id=b"call-3@x", times=3, until_s=2)
+    assert history.search(ALICE, 9) == [*history.events()] == [merged]
+    assert [*history.latest_in_category(EventCategory.FAILURES)] == [merged]
+    assert [each.call_id for each in history.search(b"call-1@x", 9)] == [b"call-1@x"]
+
+
+def test_flood_of_failed_calls_stores_few_events():
+    history = History.create(None, MIN_FILE_BYTES)
+    stored = sum(history.add(call(n, code=403)._replace(at_ms=NOON + n)) for n in range(500))
+    assert (stored, [each.times for each in history.events()]) == (10, [500])

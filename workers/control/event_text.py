@@ -135,6 +135,8 @@ def _describe_call(event: HistoryEvent, about: bytes, words: EventFormatter) -> 
 def describe_rejection(event: HistoryEvent, words: EventFormatter = PLAIN_FORMATTER) -> str:
     """Describe which party or check rejected a request, and with what response."""
     said = f'{event.code} "{words.format_text(event.phrase)}"' if event.phrase else str(event.code)
+    if event.details:
+        said += f" ({words.format_text(event.details)})"
     if not event.refuser:
         return "the caller cancelled" if event.code == CANCELLED else f"ended with {said}"
     if event.refuser in REJECTION_TEXTS:

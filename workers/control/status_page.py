@@ -15,6 +15,7 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT
+from proxy.dialog.ended_call import user_at_host
 from proxy.dialog.rejection_sources import GATEWAY
 from proxy.errors import ShmError
 from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
@@ -52,6 +53,7 @@ REJECTION_ALERT_COUNT: Final = 3  # consecutive rejected calls that indicate a g
 HOUR_MS: Final = 3_600_000
 MAX_MESSAGES_SHOWN: Final = 200  # per call
 MAX_PROFILE_VALUES_SHOWN: Final = 20  # per profile; the values with the most calls are shown
+MAX_TRACED_CALLS_SHOWN: Final = 20
 MAX_PHONES_SHOWN: Final = 500
 MAX_GATEWAYS_SHOWN: Final = 100
 # CSS class by phone state; any other state is "bad"
@@ -142,6 +144,7 @@ class StatusPage:
         return "\n".join(
             (
                 markup.render_events("Recent failures", self._recent_failure_rows()),
+                self._render_traced_calls(b""),
                 markup.render_charts(samples, self._now),
                 self._render_gateways(gateways),
                 self._render_profiles(),
@@ -289,6 +292,7 @@ class StatusPage:
                 self._render_gateways(gateway) or f"<h2>{escape_html(phone.get('AOR', who))}</h2>",
                 "".join(contacts) or nobody,
                 render_table("Active calls", ("Since", "Call", ""), calls),
+                "" if ladder else self._render_traced_calls(who.encode()),
                 markup.render_events("History", happened),
                 "" if happened or ladder else "<p>No events recorded.</p>",
                 ladder,
@@ -306,6 +310,22 @@ class StatusPage:
             )
             return kept.messages_for_call(call_id, MAX_MESSAGES_SHOWN)
         return []
+
+    def _render_traced_calls(self, about: bytes) -> str:
+        """Render links to the newest traced calls: all, or those of a user, number or address."""
+        path = self._child.config.node.runtime_dir / TRACED_MESSAGES_FILE
+        invites = []
+        with suppress(ShmError, OSError):
+            invites = TracedMessageStore.open_shared(str(path)).initial_invites()
+        rows: list[Row] = []
+        for traced, invite in invites:
+            caller, callee = user_at_host(invite.from_uri), user_at_host(invite.to_uri)
+            call = HistoryEvent(EventKind.CALL, 0, caller, callee, traced.source, traced.call_id)
+            if len(rows) < MAX_TRACED_CALLS_SHOWN and (not about or call.matches_search(about)):
+                moment = format_clock_time(traced.at_us // 1_000_000)
+                parties = " → ".join(search_link(text(each)) for each in (caller, callee))
+                rows.append((search_link(text(traced.call_id), moment), parties))
+        return render_table("Traced calls", ("Time", "Call"), rows)
 
     def _gateway_events(self, name: bytes, states: list[HistoryEvent]) -> list[HistoryEvent]:
         """Return a gateway's most recent calls, merged with its up and down events."""
@@ -377,6 +397,8 @@ def _find_rejecting_gateways(history: History, now_ms: int) -> dict[str, str]:
 
 def _gateways_that_rejected(event: HistoryEvent) -> list[bytes]:
     """Return the gateways that rejected a call, even if another gateway then accepted it."""
+    if event.kind != EventKind.CALL:
+        return []
     if event.category == EventCategory.CARRIED:
         return event.gateways.split()[:-1]
     return event.gateways.split() if event.refuser.startswith(GATEWAY) else []

@@ -171,7 +171,9 @@ class HistoryWriter:
         if body := log_answered_call(self._history.ring, key, payload, store.rules.node):
             self._replicate_event(body)
         elif self._is_new((key, get_u64(payload, AT_CREATED))):
-            self._store_event(call_history_event(decode(key, payload)))
+            event = call_history_event(decode(key, payload))
+            if event.refuser or event.code not in (401, 407):  # a challenged INVITE is sent again
+                self._store_event(event)
 
     def _is_new(self, call: tuple[bytes, int]) -> bool:
         """Return True the first time an ended call is seen; it recurs until it is removed."""

@@ -14,7 +14,7 @@ from proxy.gateways import health
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.tracing.message_store import TracedMessage
+from proxy.tracing.message_store import TracedMessage, TracedMessageStore
 from tests.support.workers.changed_settings import with_setting
 from workers.control.commands import Commands
 from workers.control.event_text import describe_event, describe_rejection, format_clock_time
@@ -32,6 +32,7 @@ from workers.control.number_matching import matches_number, normalize_number
 from workers.control.status_page import StatusPage, run_button_action
 from workers.runtime.day_samples import DAY_S, STEP_S, load_samples
 from workers.settings.sections import Config
+from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
 from workers.timekeeper.day import DaySampler
 from workers.timekeeper.history import HistoryWriter
 
@@ -457,3 +458,29 @@ def test_day_view_has_three_graphs(child, keeper):
     assert load_samples(path) == []
     path.write_text('{"no": "samples"}')
     assert "<svg" not in page(child)
+
+
+def test_rejected_registrations_do_not_count_as_calls_of_a_gateway(child, keeper):
+    for number in range(5):
+        who = b"%d@example.com" % number
+        keeper.record_event(HistoryEvent(EventKind.REFUSED, NOW * 1_000, who, **NORTH))
+    assert "No problems detected." in page(child)
+
+
+def test_failure_shows_reason_and_warning(child, keeper):
+    keeper.record_event(CALL._replace(**NORTH, details=b'Warning: 399 pbx "<no route>"'))
+    assert '403 (Warning: 399 pbx "<no route>")' in words(page(child))
+
+
+def test_traced_calls_are_listed_newest_first_and_by_party(child, keeper):
+    path = child.config.node.runtime_dir / TRACED_MESSAGES_FILE
+    store = TracedMessageStore.create(str(path), 0)
+    for call_id, caller in ((b"t1", ALICE), (b"t1", ALICE), (b"t2", b"carol@example.com")):
+        invite = (
+            b"INVITE sip:%b SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK1\r\n"
+            b"From: <sip:%b>;tag=1\r\nTo: <sip:%b>\r\nCall-ID: %b\r\nCSeq: 1 INVITE\r\n\r\n"
+        ) % (BOB, caller, BOB, call_id)
+        store.store(TracedMessage(NOW * 1_000_000, b"192.0.2.1:5060", b"us", call_id, invite))
+    store.store(TracedMessage(0, b"a", b"b", b"t3", b"INVITE truncated"))
+    for fields, calls in (({}, ["t2", "t1"]), ({"q": ALICE.decode()}, ["t1"])):
+        assert re.findall(r'href="/\?q=(t\d)"', page(child, **fields)) == calls
