@@ -16,7 +16,7 @@ cdef class Gateway:
     cdef readonly bytes socket
     cdef readonly bint keeps_uri
     cdef readonly str attrs
-    cdef readonly bytes username, password, our_name
+    cdef readonly bytes username, password, our_name, user
     cdef readonly uint64_t hash
     cdef readonly bytes address
 

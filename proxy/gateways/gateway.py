@@ -53,6 +53,8 @@ class GatewayEntry(NamedTuple):
     third_party_registrant: str = ""  # registrant for third-party registration
     probing: int = PROBE_ALWAYS  # when it gets OPTIONS pings
     our_name: str = ""  # the host and port that we advertise to it
+    user: str = ""  # replaces the dialled number in the Request-URI
+    sources: tuple[str, ...] = ()  # further networks that it sends requests from
 
     @property
     def resources(self) -> dict[str, int]:
@@ -112,6 +114,7 @@ class Gateway:
         self.username = entry.username.encode()
         self.password = entry.password.encode()
         self.our_name = entry.our_name.encode()
+        self.user = entry.user.encode()
         self.hash = mix64(fnv1a(entry.name.encode(), 0))
         self.address = _address_of_uri(self.uri)
 
@@ -120,7 +123,9 @@ class Gateway:
 
     def target(self, request_uri: bytes, user: bytes, as_dialled: bool = False) -> Target:
         """Return the target for a request to this gateway; `as_dialled` skips strip and prefix."""
-        if self.keeps_uri:
+        if self.user:
+            target = target_for(b"sip:" + self.user + b"@" + self.address)
+        elif self.keeps_uri:
             target = target_for(request_uri)
             target.received = self.address
         else:

@@ -2,24 +2,62 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import ipaddress
+from collections.abc import Container, Iterable
 from typing import Final
 
 from proxy.gateways.gateway import Gateway
+from proxy.limits.source import Network
 from proxy.sip.address import Address
 
 ANY: Final = None  # wildcard for our listener or the gateway's port
+CACHED_HOSTS: Final = 65_536
 SourceKey = tuple[bytes | None, int | None]
 
 
-class GatewaySources:
-    """Index from source addresses to gateways."""
+class SourceNetworks:
+    """The `sources` networks of all gateways; `in` also finds the single addresses in `hosts`."""
 
-    def __init__(self) -> None:
+    def __init__(self, gateways: Iterable[Gateway], hosts: Container[bytes]) -> None:
+        self.entries: list[tuple[Network, Gateway]] = [
+            (ipaddress.ip_network(text), each) for each in gateways for text in each.entry.sources
+        ]
+        self.entries.sort(key=lambda each: -each[0].prefixlen)
+        self._hosts = hosts
+        self._cache: dict[bytes, tuple[Gateway, ...]] = {}
+
+    def __contains__(self, host: object) -> bool:
+        return isinstance(host, bytes) and (host in self._hosts or bool(self.gateways_at(host)))
+
+    def gateways_at(self, host: bytes) -> tuple[Gateway, ...]:
+        """Return the gateways whose networks contain a host, the smallest network first."""
+        if not self.entries:
+            return ()
+        found = self._cache.get(host)
+        if found is None:
+            try:
+                address = ipaddress.ip_address(host.strip(b"[]").decode())
+            except ValueError:  # a host name
+                return ()
+            if len(self._cache) >= CACHED_HOSTS:
+                self._cache.clear()
+            found = tuple(gateway for network, gateway in self.entries if address in network)
+            self._cache[host] = found
+        return found
+
+
+class GatewaySources:
+    """Index from source addresses to gateways; `gateways` contribute their `sources` networks."""
+
+    def __init__(self, gateways: Iterable[Gateway] = ()) -> None:
         # host -> (our listener, the gateway's port) -> gateways, in the order of the sets
         self._by_host: dict[bytes, dict[SourceKey, dict[Gateway, None]]] = {}
         self._addresses: dict[Gateway, tuple[Address, ...]] = {}
-        self.hosts = self._by_host.keys()  # a live view: the IP addresses of all gateways
+        self._networks = SourceNetworks(gateways, self._by_host.keys())
+        # a live view of the IP addresses of all gateways; without networks, a plain dict lookup
+        self.hosts: Container[bytes] = (
+            self._networks if self._networks.entries else self._by_host.keys()
+        )
 
     def set_addresses(self, gateway: Gateway, addresses: Iterable[Address]) -> None:
         """Set a gateway's addresses, replacing any earlier ones."""
@@ -45,16 +83,20 @@ class GatewaySources:
 
     def at(self, host: bytes) -> set[Gateway]:
         """Return the gateways at an IP address."""
-        return set(self._by_host.get(host, {}).get((ANY, ANY), ()))
+        return {*self._by_host.get(host, {}).get((ANY, ANY), ()), *self._networks.gateways_at(host)}
 
     def find_gateway(self, source: Address, socket: bytes) -> Gateway | None:
         """Return the gateway at `source` for a request received on listener `socket`, or None.
 
         If several gateways share the host, a matching listener is preferred, then a matching port.
+        The `sources` networks count only for a host that is no gateway's own address.
         """
         places = self._by_host.get(source.host)
         if places is None:
-            return None
+            matches = self._networks.gateways_at(source.host)
+            if not matches:
+                return None
+            return next((each for each in matches if each.socket == socket != b""), matches[0])
         for place in ((socket, source.port), (socket, ANY), (ANY, source.port), (ANY, ANY)):
             if found := places.get(place):
                 return next(iter(found))

@@ -144,10 +144,10 @@ def build_gateway_groups(
     return groups
 
 
-def gateway_account_fields(entry: GatewayEntry) -> dict[str, str]:
+def gateway_account_fields(entry: GatewayEntry) -> dict[str, Any]:
     """Return a gateway's configured account fields, which apply in every set it is in."""
     said = {*REGISTRATION_FIELDS} - {"uri", "socket"} if entry.username else ()
-    named = ("our_name",) if entry.our_name else ()
+    named = [each for each in ("our_name", "user", "sources") if getattr(entry, each)]
     return {each: getattr(entry, each) for each in (*said, *named)}
 
 
@@ -162,6 +162,7 @@ def build_gateway_entry(name: str, member: settings.GatewaySettings) -> GatewayE
         register=member.register_seconds,
         registrar=member.registrar or ("" if aor == at_gateway else _aor_domain_uri(aor)),
         aor=aor,
+        sources=tuple(map(str, member.sources)),
         contact=member.contact or _contact_by_name(aor, member.our_name, uri),
     )
 

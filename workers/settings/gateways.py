@@ -7,10 +7,12 @@ from pydantic import AfterValidator, Field, StrictBool, StrictStr
 
 from proxy.errors import BadMessage
 from proxy.limits import bounds
+from proxy.limits.source import Network
 from proxy.sip.uri import parse_uri
 from workers.settings.declaration import ValueDescription
 from workers.settings.value_types import (
     ListenAddress,
+    NetworkAddress,
     Seconds,
     Secret,
     Section,
@@ -21,6 +23,7 @@ from workers.settings.value_types import (
 _NAME = re.compile(r"[A-Za-z0-9_.-]+")
 _DIAL_STRING = re.compile(r"[0-9A-Za-z+*#.-]*")
 _HOST = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?")
+_URI_USER = re.compile(r"(?:[A-Za-z0-9_.!~*'()&=+$,;?/-]|%[0-9A-Fa-f]{2})*")  # RFC 3261 §25.1
 MAX_SETTING_VALUE = 1_000_000
 
 
@@ -59,6 +62,18 @@ def _validate_prefix(value: str) -> str:
     if not _DIAL_STRING.fullmatch(value):
         raise ValueError("is not a valid dial prefix")
     return value
+
+
+def _validate_user(value: str) -> str:
+    if not _URI_USER.fullmatch(value):
+        raise ValueError('is not the user part of a SIP URI: write it without "sip:" and "@"')
+    return value
+
+
+def _validate_sources(networks: tuple[Network, ...]) -> tuple[Network, ...]:
+    if any(each.prefixlen == 0 for each in networks):
+        raise ValueError("would trust every address as this gateway: list only its own networks")
+    return networks
 
 
 def _validate_host_port(value: str) -> str:
@@ -108,6 +123,18 @@ class GatewaySettings(Section):
 
     strip: Annotated[WholeNumber, Field(ge=0, le=64)] = 0
     """Number of leading digits to remove from the dialled number."""
+
+    user: Annotated[StrictStr, Field(max_length=128), AfterValidator(_validate_user)] = ""
+    """User part of the Request-URI, for a service that routes by it. It replaces the dialled
+    number, which stays in To, and overrides `keep_uri`. Empty: the dialled number.
+    """
+
+    sources: Annotated[
+        tuple[NetworkAddress, ...], Field(max_length=256), AfterValidator(_validate_sources)
+    ] = ()
+    """Networks that the gateway sends requests from, besides the addresses of `uri`. Every address
+    in them is trusted as this gateway and protected against toll fraud.
+    """
 
     listener: Annotated[ListenAddress | None, Field(examples=["192.0.2.10:5060"])] = None
     """Local address to send from; one of `[listen] udp`."""
@@ -167,7 +194,8 @@ class GatewaySetSettings(Section):
     order: Literal["weight", "free", "listed"] = "weight"
     """How the first gateway is selected. `weight`: at random by weight. `free`: the one with the
     largest share of free capacity (with more than four gateways, the better of two random picks).
-    `listed`: in the order of this file.
+    `listed`: in the order of this file. Unless it is `listed`, all REGISTERs of a user go to one
+    gateway; with `weight` and `keep_uri`, so do the user's other requests.
     """
 
     probe: Annotated[WholeSeconds, Field(ge=0, le=86_400)] = 30

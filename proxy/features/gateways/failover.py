@@ -17,9 +17,11 @@ from proxy.core.fork import Fork
 from proxy.core.hooks import Feature
 from proxy.core.pending import round_timeout
 from proxy.core.registry import Features
+from proxy.core.reject_reasons import CHALLENGES, is_ordinary_challenge
 from proxy.dialog.profiles import GATEWAY, QUOTA_BASE, gateway_quota_key
 from proxy.dialog.rejection_sources import NO_GATEWAY
 from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile
+from proxy.features.gateways.affinity import Challengers, is_user_affine, sending_user
 from proxy.features.gateways.trunk_auth import (
     TrunkAuthentication,
     on_credentials_rejected,
@@ -138,7 +140,8 @@ class Gateways(Feature):
         self.router = router
         self.timeouts: dict[str, FailoverTimeouts] = {}  # by configured set name, plus ROUTED
         self._by_name = {each.name: each for group in sets.values() for each in group.members}
-        self.sources = GatewaySources()
+        self.sources = GatewaySources(each for group in sets.values() for each in group.members)
+        self.challengers = Challengers()
         uris = {each.uri for group in sets.values() for each in group.members}
         self.host_names = frozenset(map(host_in, uris))  # as configured, before any DNS lookup
         self.loads: dict[tuple[int, str], GatewayLoad] = {}
@@ -264,6 +267,7 @@ async def relay_to(
     members = where if isinstance(where, Routes) else gateways.get_set(where)
     if resource and not isinstance(members, Routes):
         members = gateways.filter_by_resource(members, resource)
+    key = key or _default_key(request, members)
     selection = gateways.select(members, worker, key, resource)
     title = PREFIX_ROUTING_KEY if isinstance(where, Routes) else where.partition(":")[0]
     timeouts = gateways.timeouts.get(title, FailoverTimeouts())
@@ -282,7 +286,7 @@ async def relay_to(
 
     may_wait = True
     while not request.answered and not request.cancelled:
-        gateway = selection.next_gateway(worker.wall_ms)
+        gateway = _next_gateway(request, gateways, members, selection)
         none_tried = gateway is None and not result.tried
         if none_tried and may_wait and _is_quota_exhausted(request, members, resource):
             may_wait = False
@@ -300,6 +304,28 @@ async def relay_to(
         request.fallback_status = UNAVAILABLE if members.members else NOT_FOUND
         request.refuser = NO_GATEWAY
     return result
+
+
+def _default_key(request: ProxyRequest, members: GatewaySet) -> bytes | None:
+    """Return the key that keeps a request's sender on one gateway; None to use the set's order."""
+    if not is_user_affine(members, request.method):
+        return None
+    if request.method != "REGISTER" and sending_gateway(request) is not None:
+        return None  # a trunk may send all its calls with one From
+    return sending_user(request.message) or None
+
+
+def _next_gateway(
+    request: ProxyRequest, gateways: Gateways, members: GatewaySet, selection: GatewaySelector
+) -> Gateway | None:
+    """Return the next gateway to try; the first is the one whose challenge the request answers."""
+    wall_ms, table = request.worker.wall_ms, gateways.table
+    if not selection.tried:
+        gateway = gateways.challengers.pop(request.message.call_id, members)
+        if gateway and not table.is_disabled(gateway.row) and table.is_ready(gateway.row, wall_ms):
+            selection.tried.append(gateway)
+            return gateway
+    return selection.next_gateway(wall_ms)
 
 
 async def _relay_in_dialog(
@@ -518,7 +544,11 @@ def _record_gateway_result(
     table: GatewayTable = worker.features[Gateways].table
     row, status, response = gateway.row, branch.status, branch.response
     now_ms, wall_ms = int(worker.now * 1_000), worker.wall_ms
-    if request.method == "INVITE":
+    is_for_caller = not gateway.username  # otherwise the gateway has rejected our credentials
+    if is_for_caller and status in CHALLENGES:
+        worker.features[Gateways].challengers.remember(request.message.call_id, gateway)
+    will_be_retried = is_for_caller and is_ordinary_challenge(request.relaying, branch)
+    if request.method == "INVITE" and not will_be_retried:
         _count_gateway_call(table, row, branch, started, worker.now)
     if (
         200 <= status < 300

@@ -1,0 +1,72 @@
+"""Keeps related requests on one gateway when the policy passes no `key` to `relay_to`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from proxy.core.privacy import is_anonymous_uri
+from proxy.errors import BadMessage
+from proxy.gateways.choice import LISTED, WEIGHT
+from proxy.gateways.gateway import Gateway, GatewaySet
+from proxy.sip.header_ids import CONTACT
+from proxy.sip.headers import parse_name_addr, split_commas
+from proxy.sip.message import Message
+from proxy.sip.uri import parse_uri, unescape_user
+
+MAX_CHALLENGES: Final = 10_000  # challenges that a worker remembers
+
+
+def is_user_affine(members: GatewaySet, method: str) -> bool:
+    """Return True if a set keeps each user on one gateway for requests with this method.
+
+    A set with `keep_uri` consists of registrars, which expect a user's calls where that user has
+    registered. The order `listed` needs no key, and `free` asks for balancing by load.
+    """
+    if members.order == LISTED or not members.members:
+        return False
+    return method == "REGISTER" or (members.order == WEIGHT and members.members[0].keeps_uri)
+
+
+def sending_user(request: Message) -> bytes:
+    """Return the user that registers or sends a request; empty if the request names none.
+
+    The domain is left out, because phones do not spell it the same way in all requests.
+    """
+    try:
+        uri = parse_uri(request.to_uri if request.method == "REGISTER" else request.from_uri)
+        if is_anonymous_uri(uri):
+            others = [
+                *request.named(b"P-Preferred-Identity"),
+                *request.named(b"P-Asserted-Identity"),
+                *request.headers(CONTACT),
+            ]
+            for value in others[:1]:
+                uri = parse_uri(parse_name_addr(split_commas(value)[0]).uri)
+    except (BadMessage, IndexError):
+        return b""
+    return unescape_user(uri.user)
+
+
+class Challengers:
+    """The gateways whose digest challenges were passed on, by Call-ID.
+
+    Only the gateway that issued a nonce accepts it, so the authenticated retry must go there.
+    """
+
+    def __init__(self) -> None:
+        self._names: dict[int, str] = {}  # by hash, because a Call-ID can be long
+
+    def remember(self, call_id: bytes, gateway: Gateway) -> None:
+        """Record that a gateway has challenged a request; a full table is cleared first."""
+        if len(self._names) >= MAX_CHALLENGES:
+            self._names.clear()
+        self._names[hash(call_id)] = gateway.name
+
+    def pop(self, call_id: bytes, members: GatewaySet) -> Gateway | None:
+        """Return and forget the member that challenged the last request with this Call-ID."""
+        name = self._names.get(hash(call_id)) if self._names else None
+        for gateway in members.members if name else ():
+            if gateway.name == name:
+                del self._names[hash(call_id)]
+                return gateway
+        return None
