@@ -41,6 +41,7 @@ USERS_PER_TICK: Final = 2_000  # users checked per tick
 # a NOTIFY may wait 32 s for its predecessor, then be retransmitted for 32 s
 DELIVERY_WINDOW_S: Final = 64.0
 RETRY_DELAY_S: Final = 0.1  # retry delay when a worker's inbox is full
+FLOW_CHECK_INTERVAL_S: Final = 2.0  # interval between checks for lost connections
 PROBES_PER_TICK: Final = 200  # calls probed per tick
 
 
@@ -79,6 +80,7 @@ class Notifier:
         ask: Asks a worker to check whether a call is still up.
         horizon: Returns the expiry cutoffs for subscription records.
         shows_callers: Whether BLF notifications include the remote party.
+        is_connected: Returns False if a contact depends on a connection that has closed.
     """
 
     def __init__(
@@ -90,6 +92,7 @@ class Notifier:
         probe_call: Callable[[bytes], bool],
         horizon: Callable[[int], ExpiryHorizon],
         shows_callers: bool = False,
+        is_connected: Callable[[Target], bool] = lambda phone: True,
     ) -> None:
         self.calls = calls
         self._subscriptions = subscriptions
@@ -98,6 +101,11 @@ class Notifier:
         self._probe_call = probe_call
         self._horizon = horizon
         self._shows_callers = shows_callers
+        self._is_connected = is_connected
+        # For users with presence watchers and a phone on a connection: the contacts, and whether
+        # any was connected at the last check. A lost connection changes no table.
+        self._connections: dict[bytes, tuple[list[Target], bool]] = {}
+        self._flow_check_at = 0.0
         self._watched: dict[bytes, WatchedUser] = {}
         self._users: dict[bytes, bytes] = {}  # AoR by phone ID
         # number of subscriptions per watcher
@@ -127,8 +135,13 @@ class Notifier:
     def on_registration_change(self, aor: bytes, now: float, wall: int) -> None:
         """Schedule a check of a watched user if a registration has changed the user's phones."""
         watched = self._watched.get(aor)
-        if watched is not None and watched.phones != self.calls.registered_phones(aor, wall).keys():
+        if watched is None:
+            return
+        phones = self.calls.registered_phones(aor, wall)
+        if watched.phones != phones.keys():
             self._schedule_check(aor, now)
+        elif aor in self._connections:  # the same phone may have a new connection
+            self._connections[aor] = [*phones.values()], self._connections[aor][1]
 
     def on_call_change(self, parties: Iterable[bytes], now: float) -> None:
         """Schedule a check of the watched users among the parties of changed calls."""
@@ -175,6 +188,11 @@ class Notifier:
             if not self._probe_call(self._calls_to_probe[-1]):
                 break
             self._calls_to_probe.pop()
+        if now >= self._flow_check_at:
+            self._flow_check_at = now + FLOW_CHECK_INTERVAL_S
+            for aor, (phones, was_connected) in self._connections.items():
+                if any(map(self._is_connected, phones)) != was_connected:
+                    self._schedule_check(aor, now)
         for _ in range(USERS_PER_TICK):
             if not self._due or self._due[0][0] > now:
                 return
@@ -194,6 +212,7 @@ class Notifier:
         watchers = self._subscriptions.watchers_of(aor)
         places = self.calls.registered_phones(aor, wall) if watchers else {}
         before = self._update_indexes(aor, watchers, frozenset(places), wall)
+        self._connections.pop(aor, None)
         if not watchers:
             return
         self._schedule_check(aor, now + FULL_CHECK_INTERVAL_S)
@@ -251,9 +270,12 @@ class Notifier:
         """Return a user's current state for each event package."""
         calls = self.calls.calls_of(aor, places)
         first = calls[0] if calls else None
+        phones = [each for each in places.values() if with_presence and self._is_connected(each)]
+        if with_presence and any(b";flow=" in each.received for each in places.values()):
+            self._connections[aor] = [*places.values()], bool(phones)
         return {
             DIALOG_PACKAGE: dialog_element(first, b"sip:" + aor, self._shows_callers),
-            PRESENCE_PACKAGE: presence_state(list(places.values()), calls) if with_presence else "",
+            PRESENCE_PACKAGE: presence_state(phones, calls) if with_presence else "",
         }
 
     def _send_notify(self, aor: bytes, watcher: Binding, shown: str, wall_ms: int) -> bool:

@@ -18,6 +18,7 @@ from proxy.shm.changes import OVERRUN, READ, WAITING
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.named_values import encode_pairs
 from proxy.shm.table_ids import DIALOGS, LOCATION, READER_NOTIFIER, SUBSCRIPTIONS
+from proxy.sip.address import address_from_uri_target
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notifier import Notifier
 from proxy.subscriptions.subscriptions import watched_aor
@@ -31,6 +32,7 @@ from workers.tables.users import DOMAINS_LIST
 
 if TYPE_CHECKING:
     from proxy.registrar.binding import Binding
+    from proxy.registrar.lookup import Target
     from proxy.shm.dialog_table import DialogTable
     from proxy.shm.table import SharedHashTable
     from proxy.subscriptions.subscriptions import Subscriptions
@@ -119,7 +121,20 @@ class NotifierProcess:
         calls = UserCalls(self._table, self._child.tables.location, domains)
         ways = (self._is_responsible, self._send, self._probe_call, self._horizon)
         shows_callers = self._child.config.dialog.lamps_show_callers
-        return Notifier(self._subscriptions, calls, *ways, shows_callers)
+        return Notifier(self._subscriptions, calls, *ways, shows_callers, self._is_connected)
+
+    def _is_connected(self, phone: Target) -> bool:
+        """Return False if all connections of a phone have closed and push cannot wake it.
+
+        The connections of another node are unknown here, and count as open.
+        """
+        streams = self._child.streams
+        if streams is None or phone.sleeper or phone.origin != self._child.config.node.id:
+            return True
+        address = address_from_uri_target(phone.received)
+        if address is None or not address.flow or streams.flows.is_open(address.flow):
+            return True
+        return phone.other_flow is not None and self._is_connected(phone.other_flow)
 
     def _check_environment(self, now: float) -> None:
         """Check for reloads, dead processes and failovers, after which NOTIFYs are resent."""
