@@ -125,13 +125,23 @@ async def _resolve_watched_aor(request: ProxyRequest, aor: bytes) -> bytes | Non
 
 
 def _is_same_phone(old: Binding, new: Binding) -> bool:
-    """Return True if a new subscription duplicates an old one, as after a phone reboot."""
+    """Return True if a new subscription duplicates an old one, as after a phone reboot.
+
+    Subscriptions to a user and to an alias of that user belong to different keys of the phone.
+    """
     return (
         old.is_live(new.methods)
         and host_in(old.received) == host_in(new.received)
         and old.extensions.get(fields.EVENT_FIELD) == new.extensions[fields.EVENT_FIELD]
         and old.extensions.get(fields.WATCHER_URI_FIELD) == new.extensions[fields.WATCHER_URI_FIELD]
+        and _watched_name(old) == _watched_name(new)
     )
+
+
+def _watched_name(subscription: Binding) -> bytes:
+    """Return the user or alias that a subscription was addressed to, without the domain."""
+    uri = subscription.extensions.get(fields.WATCHED_URI_FIELD, b"")
+    return unescape_user(uri.partition(b":")[2].partition(b"@")[0])
 
 
 def _is_blf_subscribe(request: ProxyRequest) -> bool:

@@ -949,3 +949,10 @@ def test_call_answered_by_voicemail_leaves_blf_idle(tmp_path):
             office.send(callee, callee.reply(status, "INVITE"))
             office.turn(1)
             assert caller.lamps[number] == (lamp or shown)
+
+
+def test_keys_for_a_user_and_its_alias_coexist_on_one_phone(known):
+    assert [subscribe_with_password(known, each) for each in ("102", "reception")] == [200, 200]
+    known.world.worker.features[Authentication] = None
+    ring(known, "101", "102")
+    assert known.phones["101"].lamps == {"102": "early", "reception": "early"}
