@@ -104,22 +104,24 @@ def _apple_destination(provider: str, param: str, prid: str, event: str) -> tupl
     """Return the APNs provider, topic and token for an event, falling back to any token.
 
     Linphone registers one or two tokens, `AAAA:remote&BBBB:voip`, and appends their types to the
-    app name, `TEAM.org.example.remote&voip`. A token without a type is the only one. Before RFC
-    8599 it sent no team ID and put the environment last: `org.example.voip.dev`.
+    app name, `TEAM.org.example.remote&voip`. A token without a type gets the first one in the
+    app name that no other token has. Before RFC 8599 Linphone sent no team ID and put the
+    environment last: `org.example.voip.dev`.
     """
     app, _, last = param.rpartition(".")
     if last in ("prod", "dev") and not _APPLE_TEAM_ID.match(param):
         provider = "apns.dev" if last == "dev" else "apns"
         param = app
         app, _, last = param.rpartition(".")
-    kinds = set(last.split("&"))
-    if not kinds <= _APPLE_TOKEN_TYPES:
-        app, kinds = param, {"remote"}
-    usual = "voip" if "voip" in kinds else "remote"
-    tokens = {}
-    for each in prid.split("&"):
-        token, _, kind = each.partition(":")
-        tokens[kind or usual] = token
+    kinds = last.split("&")
+    if not set(kinds) <= _APPLE_TOKEN_TYPES:
+        app, kinds = param, ["remote"]
+    parts = [each.partition(":") for each in prid.split("&")]
+    tokens = {kind: token for token, _, kind in parts if kind}
+    if len(parts) == 1 and "voip" in kinds:  # a single token without a type is for calls
+        kinds = ["voip"]
+    unused = [each for each in dict.fromkeys((*kinds, "remote", "voip")) if each not in tokens]
+    tokens.update(zip(unused, (token for token, _, kind in parts if not kind), strict=False))
     kind = "remote" if event == "message" else "voip"
     if kind not in tokens:
         kind = next(iter(tokens))

@@ -13,7 +13,7 @@ from proxy.core.local_names import ServerIdentity
 from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookup, HttpLookupClient, HttpResult
 from proxy.features.push.wake_up import PushNotifier, push_caller_fields
 from proxy.features.stored_requests.request_store import RequestStore
-from proxy.registrar.push import PushRules
+from proxy.registrar.push import PushClient, PushRules
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.header_ids import FROM
 from tests.support.calls.bench import relay_of, request
@@ -510,3 +510,23 @@ def test_request_is_not_stored_while_row_is_locked(phones):
         b"key", relay_of(world, request()), world.worker.wall + 9
     )
     table.arena.unlock(table.stripe_at(table.hash_of(b"key")))
+
+
+@pytest.mark.parametrize(
+    ("kinds", "prid"),
+    [
+        ("voip&remote", "AAAA:voip&BBBB"),
+        ("voip&remote", "AAAA&BBBB:remote"),
+        ("voip&remote", "AAAA&BBBB"),
+        ("remote&voip", "BBBB&AAAA"),
+        ("remote&voip", "BBBB:remote&AAAA"),
+        ("voip", "AAAA:voip&BBBB"),
+    ],
+)
+def test_unnamed_apple_token_gets_the_type_that_is_left(kinds, prid):
+    client = PushClient(b"bob", f"apns TEAM.app.{kinds} {prid}".encode(), b"")
+    found = [client.destination(event) for event in ("call", "message")]
+    assert [(each["prid"], each["param"]) for each in found] == [
+        ("AAAA", "TEAM.app.voip"),
+        ("BBBB", "TEAM.app"),
+    ]
