@@ -55,6 +55,7 @@ MAX_LOOKUP_SECONDS: Final = 300  # longest wait of a policy for an async lookup
 MAX_ADDED_HEADERS: Final = 12  # header lines that a policy may add to one message
 ADDED_HEADERS_BYTES: Final = 8_192  # total size of the added header lines
 MAX_POLICY_STEPS: Final = 100  # relays, lookups and waits per request in a policy
+MAX_TIMER_STEPS: Final = 10_000  # the same for a periodic job, between two suspensions
 HTTP_REQUEST_BODY_BYTES: Final = 16_384  # body of a policy's HTTP request
 SQL_STATEMENT_BYTES: Final = 4_096  # text of a policy's SQL query
 MAX_SQL_PARAMS: Final = 32  # parameters per query
