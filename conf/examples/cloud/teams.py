@@ -20,7 +20,7 @@ async def on_request(request: Request) -> None:
             # Teams expects the new INVITE back, with its Refer-To as the Request-URI.
             call.record_route()
             call.anchor_media("rtp", "srtp")
-            await call.relay_to("teams_transfers")
+            await call.relay_to("teams")
     elif sender is None or request.has_route:
         request.reply(403)
     elif request.method == "OPTIONS":
