@@ -6,7 +6,7 @@ import os
 import re
 from pathlib import Path
 from typing import Final, NamedTuple
-from urllib.parse import SplitResult, parse_qsl, unquote, urlencode, urlsplit
+from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urlsplit
 
 from proxy.storage.backends import KeyValueBackend, backend_for_url
 from workers.settings.extras import missing_packages_hint
@@ -35,11 +35,21 @@ HOST: Final = re.compile(r"[\w.:-]+")
 USERINFO_PATTERN: Final = re.compile(r"://[^:/]*(?::[^@]*)?@")
 TIMEOUT_OPTIONS: Final = ("socket_timeout", "socket_connect_timeout")
 TLS_FILE_OPTIONS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
+POSTGRESQL_FILE_OPTIONS: Final = (
+    *("sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir", "passfile"),
+)
+MYSQL_FILE_OPTION: Final = re.compile(r"(?<=[?&])(ssl_(?:ca|capath|cert|key))=([^&]+)")
+# An @ in an option, as in host:5432/db?user=name@server, does not end a password.
+OPTION_WITH_AT_SIGN: Final = re.compile(r"://[^:/?]*(?::\d+(?:,[^/?]*)?)?(?:/[^?]*)?\?\w+=.*@")
+POSTGRESQL_HOST: Final = re.compile(r"(?:\[([^\]]+)\]|([^:\[\]]*))(?::(\d*))?")
 
 
 def parse_database_url(value: str, folder: Path) -> str:
     """Validate and normalize a database URL, given directly or as `env:NAME` or `file:NAME`."""
     url = resolve_secret(value, folder).strip()
+    scheme, separator, rest = url.partition("://")
+    if separator and DRIVERS.get(scheme.lower()) is _POSTGRESQL:
+        return _parse_postgresql_url(separator + rest, folder)
     parts = _split_url(url)
     if parts.scheme == "sqlite":
         path = url.removeprefix("sqlite:///")
@@ -61,9 +71,71 @@ def parse_database_url(value: str, folder: Path) -> str:
     if not place.hostname or not _has_valid_port(place) or not unquote(place.path).strip("/"):
         shown = f"{driver.name.partition('+')[0]}://user:password@host/opensips"
         raise ValueError(f'must name a host and a database: "{shown}"')
+    _require_driver(driver)
+    start = login.end() if login else len(parts.scheme)
+    location = MYSQL_FILE_OPTION.sub(
+        lambda found: f"{found[1]}={quote(os.path.normpath(folder / unquote(found[2])))}",
+        url[start:],
+    )
+    return driver.name + url[len(parts.scheme) : start] + location
+
+
+def _require_driver(driver: SqlDriver) -> None:
     if needs := missing_packages_hint(driver.extra, **{driver.package: driver.project}):
         raise ValueError(needs)
-    return driver.name + url[len(parts.scheme) :]
+
+
+def _parse_postgresql_url(url: str, folder: Path) -> str:
+    """Convert a libpq connection URI, given from its "://" on, to SQLAlchemy's form.
+
+    SQLAlchemy accepts several hosts and socket directories only as `host` and `port` options.
+    """
+    login = USERINFO_PATTERN.match(url)
+    if login and OPTION_WITH_AT_SIGN.fullmatch(login[0]):
+        login = None
+    prefix = login[0] if login else "://"
+    location, _, query = url.removeprefix(prefix).partition("?")
+    authority, _, database = location.partition("/")
+    if "@" in authority:  # the log would show the rest of the password as the host
+        raise ValueError("has an @ in its password: write %40")
+    hosts, ports = zip(*map(_parse_postgresql_host, authority.split(",")), strict=True)
+    options = [_parse_postgresql_option(each, folder) for each in query.split("&") if each]
+    given = dict(options)
+    if len(hosts) > 1 or hosts[0][:1] in ("", "/", "@") or "host" in given:
+        authority = ""
+        if "host" not in given and any(hosts):
+            options.append(("host", given.setdefault("host", ",".join(hosts))))
+        has_own_ports = sum(name == "host" for name, _ in options) > 1
+        port = given.get("port", ",".join(ports) if any(ports) and not has_own_ports else "")
+        if port:
+            count = given.get("host", "").count(",") + 1
+            if port.count(",") + 1 not in (1, count) or not re.fullmatch(r"[\d,]+", port):
+                raise ValueError("must have one port for all hosts, or one for each host")
+            options = [each for each in options if each[0] != "port"]
+            options.append(("port", port if "," in port else ",".join([port] * count)))
+    _require_driver(_POSTGRESQL)
+    query = urlencode(options, safe="/,", quote_via=quote)
+    return f"{_POSTGRESQL.name}{prefix}{authority}/{database}{'?' if query else ''}{query}"
+
+
+def _parse_postgresql_host(text: str) -> tuple[str, str]:
+    """Split one item of a URL's host list into host and port, either of which may be empty."""
+    found = POSTGRESQL_HOST.fullmatch(text)
+    if found is None or (found[3] and not 0 < int(found[3]) < 1 << 16):
+        raise ValueError('has an invalid host or port: "postgresql://user:password@host:5432/name"')
+    return unquote(found[1] or found[2]), found[3] or ""
+
+
+def _parse_postgresql_option(text: str, folder: Path) -> tuple[str, str]:
+    """Decode one NAME=VALUE of a URL. A file name is resolved relative to `folder`."""
+    name, _, value = text.partition("=")
+    # For libpq a plus sign is no space, except that server options are often written that way.
+    value = unquote(value.replace("+", " ") if name == "options" else value)
+    if (name, value) == ("ssl", "true"):
+        return "sslmode", "require"
+    if name in POSTGRESQL_FILE_OPTIONS and value and (name, value) != ("sslrootcert", "system"):
+        value = os.path.normpath(folder / value)
+    return name, value
 
 
 def _split_url(url: str) -> SplitResult:

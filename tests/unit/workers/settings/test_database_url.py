@@ -2,6 +2,7 @@ import sys
 from urllib.parse import unquote
 
 import pytest
+from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import make_url
 
 from proxy.errors import ConfigError
@@ -18,6 +19,46 @@ def test_sqlite_paths_are_relative_to_config_directory(tmp_path):
     assert parse_database_url("mysql://u:p@h/db", tmp_path) == "mysql+mysqldb://u:p@h/db"
     assert parse_database_url("mariadb://u@h/db", tmp_path) == "mysql+mysqldb://u@h/db"
     assert parse_database_url("postgres://u@h/db", tmp_path) == "postgresql+psycopg://u@h/db"
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "postgresql://",
+        "postgresql://u:p%40@h",
+        "postgresql://h:5433/db?user=me@server&password=a+b",
+        "postgresql://u@a:1,b,[2001:db8::1]:3/db?target_session_attrs=read-write",
+        "postgresql://[2001:db8::1],b/db",
+        "postgresql://[2001:db8::1]/db",
+        "postgresql://%2Frun%2Fpostgresql:5433/db",
+        "postgresql://u@/db?host=/run/postgresql&port=5433",
+        "postgresql://u@:5433/db",
+        "postgresql://a:7/db?host=b",
+        "postgresql:///db?host=a,b&port=1,2&options=-c%20search_path%3Dsip",
+        "postgresql://h/db?ssl=true",
+        "postgresql://?service=sip",
+    ],
+)
+def test_postgresql_url_means_the_same_as_for_libpq(tmp_path, url):
+    parsed = make_url(parse_database_url(url, tmp_path))
+    _, ours = parsed.get_dialect()().create_connect_args(parsed)
+
+    def significant(options):
+        return {name: str(value) for name, value in options.items() if str(value).strip(",")}
+
+    assert significant(ours) == significant(conninfo_to_dict(url))
+
+
+def test_certificate_paths_are_relative_to_config_directory(tmp_path):
+    url = "postgresql://h/db?sslrootcert=ca.pem&sslkey=/etc/key&sslcert=a%20b/c.pem"
+    assert make_url(parse_database_url(url, tmp_path)).query == {
+        "sslrootcert": f"{tmp_path}/ca.pem",
+        "sslkey": "/etc/key",
+        "sslcert": f"{tmp_path}/a b/c.pem",
+    }
+    assert parse_database_url("postgres://h/db?sslrootcert=system", tmp_path).endswith("=system")
+    url = parse_database_url("mysql://u:p@h/db?charset=latin1&ssl_ca=ca.pem", tmp_path)
+    assert make_url(url).query == {"charset": "latin1", "ssl_ca": f"{tmp_path}/ca.pem"}
 
 
 def test_url_may_come_from_file_or_environment(tmp_path, monkeypatch):
@@ -48,7 +89,7 @@ def test_missing_driver_error_says_how_to_install_it(tmp_path, monkeypatch, url,
     [
         "",
         "oracle://u:s3cret@h/db",
-        "postgresql://u:s3cret@h",
+        "postgresql://u:s3cret@h:x/db",
         "mysql://u:s3cret@h",
         "mysql://u:s3cret@h/",
         "mysql://u:s3cret@h/%2F",
@@ -97,7 +138,11 @@ def test_sql_password_may_contain_url_delimiters(tmp_path, password):
     ("url", "said"),
     [
         ("mysql://u:s3@cret@h/db", "has an @ in its password: write %40"),
-        ("postgres://u:s3/cret@h", 'must name a host and a database: "postgresql://user:'),
+        ("mysql://u:s3/cret@h", 'must name a host and a database: "mysql://user:'),
+        ("postgres://u:s3cret/db", "has an invalid host or port"),
+        ("postgres://u:s3@cret@h/db", "has an @ in its password"),
+        ("postgres://a:1,b:70000/db", "has an invalid host or port"),
+        ("postgres:///db?host=a,b,c&port=1,2", "one port for all hosts, or one for each"),
         ("mysql://u:s3cret@/db", "must name a host and a database"),
         ("env:NO_SUCH_VARIABLE", "variable NO_SUCH_VARIABLE, which is not set"),
         ("mysql://u:s3cret/db", "must name a host and a database"),
