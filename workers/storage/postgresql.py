@@ -5,11 +5,13 @@ pgbouncer shares sessions between clients, so the timeouts are set per transacti
 
 from __future__ import annotations
 
+import time
 from functools import partial
 from typing import Any, Final
 
 import psycopg
-from psycopg.abc import RV, PQGen
+from psycopg.abc import RV, Buffer, PQGen
+from psycopg.adapt import Loader
 from psycopg.pq import TransactionStatus
 from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL
@@ -17,6 +19,17 @@ from sqlalchemy.pool import NullPool
 
 SIGNAL_CHECK_S: Final = 0.1  # interval between checks for signals
 READ_TIMEOUT: Final = "read_timeout"  # URL query parameter, as for MySQL
+SESSION_KIND: Final = "target_session_attrs"
+# OID 0 stands for every type without a loader of its own.
+TEXT_TYPES: Final = (0, "text", "varchar", "bpchar", "name", '"char"')
+
+
+class Utf8Loader(Loader):
+    """Decodes text from an SQL_ASCII database, for which psycopg would return bytes."""
+
+    def load(self, data: Buffer) -> str:
+        """Decode as UTF-8, replacing invalid bytes so that one bad row cannot fail a query."""
+        return bytes(data).decode("utf-8", "replace")
 
 
 class TimeoutConnection(psycopg.Connection[Any]):
@@ -30,8 +43,8 @@ class TimeoutConnection(psycopg.Connection[Any]):
         """Wait for the server's response, and close the connection on timeout."""
         try:
             return super().wait(gen, interval, timeout or self.timeout_s)
-        except psycopg.OperationalError:  # the driver's timeout exception is not public
-            if self.pgconn.transaction_status != TransactionStatus.ACTIVE:
+        except psycopg.OperationalError as error:  # the driver's timeout exception is not public
+            if error.sqlstate or self.pgconn.transaction_status != TransactionStatus.ACTIVE:
                 raise  # not a timeout: the server responded or the connection ended
             self.pgconn.finish()
             raise psycopg.OperationalError(f"no response within {self.timeout_s} s") from None
@@ -71,6 +84,22 @@ def make_engine(
 
 
 def _connect(kind: type[TimeoutConnection], _: Any, __: Any, where: Any, how: Any) -> Any:
+    connection = _connect_to_primary(kind, where, how)
+    if connection.info.encoding == "ascii":
+        for text_type in TEXT_TYPES:
+            connection.adapters.register_loader(text_type, Utf8Loader)
+    return connection
+
+
+def _connect_to_primary(kind: type[TimeoutConnection], where: Any, how: Any) -> TimeoutConnection:
+    """Connect to the primary among a URL's hosts, or else to a standby, which can serve queries."""
+    if "," in how.get("host", "") + how.get("hostaddr", "") and SESSION_KIND not in how:
+        deadline = time.monotonic() + float(how["connect_timeout"])
+        try:
+            return kind.connect(*where, **how | {SESSION_KIND: "read-write"})
+        except psycopg.OperationalError:
+            if time.monotonic() >= deadline:  # do not wait for an unresponsive host twice
+                raise
     return kind.connect(*where, **how)
 
 

@@ -1,0 +1,172 @@
+"""Runs the SQL statements of policies on psycopg's own cursor.
+
+SQLAlchemy cannot parse a cast after a placeholder, buffers whole results, and converts values to
+Python objects whose text differs from PostgreSQL's.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import contextmanager
+from decimal import Decimal
+from itertools import chain
+from typing import Any, Final
+
+import psycopg
+from psycopg.abc import Buffer
+from psycopg.adapt import Loader
+from psycopg.postgres import types
+from sqlalchemy import Connection
+from sqlalchemy.exc import DBAPIError
+
+from proxy.features.lookups.sql_query import Value
+from proxy.limits.bounds import MAX_SQL_ROWS
+
+MAX_CACHED_STATEMENTS: Final = 1_000
+_PLACEHOLDER: Final = re.compile(r"(?<![:\w]):([A-Za-z_]\w*)")
+_PARAMETER_NUMBER: Final = re.compile(r"\$(\d+)")
+_UNKNOWN_TYPE_STATES: Final = ("42P08", "42P18")  # ambiguous parameter, indeterminate type
+# OID 0 stands for every type that psycopg does not know.
+_ALL_TYPES: Final = {0, *(oid for each in types for oid in (each.oid, each.array_oid))}
+
+Converters = dict[int, Callable[[bytes], object]]  # by type OID
+# Booleans are 1 and 0, as with MariaDB and SQLite.
+_TEXT_CONVERTERS: Final[Converters] = {
+    types["bool"].oid: lambda data: int(data == b"t"),
+    types["bytea"].oid: psycopg.pq.Escaping().unescape_bytea,
+}
+_TYPED_CONVERTERS: Final[Converters] = {
+    **_TEXT_CONVERTERS,
+    types["bool"].oid: lambda data: data == b"t",
+    types["numeric"].oid: lambda data: Decimal(data.decode()),
+    **{types[name].oid: int for name in ("int2", "int4", "int8", "oid")},
+    **{types[name].oid: float for name in ("float4", "float8")},
+}
+
+
+class _RawLoader(Loader):
+    def load(self, data: Buffer) -> bytes:
+        return bytes(data)
+
+
+class PostgresqlStatements:
+    """Binds and runs statements, and remembers which of their parameters need a type.
+
+    Text is sent without a type, so that it can be compared with a number or an address. Where
+    PostgreSQL cannot infer the type, as in CONCAT(:a), the statement fails once and the parameter
+    is cast to text from then on.
+    """
+
+    def __init__(self) -> None:
+        self._text_parameters: dict[str, set[int]] = {}  # parameter numbers, by statement
+        self._has_new_cast = False
+        self._prepared_driver: object = None  # the connection whose loaders have been replaced
+
+    def should_retry(self) -> bool:
+        """Return True, once, if the last statement failed for lack of a cast that it now has."""
+        result, self._has_new_cast = self._has_new_cast, False
+        return result
+
+    def execute(self, connection: Connection, statement: str, values: dict[str, Value]) -> int:
+        """Execute a write and return the number of affected rows."""
+        with self._open_cursor(connection, statement) as cursor:
+            sql, parameters = self._bind(statement, values)
+            return cursor.execute(sql.encode(_encoding_of(cursor)), parameters).rowcount
+
+    def stream_rows(
+        self, connection: Connection, statement: str, values: dict[str, Value], is_typed: bool
+    ) -> Generator[Sequence[Any], None, None]:
+        """Run a query. Yield its column names ([] if it has no rows), then each row as it arrives.
+
+        Values are in PostgreSQL's text format, except for booleans, bytea and, with `is_typed`,
+        numbers.
+        """
+        converters = _TYPED_CONVERTERS if is_typed else _TEXT_CONVERTERS
+        self._disable_loaders(connection.connection.driver_connection)
+        with self._open_cursor(connection, statement) as cursor:
+            sql, parameters = self._bind(statement, values)
+            sql = f"SELECT * FROM ({sql}) AS policy_query LIMIT {MAX_SQL_ROWS + 1}"
+            encoding = _encoding_of(cursor)
+            stream = cursor.stream(sql.encode(encoding), parameters)
+            first = next(stream, None)
+            result = cursor.pgresult
+            if first is None or result is None:
+                yield []
+                return
+            columns = range(result.nfields)
+            oids = [result.ftype(at) for at in columns]
+            try:
+                yield [(result.fname(at) or b"").decode(encoding, "replace") for at in columns]
+                for row in chain([first], stream):
+                    yield [
+                        _convert(data, converters.get(oid), encoding)
+                        for data, oid in zip(row, oids, strict=True)
+                    ]
+            finally:
+                # Skip the few remaining rows. Closing the stream would open another connection to
+                # cancel the query, which may hit the next query behind pgbouncer.
+                for _ in stream:
+                    pass
+
+    def _disable_loaders(self, driver: Any) -> None:
+        """Make a connection return every value as bytes. It must serve only `stream_rows`."""
+        if driver is not self._prepared_driver:
+            self._prepared_driver = driver
+            for oid in _ALL_TYPES:
+                driver.adapters.register_loader(oid, _RawLoader)
+
+    def _bind(self, statement: str, values: dict[str, Value]) -> tuple[str, list[Value]]:
+        """Replace each :name by a numbered parameter. Return the SQL and the parameter values."""
+        parameters: list[Value] = []
+        as_text = self._text_parameters.get(statement, ())
+
+        def number(found: re.Match[str]) -> str:
+            parameters.append(values[found[1]])
+            return f"${len(parameters)}" + ("::text" if len(parameters) in as_text else "")
+
+        return _PLACEHOLDER.sub(number, statement), parameters
+
+    @contextmanager
+    def _open_cursor(
+        self, connection: Connection, statement: str
+    ) -> Iterator[psycopg.RawCursor[Any]]:
+        """Open a driver cursor, and fire the SQLAlchemy events by which statements are counted."""
+        driver: Any = connection.connection.driver_connection
+        with psycopg.RawCursor(driver) as cursor:
+            arguments = (connection, cursor, statement.lstrip().upper(), (), None, False)
+            connection.dispatch.before_cursor_execute(*arguments)
+            try:
+                yield cursor
+            except psycopg.Error as error:
+                if error.sqlstate in _UNKNOWN_TYPE_STATES:
+                    self._add_cast(statement, error.diag.message_primary or "")
+                if driver.closed:
+                    connection.invalidate()
+                raise DBAPIError(None, None, error, connection_invalidated=driver.closed) from None
+            finally:
+                if not connection.invalidated:
+                    connection.dispatch.after_cursor_execute(*arguments)
+
+    def _add_cast(self, statement: str, message: str) -> None:
+        if len(self._text_parameters) >= MAX_CACHED_STATEMENTS:
+            self._text_parameters.clear()
+        known = self._text_parameters.setdefault(statement, set())
+        found = _PARAMETER_NUMBER.search(message)
+        if found and int(found[1]) not in known:
+            known.add(int(found[1]))
+            self._has_new_cast = True
+
+
+def _encoding_of(cursor: psycopg.RawCursor[Any]) -> str:
+    """Return the connection's encoding. An SQL_ASCII database is taken to hold UTF-8."""
+    encoding = cursor.connection.info.encoding
+    return "utf-8" if encoding == "ascii" else encoding
+
+
+def _convert(
+    data: bytes | None, convert: Callable[[bytes], object] | None, encoding: str
+) -> object:
+    if data is None:
+        return None
+    return convert(data) if convert else data.decode(encoding, "replace")
