@@ -75,7 +75,7 @@ def convert(script: Path, defined: dict[str, str]) -> ConversionResult:
     remarks = [ROUTE_REFUSED] if made.refuses_route else []
     if "listen" not in settings.sections:
         remarks.append(NO_ADDRESS)
-    add_required_settings(settings, policy, translator.constants)
+    remarks += add_required_settings(settings, policy, translator.constants)
     policy = add_listeners_constant(policy, settings)
     told, blank = _collect_line_reports(read, account, source)
     if "raise NotImplementedError" in policy:

@@ -5,14 +5,17 @@ from __future__ import annotations
 import re
 from collections.abc import Container
 
-from workers.convert.scope import BY_PRIORITY, BY_WEIGHT, REWRITES_URI
+from proxy.storage.modes import NO_DB, NONE
+from workers.convert.scope import BY_PRIORITY, BY_WEIGHT, KAMAILIO, REWRITES_URI
 from workers.convert.settings import LOCAL, TRANSPORTS, SettingsBuilder, Value
 
 INACTIVE, DISABLED, PROBED = 1, 4, 8  # flags of dispatcher.list
 
 
-def add_required_settings(made: SettingsBuilder, policy: str, notes: Container[str] = ()) -> None:
-    """Add the settings without which the policy cannot run."""
+def add_required_settings(
+    made: SettingsBuilder, policy: str, notes: Container[str] = ()
+) -> list[str]:
+    """Add the settings without which the policy cannot run. Return remarks for the report."""
     if not made.value("listen", "udp"):
         others = [*made.list_value("listen", "tcp"), *made.list_value("listen", "ws")]
         host = others[0].partition("=")[0].rpartition(":")[0] if others else LOCAL
@@ -48,6 +51,7 @@ def add_required_settings(made: SettingsBuilder, policy: str, notes: Container[s
         ]
         if name not in known:
             made.add("dialog", key, name)
+    return _avoid_kamailio_tables(made) if KAMAILIO in notes else []
 
 
 def _order_expires(made: SettingsBuilder) -> None:
@@ -132,6 +136,23 @@ def _add_dispatcher_list_sets(made: SettingsBuilder, notes: Container[str]) -> N
             if BY_WEIGHT in notes and weight:
                 member["weight"] = int(weight[1])
             made.members.setdefault(name, {})[f"gateway-{number}-{at}"] = member
+
+
+def _avoid_kamailio_tables(made: SettingsBuilder) -> list[str]:
+    """Turn off the modes that would write to Kamailio's tables. Return a remark for each."""
+    uses_redis = any(url.startswith("redis") for url in made.list_value("storage", "urls"))
+    remarks = []
+    for section, key, off, table in (
+        ("storage", "mode", NO_DB, "location"),
+        ("dialog", "db_mode", NONE, "dialog"),
+    ):
+        if made.value(section, key) not in (None, off) and not (uses_redis and key == "mode"):
+            made.put(f"[{section}] {key}", off, f"Kamailio's table {table} is not written")
+            remarks.append(
+                f"Kamailio's table {table} is not written, so [{section}] {key} is {off}: "
+                "see docs/migrate.md#kamailios-database."
+            )
+    return remarks
 
 
 def _add_sql_beside_redis(made: SettingsBuilder) -> None:

@@ -20,6 +20,10 @@ class Unavailable(Exception):
     """The database cannot be used now. Its circuit breaker schedules the next attempt."""
 
 
+class ReadOnlyDatabase(Unavailable):
+    """The server is a standby or is set to read-only. Nothing was written; queries still work."""
+
+
 class CircuitBreaker:
     """A circuit breaker that decides whether a database may be used and when to retry it.
 
@@ -67,6 +71,7 @@ class MonitoredDatabase:
         self.log = log
         self.breaker = CircuitBreaker(random.random)
         self.last_error = ""
+        self.is_read_only = False  # result of the last role check
         self.retry_count = 0  # operations retried after a conflict
         self._outage_logged = False  # whether the outage has been logged
         self._rejects_writes = False  # whether a failed write caused the outage
@@ -93,8 +98,16 @@ class MonitoredDatabase:
             threading.Thread(target=self._run_probe, daemon=True).start()
         return False
 
+    def is_writable(self) -> bool:
+        """Return True if the database is available and accepts writes."""
+        return self.is_available()
+
     def _run_probe(self) -> None:
-        if error := self.probe():
+        try:
+            error = self.probe()
+        except Exception as unexpected:  # noqa: BLE001 - or there would be no further probe
+            error = repr(unexpected)
+        if error:
             self.last_error = error
             self.breaker.record_failure(time.monotonic())
             self._probe_state = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import threading
 import time
 from collections.abc import Callable, Sequence
 from math import inf
@@ -18,12 +19,13 @@ from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
 from proxy.limits.measures import SLOW_US
 from proxy.shm.process_table import Counters
 from workers.runtime.logs import Log
-from workers.storage.circuit_breaker import MonitoredDatabase, Unavailable
+from workers.storage.circuit_breaker import MonitoredDatabase, ReadOnlyDatabase, Unavailable
 from workers.storage.database_errors import (
     DatabaseErrorKind,
     attach_sqlstate,
     classify_database_error,
     database_error_text,
+    is_read_only_error,
 )
 from workers.storage.row_writer import dialect_family
 
@@ -42,6 +44,14 @@ WRITE_KEYWORDS: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
 SLOW_QUERY_S: Final = SLOW_US / 1_000_000
 STARTED_AT_KEY: Final = "began"  # key in `connection.info` for a statement's start time
 DRIVERS: Final = {"mysql": "mysqldb", "mariadb": "mysqldb", "postgresql": "psycopg"}
+ROLE_CHECK_S: Final = 1.0  # interval between checks whether a server is read-only
+READ_ONLY_ERROR: Final = "the server is read-only"
+# MySQL lets privileged users write despite `read_only`, so a failing write is not a reliable sign.
+_READ_ONLY_QUERIES: Final = {
+    "mysql": "SELECT @@global.read_only",
+    "postgresql": "SELECT pg_is_in_recovery()"
+    " OR current_setting('default_transaction_read_only') = 'on'",
+}
 
 Result = TypeVar("Result")
 
@@ -92,6 +102,8 @@ class Database(MonitoredDatabase):
         super().__init__(redact_url(self.url), log)
         self.runs_policy_sql = reading or runs_policy_sql
         self.engine = make_engine(self.url, reading)
+        self._reading = reading
+        self._next_role_check_at = inf if self.engine.dialect.name == "sqlite" else 0.0
         if heartbeat is not None:
             for moment in ("before_cursor_execute", "commit"):
                 event.listen(self.engine, moment, lambda *_: heartbeat())
@@ -105,7 +117,8 @@ class Database(MonitoredDatabase):
         """Run `work` in a transaction, retrying after a conflict with another transaction.
 
         Raise Unavailable if the database is down and `BadStatement` if it rejects a statement. With
-        `read_only`, the work is a read-only query and is not retried after a timeout.
+        `read_only`, the work is a read-only query and is not retried after a timeout. Raise
+        ReadOnlyDatabase, a kind of Unavailable, if the work writes to a read-only server.
         """
         if not self.is_available():
             raise Unavailable(self.last_error)
@@ -114,11 +127,15 @@ class Database(MonitoredDatabase):
         for attempt in range(1, RETRIES + 1):
             try:
                 result = self._attempt(work)
-            except OverflowError as error:  # SQLite cannot store integers above 64 bits
+            # SQLite cannot store integers above 64 bits; a stored text may be invalid
+            except (OverflowError, UnicodeDecodeError) as error:
                 raise BadStatement(str(error)) from None
             except UnicodeEncodeError as error:  # the URL's `charset` cannot encode the text
                 raise UnsupportedCharacters(str(error)) from None
             except SQLAlchemyError as error:
+                if is_read_only_error(error) and not self._reading:
+                    self._on_role_checked(is_read_only=True)
+                    raise ReadOnlyDatabase(self.last_error) from None
                 fault = self._classify_error(error, read_only)
                 self.last_error = database_error_text(error)
                 if fault in EXCEPTION_BY_ERROR_KIND:
@@ -138,6 +155,57 @@ class Database(MonitoredDatabase):
                 return result
         self.on_failure(self._has_written)
         raise Unavailable(self.last_error)
+
+    def is_writable(self) -> bool:
+        """Return True if the database is available and is neither a standby nor read-only.
+
+        The server is asked at most once per second. Except for a policy's statements, a server
+        that is known to be read-only is asked in the background, so that it cannot delay writes
+        to the primary.
+        """
+        if not self.is_available():
+            return False
+        if time.monotonic() >= self._next_role_check_at:
+            if self.is_read_only and not self.runs_policy_sql:
+                self._next_role_check_at = inf
+                threading.Thread(target=self._watch_for_promotion, daemon=True).start()
+                return False
+            try:
+                self._on_role_checked(self.transaction(is_read_only_server, read_only=True))
+            except Unavailable:
+                return False
+            except BadStatement:  # an SQL proxy may not pass the query on
+                self._on_role_checked(is_read_only=False)
+        return not self.is_read_only
+
+    def _on_role_checked(self, is_read_only: bool) -> None:
+        self._next_role_check_at = time.monotonic() + ROLE_CHECK_S
+        if is_read_only and not self._reading:
+            # Behind a load balancer or a virtual IP, a new connection may reach the new primary.
+            self.drop_connection()
+        self._set_read_only(is_read_only)
+
+    def _set_read_only(self, is_read_only: bool) -> None:
+        if is_read_only != self.is_read_only and not self.runs_policy_sql:
+            event = "database is read-only" if is_read_only else "database accepts writes again"
+            self.log.notice(event, database=self.name)
+        if is_read_only:
+            self.last_error = READ_ONLY_ERROR
+        self.is_read_only = is_read_only
+
+    def _watch_for_promotion(self) -> None:
+        """Check on a separate connection whether a read-only server accepts writes again."""
+        try:
+            with self.engine.connect() as connection:
+                self._set_read_only(is_read_only_server(connection))
+        except SQLAlchemyError as error:
+            self.last_error = database_error_text(error)
+            self._probe_state = None
+            self.breaker.record_failure(time.monotonic())
+        else:
+            self.on_success()
+        finally:
+            self._next_role_check_at = time.monotonic() + ROLE_CHECK_S
 
     def probe(self) -> str:
         """Probe the database with SELECT 1. Return the error message, or "" on success."""
@@ -243,6 +311,13 @@ class Database(MonitoredDatabase):
             connection.close()
         except SQLAlchemyError as error:
             self.log.debug("connection not closed", error=database_error_text(error))
+
+
+def is_read_only_server(connection: Connection) -> bool:
+    """Return True if the server is a standby or is set to read-only. SQLite never is."""
+    query = _READ_ONLY_QUERIES.get(dialect_family(connection.dialect))
+    # MariaDB 12 returns the name of the mode instead of a number.
+    return query is not None and connection.exec_driver_sql(query).scalar() not in (0, "OFF")
 
 
 def make_engine(url: URL, reading: bool = False, longest_s: int = STATEMENT_TIMEOUT_S) -> Engine:

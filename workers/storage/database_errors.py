@@ -88,6 +88,8 @@ _POSTGRESQL_STATES: Final = {
 # option, and all non-standard classes, such as the 45000 that triggers usually raise.
 _ROW_ERROR_STATE: Final = re.compile(r"2[1237]|44")
 _TRIGGER_ERROR_STATE: Final = re.compile(r"45|[5689I-WYZ]")
+_MYSQL_READ_ONLY_CODES: Final = {1290, 1836}  # the option --read-only, and read-only mode
+_READ_ONLY_STATE: Final = "25006"
 _MYSQL_KIND_BY_CODE: Final = {
     code: fault for fault, codes in _MYSQL_CODES.items() for code in codes
 }
@@ -125,6 +127,14 @@ def classify_database_error(error: SQLAlchemyError) -> DatabaseErrorKind:
         DatabaseErrorKind.STATEMENT if _ROW_ERROR_STATE.match(state) else DatabaseErrorKind.UNKNOWN
     )
     return _MYSQL_KIND_BY_CODE.get(arguments[0], unknown)
+
+
+def is_read_only_error(error: SQLAlchemyError) -> bool:
+    """Return True if a server rejected a write because it is read-only."""
+    original = getattr(error, "orig", None)
+    if type(original).__module__.startswith("psycopg"):
+        return getattr(original, "sqlstate", "") == _READ_ONLY_STATE
+    return next(iter(getattr(original, "args", ())), None) in _MYSQL_READ_ONLY_CODES
 
 
 def _classify_postgresql_error(error: Any) -> DatabaseErrorKind:

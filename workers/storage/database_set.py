@@ -7,6 +7,7 @@ SQL.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from sqlalchemy import Connection
@@ -15,11 +16,12 @@ from sqlalchemy.sql.expression import Executable
 from proxy.shm.change_reader import TableChange
 from proxy.shm.table_ids import DIALOGS, LOCATION
 from proxy.storage.backends import backend_for_url
-from proxy.storage.modes import MIRRORED_MODES
+from proxy.storage.modes import MIRRORED_MODES, NO_DB
 from workers.runtime.child import Child
 from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import Database
+from workers.storage.database import BadStatement, Database
 from workers.storage.dialog_mirror import DialogMirror
+from workers.storage.kamailio_schema import has_kamailio_location
 from workers.storage.key_value_mirror import KeyValueGroup, KeyValueMirror
 from workers.storage.location_mirror import LocationMirror
 from workers.storage.mirror import version_at
@@ -65,6 +67,8 @@ class DatabaseSet:
         ]
         self.queued_until = 0  # Unix time up to which all changes have been queued
         self._round_robin_index = 0
+        # In the other modes, the mirror of `location` imports Kamailio's contacts.
+        self._is_import_pending = settings.mode == NO_DB
 
     # -- Queries ---------------------------------------------------------------------------------
 
@@ -77,15 +81,26 @@ class DatabaseSet:
             return []
         return self._run_with_failover(lambda database: database.fetch(statement, **values))
 
-    def transaction(self, work: Callable[[Connection], Result]) -> Result:
-        """Run a transaction on the first available database. Raise Unavailable if there is none."""
-        return self._run_with_failover(lambda database: database.transaction(work), rotate=False)
+    def transaction(self, work: Callable[[Connection], Result], writes: bool = True) -> Result:
+        """Run a transaction on the first available database. Raise Unavailable if there is none.
+
+        Read-only servers are used only if `writes` is False.
+        """
+
+        def run(database: Database) -> Result:
+            if writes and not database.is_writable():
+                raise Unavailable(database.last_error)
+            return database.transaction(work)
+
+        return self._run_with_failover(run, rotate=False)
 
     def _run_with_failover(self, ask: Callable[[Database], Result], rotate: bool = True) -> Result:
         order = self.databases
         if self.policy == "round-robin" and rotate:
             self._round_robin_index = (self._round_robin_index + 1) % len(order)
             order = order[self._round_robin_index :] + order[: self._round_robin_index]
+        else:  # a standby may lag behind its primary
+            order = sorted(order, key=lambda database: database.is_read_only)
         reason = Unavailable("no database is available")
         for database in order:
             try:
@@ -167,6 +182,25 @@ class DatabaseSet:
         """Poll the databases for changes that other nodes have made."""
         for group in self.groups:
             group.poll_remote_changes(now)
+        if len(self.databases) > 1:
+            # This also keeps the servers' roles current, so that queries go to the primary.
+            next(filter(Database.is_writable, self.databases), None)
+        if self._is_import_pending:
+            self._import_kamailio_contacts()
+
+    def _import_kamailio_contacts(self) -> None:
+        """Load the registrations from the first available database if Kamailio wrote them."""
+        database = next(filter(Database.is_available, self.databases), None)
+        if database is None:
+            return
+        with suppress(Unavailable):
+            try:
+                if database.transaction(has_kamailio_location, read_only=True):
+                    LocationMirror(self.child, database).import_kamailio_contacts()
+            except BadStatement as error:
+                self.child.log.warning("cannot read the table location", reason=error)
+            self._is_import_pending = False
+            database.drop_connection()  # this mode may not need one again
 
     def flush(self, table_id: int) -> bool:
         """Write a table's pending changes. Return True if all active databases now have them."""
@@ -216,7 +250,7 @@ class DatabaseSet:
         return [
             {
                 "url": store.database.name,
-                "state": "up" if not store.database.breaker.failures else "down",
+                "state": "down" if self._counts_as_down(store) else "up",
                 "allowed": store.database.breaker.allowed,
                 "in_use": store in active,
                 "current": store.is_up_to_date,
@@ -226,6 +260,11 @@ class DatabaseSet:
             }
             for store in self.stores
         ]
+
+    def _counts_as_down(self, store: MirroredDatabase) -> bool:
+        """Return True if a database is down, or is read-only while no other accepts writes."""
+        is_group_down = any(store in group.stores and group.is_down for group in self.groups)
+        return is_group_down or bool(store.database.breaker.failures)
 
     def close(self) -> None:
         """Close all database connections."""

@@ -28,6 +28,7 @@ from workers.settings.media import (
     normalize_relay_address,
 )
 from workers.settings.value_types import Endpoint, parse_endpoint
+from workers.storage.kamailio_rows import convert_uacreg
 
 Row = Mapping[str, Any]
 GroupId = int
@@ -63,10 +64,17 @@ class GatewayRowParser:
     """Parses table rows into gateways, carriers and rules, and collects the row errors.
 
     `listeners` are the sockets that gateways may use (None allows any). `names` are the gateway
-    names that already count toward the gateway limit.
+    names that already count toward the gateway limit. `contact_address` is the host and port for
+    the Contact of a `uacreg` row that has none.
     """
 
-    def __init__(self, listeners: Listeners | None = None, names: Iterable[str] = ()) -> None:
+    def __init__(
+        self,
+        listeners: Listeners | None = None,
+        names: Iterable[str] = (),
+        contact_address: str = "",
+    ) -> None:
+        self._contact_address = contact_address
         self.errors: list[RowProblem] = []  # rows that were skipped
         # rows that were used although they refer to something unknown
         self.warnings: list[RowProblem] = []
@@ -83,7 +91,7 @@ class GatewayRowParser:
         self, table: str, rows: Iterable[Row]
     ) -> dict[GroupId, list[GatewayEntry]]:
         """Parse a gateway table and return its gateways by set id."""
-        read = ROW_PARSERS[table]
+        read = self._parse_uacreg_row if table == "uacreg" else ROW_PARSERS[table]
         found: defaultdict[GroupId, list[GatewayEntry]] = defaultdict(list)
         names: set[str] = set()
 
@@ -100,6 +108,10 @@ class GatewayRowParser:
 
         self._parse_each_row(table, rows, take)
         return dict(found)
+
+    def _parse_uacreg_row(self, row: Row) -> tuple[GroupId, GatewayEntry]:
+        """Parse a row of Kamailio's `uacreg` into a gateway with which this server registers."""
+        return _parse_registrant_row(convert_uacreg(row, self._contact_address))
 
     def parse_carriers(self, rows: Iterable[Row], gateways: set[str]) -> dict[str, Carrier]:
         """Parse the `dr_carriers` rows into carriers by name."""

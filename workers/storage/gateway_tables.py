@@ -11,11 +11,12 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import orjson
-from sqlalchemy import Connection, inspect, text
+from sqlalchemy import Connection, text
 
 from proxy.errors import ShmError
 from proxy.features.auth.address_groups import parse_address_row
@@ -31,18 +32,25 @@ from workers.runtime.gateways import ROUTING, gateway_snapshot_path
 from workers.runtime.media_relays import RELAYS_KEY
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
+from workers.storage import kamailio_rows
 from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadStatement, Database
-from workers.storage.gateway_rows import GatewayRowParser, Listeners, Row, RowProblem, text_column
+from workers.storage.gateway_rows import GatewayRowParser, Row, RowProblem, text_column
+from workers.storage.kamailio_schema import KamailioTables
+from workers.storage.query_handlers import ADDRESS_COLUMNS
 from workers.storage.setup import with_database
 
-ADDRESS_COLUMNS: Final = ("grp", "ip", "mask", "port", "proto", "pattern", "context_info")
 RETRY_S: Final = 5.0
 RELOAD_WAIT_S: Final = 5.0  # how long a reload waits for the tables that it adds
 FETCH_BATCH_ROWS: Final = 1_000
 MAX_LOGGED_ROW_ERRORS: Final = 20  # row errors that are logged individually
 # a process that has just read the generation may still open the previous snapshot
 KEPT_SNAPSHOTS: Final = 2
+_KAMAILIO_ROUTING_TABLES: Final = {
+    "dr_gateways": ("dr_gateways", kamailio_rows.convert_dr_gateway),
+    "dr_carriers": ("dr_gw_lists", kamailio_rows.convert_dr_gateway_list),
+    "dr_rules": ("dr_rules", kamailio_rows.convert_dr_rule),
+}
 
 
 class ConfiguredTables(NamedTuple):
@@ -150,6 +158,9 @@ class GatewayTableLoader:
     def _run_loader_thread(self, described: ConfiguredTables) -> None:
         try:
             self._load(described)
+        except Exception as error:  # noqa: BLE001 - a command may be waiting for this load
+            self._child.log.error("cannot load gateways", reason=repr(error))
+            self._table.count_load()
         finally:
             self._last_loaded = described
             self._table.set_loading(False)
@@ -178,8 +189,8 @@ class GatewayTableLoader:
     def _make_read_transaction(
         self, described: ConfiguredTables
     ) -> Callable[[Connection], LoadedTables]:
-        listeners = self._child.config.listen.by_transport
-        return lambda connection: _read_gateway_tables(connection, described, listeners)
+        config = self._child.config
+        return lambda connection: _read_gateway_tables(connection, described, config)
 
     def _publish(self, read: LoadedTables) -> None:
         self._write_snapshot(read.rules, read.metadata)
@@ -234,35 +245,61 @@ class LoadedTables(NamedTuple):
     metadata: dict[str, Any]
 
 
+class _TableSource:
+    """Reads gateway tables by their OpenSIPS names, from Kamailio's tables where those exist."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+
+    @cached_property
+    def _kamailio(self) -> KamailioTables:
+        return KamailioTables(self._connection)
+
+    def gateway_table(self, table: str) -> str:
+        """Return the table to read for a set: `uacreg` replaces a missing or empty `registrant`."""
+        if table != "registrant" or "uacreg" not in self._kamailio.existing:
+            return table
+        is_used = table in self._kamailio.existing and [*self.rows(table)]
+        return table if is_used else "uacreg"
+
+    def rows(self, table: str) -> Iterator[Row]:
+        """Yield all rows of a table, with the columns that OpenSIPS has."""
+        if table not in _KAMAILIO_ROUTING_TABLES or ROUTING not in self._kamailio.names:
+            return _iter_table_rows(self._connection, table)
+        name, convert = _KAMAILIO_ROUTING_TABLES[table]
+        return map(convert, _iter_table_rows(self._connection, name))
+
+
 def _read_gateway_tables(
-    connection: Connection, described: ConfiguredTables, listeners: Listeners
+    connection: Connection, described: ConfiguredTables, config: Config
 ) -> LoadedTables:
     """Read and parse all configured gateway tables, streaming the rules in batches."""
-    sets = described.sets
+    sets, listeners = described.sets, config.listen.by_transport
+    contact_address = str(config.listen.udp[0].advertised or config.listen.udp[0])
     own = [name for each in sets.values() for name in each.members]
     is_routed = any(each.table == ROUTING for each in sets.values())
-    carriers = [*_iter_table_rows(connection, "dr_carriers")] if is_routed else []
+    source = _TableSource(connection)
+    carriers = [*source.rows("dr_carriers")] if is_routed else []
     reader = GatewayRowParser(
-        listeners, [*own, *(f"#{text_column(row, 'carrierid')}" for row in carriers)]
+        listeners,
+        [*own, *(f"#{text_column(row, 'carrierid')}" for row in carriers)],
+        contact_address,
     )
     groups: dict[str, dict[int, Any]] = {}
     said: dict[str, Any] = {"groups": groups, "carriers": {}, "users": {}}
     rules: dict[tuple[int, bytes], bytes] = {}
     if described.uses_relay_table:
-        said[RELAYS_KEY] = reader.parse_media_relays(_iter_table_rows(connection, "rtpengine"))
+        said[RELAYS_KEY] = reader.parse_media_relays(source.rows("rtpengine"))
     for title, group in sets.items():
         if not group.table:
             continue
-        groups[title] = reader.parse_gateway_sets(
-            group.table, _iter_table_rows(connection, group.table)
-        )
+        table = source.gateway_table(group.table)
+        groups[title] = reader.parse_gateway_sets(table, source.rows(table))
         if group.table == ROUTING:
             names = {entry.name for each in groups[title].values() for entry in each}
             said["carriers"] = reader.parse_carriers(carriers, names)
-            said["users"] = reader.parse_user_groups(_iter_table_rows(connection, "dr_groups"))
-            rules = reader.parse_rules(
-                _iter_table_rows(connection, "dr_rules"), names, said["carriers"]
-            )
+            said["users"] = reader.parse_user_groups(source.rows("dr_groups"))
+            rules = reader.parse_rules(source.rows("dr_rules"), names, said["carriers"])
     read = [entry for found in groups.values() for each in found.values() for entry in each]
     said["later"] = {entry.name: entry.extension_fields for entry in read if entry.extension_fields}
     said |= {"times": reader.time_recurrences, "read_at": int(time.time())}
@@ -270,18 +307,26 @@ def _read_gateway_tables(
 
 
 def describe_invalid_rows(url: str, config: Config) -> list[str]:
-    """Return a message for each unusable or partly usable address, dialplan or gateway row."""
+    """Return a message for each unusable or partly usable address, dialplan or gateway row.
+
+    Settings that would write to a table of Kamailio are reported too.
+    """
 
     def look(connection: Connection) -> list[str]:
-        left_out, losses = [*_address_row_errors(_iter_table_rows(connection, "address"))], []
-        if inspect(connection).has_table("dialplan"):
+        kamailio = KamailioTables(connection)
+        left_out: list[RowProblem] = []
+        losses = []
+        if "address" in kamailio.existing:
+            left_out += _address_row_errors(_iter_table_rows(connection, "address"))
+        if "dialplan" in kamailio.existing:
             left_out += _dialplan_row_errors(_iter_table_rows(connection, "dialplan"))
         described = configured_tables(config)
         if described.has_tables:
-            reader = _read_gateway_tables(connection, described, config.listen.by_transport).parser
+            reader = _read_gateway_tables(connection, described, config).parser
             left_out += reader.errors
             losses = reader.warnings
         said = [f"{table} {row} is ignored: {reason}" for table, row, reason in left_out]
+        said += kamailio.conflicting_settings(config)
         return said + [f"{table} {row}: {reason}" for table, row, reason in losses]
 
     return with_database(url, look)
@@ -289,7 +334,7 @@ def describe_invalid_rows(url: str, config: Config) -> list[str]:
 
 def _address_row_errors(rows: Iterable[Row]) -> Iterator[RowProblem]:
     """Yield an error for each invalid `address` row."""
-    for row in rows:
+    for row in map(kamailio_rows.convert_address, rows):
         try:
             parse_address_row([text_column(row, column).encode() for column in ADDRESS_COLUMNS])
         except ValueError as error:
@@ -298,7 +343,7 @@ def _address_row_errors(rows: Iterable[Row]) -> Iterator[RowProblem]:
 
 def _dialplan_row_errors(rows: Iterable[Row]) -> Iterator[RowProblem]:
     """Yield an error for each invalid `dialplan` row."""
-    for row in rows:
+    for row in map(kamailio_rows.convert_dialplan, rows):
         try:
             parse_rule_row([text_column(row, column).encode() for column in DIALPLAN], 0)
         except ValueError as error:

@@ -8,7 +8,7 @@ from datetime import datetime
 from operator import itemgetter
 from typing import Any, Final
 
-from sqlalchemy import Connection, inspect, select
+from sqlalchemy import Connection, inspect, select, text
 from sqlalchemy.exc import NoSuchTableError, SQLAlchemyError
 
 from proxy.errors import CorruptRecord, ShmError, TableFull
@@ -50,6 +50,8 @@ from workers.storage.database_errors import (
     classify_database_error,
     database_error_text,
 )
+from workers.storage.kamailio_rows import convert_location
+from workers.storage.kamailio_schema import has_kamailio_location
 from workers.storage.mirror import (
     RowChangedExternally,
     SqlMirror,
@@ -68,6 +70,9 @@ LoadedBinding = tuple[int, int, Binding]  # row id, version and binding
 IN_FLIGHT_MARGIN_S: Final = 30  # a tombstone is timestamped before its commit makes it visible
 PURGE_INTERVAL_S: Final = 60
 RETRY_S: Final = 60.0
+_SELECT_KAMAILIO_PAGE: Final = text(
+    f"SELECT * FROM location WHERE id > :after ORDER BY id LIMIT {statements.ROWS_PER_PAGE}"
+)
 
 Tombstone = tuple[bytes, Binding]  # AoR and removed binding
 
@@ -155,7 +160,7 @@ class TombstoneTable:
 
     def _read(self, connection: Connection) -> tuple[int, Any]:
         now = self.clock.query_time(connection)
-        if now >= self._next_purge_at:
+        if now >= self._next_purge_at and not self.database.is_read_only:
             before = now - self.child.config.max_registration_seconds
             connection.execute(statements.delete_old_tombstones(), {"before": before})
             self._next_purge_at = now + PURGE_INTERVAL_S
@@ -188,6 +193,7 @@ class LocationMirror(SqlMirror):
         self._refresher = ContactRefresher(database.engine.dialect)
         self.tombstones = TombstoneTable(child, database, self.clock)
         self.has_username_index = False  # whether `username` has an index
+        self.is_kamailio_table = False  # such a table is read once and never written
         self.overflow_rows = 0  # rows that did not fit into the in-memory table
         self.preserved_columns = OpensipsDataCache()
         self.startup_version = version_at(int(child.tables.slots.row(0).started_at))
@@ -336,6 +342,9 @@ class LocationMirror(SqlMirror):
     def reconcile(self) -> int:
         """Compare the table with the database, after inspecting it and preparing the tombstones."""
         try:
+            self.is_kamailio_table = self.database.transaction(has_kamailio_location)
+            if self.is_kamailio_table:
+                return self._adopt_kamailio_table()
             self.has_username_index = self.database.transaction(self._inspect_table)
         except BadStatement as error:
             raise self.on_bad_schema(BadSchema(str(error))) from None
@@ -345,10 +354,52 @@ class LocationMirror(SqlMirror):
         self.overflow_rows = 0
         return super().reconcile()
 
+    def _adopt_kamailio_table(self) -> int:
+        """Import Kamailio's contacts in place of a comparison. Return the changed records."""
+        self.invalidate()
+        changed = self.import_kamailio_contacts()
+        self.child.log.warning(
+            "registrations are not written to Kamailio's table",
+            database=self.name,
+            remedy="sipherd db check",
+        )
+        self.is_in_sync = True
+        return changed
+
+    def import_kamailio_contacts(self) -> int:
+        """Load the contacts in Kamailio's `location` table. Return the number of changed records.
+
+        A contact that has re-registered here since is newer and is kept.
+        """
+        reader = LocationRowReader(default_domain(self.child), int)
+        changed, after = 0, -1
+        while rows := self.database.fetch(_SELECT_KAMAILIO_PAGE, after=after):
+            now, after = int(time.time()), rows[-1].id
+            for row in rows:
+                key, binding = reader.read_binding(convert_location(row._mapping))
+                binding.version, binding.origin = version_at(min(binding.modified, now)), self.node
+                try:
+                    changed += self._merge(key, [binding], now)
+                except TableFull:
+                    self.overflow_rows += 1
+                except (CorruptRecord, ShmError) as error:
+                    self.report_bad_record("row not loaded", key, error)
+            self.child.heartbeat_only()
+        self.on_all_rows_read()
+        self.child.log.info("Kamailio's contacts imported", database=self.name, records=changed)
+        return changed
+
+    def flush(self) -> None:
+        """Write all pending changes, or discard them if the table is Kamailio's."""
+        if self.is_kamailio_table:
+            self.pending.clear()
+        super().flush()
+
     def start_rescan(self) -> None:
         """Start a rescan and reset the count of rows that did not fit."""
         self.overflow_rows = 0
-        super().start_rescan()
+        if not self.is_kamailio_table:
+            super().start_rescan()
 
     def on_all_rows_read(self) -> None:
         """Log how many rows did not fit into the in-memory location table."""
@@ -370,6 +421,8 @@ class LocationMirror(SqlMirror):
 
     def poll_remote_changes(self) -> None:
         """Remove contacts that other nodes have removed, unless they re-registered since."""
+        if self.is_kamailio_table:
+            return
         latest = version_at(int(time.time()) + MAX_TOMBSTONE_LEAD_S)
         for key, record in self.tombstones.read_new():
             if CODEC.is_valid_body(record) and CODEC.highest_version(record) < latest:

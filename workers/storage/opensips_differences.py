@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from sqlalchemy import Connection, func, inspect, select
+from sqlalchemy import Connection, func, select
 
 from proxy.dialog.opensips_fields import parse_opensips_list
 from proxy.dialog.rows import version_of
@@ -19,6 +19,7 @@ from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage import schema
 from proxy.storage.modes import NO_DB
 from workers.settings.sections import Config
+from workers.storage.kamailio_schema import KamailioTables
 from workers.storage.setup import with_database
 
 MAX_SAMPLED_ROWS: Final = 100_000  # rows examined per table
@@ -33,7 +34,8 @@ def find_opensips_differences(url: str, config: Config) -> list[str]:
     """Return a message for each difference from OpenSIPS that the database's rows suggest."""
 
     def work(connection: Connection) -> list[str]:
-        have = set(inspect(connection).get_table_names())
+        kamailio = KamailioTables(connection)
+        have = kamailio.existing - (kamailio.names - {schema.subscriber.name})
         return [
             sentence
             for table, habit in COMPATIBILITY_CHECKS

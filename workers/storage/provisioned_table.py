@@ -79,6 +79,8 @@ class ProvisionedTable:
             for each in inspector.get_unique_constraints(name)
         ]
         key = RECORD_KEY_COLUMNS.get(name) or next(iter(unique), None) or identity
+        if name == "address" and "ip_addr" in columns:  # Kamailio's table
+            key = ("ip_addr", "grp", "mask", "port")
         if not key or not set(key) <= set(columns) or not identity:
             raise SipherdError(
                 f"table {name} has no unique key that identifies a row across databases"

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
-from sqlalchemy import Boolean, ColumnElement, Select, exists, literal_column, or_, select
+from sqlalchemy import Boolean, ColumnElement, Select, exists, func, literal_column, or_, select
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.expression import Executable
@@ -29,12 +29,17 @@ from workers.runtime.internal_messages import InternalMessage, RetryingSender
 from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadSchema, BadStatement, UnsupportedCharacters
 from workers.storage.database_set import DatabaseSet
+from workers.storage.kamailio_rows import (
+    SHA256_HEX_DIGITS,
+    convert_address,
+    convert_dialplan,
+    convert_subscriber,
+)
 
 ROWS_PER_PART: Final = 200
 USER_FIELDS: Final = 2  # username and domain
 
 _subscriber, _uri, _aliases = schema.subscriber.c, schema.uri.c, schema.dbaliases.c
-_address = schema.address.c
 
 
 def _user_conditions(username: Any, domain: Any, fields: Fields) -> list[Any]:
@@ -88,6 +93,7 @@ SUBSCRIBER_COLUMNS: Final = (
 )
 SELECT_SUBSCRIBERS: Final[Select[Any]] = select(literal_column("*")).select_from(schema.subscriber)
 DOMAIN_COLUMNS: Final = ("domain", "attrs", "accept_subdomain")
+ADDRESS_COLUMNS: Final = ("grp", "ip", "mask", "port", "proto", "pattern", "context_info")
 
 
 def _select_subscriber(fields: Fields) -> Executable:
@@ -128,25 +134,23 @@ def _select_hash_support(_fields: Fields) -> Executable:
     )
 
 
+# Kamailio has no column for SHA-256 and stores such a hash in `ha1`.
+_SELECT_KAMAILIO_HASH_SUPPORT: Final[Executable] = select(
+    exists().where(func.length(_subscriber.ha1) == SHA256_HEX_DIGITS), literal_column("0")
+)
+
+
 def select_domains(_fields: Fields) -> Executable:
     """Build a query for all columns of `domain`, because OpenSIPS 3.5 has fewer."""
     return select(literal_column("*")).select_from(schema.domain)
 
 
 def _select_addresses(_fields: Fields) -> Executable:
-    return select(
-        _address.grp,
-        _address.ip,
-        _address.mask,
-        _address.port,
-        _address.proto,
-        _address.pattern,
-        _address.context_info,
-    )
+    return select(literal_column("*")).select_from(schema.address)
 
 
 def _select_dialplan(_fields: Fields) -> Executable:
-    return select(*(schema.dialplan.c[name] for name in DIALPLAN)).order_by(schema.dialplan.c.id)
+    return select(literal_column("*")).select_from(schema.dialplan).order_by(schema.dialplan.c.id)
 
 
 def _select_nodes(_fields: Fields) -> Executable:
@@ -185,7 +189,7 @@ class QueryHandler:
             self.send_result(question, QueryStatus.FAILED, [])
             return
         try:
-            rows = self.stores.fetch(query(question.fields))
+            rows = self._fetch(question.kind, query(question.fields))
         except Unavailable:
             self.send_result(question, QueryStatus.UNAVAILABLE, [])
         except UnsupportedCharacters:  # no row can contain these characters, such as an emoji
@@ -203,6 +207,14 @@ class QueryHandler:
         else:
             self.logged_errors.pop(question.kind, None)
             self.send_result(question, QueryStatus.ANSWERED, [row_to_fields(row) for row in rows])
+
+    def _fetch(self, kind: int, statement: Executable) -> Sequence[Any]:
+        try:
+            return self.stores.fetch(statement)
+        except BadSchema:
+            if kind != QueryKind.HASHES:
+                raise
+        return self.stores.fetch(_SELECT_KAMAILIO_HASH_SUPPORT)
 
     def handle_subscriber_batch(self, questions: Sequence[StorageQuery]) -> None:
         """Serve subscriber lookups with one SQL query per domain, as they come in bursts."""
@@ -247,11 +259,14 @@ def encode_result_messages(number: int, status: int, rows: list[Fields]) -> Iter
 def row_to_fields(row: Any) -> Fields:
     """Convert a row to message fields, picking the expected columns from a SELECT *."""
     columns = row._mapping
-    for sign, wanted in (
-        ("ha1", SUBSCRIBER_COLUMNS),
-        ("dpid", DIALPLAN),
-        ("attrs", DOMAIN_COLUMNS),
+    for sign, wanted, convert in (
+        ("ha1", SUBSCRIBER_COLUMNS, convert_subscriber),
+        ("dpid", DIALPLAN, convert_dialplan),
+        ("grp", ADDRESS_COLUMNS, convert_address),
+        ("attrs", DOMAIN_COLUMNS, dict),
+        ("last_modified", DOMAIN_COLUMNS, dict),  # Kamailio's `domain` has no `attrs`
     ):
         if sign in columns:
-            return [column_to_field(columns.get(name)) for name in wanted]
+            converted = convert(columns)
+            return [column_to_field(converted.get(name)) for name in wanted]
     return [column_to_field(each) for each in row]

@@ -29,8 +29,10 @@ from proxy.errors import SipherdError
 from proxy.registrar.rows import COLUMN_WIDTHS
 from proxy.storage import schema
 from proxy.storage.provisioned import combine_checksums, row_checksum
-from workers.storage.database import make_engine, redact_url
+from workers.storage import kamailio_schema
+from workers.storage.database import is_read_only_server, make_engine, redact_url
 from workers.storage.database_errors import database_error_text
+from workers.storage.kamailio_schema import KamailioTables
 from workers.storage.provisioned_table import ProvisionedTable
 from workers.storage.record_store import store_class_for_url
 from workers.storage.record_store import store_error_text as store_sentence
@@ -58,6 +60,8 @@ def _create_password_trigger(connection: Connection) -> list[str]:
     opensips-cli and the control panel update only `ha1` (MD5), so the old password would still be
     accepted through the other hashes. The trigger makes the database clear them.
     """
+    if schema.subscriber.name in KamailioTables(connection).names:
+        return []
     kind = dialect_family(connection.dialect)
     if connection.exec_driver_sql(_TRIGGER_EXISTS_SQL[kind].format(name=TRIGGER_NAME)).first():
         return []
@@ -113,19 +117,37 @@ def create_tables(url: str) -> list[str]:
     """Create the missing tables and return a message for each action."""
     if store_class_for_url(url):
         return check_database(url)  # a key-value store needs no schema
-    return with_database(
-        _ensure_sqlite_file(url), lambda each: _create(each) + _create_password_trigger(each)
-    )
+    return _change_schema(url, _create, _create_password_trigger)
 
 
 def upgrade_tables(url: str) -> list[str]:
     """Add missing tables and columns, update `version`, and return a message for each action."""
     if store_class_for_url(url):
         return check_database(url)
-    return with_database(
-        _ensure_sqlite_file(url),
-        lambda each: _create(each) + _upgrade(each) + _create_password_trigger(each),
-    )
+    return _change_schema(url, _create, _upgrade, _create_password_trigger)
+
+
+def _change_schema(url: str, *steps: Callable[[Connection], list[str]]) -> list[str]:
+    """Run the steps and return their messages. A standby gets the changes from its primary."""
+
+    def work(connection: Connection) -> list[str]:
+        if is_read_only_server(connection):
+            return ["skipped, because the server is read-only"]
+        return [message for step in steps for message in step(connection)]
+
+    return with_database(_ensure_sqlite_file(url), work)
+
+
+def writable_urls(urls: Sequence[str]) -> Iterator[str]:
+    """Yield the SQL URLs whose server accepts writes. Raise SipherdError if none does."""
+    skipped = 0
+    for url in urls:
+        if with_database(url, lambda each: ["read-only"] if is_read_only_server(each) else []):
+            skipped += 1
+        else:
+            yield url
+    if urls and skipped == len(urls):
+        raise SipherdError("every database in [storage] urls is read-only")
 
 
 def check_database(url: str) -> list[str]:
@@ -180,13 +202,33 @@ def _chown_to_directory_owner(file: Path) -> None:
 
 
 def _create(connection: Connection) -> list[str]:
-    have = set(inspect(connection).get_table_names())
-    made = [table for table in schema.METADATA.sorted_tables if table.name not in have]
+    kamailio = KamailioTables(connection)
+    made = [
+        table
+        for table in schema.METADATA.sorted_tables
+        if table.name not in kamailio.existing and not _is_reserved(table, kamailio)
+    ]
     schema.METADATA.create_all(connection, tables=made, checkfirst=False)
     for table in made:
-        if table in schema.VERSIONS:
+        if table in schema.VERSIONS and not kamailio.owns_database:
             _set_version(connection, table)
     return [f"table {table.name} created" for table in made]
+
+
+def _is_reserved(table: Table, kamailio: KamailioTables) -> bool:
+    """Return True if a table's name is Kamailio's to create in this database."""
+    return kamailio.owns_database and table.name in kamailio_schema.VERSIONS
+
+
+def _own_tables(connection: Connection) -> dict[Table, int]:
+    """Return the versions of the tables that sipherd may check and alter: all but Kamailio's."""
+    kamailio = KamailioTables(connection)
+    return {
+        table: number
+        for table, number in schema.VERSIONS.items()
+        if table.name in kamailio.existing - kamailio.names
+        or (table.name not in kamailio.existing and not kamailio.owns_database)
+    }
 
 
 def _upgrade(connection: Connection) -> list[str]:
@@ -197,6 +239,8 @@ def _upgrade(connection: Connection) -> list[str]:
             connection.exec_driver_sql(f"ALTER TABLE {table.name} ADD COLUMN {clause}")
             done.append(f"column {table.name}.{column.name} added")
     done += _update_versions(connection)
+    if schema.location not in _own_tables(connection):
+        return done
     names = {index["name"] for index in inspect(connection).get_indexes(schema.location.name)}
     for index in schema.location.indexes:
         if index.name not in names:
@@ -207,10 +251,12 @@ def _upgrade(connection: Connection) -> list[str]:
 
 def _update_versions(connection: Connection) -> list[str]:
     """Update the `version` table for each table whose columns are all suitable."""
+    if KamailioTables(connection).owns_database:
+        return []
     have, told = set(inspect(connection).get_table_names()), _read_versions(connection)
     unfit = {table.name for table, _ in _incompatible_columns(connection)}
     done = []
-    for table, number in schema.VERSIONS.items():
+    for table, number in _own_tables(connection).items():
         least = schema.LEGACY_TABLE_VERSIONS.get(table, number)
         if table.name in have - unfit and told.get(table.name, 0) < least:
             _set_version(connection, table)
@@ -224,10 +270,10 @@ def _read_versions(connection: Connection) -> dict[str, int]:
 
 
 def _schema_problems(connection: Connection) -> list[str]:
-    have = set(inspect(connection).get_table_names())
+    have, own = set(inspect(connection).get_table_names()), _own_tables(connection)
     faults = [
         f"table {table.name} is missing"
-        for table in schema.VERSIONS
+        for table in own
         if table.name not in have and not table.info.get("optional")
     ]
     for table, missing in _missing_columns(connection):
@@ -239,12 +285,36 @@ def _schema_problems(connection: Connection) -> list[str]:
     faults += [words for _, words in _incompatible_columns(connection)]
     if schema.version.name not in have:
         return [*faults, "table version is missing"]
-    told = _read_versions(connection)
-    for table, number in schema.VERSIONS.items():
+    told, kamailio = _read_versions(connection), KamailioTables(connection)
+    for table, number in () if kamailio.owns_database else own.items():
         fitting = {number, schema.LEGACY_TABLE_VERSIONS.get(table, number)}
         if table.name in have and told.get(table.name) not in fitting:
             faults.append(f"table {table.name} has version {told.get(table.name)}, not {number}")
+    if repairs := "\n    ".join(kamailio.repair_statements(told)):
+        faults.append(
+            "an earlier `sipherd db upgrade` has changed Kamailio's tables. These statements "
+            f"repair them:\n    {repairs}\nRun them before you start Kamailio"
+        )
     return faults
+
+
+def describe_schema(url: str) -> list[str]:
+    """Return messages that say whose schema a database has, and which tables are not read."""
+
+    def work(connection: Connection) -> list[str]:
+        kamailio = KamailioTables(connection)
+        if not kamailio.owns_database:
+            borrowed = f", with Kamailio's {', '.join(sorted(kamailio.names))}"
+            is_empty = not any(table.name in kamailio.existing for table in schema.VERSIONS)
+            return [] if is_empty else [f"OpenSIPS' schema{borrowed if kamailio.names else ''}"]
+        return ["Kamailio's schema, which sipherd does not alter"] + [
+            f"table {name} has rows, but sipherd does not read it"
+            for name in kamailio_schema.UNREAD_TABLES
+            if name in kamailio.existing
+            and connection.exec_driver_sql(f"SELECT 1 FROM {name} LIMIT 1").first()
+        ]
+
+    return [] if store_class_for_url(url) else with_database(url, work)
 
 
 def _missing_columns(connection: Connection) -> Sequence[tuple[Table, list[Any]]]:
@@ -252,7 +322,7 @@ def _missing_columns(connection: Connection) -> Sequence[tuple[Table, list[Any]]
     have = set(inspector.get_table_names())
     told = _read_versions(connection) if schema.version.name in have else {}
     found = []
-    for table in schema.VERSIONS:
+    for table in _own_tables(connection):
         is_former = told.get(table.name) == schema.LEGACY_TABLE_VERSIONS.get(table, -1)
         if table.name in have and not is_former:
             names = {column["name"].lower() for column in inspector.get_columns(table.name)}
@@ -269,7 +339,7 @@ def _incompatible_columns(connection: Connection) -> list[tuple[Table, str]]:
     inspector = inspect(connection)
     have = set(inspector.get_table_names())
     found = []
-    for table in schema.VERSIONS:
+    for table in _own_tables(connection):
         columns = inspector.get_columns(table.name) if table.name in have else []
         for name, kind in ((each["name"], each["type"]) for each in columns):
             if name in table.columns and (why := _type_mismatch(kind, table.columns[name].type)):

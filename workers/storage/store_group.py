@@ -37,9 +37,15 @@ class MirroredDatabase:
         """True if all tables are in sync and nothing is pending."""
         return all(each.is_in_sync and not each.pending for each in self.mirrors)
 
+    @property
+    def is_unusable(self) -> bool:
+        """True if the database is down, or is read-only although tables are mirrored to it."""
+        database = self.database
+        return bool(database.breaker.failures or (database.is_read_only and self.mirrors))
+
     def is_disabled_by(self, followed: MirroredTable[Any]) -> bool:
         """Return True if a failure of this table makes the whole database unusable."""
-        return followed.is_required or bool(self.database.breaker.failures)
+        return followed.is_required or self.is_unusable
 
 
 class DatabaseGroup:
@@ -60,8 +66,8 @@ class DatabaseGroup:
 
     @property
     def is_down(self) -> bool:
-        """True if all databases of the group are down."""
-        return all(store.database.breaker.failures for store in self.stores)
+        """True if all databases of the group are down or read-only."""
+        return all(store.is_unusable for store in self.stores)
 
     def preference_order(self) -> list[MirroredDatabase]:
         """Return the databases in the order in which they should be tried."""
@@ -71,7 +77,7 @@ class DatabaseGroup:
         """Select the databases that receive writes, and synchronize them."""
         wanted: list[MirroredDatabase] = []
         for store in self.preference_order():
-            if store.database.is_available() and self._try_activate(store):
+            if store.database.is_writable() and self._try_activate(store):
                 wanted.append(store)
                 if self.policy != "parallel":
                     break
@@ -80,6 +86,24 @@ class DatabaseGroup:
                 for each in store.mirrors:
                     each.enter_standby()
         self.active = wanted
+        if not wanted:
+            self._load_from_read_only()
+
+    def _load_from_read_only(self) -> None:
+        """Load the tables from a read-only database if the server starts without a primary."""
+        for store in self.stores:
+            if not store.database.is_read_only or not store.database.is_available():
+                continue
+            for each in store.mirrors:
+                if each.table_id not in self.loaded and each.retry_at <= time.monotonic():
+                    with suppress(Unavailable):
+                        self._load(each)
+
+    def _load(self, followed: MirroredTable[Any]) -> None:
+        changed = followed.reconcile()
+        self.loaded.add(followed.table_id)
+        names = {"table": followed.table_name, "database": followed.name}
+        self.log.info("rows loaded", **names, records=changed)
 
     def _try_activate(self, store: MirroredDatabase) -> bool:
         for each in store.mirrors:
@@ -96,10 +120,7 @@ class DatabaseGroup:
 
     def _synchronize(self, followed: MirroredTable[Any]) -> None:
         if not followed.is_in_sync:
-            changed = followed.reconcile()
-            self.loaded.add(followed.table_id)
-            names = {"table": followed.table_name, "database": followed.name}
-            self.log.info("rows loaded", **names, records=changed)
+            self._load(followed)
         else:
             # first, because another node may have removed a pending contact
             followed.poll_remote_changes()
@@ -139,7 +160,7 @@ class DatabaseGroup:
                     written = written and not store.is_disabled_by(each)
         if written:
             return True
-        left = [store for store in self.active if not store.database.breaker.failures]
+        left = [store for store in self.active if not store.is_unusable]
         if left and self.policy == "parallel":  # the failed databases catch up later
             self.active = left
             return True

@@ -1,0 +1,317 @@
+"""sipherd on a database that was created from the schema files of Debian's Kamailio."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from sqlalchemy import inspect
+from sqlalchemy.engine import make_url
+
+from loadtests.machine.ports import free_port
+from loadtests.nodes.servers import options_ping, wait_for, wait_until
+from loadtests.phones.credentials import Credentials
+from loadtests.phones.phone import Phone
+from tests.storage.conftest import only_on
+from workers.settings.sections import Config
+from workers.storage.gateway_tables import describe_invalid_rows
+from workers.storage.setup import (
+    check_database,
+    create_tables,
+    describe_schema,
+    list_record_checksums,
+    upgrade_tables,
+    with_database,
+)
+
+pytestmark = pytest.mark.compiled
+
+ROOTS = (Path("/"), Path(sys.prefix) / "debian")  # ./test unpacks the database modules
+# by kind of database: Kamailio's directory of schema files, and its name for the driver
+DRIVERS = {
+    "sqlite": ("db_sqlite", "sqlite"),
+    "mariadb": ("mysql", "mysql"),
+    "postgresql": ("postgres", "postgres"),
+}
+SCHEMAS = (
+    *("standard", "auth_db", "usrloc", "dispatcher", "permissions", "alias_db", "domain"),
+    *("dialplan", "acc", "dialog", "uri_db", "uac", "drouting", "rtpengine"),
+)
+HA1 = hashlib.md5(b"alice:example.com:secret").hexdigest()
+ROWS = rf"""
+INSERT INTO subscriber (username, domain, ha1) VALUES ('alice', 'example.com', '{HA1}');
+INSERT INTO domain (domain) VALUES ('branch.example');
+INSERT INTO address (grp, ip_addr, mask, port, tag) VALUES (7, '127.0.1.1', 32, 0, 'host'),
+    (8, '127.0.1.0', 24, 0, 'net'), (9, '127.0.2.1', 0, 0, NULL), (6, '127.0.3.1', 32, 9, NULL);
+INSERT INTO dialplan (dpid, pr, match_op, match_exp, match_len, subst_exp, repl_exp, attrs) VALUES
+    (1, 1, 1, '^0', 0, '^0(.*)$', '+49\1', ''), (1, 9, 1, '^0|99', 4, '', 'four', ''),
+    (1, 2, 2, '1[^2]?*', 0, '', 'shell', ''), (1, 0, 0, '110', 3, '', 'police', ''),
+    (1, 0, 0, '112', 0, '', 'fire', ''), (1, 0, 0, '115', 5, '', 'never', ''),
+    (1, 3, 1, '(?i)^ab', 3, '', 'letters', '');
+INSERT INTO dr_gateways (gwid, address, strip, pri_prefix) VALUES (1, '127.0.0.1:9001', 0, ''),
+    (2, '127.0.0.1:9002', 2, '0'), (3, '127.0.0.1:9003', 0, '');
+INSERT INTO dr_gw_lists (id, gwlist) VALUES (5, '3,1');
+INSERT INTO dr_rules (groupid, prefix, timerec, priority, routeid, gwlist) VALUES
+    ('1', '4', '', 0, '', '1'), ('1,2', '49', '', 0, '', '2;1'), ('1', '33', '', 0, '', '#5'),
+    ('1', '44', '20200101T000000|PT1H', 9, '', '3'),
+    ('1', '45', '20200101T000000|PT24H|daily', 9, '', '3')
+"""
+NUMBERS = ("030123", "0301", "1990", "21991", "130", "120", "110", "112", "115", "ABC", "abcd")
+SOURCES = ("127.0.1.1", "127.0.1.2", "127.0.2.1", "127.0.2.2", "127.0.3.1")
+ROUTED = ("41", "4930", "331", "441", "451", "7")
+SCRIPT = """#!KAMAILIO
+listen=udp:127.0.0.1:{port}
+disable_tcp=yes
+children=1
+auto_aliases=no
+mpath="{modules}"
+{loads}
+modparam("usrloc|auth_db|permissions|dialplan|domain|drouting", "db_url", "{url}")
+modparam("usrloc", "db_mode", 1)
+modparam("auth_db", "calculate_ha1", 0)
+request_route {{
+    if (method == "REGISTER") {{ save("location"); exit; }}
+    $var(result) = "none";
+    if ($rd == "dialplan.example") dp_translate("1", "$rU/$var(result)");
+    else if ($rd == "address.example") $var(result) = allow_source_address_group();
+    else if ($rd == "routes.example") {{ if (do_routing("1")) $var(result) = $rp; }}
+    else if (is_uri_host_local()) $var(result) = "local";
+    sl_send_reply("200", "$var(result)");
+}}
+"""
+POLICY = """
+async def on_request(request):
+    host, result = request.uri.host, "local" if request.is_for_us else "none"
+    if request.method == "REGISTER":
+        if await request.authorize():
+            request.save()
+        return
+    if host == b"dialplan.example" and (found := request.translate(request.uri.user, plan=1)):
+        result = found.number
+    elif host == b"address.example":
+        result = str(request.source_group)
+    elif host == b"routes.example" and (routes := request.routes(group=1)):
+        result = routes.members[0].entry.uri[-4:]
+    request.reply(200, result)
+"""
+SETTINGS = """
+[auth]
+enabled = true
+[routing]
+script = "policy.py"
+[gateways.carriers]
+table = "dr_gateways"
+probe = 0
+"""
+
+
+def execute(url: str, script: str) -> None:
+    """Run the statements of an SQL script, in which a backslash is an ordinary character."""
+    if url.startswith("mysql"):
+        script = script.replace("\\", "\\\\")
+    statements = [each for each in script.split(";\n") if each.strip()]
+    with_database(url, lambda each: [str(each.exec_driver_sql(one)) for one in statements])
+
+
+@pytest.fixture
+def kamailio_url(kind: str, empty_url: str) -> str:
+    """The URL of a database with Kamailio's tables and some rows."""
+    folders = [root / "usr/share/kamailio" / DRIVERS[kind][0] for root in ROOTS]
+    folder = next(filter(Path.is_dir, folders), None)
+    if folder is None or not shutil.which("kamailio"):
+        pytest.skip(f"needs kamailio and kamailio-{DRIVERS[kind][1]}-modules")
+    if kind == "sqlite":
+        Path(empty_url.removeprefix("sqlite:///")).touch()
+    files = [(folder / f"{name}-create.sql").read_text() for name in SCHEMAS]
+    execute(empty_url, "\n".join([*files, ROWS]))
+    return empty_url
+
+
+@pytest.fixture
+def run_kamailio(kind: str, kamailio_url: str, tmp_path: Path, request) -> Callable[[], object]:
+    """A context manager that runs Kamailio on the database and yields its port."""
+    url, driver = make_url(kamailio_url), DRIVERS[kind][1]
+    location = f"sqlite://{url.database}"
+    if kind != "sqlite":  # Kamailio cannot parse the usual test password
+        request.getfixturevalue(kind).sql(
+            "DROP USER IF EXISTS kamailio; CREATE USER kamailio SUPERUSER PASSWORD 'plain'"
+            if kind == "postgresql"
+            else "GRANT ALL ON *.* TO kamailio@'127.0.0.1' IDENTIFIED BY 'plain'"
+        )
+        location = f"{driver}://kamailio:plain@127.0.0.1:{url.port}/{url.database}"
+    modules = [str(each) for root in ROOTS for each in root.glob("usr/lib/*/kamailio/modules")]
+    names = (
+        f"db_{driver} tm sl pv usrloc registrar auth auth_db permissions dialplan domain drouting"
+    )
+    loads = "\n".join(f'loadmodule "{name}.so"' for name in names.split())
+
+    @contextmanager
+    def run() -> Iterator[int]:
+        port, script, log = free_port(), tmp_path / "kamailio.cfg", tmp_path / "kamailio.log"
+        script.write_text(
+            SCRIPT.format(port=port, modules=":".join(modules), loads=loads, url=location)
+        )
+        command = ["kamailio", "-f", script, "-DD", "-E", "-m", "16", "-M", "8", "-Y", tmp_path]
+        with log.open("wb") as output, subprocess.Popen(command, stderr=output) as process:
+            try:
+                wait_for(lambda: process.poll() is not None or options_ping("127.0.0.1", port))
+                assert process.poll() is None, log.read_text()
+                yield port
+            finally:
+                process.terminate()
+
+    return run
+
+
+def routing_results(port: int) -> dict[tuple[str, str], str]:
+    """Return a server's reason phrase for each test request, by source address and URI."""
+    requests = [
+        *((source, "x@address.example") for source in SOURCES),
+        *(("127.0.0.1", f"{number}@dialplan.example") for number in NUMBERS),
+        *(("127.0.0.1", f"{number}@routes.example") for number in ROUTED),
+        *(("127.0.0.1", f"x@{domain}.example") for domain in ("branch", "foreign")),
+    ]
+    results = {}
+    for source, uri in requests:
+        with Phone("caller", ("127.0.0.1", port), source) as phone:
+            phone.send(phone.request("OPTIONS", f"sip:{uri}"))
+            results[source, uri] = phone.final().first.removeprefix("SIP/2.0 200 ")
+    return results
+
+
+def snapshot(url: str) -> list[str]:
+    """Describe the columns and indexes of all tables, and list the rows of `version`."""
+
+    def describe(connection) -> list[str]:
+        inspector = inspect(connection)
+        return [
+            f"{name} {[each['name'] for each in read(name)]}"
+            for name in inspector.get_table_names()
+            for read in (inspector.get_columns, inspector.get_indexes)
+        ] + [f"version {row}" for row in connection.exec_driver_sql("SELECT * FROM version")]
+
+    return with_database(url, describe)
+
+
+def test_same_rows_give_same_routing_after_db_commands(
+    kamailio_url, run_kamailio, make_node, make_phone
+):
+    before = snapshot(kamailio_url)
+    assert describe_schema(kamailio_url) == ["Kamailio's schema, which sipherd does not alter"]
+    assert check_database(kamailio_url) == describe_invalid_rows(kamailio_url, Config()) == []
+    messages = upgrade_tables(kamailio_url)
+    assert all(each.startswith("table ") and each.endswith(" created") for each in messages)
+    assert create_tables(kamailio_url) == check_database(kamailio_url) == []
+    added = set(snapshot(kamailio_url)) ^ set(before)
+    assert {each.split()[0] for each in added} == {each.split()[1] for each in messages}
+
+    with run_kamailio() as port:
+        expected = routing_results(port)
+        with Phone("bob", ("127.0.0.1", port)) as phone:
+            phone.register(expires=600)
+    assert {"7", "8", "+4930123", "four", "shell", "9003", "local"} <= set(expected.values())
+    node = make_node(f'urls = ["{kamailio_url}"]', SETTINGS)
+    (node.folder / "policy.py").write_text(POLICY)
+    node.start()
+    wait_for(lambda: "gateways loaded" in node.log and node.is_registered("bob@example.com"))
+    wait_for(lambda: node.ctl("address_dump") and "Output" in node.ctl("dp_translate", 1, "01"))
+    wait_until(lambda: routing_results(node.port) == expected, 3, 0.3)  # timerec is set each second
+    assert routing_results(node.port) == expected
+    (contact,) = node.ctl("ul_show_contact", "location", "bob@example.com")["Contacts"]
+    assert 500 < contact["Expires"] <= 600
+    with Phone("alice", ("127.0.0.1", node.port)) as phone:
+        assert (
+            phone.send_authenticated("REGISTER", "", Credentials("alice", "secret")).status == 200
+        )
+
+
+@only_on("sqlite")
+def test_write_through_mode_leaves_location_alone(kamailio_url, make_node, make_phone):
+    execute(
+        kamailio_url,
+        "INSERT INTO location (ruid, username, contact, expires) VALUES "
+        "('1', 'bob', 'sip:bob@127.0.0.1:9', julianday('now') + 0.01), "
+        "('2', 'expired', 'sip:expired@127.0.0.1:9', julianday('now') - 0.01)",
+    )
+    mode = "single-instance-sql-write-through"
+    node = make_node(f'urls = ["{kamailio_url}"]\nmode = "{mode}"').start()
+    assert make_phone(node).try_register("carol") == 200
+    assert node.is_registered("bob@example.com")
+    assert not node.is_registered("expired@example.com")
+    assert "registrations are not written to Kamailio's table" in node.log
+    query = "SELECT username FROM location ORDER BY id"
+    users = with_database(kamailio_url, lambda each: [*each.exec_driver_sql(query).scalars()])
+    assert users == ["bob", "expired"]
+    (problem,) = describe_invalid_rows(kamailio_url, Config(storage={"mode": mode}))
+    assert problem.startswith("sipherd does not write Kamailio's table location")
+
+
+@only_on("sqlite")
+def test_sha_256_hash_in_ha1_is_offered_and_accepted(kamailio_url, make_node):
+    ha1 = hashlib.sha256(b"alice:example.com:secret").hexdigest()
+    execute(kamailio_url, f"UPDATE subscriber SET ha1 = '{ha1}'")
+    node = make_node(f'urls = ["{kamailio_url}"]', SETTINGS)
+    (node.folder / "policy.py").write_text(POLICY)
+    with Phone("alice", ("127.0.0.1", node.start().port)) as phone:
+        login = Credentials("alice", "secret")
+        assert phone.send_authenticated("REGISTER", "", login).status == 200
+
+
+@only_on("sqlite")
+def test_address_rows_can_be_replicated(kamailio_url):
+    lines = list_record_checksums(kamailio_url, ["address"])
+    assert (len(lines), lines[0].split()[1]) == (4, '["127.0.1.0","8","24","0"]')
+
+
+@only_on("postgresql")
+def test_printed_statements_repair_an_earlier_upgrade(kamailio_url, run_kamailio):
+    execute(
+        kamailio_url,
+        "ALTER TABLE subscriber ADD COLUMN ha1_sha256 VARCHAR(64) NOT NULL DEFAULT '';\n"
+        "DELETE FROM address;\nALTER TABLE address ADD COLUMN ip VARCHAR(50) NOT NULL;\n"
+        "UPDATE version SET table_version = 8 WHERE table_name = 'subscriber';\n"
+        "UPDATE version SET table_version = 2 WHERE table_name = 'dbaliases';\n"
+        "UPDATE version SET table_version = 1013 WHERE table_name = 'location'",
+    )
+    with pytest.raises(AssertionError, match="version"), run_kamailio():
+        pass
+    (problem,) = check_database(kamailio_url)
+    statements = [line.strip() for line in problem.splitlines()[1:-1]]
+    assert statements == [
+        "UPDATE version SET table_version = 9 WHERE table_name = 'location';",
+        "UPDATE version SET table_version = 7 WHERE table_name = 'subscriber';",
+        "UPDATE version SET table_version = 1 WHERE table_name = 'dbaliases';",
+        "ALTER TABLE address DROP COLUMN ip;",
+    ]
+    execute(kamailio_url, "\n".join(statements))
+    assert check_database(kamailio_url) == []
+    with run_kamailio():
+        pass
+
+
+@only_on("sqlite")
+def test_uacreg_rows_register_at_the_carrier(kamailio_url, make_node):
+    with Phone("carrier", ("127.0.0.1", 9)) as carrier:
+        execute(
+            kamailio_url,
+            "INSERT INTO uacreg (l_uuid, r_username, r_domain, auth_proxy, expires, flags) VALUES "
+            f"('off', 'no', 'carrier.example', 'sip:{carrier.address}', 300, 1), "
+            f"('line1', '4930', 'carrier.example', 'sip:{carrier.address}', 300, 0);\n"
+            "INSERT INTO trusted (src_ip, proto) VALUES ('127.0.0.9', 'any')",
+        )
+        settings = '[gateways.trunks]\ntable = "registrant"\nprobe = 0'
+        node = make_node(f'urls = ["{kamailio_url}"]', settings).start()
+        register = carrier.find(lambda got: got.method == "REGISTER", 20)
+    assert (register.uri, register.get("to"), register.get("contact"), register.get("expires")) == (
+        "sip:carrier.example",
+        "<sip:4930@carrier.example>",
+        f"<sip:line1@127.0.0.1:{node.port}>",
+        "300",
+    )
+    assert "table trusted has rows, but sipherd does not read it" in describe_schema(kamailio_url)

@@ -1,0 +1,130 @@
+"""Recognizes Kamailio's tables by their columns, so that they are read but never altered.
+
+Kamailio does not start if a table's number in `version` differs from the one it expects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from sqlalchemy import Connection, inspect
+
+from proxy.storage import schema
+from proxy.storage.modes import NO_DB, NONE
+from workers.settings.sections import Config
+
+# Kamailio 5's version of each table whose name sipherd also uses.
+VERSIONS: Final = {
+    "acc": 5,
+    "address": 6,
+    "dbaliases": 1,
+    "dialog": 7,
+    "dialplan": 2,
+    "dispatcher": 4,
+    "domain": 2,
+    "dr_gateways": 3,
+    "dr_groups": 2,
+    "dr_rules": 3,
+    "location": 9,
+    "missed_calls": 4,
+    "rtpengine": 1,
+    "subscriber": 7,
+    "uri": 1,
+}
+# A column that only Kamailio's form of a table has.
+MARKER_COLUMNS: Final = {
+    "address": "ip_addr",
+    "dialog": "iflags",
+    "dialplan": "match_len",
+    "dispatcher": "flags",
+    "domain": "did",
+    "location": "ruid",
+    "rtpengine": "url",
+}
+# Tables that Kamailio can use in OpenSIPS' form too. They belong to the owner of the database.
+COMMON_TABLES: Final = frozenset({"acc", "dbaliases", "dr_groups", "missed_calls", "uri"})
+EXCLUSIVE_TABLES: Final = frozenset(
+    {"acc_cdrs", "domain_attrs", "lcr_gw", "location_attrs", "trusted", "uacreg"}
+)
+UNREAD_TABLES: Final = ("trusted", "lcr_rule")  # tables that affect routing but are not read
+
+
+class KamailioTables:
+    """The tables of one database that are in Kamailio's form."""
+
+    def __init__(self, connection: Connection) -> None:
+        inspector = inspect(connection)
+        self.existing = set(inspector.get_table_names())
+        self._columns = {name: inspector.get_columns(name) for name in self.existing & {*VERSIONS}}
+        self.names = {name for name, marker in MARKER_COLUMNS.items() if self._has(name, marker)}
+        if self._column_names("dr_gateways")[:1] == ["gwid"]:  # OpenSIPS starts with `id`
+            self.names |= self.existing & {"dr_gateways", "dr_rules"}
+        # A database of OpenSIPS may have borrowed a table, such as `dispatcher`.
+        self.owns_database = self._owns_subscriber(
+            has_other_tables=bool(self.names - {"dispatcher"} or self.existing & EXCLUSIVE_TABLES)
+        )
+        if self.owns_database:
+            self.names |= self.existing & {"subscriber", *COMMON_TABLES}
+
+    def _owns_subscriber(self, has_other_tables: bool) -> bool:
+        """Return True if `subscriber` is Kamailio's or, without that table, if others are."""
+        columns = self._column_names("subscriber")
+        if "ha1b" not in columns:
+            return not columns and (has_other_tables or bool(self.names))
+        # In a table that `db upgrade` has extended, the new columns come last.
+        if "ha1_sha256" in columns[: columns.index("ha1b")]:
+            return False
+        return "rpid" not in columns or has_other_tables  # OpenSIPS up to 3.1 has `ha1b` and `rpid`
+
+    def _column_names(self, table: str) -> list[str]:
+        return [each["name"].lower() for each in self._columns.get(table, ())]
+
+    def _has(self, table: str, column: str) -> bool:
+        return column in self._column_names(table)
+
+    def conflicting_settings(self, config: Config) -> Iterator[str]:
+        """Yield a message for each setting that needs a table in OpenSIPS' form."""
+        storage = config.storage
+        writes_location = storage.mode != NO_DB and not storage.uses_key_value_store
+        for table, is_written, remedy in (
+            ("location", writes_location, f'[storage] mode = "{NO_DB}"'),
+            ("dialog", config.dialog.is_stored, f'[dialog] db_mode = "{NONE}"'),
+        ):
+            is_missing = self.owns_database and table not in self.existing
+            if is_written and (table in self.names or is_missing):
+                yield f"sipherd does not write Kamailio's table {table}: set {remedy}"
+
+    def repair_statements(self, versions: Mapping[str, int]) -> Iterator[str]:
+        """Yield the SQL that undoes what `db upgrade` of an earlier release did to these tables.
+
+        Added columns are left in place unless they make Kamailio's inserts fail.
+        """
+        for table, number in schema.VERSIONS.items():
+            name = table.name
+            if name not in self.names:
+                continue
+            if versions.get(name) == number != VERSIONS[name]:
+                yield (
+                    f"UPDATE version SET table_version = {VERSIONS[name]} "
+                    f"WHERE table_name = '{name}';"
+                )
+            for column in self._columns[name]:
+                is_required = not column["nullable"] and column["default"] is None
+                if is_required and column["name"] in _REQUIRED_IN_OPENSIPS_ONLY.get(name, ()):
+                    yield f"ALTER TABLE {name} DROP COLUMN {column['name']};"
+
+
+_REQUIRED_IN_OPENSIPS_ONLY: Final = {
+    "address": ("ip",),
+    "dialog": ("dlg_id", "caller_ping_cseq", "callee_ping_cseq"),
+    "rtpengine": ("socket", "set_id"),
+}
+
+
+def has_kamailio_location(connection: Connection) -> bool:
+    """Return True if the `location` table exists and is Kamailio's."""
+    inspector = inspect(connection)
+    return inspector.has_table("location") and any(
+        each["name"] == MARKER_COLUMNS["location"] for each in inspector.get_columns("location")
+    )
