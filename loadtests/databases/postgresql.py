@@ -28,7 +28,8 @@ class PostgreSql(SqlServer):
 
     scheme = "postgresql+psycopg"
 
-    def __init__(self, folder: Path, *options: str) -> None:
+    def __init__(self, folder: Path, *options: str, primary: PostgreSql | None = None) -> None:
+        """Initialize an empty server or, with `primary`, a streaming standby of that server."""
         super().__init__(folder, *options)
         self.data = folder / "data"
         self.account: dict[str, Any] = {}
@@ -36,8 +37,12 @@ class PostgreSql(SqlServer):
             self.account = {"user": ACCOUNT, "group": ACCOUNT, "extra_groups": []}
             shutil.chown(folder, ACCOUNT, ACCOUNT)
         init = ["initdb", "-D", str(self.data), "-U", "postgres", "-A", "trust", "-E", "UTF8"]
+        init.append("--locale=C.UTF-8")
+        if primary is not None:
+            source = ("-h", str(primary.folder), "-p", str(primary.port), "-U", "postgres")
+            init = ["pg_basebackup", "-D", str(self.data), *source, "-R", "-c", "fast"]
         made = subprocess.run(
-            [program(init[0]), *init[1:], "--locale=C.UTF-8", "--no-sync"],
+            [program(init[0]), *init[1:], "--no-sync"],
             check=False,
             capture_output=True,
             text=True,
@@ -46,7 +51,7 @@ class PostgreSql(SqlServer):
         )
         if made.returncode:
             raise RuntimeError(made.stdout[-2_000:] + made.stderr[-2_000:])
-        rule = "local all postgres trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
+        rule = "local all,replication postgres trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
         (self.data / "pg_hba.conf").write_text(rule)
 
     def _launch(self, log: IO[bytes]) -> subprocess.Popen[bytes]:
@@ -125,6 +130,17 @@ class PostgreSql(SqlServer):
             f"SELECT 'CREATE DATABASE {database} OWNER {USER}'"
             f" WHERE NOT EXISTS (SELECT FROM pg_database WHERE datname = '{database}') \\gexec"
         )
+
+    def switch_over(self, standby: PostgreSql) -> None:
+        """Shut down cleanly, promote the standby, and restart as a standby of it."""
+        assert self.process is not None
+        self.process.send_signal(signal.SIGINT)
+        self.process.wait()
+        standby.sql("SELECT pg_promote()")
+        (self.data / "standby.signal").touch()
+        source = f"primary_conninfo=host={standby.folder} port={standby.port} user=postgres"
+        self.options = (*self.options, "-c", source)
+        self.start()
 
     def make_proxy(self) -> RawTcpProxy:
         """Return a proxy to the server that can simulate a network cut."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from datetime import datetime
 from pathlib import Path
+from unittest.mock import Mock
 
 import orjson
 from sqlalchemy import Engine, text
@@ -15,7 +16,7 @@ from loadtests.phones.phone import Phone
 from tests.storage.calling import POLICY, SETTINGS, Call
 from tests.storage.conftest import MakeNode, Rows, Sides, only_on
 from tests.support.workers.child_fixtures import without_root_privileges
-from workers.storage.cdr_tables import CdrFilePosition, read_next_cdrs
+from workers.storage.cdr_tables import CdrFilePosition, CdrTableWriter, read_next_cdrs
 from workers.storage.setup import create_tables
 
 TABLES = 'cdr_file = "{folder}/calls.jsonl"\ncdr_tables = true\n'
@@ -34,6 +35,16 @@ def miss(caller: Phone, callee: Phone) -> None:
     callee.respond(callee.expect(method="INVITE"), 486, "Busy Here")
     caller.ack_failure(invite, caller.expect(486))
     callee.expect(method="ACK")
+
+
+def test_table_object_is_reused_until_a_column_changes(engine: Engine) -> None:
+    """SQLAlchemy's statement cache keeps every table object alive."""
+    writer = CdrTableWriter(Mock(), [])
+    with engine.begin() as connection:
+        first = writer._reflect_table(connection, "acc")
+        assert writer._reflect_table(connection, "acc") is first
+        connection.execute(text("ALTER TABLE acc ADD COLUMN caller VARCHAR(20)"))
+        assert "caller" in writer._reflect_table(connection, "acc").columns
 
 
 def test_ended_calls_are_in_the_tables(

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import orjson
-from sqlalchemy import Column, Connection, MetaData, Table, delete, insert, select
+from sqlalchemy import Column, Connection, Engine, MetaData, Table, delete, insert, inspect, select
 
 from proxy.constants import reason_phrase
 from proxy.storage import schema
@@ -136,6 +136,8 @@ class CdrTableWriter:
         self._due = dict.fromkeys(databases, 0.0)
         # the file's inode and size when each database last caught up
         self._caught_up_at: dict[Database, tuple[int, int]] = {}
+        # by database and table name: a description of the columns, and the table built from it
+        self._tables: dict[tuple[Engine, str], tuple[str, Table]] = {}
 
     def tick(self, now: float) -> bool:
         """Write new CDRs to each database that is due. Return True if more may be waiting."""
@@ -147,6 +149,8 @@ class CdrTableWriter:
             try:
                 file = self._path.stat()
                 if self._caught_up_at.get(database) == (file.st_ino, file.st_size):
+                    continue
+                if not database.is_writable():
                     continue
                 if self._write_batch(database):
                     self._due[database] = now
@@ -206,7 +210,19 @@ class CdrTableWriter:
         clock = DatabaseClock(connection.dialect)
         clock.query_time(connection)
         for name, answered in (("acc", True), ("missed_calls", False)):
-            times = [Column(each, schema.TIME) for each in ("time", "created")]
-            table = Table(name, MetaData(), *times, autoload_with=connection)
+            table = self._reflect_table(connection, name)
             some = [each for each in details if (each["answer"] is not None) == answered]
             yield table, [_cdr_to_row(each, table, clock, plainly) for each in some]
+
+    def _reflect_table(self, connection: Connection, name: str) -> Table:
+        """Return a table with its current columns, reusing the object while they are unchanged.
+
+        SQLAlchemy caches compiled statements by table object, and keeps hundreds of them alive.
+        """
+        columns = {each["name"]: each["type"] for each in inspect(connection).get_columns(name)}
+        key, description = (connection.engine, name), repr(columns)
+        if key not in self._tables or self._tables[key][0] != description:
+            columns |= dict.fromkeys(columns.keys() & {"time", "created"}, schema.TIME)
+            table = Table(name, MetaData(), *(Column(*each) for each in columns.items()))
+            self._tables[key] = description, table
+        return self._tables[key][1]

@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import cycle
 from typing import Any, Final
 
 import orjson
@@ -52,7 +53,7 @@ from proxy.storage.statements import upsert_provisioned_state
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import CLUSTERER, InternalMessage, send_internal
 from workers.runtime.logs import Log
-from workers.storage.circuit_breaker import Unavailable
+from workers.storage.circuit_breaker import ReadOnlyDatabase, Unavailable
 from workers.storage.database import BadStatement, Database
 from workers.storage.provisioned_table import (
     ROWS_PER_PAGE,
@@ -503,9 +504,11 @@ class RowReplicationThread:
     ) -> None:
         self._log = child.log
         self._inbound, self._post_to_loop = inbound, post_to_loop
-        self._rows = ProvisionedRows(
-            child.config.storage.sql_urls[0], child.config.node.id, tables, child.log
+        self._urls = cycle(child.config.storage.sql_urls)
+        self._open_rows = partial(
+            ProvisionedRows, node=child.config.node.id, tables=tables, log=child.log
         )
+        self._rows = self._open_rows(next(self._urls))
         self._tables_hash = table_names_hash(tables)
         self._next_scan_at = self._next_announce_at = 0.0
         self._requested_at: dict[int, float] = {}
@@ -516,19 +519,34 @@ class RowReplicationThread:
         self._mismatched_nodes: set[int] = set()
 
     def run(self) -> None:
-        """Run the replication loop for the lifetime of the process."""
+        """Run the replication loop for the lifetime of the process, whatever error occurs.
+
+        It uses the first SQL database, and moves on to the next only if that is read-only.
+        """
         is_loaded = False
         while True:
             try:
+                database = self._rows.write_database
+                if not database.is_writable() and database.is_read_only:
+                    raise ReadOnlyDatabase(database.last_error)
                 if not is_loaded:
                     self._rows.load_state(wall_ms())
                     is_loaded = True
                 self._run_iteration()
+            except ReadOnlyDatabase:
+                self._rows.close()
+                self._rows, is_loaded = self._open_rows(next(self._urls)), False
+                self._pause(RETRY_S)
             except Unavailable:
                 self._pause(RETRY_S)
             except BadStatement as error:
                 self._log.error("table replication failed", reason=error)
                 self._pause(SYNC_BACKOFF_S)
+            except Exception as error:  # noqa: BLE001 - nothing would restart this thread
+                self._log.error("table replication failed", reason=repr(error))
+                self._rows.write_database.drop_connection()
+                self._rows.read_database.drop_connection()
+                self._pause(RETRY_S)
 
     def _pause(self, seconds: float) -> None:
         """Pause without using the database, discarding messages, which peers will resend."""

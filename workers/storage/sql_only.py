@@ -199,7 +199,7 @@ class SqlOnlyRegistrar:
         aor = question.fields[0] or b""
         try:
             bindings, _ = self.stores.transaction(
-                lambda connection: self._read_bindings(connection, aor, locked=False)
+                lambda connection: self._read_bindings(connection, aor, locked=False), writes=False
             )
             rows: list[list[bytes | None]] = [[encode(bindings)]] if bindings else []
         except Unavailable:

@@ -207,7 +207,7 @@ def test_thread_sleeps_until_due_and_longer_after_slow_scan(child, tmp_path, mon
 
 def test_thread_survives_database_errors(child, tmp_path, lines):
     thread, done = Side(child, tmp_path, 1).thread, []
-    troubles = iter((Unavailable(), None, BadStatement("no"), None, SystemExit()))
+    troubles = iter((Unavailable(), None, BadStatement("no"), KeyError(7), SystemExit()))
 
     def step(name: str) -> None:
         done.append(name)
@@ -218,8 +218,9 @@ def test_thread_survives_database_errors(child, tmp_path, lines):
     thread._pause = done.append
     with pytest.raises(SystemExit):
         thread.run()
-    assert done == ["load", 5.0, "load", "turn", 60.0, "turn", "turn"]
-    assert "table replication failed reason=no" in lines[-1]
+    assert done == ["load", 5.0, "load", "turn", 60.0, "turn", 5.0, "turn"]
+    assert "table replication failed reason=no" in lines[-2]
+    assert "table replication failed reason=KeyError(7)" in lines[-1]
 
 
 def test_messages_pass_between_thread_and_process(child):
