@@ -269,6 +269,23 @@ def test_address_rows_can_be_replicated(kamailio_url):
     assert (len(lines), lines[0].split()[1]) == (4, '["127.0.1.0","8","24","0"]')
 
 
+@pytest.mark.parametrize(
+    ("columns", "owner"),
+    [
+        ("password VARCHAR(64), ha1 TEXT, ha1b TEXT", "Kamailio's"),
+        ("password VARCHAR(64), ha1 TEXT, ha1b TEXT, ha1_sha256 TEXT", "Kamailio's"),
+        ("password CHAR(25), ha1 TEXT, ha1b TEXT, ha1_sha256 TEXT", "OpenSIPS'"),
+        ("password CHAR(64), ha1 TEXT, ha1b TEXT, rpid TEXT", "OpenSIPS'"),
+        ("password CHAR(64), ha1 TEXT, ha1_sha256 TEXT, ha1b TEXT", "OpenSIPS'"),
+    ],
+)
+def test_owner_is_recognized_from_subscriber_alone(tmp_path, columns, owner):
+    (tmp_path / "a.db").touch()
+    url = f"sqlite:///{tmp_path}/a.db"
+    execute(url, f"CREATE TABLE subscriber ({columns})")
+    assert describe_schema(url)[0].startswith(owner)
+
+
 @only_on("postgresql")
 def test_printed_statements_repair_an_earlier_upgrade(kamailio_url, run_kamailio):
     execute(

@@ -47,6 +47,7 @@ COMMON_TABLES: Final = frozenset({"acc", "dbaliases", "dr_groups", "missed_calls
 EXCLUSIVE_TABLES: Final = frozenset(
     {"acc_cdrs", "domain_attrs", "lcr_gw", "location_attrs", "trusted", "uacreg"}
 )
+OPENSIPS_PASSWORD_WIDTH: Final = 25
 UNREAD_TABLES: Final = ("trusted", "lcr_rule")  # tables that affect routing but are not read
 
 
@@ -75,7 +76,13 @@ class KamailioTables:
         # In a table that `db upgrade` has extended, the new columns come last.
         if "ha1_sha256" in columns[: columns.index("ha1b")]:
             return False
-        return "rpid" not in columns or has_other_tables  # OpenSIPS up to 3.1 has `ha1b` and `rpid`
+        # OpenSIPS may have `ha1b` too, but its `password` is narrower.
+        widths = {
+            each["name"]: getattr(each["type"], "length", None)
+            for each in self._columns["subscriber"]
+        }
+        is_narrow = widths.get("password") == OPENSIPS_PASSWORD_WIDTH
+        return has_other_tables or not (is_narrow or "rpid" in columns)
 
     def _column_names(self, table: str) -> list[str]:
         return [each["name"].lower() for each in self._columns.get(table, ())]
