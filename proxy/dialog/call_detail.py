@@ -73,6 +73,10 @@ def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CdrDict:
     others = [other for other in record.callees if other.answered_ms and other is not leg]
     if others:
         detail["forks"] = [_fork_entry(other) for other in others]
+    if record.attest or record.verstat:
+        detail["attest"] = decode_for_json(record.attest)
+        detail["origid"] = decode_for_json(record.origid)
+        detail["verstat"] = decode_for_json(record.verstat)
     return detail
 
 

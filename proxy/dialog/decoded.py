@@ -137,6 +137,9 @@ class DialogRecord:
     parked: bytes = extension_field(b"parked")  # state of a parked call (see `ParkingState`)
     # AoR of the binding that answered, if not To's
     answered_by: bytes = extension_field(b"answered_by")
+    attest: bytes = extension_field(b"attest")  # STIR/SHAKEN attestation level
+    origid: bytes = extension_field(b"origid")  # STIR/SHAKEN origination identifier
+    verstat: bytes = extension_field(b"verstat")  # result of the STIR/SHAKEN verification
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
     unknown: NameValuePairs = field(default_factory=list)  # extension fields of later versions

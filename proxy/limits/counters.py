@@ -554,6 +554,21 @@ FORBIDDEN_TARGETS: Final = counter("sipherd:forbidden_targets")
 FORBIDDEN_REFERS: Final = counter("sipherd:forbidden_refers")
 """REFER requests rejected because the sender may not transfer the recipient."""
 
+STIR_SIGNED: Final = counter("sipherd:stir_signed")
+"""SHAKEN PASSporTs that this server has created."""
+STIR_DIVERTED: Final = counter("sipherd:stir_diverted")
+"""PASSporTs of type div that this server has created for forwarded calls."""
+STIR_VERIFIED: Final = counter("sipherd:stir_verified")
+"""Calls that passed STIR/SHAKEN verification."""
+STIR_FAILED: Final = counter("sipherd:stir_failed")
+"""Signed calls that failed STIR/SHAKEN verification."""
+STIR_UNSIGNED: Final = counter("sipherd:stir_unsigned")
+"""Calls that could not be verified because they had no SHAKEN PASSporT."""
+STIR_CERTIFICATE_FETCHES: Final = counter("sipherd:stir_certificate_fetches")
+"""STIR/SHAKEN certificate URLs that were not in the cache."""
+STIR_CERTIFICATE_FAILURES: Final = counter("sipherd:stir_certificate_failures")
+"""STIR/SHAKEN certificates that could not be fetched or were rejected."""
+
 NAMES: Final = tuple(_names)
 COUNT: Final = len(NAMES)
 BY_NAME: Final = {name: column_of(place) for place, name in enumerate(NAMES)}

@@ -1,0 +1,1 @@
+"""STIR/SHAKEN: signs outgoing calls and verifies the caller ID of incoming calls."""

@@ -1,0 +1,94 @@
+"""A worker's access to signers' certificates, which the `lookups` process fetches and validates.
+
+That process holds the cache that all workers share. Each worker also keeps the public keys that it
+has used, so verifying a call from a known signer does not leave the worker.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+import orjson
+
+from proxy.core.pending import Pending
+from proxy.core.proxy_request import ProxyRequest
+from proxy.features.lookups.http_lookup import HttpResult
+from proxy.features.stir_shaken.verdict import BAD_IDENTITY_INFO, VERIFIED, VerificationError
+
+CERTIFICATE_LOOKUP: Final = "certificate:"  # prefix of the URL in a request to `lookups`
+MAX_CACHED_CERTIFICATES: Final = 4_096
+
+SignatureCheck = Callable[[bytes, bytes], bool]  # (signed data, signature)
+
+
+class CertificateResult(NamedTuple):
+    """The result of fetching and validating the certificate at one URL."""
+
+    status: int  # VERIFIED, or the SIP status of the failure
+    expires_at: float  # Unix time until which the result may be cached
+    detail: str = ""  # the cause of a failure
+    public_key: str = ""  # X9.62 point in hexadecimal
+    provider: str = ""  # service provider code
+    trust_id: str = ""  # identifies the settings under which the certificate was accepted
+
+    def encode(self) -> bytes:
+        """Encode the result as the body of a lookup result."""
+        return orjson.dumps(tuple(self))
+
+
+class Credential(NamedTuple):
+    """A trusted signer's public key."""
+
+    is_valid_signature: SignatureCheck
+    provider: str
+    expires_at: float
+
+
+class CredentialCache:
+    """One worker's trusted public keys by certificate URL; the least recently used is evicted.
+
+    Args:
+        start_lookup: Sends a URL to the `lookups` process.
+        load_key: Turns a public key into the function that checks signatures.
+        trust_id: Identifies the trusted authorities, revocation lists and repositories.
+    """
+
+    def __init__(
+        self,
+        start_lookup: Callable[[str], Pending],
+        load_key: Callable[[bytes], SignatureCheck],
+        trust_id: str,
+    ) -> None:
+        self._start_lookup = start_lookup
+        self._load_key = load_key
+        self._trust_id = trust_id
+        self._credentials: OrderedDict[str, Credential] = OrderedDict()
+
+    def cached(self, url: str, now: int) -> Credential | None:
+        """Return the credential for a URL; None if it is unknown or has expired."""
+        credential = self._credentials.get(url)
+        if credential is None or credential.expires_at <= now:
+            return None
+        self._credentials.move_to_end(url)
+        return credential
+
+    async def fetch(self, request: ProxyRequest, url: str) -> Credential:
+        """Get the credential for a URL from `lookups`; raise VerificationError if that fails."""
+        request.count_operation()
+        response: HttpResult = await self._start_lookup(CERTIFICATE_LOOKUP + url)
+        if response.failure:
+            detail = f"the certificate cannot be fetched: {response.failure}"
+            raise VerificationError(BAD_IDENTITY_INFO, detail)
+        result = CertificateResult(*orjson.loads(response.body))
+        if result.status != VERIFIED:
+            raise VerificationError(result.status, result.detail)
+        check = self._load_key(bytes.fromhex(result.public_key))
+        credential = Credential(check, result.provider, result.expires_at)
+        # During a reload, `lookups` may still use the old revocation list for a moment.
+        if result.trust_id == self._trust_id:
+            self._credentials[url] = credential
+            if len(self._credentials) > MAX_CACHED_CERTIFICATES:
+                self._credentials.popitem(last=False)
+        return credential

@@ -1,0 +1,197 @@
+"""The policy operations `attest` and `verify_caller`, and the hooks that they need."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from proxy.core.hooks import Feature
+from proxy.core.proxy_request import ProxyRequest
+from proxy.core.registry import Features
+from proxy.core.relay import Relay
+from proxy.features.stir_shaken.numbers import calling_number
+from proxy.features.stir_shaken.passport import ATTESTATION_LEVELS, ORIGID
+from proxy.features.stir_shaken.signing import AuthenticationService
+from proxy.features.stir_shaken.verdict import USE_IDENTITY_HEADER, Verdict
+from proxy.features.stir_shaken.verification import UNSIGNED, VerificationService
+from proxy.features.stir_shaken.verstat import set_verstat
+from proxy.limits.counters import STIR_FAILED, STIR_UNSIGNED, STIR_VERIFIED
+from proxy.registrar.lookup import Target
+from proxy.transaction.timers import TimerOwner
+
+SIGN_AGAIN_AFTER_S: Final = 10  # a later attempt, such as a failover, gets a fresh iat
+CLEANUP_INTERVAL_S: Final = 1.0
+MAX_CLEANUP_CHECKS: Final = 3_600
+
+
+def attest(request: ProxyRequest, level: str, origid: str | None = None) -> bool:
+    """Sign an initial INVITE, or add a `div` PASSporT if it is signed and is being forwarded.
+
+    If the policy changes the numbers afterwards, the request is signed again when it is relayed.
+
+    Args:
+        request: The request. Anything but an initial INVITE is left unchanged.
+        level: The attestation level: "A", "B" or "C".
+        origid: The origination identifier. The default is a UUID for this call.
+
+    Returns:
+        True if the request now has a `shaken` PASSporT, ours or a received one. False if it
+        cannot be signed because the caller or the callee has no telephone number.
+
+    Raises:
+        ValueError: `level` or `origid` is invalid.
+        RuntimeError: `[stir] key` is not set.
+    """
+    if level not in ATTESTATION_LEVELS:
+        raise ValueError(f'the attestation level must be "A", "B" or "C", not {level!r}')
+    if origid is not None and not ORIGID.fullmatch(origid):
+        raise ValueError(f"origid must be 1 to 128 printable ASCII characters, not {origid!r}")
+    feature = request.worker.features.get(StirShaken)
+    if feature is None or feature.signer is None:
+        raise RuntimeError("attest() needs [stir] key and certificate_url")
+    if not request.relaying.invite or request.in_dialog:
+        return False
+    call = feature.state_of(request)
+    call.level, call.requested_origid = level, origid or ""
+    return call.sign(feature.signer)
+
+
+async def verify_caller(request: ProxyRequest) -> Verdict:
+    """Verify the caller ID of an initial INVITE, and set `verstat` in the forwarded request.
+
+    A failure does not reject the call. Any other request is left unchanged and counts as unsigned.
+
+    Raises:
+        RuntimeError: `[stir] authorities` is not set.
+    """
+    feature = request.worker.features.get(StirShaken)
+    if feature is None or feature.verifier is None:
+        raise RuntimeError("verify_caller() needs [stir] authorities")
+    relay = request.relaying
+    if not relay.invite or request.in_dialog:
+        return UNSIGNED
+    caller = calling_number(relay)
+    verdict = await feature.verifier.verify(request, caller)
+    set_verstat(relay, caller, verdict.verstat)
+    call = feature.state_of(request)
+    if call.verdict is None:  # the policy runs again for each redirect
+        failure = STIR_UNSIGNED if verdict.status == USE_IDENTITY_HEADER else STIR_FAILED
+        request.worker.counters.add(STIR_VERIFIED if verdict.ok else failure, 1)
+    call.verdict = verdict
+    call.update_cdr()
+    return verdict
+
+
+class CallState(TimerOwner):
+    """The signature and the verdict of one INVITE; it removes itself from `calls` when done."""
+
+    def __init__(self, request: ProxyRequest, calls: dict[Relay, CallState]) -> None:
+        self.request = request
+        self.calls = calls
+        self.verdict: Verdict | None = None
+        self.level = ""  # empty until the policy calls `attest`
+        self.requested_origid = ""
+        self.signed_origid = ""  # empty unless this server has added a `shaken` PASSporT
+        self.signed_at = 0
+        self.signed_form: object = None  # the Request-URI and header changes when it was signed
+        self.added_lines: list[bytes] = []
+        self.stored_fields: dict[bytes, bytes] = {}
+
+    def on_timer(self, timer: int, now: float) -> None:
+        """Drop the state if the INVITE has its final response; `timer` counts the checks."""
+        request = self.request
+        fork = request.context
+        is_finished = request.answered or request.dropped or (fork and fork.final_status)
+        if is_finished or timer >= MAX_CLEANUP_CHECKS:
+            del self.calls[request.relaying]
+        else:
+            request.worker.layer.timers.start(now, CLEANUP_INTERVAL_S, self, timer + 1)
+
+    def sign(self, signer: AuthenticationService) -> bool:
+        """Replace the header lines of any earlier signature; return the result of `attest`."""
+        request, verdict = self.request, self.verdict
+        lines = request.relaying.header_changes().lines
+        if self.added_lines:
+            lines[:] = [line for line in lines if line not in self.added_lines]
+        before = list(lines)
+        may_divert = verdict is None or verdict.ok
+        signature = signer.sign(request, self.level, self.requested_origid, may_divert)
+        # Earlier lines stay listed, because a failed redirect restores the earlier changes.
+        lines = request.relaying.header_changes().lines
+        self.added_lines += [line for line in lines if line not in before]
+        self.signed_origid, self.signed_at = signature.origid, request.worker.wall
+        self.signed_form = self._current_form()
+        self.update_cdr()
+        return signature.has_passport
+
+    def needs_new_signature(self) -> bool:
+        """Return True if the request has changed or aged since it was signed."""
+        if not self.level:
+            return False
+        is_recent = self.request.worker.wall - self.signed_at < SIGN_AGAIN_AFTER_S
+        if is_recent and self.signed_form == self._current_form():
+            return False
+        # A policy may remove our Identity header on purpose, for a carrier that rejects it.
+        ours = [line for line in self.added_lines if line.startswith(b"Identity:")]
+        lines = self.request.relaying.header_changes().lines
+        return not ours or any(line in lines for line in ours)
+
+    def update_cdr(self) -> None:
+        """Store the attestation, origid and verstat in the call's dialog, if it has one yet."""
+        dialog, verdict = self.request.relaying.dialog, self.verdict
+        if dialog is None:
+            return
+        level, origid = ("", "") if verdict is None else (verdict.attest, verdict.origid)
+        if self.signed_origid:
+            level, origid = self.level, self.signed_origid
+        fields = {
+            b"attest": level.encode(),
+            b"origid": origid.encode(),
+            b"verstat": b"" if verdict is None else verdict.verstat.encode(),
+        }
+        if fields != self.stored_fields:
+            self.stored_fields = fields
+            dialog.update_extensions(lambda record: fields)
+
+    def _current_form(self) -> object:
+        relay = self.request.relaying
+        changes = relay.header_changes()
+        return relay.request_uri, changes.edits, tuple(changes.lines)
+
+
+class StirShaken(Feature):
+    """One worker's STIR/SHAKEN services; a reload replaces them and keeps the calls in setup."""
+
+    def __init__(self) -> None:
+        self.signer: AuthenticationService | None = None
+        self.verifier: VerificationService | None = None
+        self.calls: dict[Relay, CallState] = {}
+
+    def attach_hooks(self, features: Features) -> None:
+        """Subscribe to the hooks; `create_fork` stops at the first feature that creates a fork."""
+        super().attach_hooks(features)
+        features.create_fork = (self, *features.create_fork[:-1])
+
+    def state_of(self, request: ProxyRequest) -> CallState:
+        """Return the state of an INVITE, creating it on first use."""
+        call = self.calls.get(request.relaying)
+        if call is None:
+            call = self.calls[request.relaying] = CallState(request, self.calls)
+            worker = request.worker
+            worker.layer.timers.start(worker.now, CLEANUP_INTERVAL_S, call, 0)
+        return call
+
+    def before_relay(self, request: Any, targets: list[Target] | None) -> None:
+        """Sign the request again if its signature no longer fits."""
+        call = self.calls.get(request.relaying)
+        if call is None:
+            return
+        if self.signer is not None and call.needs_new_signature():
+            call.sign(self.signer)
+        else:
+            call.update_cdr()
+
+    def create_fork(self, relay: Relay) -> None:
+        """Store the CDR fields in a dialog that was created automatically by the first relay."""
+        call = self.calls.get(relay)
+        if call is not None:
+            call.update_cdr()

@@ -1,0 +1,91 @@
+"""Finds a request's calling and called numbers, in the canonical form of RFC 8224 §8.3."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+from urllib.parse import unquote
+
+from proxy.core.relay import Relay
+from proxy.errors import BadMessage
+from proxy.sip.header_ids import FROM, P_ASSERTED_IDENTITY, TO
+from proxy.sip.headers import parse_name_addr, split_commas
+from proxy.sip.uri import parse_uri
+
+ASSERTED_IDENTITY: Final = b"P-Asserted-Identity"
+MAX_DIGITS: Final = 32
+
+_NUMBER: Final = re.compile(r"\+?[0-9*#().-]+")
+_SEPARATORS: Final = str.maketrans("", "", "+().-")
+_SCHEMES: Final = (b"sip", b"sips", b"tel")
+
+
+def canonical_number(text: str) -> str:
+    """Return a telephone number without "+" and visual separators; "" if `text` is not one."""
+    number = text.removeprefix("+")
+    if not (number.isascii() and number.isdigit()):
+        number = text.translate(_SEPARATORS) if _NUMBER.fullmatch(text) else ""
+    return number if len(number) <= MAX_DIGITS else ""
+
+
+def number_in_uri(uri: bytes) -> str:
+    """Return the number in a sip, sips or tel URI, without parameters such as `rn`; else ""."""
+    try:
+        parsed = parse_uri(uri)
+    except BadMessage:
+        return ""
+    if parsed.scheme not in _SCHEMES:
+        return ""
+    user = parsed.user.partition(b";")[0].decode("latin-1")
+    return canonical_number(unquote(user) if "%" in user else user)
+
+
+def number_in_address(value: bytes) -> str:
+    """Return the number in a name-addr; "" if it has none or is malformed."""
+    try:
+        return number_in_uri(parse_name_addr(value).uri)
+    except BadMessage:
+        return ""
+
+
+def split_addresses(lines: list[bytes]) -> list[bytes]:
+    """Return the comma-separated values of header lines, without the lines that are malformed."""
+    values: list[bytes] = []
+    for line in lines:
+        try:
+            values += split_commas(line)
+        except BadMessage:
+            continue
+    return values
+
+
+def asserted_identities(relay: Relay) -> list[bytes]:
+    """Return the P-Asserted-Identity values after the policy's changes."""
+    changes = relay.changes
+    if changes is None or not (changes.lines or changes.edits):
+        return split_addresses(relay.message.headers(P_ASSERTED_IDENTITY))
+    return split_addresses(changes.final_values(ASSERTED_IDENTITY))
+
+
+def calling_number(relay: Relay) -> str:
+    """Return the number in P-Asserted-Identity, else in From, after the policy's changes."""
+    for value in asserted_identities(relay):
+        if number := number_in_address(value):
+            return number
+    changed = b"" if relay.changes is None else relay.changes.changed_value(FROM)
+    return number_in_address(changed) if changed else number_in_uri(relay.message.from_uri)
+
+
+def received_calling_number(relay: Relay) -> str:
+    """Return the number in P-Asserted-Identity, else in From, as the request was received."""
+    for value in split_addresses(relay.message.headers(P_ASSERTED_IDENTITY)):
+        if number := number_in_address(value):
+            return number
+    return number_in_uri(relay.message.from_uri)
+
+
+def called_number(relay: Relay) -> str:
+    """Return the number in To, else in the Request-URI, after the policy's changes."""
+    changed = b"" if relay.changes is None else relay.changes.changed_value(TO)
+    number = number_in_address(changed) if changed else number_in_uri(relay.message.to_uri)
+    return number or number_in_uri(relay.request_uri)

@@ -1,0 +1,196 @@
+"""Encodes and parses PASSporTs in Identity headers (RFC 8224, RFC 8225).
+
+Two PASSporT types are supported: `shaken` (RFC 8588) and `div` for forwarded calls (RFC 8946).
+"""
+
+from __future__ import annotations
+
+import binascii
+import re
+from collections.abc import Callable, Iterable
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from proxy.features.stir_shaken.numbers import canonical_number
+from proxy.features.stir_shaken.verdict import (
+    BAD_IDENTITY_INFO,
+    INVALID_IDENTITY_HEADER,
+    UNSUPPORTED_CREDENTIAL,
+    VerificationError,
+)
+
+SHAKEN: Final = "shaken"
+DIV: Final = "div"
+ATTESTATION_LEVELS: Final = ("A", "B", "C")
+MAX_IDENTITY_VALUES: Final = 10  # each can cost a certificate download and a signature check
+CERTIFICATE_URL: Final = re.compile(r"[!#-;=?-~]{1,512}")  # printable ASCII without " < >
+ORIGID: Final = re.compile(r"[ -~]{1,128}")
+
+_TOKEN: Final = re.compile(rb"(([\w-]+)\.([\w-]+))\.([\w-]+)")
+_PARAMETER: Final = re.compile(rb';\s*([\w-]+)\s*=\s*(?:<([^<>]*)>|"([^"]*)"|([^;\s]*))')
+_VALUE: Final = re.compile(rb"(?:[^,<]|<[^<>]*>|<)+")  # a URL in <> may contain commas
+_TO_URL_SAFE: Final = bytes.maketrans(b"+/", b"-_")
+_FROM_URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
+
+
+class Passport(NamedTuple):
+    """A well-formed PASSporT whose signature has not been checked; numbers are canonical."""
+
+    ppt: str
+    certificate_url: str
+    iat: float
+    orig: str
+    dest: tuple[str, ...]
+    div: str  # the number that was forwarded; empty in a `shaken` PASSporT
+    attest: str  # empty in a `div` PASSporT, as is `origid`
+    origid: str
+    signed_data: bytes
+    signature: bytes
+
+
+class PassportEncoder:
+    """Builds signed Identity header values; `sign` returns the ES256 signature of its argument."""
+
+    def __init__(self, certificate_url: str, sign: Callable[[bytes], bytes]) -> None:
+        self._sign = sign
+        self._affixes: dict[str, tuple[bytes, bytes]] = {}
+        for ppt in (SHAKEN, DIV):
+            header = {"alg": "ES256", "ppt": ppt, "typ": "passport", "x5u": certificate_url}
+            parameters = f";info=<{certificate_url}>;alg=ES256;ppt={ppt}"
+            self._affixes[ppt] = _encode_json(header) + b".", parameters.encode()
+
+    def encode(self, ppt: str, claims: dict[str, object]) -> bytes:
+        """Return the Identity value, in full form, for a PASSporT of type `ppt`."""
+        header, parameters = self._affixes[ppt]
+        signed_data = header + _encode_json(claims)
+        return signed_data + b"." + _encode_base64url(self._sign(signed_data)) + parameters
+
+
+def parse_identity_headers(
+    lines: Iterable[bytes],
+) -> tuple[list[Passport], list[VerificationError]]:
+    """Return the `shaken` and `div` PASSporTs in Identity lines, and an error per malformed one.
+
+    PASSporTs of other types, such as `rcd`, are skipped.
+    """
+    passports: list[Passport] = []
+    errors: list[VerificationError] = []
+    values: list[bytes] = []
+    for line in lines:
+        values += _VALUE.findall(line) if b"," in line else (line,)
+    for value in values[:MAX_IDENTITY_VALUES]:
+        try:
+            passport = parse_identity(value)
+        except VerificationError as error:
+            # The traceback would form a reference cycle, which workers never collect.
+            errors.append(VerificationError(error.status, error.detail))
+        else:
+            if passport is not None:
+                passports.append(passport)
+    return passports, errors
+
+
+def parse_identity(value: bytes) -> Passport | None:
+    """Parse one Identity value; return None if its PASSporT type is not supported.
+
+    Raises:
+        VerificationError: The value is malformed or uses another algorithm than ES256.
+    """
+    token = value.partition(b";")[0]
+    parameters = {
+        name.lower(): (bracketed or quoted or plain).decode("latin-1")
+        for name, bracketed, quoted, plain in _PARAMETER.findall(value, len(token))
+    }
+    ppt = parameters.get(b"ppt")
+    if ppt not in (SHAKEN, DIV, None):
+        return None
+    parts = _TOKEN.fullmatch(token.strip())
+    if parts is None:
+        raise _invalid("the Identity header has no PASSporT in full form")
+    header = _decode_json(parts[2])
+    if ppt is None and header.get("ppt") not in (SHAKEN, DIV):
+        return None
+    if ppt is None or header.get("ppt") != ppt:
+        raise _invalid("the ppt parameter does not match the PASSporT")
+    url = _check_header(header, parameters)
+    return _read_claims(ppt, url, _decode_json(parts[3]), parts[1], _decode_base64url(parts[4]))
+
+
+def _check_header(header: dict[str, Any], parameters: dict[bytes, str]) -> str:
+    """Check a PASSporT's header against the Identity parameters; return the certificate URL."""
+    if header.get("alg") != "ES256" or parameters.get(b"alg", "ES256") != "ES256":
+        raise VerificationError(UNSUPPORTED_CREDENTIAL, "the algorithm is not ES256")
+    if header.get("typ") != "passport" or "crit" in header:
+        raise _invalid("the token is not a plain PASSporT")
+    url = parameters.get(b"info", "")
+    if not CERTIFICATE_URL.fullmatch(url):
+        raise VerificationError(BAD_IDENTITY_INFO, "the info parameter is missing or malformed")
+    if header.get("x5u") != url:
+        raise VerificationError(BAD_IDENTITY_INFO, "x5u does not match the info parameter")
+    return url
+
+
+def _read_claims(
+    ppt: str, url: str, claims: dict[str, Any], signed_data: bytes, signature: bytes
+) -> Passport:
+    """Check the type of every required claim, and return the PASSporT."""
+    iat = claims.get("iat")
+    if isinstance(iat, bool) or not isinstance(iat, (int, float)):
+        raise _invalid("the iat claim is not a number")
+    orig = _number(_tn(claims, "orig"), "orig")
+    called = _tn(claims, "dest")
+    if not isinstance(called, list) or not called:
+        called = [called]
+    dest = tuple([_number(each, "dest") for each in called])
+    if ppt == DIV:
+        div = _number(_tn(claims, "div"), "div")
+        return Passport(ppt, url, iat, orig, dest, div, "", "", signed_data, signature)
+    attest, origid = claims.get("attest"), claims.get("origid")
+    if not isinstance(attest, str) or attest not in ATTESTATION_LEVELS:
+        raise _invalid("the attest claim is not A, B or C")
+    if not isinstance(origid, str) or not ORIGID.fullmatch(origid):
+        raise _invalid("the origid claim is missing or malformed")
+    return Passport(ppt, url, iat, orig, dest, "", attest, origid, signed_data, signature)
+
+
+def _tn(claims: dict[str, Any], name: str) -> object:
+    claim = claims.get(name)
+    return claim.get("tn") if isinstance(claim, dict) else None
+
+
+def _number(value: object, claim: str) -> str:
+    number = canonical_number(value) if isinstance(value, str) else ""
+    if not number:
+        raise _invalid(f"the {claim} claim is not a telephone number")
+    return number
+
+
+def _invalid(detail: str) -> VerificationError:
+    return VerificationError(INVALID_IDENTITY_HEADER, detail)
+
+
+def _encode_json(value: object) -> bytes:
+    # RFC 8225 §9: sorted keys and no white space
+    return _encode_base64url(orjson.dumps(value, option=orjson.OPT_SORT_KEYS))
+
+
+def _decode_json(text: bytes) -> dict[str, Any]:
+    try:
+        value = orjson.loads(_decode_base64url(text))
+    except orjson.JSONDecodeError:
+        value = None
+    if not isinstance(value, dict):
+        raise _invalid("a part of the PASSporT is not a JSON object")
+    return value
+
+
+def _encode_base64url(data: bytes) -> bytes:
+    return binascii.b2a_base64(data).translate(_TO_URL_SAFE, b"=\n")
+
+
+def _decode_base64url(text: bytes) -> bytes:
+    try:
+        return binascii.a2b_base64(text.translate(_FROM_URL_SAFE) + b"==")
+    except binascii.Error:
+        raise _invalid("a part of the PASSporT is not base64url") from None

@@ -1,0 +1,124 @@
+"""The authentication service: adds PASSporTs to an outgoing INVITE (RFC 8224 §6.1)."""
+
+from __future__ import annotations
+
+from email.utils import formatdate
+from functools import lru_cache
+from hashlib import blake2b
+from typing import NamedTuple
+
+from proxy.core.proxy_request import ProxyRequest
+from proxy.core.relay import Relay
+from proxy.features.stir_shaken.numbers import (
+    called_number,
+    calling_number,
+    number_in_uri,
+    received_calling_number,
+)
+from proxy.features.stir_shaken.passport import (
+    DIV,
+    SHAKEN,
+    Passport,
+    PassportEncoder,
+    parse_identity_headers,
+)
+from proxy.features.stir_shaken.verification import follow_diversions
+from proxy.limits.counters import STIR_DIVERTED, STIR_SIGNED
+from proxy.sip.header_ids import DATE, IDENTITY
+
+
+class Signature(NamedTuple):
+    """The result of signing a request; `origid` is empty unless it got a `shaken` PASSporT."""
+
+    has_passport: bool  # the request has a `shaken` PASSporT, ours or a received one
+    origid: str = ""
+
+
+class AuthenticationService:
+    """Signs calls with this provider's key; `secret` makes each `origid` opaque."""
+
+    def __init__(self, encoder: PassportEncoder, secret: bytes, fresh_seconds: int) -> None:
+        self._encoder = encoder
+        self._origid_key = blake2b(secret, person=b"stir origid", digest_size=32).digest()
+        self._fresh_seconds = fresh_seconds
+
+    def sign(self, request: ProxyRequest, level: str, origid: str, may_divert: bool) -> Signature:
+        """Add a `shaken` PASSporT to an unsigned request, or a `div` PASSporT to a signed one.
+
+        `may_divert` is False if the received PASSporTs have failed verification.
+        """
+        relay = request.relaying
+        caller = calling_number(relay)
+        passports = _passports_of(relay)
+        original = next((each for each in passports if each.ppt == SHAKEN), None)
+        if original is not None:
+            if original.orig == caller:
+                if may_divert:
+                    self._divert_signed_call(relay, original, passports)
+                return Signature(True)
+            if not caller or caller == received_calling_number(relay):
+                return Signature(True)
+            # The policy has replaced the calling number, so this is a new call of ours.
+            relay.header_changes().remove(b"Identity")
+        callee = called_number(relay)
+        if not caller or not callee:
+            return Signature(False)
+        origid = origid or self._origid_of(relay)
+        self._add_passport(relay, SHAKEN, caller, callee, {"attest": level, "origid": origid})
+        # After a 3xx, To still has the number of the forwarding user.
+        if request.forwarder is not None and request.visited_aors is not None:
+            self._add_diversion(relay, caller, callee)
+        return Signature(True, origid)
+
+    def _divert_signed_call(
+        self, relay: Relay, original: Passport, passports: list[Passport]
+    ) -> None:
+        """Extend the chain of received PASSporTs to the Request-URI, unless one is stale."""
+        now = relay.worker.wall
+        if any(abs(now - each.iat) > self._fresh_seconds for each in passports):
+            return
+        diversions = [each for each in passports if each.ppt == DIV]
+        destinations, _ = follow_diversions(original, diversions)
+        if not diversions and number_in_uri(relay.request_uri) in destinations:
+            return
+        dialled = number_in_uri(relay.message.request_uri)
+        forwarded = dialled if dialled in destinations else destinations[-1]
+        self._add_diversion(relay, original.orig, forwarded)
+
+    def _add_diversion(self, relay: Relay, caller: str, forwarded: str) -> None:
+        """Add a `div` PASSporT if the Request-URI has another number than `forwarded`."""
+        target = number_in_uri(relay.request_uri)
+        if target and target != forwarded:
+            self._add_passport(relay, DIV, caller, target, {"div": {"tn": forwarded}})
+
+    def _add_passport(
+        self, relay: Relay, ppt: str, caller: str, callee: str, claims: dict[str, object]
+    ) -> None:
+        """Add an Identity header with these claims and the common ones, and Date if missing."""
+        worker, changes = relay.worker, relay.header_changes()
+        claims.update(dest={"tn": [callee]}, iat=worker.wall, orig={"tn": caller})
+        may_have_date = changes.lines or relay.message.has(DATE)
+        if not (may_have_date and changes.final_values(b"Date")):
+            changes.add(b"Date", _sip_date(worker.wall))
+        changes.add(b"Identity", self._encoder.encode(ppt, claims))
+        worker.counters.add(STIR_SIGNED if ppt == SHAKEN else STIR_DIVERTED, 1)
+
+    def _origid_of(self, relay: Relay) -> str:
+        """Return a version 4 UUID for a call; every worker and node computes the same one."""
+        call = relay.message.call_id + b" " + relay.message.from_tag
+        text = blake2b(call, key=self._origid_key, digest_size=16).hexdigest()
+        variant = "89ab"[int(text[16], 16) & 3]
+        return f"{text[:8]}-{text[8:12]}-4{text[13:16]}-{variant}{text[17:20]}-{text[20:]}"
+
+
+def _passports_of(relay: Relay) -> list[Passport]:
+    """Return the well-formed PASSporTs that a request has after the policy's changes."""
+    changes = relay.header_changes()
+    if not changes.lines and not relay.message.has(IDENTITY):
+        return []
+    return parse_identity_headers(changes.final_values(b"Identity"))[0]
+
+
+@lru_cache(1)
+def _sip_date(now: int) -> bytes:
+    return formatdate(now, usegmt=True).encode()

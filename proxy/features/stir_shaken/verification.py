@@ -1,0 +1,106 @@
+"""The verification service: checks the PASSporTs of a received INVITE (RFC 8224 §6.2)."""
+
+from __future__ import annotations
+
+from proxy.core.proxy_request import ProxyRequest
+from proxy.core.relay import Relay
+from proxy.features.stir_shaken.certificates import Credential, CredentialCache
+from proxy.features.stir_shaken.numbers import called_number, number_in_uri
+from proxy.features.stir_shaken.passport import DIV, SHAKEN, Passport, parse_identity_headers
+from proxy.features.stir_shaken.verdict import (
+    INVALID_IDENTITY_HEADER,
+    STALE_DATE,
+    USE_IDENTITY_HEADER,
+    VERIFIED,
+    Verdict,
+    VerificationError,
+)
+from proxy.sip.header_ids import IDENTITY
+
+UNSIGNED = Verdict(USE_IDENTITY_HEADER, detail="the call has no SHAKEN PASSporT")
+
+
+class VerificationService:
+    """Verifies calls with the certificates in `credentials`."""
+
+    def __init__(self, credentials: CredentialCache, fresh_seconds: int) -> None:
+        self._credentials = credentials
+        self._fresh_seconds = fresh_seconds
+
+    async def verify(self, request: ProxyRequest, caller: str) -> Verdict:
+        """Return the verdict on a request whose calling number is `caller`.
+
+        One valid `shaken` PASSporT is enough. If there is none, the first failure is reported.
+        """
+        passports, errors = parse_identity_headers(request.message.headers(IDENTITY))
+        diversions = [each for each in passports if each.ppt == DIV]
+        failures: list[Verdict] = []
+        for passport in passports:
+            if passport.ppt == SHAKEN:
+                try:
+                    return await self._verify_chain(request, caller, passport, diversions)
+                except VerificationError as error:
+                    failures.append(Verdict(error.status, detail=error.detail))
+        failures += [Verdict(each.status, detail=each.detail) for each in errors]
+        return failures[0] if failures else UNSIGNED
+
+    async def _verify_chain(
+        self, request: ProxyRequest, caller: str, original: Passport, diversions: list[Passport]
+    ) -> Verdict:
+        """Verify a `shaken` PASSporT and its `div` PASSporTs; raise VerificationError on failure.
+
+        The claims are checked first, so that a replayed token causes no download.
+        """
+        now = request.worker.wall
+        for passport in (original, *diversions):
+            if abs(now - passport.iat) > self._fresh_seconds:
+                detail = f"iat is more than {self._fresh_seconds} seconds from the current time"
+                raise VerificationError(STALE_DATE, detail)
+            if passport.orig != caller:
+                raise VerificationError(INVALID_IDENTITY_HEADER, "orig is not the calling number")
+        destinations, unlinked = follow_diversions(original, diversions)
+        if unlinked:
+            detail = "a div PASSporT forwards a number that was not called"
+            raise VerificationError(INVALID_IDENTITY_HEADER, detail)
+        if not _is_call_to(request.relaying, destinations):
+            raise VerificationError(INVALID_IDENTITY_HEADER, "dest is not the called number")
+        credential = await self._check_signature(request, original)
+        for passport in diversions:
+            await self._check_signature(request, passport)
+        return Verdict(VERIFIED, original.attest, original.origid, credential.provider)
+
+    async def _check_signature(self, request: ProxyRequest, passport: Passport) -> Credential:
+        """Return the credential that has signed a PASSporT; raise VerificationError if none has."""
+        url = passport.certificate_url
+        credential = self._credentials.cached(url, request.worker.wall)
+        if credential is None:
+            credential = await self._credentials.fetch(request, url)
+        if not credential.is_valid_signature(passport.signed_data, passport.signature):
+            detail = f"the signature of the {passport.ppt} PASSporT is wrong"
+            raise VerificationError(INVALID_IDENTITY_HEADER, detail)
+        return credential
+
+
+def follow_diversions(
+    original: Passport, diversions: list[Passport]
+) -> tuple[list[str], list[Passport]]:
+    """Link `div` PASSporTs, in any header order, to the original call (RFC 8946 §4.2).
+
+    Returns:
+        The numbers that the call was sent to, the most recent last, and the PASSporTs that
+        forward none of these numbers.
+    """
+    destinations, unlinked = list(original.dest), list(diversions)
+    while linked := [each for each in unlinked if each.div in destinations]:
+        # If a call was forwarded back to an earlier number, the older PASSporT comes first.
+        earliest = min(linked, key=lambda each: each.iat)
+        unlinked.remove(earliest)
+        destinations += earliest.dest
+    return destinations, unlinked
+
+
+def _is_call_to(relay: Relay, numbers: list[str]) -> bool:
+    """Return True if the called number, as received or as changed by the policy, is listed."""
+    message = relay.message
+    received = number_in_uri(message.to_uri) or number_in_uri(message.request_uri)
+    return received in numbers or called_number(relay) in numbers

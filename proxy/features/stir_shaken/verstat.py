@@ -1,0 +1,93 @@
+"""Writes the `verstat` parameter, which tells phones the result of the verification."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from proxy.core.header_changes import HeaderChanges
+from proxy.core.relay import Relay
+from proxy.features.stir_shaken.numbers import (
+    ASSERTED_IDENTITY,
+    asserted_identities,
+    number_in_address,
+)
+from proxy.sip.header_ids import FROM
+from proxy.sip.headers import parse_name_addr, rewrite_name_addr
+from proxy.sip.uri import parse_uri
+
+_CALLER_HEADERS: Final = (ASSERTED_IDENTITY, b"P-Preferred-Identity", b"Remote-Party-ID")
+# Any character of a URI parameter may be percent-escaped (RFC 3261 §19.1.4).
+_NAME: Final = b"".join(b"(?:%c|%%%x|%%%x)" % (c, c, c - 32) for c in b"verstat")
+_START: Final = re.compile(rb"(?:;|%%3b)\s*%b" % _NAME, re.IGNORECASE)
+# The closing quote is optional, or an unterminated string would take quadratic time.
+_QUOTED: Final = rb'"(?:[^"\\]|\\.)*+"?'
+# Group 1 is a quoted string outside the parameter, such as a display name.
+_PARAMETER: Final = re.compile(
+    rb"(%b)|%b(?:\s*(?:=|%%3d)\s*(?:%b|[^;>@,?\s\"]*)|(?=[;>@,?\s]|$))"
+    % (_QUOTED, _START.pattern, _QUOTED),
+    re.IGNORECASE,
+)
+
+
+def set_verstat(relay: Relay, number: str, verstat: str) -> None:
+    """Remove every received `verstat`, and add ours to the address that has the calling number.
+
+    That address is in P-Asserted-Identity, else in From. An asserted identity with another number
+    gets no `verstat`, because the result does not apply to it.
+    """
+    changes = relay.header_changes()
+    message = relay.message
+    if _may_contain_verstat(message.data):
+        for name in _CALLER_HEADERS:
+            lines = changes.final_values(name)
+            cleaned = [without_verstat(line) for line in lines]
+            if cleaned != lines:
+                _replace_header(changes, name, cleaned)
+    current = changes.changed_value(FROM) or message.value(message.first_of(FROM))
+    sender = without_verstat(current)
+    identities = asserted_identities(relay)
+    marked = [
+        with_verstat(each, verstat) if number and number_in_address(each) == number else each
+        for each in identities
+    ]
+    if marked != identities:
+        _replace_header(changes, ASSERTED_IDENTITY, marked)
+    else:
+        sender = with_verstat(sender, verstat)
+    if sender != current:
+        relay.rewrite_dialog_header(FROM, sender)
+
+
+def without_verstat(value: bytes) -> bytes:
+    """Return a header value without `verstat` user, URI and header parameters."""
+    if not _may_contain_verstat(value):
+        return value
+    # In a quoted string only the name is overwritten, in case a phone's parser is lenient.
+    return _PARAMETER.sub(lambda found: _START.sub(b";-", found[1] or b""), value)
+
+
+def with_verstat(value: bytes, verstat: str) -> bytes:
+    """Return a name-addr whose URI has the given `verstat` parameter instead of any other.
+
+    `verstat` is a tel URI parameter, so it belongs in the user part if the URI has `user=phone`
+    (RFC 3261 §19.1.6). Without that, phones would show it as part of the number.
+    """
+    address = parse_name_addr(without_verstat(value))
+    uri, parameter = parse_uri(address.uri), b";verstat=" + verstat.encode()
+    if uri.is_sip and uri.user and (uri.param(b"user") or b"").lower() == b"phone":
+        position = len(uri.scheme) + 1 + len(uri.user)
+    else:
+        position = len(uri.raw) - (len(uri.headers) + 1 if uri.headers else 0)
+    return rewrite_name_addr(address, None, uri.raw[:position] + parameter + uri.raw[position:])
+
+
+def _replace_header(changes: HeaderChanges, name: bytes, values: list[bytes]) -> None:
+    try:
+        changes.replace(name, b", ".join(values))
+    except ValueError:  # the caller has put control characters into it
+        changes.remove(name)
+
+
+def _may_contain_verstat(text: bytes) -> bool:
+    return b"verstat" in text.lower() or (b"%" in text and _START.search(text) is not None)
