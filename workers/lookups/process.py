@@ -1,8 +1,9 @@
 """The process that performs HTTP requests for the workers' policies (`request.http_get`).
 
 It also sends push notifications (`[push] url`) and webhook events (webhook.py), each with a
-separate concurrency limit. It may be slow, hang in DNS or be killed: a worker never blocks on it,
-and a policy waits no longer than its own timeout.
+separate concurrency limit, and fetches STIR/SHAKEN certificates (certificate_cache.py). It may be
+slow, hang in DNS or be killed: a worker never blocks on it, and a policy waits no longer than its
+own timeout.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
@@ -26,6 +28,7 @@ from proxy.features.lookups.http_lookup import (
     HttpLookupRequest,
     encode_http_result,
 )
+from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP, CertificateResult
 from workers.lookups.unknown_tokens import NOT_SENT, TOKEN_UNKNOWN, is_token_unknown
 from workers.lookups.webhook import WebhookSender
 from workers.runtime.child import Child
@@ -36,6 +39,7 @@ from workers.system.descriptors import raise_open_file_limit
 if TYPE_CHECKING:
     from aiohttp import ClientSession
 
+    from workers.lookups.certificate_service import CertificateService
     from workers.lookups.push_services import PushServices
 
 BATCH: Final = 64
@@ -70,6 +74,7 @@ class HttpLookupService:
         self.silent_until: dict[str, float] = {}  # by service
         self.stop_event = asyncio.Event()
         self.session: ClientSession | None = None
+        self.certificates: CertificateService | None = None
 
     async def serve(self) -> int:
         """Run the main loop: process the mailbox and send heartbeats until stopped."""
@@ -79,6 +84,8 @@ class HttpLookupService:
             from workers.lookups.push_services import PushServices
 
             self.services = PushServices(self.child.config.push)
+        if self.child.config.stir.authorities is not None:
+            self.certificate_service()  # import its packages before the first call needs them
         loop = asyncio.get_running_loop()
         webhook: set[asyncio.Task[None]] = set()
         if self.child.config.webhook.url:
@@ -114,6 +121,8 @@ class HttpLookupService:
             await asyncio.gather(*under_way, return_exceptions=True)
             if self.services is not None:
                 await self.services.client.aclose()
+            if self.certificates is not None:
+                await self.certificates.close()
         return 0
 
     def drain_mailbox(self) -> None:
@@ -125,8 +134,32 @@ class HttpLookupService:
             if self.mailbox.may_sleep():
                 return
 
+    def certificate_service(self) -> CertificateService:
+        """Return the STIR/SHAKEN certificate service; a reload can make it necessary later."""
+        if self.certificates is None:
+            from workers.lookups.certificate_service import CertificateService
+
+            self.certificates = CertificateService(self.child)
+        return self.certificates
+
+    def send_certificate(self, question: HttpLookupRequest, result: CertificateResult) -> None:
+        """Send the result of a certificate lookup to its worker."""
+        self.send_result(question, 200, ANSWERED, result.encode())
+
+    def start_certificate_lookup(self, question: HttpLookupRequest) -> None:
+        """Get a certificate from the cache or from its repository."""
+        self.child.heartbeat()  # applies a reload that the worker has already applied
+        if self.child.config.stir.authorities is None:
+            self.send_result(question, 0, UNREACHABLE)
+        else:
+            url = question.url.removeprefix(CERTIFICATE_LOOKUP)
+            self.certificate_service().get(url, partial(self.send_certificate, question))
+
     def start_query(self, question: HttpLookupRequest) -> None:
         """Start a task for a query, or fail it with `TOO_MANY` at the concurrency limit."""
+        if question.url.startswith(CERTIFICATE_LOOKUP):
+            self.start_certificate_lookup(question)
+            return
         push, tasks, most = self.child.config.push, self.tasks, self.settings.at_once
         if question.url == PUSH_URL:
             tasks, most = self.pushes, push.at_once

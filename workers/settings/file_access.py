@@ -27,7 +27,8 @@ def unreadable_file_warnings(config: Config) -> list[str]:
     pairs = [file for pair in config.tls.pairs for file in (pair.certificate, pair.key) if file]
     authorities = (config.tls.client_ca, config.tls.server_ca)
     keys = (config.push.apple_key, config.push.google_account, config.cluster.key_file)
-    more = [file for file in (*authorities, *keys) if file]
+    stir = (config.stir.key, config.stir.authorities, config.stir.revoked)
+    more = [file for file in (*authorities, *keys, *stir) if file]
     try:
         user = pwd.getpwuid(folder.stat().st_uid)
     except KeyError:  # a container's user, or a deleted one

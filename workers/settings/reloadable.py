@@ -35,6 +35,9 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
     # with flood protection enabled, its files exist regardless of wrong_passwords
     if not config.flood.enabled:
         found["flood"]["wrong_passwords"] = config.flood.wrong_passwords > 0
+    # a reload can replace the authorities, but cannot start or stop the lookups process for them
+    if not config.uses_http_client:
+        found["stir"]["authorities"] = config.stir.authorities is not None
     return {**found, TABLES: {name: each.capacity for name, each in config.tables.items()}}
 
 
@@ -89,4 +92,6 @@ def changed_settings(old: Config, new: Config) -> list[tuple[str, str]]:
         elif isinstance(ours, dict):
             names = sorted(ours.keys() | theirs.keys())
             found += [(section, name) for name in names if ours.get(name) != theirs.get(name)]
-    return found
+    before, after = old.stir.file_contents, new.stir.file_contents
+    rewritten = [("stir", name) for name in after if before.get(name) != after[name]]
+    return found + [each for each in rewritten if each not in found]

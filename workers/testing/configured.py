@@ -37,6 +37,7 @@ from workers.settings.routing_rules import apply_limits, build_rate_limiter, bui
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
 from workers.tables.limits import pipe_timing
+from workers.testing.fake_certificates import enable_stir_shaken
 from workers.testing.fake_worker import FakeWorker
 
 STORED_REQUEST_CAPACITY: Final = 100  # capacity for requests that wait for a push notification
@@ -79,6 +80,7 @@ def apply_config(
         for name, each in config.tables.items()
     }
     worker.features[PolicyServices].tables = build_script_tables(config, files, worker)
+    enable_stir_shaken(config.stir, worker)
     if not config.flood.can_ban:
         worker.features[PolicyServices].bans = None
     table = LocationTable.create(str(folder / "waking.table"), STORED_REQUEST_CAPACITY)

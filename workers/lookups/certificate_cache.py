@@ -1,0 +1,103 @@
+"""The STIR/SHAKEN certificate cache that all workers of a node share."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Collection
+from typing import Final
+
+from proxy.core.context import EventLog
+from proxy.features.stir_shaken.certificates import MAX_CACHED_CERTIFICATES, CertificateResult
+from proxy.features.stir_shaken.verdict import BAD_IDENTITY_INFO, VERIFIED
+from proxy.limits.counters import STIR_CERTIFICATE_FAILURES, STIR_CERTIFICATE_FETCHES
+from proxy.shm.process_table import Counters
+from workers.lookups.certificate_urls import FetchError
+from workers.settings.stir import StirSettings
+from workers.settings.stir_trust import TrustStore, failed_certificate
+
+MAX_DOWNLOADS: Final = 256
+MAX_WAITERS: Final = 10_000  # per download
+# Longer than a call waits by default, so that later calls profit from a slow download.
+DOWNLOAD_TIMEOUT_S: Final = 5.0
+
+Download = Callable[[str, Collection[str]], Awaitable[bytes]]  # (URL, exempt repositories)
+Waiter = Callable[[CertificateResult], None]
+
+
+class CertificateCache:
+    """Fetches and validates each certificate once for all calls that wait for it."""
+
+    def __init__(
+        self, settings: StirSettings, download: Download, counters: Counters, log: EventLog
+    ) -> None:
+        self._settings = settings
+        self._trust = TrustStore(settings)
+        self._download = download
+        self._counters = counters
+        self._log = log
+        # Failures have their own cache, so that invented URLs cannot evict valid certificates.
+        self._valid: OrderedDict[str, CertificateResult] = OrderedDict()
+        self._failed: OrderedDict[str, CertificateResult] = OrderedDict()
+        self._waiters: dict[str, list[Waiter]] = {}
+        self.tasks: set[asyncio.Task[None]] = set()
+
+    def use_settings(self, settings: StirSettings) -> None:
+        """Apply the current settings; the cache is emptied if they change what is trusted."""
+        if settings is self._settings:
+            return
+        self._settings = settings
+        self._failed.clear()
+        if settings.trust_id != self._trust.trust_id:
+            self._trust = TrustStore(settings)
+            self._valid.clear()
+
+    def get(self, url: str, waiter: Waiter) -> None:
+        """Call `waiter` with the result for a URL, at once or when its download has ended."""
+        now = time.time()
+        for cache in (self._valid, self._failed):
+            result = cache.get(url)
+            if result is not None and result.expires_at > now:
+                cache.move_to_end(url)
+                waiter(result)
+                return
+        if url not in self._waiters and len(self._waiters) < MAX_DOWNLOADS:
+            self._waiters[url] = []
+            task = asyncio.create_task(self._fetch(url))
+            self.tasks.add(task)
+            task.add_done_callback(self.tasks.discard)
+        waiters = self._waiters.get(url)
+        if waiters is not None and len(waiters) < MAX_WAITERS:
+            waiters.append(waiter)
+        else:
+            waiter(_fetch_failure("too many downloads are in progress"))
+
+    async def _fetch(self, url: str) -> None:
+        """Download and validate a certificate, cache the result, and pass it to all waiters."""
+        self._counters.add(STIR_CERTIFICATE_FETCHES, 1)
+        try:
+            async with asyncio.timeout(DOWNLOAD_TIMEOUT_S):
+                data = await self._download(url, self._settings.repositories)
+            result = self._trust.validate(data, time.time())
+        except TimeoutError:
+            result = _fetch_failure("the download timed out")
+        except FetchError as error:
+            result = _fetch_failure(str(error))
+        finally:
+            waiters = self._waiters.pop(url)
+        cache = self._valid if result.status == VERIFIED else self._failed
+        cache[url] = result
+        cache.move_to_end(url)
+        if len(cache) > MAX_CACHED_CERTIFICATES:
+            cache.popitem(last=False)
+        if result.status != VERIFIED:
+            self._counters.add(STIR_CERTIFICATE_FAILURES, 1)
+            self._log.debug("STIR certificate rejected", url=url, reason=result.detail)
+        for waiter in waiters:
+            waiter(result)
+
+
+def _fetch_failure(cause: str) -> CertificateResult:
+    detail = f"the certificate cannot be fetched: {cause}"
+    return failed_certificate(BAD_IDENTITY_INFO, detail, time.time())

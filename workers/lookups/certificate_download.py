@@ -1,0 +1,103 @@
+"""Downloads signers' certificates, connecting only to addresses that the URL rules allow."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Awaitable, Callable, Collection
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+import aiohttp
+from yarl import URL
+
+from workers.lookups.certificate_urls import (
+    CertificateUrl,
+    FetchError,
+    is_public_address,
+    parse_certificate_url,
+)
+
+MAX_CERTIFICATE_BYTES: Final = 65_536
+MAX_ADDRESSES: Final = 4
+CONNECT_TIMEOUT_S: Final = 1.5  # then the host's next address is tried
+DNS_THREADS: Final = 32
+
+Resolve = Callable[[str], Awaitable[list[str]]]
+Get = Callable[[CertificateUrl, str], Awaitable[bytes]]
+
+
+async def download_certificate(
+    url: str, repositories: Collection[str], resolve: Resolve, get: Get
+) -> bytes:
+    """Return the file at a certificate URL; raise FetchError if that fails or is not allowed.
+
+    The host is resolved once and `get` receives the address that was checked, so a second DNS
+    response cannot lead elsewhere.
+    """
+    parsed = parse_certificate_url(url, repositories)
+    try:
+        addresses = await resolve(parsed.host)
+    except (OSError, UnicodeError):
+        raise FetchError("the host name cannot be resolved") from None
+    allowed = [each for each in addresses if parsed.is_exempt or is_public_address(each)]
+    if not allowed:
+        raise FetchError("the host has only private or special-purpose addresses")
+    for address in allowed[:MAX_ADDRESSES]:
+        try:
+            return await get(parsed, address)
+        except aiohttp.ClientSSLError:
+            problem = "the TLS handshake failed"
+        except (aiohttp.ClientError, OSError, ValueError):
+            problem = "the connection failed"
+    raise FetchError(problem)
+
+
+class RepositoryClient:
+    """DNS and HTTP for certificate downloads.
+
+    It shares no threads or connections with other lookups, which callers could otherwise delay.
+    """
+
+    def __init__(self) -> None:
+        self._dns_threads = ThreadPoolExecutor(DNS_THREADS)
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(
+                limit=0, force_close=True, ssl=ssl.create_default_context()
+            ),
+            headers={"User-Agent": "sipherd", "Accept-Encoding": "identity"},
+            auto_decompress=False,
+            cookie_jar=aiohttp.DummyCookieJar(),
+            timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),
+        )
+
+    async def resolve(self, host: str) -> list[str]:
+        """Return the IP addresses of a host; raise OSError if it has none."""
+        found = await asyncio.get_running_loop().run_in_executor(
+            self._dns_threads, socket.getaddrinfo, host, None, 0, socket.SOCK_STREAM
+        )
+        return [str(entry[4][0]) for entry in found]
+
+    async def get(self, url: CertificateUrl, address: str) -> bytes:
+        """Fetch a URL from one IP address; raise FetchError for any response but a small 200."""
+        host = f"[{address}]" if ":" in address else address
+        async with self._session.get(
+            URL(f"{url.scheme}://{host}:{url.port}{url.path}", encoded=True),
+            headers={"Host": url.host_header},
+            server_hostname=url.host if url.scheme == "https" else None,
+            allow_redirects=False,
+        ) as response:
+            if response.status != 200:
+                raise FetchError(f"the repository responded with HTTP status {response.status}")
+            body = bytearray()
+            async for chunk in response.content.iter_any():
+                body += chunk
+                if len(body) > MAX_CERTIFICATE_BYTES:
+                    raise FetchError(f"the file is larger than {MAX_CERTIFICATE_BYTES:,} bytes")
+            return bytes(body)
+
+    async def close(self) -> None:
+        """Close the connections and cancel the queued DNS lookups."""
+        self._dns_threads.shutdown(wait=False, cancel_futures=True)
+        await self._session.close()

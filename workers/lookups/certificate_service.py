@@ -1,0 +1,33 @@
+"""Connects the STIR/SHAKEN certificate cache to the network and to the current configuration."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from workers.lookups.certificate_cache import CertificateCache, Waiter
+from workers.lookups.certificate_download import RepositoryClient, download_certificate
+from workers.runtime.child import Child
+
+
+class CertificateService:
+    """The part of the `lookups` process that serves certificates; needs `[stir] authorities`."""
+
+    def __init__(self, child: Child) -> None:
+        self._child = child
+        self._client = RepositoryClient()
+        download = partial(download_certificate, resolve=self._client.resolve, get=self._client.get)
+        counters = child.tables.slots.counters(child.slot)
+        self._cache = CertificateCache(child.config.stir, download, counters, child.log)
+
+    def get(self, url: str, waiter: Waiter) -> None:
+        """Call `waiter` with the result for a certificate URL, now or later."""
+        self._cache.use_settings(self._child.config.stir)
+        self._cache.get(url, waiter)
+
+    async def close(self) -> None:
+        """Cancel all downloads and close their connections."""
+        for task in self._cache.tasks:
+            task.cancel()
+        await asyncio.gather(*self._cache.tasks, return_exceptions=True)
+        await self._client.close()

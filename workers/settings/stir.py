@@ -1,0 +1,150 @@
+"""The `[stir]` section: STIR/SHAKEN signing and verification."""
+
+import re
+from collections.abc import Iterator
+from functools import cached_property
+from hashlib import sha256
+from pathlib import Path
+from typing import Annotated, Final
+
+from pydantic import AfterValidator, Field, StrictStr
+
+from workers.settings.declaration import RELOADABLE, ValueDescription
+from workers.settings.extras import missing_packages_hint
+from workers.settings.value_types import FilePath, Seconds, Section, WholeSeconds
+
+FILE_SETTINGS: Final = ("key", "authorities", "revoked")
+MAX_FILE_BYTES: Final = 1 << 20  # a reload passes the contents to all processes in shared memory
+
+_URL: Final = re.compile(r"https?://[!#-;=?-~]{1,500}")
+_HOST: Final = re.compile(r"(?:[a-z0-9_.-]+|\[[0-9a-f:.]+\])(?::\d{1,5})?")
+
+
+def _validate_certificate_url(value: str) -> str:
+    if value and not _URL.fullmatch(value):
+        raise ValueError('must be a URL such as "https://cr.example.com/1234.pem"')
+    return value
+
+
+def _normalize_repository(value: str) -> str:
+    host = value.lower()
+    if host.count(":") > 1 and not host.startswith("["):
+        host = f"[{host}]"
+    if not _HOST.fullmatch(host):
+        raise ValueError('must be a host, with or without a port, such as "127.0.0.1:8080"')
+    return host
+
+
+Repository = Annotated[StrictStr, AfterValidator(_normalize_repository), ValueDescription("host")]
+
+
+class StirSettings(Section):
+    """STIR/SHAKEN caller ID signing and verification; see docs/stir-shaken.md."""
+
+    key: Annotated[FilePath | None, Field(examples=["/etc/sipherd/shaken.key"]), RELOADABLE] = None
+    """The P-256 private key with which `attest()` signs, in PEM or DER, without a password. Needs
+    `pip install 'sipherd[stir]'`."""
+
+    certificate_url: Annotated[
+        StrictStr,
+        AfterValidator(_validate_certificate_url),
+        Field(examples=["https://cr.example.com/1234.pem"]),
+        RELOADABLE,
+    ] = ""
+    """The public URL of the certificate for `key`."""
+
+    authorities: Annotated[
+        FilePath | None, Field(examples=["/etc/sipherd/sti-ca.pem"]), RELOADABLE
+    ] = None
+    """The root certificates that `verify_caller()` trusts, as a PEM bundle. Setting it for the
+    first time needs a restart, unless the `lookups` process already runs."""
+
+    revoked: Annotated[FilePath | None, Field(examples=["/etc/sipherd/sti-pa.crl"]), RELOADABLE] = (
+        None
+    )
+    """The certificate revocation list (CRL) in DER, or one or more in PEM."""
+
+    fresh_seconds: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 60
+    """The largest accepted difference between a PASSporT's `iat` and the current time."""
+
+    timeout_seconds: Annotated[Seconds, Field(ge=0.1, le=5), RELOADABLE] = 2.0
+    """How long a call waits for a certificate that is not cached."""
+
+    repositories: Annotated[tuple[Repository, ...], Field(max_length=100), RELOADABLE] = ()
+    """Hosts from which certificates may be fetched with plain HTTP, on any port and at private
+    addresses. This is meant for tests. With `host:port`, only that port is exempt."""
+
+    @cached_property
+    def file_contents(self) -> dict[str, bytes]:
+        """The contents of the configured files, by setting; raises OSError if one is unreadable.
+
+        They are read once, when the configuration is validated, and are passed to the child
+        processes with it. A restarted worker therefore never sees a file that was not validated.
+        """
+        paths = {name: getattr(self, name) for name in FILE_SETTINGS}
+        return {name: _read(path) for name, path in paths.items() if path is not None}
+
+    @property
+    def trust_id(self) -> str:
+        """A hash of everything that decides whether a certificate is accepted."""
+        contents = self.file_contents
+        trust = contents.get("authorities"), contents.get("revoked"), self.repositories
+        return sha256(repr(trust).encode()).hexdigest()
+
+
+def _read(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return file.read(MAX_FILE_BYTES + 1)
+
+
+def stir_errors(settings: StirSettings) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield a (setting path, message) pair for each error in `[stir]` and its files."""
+    for name, needed in (
+        ("key", "certificate_url"),
+        ("certificate_url", "key"),
+        ("revoked", "authorities"),
+    ):
+        if getattr(settings, name) and not getattr(settings, needed):
+            yield ("stir", name), f"[stir] {name} needs [stir] {needed}"
+    paths = {name: path for name in FILE_SETTINGS if (path := getattr(settings, name))}
+    if not paths:
+        return
+    packages = ("cryptography", "aiohttp") if settings.authorities else ("cryptography",)
+    if hint := missing_packages_hint("stir", **{name: name for name in packages}):
+        yield ("stir",), f"[stir] {hint}"
+        return
+    for name, problem in _file_problems(settings, paths):
+        yield ("stir", name), f'[stir] {name} "{paths[name]}" {problem}'
+
+
+def _file_problems(settings: StirSettings, paths: dict[str, Path]) -> Iterator[tuple[str, str]]:
+    """Yield the name of each setting whose file cannot be used, with the reason."""
+    from workers.settings import stir_files  # cryptography is optional, and slow to import
+
+    try:
+        contents = settings.file_contents
+    except OSError as error:
+        name = next((n for n, path in paths.items() if str(path) == error.filename), min(paths))
+        yield name, f"cannot be read: {error.strerror}"
+        return
+    for name, data in contents.items():
+        if len(data) > MAX_FILE_BYTES:
+            yield name, f"is larger than {MAX_FILE_BYTES:,} bytes"
+            continue
+        try:
+            stir_files.LOADERS[name](data)
+        except ValueError as error:
+            yield name, str(error)
+
+
+def stir_warnings(settings: StirSettings, now: float) -> Iterator[str]:
+    """Yield the warnings of `sipherd check` about a valid `[stir]` section."""
+    if settings.certificate_url.startswith("http:"):
+        yield "[stir] certificate_url is not https, so other providers will not fetch it"
+    if settings.revoked is not None:
+        from workers.settings.stir_files import load_crls
+
+        for crl in load_crls(settings.file_contents["revoked"]):
+            due = crl.next_update_utc
+            if due is not None and due.timestamp() < now:
+                yield f"[stir] revoked has a list whose next update was due on {due:%Y-%m-%d}"

@@ -1,0 +1,143 @@
+"""Parses the keys, certificates and revocation lists (CRLs) of STIR/SHAKEN, in PEM or DER.
+
+Each loader raises ValueError with a phrase that continues the name of the file.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import re
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import load_der_private_key
+
+from workers.settings.text_files import decode_text_file
+
+T = TypeVar("T")
+
+# `cryptography` parses lazily, and not all of its errors are ValueErrors.
+PARSE_ERRORS: Final = (
+    ValueError,
+    TypeError,
+    UnsupportedAlgorithm,
+    x509.DuplicateExtension,
+    x509.InvalidVersion,
+    x509.UnsupportedGeneralNameType,
+)
+_BEGIN: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]{1,40})-----")
+_ENCRYPTED: Final = "is encrypted: remove the password with `openssl pkey -in OLD -out NEW`"
+
+
+def load_signing_key(data: bytes) -> ec.EllipticCurvePrivateKey:
+    """Return the P-256 private key in a file, which may also contain certificates."""
+    blocks = _der_blocks(data, "PRIVATE KEY", "private key")
+    if len(blocks) > 1:
+        raise ValueError(f"contains {len(blocks)} private keys instead of one")
+    try:
+        key = load_der_private_key(blocks[0], None)
+    except TypeError:
+        raise ValueError(_ENCRYPTED) from None
+    except (ValueError, UnsupportedAlgorithm):
+        raise ValueError("contains no valid private key in PEM or DER") from None
+    if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):
+        raise ValueError("is not an EC key on the curve P-256 (prime256v1), which SHAKEN requires")
+    return key
+
+
+def load_certificates(data: bytes) -> list[x509.Certificate]:
+    """Return the certificates in a file, in their order."""
+    return _load_all(data, "CERTIFICATE", "certificate", x509.load_der_x509_certificate)
+
+
+def load_crls(data: bytes) -> list[x509.CertificateRevocationList]:
+    """Return the revocation lists in a file."""
+    return _load_all(data, "CRL", "revocation list", _load_crl)
+
+
+def _load_crl(der: bytes) -> x509.CertificateRevocationList:
+    crl = x509.load_der_x509_crl(der)
+    revoked_in(crl)  # finds malformed entries now
+    return crl
+
+
+LOADERS: Final[dict[str, Callable[[bytes], object]]] = {
+    "key": load_signing_key,
+    "authorities": load_certificates,
+    "revoked": load_crls,
+}
+
+CertificateId = tuple[frozenset[tuple[str, str]], int]
+
+
+def certificate_id(issuer: x509.Name, serial_number: int) -> CertificateId:
+    """Identify a certificate, ignoring the order, case and spacing of its issuer's attributes."""
+    name = frozenset(
+        (each.oid.dotted_string, " ".join(str(each.value).casefold().split())) for each in issuer
+    )
+    return name, serial_number
+
+
+def revoked_in(crl: x509.CertificateRevocationList) -> set[CertificateId]:
+    """Return the certificates that a CRL revokes.
+
+    In an indirect CRL, an entry's certificateIssuer also applies to the entries after it
+    (RFC 5280 §5.3.3).
+    """
+    revoked: set[CertificateId] = set()
+    issuers = [crl.issuer]
+    for entry in crl:
+        for extension in entry.extensions:
+            if isinstance(extension.value, x509.CertificateIssuer):
+                issuers = extension.value.get_values_for_type(x509.DirectoryName)
+        revoked.update(certificate_id(issuer, entry.serial_number) for issuer in issuers)
+    return revoked
+
+
+def _load_all(data: bytes, label: str, noun: str, load: Callable[[bytes], T]) -> list[T]:
+    blocks = _der_blocks(data, label, noun)
+    loaded = []
+    for number, block in enumerate(blocks, 1):
+        try:
+            loaded.append(load(block))
+        except PARSE_ERRORS:
+            if block is data:
+                raise ValueError(f"contains no {noun} in PEM or DER") from None
+            raise ValueError(f"has a damaged {noun}: number {number} of {len(blocks)}") from None
+    return loaded
+
+
+def _der_blocks(data: bytes, label: str, noun: str) -> list[bytes]:
+    """Return the PEM blocks whose label ends in `label`, decoded; [data] if `data` is not PEM.
+
+    Text around the blocks, white space in them, and the file's encoding do not matter. A damaged
+    block is an error, because skipping it would silently drop an authority or a revocation.
+    """
+    try:
+        text = decode_text_file(data)
+    except UnicodeError:
+        text = data.decode("latin-1")
+    _, *parts = _BEGIN.split(text)
+    if not parts:
+        return [data]
+    labels = parts[::2]
+    blocks = []
+    for name, rest in zip(labels, parts[1::2], strict=True):
+        if not name.endswith(label):
+            continue
+        body, end, _ = rest.partition(f"-----END {name}-----")
+        if "Proc-Type:" in body:
+            raise ValueError(_ENCRYPTED)
+        try:
+            blocks.append(base64.b64decode("".join(body.split()) if end else "?", validate=True))
+        except (binascii.Error, ValueError):
+            raise ValueError(f"has a damaged {noun}: number {len(blocks) + 1}") from None
+    if not blocks:
+        raise ValueError(f"contains no {noun}, only {', '.join(sorted(set(labels)))}")
+    if len(re.findall(rf"END [A-Z0-9 ]{{0,40}}{label}", text)) > len(blocks):
+        raise ValueError(f"has a {noun} whose BEGIN line is missing or damaged")
+    return blocks

@@ -1,0 +1,50 @@
+"""Builds a worker's STIR/SHAKEN services from the `[stir]` settings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from proxy.core.context import WorkerContext
+from proxy.core.pending import Pending
+from proxy.features.lookups.http_lookup import HttpLookupClient
+from proxy.features.stir_shaken.certificates import CredentialCache
+from proxy.features.stir_shaken.feature import StirShaken
+from proxy.features.stir_shaken.passport import PassportEncoder
+from proxy.features.stir_shaken.signing import AuthenticationService
+from proxy.features.stir_shaken.verification import VerificationService
+from workers.settings.stir import StirSettings
+
+
+def apply_stir_settings(
+    settings: StirSettings,
+    worker: WorkerContext,
+    secret: bytes,
+    start_lookup: Callable[[str], Pending] | None = None,
+) -> None:
+    """Install, update or remove the STIR/SHAKEN feature of a worker.
+
+    `start_lookup` replaces the `lookups` process in policy tests.
+    """
+    if settings.key is None and settings.authorities is None:
+        worker.features[StirShaken] = None
+        return
+    # cryptography is optional, and slow to import
+    from proxy.features.stir_shaken import es256
+    from workers.settings.stir_files import load_signing_key
+
+    feature = worker.features.get(StirShaken) or StirShaken()
+    feature.signer = feature.verifier = None
+    if settings.key is not None:
+        sign = es256.create_signer(load_signing_key(settings.file_contents["key"]))
+        encoder = PassportEncoder(settings.certificate_url, sign)
+        feature.signer = AuthenticationService(encoder, secret, settings.fresh_seconds)
+    if settings.authorities is not None:
+        start_lookup = start_lookup or partial(_start_lookup, worker, settings.timeout_seconds)
+        credentials = CredentialCache(start_lookup, es256.create_signature_check, settings.trust_id)
+        feature.verifier = VerificationService(credentials, settings.fresh_seconds)
+    worker.features[StirShaken] = feature
+
+
+def _start_lookup(worker: WorkerContext, timeout_s: float, url: str) -> Pending:
+    return worker.features[HttpLookupClient].start_lookup(url, None, "", timeout_s, worker.now)

@@ -1,0 +1,152 @@
+"""Validates a signer's certificate: its chain, revocation, key and service provider code."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime
+from typing import Final
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from cryptography.x509 import verification
+from cryptography.x509.verification import Criticality, ExtensionPolicy
+
+from proxy.features.stir_shaken.certificates import CertificateResult
+from proxy.features.stir_shaken.verdict import (
+    BAD_IDENTITY_INFO,
+    UNSUPPORTED_CREDENTIAL,
+    VERIFIED,
+)
+from workers.settings.stir import StirSettings
+from workers.settings.stir_files import (
+    PARSE_ERRORS,
+    certificate_id,
+    load_certificates,
+    load_crls,
+    revoked_in,
+)
+
+CACHE_SECONDS: Final = 86_400
+FAILURE_CACHE_SECONDS: Final = 10
+MAX_CHAIN_LENGTH: Final = 6
+TN_AUTH_LIST: Final = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.26")  # RFC 8226 §9
+_PROVIDER_CODE: Final = re.compile(rb"[ -~]{1,64}")
+
+
+class _Rejected(Exception):
+    """A certificate cannot be used; the argument says why."""
+
+
+def failed_certificate(status: int, detail: str, now: float) -> CertificateResult:
+    """Return the result for a certificate that cannot be fetched or used."""
+    return CertificateResult(status, now + FAILURE_CACHE_SECONDS, detail)
+
+
+class TrustStore:
+    """The trusted authorities and the revoked certificates of one configuration."""
+
+    def __init__(self, settings: StirSettings) -> None:
+        contents = settings.file_contents
+        self.trust_id = settings.trust_id
+        self._authorities = verification.Store(load_certificates(contents["authorities"]))
+        crls = load_crls(contents["revoked"]) if "revoked" in contents else []
+        self._revoked = {each for crl in crls for each in revoked_in(crl)}
+
+    def validate(self, data: bytes, now: float) -> CertificateResult:
+        """Validate a downloaded file: the signer's certificate, followed by its intermediates."""
+        try:
+            leaf, *intermediates = load_certificates(data)
+        except ValueError as error:
+            return failed_certificate(BAD_IDENTITY_INFO, f"the file at the URL {error}", now)
+        try:
+            chain = self._build_chain(leaf, intermediates[:MAX_CHAIN_LENGTH], now)
+            public_key, provider = _public_key_of(leaf), _provider_code_of(leaf)
+        except _Rejected as error:
+            return failed_certificate(UNSUPPORTED_CREDENTIAL, f"the certificate {error}", now)
+        except PARSE_ERRORS:
+            return failed_certificate(UNSUPPORTED_CREDENTIAL, "the certificate is malformed", now)
+        ends = [each.not_valid_after_utc.timestamp() for each in chain]
+        expires_at = min(now + CACHE_SECONDS, *ends)
+        return CertificateResult(VERIFIED, expires_at, "", public_key, provider, self.trust_id)
+
+    def _build_chain(
+        self, leaf: x509.Certificate, intermediates: list[x509.Certificate], now: float
+    ) -> list[x509.Certificate]:
+        """Return the chain from `leaf` to a trusted authority; raise _Rejected if there is none."""
+        time = datetime.fromtimestamp(now, UTC)
+        if time > leaf.not_valid_after_utc:
+            raise _Rejected("has expired")
+        if time < leaf.not_valid_before_utc:
+            raise _Rejected("is not valid yet")
+        verifier = (
+            verification.PolicyBuilder()
+            .store(self._authorities)
+            .time(time)
+            .max_chain_depth(MAX_CHAIN_LENGTH)
+            .extension_policies(ca_policy=_AUTHORITY_POLICY, ee_policy=_SIGNER_POLICY)
+            .build_client_verifier()
+        )
+        try:
+            chain = verifier.verify(leaf, intermediates).chain
+        except verification.VerificationError:
+            raise _Rejected("has no valid chain to a trusted authority") from None
+        if any(certificate_id(each.issuer, each.serial_number) in self._revoked for each in chain):
+            raise _Rejected("or one of its issuers is revoked")
+        return chain
+
+
+def _public_key_of(leaf: x509.Certificate) -> str:
+    key = leaf.public_key()
+    if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
+        raise _Rejected("has no P-256 key")
+    return key.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint).hex()
+
+
+def _provider_code_of(leaf: x509.Certificate) -> str:
+    """Return the service provider code, which must be the only entry of the TNAuthList."""
+    try:
+        der = leaf.extensions.get_extension_for_oid(TN_AUTH_LIST).value.public_bytes()
+    except x509.ExtensionNotFound:
+        raise _Rejected("has no TNAuthList") from None
+    code = der[6:]
+    size = len(code)
+    # SEQUENCE { [0] { IA5String } }
+    if not _PROVIDER_CODE.fullmatch(code) or list(der[:6]) != [
+        48,
+        size + 4,
+        160,
+        size + 2,
+        22,
+        size,
+    ]:
+        raise _Rejected("does not have exactly one service provider code")
+    return code.decode()
+
+
+def _require_ca(policy: object, certificate: object, value: x509.BasicConstraints) -> None:
+    if not value.ca:
+        raise ValueError("the issuer is not a certificate authority")
+
+
+def _require_cert_sign(policy: object, certificate: object, value: x509.KeyUsage | None) -> None:
+    if value is not None and not value.key_cert_sign:
+        raise ValueError("the issuer may not sign certificates")
+
+
+def _require_signature(policy: object, certificate: object, value: x509.KeyUsage | None) -> None:
+    if value is not None and not value.digital_signature:
+        raise ValueError("the key may not be used for signatures")
+
+
+# The default policies are those of the web PKI. SHAKEN certificates have no subjectAltName, and
+# some mark certificatePolicies as critical.
+_COMMON_POLICY: Final = ExtensionPolicy.permit_all().may_be_present(
+    x509.CertificatePolicies, Criticality.AGNOSTIC, None
+)
+_AUTHORITY_POLICY: Final = _COMMON_POLICY.require_present(
+    x509.BasicConstraints, Criticality.AGNOSTIC, _require_ca
+).may_be_present(x509.KeyUsage, Criticality.AGNOSTIC, _require_cert_sign)
+_SIGNER_POLICY: Final = _COMMON_POLICY.may_be_present(
+    x509.KeyUsage, Criticality.AGNOSTIC, _require_signature
+)

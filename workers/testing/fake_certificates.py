@@ -1,0 +1,32 @@
+"""STIR/SHAKEN for policy tests: certificates come from the fake web servers."""
+
+from __future__ import annotations
+
+import time
+
+from proxy.core.context import WorkerContext
+from proxy.core.pending import Pending
+from proxy.features.lookups.http_lookup import HttpLookup, HttpLookupClient, HttpResult
+from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP
+from workers.settings.stir import StirSettings
+from workers.settings.stir_rules import apply_stir_settings
+from workers.testing.fake_worker import SECRET
+
+
+def enable_stir_shaken(settings: StirSettings, worker: WorkerContext) -> None:
+    """Apply `[stir]` to a simulated worker; certificates are validated at the real time."""
+
+    def start_lookup(url: str) -> Pending:
+        from workers.settings.stir_trust import TrustStore  # needs the optional cryptography
+
+        web = worker.features[HttpLookupClient]
+        url = url.removeprefix(CERTIFICATE_LOOKUP)
+        result = web.start_lookup(url, None, "", settings.timeout_seconds, worker.now).outcome()
+        if not result.failure:
+            validated = TrustStore(settings).validate(result.body, time.time())
+            result = HttpResult(200, validated.encode())
+        lookup = HttpLookup()
+        lookup.finish(result)
+        return lookup
+
+    apply_stir_settings(settings, worker, SECRET, start_lookup)
