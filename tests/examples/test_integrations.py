@@ -1,0 +1,91 @@
+"""The policies in conf/examples/integrations, each with its own configuration."""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import time
+from pathlib import Path
+
+import pytest
+
+from workers.testing.fake_worker import Sent
+from workers.testing.policy_kit import PolicyKit, credentials
+
+INTEGRATIONS = Path(__file__).resolve().parents[2] / "conf" / "examples" / "integrations"
+CREDIT = "http://127.0.0.1:8080/credit?account=alice%40example.com&number=%2B12125551213"
+LRN = "http://127.0.0.1:8080/lrn/+12125551213"
+
+
+def kit_for(example: str) -> PolicyKit:
+    return PolicyKit(settings=INTEGRATIONS / f"{example}.toml", users={"alice": "secret"})
+
+
+def dial(kit: PolicyKit, number: str = "+12125551213") -> Sent:
+    return kit.request("INVITE", f"sip:{number}@example.com", password="secret")[-1]
+
+
+def test_prepaid_call_is_limited_to_the_credit():
+    kit = kit_for("prepaid")
+    kit.web.answers[CREDIT] = (200, b'{"seconds": 300}')
+    invite = dial(kit)
+    answer = kit.answer(invite, 200)[-1]
+    kit.follow_up(answer, "ACK")
+    worker = kit.world.worker
+    record = worker.dialogs.get_dialog(
+        invite.message.call_id + b"\0" + invite.message.from_tag
+    ).record()
+    assert record.timeout_at - worker.wall == 300
+    assert dial(kit).line == "403 One call at a time"
+    assert kit.follow_up(answer, "REFER")[-1].message.status == 403
+    kit.answer(kit.follow_up(answer, "BYE")[-1], 200)
+    assert dial(kit).line == "INVITE sip:+12125551213@192.0.2.50"
+
+
+@pytest.mark.parametrize(
+    ("response", "status"),
+    [((200, b'{"seconds": 0}'), 402), ((200, b"[]"), 503), ((500, b'{"seconds": 9}'), 503)],
+)
+def test_without_credit_only_emergency_calls_go_out(response, status):
+    kit = kit_for("prepaid")
+    kit.web.answers[CREDIT] = response
+    assert [dial(kit).message.status for _ in range(2)] == [status, status]
+    assert dial(kit, "112").line == "INVITE sip:112@192.0.2.50"
+
+
+@pytest.mark.parametrize(
+    ("response", "parameters"),
+    [
+        ((200, b'{"rn": "+12125550000"}'), ";npdi;rn=+12125550000"),
+        ((404, b""), ";npdi"),
+        ((200, b'{"rn": "1@evil"}'), ""),
+        ((503, b""), ""),
+    ],
+)
+def test_routing_number_comes_only_from_the_lookup(response, parameters):
+    kit = kit_for("number_portability")
+    kit.web.answers[LRN] = response
+    invite = dial(kit, "+12125551213;npdi;rn=+19005550000")
+    assert invite.line == f"INVITE sip:+12125551213{parameters}@192.0.2.50"
+    assert dial(kit, "../admin").message.status == 404
+
+
+def test_ephemeral_credentials_work_for_their_user_until_they_expire(monkeypatch):
+    monkeypatch.setenv("WEBRTC_SECRET", "shared")
+    kit = kit_for("webrtc_credentials")
+    expiry = int(time.time()) + 600
+
+    def register(user: str, secret: bytes = b"shared") -> int:
+        username, aor = f"{expiry}:alice", f"sip:{user}@example.com"
+        password = base64.b64encode(hmac.digest(secret, username.encode(), "sha1")).decode()
+        headers = {"Contact": "<sip:browser@192.0.2.1>"}
+        sender = {"caller": aor, "to": aor, "headers": headers}
+        challenge = kit.request("REGISTER", "sip:example.com", **sender)[-1].message
+        line = credentials(challenge, "REGISTER", "sip:example.com", username, password)
+        headers["Authorization"] = line.partition(": ")[2]
+        return kit.request("REGISTER", "sip:example.com", **sender)[-1].message.status
+
+    assert (register("alice"), register("bob")) == (200, 403)
+    assert register("alice", b"guessed") in (401, 403)
+    monkeypatch.setattr(time, "time", lambda: expiry + 1)
+    assert register("alice") == 403
