@@ -1,0 +1,171 @@
+"""A throw-away SHAKEN PKI and a certificate repository on the loopback interface.
+
+Tokens are made with PyJWT, so that tests do not depend on sipherd's own encoder.
+"""
+
+from __future__ import annotations
+
+import ssl
+import threading
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any, Self
+
+import jwt
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+TN_AUTH_LIST = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.26")
+SHAKEN_POLICY = x509.ObjectIdentifier("2.16.840.1.114569.1.1.1")
+ORIGID = "123e4567-e89b-42d3-a456-426614174000"
+
+
+@dataclass(frozen=True)
+class Party:
+    """A certificate with its key, and the intermediates that are published with it."""
+
+    key: ec.EllipticCurvePrivateKey
+    certificate: x509.Certificate
+    intermediates: tuple[x509.Certificate, ...] = ()
+
+    @property
+    def chain_pem(self) -> bytes:
+        chain = (self.certificate, *self.intermediates)
+        return b"".join(each.public_bytes(Encoding.PEM) for each in chain)
+
+    @property
+    def key_pem(self) -> bytes:
+        form = PrivateFormat.TraditionalOpenSSL
+        return self.key.private_bytes(Encoding.PEM, form, NoEncryption())
+
+    def identity(self, url: str, claims: dict[str, Any], ppt: str = "shaken", **header: Any) -> str:
+        """Return an Identity header value; `header` overrides fields of the JOSE header."""
+        header = {"ppt": ppt, "typ": "passport", "x5u": url} | header
+        token = jwt.encode(dict(sorted(claims.items())), self.key, "ES256", header)
+        return f"{token};info=<{url}>;alg=ES256;ppt={ppt}"
+
+
+def shaken_claims(orig: str, dest: str, iat: float, attest: str = "A") -> dict[str, Any]:
+    """Return the claims of a `shaken` PASSporT."""
+    numbers = {"orig": {"tn": orig}, "dest": {"tn": [dest]}}
+    return {"attest": attest, "iat": int(iat), "origid": ORIGID, **numbers}
+
+
+def provider_code(code: str) -> x509.UnrecognizedExtension:
+    """Return a TNAuthList with one service provider code."""
+    size = len(code)
+    der = bytes([0x30, size + 4, 0xA0, size + 2, 0x16, size]) + code.encode()
+    return x509.UnrecognizedExtension(TN_AUTH_LIST, der)
+
+
+def key_usage(signs_certificates: bool) -> x509.KeyUsage:
+    """Return the key usage of an authority or of a signer."""
+    unused = (False,) * 4
+    return x509.KeyUsage(not signs_certificates, *unused, *(signs_certificates,) * 2, False, False)
+
+
+def issue(
+    name: str,
+    issuer: Party | None,
+    *extensions: x509.ExtensionType,
+    days: tuple[float, float] = (-1, 30),
+    curve: ec.EllipticCurve | None = None,
+) -> Party:
+    """Issue a certificate that is valid between `days` from now; self-signed without `issuer`."""
+    key = ec.generate_private_key(curve or ec.SECP256R1())
+    subject = x509.Name.from_rfc4514_string(f"CN={name},O=Example,C=US")
+    start, end = (datetime.now(UTC) + timedelta(days=each) for each in days)
+    issuer_name = issuer.certificate.subject if issuer else subject
+    serial = x509.random_serial_number()
+    builder = x509.CertificateBuilder(issuer_name, subject, key.public_key(), serial, start, end)
+    for extension in extensions:
+        is_critical = isinstance(extension, (x509.BasicConstraints, x509.KeyUsage))
+        builder = builder.add_extension(extension, is_critical)
+    certificate = builder.sign(issuer.key if issuer else key, hashes.SHA256())
+    if issuer is None or issuer.certificate.issuer == issuer.certificate.subject:
+        return Party(key, certificate)
+    return Party(key, certificate, (issuer.certificate, *issuer.intermediates))
+
+
+def authority(name: str, issuer: Party | None = None, **options: Any) -> Party:
+    """Issue a root or an intermediate certificate."""
+    return issue(name, issuer, x509.BasicConstraints(True, None), key_usage(True), **options)
+
+
+def signer(code: str, issuer: Party, **options: Any) -> Party:
+    """Issue a service provider's certificate."""
+    policies = x509.CertificatePolicies([x509.PolicyInformation(SHAKEN_POLICY, None)])
+    extensions = (x509.BasicConstraints(False, None), key_usage(False), policies)
+    return issue(f"SHAKEN {code}", issuer, *extensions, provider_code(code), **options)
+
+
+def revocation_list(
+    issuer: Party, *revoked: Party, days: float = 1, encoding: Encoding = Encoding.PEM
+) -> bytes:
+    """Return a CRL; an entry names its certificate's issuer only if that changes (RFC 5280)."""
+    now, current = datetime.now(UTC), issuer.certificate.subject
+    builder = x509.CertificateRevocationListBuilder(
+        current, now - timedelta(days=9), now + timedelta(days=days)
+    )
+    for each in revoked:
+        entry = x509.RevokedCertificateBuilder(each.certificate.serial_number, now)
+        if each.certificate.issuer != current:
+            current = each.certificate.issuer
+            entry = entry.add_extension(x509.CertificateIssuer([x509.DirectoryName(current)]), True)
+        builder = builder.add_revoked_certificate(entry.build())
+    return builder.sign(issuer.key, hashes.SHA256()).public_bytes(encoding)
+
+
+class _RepositoryHandler(BaseHTTPRequestHandler):
+    server: Repository
+
+    def do_GET(self) -> None:
+        self.server.requests.append((self.headers["Host"], self.path))
+        self.server.is_responding.wait(30)
+        found = self.server.files.get(self.path)
+        body = found if isinstance(found, bytes) else b""
+        self.send_response(404 if found is None else 302 if isinstance(found, str) else 200)
+        if isinstance(found, str):
+            self.send_header("Location", found)
+        self.send_header("Content-Type", "text/html")  # real repositories also get this wrong
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+class Repository(ThreadingHTTPServer):
+    """A web server on 127.0.0.1; `files` maps each path to a body, or to a redirect as str."""
+
+    def __init__(self, tls: ssl.SSLContext | None = None) -> None:
+        super().__init__(("127.0.0.1", 0), _RepositoryHandler)
+        if tls is not None:
+            self.socket = tls.wrap_socket(self.socket, server_side=True)
+        self.files: dict[str, bytes | str] = {}
+        self.requests: list[tuple[str, str]] = []  # (Host, path)
+        self.is_responding = threading.Event()
+        self.is_responding.set()
+        self._thread = threading.Thread(target=self.serve_forever, args=(0.01,))
+
+    def publish(self, path: str, content: bytes | str) -> str:
+        """Serve `content` at `path`, and return its plain HTTP URL."""
+        self.files[path] = content
+        return f"http://127.0.0.1:{self.server_port}{path}"
+
+    def handle_error(self, *_: object) -> None:
+        """Ignore clients that close the connection early."""
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.is_responding.set()
+        self.shutdown()
+        self._thread.join()
+        self.server_close()

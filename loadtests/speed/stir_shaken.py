@@ -1,0 +1,202 @@
+"""Compare the CPU time of STIR/SHAKEN signing and verification with Kamailio's secsipid module.
+
+    python -m loadtests.speed.stir_shaken --rounds 5
+
+Needs Debian's `kamailio` and `kamailio-secsipid-modules`. Each operation is an INVITE that the
+server forwards statefully and the callee rejects with 486. The servers alternate, each measurement
+starts a new server, and the result is the median CPU time of all its processes per INVITE.
+
+The certificate is cached before the measurement. sipherd checks its chain once. Kamailio checks it
+either for every call ("verify_chain") or never ("verify"); the goal is to beat the cheaper one.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import socket
+import statistics
+import sys
+import time
+from pathlib import Path
+
+from loadtests.machine import processes
+from loadtests.machine.shaken_pki import Repository, authority, shaken_claims, signer
+from loadtests.nodes.servers import Server, Sipherd
+from loadtests.results.command import Report, measure, options
+
+CALLER, CALLEE = "12155551212", "12125551213"
+CALLS_IN_FLIGHT = 16
+WARM_UP_CALLS = 200
+SETTLE_S = 1.5  # includes the cleanup that follows the final response
+OPERATIONS = ("plain", "sign", "verify", "verify_chain")
+
+POLICY = """
+async def on_request(request):
+    if request.method != "INVITE":
+        request.reply(200)
+    elif {check}:
+        request.relay()
+    else:
+        request.reply(500)
+"""
+POLICY_CHECKS = {
+    "plain": "True",
+    "sign": 'request.attest("A")',
+    "verify": "await request.verify_caller()",
+}
+KAMAILIO_CONFIG = """#!KAMAILIO
+debug=-1
+log_stderror=yes
+children=2
+disable_tcp=yes
+auto_aliases=no
+shm_force_alloc=yes
+listen=udp:127.0.0.1:{port}
+loadmodule "tm.so"
+loadmodule "sl.so"
+loadmodule "pv.so"
+loadmodule "secsipid.so"
+modparam("tm", "auto_inv_100", 0)
+modparam("secsipid", "expire", 60)
+modparam("secsipid", "cache_dir", "{folder}")
+modparam("secsipid", "libopt", "CertVerify={chain_check}")
+modparam("secsipid", "libopt", "CertCAFile={files}/ca.pem")
+request_route {{
+    if ($rm == "ACK") {{ t_check_trans(); exit; }}
+    if ($rm != "INVITE") {{ sl_send_reply("200", "OK"); exit; }}
+    if ({check}) t_relay(); else sl_send_reply("500", "Failed");
+}}
+"""
+KAMAILIO_CHECKS = {
+    "plain": "1",
+    "sign": 'secsipid_add_identity("$fU", "$tU", "A", "", "{url}", "{files}/shaken.key")',
+    "verify": 'secsipid_check_identity("")',
+    "verify_chain": 'secsipid_check_identity("")',
+}
+
+
+class SecsipidKamailio(Server):
+    """Kamailio with a configuration that performs one operation."""
+
+    name = "kamailio"
+
+    def __init__(self, directory: Path, files: Path, url: str, operation: str) -> None:
+        super().__init__(directory)
+        check = KAMAILIO_CHECKS[operation].format(url=url, files=files)
+        chain_check = 5 if operation == "verify_chain" else 0  # validity period and own authorities
+        self.config = directory / "kamailio.cfg"
+        self.config.write_text(
+            KAMAILIO_CONFIG.format(
+                port=self.port, folder=directory, files=files, chain_check=chain_check, check=check
+            )
+        )
+
+    def command(self) -> list[str]:
+        memory = ["-x", "tlsf", "-X", "tlsf", "-m", "256", "-M", "16"]
+        return ["kamailio", "-DD", "-E", *memory, "-f", str(self.config), "-Y", str(self.directory)]
+
+
+def create_sipherd(directory: Path, files: Path, url: str, operation: str) -> Server:
+    """Return a sipherd with a policy that performs one operation."""
+    (directory / "policy.py").write_text(POLICY.format(check=POLICY_CHECKS[operation]))
+    settings = (
+        f'[routing]\nscript = "policy.py"\n[stir]\nkey = "{files}/shaken.key"\n'
+        f'certificate_url = "{url}"\nauthorities = "{files}/ca.pem"\nrepositories = ["127.0.0.1"]\n'
+    )
+    return Sipherd(directory, settings=settings)
+
+
+class CallDriver:
+    """Plays the caller and the callee on one socket."""
+
+    def __init__(self, sock: socket.socket, server: Server, expects_identity: bool) -> None:
+        self.sock = sock
+        self.expects_identity = expects_identity
+        sock.connect((server.host, server.port))
+        sock.settimeout(10)
+        self.address = f"127.0.0.1:{sock.getsockname()[1]}"
+        self.started = 0
+
+    def request(self, method: str, number: int, to_tag: str, header: str) -> bytes:
+        """Return the INVITE or the ACK of a call."""
+        return (
+            f"{method} sip:{CALLEE}@{self.address} SIP/2.0\r\n"
+            f"Via: SIP/2.0/UDP {self.address};branch=z9hG4bK{number}\r\nMax-Forwards: 70\r\n"
+            f"From: <sip:{CALLER}@example.com>;tag=a\r\nTo: <sip:{CALLEE}@example.com>{to_tag}\r\n"
+            f"Call-ID: {number}\r\nCSeq: 1 {method}\r\nContact: <sip:{self.address}>\r\n"
+            f"{header}Content-Length: 0\r\n\r\n"
+        ).encode()
+
+    def place_calls(self, headers: list[str]) -> None:
+        """Place one call for each extra header line; raise RuntimeError if one goes wrong."""
+        unsent, open_calls = list(headers), set()
+        while unsent or open_calls:
+            while unsent and len(open_calls) < CALLS_IN_FLIGHT:
+                self.started += 1
+                open_calls.add(self.started)
+                self.sock.send(self.request("INVITE", self.started, "", unsent.pop()))
+            data = self.sock.recv(65_536)
+            if data.startswith(b"INVITE ") and (b"\nIdentity: " in data) == self.expects_identity:
+                copied = b"".join(re.findall(rb"(?m)^(?:Via|From|To|Call-ID|CSeq):.*\n", data))
+                copied = copied.replace(b"example.com>\r\n", b"example.com>;tag=b\r\n")
+                self.sock.send(b"SIP/2.0 486 Busy Here\r\n%bContent-Length: 0\r\n\r\n" % copied)
+            elif data.startswith(b"SIP/2.0 486 "):
+                number = int(re.findall(rb"Call-ID: (\d+)", data)[0])
+                open_calls.discard(number)
+                self.sock.send(self.request("ACK", number, ";tag=b", ""))
+            elif not data.startswith((b"ACK ", b"SIP/2.0 100 ")):
+                raise RuntimeError(f"unexpected message: {data!r}")
+
+
+def cpu_seconds(server: Server) -> float:
+    """Return the CPU time of all processes of a server."""
+    return sum(map(processes.process_cpu_seconds, processes.tree(server.pid)))
+
+
+def microseconds_per_call(server: Server, operation: str, headers: list[str]) -> float:
+    """Start a server, fill its caches, and return its CPU time for each further call."""
+    with server, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        driver = CallDriver(sock, server, operation != "plain")
+        driver.place_calls(headers[:1])  # Kamailio's workers must not write the cache file at once
+        driver.place_calls(headers[1:WARM_UP_CALLS])
+        before = cpu_seconds(server)
+        driver.place_calls(headers[WARM_UP_CALLS:])
+        time.sleep(SETTLE_S)
+        return (cpu_seconds(server) - before) / (len(headers) - WARM_UP_CALLS) * 1e6
+
+
+def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+    """Measure every operation; the goal is met if sipherd needs at most Kamailio's CPU time."""
+    root = authority("Root")
+    provider = signer("1234", authority("Intermediate", root))
+    (folder / "ca.pem").write_bytes(root.chain_pem)
+    (folder / "shaken.key").write_bytes(provider.key_pem)
+    servers = [("sipherd", create_sipherd), ("kamailio", SecsipidKamailio)]
+    samples: dict[str, list[float]] = {}
+    with Repository() as repository:
+        url = repository.publish("/1234.pem", provider.chain_pem)
+        for number, operation in ((n, each) for n in range(args.rounds) for each in OPERATIONS):
+            for name, create in servers[:: -1 if number % 2 else 1]:
+                if name == "sipherd" and operation not in POLICY_CHECKS:
+                    continue
+                headers = [""] * (WARM_UP_CALLS + args.calls)
+                if operation.startswith("verify"):
+                    claims = shaken_claims(CALLER, CALLEE, time.time())
+                    headers = [f"Identity: {provider.identity(url, claims)}\r\n" for _ in headers]
+                directory = folder / f"{name}-{operation}-{number}"
+                directory.mkdir()
+                server = create(directory, folder, url, operation)
+                cost = microseconds_per_call(server, operation, headers)
+                samples.setdefault(f"{name}_{operation}", []).append(round(cost, 1))
+    medians = {name: statistics.median(each) for name, each in samples.items()}
+    ratios = {
+        operation: round(medians[f"sipherd_{operation}"] / medians[f"kamailio_{operation}"], 2)
+        for operation in POLICY_CHECKS
+    }
+    report = {"median_us": medians, "ratios": ratios, "samples_us": samples}
+    return report, ratios["sign"] <= 1 and ratios["verify"] <= 1
+
+
+if __name__ == "__main__":
+    sys.exit(measure(run, options(__doc__, rounds=5, calls=3_000).parse_args()))

@@ -1,0 +1,120 @@
+"""A simulated provider that signs and verifies, and the PKI that these tests share."""
+
+from __future__ import annotations
+
+import textwrap
+from pathlib import Path
+from typing import Any
+
+import jwt
+
+from loadtests.machine.shaken_pki import Party, authority, shaken_claims, signer
+from proxy.dialog.call_detail import build_cdr
+from workers.testing.fake_worker import Sent
+from workers.testing.policy_kit import PolicyKit
+
+ROOT = authority("Root")
+INTERMEDIATE = authority("Intermediate", ROOT)
+OURS, THEIRS = signer("1234", INTERMEDIATE), signer("567J", INTERMEDIATE)
+OUR_URL, THEIR_URL = "https://cr.example.com/1234.pem", "https://cr.example.net/567J.pem"
+CALLER, CALLEE, MOBILE, OFFICE = "12155551212", "12125551213", "13015550100", "14155550199"
+NEXT_HOP = "192.0.2.50"
+SETTINGS = f"""
+[node]
+domains = ["example.com"]
+[listen]
+udp = ["192.0.2.100:5060"]
+[routing]
+script = "policy.py"
+[dialog]
+enabled = true
+[gateways.carriers.members]
+north = {{ uri = "sip:{NEXT_HOP}" }}
+[stir]
+key = "shaken.key"
+certificate_url = "{OUR_URL}"
+authorities = "sti-ca.pem"
+"""
+POLICY = """
+async def on_request(request):
+    if request.in_dialog:
+        request.relay()
+        return
+    request.record_route()
+{steps}
+    if request.context is None and not request.answered:
+        request.relay()
+
+results = []
+dialogs = []
+"""
+
+
+def write_settings(folder: Path, more: str = "") -> Path:
+    """Write the configuration file with its key and authorities, and return its path."""
+    (folder / "shaken.key").write_bytes(OURS.key_pem)
+    (folder / "sti-ca.pem").write_bytes(ROOT.chain_pem)
+    (folder / "policy.py").touch()
+    (folder / "s.toml").write_text(SETTINGS + more)
+    return folder / "s.toml"
+
+
+def claims_of(identity: str, party: Party = OURS) -> dict[str, Any]:
+    """Verify an Identity value's signature with PyJWT, and return its claims."""
+    token = identity.partition(";")[0]
+    return jwt.decode(token, party.key.public_key(), ["ES256"], {"verify_iat": False})
+
+
+def identities(sent: Sent) -> list[str]:
+    """Return the Identity values of a forwarded request."""
+    return [value.decode() for value in sent.message.named(b"Identity")]
+
+
+class Provider:
+    """A proxy whose policy runs `steps` for each initial request, and then relays it."""
+
+    def __init__(self, folder: Path, steps: str, settings: str = "") -> None:
+        steps = textwrap.indent(textwrap.dedent(steps), "    ")
+        (folder / "policy.py").write_text(POLICY.format(steps=steps))
+        self.kit = PolicyKit(settings=write_settings(folder, settings))
+        self.kit.web.answers[OUR_URL] = (200, OURS.chain_pem)
+        self.kit.web.answers[THEIR_URL] = (200, THEIRS.chain_pem)
+        self.globals = self.kit.world.script.on_request.__globals__
+        self.results: list[Any] = self.globals["results"]
+
+    @property
+    def now(self) -> int:
+        return self.kit.world.worker.wall
+
+    def shaken(self, party: Party = THEIRS, url: str = THEIR_URL, **changes: Any) -> str:
+        """Return another provider's Identity value for the default call."""
+        return party.identity(url, shaken_claims(CALLER, CALLEE, self.now) | changes)
+
+    def div(self, old: str, new: str, party: Party = THEIRS, **changes: Any) -> str:
+        """Return another provider's Identity value for forwarding the default call."""
+        numbers = {"orig": {"tn": CALLER}, "div": {"tn": old}, "dest": {"tn": [new]}}
+        return party.identity(THEIR_URL, {"iat": self.now, **numbers, **changes}, "div")
+
+    def call(
+        self,
+        *identity: str,
+        caller: str = f"sip:+{CALLER}@example.net",
+        to: str = f"sip:+{CALLEE}@example.com",
+        uri: str = f"sip:+{CALLEE}@{NEXT_HOP}",
+        method: str = "INVITE",
+        **headers: str,
+    ) -> Sent:
+        """Send a request and return the last message that the proxy sent."""
+        lines = {name.replace("_", "-"): value for name, value in headers.items()}
+        if identity:
+            lines["Identity"] = "\r\nIdentity: ".join(identity)
+        sent = self.kit.request(method, uri, caller=caller, to=to, headers=lines)
+        assert self.kit.count("sipherd:policy_errors") == 0, self.kit.log
+        return sent[-1]
+
+    def cdr(self) -> dict[str, object]:
+        """Return the STIR/SHAKEN fields of the CDR for the policy's last `dialogs` entry."""
+        tracker = self.kit.world.worker.dialogs
+        assert tracker is not None
+        cdr = build_cdr(tracker.get_dialog(self.globals["dialogs"][-1].key).record())
+        return {name: cdr[name] for name in ("attest", "origid", "verstat") if name in cdr}

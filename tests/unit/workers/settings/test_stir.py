@@ -1,0 +1,231 @@
+"""Chain and revocation checks, and the `[stir]` settings with their files."""
+
+from __future__ import annotations
+
+import pickle
+import textwrap
+import time
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PrivateFormat
+
+from loadtests.machine.shaken_pki import (
+    TN_AUTH_LIST,
+    Party,
+    authority,
+    issue,
+    key_usage,
+    provider_code,
+    revocation_list,
+    signer,
+)
+from proxy.errors import ConfigError
+from tests.support.features.stir_shaken import INTERMEDIATE, OURS, ROOT, THEIRS, write_settings
+from workers.settings import reloadable
+from workers.settings.file import load
+from workers.settings.stir import stir_warnings
+from workers.settings.stir_files import load_certificates, load_crls, load_signing_key
+from workers.settings.stir_trust import TrustStore
+
+ADMINISTRATOR = authority("Policy Administrator")
+CODE = provider_code("1234")
+REVOKED = 'revoked = "sti-pa.crl"\n'
+
+
+def trust_store(folder: Path, crl: bytes = b"") -> TrustStore:
+    (folder / "sti-pa.crl").write_bytes(crl)
+    return TrustStore(load(write_settings(folder, REVOKED if crl else "")).stir)
+
+
+def below(*extensions: x509.ExtensionType) -> Party:
+    """Return a signer whose issuer has these extensions."""
+    return signer("1234", issue("Issuer", ROOT, *extensions))
+
+
+def test_valid_certificate_is_cached_for_a_day_or_until_its_chain_expires(tmp_path):
+    store, now = trust_store(tmp_path), time.time()
+    result = store.validate(THEIRS.chain_pem, now)
+    assert (result.status, result.provider, result.expires_at) == (200, "567J", now + 86_400)
+    expiring = authority("Expiring", ROOT, days=(-1, 0.5))
+    result = store.validate(signer("1234", expiring).chain_pem, now)
+    assert result.expires_at == expiring.certificate.not_valid_after_utc.timestamp()
+
+
+def test_minimal_certificates_are_accepted(tmp_path):
+    minimal = issue("Signer", issue("Issuer", ROOT, x509.BasicConstraints(True, 0)), CODE)
+    assert trust_store(tmp_path).validate(minimal.chain_pem, time.time()).status == 200
+
+
+NO_CHAIN = "no valid chain"
+TWO_CODES = x509.UnrecognizedExtension(TN_AUTH_LIST, b"\x30\x10" + CODE.value[2:] * 2)
+UNUSABLE = {
+    "expired": (lambda: signer("1", ROOT, days=(-2, -1)), "has expired"),
+    "not valid yet": (lambda: signer("1", ROOT, days=(1, 2)), "not valid yet"),
+    "other root with the same name": (lambda: signer("1", authority("Root")), NO_CHAIN),
+    "self-signed": (lambda: issue("Root", None, CODE), NO_CHAIN),
+    "missing intermediate": (lambda: Party(OURS.key, OURS.certificate), NO_CHAIN),
+    "expired issuer": (lambda: signer("1", authority("Old", ROOT, days=(-2, -1))), NO_CHAIN),
+    "issued by a signer": (lambda: signer("1", THEIRS), NO_CHAIN),
+    "issuer is no CA": (lambda: below(x509.BasicConstraints(False, None)), NO_CHAIN),
+    "issuer without constraints": (lambda: below(key_usage(True)), NO_CHAIN),
+    "issuer may not sign": (
+        lambda: below(x509.BasicConstraints(True, None), key_usage(False)),
+        NO_CHAIN,
+    ),
+    "path too long": (
+        lambda: signer("1", authority("B", issue("A", ROOT, x509.BasicConstraints(True, 0)))),
+        NO_CHAIN,
+    ),
+    "key not for signatures": (lambda: issue("S", ROOT, CODE, key_usage(True)), NO_CHAIN),
+    "other curve": (lambda: signer("1", ROOT, curve=ec.SECP384R1()), "no P-256 key"),
+    "no TNAuthList": (lambda: issue("S", ROOT, key_usage(False)), "no TNAuthList"),
+    "two provider codes": (lambda: issue("S", ROOT, TWO_CODES), "exactly one"),
+}
+
+
+@pytest.mark.parametrize("case", UNUSABLE)
+def test_unusable_certificate_gets_437(tmp_path, case):
+    create, detail = UNUSABLE[case]
+    result = trust_store(tmp_path).validate(create().chain_pem, time.time())
+    assert (result.status, result.public_key) == (437, "")
+    assert detail in result.detail
+
+
+@pytest.mark.parametrize("body", [b"", b"<html>", b"\xff\xfe\x00", OURS.chain_pem[:300]])
+def test_file_without_a_certificate_gets_436(tmp_path, body):
+    assert trust_store(tmp_path).validate(body, time.time()).status == 436
+
+
+@pytest.mark.parametrize(
+    ("crl", "statuses"),
+    [
+        (revocation_list(INTERMEDIATE, THEIRS), [200, 437]),
+        (revocation_list(ROOT, INTERMEDIATE), [437, 437]),
+        (revocation_list(ADMINISTRATOR, OURS, THEIRS, encoding=Encoding.DER), [437, 437]),
+        (revocation_list(ROOT) + revocation_list(ADMINISTRATOR, OURS, days=-1), [437, 200]),
+    ],
+    ids=["direct", "intermediate", "indirect", "second list, out of date"],
+)
+def test_revoked_certificate_gets_437(tmp_path, crl, statuses):
+    store = trust_store(tmp_path, crl)
+    found = [store.validate(each.chain_pem, time.time()).status for each in (OURS, THEIRS)]
+    assert found == statuses
+
+
+def test_same_serial_number_of_another_issuer_is_not_revoked(tmp_path):
+    entry = x509.RevokedCertificateBuilder(
+        OURS.certificate.serial_number, OURS.certificate.not_valid_before_utc
+    ).build()
+    (empty,) = load_crls(revocation_list(ADMINISTRATOR))
+    builder = x509.CertificateRevocationListBuilder(
+        empty.issuer, empty.last_update_utc, empty.next_update_utc
+    ).add_revoked_certificate(entry)
+    crl = builder.sign(ADMINISTRATOR.key, empty.signature_hash_algorithm)
+    store = trust_store(tmp_path, crl.public_bytes(Encoding.PEM))
+    assert store.validate(OURS.chain_pem, time.time()).status == 200
+
+
+SAVED_FORMS = {
+    "Windows": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
+    "UTF-16": lambda text: text.encode("utf-16"),
+    "indented": lambda text: textwrap.indent(text, "  ").encode(),
+    "one line": lambda text: text.replace("\n", "").encode(),
+    "Latin-1 comment": lambda text: f"Société\n\n{text}\nend".encode("latin-1"),
+}
+
+
+@pytest.mark.parametrize("form", SAVED_FORMS)
+def test_pem_files_are_read_however_they_were_saved(form):
+    crl = revocation_list(ROOT, INTERMEDIATE)
+    data = SAVED_FORMS[form]((OURS.chain_pem + OURS.key_pem + crl).decode())
+    assert load_certificates(data) == [OURS.certificate, INTERMEDIATE.certificate]
+    assert load_signing_key(data).public_key() == OURS.key.public_key()
+    assert [each.public_bytes(Encoding.PEM) for each in load_crls(data)] == [crl]
+
+
+def encrypted_key(form: PrivateFormat) -> bytes:
+    return OURS.key.private_bytes(Encoding.PEM, form, serialization.BestAvailableEncryption(b"x"))
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "message"),
+    [
+        ("shaken.key", None, "cannot be read: No such file"),
+        ("shaken.key", b"", "contains no valid private key"),
+        ("shaken.key", OURS.chain_pem, "contains no private key, only CERTIFICATE"),
+        ("shaken.key", OURS.key_pem + THEIRS.key_pem, "contains 2 private keys"),
+        ("shaken.key", encrypted_key(PrivateFormat.PKCS8), "is encrypted"),
+        ("shaken.key", encrypted_key(PrivateFormat.TraditionalOpenSSL), "is encrypted"),
+        ("shaken.key", authority("A", curve=ec.SECP384R1()).key_pem, "curve P-256"),
+        ("sti-ca.pem", b"<html>", "contains no certificate in PEM or DER"),
+        ("sti-ca.pem", OURS.chain_pem[:-100], "has a damaged certificate: number 2"),
+        ("sti-ca.pem", OURS.chain_pem[5:], "BEGIN line is missing"),
+        ("sti-ca.pem", bytes(2 << 20), "is larger than"),
+        ("sti-pa.crl", b"", "contains no revocation list"),
+        ("sti-pa.crl", ROOT.chain_pem, "contains no revocation list, only CERTIFICATE"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_unusable_file_is_a_configuration_error(tmp_path, name, content, message):
+    settings = write_settings(tmp_path, REVOKED)
+    (tmp_path / "sti-pa.crl").write_bytes(revocation_list(ROOT))
+    (tmp_path / name).unlink()
+    if content is not None:
+        (tmp_path / name).write_bytes(content)
+    with pytest.raises(ConfigError) as error:
+        load(settings)
+    line = next(n for n, text in enumerate(settings.read_text().split("\n"), 1) if name in text)
+    assert str(error.value).startswith(f"{settings}:{line}: [stir] ")
+    assert f'{name}" ' in str(error.value)
+    assert message in str(error.value)
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ('key = "k"', r"key needs \[stir\] certificate_url"),
+        ('certificate_url = "https://a.example/c"', r"certificate_url needs \[stir\] key"),
+        ('revoked = "r"', r"revoked needs \[stir\] authorities"),
+        ('certificate_url = "a.example/c"', "must be a URL"),
+        ('repositories = ["http://127.0.0.1/"]', "must be a host"),
+    ],
+)
+def test_incomplete_settings_are_rejected(tmp_path, setting, message):
+    (tmp_path / "s.toml").write_text(f"[stir]\n{setting}\n")
+    with pytest.raises(ConfigError, match=message):
+        load(tmp_path / "s.toml")
+
+
+def test_child_processes_get_the_validated_contents_but_dumps_do_not(tmp_path):
+    config = load(write_settings(tmp_path))
+    (tmp_path / "shaken.key").write_text("damaged later")
+    assert pickle.loads(pickle.dumps(config)).stir.file_contents["key"] == OURS.key_pem
+    assert "PRIVATE KEY" not in f"{config!r} {config.stir.model_dump()}"
+
+
+def test_reload_cannot_start_the_lookups_process(tmp_path):
+    write_settings(tmp_path)
+
+    def restart_needed(common: str) -> list[str]:
+        configs = []
+        for stir in ("", '[stir]\nauthorities = "sti-ca.pem"\n'):
+            (tmp_path / "s.toml").write_text(common + stir)
+            configs.append(load(tmp_path / "s.toml"))
+        return reloadable.restart_required_errors(
+            reloadable.restart_only_settings(configs[0]), configs[1]
+        )
+
+    assert restart_needed("")[0].startswith("[stir] authorities cannot")
+    assert restart_needed("[lookups]\nenabled = true\n") == []
+
+
+def test_check_warns_of_an_outdated_revocation_list(tmp_path):
+    (tmp_path / "sti-pa.crl").write_bytes(revocation_list(ROOT))
+    settings = load(write_settings(tmp_path, REVOKED)).stir
+    assert list(stir_warnings(settings, time.time())) == []
+    (warning,) = stir_warnings(settings, time.time() + 2 * 86_400)
+    assert "next update was due" in warning
