@@ -3,7 +3,7 @@
     python -m loadtests.speed.stir_shaken --rounds 5
 
 Needs Debian's `kamailio` and `kamailio-secsipid-modules`. Each operation is an INVITE that the
-server forwards statefully and the callee rejects with 486. The servers alternate, each measurement
+server forwards statefully and the callee answers with 200. The servers alternate, each measurement
 starts a new server, and the result is the median CPU time of all its processes per INVITE.
 
 The certificate is cached before the measurement. sipherd checks its chain once. Kamailio checks it
@@ -28,7 +28,7 @@ from loadtests.results.command import Report, measure, options
 CALLER, CALLEE = "12155551212", "12125551213"
 CALLS_IN_FLIGHT = 16
 WARM_UP_CALLS = 200
-SETTLE_S = 1.5  # includes the cleanup that follows the final response
+SETTLE_S = 1.5  # includes the first cleanup timers that follow the final response
 OPERATIONS = ("plain", "sign", "verify", "verify_chain")
 
 POLICY = """
@@ -63,7 +63,6 @@ modparam("secsipid", "cache_dir", "{folder}")
 modparam("secsipid", "libopt", "CertVerify={chain_check}")
 modparam("secsipid", "libopt", "CertCAFile={files}/ca.pem")
 request_route {{
-    if ($rm == "ACK") {{ t_check_trans(); exit; }}
     if ($rm != "INVITE") {{ sl_send_reply("200", "OK"); exit; }}
     if ({check}) t_relay(); else sl_send_reply("500", "Failed");
 }}
@@ -118,13 +117,13 @@ class CallDriver:
         self.address = f"127.0.0.1:{sock.getsockname()[1]}"
         self.started = 0
 
-    def request(self, method: str, number: int, to_tag: str, header: str) -> bytes:
-        """Return the INVITE or the ACK of a call."""
+    def invite(self, number: int, header: str) -> bytes:
+        """Return the INVITE of a call."""
         return (
-            f"{method} sip:{CALLEE}@{self.address} SIP/2.0\r\n"
+            f"INVITE sip:{CALLEE}@{self.address} SIP/2.0\r\n"
             f"Via: SIP/2.0/UDP {self.address};branch=z9hG4bK{number}\r\nMax-Forwards: 70\r\n"
-            f"From: <sip:{CALLER}@example.com>;tag=a\r\nTo: <sip:{CALLEE}@example.com>{to_tag}\r\n"
-            f"Call-ID: {number}\r\nCSeq: 1 {method}\r\nContact: <sip:{self.address}>\r\n"
+            f"From: <sip:{CALLER}@example.com>;tag=a\r\nTo: <sip:{CALLEE}@example.com>\r\n"
+            f"Call-ID: {number}\r\nCSeq: 1 INVITE\r\nContact: <sip:{self.address}>\r\n"
             f"{header}Content-Length: 0\r\n\r\n"
         ).encode()
 
@@ -135,17 +134,18 @@ class CallDriver:
             while unsent and len(open_calls) < CALLS_IN_FLIGHT:
                 self.started += 1
                 open_calls.add(self.started)
-                self.sock.send(self.request("INVITE", self.started, "", unsent.pop()))
+                self.sock.send(self.invite(self.started, unsent.pop()))
             data = self.sock.recv(65_536)
             if data.startswith(b"INVITE ") and (b"\nIdentity: " in data) == self.expects_identity:
-                copied = b"".join(re.findall(rb"(?m)^(?:Via|From|To|Call-ID|CSeq):.*\n", data))
+                copied = b"".join(
+                    re.findall(rb"(?m)^(?:Via|From|To|Call-ID|CSeq|Contact):.*\n", data)
+                )
                 copied = copied.replace(b"example.com>\r\n", b"example.com>;tag=b\r\n")
-                self.sock.send(b"SIP/2.0 486 Busy Here\r\n%bContent-Length: 0\r\n\r\n" % copied)
-            elif data.startswith(b"SIP/2.0 486 "):
+                self.sock.send(b"SIP/2.0 200 OK\r\n%bContent-Length: 0\r\n\r\n" % copied)
+            elif data.startswith(b"SIP/2.0 200 "):
                 number = int(re.findall(rb"Call-ID: (\d+)", data)[0])
                 open_calls.discard(number)
-                self.sock.send(self.request("ACK", number, ";tag=b", ""))
-            elif not data.startswith((b"ACK ", b"SIP/2.0 100 ")):
+            elif not data.startswith(b"SIP/2.0 100 "):
                 raise RuntimeError(f"unexpected message: {data!r}")
 
 

@@ -16,6 +16,7 @@ ASSERTED_IDENTITY: Final = b"P-Asserted-Identity"
 MAX_DIGITS: Final = 32
 
 _NUMBER: Final = re.compile(r"\+?[0-9*#().-]+")
+_PLAIN_NUMBER_URI: Final = re.compile(rb"sip:\+?([0-9]{1,%d})@" % MAX_DIGITS)  # the fast path
 _SEPARATORS: Final = str.maketrans("", "", "+().-")
 _SCHEMES: Final = (b"sip", b"sips", b"tel")
 
@@ -30,6 +31,8 @@ def canonical_number(text: str) -> str:
 
 def number_in_uri(uri: bytes) -> str:
     """Return the number in a sip, sips or tel URI, without parameters such as `rn`; else ""."""
+    if plain := _PLAIN_NUMBER_URI.match(uri):
+        return plain[1].decode()
     try:
         parsed = parse_uri(uri)
     except BadMessage:
@@ -63,8 +66,10 @@ def asserted_identities(relay: Relay) -> list[bytes]:
     """Return the P-Asserted-Identity values after the policy's changes."""
     changes = relay.changes
     if changes is None or not (changes.lines or changes.edits):
-        return split_addresses(relay.message.headers(P_ASSERTED_IDENTITY))
-    return split_addresses(changes.final_values(ASSERTED_IDENTITY))
+        lines = relay.message.headers(P_ASSERTED_IDENTITY)
+    else:
+        lines = changes.final_values(ASSERTED_IDENTITY)
+    return split_addresses(lines) if lines else lines
 
 
 def calling_number(relay: Relay) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import binascii
 import re
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -27,11 +28,11 @@ MAX_IDENTITY_VALUES: Final = 10  # each can cost a certificate download and a si
 CERTIFICATE_URL: Final = re.compile(r"[!#-;=?-~]{1,512}")  # printable ASCII without " < >
 ORIGID: Final = re.compile(r"[ -~]{1,128}")
 
-_TOKEN: Final = re.compile(rb"(([\w-]+)\.([\w-]+))\.([\w-]+)")
+_MAX_CACHED_BYTES: Final = 1_024
 _PARAMETER: Final = re.compile(rb';\s*([\w-]+)\s*=\s*(?:<([^<>]*)>|"([^"]*)"|([^;\s]*))')
 _VALUE: Final = re.compile(rb"(?:[^,<]|<[^<>]*>|<)+")  # a URL in <> may contain commas
 _TO_URL_SAFE: Final = bytes.maketrans(b"+/", b"-_")
-_FROM_URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
+_FROM_URL_SAFE: Final = bytes.maketrans(b"-_+/=", b"+/!!!")  # "!" fails the strict decoder
 
 
 class Passport(NamedTuple):
@@ -98,27 +99,35 @@ def parse_identity(value: bytes) -> Passport | None:
         VerificationError: The value is malformed or uses another algorithm than ES256.
     """
     token = value.partition(b";")[0]
+    parts = token.strip().split(b".")
+    is_small = len(parts[0]) + len(value) - len(token) <= _MAX_CACHED_BYTES
+    read_header = _read_header_cached if is_small else _read_header
+    ppt, url = read_header(parts[0], value[len(token) :])
+    if not ppt:
+        return None
+    if len(parts) != 3:
+        raise _invalid("the Identity header has no PASSporT")
+    header, payload, signature = parts
+    claims = _decode_json(payload)
+    return _read_claims(ppt, url, claims, header + b"." + payload, _decode_base64url(signature))
+
+
+def _read_header(encoded_header: bytes, parameter_text: bytes) -> tuple[str, str]:
+    """Return a PASSporT's type and certificate URL; both are empty for an unsupported type."""
     parameters = {
         name.lower(): (bracketed or quoted or plain).decode("latin-1")
-        for name, bracketed, quoted, plain in _PARAMETER.findall(value, len(token))
+        for name, bracketed, quoted, plain in _PARAMETER.findall(parameter_text)
     }
     ppt = parameters.get(b"ppt")
     if ppt not in (SHAKEN, DIV, None):
-        return None
-    parts = _TOKEN.fullmatch(token.strip())
-    if parts is None:
-        raise _invalid("the Identity header has no PASSporT in full form")
-    header = _decode_json(parts[2])
+        return "", ""
+    if not encoded_header:
+        raise _invalid("the PASSporT is not in full form")
+    header = _decode_json(encoded_header)
     if ppt is None and header.get("ppt") not in (SHAKEN, DIV):
-        return None
+        return "", ""
     if ppt is None or header.get("ppt") != ppt:
         raise _invalid("the ppt parameter does not match the PASSporT")
-    url = _check_header(header, parameters)
-    return _read_claims(ppt, url, _decode_json(parts[3]), parts[1], _decode_base64url(parts[4]))
-
-
-def _check_header(header: dict[str, Any], parameters: dict[bytes, str]) -> str:
-    """Check a PASSporT's header against the Identity parameters; return the certificate URL."""
     if header.get("alg") != "ES256" or parameters.get(b"alg", "ES256") != "ES256":
         raise VerificationError(UNSUPPORTED_CREDENTIAL, "the algorithm is not ES256")
     if header.get("typ") != "passport" or "crit" in header:
@@ -128,7 +137,11 @@ def _check_header(header: dict[str, Any], parameters: dict[bytes, str]) -> str:
         raise VerificationError(BAD_IDENTITY_INFO, "the info parameter is missing or malformed")
     if header.get("x5u") != url:
         raise VerificationError(BAD_IDENTITY_INFO, "x5u does not match the info parameter")
-    return url
+    return ppt, url
+
+
+# The header and the parameters are the same in all calls that one provider signs.
+_read_header_cached: Final = lru_cache(1_024)(_read_header)
 
 
 def _read_claims(
@@ -190,7 +203,8 @@ def _encode_base64url(data: bytes) -> bytes:
 
 
 def _decode_base64url(text: bytes) -> bytes:
+    padded = text.translate(_FROM_URL_SAFE) + b"=" * (-len(text) % 4)
     try:
-        return binascii.a2b_base64(text.translate(_FROM_URL_SAFE) + b"==")
+        return binascii.a2b_base64(padded, strict_mode=True)
     except binascii.Error:
         raise _invalid("a part of the PASSporT is not base64url") from None

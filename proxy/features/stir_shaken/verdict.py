@@ -22,7 +22,7 @@ REASON_PHRASES: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Verdict:
     """The result of `verify_caller()`; it is true only if the call was verified.
 

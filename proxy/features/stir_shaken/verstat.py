@@ -36,16 +36,16 @@ def set_verstat(relay: Relay, number: str, verstat: str) -> None:
     That address is in P-Asserted-Identity, else in From. An asserted identity with another number
     gets no `verstat`, because the result does not apply to it.
     """
-    changes = relay.header_changes()
-    message = relay.message
-    if _may_contain_verstat(message.data):
+    changes, message = relay.header_changes(), relay.message
+    current = changes.changed_value(FROM) or message.value(message.first_of(FROM))
+    sender = current
+    if changes.lines or changes.edits or _may_contain_verstat(message.data):
+        sender = without_verstat(current)
         for name in _CALLER_HEADERS:
             lines = changes.final_values(name)
             cleaned = [without_verstat(line) for line in lines]
             if cleaned != lines:
                 _replace_header(changes, name, cleaned)
-    current = changes.changed_value(FROM) or message.value(message.first_of(FROM))
-    sender = without_verstat(current)
     identities = asserted_identities(relay)
     marked = [
         with_verstat(each, verstat) if number and number_in_address(each) == number else each
@@ -68,14 +68,14 @@ def without_verstat(value: bytes) -> bytes:
 
 
 def with_verstat(value: bytes, verstat: str) -> bytes:
-    """Return a name-addr whose URI has the given `verstat` parameter instead of any other.
+    """Return a name-addr whose URI also has the given `verstat` parameter.
 
     `verstat` is a tel URI parameter, so it belongs in the user part if the URI has `user=phone`
     (RFC 3261 §19.1.6). Without that, phones would show it as part of the number.
     """
-    address = parse_name_addr(without_verstat(value))
+    address = parse_name_addr(value)
     uri, parameter = parse_uri(address.uri), b";verstat=" + verstat.encode()
-    if uri.is_sip and uri.user and (uri.param(b"user") or b"").lower() == b"phone":
+    if uri.params and uri.user and (uri.param(b"user") or b"").lower() == b"phone":
         position = len(uri.scheme) + 1 + len(uri.user)
     else:
         position = len(uri.raw) - (len(uri.headers) + 1 if uri.headers else 0)
