@@ -45,13 +45,10 @@ class StirSettings(Section):
     """The P-256 private key with which `attest()` signs, in PEM or DER, without a password. Needs
     `pip install 'sipherd[stir]'`."""
 
-    certificate_url: Annotated[
-        StrictStr,
-        AfterValidator(_validate_certificate_url),
-        Field(examples=["https://cr.example.com/1234.pem"]),
-        RELOADABLE,
-    ] = ""
-    """The public URL of the certificate for `key`."""
+    certificate_url: Annotated[StrictStr, AfterValidator(_validate_certificate_url), RELOADABLE] = (
+        ""
+    )
+    """The public URL of the certificate for `key`, such as "https://cr.example.com/1234.pem"."""
 
     authorities: Annotated[
         FilePath | None, Field(examples=["/etc/sipherd/sti-ca.pem"]), RELOADABLE

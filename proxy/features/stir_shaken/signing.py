@@ -58,7 +58,7 @@ class AuthenticationService:
                 return Signature(True)
             if not caller or caller == received_calling_number(relay):
                 return Signature(True)
-            # The policy has replaced the calling number, so this is a new call of ours.
+            # The policy has replaced the calling number, so the call is signed as a new one.
             relay.header_changes().remove(b"Identity")
         callee = called_number(relay)
         if not caller or not callee:
