@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import pickle
+import subprocess
+import sys
 import textwrap
 import time
 from pathlib import Path
@@ -229,3 +231,14 @@ def test_check_warns_of_an_outdated_revocation_list(tmp_path):
     assert list(stir_warnings(settings, time.time())) == []
     (warning,) = stir_warnings(settings, time.time() + 2 * 86_400)
     assert "next update was due" in warning
+
+
+def test_check_reports_a_policy_that_needs_missing_settings(tmp_path):
+    settings = write_settings(tmp_path)
+    policy = "async def on_request(r):\n    r.attest('A')\n    await r.verify_caller()\n"
+    (tmp_path / "policy.py").write_text(policy)
+    settings.write_text(settings.read_text().partition("[stir]")[0])
+    command = [sys.executable, "-m", "workers", "check", "-c", str(settings)]
+    errors = subprocess.run(command, capture_output=True, text=True, timeout=120).stderr
+    assert "attest(): [stir] key is not set" in errors
+    assert "verify_caller(): [stir] authorities is not set" in errors
