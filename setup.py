@@ -81,7 +81,7 @@ CACHE_BYTES = 1 << 30
 SAMPLE_CONFIG_FILES = [
     Path("conf/routing.py"),
     Path("conf/sipherd.toml"),
-    *sorted(Path("conf/examples").glob("*.py")),
+    *sorted(Path("conf/examples").rglob("*.py")),
     *sorted(Path("conf/examples").rglob("*.toml")),
 ]
 

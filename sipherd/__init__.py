@@ -41,6 +41,7 @@ from proxy.dialog.validation import Validity
 from proxy.features.auth.address_groups import AddressRow
 from proxy.features.lookups.http_lookup import HttpResult
 from proxy.features.lookups.sql_query import SqlChange
+from proxy.features.stir_shaken.verdict import Verdict
 from proxy.gateways.routes import Routes
 from proxy.sip.sdp import MediaStream
 
@@ -69,6 +70,7 @@ __all__ = [
     "Uri",
     "User",
     "Validity",
+    "Verdict",
     "every",
     "on_branch",
     "on_event",

@@ -37,6 +37,7 @@ RANK = {package: rank for rank, layer in enumerate(LAYERS) for package in layer}
 FEATURES = (
     "policy_tools",
     "lookups",
+    "stir_shaken",
     "auth",
     "topology_hiding",
     "path",
@@ -276,6 +277,9 @@ STARTERS = {
     "workers.cli.roles",
     "workers.cli.start",
 }
+# These run in the command line or in a fork of the control process, and open the databases with
+# the code of the storage process.
+DATABASE_CLIENTS = ("workers.provisioning.", "workers.control.api.")
 
 
 def import_graph(types: bool = False) -> dict[str, set[str]]:
@@ -359,6 +363,8 @@ def test_no_process_imports_another():
             folder = f"workers.{process}"
             of_it = {each for each in imported if each.startswith(f"{folder}.")}
             seen += len(of_it)
+            if process == "storage" and importer.startswith(DATABASE_CLIENTS):
+                continue
             if of_it and ".".join(home) != folder:
                 assert importer in STARTERS, f"{importer} must not import {sorted(of_it)}"
     assert seen > 100

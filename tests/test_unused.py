@@ -26,7 +26,7 @@ USED_ELSEWHERE = {
     },
     "fields that are set by their names": {
         "last_reinvite", "return_reinvite_cseq", "target_reinvite_cseq", "transferor_hold_cseq",
-        "transferor_reinvite_cseq", "timerec",
+        "sdp_origins", "timerec", "transferor_reinvite_cseq",
     },
     "fields of a tuple that is unpacked": {
         "expected_version",

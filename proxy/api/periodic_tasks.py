@@ -7,6 +7,8 @@ from functools import partial
 
 from proxy.api.server import PolicyJob, Task
 from proxy.core.context import WorkerContext
+from proxy.core.pending import Pending
+from proxy.limits.bounds import MAX_TIMER_STEPS
 from proxy.limits.counters import TIMED_RUNS
 from proxy.shm.timed_runs import PeriodicTaskRuns
 
@@ -57,8 +59,27 @@ class PeriodicJobRun(Task):
         super().__init__(worker)
         self._name = work.__name__
         self._on_finished = on_finished
+        self._count_at_resume = 0
         # Holding the handler keeps the script alive if a reload replaces it meanwhile.
         self._handler = work.__globals__.get("on_request")
+
+    def resume(self, pending: Pending) -> None:
+        """Resume the job if `pending` is what it is waiting for, and renew its allowance."""
+        if pending is self.awaited:
+            self._count_at_resume = self.operation_count
+        super().resume(pending)
+
+    def count_operation(self) -> None:
+        """Count one request, lookup or wait; raise RuntimeError if the job never suspends.
+
+        Unlike a request, a job may work through a list of any length. The limit only stops a loop
+        that would block the worker.
+        """
+        self.operation_count += 1
+        if self.operation_count - self._count_at_resume > MAX_TIMER_STEPS:
+            raise RuntimeError(
+                f"the job started {MAX_TIMER_STEPS} requests and lookups without waiting for any"
+            )
 
     def on_policy_returned(self) -> None:
         """Mark the job's run as finished."""

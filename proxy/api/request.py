@@ -58,6 +58,8 @@ from proxy.features.path.edge_proxy import add_path
 from proxy.features.pickup.call_pickup import pick_up
 from proxy.features.policy_tools.auto_answer import remove_auto_answer
 from proxy.features.redirect.call_forwarding import follow_redirect
+from proxy.features.stir_shaken.feature import attest, verify_caller
+from proxy.features.stir_shaken.verdict import Verdict
 from proxy.features.topology_hiding.b2bua_tags import PREFIX
 from proxy.features.topology_hiding.external_headers import CALL_ID_PREFIX, IS_WORD
 from proxy.features.topology_hiding.session_timers import check_session_interval
@@ -383,6 +385,21 @@ class Request(ProxyRequest, Server):
         calls = self.worker.features.get(CallTracker)
         self._uri = None
         return calls is not None and calls.repair_route(self.relaying)
+
+    def attest(self, level: Text, origid: Text | None = None) -> bool:
+        """Sign an initial INVITE with STIR/SHAKEN attestation "A", "B" or "C"; call before `relay`.
+
+        A signed call that is forwarded to another number gets a `div` PASSporT instead. Return
+        False if the call stays unsigned because the caller or the callee has no telephone number.
+        """
+        return attest(self, as_text(level), None if origid is None else as_text(origid))
+
+    def verify_caller(self) -> Awaitable[Verdict]:
+        """Verify an initial INVITE with STIR/SHAKEN and set `verstat`; await it for the `Verdict`.
+
+        A failure does not reject the call.
+        """
+        return CheckedAwaitable("verify_caller", verify_caller(self))
 
     def remove_identity(self) -> int:
         """Remove P-Asserted-Identity, P-Preferred-Identity and Remote-Party-ID.

@@ -30,7 +30,7 @@ cdef bytes CAPABILITY_HEADERS, FAULT, NOTHING, OVERLOAD, REQUEST
 @cython.locals(feature=Feature, fork=Fork)
 cdef Fork _new_fork(Relay relay)
 @cython.locals(target=Target, feature=Feature)
-cdef Target _default_target(Relay relay, bint own_route)
+cdef Target default_target(Relay relay, bint own_route)
 
 @cython.final
 cdef class Outcome(Pending):

@@ -131,7 +131,7 @@ def _new_fork(relay: Relay) -> Fork:
     return Fork.__new__(Fork)
 
 
-def _default_target(relay: Relay, own_route: bool) -> Target:
+def default_target(relay: Relay, own_route: bool) -> Target:
     """Return the default target (Route or Request-URI), applying in-dialog identity privacy."""
     target = target_for_request_uri(relay)
     for feature in relay.worker.features.on_default_target:
@@ -400,7 +400,7 @@ class ServerRequest(PolicyRunner):
         context.response_timeout = 0.0 if silence is None else silence
         context.continues_after_6xx = ring_on
         if targets is None:
-            context.start_single_target(_default_target(self.relaying, self.own_route), now)
+            context.start_single_target(default_target(self.relaying, self.own_route), now)
         elif len(targets) == 1:
             context.start_single_target(targets[0], now)
         elif targets:

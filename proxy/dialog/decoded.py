@@ -140,6 +140,10 @@ class DialogRecord:
     attest: bytes = extension_field(b"attest")  # STIR/SHAKEN attestation level
     origid: bytes = extension_field(b"origid")  # STIR/SHAKEN origination identifier
     verstat: bytes = extension_field(b"verstat")  # result of the STIR/SHAKEN verification
+    # identity and privacy headers of each party (dialog_tracking/identity.py)
+    identity: bytes = extension_field(b"identity")
+    # the SDP origin last sent to each party (b2bua/sdp_origin.py)
+    sdp_origins: bytes = extension_field(b"origins")
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
     unknown: NameValuePairs = field(default_factory=list)  # extension fields of later versions

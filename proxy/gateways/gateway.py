@@ -121,6 +121,14 @@ class Gateway:
     def __repr__(self) -> str:
         return f"<Gateway {self.name} {self.uri.decode('ascii', 'replace')}>"
 
+    def target_with_uri(self, request_uri: bytes) -> Target:
+        """Return the target for a request to this gateway that keeps its Request-URI."""
+        target: Target = target_for(request_uri)
+        target.received = self.address
+        target.socket = self.socket
+        target.our_name = self.our_name
+        return target
+
     def target(self, request_uri: bytes, user: bytes, as_dialled: bool = False) -> Target:
         """Return the target for a request to this gateway; `as_dialled` skips strip and prefix."""
         if self.user:

@@ -148,3 +148,15 @@ def test_registered_contact_cannot_lead_into_sources(provider, host):
 def test_invalid_user_or_sources_is_rejected(setting):
     with pytest.raises(ValidationError):
         GatewaySettings.model_validate({"uri": "sip:192.0.2.50", **setting})
+
+
+@pytest.mark.parametrize("user", ["+4930333@", ""])
+def test_transfer_by_teams_goes_back_to_teams_unchanged(tmp_path, user):
+    target = f"sip:{user}{TEAMS_HOST}:5061;transport=tls;x-m=8:orgid:1"
+    (invite,) = refer_from_callee(example("teams", tmp_path), target)
+    assert str(invite) == f"52.114.0.1:5061 INVITE {target}"
+
+
+def test_agent_transfers_to_a_tel_uri(tmp_path):
+    (invite,) = refer_from_callee(example("voice_agent", tmp_path), "tel:+49-30-123456")
+    assert str(invite) == f"{CARRIER} INVITE sip:+4930123456@192.0.2.50"

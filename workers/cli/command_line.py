@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 import time
 from argparse import SUPPRESS, Action, ArgumentParser, HelpFormatter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -185,12 +185,14 @@ def check(config: Path) -> None:
             print(f"{config}: {sentence}.")
     from workers.settings.cluster_rules import cluster_warnings
     from workers.settings.file_access import missing_music_warnings, unreadable_file_warnings
+    from workers.settings.stir import stir_warnings
     from workers.supervisor.sockets import is_local_address
 
     found = [
         *cluster_warnings(settings),
         *script_config_warnings(script, file, settings),
         *missing_music_warnings(settings),
+        *stir_warnings(settings.stir, time.time()),
     ]
     for sentence in (*found, *unreadable_file_warnings(settings)):
         print(f"{config}: {sentence}.")
@@ -324,9 +326,12 @@ def db_check(config: Path) -> None:
     from workers.storage.gateway_tables import describe_invalid_rows
     from workers.storage.opensips_differences import find_opensips_differences
 
+    settings = _load(config)
+    for number, url in enumerate(settings.storage.urls):
+        for sentence in setup.describe_schema(url):
+            print(f"database {number}: {sentence}.")
     if _run_on_each_database(config, setup.check_database):
         raise SystemExit(1)
-    settings = _load(config)
     faults = 0
     for url in settings.storage.sql_urls:
         number = settings.storage.urls.index(url)
@@ -351,7 +356,7 @@ def db_add_user(user: str, config: Path) -> None:
     _first_sql_url(settings)
     is_kept, is_changed = settings.auth.calculate_ha1, False
     try:
-        for url in settings.storage.sql_urls:
+        for url in _writable_urls(settings):
             done = subscribers.add_user(url, name, domain, realm, password, is_kept)
             is_changed = True
             print(f"{done}.")
@@ -370,7 +375,7 @@ def db_remove_user(user: str, config: Path) -> None:
     _first_sql_url(settings)
     is_found = False
     try:
-        for url in settings.storage.sql_urls:
+        for url in _writable_urls(settings):
             is_found |= subscribers.remove_user(url, name, domain)
         if not is_found:
             raise SipherdError(f"user {name}@{domain} does not exist")
@@ -415,7 +420,7 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
         print(f"sipherd: warning: {warning}.", file=sys.stderr)
     written: set[tuple[str, str]] = set()
     try:
-        for url in settings.storage.sql_urls:
+        for url in _writable_urls(settings):
             database = f"database {settings.storage.urls.index(url)}"
             try:
                 outcomes = users.write(url)
@@ -526,6 +531,13 @@ def _list_provisioned_rows(config: Config) -> list[str]:
 
     url = _first_sql_url(config)
     return setup.list_record_checksums(url, config.cluster.provisioned or DEFAULT_SHARED_TABLES)
+
+
+def _writable_urls(config: Config) -> Iterator[str]:
+    """Yield the URLs of the SQL databases, without standbys and other read-only servers."""
+    from workers.storage.setup import writable_urls
+
+    return writable_urls(config.storage.sql_urls)
 
 
 def _first_sql_url(config: Config) -> str:

@@ -187,6 +187,11 @@ class HttpLookupService:
         else:
             if len(body) > self.settings.answer_bytes:
                 self.send_result(question, 0, TOO_LARGE)
+                self.child.log.warning(
+                    "HTTP response exceeds [lookups] answer_bytes",
+                    host=_host_of(question.url),
+                    limit=self.settings.answer_bytes,
+                )
             else:
                 self.send_result(question, status, ANSWERED, body)
 

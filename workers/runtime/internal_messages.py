@@ -14,6 +14,7 @@ from typing import Final
 from proxy.constants import DIALOG_DUE_MESSAGE, PICKUP_MESSAGE
 from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.inbox import Inbox
+from proxy.shm.wanted_events import POLICY_EVENT_MESSAGE
 from proxy.sip.scanner import hash_call_id
 from workers.runtime.child import Child
 from workers.runtime.mailbox import Mailbox
@@ -45,6 +46,7 @@ class InternalMessage(enum.IntEnum):
     SYNC_LISTS = 40  # apply the latest lists now, and confirm it (workers/runtime/worker_sync.py)
     SYNC_GATEWAYS = 41  # apply the latest gateways and routes now, and confirm it
     TRACES = 25  # tracing was started or stopped: reread the tracer's shared page
+    POLICY_EVENT = POLICY_EVENT_MESSAGE  # for an `on_event` handler, in the webhook's JSON
     DIALOG = 5  # a timer is due in the dialog with this key
     PICKUP = PICKUP_MESSAGE  # call pickup: add a branch to a ringing call
     # like DIALOG, but sent by another worker for bridged legs

@@ -11,6 +11,7 @@ from workers.settings import cluster_rules
 from workers.settings.extras import missing_packages_hint
 from workers.settings.gateways import GatewaySettings
 from workers.settings.sections import Config
+from workers.settings.stir import stir_errors
 
 SettingProblem = tuple[tuple[str, ...], str]
 
@@ -25,6 +26,7 @@ def cross_setting_errors(config: Config) -> Iterator[SettingProblem]:
         _check_tls,
     ):
         yield from look(config)
+    yield from stir_errors(config.stir)
 
 
 def _check_gateways(config: Config) -> Iterator[SettingProblem]:
@@ -60,7 +62,7 @@ def _check_gateways(config: Config) -> Iterator[SettingProblem]:
 
 def _check_push(config: Config) -> Iterator[SettingProblem]:
     """Yield the errors in `[push]`, `[webhook]` and `[lookups]`."""
-    if config.uses_lookups and (needs := missing_packages_hint("lookups", aiohttp="aiohttp")):
+    if config.uses_http_client and (needs := missing_packages_hint("lookups", aiohttp="aiohttp")):
         section = (
             "push"
             if config.push.supported_providers

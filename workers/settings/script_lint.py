@@ -494,6 +494,14 @@ def _check_counter(given: CallArguments, config: Config) -> str:
     return f"[metrics] counters does not list {name}{_did_you_mean(name, names)}"
 
 
+def _check_stir_key(given: CallArguments, config: Config) -> str:
+    return "" if config.stir.key else "[stir] key is not set"
+
+
+def _check_stir_authorities(given: CallArguments, config: Config) -> str:
+    return "" if config.stir.authorities else "[stir] authorities is not set"
+
+
 def _check_lookups_enabled(given: CallArguments, config: Config) -> str:
     return "" if config.uses_lookups else "[lookups] is not enabled"
 
@@ -527,6 +535,8 @@ CONFIG_CHECKS: Final[dict[str, Callable[[CallArguments, Config], str]]] = {
     "create_dialog": _check_dialogs_enabled,
     "http_get": _check_lookups_enabled,
     "http_post": _check_lookups_enabled,
+    "attest": _check_stir_key,
+    "verify_caller": _check_stir_authorities,
     "fetch": _check_dialogs_enabled,
     "has_free_gateway": _check_gateway_set,
     "join_profile": _check_profile_value,

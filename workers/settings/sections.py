@@ -30,6 +30,7 @@ from workers.settings.phones import AuthSettings, LocationSettings, NatSettings,
 from workers.settings.push import PushSettings
 from workers.settings.routing import LookupSettings, ResolverSettings, RoutingSettings
 from workers.settings.script_tables import TableName, TableSettings
+from workers.settings.stir import StirSettings
 from workers.settings.storage import DialogSettings, StorageSettings
 from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.tracing import TraceSettings
@@ -92,6 +93,7 @@ class Config(Section):
     control: LazySection[ControlSettings] = _default_section(ControlSettings)
     trace: LazySection[TraceSettings] = _default_section(TraceSettings)
     webhook: LazySection[WebhookSettings] = _default_section(WebhookSettings)
+    stir: LazySection[StirSettings] = _default_section(StirSettings)
     path: Path = Field(default=Path("sipherd.toml"), exclude=True)
 
     @property
@@ -113,7 +115,12 @@ class Config(Section):
 
     @property
     def uses_lookups(self) -> bool:
-        """True if the lookup process is needed, for HTTP lookups, push or the webhook."""
+        """True if the lookup process is needed, for HTTP requests or STIR/SHAKEN certificates."""
+        return self.uses_http_client or self.stir.authorities is not None
+
+    @property
+    def uses_http_client(self) -> bool:
+        """True if HTTP lookups, push notifications or the webhook are enabled."""
         return self.lookups.enabled or bool(self.push.supported_providers or self.webhook.url)
 
     @property

@@ -18,12 +18,10 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 import orjson
-from sqlalchemy import text
 
 from proxy.features.lookups.sql_query import Value, decode_query
 from proxy.features.lookups.typed_columns import column_to_typed_field
 from proxy.limits import counters as ids
-from proxy.limits.bounds import MAX_SQL_ROWS, SQL_RESULT_BYTES
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.continuity import mark_complete
 from proxy.shm.table import SharedHashTable
@@ -34,7 +32,6 @@ from proxy.storage.queries import (
     QueryKind,
     QueryStatus,
     StorageQuery,
-    column_to_field,
     decode_storage_query,
 )
 from proxy.storage.rejected_writes import RejectedWriteLog
@@ -44,7 +41,7 @@ from workers.runtime.internal_messages import InternalMessage, broadcast_to_work
 from workers.settings import contents
 from workers.settings.sections import Config
 from workers.storage.cdr_tables import CdrTableWriter
-from workers.storage.circuit_breaker import Unavailable
+from workers.storage.circuit_breaker import ReadOnlyDatabase, Unavailable
 from workers.storage.database import (
     BadStatement,
     Database,
@@ -56,6 +53,7 @@ from workers.storage.database_set import DatabaseSet
 from workers.storage.gateway_tables import GatewayTableLoader
 from workers.storage.location_mirror import LocationMirror
 from workers.storage.mirror import SqlMirror
+from workers.storage.policy_sql import PolicySqlSession
 from workers.storage.provisioning import RowReplication
 from workers.storage.query_handlers import BUILTIN_QUERIES, USER_FIELDS, QueryHandler
 from workers.storage.row_caches import RowCacheInvalidator
@@ -218,8 +216,12 @@ class PolicySqlPool:
     def run_query(
         self, readers: list[PolicySqlReader], job: PolicySqlJob, seconds: float
     ) -> tuple[int, list[Fields]]:
-        """Run a query on the first database that responds, and return (status, rows)."""
-        for reader, own in zip(readers, self.databases, strict=True):
+        """Run a query on the first database that responds, and return (status, rows).
+
+        A read-only server comes last, because it may not have the policy's latest writes yet.
+        """
+        pairs = zip(readers, self.databases, strict=True)
+        for reader, own in sorted(pairs, key=lambda pair: pair[1].is_read_only):
             if not own.breaker.allowed:
                 continue
             try:
@@ -239,15 +241,18 @@ class PolicySqlPool:
     def run_write(
         self, writers: list[PolicySqlWriter], job: PolicySqlJob, seconds: float
     ) -> tuple[int, list[Fields]]:
-        """Run a write on the first reachable database, and return its status and row count.
+        """Run a write on the first writable database, and return its status and row count.
 
-        There is no failover, because it would be unclear which database applied the write.
+        A write whose outcome is unknown is not repeated on another database.
         """
-        for writer, own in zip(writers, self.databases, strict=True):
-            if not own.breaker.allowed or not writer.database.is_available():
+        pairs = zip(writers, self.databases, strict=True)
+        for writer, own in sorted(pairs, key=lambda pair: pair[0].database.is_read_only):
+            if not own.breaker.allowed or not writer.database.is_writable():
                 continue
             try:
                 return writer.execute_write(job.statement, job.values, seconds)
+            except ReadOnlyDatabase:
+                continue
             except Unavailable:
                 return QueryStatus.UNAVAILABLE, []
             except BadStatement as error:
@@ -263,19 +268,15 @@ class PolicySqlWriter:
 
     def __init__(self, url: str, log: Any) -> None:
         self.database = Database(url, log, runs_policy_sql=True)
+        self._session = PolicySqlSession(self.database)
 
     def execute_write(
         self, statement: str, values: dict[str, Value], seconds: float
     ) -> tuple[int, list[Fields]]:
         """Execute a write within `seconds` and return the number of affected rows as a result."""
 
-        def work(connection: Any) -> int:
-            self.database.set_query_limits(connection, seconds, 1)
-            count: int = connection.execute(text(statement), values).rowcount
-            return count
-
-        count = self.database.transaction(work, read_only=True)
-        return QueryStatus.ANSWERED, [[b"count"], [b"%d" % max(count, 0)]]
+        count = self._session.write(statement, values, seconds)
+        return QueryStatus.ANSWERED, [[b"count"], [b"%d" % count]]
 
 
 class PolicySqlReader:
@@ -283,26 +284,14 @@ class PolicySqlReader:
 
     def __init__(self, url: str, log: Any) -> None:
         self.database = Database(url, log, reading=True)
+        self._session = PolicySqlSession(self.database)
 
     def execute_query(
         self, statement: str, values: dict[str, Value], seconds: float, is_typed: bool = False
     ) -> tuple[int, list[Fields]]:
         """Run a query within `seconds`. Return the status and rows, column names first."""
-        encode = column_to_typed_field if is_typed else column_to_field
-
-        def work(connection: Any) -> tuple[int, list[Fields]]:
-            self.database.set_query_limits(connection, seconds, MAX_SQL_ROWS + 1)
-            result = connection.execute(text(statement), values)
-            columns = list(result.keys())
-            rows: list[Fields] = [[name.encode() for name in columns]]
-            rows += [[encode(each) for each in row] for row in result.fetchmany(MAX_SQL_ROWS + 1)]
-            result.close()
-            size = sum(len(each or b"") + 4 for row in rows for each in row)
-            if len(rows) > MAX_SQL_ROWS + 1 or size > SQL_RESULT_BYTES:
-                return QueryStatus.TOO_LARGE, []
-            return QueryStatus.ANSWERED, rows
-
-        return self.database.transaction(work, read_only=True)
+        typed = column_to_typed_field if is_typed else None
+        return self._session.query(statement, values, seconds, typed)
 
 
 class StorageProcess:

@@ -25,9 +25,9 @@ from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.outbox import ID_BYTES, Outbox
 from proxy.shm.table_ids import DIALOGS
-from proxy.shm.wanted_events import POLICY_EVENT_MESSAGE, read_wanted_events
+from proxy.shm.wanted_events import read_wanted_events
 from proxy.shm.words import get_u64
-from workers.runtime.internal_messages import send_to_owner
+from workers.runtime.internal_messages import InternalMessage, send_to_owner
 from workers.tables.runtime_dir import WEBHOOK_FILE
 from workers.timekeeper.event_files import open_event_file
 
@@ -190,7 +190,7 @@ class WebhookWriter:
                 del self._sent_to_policy[next(iter(self._sent_to_policy))]
             # One worker gets all events of a call or a user, and so gets them in order.
             key = str(data.get("call_id") or data.get("aor") or "").encode()
-            send_to_owner(self._child, key, POLICY_EVENT_MESSAGE, orjson.dumps(told))
+            send_to_owner(self._child, key, InternalMessage.POLICY_EVENT, orjson.dumps(told))
 
 
 class AnsweredCallReporter:

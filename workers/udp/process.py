@@ -35,7 +35,7 @@ from proxy.shm.location_table import LocationTable
 from proxy.shm.process_table import Counters
 from proxy.shm.table_ids import READER_STORAGE
 from proxy.shm.timed_runs import PeriodicTaskRuns
-from proxy.shm.wanted_events import POLICY_EVENT_MESSAGE, publish_wanted_events
+from proxy.shm.wanted_events import publish_wanted_events
 from proxy.shm.worker_table import WorkerCommand
 from proxy.storage.modes import SQL_ONLY, SYNCHRONOUS_MODES
 from proxy.storage.rejected_writes import RejectedWrites
@@ -255,7 +255,7 @@ class UdpWorker:
         self.periodic_tasks = create_task_scheduler(self.child, self.worker)
         self.loop.each_second.append(self._run_periodic_tasks)
         self.policy_tasks = PolicyTasks(self.worker)
-        self.worker.internal_messages[POLICY_EVENT_MESSAGE] = self.policy_tasks.on_event
+        self.worker.internal_messages[InternalMessage.POLICY_EVENT] = self.policy_tasks.on_event
 
     def _run_periodic_tasks(self) -> None:
         """Start the policy's due periodic tasks, unless the worker is draining."""

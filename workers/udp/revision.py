@@ -26,6 +26,7 @@ from workers.settings.routing_rules import (
     build_script_tables,
     emergency_names,
 )
+from workers.settings.stir_rules import apply_stir_settings
 from workers.udp.anycast import setup_anycast_router
 from workers.udp.authentication import apply_auth_settings
 from workers.udp.overload import overload_rules
@@ -56,6 +57,7 @@ class WorkerRevision:
         child, config = self.child, self.child.config
         worker.identity, worker.registrar.rules = self.identity, self.rules
         worker.features[Ratelimit] = self.pipes
+        apply_stir_settings(config.stir, worker, child.secret)
         apply_policy_traits(
             worker,
             self.script.on_reply,

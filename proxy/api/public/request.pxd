@@ -18,7 +18,7 @@ from proxy.api.request cimport Request as InternalRequest
 from proxy.api.request cimport authenticated_at_once, has_identity_headers
 from proxy.api.slots cimport known
 from proxy.core.relay cimport Relay
-from proxy.core.request cimport Outcome, _default_target
+from proxy.core.request cimport Outcome, default_target
 from proxy.core.targets cimport target_for_request_uri
 from proxy.features.auth.sender cimport needs_authentication
 from proxy.registrar.lookup cimport Target as InternalTarget

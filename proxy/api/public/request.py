@@ -42,8 +42,9 @@ from proxy.features.auth.address_groups import AddressRow
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.b2bua.parking import retrieve_parked_call
 from proxy.features.blf.subscribe import watch
-from proxy.features.gateways.failover import TRY_NEXT, Gateways, _has_free_channel
+from proxy.features.gateways.failover import TRY_NEXT, Gateways, has_free_channel
 from proxy.features.redirect.call_forwarding import follow_redirect
+from proxy.features.stir_shaken.verdict import Verdict
 from proxy.gateways.routes import Routes
 from proxy.registrar.lookup import Target as InternalTarget
 from proxy.sip.header_ids import FROM, TO
@@ -53,7 +54,7 @@ from proxy.sip.uri import parse_uri
 
 if not cython.compiled:
     from proxy.api.request import known
-    from proxy.core.request import _default_target
+    from proxy.core.request import default_target
 
 Targets = Target | Uri | str | Iterable[Target | Uri | str]
 
@@ -382,7 +383,7 @@ class Request(Server):
         members = gateways if isinstance(gateways, Routes) else installed.get_set(gateways)
         if resource and not isinstance(members, Routes):
             members = installed.filter_by_resource(members, resource)
-        return any(_has_free_channel(self._request, each, resource) for each in members.members)
+        return any(has_free_channel(self._request, each, resource) for each in members.members)
 
     # -- responding and forwarding ----------------------------------------------------------------
 
@@ -640,6 +641,36 @@ class Request(Server):
                 request.remove_identity()
         """
         return self._request.remove_identity()
+
+    def attest(self, level: Literal["A", "B", "C"], origid: str | None = None) -> bool:
+        """Sign an initial INVITE with STIR/SHAKEN. Call it before `relay`.
+
+        A signed call that is forwarded to another number gets a `div` PASSporT instead.
+
+        Args:
+            level: The attestation level.
+            origid: The origination identifier. The default is a UUID for this call.
+
+        Returns:
+            False if the call stays unsigned because a party has no telephone number.
+
+        Example:
+            request.attest("A" if request.from_uri.user in own_numbers else "B")
+        """
+        return self._request.attest(level, origid)
+
+    def verify_caller(self) -> Awaitable[Verdict]:
+        """Verify an initial INVITE with STIR/SHAKEN and set `verstat` in the forwarded request.
+
+        Returns:
+            The verdict. A failure does not reject the call; the handler decides.
+
+        Example:
+            verdict = await request.verify_caller()
+            if verdict.status == 438:
+                request.reply(verdict.status, verdict.reason)
+        """
+        return self._request.verify_caller()
 
     def remove_auto_answer(self) -> int:
         """Remove the intercom hints that make a phone answer by itself.
@@ -1059,7 +1090,7 @@ def _with_route(
         for feature in request.worker.features.before_relay:
             feature.before_relay(request, None)
         request._dialog()
-        targets = [_default_target(request.relaying, request.own_route)]
+        targets = [default_target(request.relaying, request.own_route)]
     for target in targets:
         if next_hop is not None:
             target.next_hop = checked_next_hop(next_hop)

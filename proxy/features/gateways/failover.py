@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from proxy.constants import LOCAL_LISTENER
 from proxy.core.branch import Branch
 from proxy.core.branch_states import FINAL
 from proxy.core.context import WorkerContext
@@ -280,7 +281,7 @@ async def relay_to(
         if at_most and len(result.tried) >= at_most:
             return False
         return any(
-            each not in selection.tried and _has_free_channel(request, each, resource)
+            each not in selection.tried and has_free_channel(request, each, resource)
             for each in members.members
         )
 
@@ -360,6 +361,8 @@ async def _try_gateway(
     number = worker.emergency.dialled_number(request.uri)
     as_dialled = worker.emergency.is_emergency_number(number)
     target = gateway.target(request.relaying.request_uri, number, as_dialled)
+    if gateway.our_name and _is_transferred_back(request):
+        target = gateway.target_with_uri(request.relaying.request_uri)
     relaying = request.relaying
     relaying.gateways_tried = [*(relaying.gateways_tried or ()), (target, gateway.name.encode())]
     login = TrunkAuthentication(worker.features.get(Gateways), request.relaying, gateway, target)
@@ -412,6 +415,18 @@ def _deciding_branch(context: Fork, target: Target) -> Branch:
     return next((each for each in tried if 200 <= each.status < 300), tried[-1])
 
 
+def _is_transferred_back(request: ProxyRequest) -> bool:
+    """Return True for the INVITE of a gateway's own REFER whose Refer-To names a gateway.
+
+    Microsoft Teams identifies the transfer target by the parameters of that URI.
+    """
+    server = request.server
+    if server is None or server.listener != LOCAL_LISTENER or request.forwarder is not None:
+        return False
+    is_named = host_in(request.relaying.request_uri) in request.worker.features[Gateways].host_names
+    return is_named and sending_gateway(request) is not None
+
+
 def sending_gateway(request: ProxyRequest) -> Gateway | None:
     """Return the gateway that sent a request; None if none did, or if a user forwards it."""
     gateways = request.worker.features.get(Gateways)
@@ -462,7 +477,7 @@ def _call_limit(table: GatewayTable, gateway: Gateway, resource: str) -> int | N
     return resized - 1 if resized else gateway.calls or None
 
 
-def _has_free_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> bool:
+def has_free_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> bool:
     """Return True if a gateway is enabled, ready and probably below its call limit."""
     worker, table = request.worker, request.worker.features[Gateways].table
     if table.is_disabled(gateway.row) or not table.is_ready(gateway.row, worker.wall_ms):

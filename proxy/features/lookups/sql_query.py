@@ -40,7 +40,8 @@ _FORBIDDEN_IN_QUERY: Final = re.compile(
 )
 _WRITE_VERBS: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|REPLACE)\b", re.IGNORECASE)
 _FORBIDDEN_IN_WRITE: Final = re.compile(r"['\"\\;#]|--|/\*|\b(OUT|DUMP)FILE\b", re.IGNORECASE)
-_PLACEHOLDER: Final = re.compile(r":([A-Za-z_]\w*)")
+_PLACEHOLDER: Final = re.compile(r"(?<![:\w]):([A-Za-z_]\w*)")
+_CAST: Final = re.compile(r"::(\w+)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,6 +179,8 @@ def encode_query(
     if refused:
         raise ValueError(f"a query must not contain {refused[0]}: write :name and pass name=value")
     named = set(_PLACEHOLDER.findall(statement))
+    # Released policies had to pass a dummy value for the type name of each cast.
+    named |= values.keys() & _CAST.findall(statement)
     if named != set(values):
         odd = ", ".join(sorted(named ^ set(values)))
         raise ValueError(f"the query's placeholders and the given values do not match: {odd}")

@@ -143,3 +143,20 @@ def test_crash_at_any_memory_write_starts_run_atomically():
         assert begun >= survived
         assert living.try_begin_run(b"x", 1_000, 7_000, lambda row: False)
     assert store > 1
+
+
+@pytest.mark.parametrize(
+    ("loop", "done", "errors"),
+    [
+        ("for _ in range(150): await server.sleep(0.1)", 1, 0),
+        ("for _ in range(150): await server.send_request('NOTIFY', 'sip:x@example.com')", 1, 0),
+        ("while True: await server.send_request('NOTIFY', 'sip:x@example.com')", None, 1),
+    ],
+)
+def test_job_may_serve_many_phones_but_not_block_the_worker(tmp_path, loop, done, errors):
+    job = f"@every(300)\nasync def job(server):\n    {loop}\n    server.table('t').increment('n')\n"
+    (tmp_path / "policy.py").write_text(SCRIPT.replace("@every", "# ") + job)
+    kit = PolicyKit(tmp_path / "policy.py")
+    kit.advance(60)
+    assert kit.world.worker.features[PolicyServices].tables["t"].get("n") == done
+    assert kit.count("sipherd:policy_errors") == errors, kit.log

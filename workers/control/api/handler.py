@@ -142,6 +142,12 @@ class RequestHandler:
         self, write: Write, record_id: str, changes: Changes, results: list[WriteResult]
     ) -> None:
         """Run one transaction per database, and append the result of each commit to `results`."""
+        # A standby gets the changes from its primary.
+        databases = [
+            each for each in self._databases if each.is_writable() or not each.is_read_only
+        ]
+        if not databases:
+            raise Unavailable
         for number, database in enumerate(self._databases[1:], 1):
             if database.probe():  # fail before the databases start to differ
                 detail = f"Database {number} is unavailable. Nothing was changed."
@@ -149,7 +155,7 @@ class RequestHandler:
         # Requests read before they write, so those of one node must not interleave.
         fcntl.lockf(self._lock_fd, fcntl.LOCK_EX)
         try:
-            for database in self._databases:
+            for database in databases:
                 with self._database_errors():
                     work = partial(self._store, write, record_id, changes)
                     results.append(database.transaction(work))

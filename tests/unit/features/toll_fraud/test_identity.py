@@ -73,8 +73,12 @@ def test_outsider_who_poses_as_a_user_is_challenged(tmp_path, tracked, forgery):
 def test_users_of_one_domain_transfer_each_other(tmp_path, tracked):
     site = Site(tmp_path, RELAYING, tracked)
     call = site.alice.dial(BOB)
-    assert (call.refer(site.carol.aor), site.bob.calls[0].refer(site.carol.aor)) == (202, 202)
-    assert len(site.bob.requests("REFER")) == len(site.alice.requests("REFER")) == 1
+    assert call.refer(site.carol.aor) == 202
+    site.alice.dial(BOB)
+    assert site.bob.calls[-1].refer(site.carol.aor) == 202
+    relayed = 0 if tracked else 1  # the server carries out the transfers of a tracked call
+    assert len(site.bob.requests("REFER")) == len(site.alice.requests("REFER")) == relayed
+    assert len(site.carol.calls) == (2 if tracked else 0)
 
 
 def test_user_of_another_domain_pays_for_the_transfer(site):
