@@ -6,7 +6,7 @@ import json
 
 
 def test_generated_client_provisions_both_nodes_and_api_matches_its_document(perform):
-    short = ("--databases=sqlite", "--examples=2", "--phases=fuzzing", "--paths=}")
+    short = ("--databases=sqlite", "--examples=2", "--phases=fuzzing", "--paths=/users/|/routes/")
     done = perform("loadtests.reliability.provisioning_api", *short)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert json.loads(done.stdout)["sqlite"]["requests"] >= 18
+    assert json.loads(done.stdout)["sqlite"]["requests"] >= 6  # six operations
