@@ -1,1 +1,1 @@
-"""The processes: everything that touches the operating system."""
+"""The server's processes and all other code that calls the operating system."""

@@ -1,4 +1,4 @@
-"""`python -m workers` is `sipherd`."""
+"""Entry point for `python -m workers`, which is equivalent to the `sipherd` command."""
 
 from workers.cli import main
 

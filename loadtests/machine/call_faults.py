@@ -77,7 +77,11 @@ class CallFaults:
         return {"LD_PRELOAD": str(library), "FAILING_CALLS_FILE": str(self.path)}
 
     def inject(self, call: str, first: int, times: int = 1) -> None:
-        """Make `times` calls of this kind fail in the targeted processes, starting at `first`."""
+        """Make a system call fail `times` times in the targeted processes.
+
+        `call` names the kind of system call, and `first` is the number of the first invocation that
+        fails.
+        """
         self.stop()
         number = list(CALLS).index(call) + 1 if call else 0
         _FAULT.pack_into(self._page, _PID_RANGE.size, number, first, times, CALLS.get(call, 0), 0)

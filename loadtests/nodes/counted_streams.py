@@ -169,7 +169,7 @@ class StreamBenchmark(WorkerBenchmark):
 
 
 def run_waves(world: StreamBenchmark, mode: str, waves: int) -> None:
-    """Run the warm-up waves and then the counted waves."""
+    """Send the warm-up batches of operations, then the batches whose instructions are counted."""
     phones = [world.telephone() for _ in range(world.wave * (2 if mode == "call" else 1))]
     refresh(phones)
     for turn in range(waves + WARMUP_WAVES):

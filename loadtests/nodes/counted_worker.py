@@ -298,7 +298,7 @@ def _response(request: str, status: str, to: str = "", body: str = "") -> str:
 
 
 def run_waves(world: WorkerBenchmark, operation: str, waves: int, begun: int = 2) -> None:
-    """Run the warm-up waves and then the counted waves."""
+    """Send the warm-up batches of operations, then the batches whose instructions are counted."""
     calls = operation in CALLS
     uri, register = "sip:example.com", world.register
     if operation in VENDOR_REGISTERS:

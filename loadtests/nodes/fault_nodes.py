@@ -112,7 +112,10 @@ class FaultNode(Sipherd):
         return dict(clusters[0]) if clusters else {}
 
     def contacts(self) -> dict[str, int]:
-        """Return the CSeq of each user's contact, or minus the count if there are several."""
+        """Return the CSeq of each registered user's contact on this node.
+
+        For a user with several contacts, the value is the negated number of contacts.
+        """
         found = {}
         for domain in (self.ask("ul_dump") or {}).get("Domains", []):
             for row in domain["AORs"]:

@@ -199,7 +199,10 @@ class Callee:
         self.line.send(call.last_response)
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
-        """Answer the call or reject it as busy, according to the first word of the Call-ID."""
+        """Answer an incoming call or reject it as busy.
+
+        The caller selects the behaviour through the first word of the Call-ID.
+        """
         await asyncio.sleep(self.chance.uniform(0.02, 0.6))
         await self.send_final_response(call, "486 Busy Here" if call.kind == "busy" else "200 OK")
 

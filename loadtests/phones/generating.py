@@ -35,7 +35,11 @@ def build(name: str = "generator") -> Path:
 
 
 def local_ports(server: Server) -> int:
-    """Return the generator's first port, fixed per server so that runs do not add contacts."""
+    """Return the first local port that the load generator uses for a server.
+
+    The port is fixed per server, so that repeated runs refresh the same contacts instead of adding
+    new ones.
+    """
     if not server.generator_port:
         server.generator_port = free_port(2)
     return server.generator_port

@@ -26,9 +26,10 @@ SendFunction = Callable[[bytes], object]  # sends data back to a message's sourc
 
 
 class Switch:
-    """A UDP socket and thread that dispatch each message to the addressed party or carrier.
+    """A UDP socket, shared by several simulated user agents, and the thread that reads it.
 
-    Messages are sent to the source of the last message received, initially to `server`.
+    Each message is passed to the user agent or carrier that it addresses. Messages are sent to the
+    source of the last message received, initially to `server`.
     """
 
     transport = "UDP"
@@ -225,7 +226,11 @@ class Party:
             self.after(got)
 
     def challenge_if_needed(self, got: Packet, name: tuple[str, ...]) -> bool:
-        """Challenge an unauthenticated request; return True for it and for the resulting ACK."""
+        """Send a digest challenge for an unauthenticated request.
+
+        Return True if the message has been dealt with: it was challenged, or is the ACK for a
+        challenge.
+        """
         if got.method == "ACK":
             return name in self.challenged
         if (

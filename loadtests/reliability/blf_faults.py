@@ -40,7 +40,10 @@ SETTLED_S: Final = 40.0  # phones retransmit for up to 32 s
 
 
 class CumulativeBlfTracker(blf.BlfTracker):
-    """A BLF tracker that keeps the earlier start time if a stale state changes again."""
+    """Measures how long BLF state stays stale, even across several changes of a phone's state.
+
+    If the state changes again while it is stale, the earlier start time is kept.
+    """
 
     def change(self, phone: int, state: str) -> None:
         _, since = self.stale.get(phone, ("", time.monotonic()))

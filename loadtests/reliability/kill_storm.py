@@ -86,7 +86,10 @@ class Killer:
         await asyncio.gather(*(self._keep_killing(role, on_kill) for role in roles))
 
     async def _keep_killing(self, role: str, on_kill: Callable[[str], object]) -> None:
-        """Keep killing one role; a process that is slow to start gets as long to live."""
+        """Kill the processes of one role repeatedly.
+
+        A process that is slow to start is given a correspondingly long time to live.
+        """
         pause_s = self.pause_s
         while True:
             await asyncio.sleep(self.chance.uniform(0.0, 2 * pause_s))

@@ -131,7 +131,10 @@ class Sender:
         self.slowest = max(self.slowest, time.monotonic() - began)
 
     def run(self, count: int) -> None:
-        """Send `count` mutated messages in fenced batches; stop if the server stops responding."""
+        """Send `count` mutated messages in batches, waiting until the server has read each batch.
+
+        Stop early if the server no longer responds.
+        """
         goal, said = self.sent + count, time.monotonic()
         while self.sent < goal and not self.unanswered:
             self.send_batch()

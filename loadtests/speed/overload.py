@@ -126,7 +126,10 @@ def server_for(folder: Path, policy_us: int) -> Sipherd:
 
 
 def capacity_of(server: Server, window: int, seconds: float) -> dict[str, float]:
-    """Measure the saturated throughput of the mix and the cost of a call in refreshes."""
+    """Measure the server's maximum throughput for the mix of REGISTER refreshes and calls.
+
+    Also measure the cost of one call, expressed as a number of refreshes.
+    """
     mix: tuple[object, ...] = ("-u", USERS, "-w", window, "-c", CALL_EVERY)
     generate(server, "mix", *mix, "-d", 1, strict=False)  # warm up caches and branch predictors
     done = generate(server, "mix", *mix, "-d", seconds, strict=False)

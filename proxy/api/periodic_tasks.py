@@ -16,8 +16,8 @@ from proxy.shm.timed_runs import PeriodicTaskRuns
 class PeriodicJobs:
     """Checks every second for due periodic jobs; the node's first worker to see one runs it.
 
-    `is_there` tells whether a process table row has a live process, and `acts` whether this node is
-    active for a sharing tag.
+    `is_process_alive` tells whether a process table row has a live process, and `is_active_for_tag`
+    whether this node is active for a sharing tag.
     """
 
     def __init__(

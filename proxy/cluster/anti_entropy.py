@@ -75,7 +75,11 @@ class AntiEntropy:
     # -- sync state --------------------------------------------------------------------------------
 
     def is_synced(self) -> bool:
-        """Return True if this node has a baseline and is up to date with all reachable peers."""
+        """Return True if this node's replicated data is complete and up to date.
+
+        The node must have a baseline (a complete copy of the data at some point) and must not be
+        missing changes from any reachable peer.
+        """
         return self.has_baseline and not self._unsynced_peers()
 
     def _unsynced_peers(self) -> list[int]:
@@ -99,7 +103,10 @@ class AntiEntropy:
 
     @property
     def is_idle(self) -> bool:
-        """True if this node has a baseline and no snapshot is running or requested."""
+        """True if there is no snapshot work to do.
+
+        This node already has a complete copy of the data, and no snapshot is running or requested.
+        """
         return self.has_baseline and self._queued_request is None and not self.is_transferring
 
     def describe_sync_state(self) -> str:
@@ -118,9 +125,10 @@ class AntiEntropy:
         return f"synced: {self.reason}" if self.reason else "synced"
 
     def declare_baseline(self, reason: str) -> None:
-        """Accept the local data as the baseline and log `reason`.
+        """Declare this node's data a complete copy of the cluster's data, and log `reason`.
 
-        Used after a complete snapshot, for a seed without a donor, and on an operator's command.
+        Called after a complete snapshot, on a seed node that found no peer to copy from, and on an
+        operator's command.
         """
         self.has_baseline = True
         self.reason = reason
@@ -185,7 +193,10 @@ class AntiEntropy:
         self.incoming = None
 
     def _set_unsynced_reason(self, reason: str) -> None:
-        """Record why this node has no baseline. If it has one, keep the existing reason."""
+        """Record for operators why this node has no complete copy of the cluster's data.
+
+        Do nothing if the node already has such a copy.
+        """
         if not self.has_baseline:
             self.reason = reason
 
@@ -220,7 +231,7 @@ class AntiEntropy:
         self.wire.send(link, FrameKind.SYNC_ASK, 0, ask.encode())
 
     def on_sync_later(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Handle SYNC_LATER: the donor is busy, so request the snapshot again later."""
+        """Handle SYNC_LATER: the peer is too busy to send a snapshot, so ask again later."""
         if self._matching_incoming(link, decode_request_id(frame.body)) is None:
             return
         pace = self.settings.timers
@@ -340,7 +351,11 @@ class AntiEntropy:
         self._queued_request = (link.peer, ask)
 
     def _begin_serving(self, now: int) -> None:
-        """Start the requested snapshot once the digests include all local changes."""
+        """Start sending the snapshot that a peer has requested.
+
+        The start is delayed until the digests include all local changes, because they select the
+        records to send.
+        """
         if self._queued_request is None or not self.replication.is_drained:
             return
         peer, ask = self._queued_request

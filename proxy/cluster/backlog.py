@@ -60,7 +60,10 @@ class Backlog:
         self.tail = self.head
 
     def changes_since(self, position: int, limit: int) -> list[BacklogEntry]:
-        """Return up to `limit` changes starting at `position`, which must not precede `tail`."""
+        """Return up to `limit` changed record keys, starting at backlog position `position`.
+
+        The position must still be in the backlog, that is, not lower than `tail`.
+        """
         if position < self.tail:
             raise IndexError(f"position {position} has left the backlog")
         found: list[BacklogEntry] = []

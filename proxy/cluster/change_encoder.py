@@ -32,7 +32,11 @@ _BATCH_BYTES = bounds.BATCH_BYTES
 
 
 class ChangeEncoder:
-    """Encoder of the local changes of one loop iteration into batches and backlog entries."""
+    """Encoder of locally changed records into batches for the peers.
+
+    It works on one event loop iteration at a time, and also produces the backlog entries from which
+    batches can be retransmitted.
+    """
 
     def __init__(
         self, digests: Digests, codecs: Mapping[int, RecordCodec], disabled: set[int]
@@ -52,7 +56,10 @@ class ChangeEncoder:
         self._key_hash = 0
 
     def begin(self, start: int) -> None:
-        """Start a loop iteration whose first change has backlog position `start`."""
+        """Start collecting the local changes of one event loop iteration.
+
+        `start` is the position in the replication backlog that the first change will get.
+        """
         self.batches.clear()
         self._notes.reset()
         self.count = 0
@@ -60,7 +67,11 @@ class ChangeEncoder:
         self._open_batch()
 
     def select_record(self, table: int, key: bytes) -> int:
-        """Select the next record, and prefetch its digest entry while the caller reads its body."""
+        """Set the table and key of the record that `add_record_state` will encode next.
+
+        The record's digest entry is prefetched into the CPU cache while the calling code reads the
+        record's body.
+        """
         if self._form is None or table != self._table:
             self._form = self.codecs[table]
             self._table = table

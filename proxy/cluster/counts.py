@@ -29,7 +29,7 @@ class _PeerCounts:
 
 
 class SharedCounts:
-    """This node's shared counts and the latest counts received from each peer."""
+    """Dialog profile and rate-limit counts of this node, and the latest ones of each peer."""
 
     def __init__(self, expire_ms: int) -> None:
         self.expire_ms = expire_ms
@@ -45,7 +45,7 @@ class SharedCounts:
         self._refreshes: dict[PeerCountKey, None] = {}
 
     def set_local(self, kind: int, name: bytes, count: int) -> None:
-        """Set one of this node's counts."""
+        """Set this node's value of a dialog profile count or rate-limit count."""
         if count < 0:
             raise ValueError("a count must not be negative")
         if kind in self.disabled:

@@ -119,9 +119,10 @@ def decode_state_record(key: bytes, body: bytes) -> GatewayStateRecord | None:
 def commit_state_record(
     table: DestinationTable, key: bytes, stamp: int, body: bytes | None
 ) -> bool:
-    """Replace the record that `stamp` identifies with `body`, or delete it if `body` is None.
+    """Replace a gateway state record with `body`, or delete it if `body` is None.
 
-    Return False if the record has changed in the meantime (see `SharedHashTable.commit`).
+    `stamp` is the change stamp obtained when the record was read. Return False without writing if
+    another process has changed the record since (see `SharedHashTable.commit`).
     """
     if body is None:
         return table.commit(key, stamp, None, 0, 0)

@@ -86,10 +86,14 @@ class Digests:
         self._dead: dict[int, int] = {}  # only of records with tombstones
 
     def update(self, table: int, key: bytes, live: int, dead: int, rest: int = 0) -> int:
-        """Store a record's current fingerprints (both 0 if it is gone) and update the checksums.
+        """Store a record's current fingerprints and update the checksum of its bucket.
 
-        Return 0 if nothing changed, otherwise `CHANGED` or `SAME_STATIC_PART`. Pass a nonzero
-        `rest`, the hash of the record's static part, only for a state that is sent to every peer.
+        `live` and `dead` are the fingerprints of the record's live parts and of its tombstones;
+        both are 0 if the record is gone. `rest` is the hash of the record's static part. Pass a
+        nonzero value only for a state that is sent to every peer.
+
+        Return 0 if nothing changed, `SAME_STATIC_PART` if the record changed but its static part
+        did not, and `CHANGED` otherwise.
         """
         return self.update_by_hash(hash_bytes(key, table), live, dead, rest)
 

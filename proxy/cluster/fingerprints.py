@@ -25,20 +25,26 @@ class FingerprintTable:
         self._cells = bytearray(CELL_BYTES * MIN_CELLS)
 
     def get(self, name: int) -> int:
-        """Return the value for a key hash, or 0 if there is none."""
+        """Return the fingerprint of the record with the key hash `name`, or 0 if it has none."""
         return self.value_at(self.find_cell(name))
 
     def put(self, name: int, value: int, rest: int = 0) -> None:
-        """Store a value and a static-part hash for a key hash; a value of 0 deletes the entry."""
+        """Store the fingerprint `value` for the record with the key hash `name`.
+
+        `rest` is the hash of the record's static part. A fingerprint of 0 deletes the entry.
+        """
         self.put_at(self.find_cell(name), name, value, rest)
 
     def value_at(self, at: int) -> int:
-        """Return the value in the cell at an offset returned by `find_cell`."""
+        """Return the record fingerprint in the table cell at offset `at` (see `find_cell`)."""
         p = self._cells
         return get_u64(p, at + 8)
 
     def static_hash_at(self, at: int) -> int:
-        """Return the static-part hash in the cell at an offset returned by `find_cell`."""
+        """Return the hash of a record's static part from the table cell at offset `at`.
+
+        The offset is a result of `find_cell`.
+        """
         p = self._cells
         return get_u64(p, at + 16)
 

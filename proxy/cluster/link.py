@@ -84,7 +84,11 @@ class LinkReceiver:
         return self.state >= LinkState.CATCHING_UP
 
     def classify_batch(self, after: int, upto: int) -> int:
-        """Classify the batch (after, upto]: return 1 if it is next, 0 if duplicate, -1 on a gap."""
+        """Compare a received batch of changes with this node's position in the peer's stream.
+
+        The batch covers the positions above `after`, up to and including `upto`. Return 1 if it is
+        the next one to apply, 0 if it is a duplicate, or -1 if earlier changes are missing.
+        """
         if after > self.position or after > upto:
             return -1
         return 1 if upto > self.position else 0

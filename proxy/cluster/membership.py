@@ -107,8 +107,9 @@ class Membership:
         return max(most_ms, CORRECTED_CLOCK_LEAD_MS) if is_right else most_ms
 
     def worst_offset_ms(self, node: int) -> int:
-        """Return the absolute clock offset of a peer, or the largest offset if `node` is no
-        peer.
+        """Return how far the clock of `node` is from the local clock, in milliseconds.
+
+        If `node` is not a known peer, return the largest offset of any peer.
         """
         peer = self.peers.get(node)
         if peer is not None:

@@ -56,8 +56,10 @@ class WholeRecordCodec(RecordCodec):
         return version
 
     def compute_fingerprints(self, body: bytes) -> int:
-        """Store the fingerprint in `RecordCodec.live_fingerprint`, or in
-        `RecordCodec.dead_fingerprint` for a tombstone.
+        """Compute the fingerprint of a record body, which nodes use to compare their data.
+
+        The result is stored in `RecordCodec.live_fingerprint`, or in `RecordCodec.dead_fingerprint`
+        if the body is a tombstone.
         """
         version, origin, flags, _, _ = HEAD.unpack_from(body)
         stamp = part_fingerprint(crc32(body), version, origin)
@@ -67,7 +69,11 @@ class WholeRecordCodec(RecordCodec):
         return 0
 
     def merge(self, ours: bytes, theirs: bytes) -> bytes:
-        """Return the winning body, or `ours` itself if both are equal."""
+        """Return the newer of a local record body (`ours`) and a peer's (`theirs`).
+
+        The higher version wins. Ties go to the higher origin node, then to a tombstone, then to the
+        higher bytes. If the bodies are equal, the `ours` object is returned.
+        """
         return theirs if _rank(theirs) > _rank(ours) else ours
 
     def prune(self, body: bytes, me: int, now_s: int, grace_s: int, before: int) -> bytes | None:

@@ -25,7 +25,7 @@ class ChannelDemand(NamedTuple):
 
 
 def target_quotas(channels: int, needs: Sequence[ChannelDemand]) -> list[int]:
-    """Return each node's target quota out of `channels` channels.
+    """Divide a gateway's `channels` among the nodes and return each node's target quota.
 
     Every change costs messages, so the current quotas are kept until a node runs short or a channel
     is unassigned.

@@ -74,7 +74,7 @@ class Replication:
 
     @property
     def is_scanned(self) -> bool:
-        """True once the digests cover all local records."""
+        """True once the initial scan has added all local records to the anti-entropy digests."""
         return self.scan_cursor < 0
 
     def process_local_changes(self, now: int, wall: int) -> bool:
@@ -363,10 +363,11 @@ class Replication:
                 raise BadFrame(f"a corrupt record of table {table}")
 
     def apply_records(self, link: PeerLink, records: list[Record], wall: int) -> int:
-        """Merge a peer's records into the tables; return 1 plus the number that changed data.
+        """Merge the records received from a peer into the local tables.
 
-        Return 0 if a record could not be applied, or `INCOMPLETE` if a delta record is needed in
-        full.
+        On success, return 1 plus the number of records that changed local data. Return 0 if a
+        record could not be applied. Return `INCOMPLETE` if the peer sent only the changed part of a
+        record and the whole record is needed.
         """
         forms = self.store.codecs
         for table, _, body in records:

@@ -192,9 +192,9 @@ def choose_donor(
 ) -> int:
     """Return the peer to request the next snapshot from, or 0 if there is none.
 
-    A node without a baseline prefers the least loaded synced peer; ties depend on the node ID,
-    which spreads nodes that join together. Otherwise it chooses among the peers due for a
-    comparison (`needy`).
+    A node that has no complete copy of the data yet prefers the synced peer with the fewest
+    snapshots to serve. Ties depend on the node ID, which spreads nodes that join together.
+    Otherwise the choice is among `needy`, the peers that are due for a digest comparison.
     """
     donors = sorted(synced) if not has_baseline and synced else sorted(needy)
     if not donors:

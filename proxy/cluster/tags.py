@@ -101,5 +101,8 @@ class SharingTags:
         return epoch > known
 
     def heartbeat_entries(self) -> list[tuple[str, int, int]]:
-        """Return (name, epoch, holder) of every tag that ever had a holder, for heartbeats."""
+        """Return the sharing tag states to announce in this node's heartbeats.
+
+        Each entry is (name, epoch, active node). Tags that were never activated are omitted.
+        """
         return [(name, tag.epoch, tag.holder) for name, tag in self._tags.items() if tag.epoch]

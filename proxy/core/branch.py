@@ -54,7 +54,11 @@ class BranchUser:
     rewriter: ReplyRewriter | None  # optional rewriter for forwarded responses
 
     def on_branch_response(self, branch: Branch, message: Message, now: float) -> None:
-        """Handle a branch's response; raise BadMessage, changing nothing, if it has one Via."""
+        """Handle a response received on a branch.
+
+        Raise BadMessage, without changing any state, if the response has no Via left once this
+        server's is removed.
+        """
 
     def on_unusable_response(
         self, branch: Branch, message: Message, error: BadMessage, now: float
@@ -185,7 +189,10 @@ class Branch(TransactionUser):
 
 
 def group_by_q(targets: list[Target]) -> list[list[Target]]:
-    """Group the BRANCHES highest-q targets by q, with the best group last."""
+    """Group targets by q value for serial forking, with the highest q last.
+
+    If there are more targets than the limit on branches, those with the lowest q are omitted.
+    """
     if len(targets) > MAX_BRANCHES:
         targets = sorted(targets, key=_target_q, reverse=True)[:MAX_BRANCHES]
     groups: list[list[Target]] = []
@@ -203,7 +210,11 @@ def _target_q(target: Target) -> int:
 
 
 def _response_rank(status: int) -> tuple[int, int]:
-    """Return a status's sort key, best first: 2xx, 6xx, then by class, 408 and 503 last in it."""
+    """Return the sort key that selects the best response of a fork; lower is better.
+
+    2xx comes first, then 6xx, then the other classes in ascending order. 408 and 503 come last
+    within their class.
+    """
     if status < 300:
         return (0, status)
     if status >= 600:
@@ -248,10 +259,11 @@ def responder_nat_address(response: Message, target: Target, seen: Address) -> b
 
 
 def address_after_rebinding(response: Message, target: Target, seen: Address) -> bytes:
-    """Return the address that was called if the response's Contact names another port there.
+    """Detect that a callee's NAT mapping has changed, and return its real address.
 
-    The phone's NAT assigned a new port during the call, unknown to the phone. Otherwise the result
-    is empty.
+    This is the case if the response's Contact has the host that was called but another port: the
+    NAT assigned a new port that the phone does not know. The result is then the address that was
+    called, otherwise empty.
     """
     contact = remote_target(response)
     if (
@@ -270,6 +282,6 @@ def _uri_matches_address(uri: bytes, address: Address) -> bool:
 
 
 def suppress_challenge(branch: Branch) -> None:
-    """Turn a branch's challenge into a local 503, so that the caller never sees it."""
+    """Replace a branch's 401 or 407 with a local 503, so that the caller is not challenged."""
     branch.response = None
     branch.status = 503

@@ -34,10 +34,11 @@ def ignore_status(status: int) -> None:
 
 
 class ClientRequest(TransactionUser):
-    """A request sent as UAC. `report` is called once with the final status (0: unknown).
+    """A request that this server originates as a UAC, with its client transaction.
 
-    `name` identifies the request and determines its Via branch. `build` builds the request and its
-    ACK.
+    The callback `report` is called once with the final status code, or with 0 if that is unknown.
+    `name` identifies the request and determines its Via branch. The callback `build` builds the
+    request and its ACK.
     """
 
     def __init__(

@@ -35,7 +35,7 @@ class EventLog(Protocol):
 
     @property
     def has_history(self) -> bool:
-        """True if the event history is enabled; check this before building an `HistoryEvent`."""
+        """True if the event history is enabled; check this before building a `HistoryEvent`."""
 
     def add_to_history(self, event: HistoryEvent) -> None:
         """Add an event to the history."""

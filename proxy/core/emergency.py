@@ -51,7 +51,11 @@ class EmergencyMatcher:
         return self._uri_pattern.match(request.request_uri) is not None
 
     def dialled_number(self, uri: Uri) -> bytes:
-        """Return the number to route on: the user part, or the first emergency number for a URN."""
+        """Return the number by which an emergency call is routed.
+
+        That is the user part of `uri`. A service URN has none, so it gets the first configured
+        emergency number.
+        """
         is_sos = uri.scheme == b"urn" and (SOS.match(uri.raw) or self._uri_pattern.match(uri.raw))
         return self.numbers[0] if is_sos and self.numbers else uri.user
 

@@ -470,7 +470,10 @@ class Fork(BranchUser):
             self.server.respond(100, trying, now)
 
     def record_callee_address(self, message: Message, branch: Branch, client: Transaction) -> None:
-        """Record a responder's real address, and the header edits that tell the caller of it."""
+        """Record the address that a callee's response really came from, for NAT traversal.
+
+        The header edits that pass this address on to the caller are prepared too.
+        """
         target = branch.target
         reached = responder_nat_address(message, target, client.address)
         if not reached and self.is_in_dialog and self.calls is None:
@@ -563,7 +566,10 @@ class Fork(BranchUser):
         return branches[best_response_index([one.status for one in branches])]
 
     def best_status(self, first: int = 0) -> int:
-        """Return the status that `forward_best` would send for the branches from `first` on."""
+        """Return the status code of the best failure response, which would go upstream.
+
+        Only the branches from index `first` on are considered, if there are any.
+        """
         chosen = self.best_branch(first)
         if chosen.response is None or chosen.status == 503:
             return self._local_status(chosen.status)
@@ -654,7 +660,10 @@ class Fork(BranchUser):
         ]
 
     def end_silently(self, status: int, now: float) -> None:
-        """End the fork silently because another node owns the call and its dialog record."""
+        """End the fork without sending a response, because another node has the call.
+
+        That anycast node also keeps the dialog record.
+        """
         user = self.user
         self.calls = None
         for branch in self.branches:
@@ -678,8 +687,9 @@ class Fork(BranchUser):
             self._on_no_open_branches(now)
 
     def on_response_timeout(self, branch: Branch, now: float) -> None:
-        """Handle a branch's response timeout: try the next address or flow, but accept a late
-        2xx.
+        """Handle a branch that got no response in time by trying its next address or flow.
+
+        A late 2xx from the earlier address is still accepted.
         """
         if self.final_status or self._yield_to_peer(now):
             return

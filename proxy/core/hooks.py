@@ -66,7 +66,9 @@ class Feature:
     # -- peers are identified ---------------------------------------------------------------------
 
     def serves_realm(self, realm: bytes) -> bool:
-        """Return True if this digest realm belongs to the server, although it is no domain."""
+        """Return True if this server authenticates for a digest realm that is not a local
+        domain.
+        """
         return False
 
     def is_challenge_response(self, request: Message, source: Address, now_ms: int) -> bool:
@@ -84,11 +86,14 @@ class Feature:
     # -- targets are selected ---------------------------------------------------------------------
 
     def select_contacts(self, request: Any, called: bytes, contacts: list[Target]) -> list[Target]:
-        """Return the targets through which the registered contacts of `called` are reached."""
+        """Return the targets to fork to for the registered contacts of the user `called`."""
         return contacts
 
     def can_wake(self, method: str) -> bool:
-        """Return True if a contact without a connection can be woken for this method."""
+        """Return True if a request with this method triggers a push notification.
+
+        This decides whether a contact without an open connection counts as reachable.
+        """
         return False
 
     def find_target(self, relay: Relay) -> Target | None:
@@ -116,7 +121,8 @@ class Feature:
     def on_long_wait(self, relay: Relay, until: int) -> bytes:
         """Handle an INVITE that has been ringing for a second and has a timeout at `until`.
 
-        Return a key to have `on_wait_ended` called with it, else empty bytes.
+        To be notified when the wait is over, return a key; `on_wait_ended` is then called with that
+        key. Otherwise return empty bytes.
         """
         return b""
 
@@ -144,7 +150,10 @@ class Feature:
     def delay_stateless(
         self, message: Message, resume: Callable[[Message], None], receiver: Address | None
     ) -> bool:
-        """Return True to hold an ACK or response back; the feature then calls `resume` with it."""
+        """Return True to delay the stateless forwarding of an ACK or response.
+
+        The feature must then call `resume` with the message once it may be forwarded.
+        """
         return False
 
 
@@ -195,7 +204,11 @@ class DialogObserver:
         """Handle an ACK that was forwarded."""
 
     def restore_response(self, response: Message) -> Message:
-        """Return a response without a transaction with the CSeq and names of its request."""
+        """Return a response with the CSeq and identifiers that the request's sender used.
+
+        This is called for a response that matches no transaction, because the server may have
+        changed those values when it forwarded the request.
+        """
         return response
 
     def on_stateless_response(self, response: Message, source: Address, listener: int) -> None:
@@ -217,37 +230,51 @@ class TopologyFilter:
         features.topology = self
 
     def restore_request(self, request: Message) -> tuple[Message, HidingState | None] | None:
-        """Return the internal form of a request and its call's state; None if it has no other."""
+        """Undo topology hiding in a received request.
+
+        Return the restored request and the hiding state of its call, or None if the request needs
+        no restoring.
+        """
         return None
 
     def restore_response(self, response: Message) -> Message:
-        """Return the internal form of a received response."""
+        """Return a received response with topology hiding undone."""
         return response
 
     def restore_replaces(self, value: bytes) -> bytes:
-        """Return the internal form of a Replaces header value."""
+        """Return a Replaces header value with topology hiding undone."""
         return value
 
     def state_of_invite(self, request: Message) -> HidingState | None:
-        """Return the state with which the INVITE of an ACK or CANCEL was sent; None if none."""
+        """Return the topology hiding state of the INVITE that an ACK or CANCEL belongs to.
+
+        The result is None if there is no such state.
+        """
         return None
 
     def build_request(
         self, relay: Relay, target: Target, branch: bytes, listener: int, breadth: int
     ) -> bytes:
-        """Return the external form of `Relay.build` for a request that has `relay.hiding` set."""
+        """Build the request for one branch as `Relay.build` does, with the topology hidden.
+
+        This is called for a request that has `relay.hiding` set.
+        """
         raise NotImplementedError("only a topology filter sets relay.hiding")
 
     def rewrite_response(self, response: Message, datagram: bytes, dialog: Dialog | None) -> bytes:
-        """Return the external form of `datagram`, which is `response` as it is forwarded."""
+        """Apply topology hiding to a response that is about to be forwarded.
+
+        `datagram` is `response` as it would be sent without hiding. The result is the datagram to
+        send instead.
+        """
         return datagram
 
     def rewrite_local_response(self, relay: Relay, datagram: bytes) -> bytes:
-        """Return the external form of a response that this server has generated."""
+        """Return a locally generated response with topology hiding applied."""
         return datagram
 
     def on_stateless_response(self, response: Message) -> None:
-        """Handle a restored response that is forwarded without a transaction."""
+        """Handle a response that is forwarded statelessly, after topology hiding was undone."""
 
 
 _NO_FILTER = TopologyFilter()

@@ -17,7 +17,7 @@ class ServerIdentity:
     """The server's listening addresses and served domains.
 
     `listeners` are the UDP addresses in index order; `streams`, those of other transports, have the
-    indexes from STREAM_LISTENERS on. `domains` are in lower case. `advertised` has the public
+    indexes from FIRST_STREAM_LISTENER on. `domains` are in lower case. `advertised` has the public
     addresses of all listeners if they differ, and `hosts` the machine's own names.
     `routable_listeners(address)` returns a bitmask of the listeners that have a route to an
     address, or 0 if unknown. `names` maps host and port to the names by which gateways know this
@@ -80,7 +80,10 @@ class ServerIdentity:
         self.v6 = next((i for i, one in enumerate(listeners) if one.is_v6), -1)
 
     def add_names(self, names: Iterable[bytes]) -> None:
-        """Add host names by which gateways know this server; they stay, because calls use them."""
+        """Add host names by which gateways address this server.
+
+        Names are never removed, because established calls may still use them.
+        """
         for name in names:
             self._add_name(name, parse_uri(b"sip:" + name))
         self.domains.add_hosts([host for host, _ in self.names])
@@ -131,7 +134,10 @@ class ServerIdentity:
         return self.domains.serves(uri.host) or self.is_ours(uri)
 
     def listener_of_route(self, uri: Uri, other: int) -> int:
-        """Return the index of the listener that one of our Route entries names, else `other`."""
+        """Return the index of the listener named by one of this server's Route entries.
+
+        If the URI names no listener, return the fallback index `other`.
+        """
         key = (uri.host, uri.port or SIP_PORT, uri.transport or TRANSPORT_NAMES[UDP])
         found: int = self.listener_by_endpoint.get(key, other)
         return found
@@ -191,8 +197,9 @@ class ServerIdentity:
         return found if able < 0 else able
 
     def compatible_listener(self, address: Address, preferred: int) -> int:
-        """Return a listener with the address's transport and IP version, `preferred` first, or
-        -1.
+        """Return the index of a listener with the same transport and IP version as `address`.
+
+        The listener `preferred` is tried first. The result is -1 if none matches.
         """
         listener: Address = self.listeners[preferred]
         if listener.is_v6 == address.is_v6 and listener.transport == address.transport:

@@ -57,9 +57,10 @@ def spiral_count(relay: Relay) -> int:
 
 
 def first_pass_branch(relay: Relay) -> bytes:
-    """Return the branch with which a request first reached this server; b"" if it is new.
+    """Return the Via branch that a spiralling request had when it first arrived here.
 
-    Our Via can be forged, so its signed branch is verified.
+    The result is empty if the request has not passed this server before. This server's earlier Via
+    could be forged, so the signature in its branch is verified.
     """
     worker = relay.worker
     values = relay.message.values(VIA)

@@ -55,7 +55,10 @@ SHED_COUNTERS = {
 def rejects_for_overload(
     worker: WorkerContext, message: Message, source: Address, listener: int
 ) -> bool:
-    """Return True if a new request is shed; it is counted and, if time allows, gets a 503."""
+    """Reject a new request if the worker is overloaded; return True if it was rejected.
+
+    The rejection is counted. The sender gets a stateless 503 if the worker has time for it.
+    """
     shedder = worker.shedder
     kind = shedding_class(worker, message, source)
     drawn = shedding_hash(message.data, shedder.salt)
@@ -72,7 +75,11 @@ def rejects_for_overload(
 
 
 def retry_after_header(shedder: LoadShedder, drawn: int) -> bytes:
-    """Return a Retry-After line of up to twice the minimum, to spread out the retries."""
+    """Return the Retry-After header line for a 503 sent because of overload.
+
+    The delay varies between the minimum and twice the minimum, so that clients do not all retry at
+    once.
+    """
     earliest = shedder.retry_after
     return b"Retry-After: %d\r\n" % (earliest + (drawn & JITTER_MASK) % (earliest + 1))
 

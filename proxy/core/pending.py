@@ -27,10 +27,10 @@ FINE_TIMER_SECONDS = 10.0  # shorter deadlines are rounded to tenths of a second
 
 
 class Waiter(Protocol):
-    """The interface of an object that awaits a `Pending`."""
+    """Interface of an object that is resumed when an asynchronous operation completes."""
 
     def resume(self, pending: Pending) -> None:
-        """Continue now that `pending` has completed."""
+        """Continue the suspended work, because the awaited operation `pending` has completed."""
 
 
 class Pending(TimerOwner):
@@ -73,7 +73,7 @@ class Pending(TimerOwner):
             waiter.resume(self)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Complete with LATE because the deadline has passed."""
+        """Complete the operation with the result `TIMED_OUT`, because its deadline has passed."""
         if not self.done:
             queue = self.queue
             if queue is not None:
@@ -90,9 +90,11 @@ class PendingOperations:
         self.count = 0
 
     def begin(self, pending: Pending, seconds: float, now: float) -> bool:
-        """Start a deadline for `pending`; if too many are pending, finish it and return False.
+        """Register an asynchronous operation and give it a timeout of `seconds`.
 
-        The duration is rounded, because the timers keep one queue per distinct duration.
+        If too many operations are pending already, complete this one at once as timed out and
+        return False. The timeout is rounded, because the timers keep one queue per distinct
+        duration.
         """
         if self.count >= MAX_PENDING_LOOKUPS:
             self.counters.add(PENDINGS_REFUSED, 1)
@@ -114,7 +116,7 @@ class PendingOperations:
 
 
 def round_timeout(seconds: float) -> float:
-    """Round a timeout to tenths of a second below QUICK_SECONDS, else to whole seconds."""
+    """Round a timeout to tenths of a second below FINE_TIMER_SECONDS, else to whole seconds."""
     if seconds >= MAX_LOOKUP_SECONDS:
         return float(MAX_LOOKUP_SECONDS)
     if seconds < FINE_TIMER_SECONDS:

@@ -195,7 +195,7 @@ class ProxyRequest(ServerRequest):
         )
 
     def drop(self) -> None:
-        """Do not answer at all."""
+        """Drop the request without sending any response."""
         self.dropped = True
 
     def relay(

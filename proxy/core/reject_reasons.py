@@ -99,7 +99,11 @@ def _failure_source(relay: Relay, branch: Branch) -> bytes:
 
 
 def route_cdr_fields(relay: Relay, target: Target) -> CdrFields:
-    """Return the CDR fields for the gateways tried (`target`'s last) and the number sent."""
+    """Return the CDR fields that describe how a call was routed.
+
+    They list the gateways that were tried, ending with that of `target`, and give the number that
+    was sent to the gateway.
+    """
     told = {}
     if relay.gateways_tried is not None:
         tried = sorted(relay.gateways_tried, key=lambda one: one[0] is target)

@@ -130,7 +130,10 @@ class Relay:
         self.request_uri = uri
 
     def consume_only_route(self, did: bytes, tokens: bytes) -> None:
-        """Record that the only Route value is our own entry for this dialog."""
+        """Mark the request's only Route value for removal, because it is this server's own.
+
+        `did` and `tokens` are the dialog ID and the flow tokens that the entry carries.
+        """
         self.drop_routes = 1
         self.outgoing_listener = self.listener
         self.remaining_routes = NO_ROUTES
@@ -138,7 +141,11 @@ class Relay:
         self.tokens = tokens
 
     def other_party_address(self, contact: bytes) -> bytes:
-        """Return the other party's real address from our Route's flow token; empty if none."""
+        """Return the real (NAT) address of the party to which an in-dialog request is going.
+
+        It is taken from the flow token in this server's Route entry. The result is empty if there
+        is none.
+        """
         side = CALLEE_PARAM if self.from_caller else CALLER_PARAM
         return flow_token_address(
             self.worker.signer, self.tokens, side, self.message.call_id, contact
@@ -269,7 +276,11 @@ class Relay:
         return identity.select_listener(address, chosen, self.listener)
 
     def branch(self, target: Target, attempt: int) -> bytes:
-        """Return the Via branch for a target; each attempted address gets its own."""
+        """Return the Via branch parameter for forwarding the request to `target`.
+
+        Each value of `attempt` gives another branch, so every address tried gets its own
+        transaction.
+        """
         signer, source = self.worker.signer, self.source
         if not self.origin:
             self.origin = source.host + flow_name(source) if source.flow else source.host
@@ -409,7 +420,10 @@ class Relay:
         return self.from_caller and known == [contact_uri(contact)]
 
     def restore_caller_contact(self) -> None:
-        """Restore the caller's real Contact in a Request-URI that has our substitute for it."""
+        """Put the caller's real Contact back into the Request-URI of an in-dialog request.
+
+        This is needed if the callee was given a Contact with this server's host name instead.
+        """
         uri = parse_uri(self.request_uri)
         if (uri.host, uri.port) in self.worker.identity.names:
             signer, call_id = self.worker.signer, self.message.call_id

@@ -87,7 +87,10 @@ class Outcome(Pending):
         return self
 
     def end(self, status: int) -> None:
-        """Complete the outcome with `status` and remove the stored request."""
+        """Complete the result of `relay()` with the final `status`.
+
+        If the request was stored for recovery after a worker crash, the stored copy is removed.
+        """
         context = self.context
         if self.stored_key and context is not None:
             for feature in context.worker.features.on_wait_ended:
@@ -97,7 +100,11 @@ class Outcome(Pending):
         self.finish(None)
 
     def set_timeout(self, context: Fork, timeout: float, now: float) -> None:
-        """Start the relay's timeout and, for an initial INVITE, the timer that stores it."""
+        """Start the timer that ends this `relay()` after `timeout` seconds.
+
+        For an initial INVITE, also start the timer after which the ringing request is stored, so
+        that another worker can recover it after a crash.
+        """
         self.context = context
         self.timeout = round_timeout(timeout)
         timers = context.worker.layer.timers
@@ -216,7 +223,11 @@ class ServerRequest(PolicyRunner):
         return pending.in_progress and pending.waiter is None
 
     def can_wait(self) -> bool:
-        """Ensure a transaction before the policy suspends; False if rejected or handed over."""
+        """Return True if the policy may be suspended at an `await`.
+
+        A suspended request needs a server transaction, which is created here. The result is False
+        if the request was rejected instead, or handed to another worker.
+        """
         return (
             self.server is not None
             or self.answered > 0
@@ -299,8 +310,10 @@ class ServerRequest(PolicyRunner):
         return self.message.max_forwards != 0 and not has_looped(self.relaying, self.source)
 
     def _may_be_relayed(self) -> bool:
-        """Check Max-Forwards, loops, Proxy-Require and size (§16.3); else reject, returning
-        False.
+        """Return True if the request passes the checks for forwarding (RFC 3261 §16.3).
+
+        These cover Max-Forwards, loops, Proxy-Require and size. If one fails, the request is
+        rejected with an error response.
         """
         message = self.message
         self.refuser = REQUEST

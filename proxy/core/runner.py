@@ -58,13 +58,19 @@ class PolicyRunner(ForkUser):
         self.auth_unawaited = False  # authorize() was called, and not awaited yet
 
     def run_id(self) -> bytes:
-        """Return a unique ID for this policy run, from which generated requests derive theirs."""
+        """Return a unique ID for this invocation of the policy function.
+
+        Requests that the policy originates derive their own identifiers from it.
+        """
         worker = self.worker
         version = worker.clock.tick(worker.wall_ms)
         return b"%d %d %d" % (worker.registrar.rules.node, worker.counters.at, version)
 
     def ensure_owner(self) -> None:
-        """Ensure that this worker owns the run before a side effect; else raise Dispatched."""
+        """Make sure that this worker is the right one to perform the policy's side effects.
+
+        Raise `Dispatched` if the request was handed to the worker that owns its Call-ID.
+        """
         if not self.can_wait():
             raise PolicyAborted
 
@@ -114,7 +120,10 @@ class PolicyRunner(ForkUser):
                 self.coroutine = None
 
     def may_await(self, pending: Pending) -> bool:
-        """Return True if `pending` is going to complete and has no other waiter."""
+        """Return True if the policy may await the operation `pending`.
+
+        The operation must be certain to complete, and nothing else may be waiting for it.
+        """
         return pending.in_progress and pending.waiter is None
 
     def can_wait(self) -> bool:
@@ -128,7 +137,10 @@ class PolicyRunner(ForkUser):
             self.step()
 
     def count_operation(self) -> None:
-        """Count one relay, lookup or wait; raise RuntimeError above POLICY_TURNS."""
+        """Count one relay, lookup or wait by the policy, to detect an endless loop.
+
+        Raise RuntimeError if one policy invocation exceeds the limit on such operations.
+        """
         self.operation_count += 1
         if self.operation_count > MAX_POLICY_STEPS:
             raise RuntimeError(

@@ -304,7 +304,10 @@ def _send_to_target(request: ProxyRequest, target: Target, breadth: int) -> None
 
 
 def _send_to_address(request: ProxyRequest, target: Target, address: Address, breadth: int) -> None:
-    """Send an ACK or CANCEL to an address statelessly, with its INVITE's branch (§16.11)."""
+    """Send an ACK or CANCEL statelessly to a resolved address (RFC 3261 §16.11).
+
+    It gets the same Via branch as its INVITE, so that the next hop can match the two.
+    """
     worker = request.worker
     relay = request.relaying
     listener = relay.select_listener(target, address)

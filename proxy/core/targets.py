@@ -164,9 +164,10 @@ def _target_from_replaces(
 def reachable_targets(
     worker: WorkerContext, request: Any, called: bytes, phones: list[Target]
 ) -> list[Target]:
-    """Return the reachable targets for these bindings, via their home nodes where needed.
+    """Return the targets through which the registered contacts `phones` can be reached.
 
-    For a sips: URI only bindings with TLS are used.
+    A contact that only another node can reach is routed via that node. For a sips: URI, only
+    contacts with TLS are used.
     """
     if is_sips(called):
         phones = [phone for phone in phones if is_secure_target(phone)]

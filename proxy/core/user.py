@@ -15,7 +15,7 @@ class User:
 
     @property
     def aor(self) -> bytes:
-        """user@domain."""
+        """The user's address of record, as user@domain."""
         return self.name + b"@" + self.domain
 
     def __repr__(self) -> str:

@@ -211,7 +211,10 @@ class TransferState(StoredFields):
         return not self.transferor_left and not self.bye_pending
 
     def is_caller_replaced(self, key: bytes) -> bool:
-        """Return True if the caller of consultation call `key` is replaced and need only leave."""
+        """Return True if this transfer replaces the caller of the consultation call `key`.
+
+        That caller then only has to leave the call.
+        """
         return (
             self.step == STEP_BRIDGED
             and self.target_call_key == key
@@ -299,7 +302,10 @@ def is_own_leg(record: DialogRecord, leg: Leg) -> bool:
 
 
 def vacant_end(record: DialogRecord) -> bool | None:
-    """Return True if the caller's end is vacant, False if the callee's, None if neither."""
+    """Return which party has left the call or has been transferred away.
+
+    The result is True for the caller, False for the callee, and None if both are still present.
+    """
     return bool(Bridge.decode(record.bridge).is_caller_vacant) if record.bridge else None
 
 
@@ -321,9 +327,10 @@ def vacate_end(
     call: bytes = b"",
     asked_in: bytes = b"",
 ) -> None:
-    """Mark one end of a call as vacant and bridge it to `partner`, if given.
+    """Record that one party has left a call, and optionally bridge the call to another.
 
-    `call` is the CDR ID of the partner call, or of the call that was bridged last.
+    `end` is the departed party's end of the call. `partner`, if given, is the vacant end of the
+    other call. `call` is the CDR ID of that call, or of the call that was bridged last.
     """
     joint = Bridge(end.tag, int(end.is_caller), partner_unique_did=call, transfer_call_key=asked_in)
     if partner is not None:
@@ -338,8 +345,9 @@ def vacate_end(
 
 
 def update_bridge_flag(record: DialogRecord) -> None:
-    """Set the `HAS_BRIDGE_STATE` flag if the record has bridge, transfer or parking state, else
-    clear it.
+    """Update the record's `HAS_BRIDGE_STATE` flag after a change.
+
+    The flag is set if the record has bridge, transfer or parking state, and cleared otherwise.
     """
     record.flags &= ~HAS_BRIDGE_STATE
     if record.bridge or record.transfer or record.parked:
@@ -386,10 +394,11 @@ def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
 
 
 def rebase_cseq(leg: Leg, to_caller: bool, last: int, since: int) -> None:
-    """Rebase the CSeq shift towards one party for a new peer whose last CSeq is `since`.
+    """Adjust the CSeq offset towards one party after the party's peer has been replaced.
 
-    `last` is the highest CSeq that the party has seen. Numbers may be skipped but never shifted
-    down, because the record stores the shift unsigned.
+    The new peer's requests must continue the sequence that the party knows. `since` is the new
+    peer's last CSeq, and `last` the highest CSeq that the party has seen. Numbers may be skipped
+    but are never lowered, because the record stores the offset unsigned.
     """
     last = max(last, since)
     if to_caller:

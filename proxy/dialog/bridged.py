@@ -9,7 +9,7 @@ from proxy.dialog.tracker import DialogTracker
 
 
 def bridged_dialog(tracker: DialogTracker, dialog: Dialog) -> Dialog | None:
-    """Return the other dialog of a bridge, seen from its bridged leg; None if there is none."""
+    """Return the dialog that `dialog` is bridged to, or None if there is none."""
     joint = read_bridge(dialog.payload)
     end = None if joint is None else joint.partner
     if end is None:

@@ -94,7 +94,11 @@ def set_initial_cseq_shift(record: DialogRecord, tag: bytes, number: int, sent: 
 
 
 def _next_shift_state(last: int, generated: int, since: int, before: int) -> tuple[int, int, int]:
-    """Return the next (`generated`, `since`, `before`) given the last received CSeq."""
+    """Return a leg's CSeq renumbering state after one more locally generated request.
+
+    `last` is the last CSeq received from the party. The result holds the generated request's CSeq,
+    the party's CSeq at that time, and the offset that applies up to that CSeq.
+    """
     if generated == 0:
         return last + 1, last, 0
     if last > since:

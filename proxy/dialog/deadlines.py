@@ -97,7 +97,11 @@ def _ack_deadline(record: DialogRecord) -> int:
 
 
 def presume_ack(record: DialogRecord) -> None:
-    """Mark an answered call as confirmed, because a node that took it over may miss the ACK."""
+    """Mark an answered call as confirmed although no ACK was seen.
+
+    This is for a node that has taken the call over, because the ACK may have gone to the failed
+    node.
+    """
     if record.state == DialogState.CONFIRMED_NA:
         record.state = DialogState.CONFIRMED
     for leg in record.callees:
@@ -130,7 +134,7 @@ def pings_due(record: DialogRecord, now: int, intervals: DialogIntervals) -> lis
 
 
 def is_parking_due(record: DialogRecord, now: int) -> bool:
-    """Return True if a parked call needs attention now."""
+    """Return True if it is time to recall a parked call or to check for its missing ACK."""
     return bool(record.parked) and _parking_deadline(record) <= now
 
 

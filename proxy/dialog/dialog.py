@@ -308,7 +308,11 @@ class Dialog:
         return self.end(FAILURE, reason, status)
 
     def extend_setup_deadline(self) -> None:
-        """Extend the setup deadline, so that the sweep does not assume that the worker died."""
+        """Give an unanswered INVITE more time before its dialog counts as abandoned.
+
+        The periodic cleanup ends a dialog that is past this deadline, on the assumption that its
+        worker has crashed.
+        """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             p = self.payload
             if p[AT_STATE] > EARLY or is_setup_deadline_fresh(self.payload, self.store):
@@ -321,9 +325,10 @@ class Dialog:
     # -- changes by timers, commands and the policy -------------------------------------------
 
     def end(self, event: int, reason: int, code: int, flags: int = 0) -> bool:
-        """End all legs of the dialog; return True only if this call of the method ended it.
+        """End all legs of the dialog and set `flags` in the same commit.
 
-        `flags` are set in the record by the same commit.
+        Return True if this invocation ended the dialog, and False otherwise, for example if it had
+        already ended.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             p = self.payload

@@ -37,8 +37,9 @@ A route set holds the comma-separated Route values from this server to that part
 without our own. A socket is the configured host and port of our listener.
 
 Variables, profiles and extension fields are lists of: u8 length, name, u16 length, value. Extension
-fields (`later`) did not exist in version 0.1.0. That version preserves them when it copies a
-record, drops them when it re-encodes one, and leaves their length without the data in a tombstone.
+fields (`extension_field`) did not exist in version 0.1.0. That version preserves them when it
+copies a record, drops them when it re-encodes one, and leaves their length without the data in a
+tombstone.
 """
 
 from typing import Final

@@ -90,7 +90,10 @@ class Profiles:
         return self.table.member_count(self.key(name, value or b""), now)
 
     def values(self, name: bytes, now: int) -> list[tuple[bytes, int]]:
-        """Return (value, size) pairs of a profile; one without values has one empty value."""
+        """Return a (value, number of dialogs) pair for each value of a dialog profile.
+
+        A profile that is declared without values gives one pair, whose value is empty.
+        """
         if name not in self.names:
             raise ProfileUnknown(f"[dialog] declares no profile {name.decode('ascii', 'replace')}")
         return [

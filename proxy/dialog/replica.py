@@ -292,8 +292,10 @@ class DialogCodec(RecordCodec):
         return get_u64(body, AT_VERSION)
 
     def compute_fingerprints(self, body: bytes) -> int:
-        """Store the fingerprint in `RecordCodec.live_fingerprint`, or in
-        `RecordCodec.dead_fingerprint` if ended.
+        """Compute the fingerprint of a dialog record, which nodes use to compare their data.
+
+        The result is stored in `RecordCodec.live_fingerprint`, or in `RecordCodec.dead_fingerprint`
+        if the dialog has ended.
         """
         told = crc32(body)
         version = get_u64(body, AT_VERSION)
@@ -304,7 +306,12 @@ class DialogCodec(RecordCodec):
         return 0
 
     def merge(self, ours: bytes, theirs: bytes) -> bytes:
-        """Return the winning record, updated with any ACK or BYE that only the other has seen."""
+        """Merge the local dialog record `ours` with a peer's record `theirs` of the same key.
+
+        The record of the later INVITE wins. For the same INVITE, the one that has progressed
+        further wins (CDR written, CDR started, answered), and then the higher version. If only the
+        losing record has seen an ACK or BYE, that leg state is copied into the result.
+        """
         if is_newer(theirs, ours):
             return _merge_leg_progress(theirs, ours)
         return _merge_leg_progress(ours, theirs)

@@ -140,8 +140,9 @@ class DialogStore:
         return is_abandoned(payload, self.wall) and not self.cluster.has_tag(tag)
 
     def sharing_tag_epoch(self, payload: bytes) -> int:
-        """Return the epoch of a dialog's sharing tag, which changes when another node takes
-        over.
+        """Return the current epoch of a dialog's sharing tag.
+
+        The epoch changes when another node becomes active for the tag, so it reveals a failover.
         """
         return (
             0
@@ -157,8 +158,10 @@ class DialogStore:
         return frozen_copy(draft)
 
     def write(self, key: bytes, stamp: int, payload: bytes) -> int:
-        """Commit a record and return its new stamp, 0 on a conflict, or `WRITE_FAILED` on an
-        error.
+        """Write a dialog record, provided that it has not changed since it was read with `stamp`.
+
+        Return the record's new stamp, 0 if another process changed the record first, or
+        `WRITE_FAILED` on a shared memory error.
         """
         p = payload
         try:
@@ -188,9 +191,10 @@ class DialogStore:
         )
 
     def release_if_finished(self, key: bytes) -> bool:
-        """Release an ended dialog that needs no cleanup; return False if it needs attention.
+        """Remove an ended dialog from the table unless work on it is outstanding.
 
-        True does not guarantee removal, because the record may have changed in the meantime.
+        Return False if the dialog still needs processing. True does not guarantee removal, because
+        another process may have changed the record in the meantime.
         """
         payload, stamp = self.read(key)
         if payload is None or payload[AT_STATE] != DELETED:
@@ -209,8 +213,10 @@ class DialogStore:
         self.replication_waiters.append(change)
 
     def run_retries(self, now: float) -> None:
-        """Retry the queued changes, stopping at the first failed commit because lock waits are
-        slow.
+        """Retry the dialog changes whose commit failed earlier.
+
+        Stop at the first commit that fails again, because each failure may mean a slow wait for a
+        lock.
         """
         if now < self.next_retry_at or not (self.retry_queue or self.replication_waiters):
             return

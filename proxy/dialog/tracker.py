@@ -208,9 +208,11 @@ class DialogTracker:
         tag: bytes,
         later: bytes,
     ) -> bytes:
-        """Return a new record for an INVITE that wins over the replaced `before` on every node.
+        """Return a new encoded dialog record for an INVITE.
 
-        A dialog that restarts with the same ID keeps its creation time (replica.py).
+        `before` is the record that it replaces, if any. The new record is built to win over that
+        one when nodes merge replicas. A dialog that restarts with the same ID keeps its creation
+        time.
         """
         store = self.store
         rules = store.rules

@@ -344,10 +344,11 @@ def after_bye(
 
 
 def _has_missed_answer(payload: bytes, store: DialogStore, leg: int, from_caller: bool) -> bool:
-    """Return True if a BYE implies a 2xx that passed through another node unreplicated.
+    """Return True if a BYE shows that the call was answered although no 2xx is recorded.
 
-    A callee sends BYE only after answering (RFC 3261 §15). A caller may also end an early dialog,
-    but then this node is the one that saw it ring.
+    The 2xx then passed through another node and has not been replicated yet. A callee sends BYE
+    only after answering (RFC 3261 §15). A caller may also end an early dialog, but then this node
+    is the one that saw it ring.
     """
     p = payload
     if p[leg + LEG_STATE] != EARLY:
@@ -356,7 +357,10 @@ def _has_missed_answer(payload: bytes, store: DialogStore, leg: int, from_caller
 
 
 def with_implied_answer(payload: bytes, store: DialogStore, leg: int, wall_ms: int) -> bytes:
-    """Return the record with a leg marked as answered at `wall_ms` through another node."""
+    """Return a copy of a dialog record with one callee leg marked as answered at `wall_ms`.
+
+    This is for a leg whose 2xx passed through another node, so that this node never saw it.
+    """
     p = payload
     draft = mutable_copy(payload)
     draft[leg + LEG_STATE] = CONFIRMED_NA

@@ -67,7 +67,10 @@ def record_failure(
 
 
 def set_health(table: GatewayTable, row: int, down: bool, reason: bytes, wall_ms: int) -> bool:
-    """Mark a gateway as down or up; return True only in the process that changed the state."""
+    """Mark a gateway as down or up, and return True if that changed its state.
+
+    If several processes report the same change, only one of them gets True.
+    """
     table.write_u32(row, CONSECUTIVE_RESPONSES, 0)
     table.write_u64(row, RETRY_AT, wall_ms + TRIAL_CALL_INTERVAL_MS)
     if not table.compare_swap_u32(row, DOWN, not down, down):

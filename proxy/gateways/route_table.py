@@ -40,9 +40,10 @@ class RouteTable:
     def write(
         path: str | None, rules: Mapping[tuple[int, bytes], bytes], times: int, text: bytes
     ) -> RouteTable:
-        """Create the table from values keyed by (group, prefix) and an accompanying `text`.
+        """Create a prefix routing table file from `rules`, keyed by (group, prefix).
 
-        All `times` recurrences start as active.
+        `text` is stored along with the rules. `times` is the number of time recurrences that the
+        rules refer to; all start as active.
         """
         count = 8
         while count < 2 * len(rules):

@@ -39,6 +39,9 @@ def step(
 
 
 def resume(gains: Gains, drop_rate: int) -> ControllerState:
-    """Return the state that continues from the current drop rate after a restart."""
+    """Return the PID controller state that produces `drop_rate`.
+
+    The controller uses it to continue smoothly after a process restart.
+    """
     percent = drop_rate * 100 / DROP_ALL
     return ControllerState(percent / gains.ki if gains.ki < 0 else 0.0)

@@ -152,7 +152,10 @@ class LoadShedder:
             self.aged_before_ns = now_ns - int(AGED_DELAY_FACTOR * self.target_delay * 1e9)
 
     def classify_age(self, received_ns: int) -> None:
-        """Classify the current message by its receive time; 0 means no kernel timestamp."""
+        """Record whether the current message has been queued for too long to be served.
+
+        `received_ns` is its receive time, or 0 if the kernel gave no timestamp.
+        """
         self.is_aged = 0 < received_ns < self.aged_before_ns
         self.is_late = 0 < received_ns < self.late_before_ns
 
@@ -202,7 +205,11 @@ class LoadShedder:
             left -= load
 
     def decide_admission(self, kind: int, request_hash: int) -> int:
-        """Return ADMIT, REFUSE or DROP for a new request with this class and hash."""
+        """Decide whether a new request is processed, rejected with 503 or silently dropped.
+
+        `kind` is the request's load shedding class and `request_hash` its `shedding_hash`. The
+        result is the constant for that decision.
+        """
         if kind <= 0 or kind >= _REQUEST_KIND_COUNT:
             return _ADMIT
         self.offered_counts[kind] += 1

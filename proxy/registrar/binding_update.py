@@ -28,7 +28,11 @@ class BindingUpdate:
 
     @property
     def needs_write(self) -> bool:
-        """True if the record must be written. A retransmission's tombstones already exist."""
+        """True if the AoR's location record must be written.
+
+        A retransmitted REGISTER needs no write for its removals, because their tombstones already
+        exist.
+        """
         return self.has_changes or (len(self.unknown_removals) > 0 and not self.retransmitted)
 
     @property

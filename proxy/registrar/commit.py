@@ -8,9 +8,10 @@ from proxy.shm.table import SharedHashTable
 
 
 def commit_record(table: SharedHashTable, aor: bytes, stamp: int, record: bytes | None) -> bool:
-    """Replace the location record that `stamp` identifies, or delete it if `record` is None.
+    """Replace an AoR's location record, or delete it if `record` is None.
 
-    Return False if the record has changed in the meantime (see `SharedHashTable.commit`).
+    `stamp` is the change stamp obtained when the record was read. Return False without writing if
+    another process has changed the record since (see `SharedHashTable.commit`).
     """
     if record is None:
         return table.commit(aor, stamp, None, 0, 0)

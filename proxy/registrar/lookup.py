@@ -176,7 +176,11 @@ def _target_at(payload: bytes, at: int, methods: int) -> Target:
 
 
 def registered_from(payload: bytes, at: int) -> bytes:
-    """Return the later field REGISTERED_FROM of the binding at `at`; empty if it has none."""
+    """Return the hosts that the REGISTER of a stored binding passed through.
+
+    `at` is the binding's offset in the location record. The result is empty if the hosts are not
+    stored, which is the case if the binding leads back to the REGISTER's source.
+    """
     start, end = binding_string_offset(payload, at, STRING_COUNT), end_of_strings(payload, at)
     if (
         end - start < SHORTEST_REGISTERED_FROM

@@ -118,8 +118,10 @@ class NatPingScheduler:
     def due_pings(
         self, wall_ms: int, interval: int, share: int, shares: int, call_id: bytes
     ) -> list[NatPing]:
-        """Return the pings that are now due in part `share` of `shares` equal parts of the
-        table.
+        """Return the NAT keepalive pings that this worker must send now.
+
+        The location table is split into `shares` equal parts, of which this worker handles number
+        `share`.
         """
         buckets = self.table.bucket_mask + 1
         first = buckets * share // shares

@@ -146,8 +146,10 @@ def _is_tombstone(payload: bytes, at: int) -> bool:
 
 
 def gauge_units(payload: bytes, count: int) -> int:
-    """Return a record's weight in the table's gauge: its bindings, or `TOMBSTONE_UNITS` if all are
-    removed.
+    """Return the amount that a location record adds to the table's statistics gauge.
+
+    That is its number of bindings. A record in which all bindings are removed adds
+    `TOMBSTONE_UNITS` instead, so that one gauge counts both.
     """
     units = 0
     at = HEADER_BYTES

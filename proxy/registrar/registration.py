@@ -61,7 +61,11 @@ class Registration:
     request: Message
 
     def registered_from(self, contact: ContactValue) -> bytes:
-        """Return the REGISTERED_FROM field for the binding of `contact`; empty if it needs none."""
+        """Return the hosts that this REGISTER passed, for storing with the binding of `contact`.
+
+        Toll fraud protection uses them. The result is empty if the binding leads back to the
+        REGISTER's source.
+        """
         if leads_to_source(contact.uri, self.received, self.path, self.source):
             return b""
         return hosts_passed(self.request, self.source)

@@ -94,7 +94,10 @@ def _binding_fingerprint(payload: bytes, at: int) -> int:
 
 
 def is_newer(theirs: bytes, at: int, ours: bytes, our_at: int) -> bool:
-    """Return True if the peer's state of a binding wins over the local one."""
+    """Return True if the peer's state of a binding wins over the local one.
+
+    The higher version wins, then the higher origin node, then a tombstone, then the higher bytes.
+    """
     left = get_u64(theirs, at)
     right = get_u64(ours, our_at)
     if left != right:
@@ -290,7 +293,10 @@ class BindingsCodec(RecordCodec):
         return hash_words(body, HEADER_BYTES + p[1] * BINDING_BYTES)
 
     def to_delta(self, body: bytes, rest: int) -> bytes:
-        """Return the delta record, with the hash `rest` in place of the strings."""
+        """Return a short form of a location record for replicating a registration refresh.
+
+        The record's strings, which the peer already has, are replaced by their hash `rest`.
+        """
         p = body
         end = HEADER_BYTES + p[1] * BINDING_BYTES
         draft = _draft
@@ -326,7 +332,11 @@ class BindingsCodec(RecordCodec):
         return whole if self.is_valid_body(whole) else None
 
     def merge(self, ours: bytes, theirs: bytes) -> bytes:
-        """Merge two location records; return `ours` itself if `theirs` has nothing newer."""
+        """Merge a peer's location record `theirs` into the local record `ours`.
+
+        The result has the bindings of both, each in its newer state. If the peer has nothing newer,
+        the `ours` object itself is returned.
+        """
         return merge(ours, theirs)
 
     def prune(self, body: bytes, me: int, now_s: int, grace_s: int, before: int) -> bytes | None:

@@ -124,7 +124,10 @@ def is_removed_by(tombstone: Binding, binding: Binding) -> bool:
 
 
 def rows_in_doubt(before: KnownRows | None, after: KnownRows | None) -> KnownRows:
-    """Return the assumed rows after a transaction with unknown outcome: those of both states."""
+    """Return the rows that the database may hold after a transaction with unknown outcome.
+
+    These are the rows of both states, `before` and `after` the transaction.
+    """
     old, new = (before or NO_ROWS), (after or NO_ROWS)
     rows = old.versions
     for identity, version in new.versions.items():

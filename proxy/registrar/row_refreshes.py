@@ -45,9 +45,10 @@ class ClassifiedChanges(NamedTuple):
 
 
 def static_fields_digest(payload: bytes) -> int:
-    """Return a digest of the fields that a refresh leaves unchanged; 0 unless one binding.
+    """Return a digest of the location record fields that a refresh leaves unchanged.
 
-    The hash is seeded randomly in each process, so a phone cannot craft a collision.
+    The result is 0 unless the record has exactly one binding. The hash is seeded randomly in each
+    process, so a phone cannot craft a collision.
     """
     if binding_count(payload) != 1:
         return 0

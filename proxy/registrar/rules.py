@@ -123,7 +123,10 @@ class RegistrarRules:
         )
 
     def granted_expires(self, seconds: int) -> int:
-        """Return the expiry granted for a requested `seconds` > 0: clamped, then cut by jitter."""
+        """Return the registration expiry granted for a request of `seconds`, which must be above 0.
+
+        The value is limited to the configured range and then shortened by a random jitter.
+        """
         if seconds < self.min_expires:
             return self.min_expires
         if seconds > self.max_expires:

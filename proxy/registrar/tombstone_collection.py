@@ -31,7 +31,10 @@ def _excess_tombstones(table: SharedHashTable) -> int:
 
 
 class TombstoneCollector:
-    """Incremental collector of tombstones: one scan finds the age cutoff, the next deletes."""
+    """Incremental deletion of excess tombstones (removal markers) from the location table.
+
+    A first scan finds the age from which tombstones must go, and a second scan deletes them.
+    """
 
     def __init__(self, table: SharedHashTable) -> None:
         self.table = table

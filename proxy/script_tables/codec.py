@@ -24,8 +24,10 @@ class ScriptRecordCodec(RecordCodec):
         return decode(body).newest_version
 
     def compute_fingerprints(self, body: bytes) -> int:
-        """Hash the record into `live_fingerprint`, or into `dead_fingerprint` if it is a tombstone;
-        return 0.
+        """Compute the fingerprint of a script table record, which nodes use to compare data.
+
+        The result is stored in `live_fingerprint`, or in `dead_fingerprint` if the record is a
+        tombstone. The return value is always 0.
         """
         stamp = hash_words(body, 0) or 1
         self.live_fingerprint, self.dead_fingerprint = (

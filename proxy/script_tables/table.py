@@ -234,7 +234,11 @@ def sweep_expired(
     now_ms: int,
     pause: Callable[[], object],
 ) -> None:
-    """Delete expired and corrupt records; `horizon` comes from `ClusterPage`."""
+    """Delete the expired and corrupt records of a script table.
+
+    `horizon` is the result of `ClusterPage.expiry_horizon`, which says how long replicas and
+    tombstones are kept.
+    """
     me, grace_s, before = horizon
     for names in iter_batches(
         partial(records.scan_expired, now_ms - 1_000 * grace_s), SWEEP_BATCH_SIZE

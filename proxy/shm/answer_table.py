@@ -6,6 +6,9 @@ from proxy.shm.attach import FileTable
 
 
 class QueryCacheTable(FileTable):
-    """Cache of database results. Units count negative results; expiry is in Unix seconds."""
+    """Shared table that caches database query results.
+
+    Expiry times are in Unix seconds. The table's gauge counts the negative results.
+    """
 
     KIND = b"answers"

@@ -55,8 +55,9 @@ class HashChains:
         self._steps = 0
 
     def enable_change_log(self, ring: ChangeRing, table_id: int) -> None:
-        """Log every future commit in `ring`; `last_change_position` holds the position of the last
-        one.
+        """Log every future write to this table in the change ring `ring`.
+
+        `last_change_position` then holds the ring position of the latest write.
         """
         self.changes = ring
         self.table_id = table_id
@@ -66,7 +67,7 @@ class HashChains:
         return hash64(key, self.seed) & _MASK32
 
     def stripe_at(self, hash32: int) -> int:
-        """Return the offset of the lock of the stripe for a hash."""
+        """Return the offset of the lock that protects the bucket of a key hash."""
         return self.stripes_at + (hash32 & self.stripe_mask) * _LINE
 
     def bucket_at(self, hash32: int) -> int:
@@ -74,14 +75,20 @@ class HashChains:
         return self.buckets_at + (hash32 & self.bucket_mask) * 4
 
     def lock_stripe(self, stripe: int) -> int:
-        """Lock a stripe, repairing it if the previous holder died. May raise LockTimeout."""
+        """Lock a stripe (a group of buckets that share one lock), or raise LockTimeout.
+
+        If the previous holder of the lock has crashed, the stripe is repaired first.
+        """
         at = self.stripes_at + stripe * _LINE
         if self.arena.lock(at):
             self.recover_stripe(stripe)
         return 0
 
     def recover_stripe(self, stripe: int) -> int:
-        """Repair a stripe whose lock holder died, and mark the lock as consistent."""
+        """Repair the buckets of a lock stripe after the process that held its lock has crashed.
+
+        The lock is then marked as consistent, so that it can be used again.
+        """
         self.repair_stripe(stripe)
         self.arena.mark_consistent(self.stripes_at + stripe * _LINE)
         self.arena.add_u64(_REPAIRS_AT, 1)

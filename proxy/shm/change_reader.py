@@ -48,7 +48,10 @@ def make_change(table: int, key: bytes, stripe: int = -1, ends: int = 0) -> Tabl
 
 
 class ChangeReader:
-    """A cursor in the change ring. If entries are lost, `overrun` is set until `resume`."""
+    """One process's read position in the change ring, the shared log of table writes.
+
+    If writers overwrite entries before they are read, `overrun` is set until `resume` is called.
+    """
 
     def __init__(self, ring: ChangeRing) -> None:
         self.ring = ring
@@ -80,10 +83,10 @@ class ChangeReader:
         return found
 
     def advance(self, now_ms: int) -> int:
-        """Read the next entry into the ring's `table` and `key` attributes.
+        """Read the next change ring entry into the ring's `table` and `key` attributes.
 
-        Return READ or STRIPE for an entry, WAITING if there is none, or OVERRUN if entries were
-        lost.
+        The result says what was found: a change to one record, a change to a whole lock stripe, no
+        entry yet, or an overrun in which entries were lost.
         """
         ring = self.ring
         if ring.lost_count != self._lost:

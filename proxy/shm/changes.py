@@ -176,10 +176,12 @@ class ChangeRing:
         return self.arena.u64(_LOST_AT)
 
     def read(self, position: int) -> int:
-        """Read the entry at `position`; return WAITING, READ, STRIPE, PASSED or OVERRUN.
+        """Read the change ring entry at `position` and return a code for what was found.
 
-        READ and STRIPE set `table`, `key` and `next_position`. For STRIPE, the key is the stripe
-        number. PASSED sets only `next_position`.
+        A change to one record, or to a whole lock stripe, sets `table`, `key` and `next_position`;
+        for a stripe, the key is its number. A skipped entry sets only `next_position`. The
+        remaining codes mean that no entry is published there yet, or that it was already
+        overwritten.
         """
         if position >= self._cached_head:
             self._cached_head = self.arena.u64(_HEAD_AT)

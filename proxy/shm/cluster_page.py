@@ -70,7 +70,11 @@ class ClusterPage:
         clusters: Sequence[int] = (1,),
         grace_s: int = 0,
     ) -> ClusterPage:
-        """Create the page with all tags in backup state, no cluster synced and a zero horizon."""
+        """Create the shared cluster state for a node that has just started.
+
+        All sharing tags are in backup state, no cluster is synced, and no tombstone may be dropped
+        yet.
+        """
         arena = layout.allocate(path, _SIZE)
         layout.write_header(arena, KIND, LAYOUT, (_TAGS, _CLUSTERS))
         page = ClusterPage(arena, node, tags, clusters)
@@ -155,7 +159,11 @@ class ClusterPage:
         return self.arena.u64(_SETTLED)
 
     def set_expiry_horizon(self, before: int, settled: int, grace_s: int) -> None:
-        """Publish the expiry horizon. Only the clusterer may call this."""
+        """Publish the cutoffs by which all processes expire replicated records.
+
+        Tombstones with versions below `before` can be dropped, all nodes have every change below
+        `settled`, and replicas outlive their expiry by `grace_s`. Only the clusterer may call this.
+        """
         self.arena.put_u64(_TOMBSTONE_HORIZON, before)
         self.arena.put_u64(_SETTLED, settled)
         self.arena.put_u64(_GRACE, grace_s)

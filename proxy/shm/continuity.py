@@ -25,7 +25,10 @@ def complete_since_ms(table: SharedHashTable) -> int:
 
 
 def mark_complete(table: SharedHashTable, now: float) -> None:
-    """Mark a table as complete from `now` on, unless it already has such a start time."""
+    """Record that a table has lost no records from `now` on.
+
+    An earlier such time is kept if the table already has one.
+    """
     if complete_since_ms(table) == 0:
         exact = int(now * 1_000)
         table.arena.put_u64(_SINCE_MS, exact)
@@ -35,7 +38,11 @@ def mark_complete(table: SharedHashTable, now: float) -> None:
 
 
 def resume_continuity(table: SharedHashTable, now: float) -> None:
-    """Mark a table as complete at startup, from `now` if a power cut or damage lost records."""
+    """Set, at startup, the time since which a table has lost no records.
+
+    The stored time is kept unless a power cut or damage has lost records, in which case it becomes
+    `now`.
+    """
     if not _is_intact(table):
         table.arena.put_u64(_SINCE, 0)
     mark_complete(table, now)
@@ -49,13 +56,20 @@ def copy_continuity(table: SharedHashTable, larger: SharedHashTable) -> None:
 
 
 def record_shutdown(table: SharedHashTable, token: int, now: int) -> None:
-    """Record a shutdown: a database that has the same token holds all of the table's records."""
+    """Store a shutdown token in a table when the server stops.
+
+    If a database has the same token at the next start, it is known to hold all of the table's
+    records.
+    """
     table.arena.put_u64(_SHUTDOWN_TIME, now)
     table.arena.put_u64(_SHUTDOWN_TOKEN, token)
 
 
 def last_shutdown(table: SharedHashTable) -> tuple[int, int]:
-    """Return the last shutdown token and its time; zeros if the table was used since or lost."""
+    """Return the token and the time that were stored in a table at the last shutdown.
+
+    Both are 0 if the table has been used since, or was lost.
+    """
     if not _is_intact(table):
         return 0, 0
     return table.arena.u64(_SHUTDOWN_TOKEN), table.arena.u64(_SHUTDOWN_TIME)

@@ -17,7 +17,7 @@ ID_BLOCK = 4_096  # dialog IDs that a process reserves at a time
 
 
 class DialogTable(FileTable):
-    """The shared table of dialogs. A record's units pack its early and active dialog counts."""
+    """The shared memory table of tracked dialogs; it also counts the early and active ones."""
 
     KIND = b"dialog"
     BYTES_PER_RECORD = 1_500

@@ -57,7 +57,11 @@ class FloodGuard:
         return answer & _BANNED != 0
 
     def may_inspect(self) -> bool:
-        """Return True if the budget allows inspecting one more datagram from a banned source."""
+        """Return True if one more datagram from a banned source may be checked for an emergency
+        call.
+
+        The number of such checks is limited, so that a flood costs little CPU time.
+        """
         if self.is_emergency is None:
             return False
         if self.inspected_ms != self.now_ms:

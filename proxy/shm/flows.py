@@ -82,8 +82,9 @@ class FlowTable:
         self.set_state(OPEN)
 
     def set_state(self, state: int) -> None:
-        """Set the process state. OPEN accepts connections; `NO_PROCESS` marks them all as
-        closed.
+        """Set the state of the streams process that owns this table.
+
+        In state `OPEN` it accepts connections. `NO_PROCESS` marks all its connections as closed.
         """
         self.arena.put_u32(_STATE_AT, state)
 

@@ -235,7 +235,10 @@ class GatewayTable:
         return self.arena.u32(self._row_offset(row) + _DISABLED) != 0
 
     def is_ready(self, row: int, wall_ms: int) -> bool:
-        """Return True if the gateway is up and not paused by Retry-After, or due for a retry."""
+        """Return True if a call may be sent to the gateway in `row`.
+
+        The gateway must be up and not paused by Retry-After, or else be due for another attempt.
+        """
         at = self._row_offset(row)
         if self.arena.u32(at + _DOWN):
             return self.arena.u64(at + _RETRY_AT) <= wall_ms

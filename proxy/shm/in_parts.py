@@ -11,8 +11,9 @@ ItemT = TypeVar("ItemT")
 def iter_batches(
     read: Callable[[int, int], tuple[list[ItemT], int]], size: int
 ) -> Iterator[list[ItemT]]:
-    """Yield batches from a cursor-based function such as `SharedHashTable.scan`, `size` at a
-    time.
+    """Yield the items of a shared table in batches of about `size`.
+
+    `read` is a cursor-based scan function such as `SharedHashTable.scan`.
     """
     cursor = 0
     while True:

@@ -106,9 +106,10 @@ class Inbox:
         self.arena.put_u64(_TAIL_AT, self.arena.u64(_HEAD_AT))
 
     def push(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> int:
-        """Append a message and return QUEUED, WAKE or FULL.
+        """Append a message to a worker's inbox and return a result code.
 
-        WAKE means that the message is queued and the owner must be woken. FULL also covers a lock
+        `QUEUED` means success. `WAKE` also means success, but the worker is asleep and must be
+        woken. `FULL` means that the message was not queued, for lack of space or after a lock
         timeout.
         """
         need = (_RECORD + len(sockaddr) + len(data) + 7) & ~7
@@ -232,9 +233,10 @@ class Inbox:
         return 0
 
     def announce_sleep(self) -> bool:
-        """Ask producers for a wake-up; return False if there are messages to read instead.
+        """Ask producers to wake the inbox's owner, which is about to sleep.
 
-        Each sleep gets its own odd ID, and ends when the ID is incremented.
+        Return False if there are messages to read instead. Each sleep gets its own odd ID, and ends
+        when the ID is incremented.
         """
         number = self.arena.u32(_SLEEPING_AT)
         self.arena.put_u32(_SLEEPING_AT, (number + 1) | 1)

@@ -20,7 +20,7 @@ _SLOT_BYTES: Final = 16
 
 
 class NamedWords:
-    """A shared file of 64-bit words that are looked up by name."""
+    """A shared memory file of 64-bit integers that processes look up by name."""
 
     def __init__(self, arena: Arena, places: int) -> None:
         self.arena = arena

@@ -117,10 +117,12 @@ class NonceTable:
     def record_use(
         self, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
     ) -> int:
-        """Record a use of a nonce; return ACCEPTED, EVICTING, REPLAYED or FORGOTTEN.
+        """Record that a request has used a nonce with the nonce count `nc`, to detect replays.
 
-        The first two mean success. A retransmission, recognised by the request hash `request_hash`,
-        is accepted for 64*T1.
+        Return `ACCEPTED` on success, or `ACCEPTED_WITH_EVICTION` if success required evicting
+        another nonce. `REPLAYED` means that this count was used before. `FORGOTTEN` means that the
+        nonce is too old for the table to tell, so the phone needs a new one. A retransmission,
+        recognised by `request_hash`, is accepted for 64*T1.
         """
         if issued_ms < self.created_ms and issued_ms < self._checked_created_ms(now_s):
             return _FORGOTTEN_NONCE

@@ -18,7 +18,10 @@ _TRIES: Final = 10
 
 
 class SharedPage:
-    """A double-buffered shared byte string. Only two concurrent writes can disturb a read."""
+    """A short byte string in shared memory that one process replaces and all others read.
+
+    It is double-buffered, so a read is disturbed only if two writes happen during it.
+    """
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena

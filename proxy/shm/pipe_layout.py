@@ -85,7 +85,7 @@ class PipeTiming(NamedTuple):
 
     @property
     def window_slots(self) -> int:
-        """The number of slots in an SBT window."""
+        """The number of time slots in the sliding window of the SBT rate limit algorithm."""
         return self.window_size // self.slot_period
 
     @property

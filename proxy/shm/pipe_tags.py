@@ -25,9 +25,10 @@ class PipeTags:
         self._seed = seed
 
     def clear_deleted_tags(self, index: int) -> int:
-        """Zero the deleted tags up to `index`, except those on the probe path of a live pipe.
+        """Clear the markers of deleted pipes in the hash index, up to position `index`.
 
-        No tag moves, so concurrent lookups still succeed.
+        This keeps failed lookups short. Markers on the probe path of a live pipe stay, and no entry
+        moves, so concurrent lookups still succeed.
         """
         passed = 0  # tags, from `index` backwards, that are on a probe path
         for step in range(1, self._mask + 1):

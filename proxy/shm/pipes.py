@@ -105,9 +105,10 @@ class PipeTable:
     # -- admission ----------------------------------------------------------------------------
 
     def check(self, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
-        """Check one request against a pipe, creating the pipe if needed.
+        """Check one request against a rate limit (pipe), which is created if it does not exist.
 
-        Return ADMITTED, REFUSED, or NO_ROOM if the pipe cannot be created.
+        Return `ADMITTED` if the request is within the limit and `REJECTED` if not.
+        `PIPE_TABLE_FULL` means that the pipe could not be created.
         """
         at = self.find_entry(name)
         if at == 0:
@@ -137,7 +138,11 @@ class PipeTable:
         return ADMITTED
 
     def limit_for_interval(self, limit: int) -> int:
-        """Convert `limit`, which is per second unless `limit_per_interval`, to one interval."""
+        """Return the number of requests that a rate limit allows in one timer interval.
+
+        `limit` is per second, unless the setting `limit_per_interval` makes it per interval
+        already.
+        """
         most = limit if self._per_interval else limit * self._interval // 1_000
         return most if most < _MAX_LIMIT else _MAX_LIMIT
 

@@ -32,9 +32,10 @@ _CHECK_LOCK_WAIT_NS = 2_000_000_000  # a check can afford to wait for locks
 
 
 def scavenge(table: SharedHashTable, budget: int = 1000) -> int:
-    """Recover abandoned locks and scan about `budget` slots; return the leaked slots freed.
+    """Free the table slots that crashed writers have leaked, and return their number.
 
-    If the table has no free page left, also release the pages that have become empty.
+    One call scans about `budget` slots and also recovers abandoned locks. If the table has no free
+    page left, pages that have become empty are released too.
     """
     recover_abandoned_locks(table)
     table.slabs.release_pages()

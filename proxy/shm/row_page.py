@@ -26,8 +26,9 @@ Rows = Sequence[Row]
 
 
 class SharedRowLists:
-    """A fixed number of database row lists in shared memory, each of at most `max_list_bytes`
-    bytes.
+    """Copies of small database tables in shared memory, as a fixed number of row lists.
+
+    Each list holds at most `max_list_bytes` bytes.
     """
 
     def __init__(self, arena: Arena, list_count: int, max_list_bytes: int) -> None:

@@ -11,7 +11,10 @@ MAX_TIMESTAMP: Final = 0xFFFF_FFFF_FFFF_FFFF
 
 
 class ScriptRecordStore(FileTable):
-    """Shared storage of a script table. Units count records with a value; expiry is in Unix ms."""
+    """The shared memory table that stores the records of a policy's key-value table.
+
+    Expiry times are in Unix ms. The table's gauge counts the records that have a value.
+    """
 
     KIND = b"script"
     BYTES_PER_RECORD = 300  # larger records reduce the capacity

@@ -82,9 +82,10 @@ class FloodSourceTable:
         return FloodSourceTable(arena, sets, header.seed, unit, density)
 
     def count_datagram(self, source: int, now_ms: int) -> int:
-        """Count a datagram from `source`; return `ALLOWED`, `OVER_LIMIT` or BANNED.
+        """Count a datagram from `source` and return the flood guard's verdict.
 
-        The flag `EVICTED_OTHER` is added if another source was evicted.
+        The source is within its rate (`ALLOWED`), has exceeded it (`OVER_LIMIT`) or is banned. The
+        flag `EVICTED_OTHER` is added if another source had to be evicted from the table.
         """
         first = self._set_of(source)
         at = first

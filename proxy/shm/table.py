@@ -97,11 +97,17 @@ class SharedHashTable(HashChains):
     # -- records ---------------------------------------------------------------------------------
 
     def read_with_stamp(self, key: bytes) -> tuple[bytes | None, int]:
-        """Return a key's payload and its record stamp for `commit`, or (None, 0) if absent."""
+        """Return the payload stored under a key and its stamp, or (None, 0) if it is absent.
+
+        The stamp identifies this state of the record. `commit` uses it to detect a concurrent
+        change.
+        """
         return self.read(key), self.last_read_stamp
 
     def read(self, key: bytes) -> bytes | None:
-        """Return a key's payload, or None if absent, and store the record's stamp in
+        """Return the payload stored under a key, or None if it is absent.
+
+        The record's stamp, which `commit` needs to detect a concurrent change, is left in
         `last_read_stamp`.
         """
         hash32 = self.hash_of(key)
@@ -149,10 +155,10 @@ class SharedHashTable(HashChains):
     def commit(
         self, key: bytes, stamp: int, payload: bytes | None, expires_at: int, units: int
     ) -> bool:
-        """Replace the record that has `stamp`; return False if it has changed since it was read.
+        """Write a record, provided that it has not changed since it was read with `stamp`.
 
-        Stamp 0 inserts, and payload None deletes. TableFull and LockTimeout leave the table
-        unchanged.
+        Return False without writing if it has changed. Stamp 0 inserts a new record, and payload
+        None deletes the record. TableFull and LockTimeout leave the table unchanged.
         """
         hash32 = self.hash_of(key)
         stripe_at = self.stripe_at(hash32)
@@ -219,7 +225,10 @@ class SharedHashTable(HashChains):
 
     @property
     def units(self) -> int:
-        """The sum of all records' units, a table-specific count such as live bindings."""
+        """The sum of the amounts that all records contribute to the table's statistics gauge.
+
+        Its meaning depends on the table; the location table counts live bindings.
+        """
         lines = range(self.stripes_at, self.stripes_at + (self.stripe_mask + 1) * _LINE, _LINE)
         return sum(self.arena.u64(line + _UNITS_SUM) for line in lines)
 
@@ -369,7 +378,11 @@ class SharedHashTable(HashChains):
         return 0
 
     def retire_slot(self, at: int, hash32: int) -> bool:
-        """Advance the stripe's epoch and free an unlinked slot. The stripe lock must be held."""
+        """Free the slot of a record that has been replaced or deleted.
+
+        The stripe's change counter (epoch) is incremented first, so that a lock-free reader that
+        was copying the record retries. The stripe lock must be held.
+        """
         epoch_at = self.stripe_at(hash32) + _EPOCH
         self.arena.put_u32(epoch_at, (self.arena.u32(epoch_at) + 1) & _MASK32)
         return self.slabs.free_slot(at)

@@ -145,7 +145,10 @@ class WorkerTable:
         self.arena.put_u32(_slot_offset(place) + _PHASE, phase)
 
     def set_drop_baseline(self, place: int, before: int) -> None:
-        """Store the baseline drop count of a worker's sockets, for its successor after a kill."""
+        """Store the kernel's drop count of a worker's sockets, as the baseline for counting drops.
+
+        If the worker is killed, its successor continues from this value.
+        """
         self.arena.put_u64(_slot_offset(place) + _DROPS, before & _MASK64)
 
     def drop_baseline(self, place: int) -> int | None:

@@ -195,7 +195,11 @@ def skip_header_name(p: bytes, start: int, end: int) -> int:
 
 
 def _check_irregular_name(p: bytes, start: int, i: int, end: int) -> int:
-    """Return -1 for white space before a colon or a bare-LF blank line; else raise BadMessage."""
+    """Examine a header name that is not directly followed by a colon.
+
+    Return -1 if the message can be normalised: there is white space before the colon, or a blank
+    line with a bare LF. Otherwise raise BadMessage.
+    """
     if i >= end:
         raise BadMessage("The header fields do not end in a blank line")
     at = i

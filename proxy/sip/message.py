@@ -300,8 +300,9 @@ def parse(data: bytes) -> Message:
 
 
 def _read_request_line(made: Message, p: bytes, start: int, end: int) -> int:
-    """Parse the request line (§7.1); return the index after it, or -1 to request
-    `normalize_message`.
+    """Parse the request line (RFC 3261 §7.1) and return the index after it.
+
+    Return -1 if the message must first be rewritten by `normalize_message`.
     """
     i = start
     while TOKEN[p[i]]:
@@ -323,8 +324,9 @@ def _read_request_line(made: Message, p: bytes, start: int, end: int) -> int:
 
 
 def _read_headers(made: Message, p: bytes, i: int, end: int) -> int:
-    """Index all header lines; return the blank line's offset, or -1 to request
-    `normalize_message`.
+    """Record the offsets of all header lines and return the offset of the blank line.
+
+    Return -1 if the message must first be rewritten by `normalize_message`.
     """
     count = seen = 0
     one = 1  # a 64-bit 1 when compiled

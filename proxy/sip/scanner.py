@@ -30,7 +30,10 @@ _CALL_ID_PREFIX = int.from_bytes(b"call-id:", "little")
 
 
 def classify_datagram(data: bytes) -> int:
-    """Classify a datagram as KEEPALIVE (only CR, LF and NUL, or a single byte), STUN or SIP."""
+    """Return whether a datagram is a keepalive, a STUN message or (possibly) SIP.
+
+    A keepalive consists only of CR, LF and NUL, or is a single byte.
+    """
     p = data
     end = len(data)
     if end < 2:

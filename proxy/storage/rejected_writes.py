@@ -47,7 +47,10 @@ class RejectedWrites:
 
 
 class RejectedWriteLog:
-    """The single writer of the rejected-writes page. It keeps its predecessor's entries."""
+    """The writer of the shared list of registration writes that the database rejected.
+
+    There is only one writer. After a restart it keeps the entries of the previous process.
+    """
 
     def __init__(self, page: SharedPage) -> None:
         self.page = page

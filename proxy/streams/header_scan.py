@@ -174,14 +174,18 @@ _head = HeaderScan()
 
 
 def message_size(data: bytes, start: int, end: int) -> int:
-    """Return the size of the message at `start`, or 0 or an error code as in
-    `HeaderScan.scan_message`.
+    """Return the size of the SIP message at offset `start`, or 0 if its headers are incomplete.
+
+    An unusable Content-Length gives one of the error codes of `HeaderScan.scan_message`.
     """
     return _head.scan_message(data, start, end)
 
 
 def cache_last_scan(message: bytes, start: int) -> None:
-    """Cache the last `message_size` scan for `message`, which began at offset `start`."""
+    """Keep the result of the last `message_size` call, so that `message` is not scanned twice.
+
+    `start` is the offset at which the message began in the scanned data.
+    """
     _head.data = message
     if _head.branch_start > 0:
         _head.branch_start -= start

@@ -279,8 +279,9 @@ class Notifier:
         }
 
     def _send_notify(self, aor: bytes, watcher: Binding, shown: str, wall_ms: int) -> bool:
-        """Pass a NOTIFY to a worker if this node is responsible; return False if it must be
-        retried.
+        """Ask a worker to send a NOTIFY to a watcher, if this node is responsible for the watcher.
+
+        Return False if the NOTIFY could not be passed on and must be retried.
         """
         if not self._is_responsible(watcher):
             return True

@@ -122,7 +122,10 @@ class UserCalls:
         return {phone_id(phone): phone for phone in lookup(self._phones, aor, "", now)}
 
     def calls_of(self, aor: bytes, places: dict[bytes, Target]) -> list[CallRole]:
-        """Return the calls of a user with the phones `places`: ringing first, then oldest first."""
+        """Return the calls in which a user takes part, ringing ones first and then oldest first.
+
+        `places` holds the user's registered contacts by phone ID.
+        """
         keys = set().union(*(self._calls.get(party, ()) for party in (aor, *places)))
         found: list[CallRole] = []
         for key in keys:

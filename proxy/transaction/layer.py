@@ -205,9 +205,7 @@ class TransactionLayer:
             self.stats = [0] * TALLIES
 
     def get_stats(self) -> list[int]:
-        """Return the cumulative statistics, indexed by `TransactionStat`, for the worker's
-        counters.
-        """
+        """Return the cumulative transaction statistics, indexed by `TransactionStat`."""
         return [self.stats[column] for column in range(TALLIES)]
 
     def is_full(self) -> bool:
@@ -219,7 +217,10 @@ class TransactionLayer:
         return self.slots_used + 1 >= self.capacity
 
     def reserve_slots(self, transaction: Transaction, size: int) -> None:
-        """Charge a transaction the capacity slots needed to hold a message of `size` bytes."""
+        """Count a stored message of `size` bytes against the transaction layer's capacity.
+
+        A large message makes its transaction occupy several slots.
+        """
         places = 1 + size // TRANSACTION_SLOT_BYTES
         if places > transaction.slots_used:
             self.slots_used += places - transaction.slots_used

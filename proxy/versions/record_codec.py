@@ -46,22 +46,33 @@ class RecordCodec:
         return 0
 
     def to_delta(self, body: bytes, rest: int) -> bytes:
-        """Return the delta record: `body` without its static part, for peers that have it."""
+        """Return a short form of the record `body` for peers that already have its static part.
+
+        The static part is the data that most changes leave untouched. Its hash `rest` takes its
+        place.
+        """
         return body
 
     def expand_delta(self, body: bytes, ours: bytes | None) -> bytes | None:
-        """Expand a delta record with the static part of `ours`; return None if that differs.
+        """Rebuild a full record from a peer's delta record and the local record `ours`.
 
-        A full record is returned unchanged.
+        A delta record omits the static part, the data that most changes leave untouched. Return
+        None if the local static part differs from the peer's. A full record is returned unchanged.
         """
         return body
 
     def merge(self, ours: bytes, theirs: bytes) -> bytes:
-        """Merge two records; return the object `ours` itself if `theirs` has nothing newer."""
+        """Merge a peer's record `theirs` into the local record `ours` and return the result.
+
+        If the peer has nothing newer, the `ours` object itself is returned.
+        """
         raise NotImplementedError
 
     def prune(self, body: bytes, me: int, now_s: int, grace_s: int, before: int) -> bytes | None:
-        """Return a record without expired parts and tombstones below `before`, or None if empty."""
+        """Return a record without its expired parts, or None if nothing is left.
+
+        Tombstones with versions below `before` are removed too.
+        """
         raise NotImplementedError
 
 

@@ -33,7 +33,10 @@ def run(config: Path) -> NoReturn:
 
 
 def _check_toml_syntax(file: Path) -> None:
-    """Report TOML syntax errors before the slow imports; another node may be waiting to restart."""
+    """Check the TOML syntax of the configuration file and report errors at once.
+
+    This runs before the slow imports, because another node may be waiting to restart.
+    """
     try:
         parse_config_toml(file, read_config_text(file))
     except ConfigError as error:

@@ -16,7 +16,10 @@ LONGEST_COMMAND_S = 30.0  # ds_reload waits for a read that began after it
 
 
 def child_specs(config: Config) -> list[ChildSpec]:
-    """Return the specs of a node's child processes; workers last, so their number can grow."""
+    """Return the specs of all child processes that the supervisor starts on this node.
+
+    The SIP workers come last in the list, so that their number can grow.
+    """
     grace_s = config.workers.grace_seconds
     optional = []
     if config.uses_lookups:

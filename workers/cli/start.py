@@ -103,7 +103,10 @@ def _supervise(resources: SupervisorResources, children: Children) -> int:
 
 
 def _dry_run_upgrade(config: Config, specs: list[ChildSpec], state: UpgradeState) -> int:
-    """Dry-run an upgrade: perform every step of the takeover except the takeover itself."""
+    """Test whether this program version could take over from the running server.
+
+    Every step of the live upgrade is performed except the takeover itself.
+    """
     from workers.settings.script_lint import reject_missing_awaits  # only needed for a dry run
 
     folder = config.node.runtime_dir / ".trial"  # for files that the running version does not have

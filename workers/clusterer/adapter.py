@@ -27,9 +27,9 @@ class TableAdapter:
         return payload
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Replace the stored `payload`, identified by `stamp`, with `body` (see
-        `SharedHashTable.commit`).
+        """Write a replicated `body` to the table, replacing the stored `payload`.
 
-        Return False on a commit conflict. `TableFull` and `LockTimeout` leave the record unchanged.
+        `stamp` identifies the version that was read (see `SharedHashTable.commit`). Return False on
+        a commit conflict. `TableFull` and `LockTimeout` leave the record unchanged.
         """
         raise NotImplementedError

@@ -84,7 +84,11 @@ class AllowedPeers:
         return self._nodes.get(user, _NO_NODES)
 
     def handle_zap_request(self, request: list[bytes]) -> tuple[list[bytes], str]:
-        """Return the reply to a ZAP request, and the client's address if rejected, else ""."""
+        """Decide whether a connecting client is an allowed peer (ZeroMQ ZAP authentication).
+
+        Return the ZAP reply and a string, which is the client's address if the client was rejected
+        and empty otherwise.
+        """
         envelope = request[: request.index(b"") + 1] if b"" in request else []
         fields = request[len(envelope) :]
         if len(fields) < 6 or fields[0] != _VERSION:

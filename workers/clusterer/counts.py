@@ -35,8 +35,10 @@ TABLE_EPOCH: Final = 1  # constant epoch for the tables; the cluster handles pee
 
 
 class ClusterCounts:
-    """Copies counts between the shared tables and this node's `cluster_offsets`, keyed by cluster
-    ID.
+    """Shares dialog profile counts and rate-limit counts with the other nodes.
+
+    Local counts are read from the shared tables and passed to each cluster. The counts of peers are
+    written to the shared tables, where workers use them to enforce cluster-wide limits.
     """
 
     def __init__(self, child: Child, clusters: Mapping[int, Cluster]) -> None:
@@ -146,7 +148,7 @@ class ClusterCounts:
 
 
 class LocalProfileCounts:
-    """Per profile value, the number of calls that this node is responsible for."""
+    """The number of calls that this node is responsible for, per dialog profile value."""
 
     def __init__(self, table: ProfileTable, acting: ActiveCallCounter | None) -> None:
         self.table = table
@@ -158,7 +160,10 @@ class LocalProfileCounts:
         self._knows_all = acting is None  # the published counts covered all calls at the last poll
 
     def has_room(self, key: bytes) -> bool:
-        """Return True if a peer's count can be stored; some groups are reserved for local calls."""
+        """Return True if the profile table has room for a peer's count of this profile value.
+
+        Part of the table is reserved for local calls.
+        """
         if self.table.has_group(key):
             return True
         if self._groups.groups_in_use + self._made >= PEER_GROUP_FRACTION * self.table.groups:
@@ -167,7 +172,7 @@ class LocalProfileCounts:
         return True
 
     def poll_changes(self) -> dict[bytes, int]:
-        """Return the profile counts that have changed since the last call."""
+        """Return the dialog profile counts that have changed since the previous poll."""
         changed = self._groups.changed_counts()
         news = {
             key: count for key, count in changed.items() if not key.startswith(QUOTA_KEY_PREFIX)
@@ -192,7 +197,10 @@ class LocalProfileCounts:
 
 
 class ActiveCallCounter:
-    """Selects which replicated calls this node must count, by their sharing tags."""
+    """Counts the replicated calls for which this node is the active node.
+
+    The sharing tag of a call decides which node is active for it.
+    """
 
     def __init__(self, page: ClusterPage, dialogs: DialogTable, all_have_tags: bool) -> None:
         self._page = page

@@ -1,6 +1,7 @@
-"""Delivers `auth_drop` to all other nodes, so that a removed user or old password ends everywhere.
+"""Delivers the `auth_drop` command to all other nodes of the cluster.
 
-The body of an AUTH_DROP frame is a `CacheDrop` as a JSON array; later versions may append fields.
+A removed user or an old password then stops working on every node. The body of an AUTH_DROP frame
+is a `CacheDrop` as a JSON array; later versions may append fields.
 """
 
 from __future__ import annotations
@@ -28,16 +29,17 @@ _BATCH: Final = 100  # per retransmission round: the bus drops what its queue ca
 
 
 class _Pending(NamedTuple):
-    """A drop that some peers have not acknowledged."""
+    """A credential cache invalidation that some peers have not acknowledged yet."""
 
     peers: set[int]
     expires_ms: int
 
 
 class CredentialSync:
-    """Sends cache drops to each peer until it acknowledges them, and applies those of peers.
+    """Exchanges credential cache invalidations (`auth_drop`) with the other nodes.
 
-    A drop is given up after `[auth] cache_ttl`, when the peer's entry has expired anyway.
+    Each invalidation is retransmitted to a peer until the peer acknowledges it. Retransmission
+    stops after `[auth] cache_ttl`, because the peer's cache entry has expired by then.
     """
 
     def __init__(self, topology: Topology) -> None:
@@ -51,7 +53,10 @@ class CredentialSync:
         cluster.register_handler(FrameKind.AUTH_DROP_ACK, self._on_ack)
 
     def send(self, message: bytes) -> bool:
-        """Send a drop from the control process to all peers; return False for other messages."""
+        """Send a cache invalidation from the control process to all peers.
+
+        Return False if `message` is of another kind.
+        """
         if message[:1] != _MESSAGE:
             return False
         body, topology = message[1:], self._topology
@@ -64,7 +69,7 @@ class CredentialSync:
         return True
 
     def retransmit(self, now_ms: int) -> None:
-        """Repeat the oldest unacknowledged drops to the peers that are reachable."""
+        """Retransmit the oldest unacknowledged cache invalidations to the reachable peers."""
         sent = 0
         for body, pending in list(self._pending.items()):
             if not pending.peers or now_ms >= pending.expires_ms:

@@ -98,7 +98,9 @@ class SharedChannelCounters:
         return resized - 1 if resized else self._configured_limits.get(name) or UNLIMITED
 
     def _new_rejections(self, name: bytes) -> int:
-        """Return the calls rejected because a gateway was full, since the last call."""
+        """Return the number of calls rejected because a gateway was full, since the previous
+        check.
+        """
         row = self._gateways.find_row(name)
         refused = self._gateways.read_counter(row, OVER_CALL_LIMIT) if row >= 0 else 0
         before, self._refused[name] = self._refused.get(name, refused), refused
@@ -106,8 +108,9 @@ class SharedChannelCounters:
 
 
 class GatewayCallScan:
-    """Scan of gateway calls that assigns channels to local calls and counts those of dead nodes.
+    """Background scan of the calls through gateways that have a call limit.
 
+    It assigns a channel to each local call that lacks one, and counts the calls of dead nodes.
     Local calls have no channel after a start, when a gateway first gets a limit, and when they were
     set up by a worker of the previous version, which keeps running for half a minute after an
     upgrade.

@@ -24,7 +24,10 @@ EVENT_BATCH_SIZE: Final = 100  # events sent per call, because a socket drops wh
 
 
 class RowMessenger:
-    """Relays messages about provisioned rows between the storage processes of the nodes."""
+    """Relays provisioning replication messages between the storage processes of the nodes.
+
+    The messages concern provisioned database rows, such as users, domains and gateways.
+    """
 
     def __init__(self, topology: Topology) -> None:
         self._topology = topology
@@ -41,7 +44,10 @@ class RowMessenger:
         storage_mailbox(self._topology.child).put(encode_storage_query(question))
 
     def send(self, message: bytes) -> bool:
-        """Send a rows message to one peer or all; return False if it is of another kind."""
+        """Send a provisioning replication message to one peer or to all peers.
+
+        Return False if `message` is of another kind.
+        """
         if message[:1] != ROWS_PREFIX:
             return False
         node, body = int.from_bytes(message[1:3], "little"), message[3:]

@@ -27,7 +27,10 @@ class ClusterCommandError(Exception):
 
 
 class OperatorCommands:
-    """Executes control commands; each message has a request number, a name and arguments."""
+    """Executes the cluster commands of `sipherd ctl` inside the clusterer process.
+
+    Each command arrives as a message with a request number, a name and arguments.
+    """
 
     def __init__(
         self,

@@ -242,7 +242,7 @@ class ClustererProcess:
 
     @property
     def is_idle(self) -> bool:
-        """True if nothing needs an early status report or the maintenance that runs with it."""
+        """True if neither an early status report nor the accompanying maintenance is needed."""
         return (
             self.record_count == self.reported_record_count
             and not self.child.config.cluster.from_database
@@ -292,8 +292,9 @@ class ClustererProcess:
                 self.bus.send(node, channel, frame)
 
     def wake(self) -> None:
-        """Schedule an immediate tick and tag check, so a new cluster has its tags before any
-        frame.
+        """Schedule an immediate timer tick and sharing tag check.
+
+        A newly created cluster then has its sharing tags before the first frame.
         """
         self.next_tick_at = self.tags_at = 0
 

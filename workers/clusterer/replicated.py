@@ -47,7 +47,10 @@ class LocationAdapter(TableAdapter):
         super().__init__(table_id, table, BindingsCodec())
 
     def replicated_body(self, key: bytes, payload: bytes) -> bytes | None:
-        """Return the record, or None if it is invalid and would make a peer reject the frame."""
+        """Return the location record to send to peers, or None if the record is invalid.
+
+        An invalid record would make a peer reject the whole frame.
+        """
         return payload if self.codec.is_valid_body(payload) else None
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
@@ -84,16 +87,20 @@ class DialogAdapter(TableAdapter):
         self._counters = counters
 
     def replicated_body(self, key: bytes, payload: bytes) -> bytes | None:
-        """Return the record, or None if it is invalid and would make a peer reject the frame."""
+        """Return the dialog record to send to peers, or None if the record is invalid.
+
+        An invalid record would make a peer reject the whole frame.
+        """
         if self.codec.is_valid_key(key) and self.codec.is_valid_body(payload):
             return payload
         self._counters.add(CORRUPT_RECORDS, 1)
         return None
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Commit a dialog record, joining its new profiles before and leaving old ones after.
+        """Store a replicated dialog record and update the dialog's profile memberships.
 
-        A crash in between thus leaves an extra member, which the sweep removes, and never a missing
+        New profiles are joined before the record is committed, and old ones are left afterwards. A
+        crash in between thus leaves an extra member, which the sweep removes, and never a missing
         one.
         """
         before, after = self._memberships(payload), self._memberships(body)
@@ -161,7 +168,10 @@ class ScriptAdapter(TableAdapter):
         return rows, (number + 1) % len(self._tables) * CURSOR_TABLE_STRIDE
 
     def replicated_body(self, key: bytes, payload: bytes) -> bytes | None:
-        """Return the record, or None if it is invalid and would make a peer reject the frame."""
+        """Return the script table record to send to peers, or None if the record is invalid.
+
+        An invalid record would make a peer reject the whole frame.
+        """
         return payload if self.codec.is_valid_body(payload) else None
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:

@@ -38,7 +38,10 @@ class ReplicatedTableStore:
         self._own_changes: set[int] = set()
 
     def exclude_tables(self, tables: set[int]) -> None:
-        """Exclude exactly these tables from replication, because a peer does not support them."""
+        """Set the tables that are not replicated because a peer does not support them.
+
+        The given set replaces the previous one.
+        """
         shown = [adapter for adapter in self._all if adapter.table_id not in tables]
         self.adapters = {adapter.table_id: adapter for adapter in shown}
         self.tables = tuple(sorted(self.adapters))
@@ -54,10 +57,10 @@ class ReplicatedTableStore:
         return self._reader.position == self._reader.ring.head
 
     def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
-        """Pass the next changes by other processes to the encoder and return their number.
+        """Pass the records that other processes have changed to `encoder`; return their number.
 
-        Return `CHANGES_LOST` if a full rescan is needed: the ring has overflowed, or a writer has
-        died and may have removed a record without a ring entry.
+        Return `CHANGES_LOST` if a full rescan is needed: the change ring has overflowed, or a
+        writer has died and may have removed a record without a ring entry.
         """
         reader = self._reader
         ring = reader.ring

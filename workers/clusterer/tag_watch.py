@@ -24,7 +24,10 @@ HORIZON_INTERVAL_MS: Final = 1_000  # interval for publishing the expiry cutoffs
 
 
 class SharingTagManager:
-    """Manages the sharing tags of this node's `cluster_offsets`, which are keyed by cluster ID."""
+    """Activates and releases this node's sharing tags, in all of its clusters.
+
+    A sharing tag determines which node of a cluster is active and which is backup.
+    """
 
     def __init__(self, child: Child, clusters: Mapping[int, Cluster]) -> None:
         page = child.tables.cluster
@@ -84,7 +87,7 @@ class SharingTagManager:
 
     @property
     def are_settled(self) -> bool:
-        """True if no tag may need a takeover from an unreachable or absent holder."""
+        """True if no sharing tag may have to be taken over from an unreachable or absent node."""
         if self._clusters.keys() - self._restored_clusters:
             return False
         for cluster in self._clusters.values():
@@ -192,11 +195,11 @@ class SharingTagManager:
 
 
 def decide_tag_state(tag: TagState, node: int, here: bool, was_here: bool | None) -> bool | None:
-    """Return True to activate a tag with an address, False to release it, None for no change.
+    """Decide whether this node activates a sharing tag that follows a virtual IP address.
 
-    The tag is activated when its address appears, is present at startup, or is present while no
-    node holds the tag. A node that took the tag meanwhile, by its own address or by command, keeps
-    it.
+    Return True to activate the tag, False to release it and None for no change. The tag is
+    activated when its address appears, is present at startup, or is present while no node holds the
+    tag. A node that took the tag meanwhile, by its own address or by command, keeps it.
     """
     acts = tag.holder == node
     if not here:
@@ -207,7 +210,10 @@ def decide_tag_state(tag: TagState, node: int, here: bool, was_here: bool | None
 
 
 def is_successor(cluster: Cluster, leaver: int, now: int) -> bool:
-    """Return True if `leaver` shut down cleanly and this node has the lowest remaining ID."""
+    """Return True if this node takes over the sharing tags of the departed node `leaver`.
+
+    That is the case if `leaver` shut down cleanly and this node has the lowest remaining node ID.
+    """
     known = cluster.membership.peers.get(leaver)
     if (
         known is None

@@ -93,7 +93,9 @@ class Topology:
         return next(same, None)
 
     def count_kinds(self, cluster: int) -> list[int]:
-        """Return the kinds of counts that a cluster shares."""
+        """Return the kinds of counts (dialog profiles, rate limits) that a cluster's nodes
+        share.
+        """
         config = self.child.config
         member = next(each for each in config.cluster.clusters if each.id == cluster)
         contents = config.replicated_contents(member)

@@ -20,7 +20,7 @@ READ_BYTES: Final = 65_536
 
 
 class ReadLimitExceeded(Exception):
-    """The delimiter did not arrive within the size limit."""
+    """Raised when a stream read exceeds its size limit before the delimiter arrives."""
 
 
 class BufferedStream:
@@ -143,7 +143,10 @@ class ConnectionServer:
             self._open[stream] = task
 
     def mark_for_eviction(self, stream: BufferedStream) -> None:
-        """Mark a connection that is being delayed on purpose as the first to evict."""
+        """Mark a connection as the first to be closed when the connection limit is reached.
+
+        This is used for connections whose response is being delayed on purpose.
+        """
         if task := self._open.pop(stream, None):
             self._open = {stream: task, **self._open}
 

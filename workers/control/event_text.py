@@ -1,4 +1,7 @@
-"""English descriptions of history events, omitting the name that was searched for."""
+"""Turns history events into English sentences.
+
+The phone or address that the operator searched for is left out of the sentences.
+"""
 
 from __future__ import annotations
 

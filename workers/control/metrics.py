@@ -357,7 +357,10 @@ class NodeMetrics(Collector):
         yield _gauge("build_info", "Versions of sipherd and Python.", [(build, 1)])
 
     def describe(self) -> Iterable[Metric]:
-        """Return no descriptions, so that registering the collector does not run a collection."""
+        """Return no metric descriptions to prometheus_client, which calls this on registration.
+
+        Without this method, registering the collector would collect all metrics once.
+        """
         return []
 
     def _statistic_metrics(self) -> Iterator[Metric]:

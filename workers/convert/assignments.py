@@ -178,8 +178,9 @@ def assign_variables_if(scope: TranslationScope, test: str, given: dict[str, Cod
 def _copy_maybe_unset(
     scope: TranslationScope, named: ParsedVariable, source: ParsedVariable, code: Code
 ) -> Code:
-    """Return the code for copying a variable that may be unset, and record that the target may
-    be.
+    """Return the code that copies a variable which may be unset.
+
+    The target variable is recorded as possibly unset too.
     """
     if source.transformations[-1:] == ("s.int",) and KAMAILIO not in scope.constants:
         scope.add_note("an unset value is NULL in the original, but 0 here", CALLS)
@@ -294,7 +295,10 @@ def set_uri(scope: TranslationScope, code: Code) -> None:
 
 
 def _explicit_destination(where: str) -> str:
-    """Return `where` if it is a next hop or gateways, which outlast a URI change; else ""."""
+    """Return `where` if it names a next hop or gateways, otherwise "".
+
+    These two kinds of destination stay in effect when the Request-URI changes.
+    """
     return where if where in ("next_hop", "gateways") else ""
 
 

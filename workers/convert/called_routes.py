@@ -1,4 +1,7 @@
-"""Translation of routes that are called or armed, as function calls or inline code."""
+"""Translates route blocks that a script calls or arms (failure_route, branch_route).
+
+Each becomes a Python function call or inline code.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ NEW_CALL: Final = ("INVITE", False)
 
 
 def emit_failure_routes(scope: TranslationScope, name: str, unplaced: Nodes | None) -> None:
-    """Emit the code after a relay: the armed failure_route, if the relay failed."""
+    """Emit the code that runs the armed failure_route if the preceding relay has failed."""
     if unplaced:
         scope.nodes.append(IfNode(Code(f"not {name}.tried", BOOL, NEGATED), unplaced, []))
     failed = Code(f"{name}.status >= 300", BOOL, COMPARED)
@@ -70,7 +73,10 @@ def _record_failure_uri(scope: TranslationScope, key: str, keys: set[RequestKind
 
 
 def consume_relay_value(scope: TranslationScope, name: str) -> str:
-    """Return the code that reads a value set for the next relay, consuming it if it is shared."""
+    """Return the code that reads a value which the script has set for the next relay.
+
+    If the value is shared, the generated code also consumes it.
+    """
     code = scope.read_variable(name)
     if not scope.is_shared(name):
         return code.text

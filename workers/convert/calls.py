@@ -226,7 +226,7 @@ _PHRASES: Final = {"200": "ok", "404": "not found", "403": "forbidden", "486": "
 
 
 def _convert_append_to_reply(scope: TranslationScope, call: Call) -> Code:
-    """Translate `_convert_append_to_reply()`, which adds a header to all later local responses."""
+    """Translate `append_to_reply()`, which adds a header to all later local responses."""
     if scope.function.context == REPLY:
         return scope.unsupported(
             format_expression(call), "use reply.add_header() in on_reply", CALLS
@@ -240,9 +240,7 @@ def _convert_append_to_reply(scope: TranslationScope, call: Call) -> Code:
 
 
 def _convert_save(scope: TranslationScope, call: Call) -> Code:
-    """Translate `_convert_save("location")` into `request.save()`, which also sends the
-    response.
-    """
+    """Translate `save("location")` into `request.save()`, which also sends the response."""
     scope.usage_of(REGISTRATION_TABLES).kinds.add(argument_text(scope, call))
     flags = argument_text(scope, call, 1)
     if re.fullmatch(r"0x[0-9a-fA-F]+|\d+", flags):
@@ -275,9 +273,7 @@ def _convert_route_type_test(scope: TranslationScope, call: Call) -> Code:
 
 
 def _convert_record_route(scope: TranslationScope, call: Call) -> Code:
-    """Translate `_convert_record_route()`, into `request.hide()` if the script uses topology
-    hiding.
-    """
+    """Translate `record_route()`, into `request.hide()` if the script uses topology hiding."""
     if call.name != "record_route":
         text = f'{format_expression(call)}: set the advertised address with [listen] udp = ["a=b"]'
         scope.add_note(text, COMFORT)
@@ -312,7 +308,10 @@ def _convert_b2b_init(scope: TranslationScope, call: Call) -> Code:
 
 
 def build_in_dialog_relay() -> IfNode:
-    """Build the code that relays in-dialog B2BUA requests, which bypass a script's main route."""
+    """Build the policy code that relays the in-dialog requests of B2BUA calls.
+
+    The original script has no such code, because these requests bypass its main route.
+    """
     ours = Code("request.in_dialog and request.came_by_our_route", BOOL)
     return IfNode(ours, [LineNode("request.relay()"), JumpNode("exit")], [])
 
@@ -343,7 +342,7 @@ def _convert_maxfwd_check(scope: TranslationScope, call: Call) -> Code:
 
 
 def _convert_is_method(scope: TranslationScope, call: Call) -> Code:
-    """Translate `_convert_is_method("INVITE|BYE")` into a test of the request method."""
+    """Translate `is_method("INVITE|BYE")` into a test of the request method."""
     asked = tested_methods(call, scope.defined)
     if asked is None:
         return scope.unsupported(
@@ -353,7 +352,7 @@ def _convert_is_method(scope: TranslationScope, call: Call) -> Code:
 
 
 def _convert_append_hf(scope: TranslationScope, call: Call) -> Code:
-    """Translate `append_hf()` and similar calls into `_convert_append_hf()`."""
+    """Translate `append_hf()` and similar calls into code that adds the header."""
     if call.name.endswith("_value"):
         return scope.unsupported(
             format_expression(call), "request.replace_header(name, value)", CALLS
@@ -381,9 +380,7 @@ def _convert_apply_changes(scope: TranslationScope, call: Call) -> Code:
 
 
 def _convert_add_diversion(scope: TranslationScope, call: Call) -> Code:
-    """Translate `_convert_add_diversion("user-busy")`; the URI defaults to the original
-    Request-URI.
-    """
+    """Translate `add_diversion("user-busy")`; the URI defaults to the original Request-URI."""
     reason, uri = argument_text(scope, call), argument_text(scope, call, 1) or "$ou"
     value = translate_format_string(scope, f"<{uri}>;reason={reason}")
     scope.emit_line(f'request.add_header("Diversion", {value.text})')
@@ -391,7 +388,7 @@ def _convert_add_diversion(scope: TranslationScope, call: Call) -> Code:
 
 
 def _convert_remove_hf(scope: TranslationScope, call: Call) -> Code:
-    """Translate `remove_hf("Name")` into `_convert_remove_hf()`."""
+    """Translate `remove_hf("Name")` into code that removes the header."""
     name = argument_text(scope, call)
     if not re.fullmatch(r"[\w-]+", name):
         return scope.unsupported(
@@ -466,7 +463,7 @@ def _convert_is_present_hf(scope: TranslationScope, call: Call) -> Code:
 
 
 def _convert_has_body(scope: TranslationScope, call: Call) -> Code:
-    """Translate `_convert_has_body("application/sdp")` and `sdp_content()`."""
+    """Translate `has_body("application/sdp")` and `sdp_content()`."""
     owner, kind = message_object_name(scope), argument_text(scope, call).lower()
     body = Code(f"{owner}.message.body", BOOL)
     if call.name == "sdp_content":
@@ -565,9 +562,7 @@ def _convert_flag_call(scope: TranslationScope, call: Call) -> Code:
 
 
 def _convert_create_dialog(scope: TranslationScope, call: Call) -> Code:
-    """Translate `_convert_create_dialog("B")`, guarded so that it only runs for an initial
-    INVITE.
-    """
+    """Translate `create_dialog("B")`, guarded so that it only runs for an initial INVITE."""
     if ("INVITE", False) not in scope.path.facts or scope.function.context != REQUEST:
         return TRUE
     flags = "".join(each for each in argument_text(scope, call) if each in "BPpRrE")
@@ -580,7 +575,7 @@ def _convert_create_dialog(scope: TranslationScope, call: Call) -> Code:
 
 
 def _convert_dialog_timeout(scope: TranslationScope, call: Call) -> Code:
-    """Translate `dlg_set_timeout(3600)` into the timeout argument of `_convert_create_dialog()`."""
+    """Translate `dlg_set_timeout(3600)` into the timeout argument of `create_dialog()`."""
     set_dialog_timeout(
         scope, parse_variable("$DLG_timeout"), translate_argument(scope, call.arguments[0])
     )
@@ -747,9 +742,7 @@ def _convert_xlog(scope: TranslationScope, call: Call) -> Code:
 
 
 def _convert_regex_search(scope: TranslationScope, call: Call) -> Code:
-    """Translate regular expression tests such as `_convert_regex_search()` and `pcre_match("$ua",
-    "pattern")`.
-    """
+    """Translate regular expression tests such as `search()` and `pcre_match("$ua", "pattern")`."""
     if len(call.arguments) < 2:
         part = "body" if call.name == "search_body" else "data"
         lines = Code(f"{message_object_name(scope)}.message.{part}", BYTES)
@@ -910,7 +903,7 @@ def _convert_avp_delete(scope: TranslationScope, call: Call) -> Code:
 
 
 def _convert_route_exists(scope: TranslationScope, call: Call) -> Code:
-    """Translate `_convert_route_exists("X")` and `route_if_exists("X")` at conversion time."""
+    """Evaluate `route_exists("X")` and `route_if_exists("X")` at conversion time."""
     if "$" in argument_text(scope, call):
         return scope.unsupported(
             format_expression(call), "the route name must be a constant", CALLS
@@ -922,7 +915,7 @@ def _convert_route_exists(scope: TranslationScope, call: Call) -> Code:
 
 
 def _convert_sleep(scope: TranslationScope, call: Call) -> Code:
-    """Translate `_convert_sleep(1)` and `usleep(1000)` into `await request.sleep()`."""
+    """Translate `sleep(1)` and `usleep(1000)` into `await request.sleep()`."""
     time = as_int(translate_argument(scope, call.arguments[0]))
     if call.name != "usleep":
         seconds = time.text
@@ -961,9 +954,7 @@ def _convert_sdp_with_media(scope: TranslationScope, call: Call) -> Code:
 
 
 def _convert_uac_req_send(scope: TranslationScope, call: Call) -> Code:
-    """Translate `uac_req_send()` and its `$uac_req(...)` assignments into
-    `_convert_uac_req_send()`.
-    """
+    """Translate `uac_req_send()` and its `$uac_req(...)` assignments into sending a request."""
     for name in ("uac_apasswd", "uac_auser"):  # so that the next pass knows which routes set them
         scope.usage_of(name).readers.add(scope.function.name)
     if scope.is_assigned("uac_apasswd") or scope.is_assigned("uac_auser"):

@@ -156,7 +156,11 @@ def _collect_line_reports(
 
 
 def _merge_verdicts(entries: list[ReportEntry]) -> ReportEntry:
-    """Merge a line's verdicts: all open decisions at the highest severity, else the best one."""
+    """Merge the verdicts on one script line into a single report entry.
+
+    Open decisions are combined at the highest severity. If there are none, the best verdict is
+    used.
+    """
     decisions = [each for each in entries if each.verdict == DECIDE]
     if not decisions:
         return min(entries, key=lambda each: each.verdict != CARRIED)

@@ -128,8 +128,9 @@ def _possible_branches(statement: Statement, holding: bool | None) -> list[list[
 
 
 def _is_next_gateway_call(scope: TranslationScope, call: Call) -> bool:
-    """Return True if a call selects the next gateway of the same set; another set is a new
-    relay.
+    """Return True if a script call selects the next gateway of the same gateway set.
+
+    Selecting from another set counts as a new relay.
     """
     if call.name not in ("load_balance", "lb_start"):
         return call.name in NEXT_GATEWAY_CALLS
@@ -179,7 +180,10 @@ def format_status_set(statuses: set[int]) -> str:
 
 
 def failover_argument(scope: TranslationScope, armed: list[str]) -> str:
-    """Return the `relay_to()` failover argument that matches the armed failure_routes."""
+    """Return the argument for `relay_to()` that lists the status codes that cause failover.
+
+    The codes are those for which the armed failure_routes try the next gateway.
+    """
     key = ",".join([*armed, *sorted(_load_balancer_groups(scope))])
     if key not in scope.failover_statuses:
         bodies = [

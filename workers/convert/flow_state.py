@@ -35,9 +35,10 @@ FlowFacts = frozenset[FlowFact]
 
 
 class FlowState:
-    """The possible `FlowFact` sets at one point of the script, per request kind.
+    """The routing states that a request can be in at one point of the converted script.
 
-    An empty state is false and means that the point is unreachable.
+    It holds a set of `FlowFact` values per request kind (method, in-dialog or not). An empty state
+    is false and means that the point is unreachable.
     """
 
     __slots__ = ("facts",)
@@ -74,7 +75,10 @@ class FlowState:
         return FlowState(made)
 
     def widened(self, ever: Iterable[set[str | bool]] = ()) -> FlowState:
-        """Return a state with every combination of its field values and those in `ever`."""
+        """Return a flow state that allows every combination of the possible field values.
+
+        The values are those in this state's facts and those given in `ever`.
+        """
         known: dict[FlowFacts, FlowFacts] = {}
         more = list(ever) or [set()] * len(FlowFact._fields)
         for facts in self.facts.values():
@@ -142,7 +146,7 @@ class FlowState:
 
     @property
     def acted(self) -> set[bool]:
-        """The possible values of whether the request was already replied to or relayed."""
+        """The set of possible answers to whether the request was already replied to or relayed."""
         return {fact.acted for facts in set(self.facts.values()) for fact in facts}
 
     @property
@@ -152,7 +156,7 @@ class FlowState:
 
     @property
     def extended(self) -> set[bool]:
-        """The possible values of whether append_to_reply() has added response headers."""
+        """The set of possible answers to whether append_to_reply() has added response headers."""
         return {fact.extended for facts in set(self.facts.values()) for fact in facts}
 
 
@@ -164,7 +168,7 @@ def field_values_in(paths: Iterable[FlowState | None]) -> list[set[str | bool]]:
 
 
 def initial_flow_state(acted: bool = False) -> FlowState:
-    """Return the initial state, which allows every request kind."""
+    """Return the flow analysis state at the start of a script, which allows every request kind."""
     facts = frozenset({FlowFact(acted=acted)})
     return FlowState({(method, up): facts for method in METHODS for up in (False, True)})
 

@@ -62,7 +62,7 @@ def convert_challenge(scope: TranslationScope, call: Call) -> Code:
 
 
 def convert_has_credentials(scope: TranslationScope, call: Call) -> Code:
-    """Translate `convert_has_credentials()` into a test for a (Proxy-)Authorization header."""
+    """Translate `has_credentials()` into a test for a (Proxy-)Authorization header."""
     named = 'request.message.named("Authorization") or request.message.named("Proxy-Authorization")'
     return Code(f"({named})", BOOL)
 

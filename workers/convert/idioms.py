@@ -75,7 +75,11 @@ def media_branch(choice: If) -> list[Statement]:
 
 
 def is_other_branch_redundant(choice: If, jumps: tuple[str, ...]) -> bool:
-    """Return True if the branch `media_branch()` drops has only media calls, no-ops and `jumps`."""
+    """Return True if nothing is lost by dropping one branch of a NAT test.
+
+    The branch is the one that `media_branch()` does not keep. It may contain only media relay
+    calls, no-ops and the statements named in `jumps`.
+    """
     side = media_branch(choice)
     return _has_only_media_calls(choice.other if side is choice.then else choice.then, jumps)
 

@@ -37,7 +37,10 @@ class LineNode(CodeNode):
 
 @dataclass(slots=True)
 class IfNode(CodeNode):
-    """A generated `if` statement; `acted` says whether each branch may reply or relay."""
+    """An `if` statement in the generated policy.
+
+    `acted` says for each branch whether the request may have been replied to or relayed.
+    """
 
     test: Code
     then: list[CodeNode]
@@ -257,7 +260,7 @@ def _split_long_literal(text: str, width: int) -> list[str]:
 
 
 def drop_trailing_returns(nodes: Nodes, exits: bool) -> Nodes:
-    """Remove trailing conditions that only return where the function would end anyway."""
+    """Remove trailing `if` statements that only return where the function would end anyway."""
     nodes = list(nodes)
     while nodes:
         last = nodes[-1]
@@ -412,7 +415,10 @@ def lines_in(nodes: Nodes) -> Iterator[str]:
 
 
 def always_reaches(nodes: Nodes, text: str, instead: Nodes | None = None) -> bool:
-    """Return True if every path reaches a line containing `text` or ends with `instead`."""
+    """Return True if every path through the generated code reaches a line containing `text`.
+
+    A path that ends with the nodes `instead` also counts.
+    """
     if instead and always_jumps(instead) and nodes[: len(instead)] == instead:
         return True
     for at, node in enumerate(nodes):

@@ -26,7 +26,10 @@ from workers.convert.variables import posix_to_python_regex
 
 
 def build_method_test(scope: TranslationScope, asked: set[str]) -> Code:
-    """Build the simplest test for the methods in `asked`, given those possible at this point."""
+    """Build the simplest Python condition that tests for the SIP methods in `asked`.
+
+    Methods that cannot occur at this point of the script need not be tested.
+    """
     possible = scope.path.methods
     odd = sorted(asked - set(METHODS) - {"ACK", "CANCEL"}) if "other" in possible else []
     named = [each for each in METHODS if each in asked & possible]

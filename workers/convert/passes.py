@@ -45,7 +45,10 @@ def translate_routes(
     defined: dict[str, str],
     constants: dict[str, str],
 ) -> tuple[Translator, ReportCollector]:
-    """Translate all routes repeatedly until a pass changes nothing; return it and its report."""
+    """Translate all routes of a script, repeating until a pass changes nothing.
+
+    Return the translator of the last pass and its conversion report.
+    """
     by_name = {(block.kind, block.name): block for block in reversed(blocks)}
     by_name |= {
         (REPLY_SUBROUTE, name): block for (kind, name), block in by_name.items() if kind == "route"

@@ -64,8 +64,9 @@ class Substitution(NamedTuple):
 
 
 class PreprocessorNote(NamedTuple):
-    """Report note for a line consumed by the preprocessor; `needs_decision` if it needs a
-    decision.
+    """A conversion report note about a line that the preprocessor has consumed.
+
+    `needs_decision` is True if the operator must review the line.
     """
 
     line: SourceLine
@@ -288,6 +289,9 @@ def _opposite(name: str) -> str:
 
 
 def unmet_conditions(remarks: list[PreprocessorNote]) -> dict[str, None]:
-    """Return the distinct conditions that excluded lines and that defining a name would meet."""
+    """Return the distinct preprocessor conditions, such as `#!ifdef`, that excluded script lines.
+
+    Only conditions that could be met by defining a name are included.
+    """
     texts = (each.text.removeprefix("skipped: ") for each in remarks if "skipped: " in each.text)
     return dict.fromkeys(text for text in texts if not text.endswith(" is defined"))

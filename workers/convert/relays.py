@@ -56,9 +56,7 @@ from workers.convert.variables import current_uri_code, translate_format_string
 
 
 def convert_lookup(scope: TranslationScope, call: Call) -> Code:
-    """Translate `convert_lookup("location")` into `request.lookup()`, which sets the relay
-    targets.
-    """
+    """Translate `lookup("location")` into `request.lookup()`, which sets the relay targets."""
     if _uses_other_table(scope, call):
         return FALSE
     uri = translate_argument(scope, call.arguments[2]).text if len(call.arguments) > 2 else ""
@@ -107,7 +105,7 @@ REGISTRATION_TABLES: Final = "tables of registrations"
 
 
 def convert_registered(scope: TranslationScope, call: Call) -> Code:
-    """Translate `convert_registered()` into a location lookup that does not change the targets."""
+    """Translate `registered()` into a location lookup that does not change the relay targets."""
     if _uses_other_table(scope, call):
         return FALSE
     uri = translate_argument(scope, call.arguments[1]).text if len(call.arguments) > 1 else ""
@@ -134,9 +132,7 @@ def convert_relay(scope: TranslationScope, call: Call) -> Code:
 
 
 def _relay_to_address(scope: TranslationScope, call: Call) -> None:
-    """Set the next hop from a relay call's address argument, as in `forward_response("10.0.0.1",
-    5060)`.
-    """
+    """Set the next hop from a relay call's address argument, as in `forward("10.0.0.1", 5060)`."""
     said = [
         argument_text(scope, call, at).removeprefix("sip:") for at in range(len(call.arguments))
     ]
@@ -262,7 +258,7 @@ def convert_t_on_branch(scope: TranslationScope, call: Call) -> Code:
 
 
 def convert_t_on_reply(scope: TranslationScope, call: Call) -> Code:
-    """Translate `t_on_reply("X")` by storing the route for `convert_t_on_reply()` to call."""
+    """Translate `t_on_reply("X")` by storing the route for the policy's `on_reply()` to call."""
     name = argument_text(scope, call)
     if scope.route_has_effect("onreply_route", name):
         scope.usage_of(ARMED_REPLY_ROUTES).kinds.add(name)
@@ -298,7 +294,10 @@ def _is_first_attempt(scope: TranslationScope) -> bool:
 
 
 def is_exhausted_retry(scope: TranslationScope, call: Call) -> bool:
-    """Return True if `load_balance()` after a failure retries a set that relay_to() exhausted."""
+    """Return True if a `load_balance()` call after a failure has no gateway left to try.
+
+    That is the case when relay_to() has already tried all gateways of the same set.
+    """
     balanced = scope.previous_variables.get(LOAD_BALANCER_GROUPS)
     is_next = not _is_first_attempt(scope) and call.name in ("load_balance", "lb_start")
     return is_next and balanced is not None and argument_text(scope, call) in balanced.kinds
@@ -441,8 +440,10 @@ def _record_group(scope: TranslationScope, group: str) -> None:
 
 
 def convert_loose_route(scope: TranslationScope, call: Call) -> Code:
-    """Translate `convert_loose_route()`: in-dialog, the Route must be ours; else test for a
-    preloaded one.
+    """Translate `loose_route()` into a test of the Route header.
+
+    An in-dialog request must have a Route that names this server. An out-of-dialog request is
+    tested for a preloaded Route.
     """
     up = scope.path.in_dialog
     if up is not True and scope.function.context == REQUEST:
@@ -482,7 +483,7 @@ def convert_t_is_set(scope: TranslationScope, call: Call) -> Code:
 
 
 def convert_append_branch(scope: TranslationScope, call: Call) -> Code:
-    """Drop a bare `convert_append_branch()`; report one with a URI as unsupported."""
+    """Drop an `append_branch()` without arguments; report a call with a URI as unsupported."""
     if not call.arguments:
         return TRUE
     return scope.unsupported(
@@ -491,7 +492,7 @@ def convert_append_branch(scope: TranslationScope, call: Call) -> Code:
 
 
 def convert_t_set_fr(scope: TranslationScope, call: Call) -> Code:
-    """Drop `t_set_fr(15000)`, with a note that gives the equivalent `convert_relay()` timeouts."""
+    """Drop `t_set_fr(15000)`, with a report note that gives the equivalent relay timeouts."""
     said = [
         f"{name}={int(text) / 1000:g}"
         for at, name in enumerate(("timeout", "silence"))

@@ -23,7 +23,11 @@ class ReportEntry(NamedTuple):
 
 
 class ReportCollector:
-    """Collects verdicts on line ranges; the narrowest wins, but open decisions always do."""
+    """Collects the conversion report's verdicts on ranges of script lines.
+
+    If ranges overlap, the verdict of the narrowest range applies. A verdict that asks the operator
+    for a decision always takes precedence.
+    """
 
     def __init__(self, lines: list[SourceLine]) -> None:
         self.lines = lines

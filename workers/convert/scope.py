@@ -68,7 +68,11 @@ REPLY_SUBROUTE = "answered"  # route kind for a plain route called from a reply 
 
 
 class StatementNeededError(Exception):
-    """Raised when a conditionally evaluated operand needs a statement emitted before it."""
+    """Raised when translating an operand would need a separate statement before the expression.
+
+    That is not possible if the operand is only evaluated conditionally, like the right side of
+    `&&`.
+    """
 
 
 @dataclass(slots=True)
@@ -103,7 +107,11 @@ ResultT = TypeVar("ResultT")
 
 
 class TrackedResults(dict[str, ResultT]):
-    """Results of the previous pass; records which keys the current route depends on."""
+    """The results of the previous translation pass, by key.
+
+    Every lookup is recorded, so that a route is only translated again if a result it depends on has
+    changed.
+    """
 
     def __init__(self, found: dict[str, ResultT]) -> None:
         super().__init__(found)
@@ -362,14 +370,18 @@ class TranslationScope:
         return self.function.variable_usage.setdefault(name, VariableUsage())
 
     def is_read(self, name: str) -> bool:
-        """Return True if any route read the variable in the previous pass, or if that is
-        unknown.
+        """Return True if any route read this script variable in the previous translation pass.
+
+        Also return True if that is not known yet.
         """
         kept = self.previous_variables.get(name)
         return not self.previous_variables or (kept is not None and bool(kept.readers))
 
     def is_shared(self, name: str) -> bool:
-        """Return True if a variable outlives one function call and must be in request.values."""
+        """Return True if a script variable must be stored in `request.values`.
+
+        That is needed when its value must outlive one call of the generated function.
+        """
         if name == "user":
             return False  # every function can get it from the request's credentials
         if name in DESTINATIONS:
@@ -407,7 +419,10 @@ class TranslationScope:
         return kept is not None and kept.may_be_none
 
     def read_variable(self, name: str, is_zero: bool = False) -> Code:
-        """Return the code that reads a variable; unassigned it is empty, or 0 with `is_zero`."""
+        """Return the Python code that reads a script variable.
+
+        An unassigned variable reads as empty, or as 0 if `is_zero` is set.
+        """
         if name not in self.unneeded:
             self.usage_of(name).readers.add(self.function.name)
         if name not in self.function.assigned and self.function.name in self.repeated:

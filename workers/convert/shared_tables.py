@@ -40,7 +40,11 @@ def _table(scope: TranslationScope, text: str) -> tuple[str, str]:
 
 
 def _is_ban(scope: TranslationScope, name: str) -> bool:
-    """Return True if a table is only a ban list; one whose values are used stays a table."""
+    """Return True if the script uses this hash table only as a list of banned addresses.
+
+    A table whose values the script uses does not count, and is converted into an ordinary shared
+    table.
+    """
     return name in BAN_TABLES and f"counts {name}" not in scope.constants
 
 

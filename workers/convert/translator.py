@@ -483,8 +483,9 @@ class Translator(TranslationScope):
             self.function.variable_usage[name].readers.clear()
 
     def _arms_by_default(self, statement: If) -> bool:
-        """Translate `if (!t_is_set("failure_route")) t_on_failure("X");`; False if it is not
-        that.
+        """Translate the idiom `if (!t_is_set("failure_route")) t_on_failure("X");`.
+
+        Return False if the statement is not this idiom.
         """
         test = statement.test.value if isinstance(statement.test, Unary) else None
         if not isinstance(test, Call) or test.name != "t_is_set":

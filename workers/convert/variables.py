@@ -485,7 +485,7 @@ _READERS: Final[dict[str, _Reader]] = {
 
 
 def may_be_absent(code: Code) -> bool:
-    """Return True if code reads a part that a message or a dialog may lack."""
+    """Return True if generated code reads a part of a SIP message or dialog that may be missing."""
     return bool(_OPTIONAL.fullmatch(code.text))
 
 
@@ -582,7 +582,10 @@ def _apply_transformation(code: Code, change: str) -> Code | None:
 
 
 def uri_part_code(uri: str, name: str) -> Code:
-    """Return code for a URI component; it tolerates invalid URIs unless already validated."""
+    """Return the Python code that extracts one component, such as the user, from a URI.
+
+    The generated code tolerates an invalid URI, unless the URI is known to be validated already.
+    """
     kind = INT if name == "port" else BYTES
     if _VALIDATED_URI.fullmatch(uri):
         return Code(f"parse_uri({uri}).{name}", kind)

@@ -74,7 +74,10 @@ class WebhookSender:
                     await asyncio.sleep(POLL_INTERVAL_S)
 
     def open_outbox(self) -> bool:
-        """Open the timekeeper's outbox file, again if it was replaced; False if it is missing."""
+        """Open the file of queued webhook events, or reopen it if it has been replaced.
+
+        The timekeeper process writes this file. Return False if it does not exist.
+        """
         try:
             inode = self.path.stat().st_ino
         except FileNotFoundError:

@@ -25,7 +25,7 @@ class Bans:
     """Bans source addresses that exceed a limit or that the policy asks to ban.
 
     Bans for exceeding the datagram rate are local to this node; all others are cluster-wide. The
-    replicated table `all_tables` stores cluster-wide bans and counts wrong passwords.
+    replicated table `shared` stores cluster-wide bans and counts wrong passwords.
     """
 
     def __init__(

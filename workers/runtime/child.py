@@ -227,7 +227,11 @@ Prepare = Callable[["Child"], Commit | None]
 
 
 class RevisionFollower:
-    """Per-process side of a reload: polls for a new configuration revision on each heartbeat."""
+    """Applies configuration reloads inside a child process.
+
+    On each heartbeat it checks whether the supervisor has offered or committed a new configuration
+    revision.
+    """
 
     def __init__(self, board: RevisionBoard, row: int) -> None:
         self._board = board

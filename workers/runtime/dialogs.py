@@ -83,7 +83,11 @@ class DialogStateLogger:
         self._log = log
 
     def sync_with_log_level(self, tracker: DialogTracker) -> None:
-        """Attach to the tracker only while debug logging is enabled; called once a second."""
+        """Turn the logging of dialog state changes on or off to match the current log level.
+
+        The logger is attached to `tracker` only while debug logging is enabled. Called once a
+        second.
+        """
         tracker.store.on_state_change = (
             self._on_state_changed if self._log.enabled("debug") else None
         )

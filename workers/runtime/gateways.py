@@ -258,7 +258,10 @@ def decode_rules(value: bytes) -> list[Rule]:
 
 
 def add_local_names(worker: WorkerContext, groups: Groups) -> None:
-    """Make a worker treat the host names by which gateways know this server as local."""
+    """Make a worker treat the host names that this server advertises to gateways as local.
+
+    The names come from the gateways' `our_name` setting.
+    """
     members = (entry for group in groups.values() for entry in group.members)
     worker.identity.add_names({each.our_name.encode() for each in members if each.our_name})
     worker.registrar.rules.domains.add_hosts([host for host, _ in worker.identity.names])

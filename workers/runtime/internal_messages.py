@@ -85,7 +85,10 @@ def draining_calls_of(child: Child, place: int) -> DrainingCalls:
 
 
 def find_call_owner(child: Child, call: int) -> int:
-    """Return the index of the worker that owns a Call-ID hash; a draining worker comes first."""
+    """Return the index of the worker that handles the call with this Call-ID hash.
+
+    If a draining worker still owns the call, that worker takes precedence.
+    """
     tables = child.tables
     for place in tables.places.draining_slots():
         if draining_calls_of(child, place).has(call):

@@ -45,5 +45,5 @@ def create_memfd(size: int) -> int:
 
 
 def threshold(level: str) -> int:
-    """Return the lowest stored level byte at which lines of `level` are logged."""
+    """Return the lowest value of a process's stored log level at which `level` is logged."""
     return LEVELS[level] + _SHIFT

@@ -46,8 +46,10 @@ class LogRateLimiter:
         self._causes: dict[str, list[float]] = {}
 
     def admit(self, cause: str, now: float) -> int:
-        """Return -1 to suppress this line, else the number of suppressed lines to report with
-        it.
+        """Decide whether a log line for `cause` may be written now.
+
+        Return -1 if the line must be suppressed. Otherwise return the number of earlier suppressed
+        lines, which is reported with this line.
         """
         entry = self._causes.get(cause)
         if entry is None:

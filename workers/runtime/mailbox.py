@@ -53,5 +53,8 @@ class Mailbox:
         return [data for _, _, _, data in self.inbox.pop_batch(limit)]
 
     def may_sleep(self) -> bool:
-        """Announce that the reader will wait on the eventfd; False if messages are pending."""
+        """Tell the senders that the reader is about to wait on the eventfd.
+
+        Return False if messages are pending, in which case the reader must not sleep.
+        """
         return self.inbox.announce_sleep()

@@ -77,7 +77,10 @@ class RecurrenceSource(Protocol):
 
 
 class RecurrenceUpdater:
-    """Maintains the flags in the routing snapshot that say which recurrences are active."""
+    """Keeps track of which time conditions of routing rules (`dr_rules.timerec`) apply now.
+
+    The result is stored as one flag per time recurrence in the routing snapshot.
+    """
 
     def __init__(self) -> None:
         self._book: RouteTable | None = None
@@ -203,7 +206,11 @@ def _parse_recurrence(text: str) -> TimePredicate:
 
 
 def _period(parts: list[str]) -> Any:
-    """Return the longest period one occurrence may last: the smallest unit named in `parts`."""
+    """Return the rrule frequency whose period limits the length of one occurrence.
+
+    This is the recurrence's own frequency, unless the timerec fields in `parts` narrow it:
+    selecting days or weeks makes it daily, and selecting months makes it at most monthly.
+    """
     frequency, _, _, byday, bymonthday, byyearday, byweekno, bymonth = parts[:8]
     chosen = _frequency(frequency)
     if byday or bymonthday or byyearday or byweekno:

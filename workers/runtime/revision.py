@@ -49,9 +49,10 @@ class ConfigRevision:
 
 
 class RevisionBoard:
-    """Shared memory through which the supervisor offers revisions and processes vote.
+    """Shared memory that coordinates a configuration reload among all processes.
 
-    Revision numbers count up from `first`, the revision at start-up.
+    The supervisor offers a new configuration revision here, and each process votes on whether it
+    can apply it. Revision numbers count up from `first`, the revision at start-up.
     """
 
     def __init__(self, first: int = 1, fd: int | None = None) -> None:

@@ -158,8 +158,9 @@ class StorageClient:
             asked.pending.finish(StorageResult(part.status, asked.rows))
 
     def _drop_expired_queries(self) -> None:
-        """Drop timed-out queries, oldest first, once a late result is no longer worth waiting
-        for.
+        """Discard the queries that timed out so long ago that a late result is of no use.
+
+        The oldest are discarded first.
         """
         while self.open_queries:
             number = next(iter(self.open_queries))

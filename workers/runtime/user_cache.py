@@ -77,7 +77,7 @@ def drop_on_peers(child: Child, user: str, realm: str, is_removed: bool, table: 
 
 
 def apply_drop(child: Child, drop: CacheDrop) -> None:
-    """Apply another node's `CacheDrop` to this node's cache."""
+    """Remove the credentials that another node has invalidated from this node's cache."""
     tables, config = child.tables.access, child.config
     if tables is None:
         return

@@ -17,7 +17,7 @@ SettingProblem = tuple[tuple[str, ...], str]
 
 
 def cross_setting_errors(config: Config) -> Iterator[SettingProblem]:
-    """Yield all cross-setting errors of a configuration."""
+    """Yield the configuration errors that only show when several settings are compared."""
     for look in (
         cluster_rules.cluster_errors,
         _check_gateways,

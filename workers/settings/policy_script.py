@@ -120,10 +120,11 @@ class RoutingScript:
             ) from error
 
     def release_if_idle(self) -> bool:
-        """Free a replaced script. Return False while a request is still running its handler.
+        """Free the memory of a routing script that a reload has replaced.
 
-        Its functions and namespace form a reference cycle, and workers run without the cycle
-        collector.
+        Return False, and free nothing, while a request is still running the script's handler. The
+        script must be freed explicitly because its functions and namespace form a reference cycle,
+        and workers run without the cycle collector.
         """
         if sys.getrefcount(self.on_request) > _IDLE_REFERENCES:
             return False

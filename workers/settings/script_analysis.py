@@ -185,7 +185,10 @@ class ScriptAnalysis:
         )
 
     def api_class_of(self, node: ast.expr) -> type | None:
-        """Return `Server`, `Request` or `Reply` if a name certainly holds one, else None."""
+        """Return the policy API class of a variable: `Server`, `Request` or `Reply`.
+
+        Return None unless the analysis is certain that the variable holds an object of that class.
+        """
         if not isinstance(node, ast.Name):
             return None
         owner = self.defining_scope(node)

@@ -131,7 +131,10 @@ class Config(Section):
         return named or asked or bool(self.control.api_token) or self.storage.mode != NO_DB
 
     def replicated_contents(self, member: MemberSettings) -> frozenset[str]:
-        """Return what a cluster replicates: its `contents`, or else every enabled feature."""
+        """Return the names of the kinds of data that a cluster replicates.
+
+        These are the cluster's `contents` setting or, if that is omitted, all enabled features.
+        """
         if member.contents is not None:
             return frozenset(member.contents)
         return frozenset(each.name for each in CONTENTS if each.is_default(self))

@@ -35,7 +35,10 @@ CdrFields = Mapping[str, Any]
 
 
 class CdrFilePosition(NamedTuple):
-    """A database's position in the CDR files: a file's first call id and a byte offset."""
+    """The point in the CDR files up to which a database has received the CDRs.
+
+    The file is identified by the dialog ID of its first call, and the point by a byte offset.
+    """
 
     first_did: str
     position: int

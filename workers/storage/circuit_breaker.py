@@ -120,7 +120,7 @@ class MonitoredDatabase:
         self.on_failure(changing=True)
 
     def on_success(self, changed: bool = False) -> None:
-        """Record a successful operation. `changed` says whether it was a write.
+        """Record a successful database operation; `changed` is True if it was a write.
 
         A database that rejects writes, such as a full or read-only one, is not reported as
         recovered after a mere read.

@@ -69,7 +69,10 @@ class StatementTimeout(BadStatement):
 
 
 class UnsupportedCharacters(BadStatement):
-    """A string has characters outside the column's character set, so no row can contain it."""
+    """Raised when a string has characters outside the column's character set.
+
+    No row of the table can contain such a string.
+    """
 
 
 EXCEPTION_BY_ERROR_KIND: Final = {
@@ -86,8 +89,8 @@ class Database(MonitoredDatabase):
     With `reading`, the connection is read-only. With `reading` or `runs_policy_sql`, statements
     come from a policy and may be invalid in any way.
 
-    `heartbeat_only` is called before each statement to update the heartbeat, so that many slow
-    statements do not get the process killed.
+    The heartbeat callback is called before each statement, so that many slow statements do not get
+    the process killed.
     """
 
     def __init__(

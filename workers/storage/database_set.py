@@ -1,7 +1,7 @@
-"""A node's databases as one, like OpenSIPS db_virtual but with failback and no lost writes.
+"""Presents all databases of a node as one, with failover between them.
 
-If one of them is a key-value store, it alone holds the registrations, and everything else is in
-SQL.
+This resembles OpenSIPS' db_virtual module, but adds failback and loses no writes. If one of the
+databases is a key-value store, it alone holds the registrations, and everything else is in SQL.
 """
 
 from __future__ import annotations
@@ -169,7 +169,10 @@ class DatabaseSet:
                         each.queue_stripe(change.stripe)
 
     def queue_all(self) -> None:
-        """Queue every record for comparison, because changes were missed."""
+        """Queue every in-memory record for comparison with the databases.
+
+        This is needed when notifications of table changes were missed.
+        """
         for each in self.mirrors:
             if each.is_in_sync:
                 each.queue_all()
@@ -218,10 +221,10 @@ class DatabaseSet:
         return refused
 
     def tombstone_cutoffs(self, now: int) -> dict[str, int]:
-        """Return, for each table, the version below which tombstones can be dropped.
+        """Return, for each table, the record version below which tombstones can be dropped.
 
-        Those removals have reached the databases. A database that is not in use may keep a contact
-        until it expires.
+        The removals that these tombstones stand for have been written to the databases. A database
+        that is not in use may keep a removed contact until it expires.
         """
         settings, found = self.child.config, {}
         for table_id, all_of, longest in (

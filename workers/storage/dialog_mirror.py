@@ -41,10 +41,10 @@ RETRY_S: Final = 15.0  # delay before retrying a table with the wrong schema
 
 
 class DialogMirror(SqlMirror):
-    """The mirror of the dialog table in one database, with one row per active dialog.
+    """Keeps the `dialog` table of one SQL database in sync with the in-memory dialog table.
 
-    Other nodes that write to the table are told apart by node id, unless dialogs are replicated
-    between them.
+    Each active dialog has one row. Other nodes that write to the table are told apart by node ID,
+    unless dialogs are replicated between them.
     """
 
     version_column = statements.DIALOG
@@ -66,7 +66,10 @@ class DialogMirror(SqlMirror):
         self.startup_version = version_at(int(child.tables.slots.row(0).started_at))
 
     def diff_record(self, key: bytes, payload: bytes | None) -> RowChanges | None:
-        """Return the row changes for a dialog, which has one row while active, or None."""
+        """Return the SQL row changes that bring the database up to date with a dialog record.
+
+        A dialog has one row while it is active. Return None if nothing has to be written.
+        """
         had = self.known.get(key, NO_ROWS).versions
         if payload is None or not self._is_active(payload):
             return RowChanges([], had, [], None) if had else None
@@ -99,7 +102,10 @@ class DialogMirror(SqlMirror):
         )
 
     def on_bad_schema(self, error: BadSchema) -> Unavailable:
-        """Suspend this table and retry it periodically. Registrations are still written."""
+        """Suspend writes to the `dialog` table after a schema error, and retry them periodically.
+
+        Registrations are still written.
+        """
         if self.is_in_sync or not self.retry_at:
             self.child.log.error("dialogs not written", database=self.database.name, error=error)
         self.invalidate()
@@ -111,9 +117,10 @@ class DialogMirror(SqlMirror):
         return ascii_only_row(row)
 
     def reconcile(self) -> int:
-        """Compare the table with the database and return the number of changed records.
+        """Compare the in-memory dialogs with the database; return the number of changed records.
 
-        For a rewrite, all rows count as outdated, and unreadable rows as this node's.
+        If a rewrite of all dialogs was requested, all rows count as outdated, and unreadable rows
+        are treated as belonging to this node.
         """
         changed = super().reconcile()
         for key, known in list(self.known.items()) if self.needs_rewrite else ():
@@ -185,7 +192,10 @@ class DialogMirror(SqlMirror):
         return False
 
     def _has_ended(self, record: DialogRecord) -> bool:
-        """Return True if a dialog missing from memory was created there, so it must have ended."""
+        """Return True if a dialog that exists only in the database must have ended.
+
+        That is the case if it was created in this node's in-memory table and is no longer there.
+        """
         return record.node == self.node and 0 < complete_since_ms(self.table) <= record.created_ms
 
     def _adopt(self, record: DialogRecord, now: int, floor: int) -> None:

@@ -41,7 +41,10 @@ class LocationDocument(NamedTuple):
 
 
 def document_version(record: bytes) -> bytes:
-    """Return a location record's document version, which is equal for equal contents."""
+    """Compute the version string of the JSON document that stores a location record.
+
+    Records with equal contents get the same version on every node.
+    """
     CODEC.compute_fingerprints(record)
     return b"%016x%016x" % (
         CODEC.highest_version(record),

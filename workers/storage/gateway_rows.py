@@ -240,7 +240,7 @@ class GatewayRowParser:
 
 
 def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
-    """Parse an OpenSIPS or Kamailio `_parse_dispatcher_row` row into (set id, gateway)."""
+    """Parse an OpenSIPS or Kamailio `dispatcher` row into (set id, gateway)."""
     attrs = text_column(row, "attrs")
     parts = [part.partition("=") for part in attrs.split(";")]
     given: dict[str, Any] = {name.strip(): value.strip() for name, _, value in parts}
@@ -308,7 +308,7 @@ def _parse_dr_gateways_row(row: Row) -> tuple[GroupId, GatewayEntry]:
 
 
 def _parse_registrant_row(row: Row) -> tuple[GroupId, GatewayEntry]:
-    """Parse a `_parse_registrant_row` row into a gateway with which this server registers."""
+    """Parse a `registrant` row into a gateway with which this server registers."""
     registrar = _uri_column(row, "registrar")
     third_party = text_column(row, "third_party_registrant")
     return 0, GatewayEntry(
@@ -338,8 +338,9 @@ ROW_PARSERS: Final = {
 
 
 def _parse_probe_mode(row: Row) -> int:
-    """Return a row's health check mode. In `_parse_dispatcher_row`, `probe_mode` means something
-    else.
+    """Return the health check mode of a gateway row.
+
+    In the dispatcher table, the `probe_mode` column has a different meaning.
     """
     if "probe_mode" not in row:
         return PROBE_ALWAYS

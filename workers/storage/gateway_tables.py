@@ -124,10 +124,10 @@ class GatewayTableLoader:
             self._thread.start()
 
     def prepare_reload(self, child: Child) -> Commit | None:
-        """Load the tables that a reload adds before it takes effect, as calls may need them.
+        """Load the gateway tables that a new configuration adds, before the reload takes effect.
 
-        Return None while the load is running, until `RELOAD_WAIT_S` has passed; then return the
-        commit function.
+        Calls may need these tables at once. Return None while the load is running, for at most
+        `RELOAD_WAIT_S`; after that, return the function that commits the reload.
         """
         now = time.monotonic()
         held, offered = configured_tables(self._child.config), configured_tables(child.config)

@@ -42,7 +42,10 @@ Result = TypeVar("Result")
 
 
 class KeyValueMirror(MirroredTable[bytes]):
-    """The mirror of the location table in one key-value store, with each document's version."""
+    """Keeps one key-value store in sync with the in-memory location table.
+
+    It remembers the version of each AoR's document in the store.
+    """
 
     poll_interval_s = 0.1
     table_name = "location"
@@ -240,7 +243,7 @@ class KeyValueMirror(MirroredTable[bytes]):
                     self.report_bad_record("row not loaded", key, error)
 
     def reconcile(self) -> int:
-        """Load the whole store, and return by how much the number of contacts changed.
+        """Load all registrations from the key-value store; return the change in the contact count.
 
         After a failover from another store, the scan runs in the background instead.
         """
@@ -254,7 +257,11 @@ class KeyValueMirror(MirroredTable[bytes]):
         return abs(self.table.units % TOMBSTONE_UNITS - before)
 
     def enter_standby(self) -> None:
-        """Enter standby. The contacts are already in memory, so a later failover need not wait."""
+        """Put this key-value store on standby because another one now receives the writes.
+
+        The contacts are already in memory, so a later failover to this store need not wait for them
+        to load.
+        """
         self.invalidate()
         self.is_standby = True
 
@@ -290,7 +297,10 @@ class KeyValueMirror(MirroredTable[bytes]):
             yield True
 
     def mark_complete_until(self, moment: int) -> None:
-        """Do nothing: the table must keep its tombstones, as the store has them only in records."""
+        """Do nothing, so that the in-memory location table keeps its tombstones.
+
+        Unlike an SQL database, a key-value store has tombstones only inside its records.
+        """
 
 
 class KeyValueGroup(DatabaseGroup):
@@ -301,7 +311,10 @@ class KeyValueGroup(DatabaseGroup):
     """
 
     def preference_order(self) -> list[MirroredDatabase]:
-        """Return the stores with the active one first or, at startup, the last written one."""
+        """Return the key-value servers in the order in which they should be used.
+
+        The active server comes first. At startup, the one with the most recent write comes first.
+        """
         if self.active:
             return sorted(self.stores, key=lambda store: store not in self.active)
         return sorted(self.stores, key=lambda store: -_last_write_time(store.database))

@@ -143,7 +143,10 @@ class TombstoneTable:
         connection.execute(self._upsert, sorted(rows, key=itemgetter("id")))
 
     def read_new(self) -> list[tuple[bytes, bytes]]:
-        """Return the tombstones written since the last call, as (AoR, record) pairs."""
+        """Return the tombstones written to the database since the previous read.
+
+        Each is an (AoR, location record) pair that marks a removed contact.
+        """
         if not self.is_usable and time.monotonic() >= self._retry_at:
             self.prepare()
         if not self.is_usable:
@@ -175,7 +178,7 @@ def _ensure_tombstone_table(connection: Connection) -> None:
 
 
 class LocationMirror(SqlMirror):
-    """The mirror of the location table in one SQL database."""
+    """Keeps the `location` table of one SQL database in sync with the in-memory registrations."""
 
     version_column = statements.LOCATION
     page_rows = statements.ROWS_PER_PAGE
@@ -206,7 +209,11 @@ class LocationMirror(SqlMirror):
         )
 
     def on_reload(self) -> None:
-        """Apply a reload, rewriting the affected rows if the omitted domain has changed."""
+        """Apply a reloaded configuration.
+
+        If the domain that is omitted from `location` rows has changed, the affected rows are
+        rewritten.
+        """
         before = self.omitted_domain
         self._apply_domain_settings()
         if self.omitted_domain != before:
@@ -218,7 +225,10 @@ class LocationMirror(SqlMirror):
             self.queue_keys(concerned)
 
     def diff_record(self, key: bytes, payload: bytes | None) -> RowChanges | None:
-        """Return the row changes for an AoR, or None. Each binding except a tombstone is a row."""
+        """Return the SQL row changes that bring the database up to date with an AoR's record.
+
+        Each binding that is not a tombstone has one row. Return None if nothing has to be written.
+        """
         try:
             stored = [] if payload is None else decode(payload)
             if self.shutdown_version and stored:
@@ -276,7 +286,10 @@ class LocationMirror(SqlMirror):
         return group
 
     def execute_batch(self, connection: Connection, group: WriteBatch) -> None:
-        """Write a batch, starting with the refreshes, which are all that most batches have."""
+        """Execute a batch of `location` row changes, starting with the registration refreshes.
+
+        Most batches contain only refreshes.
+        """
         if group.refreshed and not self._refresher.write(connection, group.refreshed):
             self.refresh_resumes_at = time.monotonic() + REFRESH_SUSPEND_S
             raise RowChangedExternally
@@ -454,9 +467,10 @@ class LocationMirror(SqlMirror):
         return sum(self._load_aor(key, loaded) for key, loaded in found.items())
 
     def _version_for_opensips_row(self, key: bytes, binding: Binding) -> int:
-        """Return the version for a row that OpenSIPS wrote, above any from before this start.
+        """Return the record version to assign to a `location` row that OpenSIPS wrote.
 
-        Only one of the two servers runs at a time, and OpenSIPS may use another time zone.
+        It is higher than any version from before this start. Only one of the two servers runs at a
+        time, and OpenSIPS may use another time zone.
         """
         version = version_at(binding.modified) or 1
         payload = self.table.read_with_stamp(key)[0]

@@ -103,7 +103,7 @@ def _sorted_contains(numbers: array[int], wanted: int) -> bool:
 
 
 class SqlMirror(MirroredTable[KnownRows]):
-    """This node's view of one table's rows in one SQL database.
+    """Base class that keeps one SQL table in sync with an in-memory table of this node.
 
     Subclasses compute the row changes for a record and load rows into memory.
     """
@@ -306,7 +306,7 @@ class SqlMirror(MirroredTable[KnownRows]):
 
 
 def version_at(seconds: int) -> int:
-    """Return the version that a change made at this Unix time would have."""
+    """Return the record version (a timestamp) that a change made at this Unix time would have."""
     return seconds * 1_000 << COUNTER_BITS
 
 

@@ -18,7 +18,11 @@ StoredState = TypeVar("StoredState")  # what is known about a record's copy in t
 
 
 class MirroredTable(Generic[StoredState]):
-    """The pending changes of one shared table, and this node's view of one database's copy."""
+    """Base class that keeps one database's copy of a shared-memory table up to date.
+
+    It holds the changes that have yet to be written, and what this node knows about the database's
+    contents.
+    """
 
     table_name: str  # table name for the log
     is_required = True  # if this table is unusable, the whole database counts as down
@@ -82,7 +86,10 @@ class MirroredTable(Generic[StoredState]):
         }
 
     def queue_stripe(self, stripe: int) -> None:
-        """Queue all records of a stripe, because any of them may have changed."""
+        """Queue all records of one stripe (a section of the hash table) for writing.
+
+        This is used when any record of the stripe may have changed.
+        """
         table = self.table
         self.queue_keys(key for key, _ in table.scan_stripe(stripe))
         self.queue_keys(

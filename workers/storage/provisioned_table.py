@@ -68,7 +68,10 @@ class TableScanResult(NamedTuple):
 
 
 class ProvisionedTable:
-    """A provisioned table, with the columns and record key found by inspecting the database."""
+    """A database table of provisioned data, such as users or gateways, that nodes replicate.
+
+    Its columns, and the key that groups rows into records, are found by inspecting the database.
+    """
 
     def __init__(self, connection: Connection, name: str) -> None:
         inspector = inspect(connection)

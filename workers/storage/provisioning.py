@@ -284,7 +284,11 @@ class ProvisionedRows:
     # -- Synchronization with peers ----------------------------------------------------------------
 
     def build_sync_response(self, first: int, peer_checksums: Sequence[int]) -> RowSyncResponse:
-        """Build a sync response with as many records of the differing buckets as fit."""
+        """Build the response to a peer's request to synchronize provisioned rows.
+
+        It holds as many records as fit, from the hash buckets whose checksums differ from the
+        peer's.
+        """
         records: list[ProvisionedRecord] = []
         size = 0
         # records in an average bucket
@@ -459,7 +463,10 @@ def _prepare_state_table(connection: Connection, now_ms: int) -> None:
 
 
 class RowReplication:
-    """Connects the row replication thread to the storage process's main loop."""
+    """Runs the replication of provisioned rows (users, gateways) within the storage process.
+
+    It passes messages between the replication thread and the process's main loop.
+    """
 
     def __init__(self, child: Child, readers: RowCacheInvalidator, wake_fd: int) -> None:
         config = child.config
@@ -598,7 +605,10 @@ class RowReplicationThread:
             self._on_sync_response(node, said)
 
     def _sync_if_different(self, node: int) -> None:
-        """Start a sync if a peer's root hash differs, unless it recently had nothing new."""
+        """Start synchronizing with a peer if the root hash of its provisioned rows differs.
+
+        A peer that recently had nothing new is skipped.
+        """
         now, roots = time.monotonic(), (self._peer_roots[node], self._rows.known.root_hash)
         if roots[0] == roots[1] or now < self._requested_at.get(node, 0.0) + SYNC_TIMEOUT_S:
             return

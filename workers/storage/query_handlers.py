@@ -141,7 +141,10 @@ _SELECT_KAMAILIO_HASH_SUPPORT: Final[Executable] = select(
 
 
 def select_domains(_fields: Fields) -> Executable:
-    """Build a query for all columns of `domain`, because OpenSIPS 3.5 has fewer."""
+    """Build a query for all columns of the `domain` table.
+
+    The columns are not named, because the table has fewer of them in OpenSIPS 3.5.
+    """
     return select(literal_column("*")).select_from(schema.domain)
 
 
@@ -217,7 +220,10 @@ class QueryHandler:
         return self.stores.fetch(_SELECT_KAMAILIO_HASH_SUPPORT)
 
     def handle_subscriber_batch(self, questions: Sequence[StorageQuery]) -> None:
-        """Serve subscriber lookups with one SQL query per domain, as they come in bursts."""
+        """Serve a batch of subscriber lookups with one SQL query per domain.
+
+        Lookups are combined because they arrive in bursts.
+        """
         by_domain: dict[bytes | None, list[StorageQuery]] = defaultdict(list)
         for question in questions:
             by_domain[question.fields[1]].append(question)

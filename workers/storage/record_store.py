@@ -31,8 +31,9 @@ Result = TypeVar("Result")
 
 
 class DocumentReplacement(NamedTuple):
-    """A conditional write that replaces the document with version `expected_version` (b"" if
-    none).
+    """A compare-and-set write of one AoR's document to the key-value store.
+
+    It succeeds only if the stored document has `expected_version`; b"" means that none must exist.
     """
 
     aor: bytes
@@ -155,7 +156,10 @@ class RecordStore(MonitoredDatabase, ABC):
             self.generation += 1
 
     def on_failure(self, changing: bool = False) -> None:
-        """Record a failure and forget the server's id, since another may take its place."""
+        """Record a failed operation and discard the key-value server's ID.
+
+        Another server may take its place before the next connection.
+        """
         super().on_failure(changing)
         self._run_id = ""
 

@@ -43,7 +43,11 @@ class ContactRefresher:
         self._rowcount_per_row = 2 if kind == "mysql" else 1
 
     def write(self, connection: Connection, rows: Sequence[RefreshValues]) -> bool:
-        """Refresh rows. Return False if one was not at its known version; do not commit then."""
+        """Update the `location` rows of re-registered contacts in bulk.
+
+        Return False if a row did not have its expected version. The transaction must then not be
+        committed.
+        """
         counted = 0
         for some in chunked(rows):
             values = [self._values(row) for row in some]

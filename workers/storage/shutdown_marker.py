@@ -49,9 +49,10 @@ def write_shutdown_marker(
 
 
 def consume_shutdown_marker(database: Database, node: int, table: SharedHashTable) -> int:
-    """Return the version below which a table was fully in this database at shutdown.
+    """Read and clear the marker that the last clean shutdown left in a database.
 
-    Return 0 if that is unknown. The marker is cleared, so it is valid for one start only.
+    Return the record version below which all changes to `table` were in this database at shutdown,
+    or 0 if that is unknown. Clearing makes the marker valid for one start only.
     """
     number, left_at = last_shutdown(table)
     record_shutdown(table, 0, 0)

@@ -1,7 +1,8 @@
-"""Preloads all subscribers, because a single query costs fifty times a row of a bulk read.
+"""Preloads all subscribers into the credential cache when lookups come in a burst.
 
-After a start, or after a quiet hour, all phones authenticate at once. When many users have been
-looked up individually, the `subscriber` table is read page by page into the workers' shared cache,
+After a start, or after a quiet hour, all phones authenticate at once, and a query for a single user
+costs fifty times as much as one row of a bulk read. When many users have been looked up
+individually, the `subscriber` table is therefore read page by page into the workers' shared cache,
 if it fits.
 """
 

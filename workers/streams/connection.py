@@ -34,7 +34,10 @@ class ConnectionOwner:
         """Handle the expiry of one of a connection's timers; `matter` is the timer ID."""
 
     def set_client_address(self, connection: StreamConnection, named: Address) -> None:
-        """Set the client address that a load balancer reported; BadMessage if over limit."""
+        """Set a connection's client address to the one that a load balancer reported.
+
+        Raise BadMessage if that address has too many connections.
+        """
 
 
 class StreamConnection(TimerOwner):
@@ -151,7 +154,10 @@ class StreamConnection(TimerOwner):
             self.extra_output.append(data)
 
     def take_output(self) -> bytes:
-        """Remove and return the queued output, encrypted if TLS; only handshakes before OPEN."""
+        """Remove and return the output that is queued for the socket, encrypted if TLS is used.
+
+        Until the connection is in the OPEN state, only handshake data is returned.
+        """
         if self.state != OPEN:
             return b"" if self.tls is None else self.tls.encrypt(b"")
         data, self.output = self.output, b""

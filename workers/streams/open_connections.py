@@ -161,7 +161,10 @@ class OpenConnections(ConnectionOwner):
             self.close(next(iter(self.stalled_handshakes)), "too many idle connections")
 
     def set_client_address(self, connection: StreamConnection, named: Address) -> None:
-        """Set the client address that a load balancer reported; BadMessage if over limit."""
+        """Set a connection's client address to the one that a load balancer reported.
+
+        Raise BadMessage if that address has too many connections.
+        """
         counted_as = source_key_from_sockaddr(named.sockaddr)
         if not self.admission.try_admit(counted_as):
             self.counters.add(ids.STREAMS_REFUSED, 1)
@@ -175,7 +178,11 @@ class OpenConnections(ConnectionOwner):
         self.flows.set_peer_address(connection.slot, sockaddr_with_transport(named, UDP))
 
     def find_or_connect(self, sockaddr: bytes, listener: int) -> StreamConnection | None:
-        """Return the connection for a sockaddr, connecting if it has no flow ID; None if gone."""
+        """Return the connection on which to send to the destination `sockaddr`.
+
+        If the destination has a flow ID, return that flow's connection, or None if it has closed.
+        Otherwise connect to the address if necessary.
+        """
         flow = _flow_id_from_sockaddr(sockaddr)
         if not flow:
             return self.by_address.get(sockaddr) or self._reuse_or_connect(
@@ -188,7 +195,7 @@ class OpenConnections(ConnectionOwner):
         return connection
 
     def _reuse_or_connect(self, to: Address, listener: int) -> StreamConnection | None:
-        """Return an outbound connection to `to`, reusing an open one if it names only an IP.
+        """Return an outbound connection to `to`, reusing an open one if `to` is only an IP address.
 
         Carriers put an IP address in Contact although their certificate is for their domain.
         """
@@ -203,7 +210,10 @@ class OpenConnections(ConnectionOwner):
     def connect_for_response(
         self, response: bytes, sockaddr: bytes, listener: int
     ) -> StreamConnection | None:
-        """Find or open a connection for a response whose own has closed (RFC 3261 §18.2.2)."""
+        """Find or open a connection for a response whose request's connection has closed.
+
+        See RFC 3261 §18.2.2.
+        """
         to = reconnect_address(response, address_from_sockaddr(sockaddr))
         return None if to is None else self.find_or_connect(to.sockaddr, listener)
 

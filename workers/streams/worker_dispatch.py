@@ -19,7 +19,11 @@ UNSENT: Final = bytes([InternalMessage.UNSENT])
 
 
 class WorkerDispatcher:
-    """A dispatcher that pushes stream messages into worker inboxes, including draining ones."""
+    """Delivers SIP messages from TCP, TLS and WebSocket connections to the workers.
+
+    Each message goes to the inbox of the worker that owns its call. That may be an old worker that
+    is draining after a reload or an upgrade.
+    """
 
     def __init__(self, child: Child) -> None:
         self.child = child

@@ -35,9 +35,11 @@ DRAIN_POLL_S: Final = 0.1
 
 
 class WorkerGenerations:
-    """Manages the serving, draining and incoming generations of workers.
+    """Replaces one generation of worker processes with the next, without losing calls.
 
-    Worker slots are added to and removed from the supervisor's child list only here.
+    A generation is a set of workers that were started together. It is incoming (starting up),
+    serving, or draining (finishing its calls). Worker slots are added to and removed from the
+    supervisor's child list only here.
     """
 
     def __init__(
@@ -144,7 +146,7 @@ class WorkerGenerations:
         return {endpoint for each in self.all for endpoint in each.endpoints}
 
     def abandon(self, reason: str) -> None:
-        """Abandon the incoming generation; the serving one continues."""
+        """Give up the new generation of workers that is starting; the serving workers continue."""
         coming = self.incoming
         assert coming is not None
         self.leaving.append(coming)
@@ -157,8 +159,9 @@ class WorkerGenerations:
     # -- the hand-over -----------------------------------------------------------------------------
 
     def switch(self) -> None:
-        """Start the hand-over from the serving to the incoming generation, unless already
-        started.
+        """Start the hand-over from the serving workers to the new generation of workers.
+
+        Do nothing if the hand-over has already started.
         """
         old, coming = self.serving, self.incoming
         if coming is None or coming.step is not GenerationStep.PREPARING:

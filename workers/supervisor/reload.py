@@ -48,7 +48,11 @@ MAX_REPORTED_CHANGES: Final = 50  # each gateway set counts as one, and the outc
 
 @dataclass(frozen=True, slots=True)
 class Reload:
-    """The reload procedure: validate, offer, then commit or reject a new revision."""
+    """Reloads the configuration and the policy in all processes, or in none.
+
+    The files are validated first. Every process is then asked to prepare for the new configuration,
+    which takes effect only if all of them succeed.
+    """
 
     resources: SupervisorResources
     generations: WorkerGenerations
@@ -56,7 +60,11 @@ class Reload:
     trial: ValidationProcess
 
     def steps(self) -> Steps[None]:
-        """Validate the files, offer the revision to all processes, then commit or reject it."""
+        """Run one reload as a generator that yields the conditions it waits for.
+
+        The files are validated, the new configuration is offered to all processes, and it is then
+        committed or rejected.
+        """
         page = self.resources.tables.reloads
         outcome = ReloadOutcome.read(page)
         outcome._replace(begun=outcome.begun + 1).write(page)
@@ -215,7 +223,11 @@ def read_revision(running: Config, serving: bytes) -> ConfigRevision:
 def validate_config_files(
     board: RevisionBoard, running: Config, serving: bytes, nice: int, report_fd: int
 ) -> int:
-    """Run the validation process: store the revision on the board, or report each error."""
+    """Validate the configuration and the policy; this is the body of the validation process.
+
+    A valid configuration revision is stored in shared memory for the other processes. Otherwise
+    each error is written to `report_fd`.
+    """
     try:
         priority.run_when_idle(nice)
         signal.alarm(int(VALIDATION_TIMEOUT_S))

@@ -14,7 +14,7 @@ from workers.settings.value_types import Endpoint
 
 @dataclass(slots=True)
 class ChildSlot:
-    """State of one child process position; it persists across restarts of the process."""
+    """The supervisor's record of one child process, which persists when the process restarts."""
 
     spec: ChildSpec
     index: int
@@ -91,7 +91,10 @@ class GenerationStep(enum.Enum):
 
 @dataclass(slots=True)
 class Generation:
-    """Workers that were started together; `endpoints` is in listener number order."""
+    """A set of worker processes that were started together.
+
+    `endpoints` holds their listening addresses, in the order of the listener numbers.
+    """
 
     number: int
     endpoints: tuple[Endpoint, ...]

@@ -13,8 +13,9 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class WaitUntil:
-    """A condition that a generator waits for; it is resumed with True, or False on timeout.
+    """A condition that a reload or an upgrade waits for by yielding this object.
 
+    The generator is resumed with True when the condition holds, or with False on timeout.
     `condition` is called again if it raises, so it is also the place for work that must not stop
     halfway.
     """

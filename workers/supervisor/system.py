@@ -37,10 +37,12 @@ class System(Protocol):
         """Return a child that runs at idle priority to normal scheduling."""
 
     def reap(self, ended: deque[ProcessExit]) -> None:
-        """Append every child that has ended since the last call."""
+        """Collect the child processes that have exited, and append their exit statuses to
+        `ended`.
+        """
 
     def wait(self, timeout_s: float | None, found: deque[int]) -> None:
-        """Wait for signals, readable files or the timeout; append the signals that came."""
+        """Wait for a signal, a readable file or the timeout; append received signals to `found`."""
 
 
 class RealSystem:
@@ -79,7 +81,9 @@ class RealSystem:
             os.kill(pid, number)
 
     def reap(self, ended: deque[ProcessExit]) -> None:
-        """Append every child that has ended since the last call."""
+        """Collect the child processes that have exited, and append their exit statuses to
+        `ended`.
+        """
         while True:
             try:
                 found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)

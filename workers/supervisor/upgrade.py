@@ -49,7 +49,11 @@ MAX_ERROR_LENGTH: Final = 600
 
 @dataclass(frozen=True, slots=True)
 class Upgrade:
-    """The upgrade procedure: run by the old version until exec, then by the new version."""
+    """Replaces the running server with the installed program version, without downtime.
+
+    The old version runs the first part, up to the exec. The new version then replaces the child
+    processes.
+    """
 
     resources: SupervisorResources
     generations: WorkerGenerations

@@ -54,10 +54,10 @@ class Program(UpgradeModel):
 
     @classmethod
     def running(cls) -> Program:
-        """Return this process's command line as invoked; the path may now lead to a new version.
+        """Return the command line with which this process was started.
 
-        A script is run directly, by its shebang line, because the next version may use another
-        Python.
+        After an installation, the same path may lead to a new version. A script is run directly, by
+        its shebang line, because the next version may use another Python.
         """
         executable, arguments = sys.executable, sys.orig_argv[1:]
         if arguments[:1] == sys.argv[:1] and os.access(sys.argv[0], os.X_OK):
@@ -90,7 +90,7 @@ class Program(UpgradeModel):
 
 
 class SavedChild(UpgradeModel):
-    """Serialized fields of a child process's `Slot`."""
+    """The fields of a `ChildSlot` that are handed to the new program in a live upgrade."""
 
     role: str
     index: int
@@ -110,7 +110,10 @@ class SavedChild(UpgradeModel):
 
 
 class SavedGeneration(UpgradeModel):
-    """Serialized fields of a worker `Generation`; its slots are the children with its number."""
+    """The fields of a worker `Generation` that are handed to the new program in a live upgrade.
+
+    Its workers are the saved children whose `generation` equals its `number`.
+    """
 
     number: int
     endpoints: tuple[Annotated[str, BeforeValidator(str)], ...]

@@ -1,4 +1,4 @@
-"""The clocks of this machine in milliseconds, as shared files have them."""
+"""Wall-clock and monotonic time in milliseconds, the unit that the shared files use."""
 
 from __future__ import annotations
 

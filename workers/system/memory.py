@@ -27,7 +27,10 @@ def set_memory_limit(megabytes: int) -> None:
 
 
 class MemoryTrimmer:
-    """Tracks the transaction count and calls `malloc_trim` once after each flood."""
+    """Returns free heap memory to the system after a traffic flood.
+
+    It tracks the number of transactions and calls `malloc_trim` once when a flood is over.
+    """
 
     def __init__(self, trim: Callable[[int], int] = _trim) -> None:
         self._trim = trim

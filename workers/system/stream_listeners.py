@@ -88,7 +88,7 @@ def open_socket(transport: int, endpoint: Endpoint) -> socket.socket:
     try:
         made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         _set_options(made)  # accepted sockets inherit them
-        # the client sends first, so defer accept() until it has, or SILENT_S passes
+        # the client sends first, so defer accept() until it has, or DEFER_ACCEPT_S passes
         if transport != TCP:
             made.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, DEFER_ACCEPT_S)
         made.bind((endpoint.host, endpoint.port))

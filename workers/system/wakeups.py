@@ -22,8 +22,9 @@ class ChangeRingReaders:
         self.told = 0  # change ring position at the last wake-up
 
     def wake(self) -> None:
-        """Wake the sleeping readers if this process has written to the change ring since last
-        time.
+        """Wake the processes that are waiting for new entries in the change ring.
+
+        Do nothing unless this process has written to the ring since the previous wake-up.
         """
         if self.changes.last_appended == self.told:
             return

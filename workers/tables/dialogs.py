@@ -111,7 +111,10 @@ def join_profiles(
     hash32: int,
     now: int,
 ) -> int:
-    """Add a dialog to its declared profiles unless already there; return their number."""
+    """Add a dialog to the dialog profiles that its record names, unless it is already a member.
+
+    Only profiles declared in the configuration are considered. Return their number.
+    """
     joined = 0
     for name, value in record.profiles if record.state != DialogState.DELETED else ():
         if declared.names.get(name) == (len(value) > 0):

@@ -96,9 +96,10 @@ def new_table(opening: OpenContext, kind: type[TableType], capacity: int, path: 
 def attach_existing(
     path: Path, attach: Callable[[str], File], log_error: Callable[..., None]
 ) -> File | None:
-    """Attach an existing file; return None if it is missing, or corrupt and thus renamed.
+    """Map an existing shared file into memory; return None if it is missing or corrupt.
 
-    Raise ShmRefused if the file may be intact but cannot be opened.
+    A corrupt file is renamed, so that a new one can be created. Raise ShmRefused if the file may be
+    intact but cannot be opened.
     """
     if not path.exists():
         return None

@@ -97,7 +97,10 @@ def supervisor_pid(folder: Path) -> int:
 
 
 def read_boot_id() -> bytes:
-    """Return the kernel's boot ID, because lock state from an earlier boot is invalid."""
+    """Return the kernel's boot ID, which changes with every reboot.
+
+    It is used to detect lock state from an earlier boot, which is invalid.
+    """
     try:
         text = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
     except OSError:

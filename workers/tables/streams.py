@@ -23,7 +23,11 @@ RING_BYTES: Final = 16 << 20  # queue of outgoing messages per streams process
 
 @dataclass(frozen=True, slots=True)
 class StreamTables:
-    """The stream listeners, plus an outgoing queue and a flow table per streams process slot."""
+    """The resources that all processes share for TCP, TLS and WebSocket connections.
+
+    These are the listening sockets and, for each streams process, a queue of outgoing messages and
+    a table of its connections (flows).
+    """
 
     listeners: tuple[StreamListener, ...]
     mailboxes: tuple[Mailbox, ...]

@@ -68,7 +68,10 @@ class CdrFile:
         return did in self._written
 
     def open(self) -> bool:
-        """Open the file, again if it was rotated; on error set `failure` and return False."""
+        """Open the CDR file, or reopen it if it has been rotated.
+
+        On an error, store the reason in `failure` and return False.
+        """
         try:
             if self._fd >= 0 and self._is_current():
                 return True
@@ -179,7 +182,10 @@ class DialogExpirySweep(DialogSweep):
         self._ended: list[tuple[Dialog, DialogRecord]] = []
 
     def process_due_dialog(self, key: bytes) -> None:
-        """Handle one due dialog; an ended one is removed directly if nothing needs its CDR."""
+        """Handle one dialog whose timer is due.
+
+        An ended dialog is removed at once if nothing needs its CDR.
+        """
         if self._history is not None:
             self._history.record_ended_call(self._store, key)
         is_told = (
@@ -252,7 +258,10 @@ class DialogExpirySweep(DialogSweep):
         return True
 
     def _seal(self, dialog: Dialog) -> bool:
-        """Mark an ended dialog as final, so a late 2xx cannot revive it; False if one just did."""
+        """Mark an ended dialog as final, so that a late 2xx cannot revive it.
+
+        Return False if a late 2xx has just revived the dialog.
+        """
         flags = get_u32(dialog.payload, at.AT_FLAGS)
         if flags & at.CDR_STARTED:
             return True

@@ -156,8 +156,9 @@ class HistoryWriter:
             self._child.clusterer.put(bytes((InternalMessage.EVENT,)) + body)
 
     def record_ended_call(self, store: DialogStore, key: bytes) -> None:
-        """Record a due dialog in the history if it has ended and this node is responsible for
-        it.
+        """Add a call to the event history if its dialog has ended.
+
+        Only the node that is responsible for the dialog records it.
         """
         if self._history is None:
             return
@@ -176,7 +177,10 @@ class HistoryWriter:
                 self._store_event(event)
 
     def _is_new(self, call: tuple[bytes, int]) -> bool:
-        """Return True the first time an ended call is seen; it recurs until it is removed."""
+        """Return True the first time that an ended call is seen.
+
+        The sweep reports the same call repeatedly until its dialog is removed.
+        """
         if call in self._kept:
             return False
         self._kept[call] = None

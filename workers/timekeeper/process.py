@@ -197,8 +197,10 @@ class TableSweeper:
         return expired
 
     def _horizon(self, now_wall: int) -> ExpiryHorizon:
-        """Return what may be purged: expired bindings, and tombstones every node and database
-        has.
+        """Return the cutoffs up to which location records may be purged.
+
+        Bindings may be purged once they have expired, and tombstones once every node and database
+        has received them.
         """
         config, tables = self._child.config, self._child.tables
         horizon = standalone_horizon(config.node.id, now_wall)
@@ -227,7 +229,11 @@ class TableSweeper:
 
 
 class AlarmLogger:
-    """Logs full tables and corrupt records from their counters, at most once a minute (R9)."""
+    """Logs errors such as a full table, a full inbox or a corrupt record for the whole node.
+
+    Workers only count these errors, because they can occur in floods (R9). This class watches the
+    counters and logs each at most once a minute.
+    """
 
     def __init__(self, child: Child) -> None:
         self._slots = child.tables.slots

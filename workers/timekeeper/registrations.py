@@ -133,8 +133,9 @@ class RegistrationScheduler:
         return GatewayRegistration(call_id, 0, 1, entry)
 
     def _send(self, wanted: GatewayRegistration, row: int, state: int, wall: int) -> None:
-        """Pass a registration to a worker, setting the state first so its result is not
-        overwritten.
+        """Ask a worker to send an outbound REGISTER.
+
+        The registration state is set first, so that it cannot overwrite the worker's result.
         """
         table = self._table
         before = table.read_u32(row, REGISTRATION_STATE)

@@ -14,7 +14,11 @@ BUCKETS: Final = 4_096  # hash buckets scanned per chunk
 
 
 class SweepSchedule:
-    """Decides from the change ring (R10) and the earliest deadline if a table needs a sweep."""
+    """Decides whether a table must be scanned for expired records, to avoid needless sweeps.
+
+    A sweep is needed only if the change ring (R10) shows a change or the earliest known deadline
+    has come.
+    """
 
     def __init__(self, child: Child, table: SharedHashTable) -> None:
         self._child = child

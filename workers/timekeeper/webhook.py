@@ -108,7 +108,11 @@ class WebhookWriter:
 
     @property
     def is_ready(self) -> bool:
-        """True if events need not wait: the outbox is open, unused or given up on."""
+        """True if webhook events need not be held back any longer.
+
+        That is the case when the outbox file is open, is not used, or could not be opened and has
+        been given up on.
+        """
         is_open = self.outbox is not None or not self._child.config.webhook.url
         return is_open or self._failures > MAX_OPEN_FAILURES
 

@@ -64,7 +64,10 @@ class DatagramCollector(TraceCollector):
         super().__init__(trace, socket.SOCK_DGRAM)
 
     def send(self, packet: bytes) -> None:
-        """Send a HEP packet, retrying once on ECONNREFUSED, which concerns the previous packet."""
+        """Send a HEP packet over UDP, retrying once on ECONNREFUSED.
+
+        That error reports the failure of the previous packet, not of this one.
+        """
         for _ in range(2):
             try:
                 if self.sock is None:

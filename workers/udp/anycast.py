@@ -77,8 +77,10 @@ class AnycastRouter:
         self.vias = [via[5:-own_end] for via in self.worker.identity.vias]
 
     def takes(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
-        """Return True if a datagram was passed to another node or is held until its owner is
-        known.
+        """Pass a received datagram to the anycast node that owns it, if that is another node.
+
+        Return True if this node must not process the datagram now: it was passed on, or it is held
+        until its owner is known.
         """
         is_response = data.startswith(RESPONSE)
         node = self._response_owner(listener, data) if is_response else self.request_owner(data)
@@ -97,7 +99,10 @@ class AnycastRouter:
         return send_internal(self.child, CLUSTERER, ANYCAST_DATAGRAM, message)
 
     def broadcast_copy(self, data: bytes) -> None:
-        """Send all other nodes a copy of a request that waits here, or of a duplicate response."""
+        """Send a copy of a SIP message to all other anycast nodes.
+
+        This is done for a request that is waiting on this node, and for a duplicate response.
+        """
         if not send_internal(self.child, CLUSTERER, ANYCAST_COPY, data):
             self.worker.counters.add(INBOX_FULL, 1)
 

@@ -173,7 +173,10 @@ class DatabaseLists:
                 pass
 
     def reload_all(self) -> None:
-        """Reapply the domain list to newly created objects, and reload all lists."""
+        """Query all lists (domains, addresses, dialplan) from the database again.
+
+        The current domain list is first applied to the worker's newly created objects.
+        """
         self.seen[DOMAINS_LIST] = 0
         self.apply_digest_algorithms()
         self.next_hash_query_at = self.worker.now

@@ -70,8 +70,10 @@ class DatagramSocket:
         batch: list[Incoming],
         limit: int = BATCH,
     ) -> int:
-        """Receive up to `limit` datagrams, append this worker's to `batch`, return the number
-        read.
+        """Receive up to `limit` datagrams and return how many were read.
+
+        Datagrams that this worker handles are appended to `batch`. The others are passed to the
+        worker that owns their call.
         """
         found = self._take(min(limit, BATCH), now_ns)
         self.waited_ns = min(max(now_ns - found[0][0], 0), most_ns) if found else 0

@@ -26,9 +26,10 @@ WAKE = rings.WAKE
 
 
 class DrainingWorker:
-    """A draining worker of an older generation: its remaining calls and its inbox.
+    """An old worker that is finishing its calls after new workers have taken over.
 
-    `listeners` holds its number for each of this worker's listeners, or -1 if it has none.
+    The object holds that worker's remaining calls and its inbox. `listeners` maps each listener of
+    the current worker to the old worker's listener number, or to -1 if it has no such listener.
     """
 
     def __init__(
@@ -74,7 +75,10 @@ class CallDispatcher:
         self.predecessors = predecessors or None
 
     def hand_over(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
-        """Pass a request that needs state to its owner and wake it; False if the call is local."""
+        """Pass a request that turned out to need state to the worker that owns its Call-ID.
+
+        That worker is woken. Return False if the current worker is the owner.
+        """
         if not self.pass_to_owner(listener, sockaddr, 0, data):
             return False
         self.wake()

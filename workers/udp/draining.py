@@ -8,7 +8,10 @@ from proxy.transaction.layer import Outgoing, TransactionLayer
 
 
 class DrainingPublisher:
-    """Publishes a draining worker's calls, so the new workers pass their datagrams back."""
+    """Publishes the Call-IDs that an old worker is still handling after being replaced.
+
+    The new workers, which now read the sockets, pass datagrams of these calls back to it.
+    """
 
     def __init__(self, published: DrainingCalls, layer: TransactionLayer) -> None:
         self.published = published
@@ -18,13 +21,17 @@ class DrainingPublisher:
             self.add(call)
 
     def add(self, call: int) -> None:
-        """Publish a Call-ID hash; a call that does not fit is recognized by its branches (R4)."""
+        """Add a Call-ID hash to the shared set of calls that this draining worker still handles.
+
+        If the set is full, the call's messages are recognized by their Via branches instead (R4).
+        """
         if call not in self.calls and self.published.add(call):
             self.calls.add(call)
 
     def publish_outgoing(self, outbox: list[Outgoing]) -> None:
-        """Publish the calls of outgoing messages before sending, so that responses come back
-        here.
+        """Publish the Call-IDs of outgoing messages before the messages are sent.
+
+        Their responses are then passed back to this draining worker.
         """
         for data, _, _, transaction in outbox:
             if transaction is not None:

@@ -178,8 +178,9 @@ class EventLoop:
         return [each for each in came if each[0] != INTERNAL_LISTENER]
 
     def _adapt_batch_size(self, is_full: bool) -> None:
-        """Adapt the batch size to the CPU time per batch, because output waits for the whole
-        batch.
+        """Adapt the number of datagrams per batch to the CPU time that a batch takes.
+
+        No output is sent until the whole batch is processed, so long batches add latency.
         """
         before = self.cpu_time_at_full_batch
         self.cpu_time_at_full_batch = time.thread_time() if is_full else 0.0

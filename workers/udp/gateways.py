@@ -43,7 +43,10 @@ class GatewayUpdater:
 
     @property
     def is_complete(self) -> bool:
-        """True once the gateway tables are loaded, possibly from an old snapshot, or unreadable."""
+        """True once the worker need not wait for the gateway tables any longer.
+
+        The tables are then loaded, possibly from an old snapshot, or have proved unreadable.
+        """
         wanted = {name for name, each in self._child.config.gateways.items() if each.table}
         read = self._source.table_data  # an old snapshot lacks newly configured sets
         has_engines = RELAYS_KEY in read or not self._child.config.media.table

@@ -27,7 +27,11 @@ STATELESS_METHOD_COUNTERS: Final = tuple(
 
 
 class NeighbourSockets:
-    """Adds the next worker's sockets to this worker's epoll set while traffic is low."""
+    """Lets an idle worker also read the next worker's sockets while traffic is low.
+
+    Whichever of the two workers is asleep is woken, which lowers latency if the other's CPU is
+    busy.
+    """
 
     def __init__(
         self, sockets: list[DatagramSocket], loop: EventLoop, poller: select.epoll

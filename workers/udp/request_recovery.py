@@ -23,7 +23,10 @@ SWEEP_S: Final = 10.0
 
 
 class RequestRecovery:
-    """Resumes stored requests, still waiting for a phone, whose worker or node has died."""
+    """Resumes stored requests whose worker has crashed or whose node has failed.
+
+    These are requests that were still waiting for a phone, for example after a push notification.
+    """
 
     def __init__(self, child: Child, core: ProxyCore, kept: RequestStore) -> None:
         self.child = child

@@ -149,7 +149,10 @@ def parse_route_response(answer: bytes) -> KernelRoute:
 def create_listener_routes(
     listeners: Sequence[Address], streams: Sequence[Address] = ()
 ) -> ListenerRoutes | None:
-    """Create `ListenerRoutes` if an address family has several listener IPs, else return None."""
+    """Create the object that selects the outgoing listener for a destination (multihoming).
+
+    Return None if no address family has more than one listener IP address, so there is no choice.
+    """
     ours = dict([*enumerate(listeners), *enumerate(streams, FIRST_STREAM_LISTENER)])
     v4 = {listener.host for listener in ours.values() if not listener.is_v6}
     v6 = {listener.host for listener in ours.values() if listener.is_v6}

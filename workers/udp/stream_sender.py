@@ -27,7 +27,10 @@ TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
 
 class StreamSender:
-    """Queues outgoing stream messages in the ring of the streams process with the connection."""
+    """Passes a worker's outgoing TCP, TLS and WebSocket messages to the streams processes.
+
+    Each message is queued for the process that holds its connection.
+    """
 
     def __init__(self, streams: StreamTables) -> None:
         self.flows: FlowTables = streams.flows

@@ -61,7 +61,11 @@ class CounterCollector:
         self._drops_before: int | None = None  # None while this worker does not own the sockets
 
     def flush_counts(self) -> None:
-        """Add the counts since the last call to the shared counters and update the gauges."""
+        """Copy this worker's transaction, DNS, location and socket statistics to shared memory.
+
+        Each counter is increased by the amount that has accumulated since the previous copy. Gauges
+        are set to their current values.
+        """
         counters, transactions = self._counters, self._transactions
         counted = self._counted()
         for counter, now, before in zip(COUNTERS, counted, self._taken, strict=True):

@@ -47,7 +47,10 @@ for place, end_us in enumerate(measures.BUCKET_BOUNDS_US):
 
 
 def method_index(data: bytes) -> int:
-    """Return a request's index in `measures.METHODS`, from three letters and the name's length."""
+    """Return the index of a request's method in `measures.METHODS`, without parsing it.
+
+    The method is recognized by its first three letters and its length.
+    """
     p = data
     if len(data) < LONGEST:
         return OTHER

@@ -55,7 +55,11 @@ def switch_to_current_flow(worker: WorkerContext, aor: bytes, target: Target) ->
 
 
 def current_received(worker: WorkerContext, aor: bytes, contact: bytes, reached: bytes) -> bytes:
-    """Return a party's address `reached`, or its new connection if the old one has closed."""
+    """Return the address at which a party of a call can be reached now.
+
+    That is the stored address `reached`, unless its connection has closed and the phone has
+    registered for `aor` over a new one.
+    """
     target = target_for(contact)
     target.received = reached
     if not is_reachable(worker, target):
@@ -64,7 +68,10 @@ def current_received(worker: WorkerContext, aor: bytes, contact: bytes, reached:
 
 
 def current_address(worker: WorkerContext, request: Message, address: Address) -> Address | None:
-    """Return the current address of a phone that got `request` at `address`; None if gone."""
+    """Return the current address of the phone to which `request` was sent at `address`.
+
+    The phone may have reconnected since. The result is None if it is no longer connected.
+    """
     flows: FlowTables | None = worker.flows
     if flows is None or not address.flow or flows.is_open(address.flow):
         return address
@@ -85,7 +92,12 @@ def flow_name(source: Address) -> bytes:
 
 
 def response_destination(ours: Via, below: Via) -> tuple[Address | None, bytes]:
-    """Return a response's destination from the two top Vias, and the origin our branch signs."""
+    """Return where to forward a response that matches no transaction.
+
+    `ours` is this server's Via and `below` the next one. The result is the destination (None if
+    there is none) and the request's origin, which is needed to verify the signature in this
+    server's Via branch.
+    """
     address = response_address(below)
     name = ours.param(b"i")
     if address is None or not name:

@@ -20,7 +20,7 @@ NO_TCP_CACHE_SIZE: Final = 4_096
 
 
 class LargeRequests:
-    """One worker's TCP selection for requests above `limit` bytes."""
+    """Selector of TCP instead of UDP for requests larger than `limit` bytes; one per worker."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit

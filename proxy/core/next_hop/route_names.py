@@ -67,7 +67,11 @@ def _pop_route_if_local(request: ServerRequest, located: Any) -> bool:
 
 
 def pop_cached_local_routes(request: ServerRequest) -> RouteNameLookup | None:
-    """Remove Routes cached as local; return the first lookup that must be awaited, or None."""
+    """Remove the top Route entries whose host names are known to resolve to this server.
+
+    Only the DNS cache is used. If a name is not cached, return its pending lookup, which must be
+    awaited. Otherwise return None.
+    """
     while (hop := _top_route_hostname(request)) is not None:
         question = RouteNameLookup()
         question.start_lookup(request, hop)

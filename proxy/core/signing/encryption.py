@@ -79,7 +79,10 @@ def decrypt_token(signer: Signer, bound: bytes, text: bytes, packs: bool = False
 
 
 def cache_put(known: dict[bytes, Any], name: bytes, meaning: Any) -> int:
-    """Cache a value for a call's later messages; a full cache is cleared first."""
+    """Store `meaning` under the key `name` in the size-limited cache `known`.
+
+    A full cache is cleared first. The cache saves work for later messages of the same call.
+    """
     if len(known) >= TOKEN_CACHE_SIZE:
         known.clear()
     known[name] = meaning

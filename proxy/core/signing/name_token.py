@@ -19,7 +19,11 @@ CALLER_CONTACT_PARAM = b";caller-at="
 def names_token(
     signer: Signer, call_id: bytes, names: list[bytes], parameter: bytes = NAMES_PARAM
 ) -> bytes:
-    """Return a Record-Route parameter that carries the NUL-free `names`, encrypted."""
+    """Return a Record-Route URI parameter that carries the values `names`, encrypted.
+
+    The values are normally the original and rewritten From and To of a call. They must not contain
+    NUL bytes.
+    """
     return parameter + encrypt_token(signer, call_id, names)
 
 

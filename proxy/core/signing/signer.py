@@ -96,9 +96,11 @@ class Signer:
         return made.end() & LOW_32_BITS
 
     def branch(self, request: Message, origin: bytes, loop: int, aim: int) -> bytes:
-        """Return the Via branch for forwarding `request` from `origin` to the target hash `aim`.
+        """Return the signed Via branch parameter with which `request` is forwarded.
 
-        ACK and CANCEL get the same branch as their INVITE.
+        `origin` identifies the source host, `loop` is the result of `loop_hash` and `aim` that of
+        `target_hash`. Every worker and node computes the same branch for the same input, and ACK
+        and CANCEL get the same branch as their INVITE.
         """
         suffix = loop << 32 | aim
         return _format_branch(self._mac(request.branch, origin, request, suffix), suffix)
@@ -106,7 +108,11 @@ class Signer:
     def verify_branch(
         self, branch: bytes, next_branch: bytes, origin: bytes, response: Message
     ) -> bool:
-        """Return True if we generated `branch` for a request from `origin` with `next_branch`."""
+        """Return True if the top Via branch of a response carries this cluster's signature.
+
+        `next_branch` is the branch of the second Via, and `origin` identifies the host from which
+        the request came. Both are covered by the signature.
+        """
         if len(branch) != BRANCH_BYTES:
             return False
         try:
@@ -149,7 +155,10 @@ class Signer:
         return made.end()
 
     def flow_mac(self, call_id: bytes, host: bytes, port: int, reach: bytes) -> int:
-        """Return the MAC that binds a Contact's host and port to the address `reach` in a call."""
+        """Return the MAC that signs a flow token.
+
+        It binds a Contact's host and port to the party's real address `reach`, for one Call-ID.
+        """
         made = _hash
         made.begin(self.key0, self.key1, False)
         made.add_number(FLOW | port | len(call_id) << 16 | len(host) << 40)
@@ -168,7 +177,10 @@ class Signer:
         return made.end()
 
     def token_keystream(self, mac: int, at: int) -> int:
-        """Return the eight keystream bytes with index `at` for a token's MAC."""
+        """Return eight bytes of the keystream that encrypts a token, as an integer.
+
+        The keystream is derived from the token's MAC. `at` selects the block within it.
+        """
         made = _hash
         made.begin(self.key0, self.key1, False)
         made.add_number(NAMES_KEY | at)

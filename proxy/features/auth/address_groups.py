@@ -173,7 +173,11 @@ def _parse_int_column(text: str, default: int, column: str, maximum: int) -> int
 
 
 def source_group(request: ServerRequest) -> int:
-    """Return the address group of a request's source; -1 if none, or if a user forwards it."""
+    """Return the `address` table group that contains a request's source address.
+
+    The result is -1 if there is no such group, or if the request is a call that a user has
+    forwarded.
+    """
     if request.forwarder is not None:
         return -1
     groups = request.worker.features[AddressGroups]

@@ -309,8 +309,9 @@ class Authentication(Feature):
         return right and answer.state == FOUND
 
     def _cached_subscriber(self, given: Credentials, domain: bytes) -> CachedResult:
-        """Return the cached result for the credentials' user, trying the queries of
-        `_authenticate_user`.
+        """Return the cached subscriber lookup result for the user named in the credentials.
+
+        The same sequence of queries is tried as in `_authenticate_user`, but only in the cache.
         """
         question = self.subscriber_query(given.username, given.realm, domain)
         tried = 0
@@ -431,8 +432,9 @@ class Authentication(Feature):
         return _user_part_equals(uri.user, user.name) and self._is_in_user_realm(request, user, uri)
 
     async def owns_alias(self, request: ServerRequest, user: User, uri: Uri) -> bool | None:
-        """Return whether `dbaliases` or `uri` assigns a URI to the user; None if a lookup
-        failed.
+        """Return True if the `dbaliases` or `uri` table allows `user` to use `uri`.
+
+        The result is None if a database lookup failed.
         """
         alias = await self.user_lookup.lookup(AliasQuery(unescape_user(uri.user), uri.host))
         if alias is not None and alias.state == FOUND:

@@ -64,7 +64,10 @@ class Nonces:
         return head + hex_digits(self._mac(head, realm, algorithm, source), 16)
 
     def issued_ms(self, nonce: bytes, realm: bytes, algorithm: int, source: bytes) -> int:
-        """Return a nonce's issue time, or 0 if its MAC is wrong for realm, algorithm or source."""
+        """Verify a nonce and return the time at which it was issued, in milliseconds.
+
+        Return 0 if the nonce was not issued by this cluster for this realm, algorithm and source.
+        """
         if len(nonce) != _NONCE_BYTES:
             return 0
         head = nonce[:28]

@@ -76,8 +76,10 @@ class PendingUserQuery(Pending):
 
 
 class UserLookup:
-    """One worker's cached lookup of users; `send_query` queries storage, `notify_workers` notifies
-    workers.
+    """One worker's lookup of users in the database, through the shared cache.
+
+    The callback `send_query` sends a query to the storage process. `notify_workers` tells the other
+    workers that a result has arrived.
     """
 
     def __init__(
@@ -232,7 +234,10 @@ class UserLookup:
         self.notify_workers(bytes((why,)) + key)
 
     def _fail_waiters(self, key: bytes, why: int) -> None:
-        """Resume waiting requests without a result; `why` is UNKNOWN, REFUSED or SLOW."""
+        """Resume the requests that wait for a failed user query, without giving them a result.
+
+        `why` is the code for the cause of the failure.
+        """
         if why == UNKNOWN:
             self.mark_db_down()
         elif why == QUERY_REJECTED:
@@ -255,7 +260,7 @@ class UserLookup:
             )
 
     def has_recent_result(self) -> bool:
-        """Return True if the database has responded within the last FETCH_SECONDS."""
+        """Return True if the database has responded within USER_FETCH_TIMEOUT_SECONDS."""
         return self.worker.now < self.last_result_at + USER_FETCH_TIMEOUT_SECONDS
 
     def mark_db_down(self) -> None:

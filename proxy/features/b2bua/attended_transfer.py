@@ -201,7 +201,10 @@ class TargetOfferRequest(Reinvite):
         return True
 
     def close(self, plan: TransferState) -> None:
-        """End the failed transfer in the consultation call, sending ACK for any open offer."""
+        """Clear a failed transfer from the consultation call.
+
+        If the transfer target has sent an SDP offer that is still unanswered, its 2xx gets an ACK.
+        """
         self.joints.offer_requests.pop(self.end.key, None)
         dialog = self.transfer.dialog()
         if plan.target_needs_offer:  # the target must stop sending to the transferee
@@ -253,7 +256,11 @@ def restore_consultation(joints: BridgedCalls, plan: TransferState, status: byte
 
 
 def _release_target(joints: BridgedCalls, dialog: Dialog) -> None:
-    """Leave the transfer target's call as it was; end it if it only came to retrieve a call."""
+    """Release the transfer target after a failed transfer.
+
+    Its call continues as before, unless it was made only to retrieve a parked call; that call is
+    ended.
+    """
     parked = read_parking_state(dialog.payload)
     if parked is not None and parked.retrieved_call_key:  # the server was its only peer
         joints.sender.end_call(dialog, EndReason.UPSTREAM_BYE)

@@ -73,7 +73,9 @@ class BridgedCalls:
         return LegLookup(dialog, record, leg)
 
     def store_plan(self, record: DialogRecord, plan: TransferState | None) -> bool:
-        """Store a transfer plan in a dialog record and update the record's due time."""
+        """Store the state of a transfer in a dialog record, and schedule the record's next
+        check.
+        """
         store_transfer_state(record, plan)
         record.next_check_at = next_check_time(record, self.worker.wall, self.sender.intervals)
         return True

@@ -105,8 +105,8 @@ class BridgeManager(BridgedCalls):
     def on_in_dialog_request(self, relay: Relay, dialog: Dialog) -> int:
         """Handle an in-dialog request of a bridged call.
 
-        Return AS_EVER to forward it normally, GOES_ON if it was redirected to the other leg, or a
-        status to reply with.
+        Return `FORWARD_NORMALLY` if the request needs no special routing, `FORWARD_TO_OTHER_LEG` if
+        it was rewritten for the other leg, or else the status code to reply with.
         """
         joint, plan = read_bridge(dialog.payload), read_transfer_state(dialog.payload)
         method = relay.message.method
@@ -215,8 +215,9 @@ class BridgeManager(BridgedCalls):
         return partner
 
     def local_callee_dialog(self, dialog: Dialog) -> Dialog | None:
-        """Return this dialog or its other leg if the server itself is the callee there, else
-        None.
+        """Return the dialog of this call in which the server itself is the callee.
+
+        That may be `dialog` or the dialog bridged to it. The result is None if it is neither.
         """
         found = (
             each for each in (dialog, self.other_leg(dialog)) if each and has_local_callee(each)
@@ -440,7 +441,10 @@ class BridgeManager(BridgedCalls):
         return dialog is not None and self._ack_orphaned_2xx(answer, dialog)
 
     def _reject_late_2xx(self, answer: Message, dialog: Dialog) -> None:
-        """Send ACK and BYE for a second callee's 2xx (RFC 3261 §13.2.2.4); later only the ACK."""
+        """Send ACK and BYE for the 2xx of a second callee that answered (RFC 3261 §13.2.2.4).
+
+        A retransmission of that 2xx gets only the ACK.
+        """
         leg = dialog.record().find_callee(answer.to_tag)
         if leg is not None and leg.is_confirmed:
             self.ack_and_bye(dialog.key, answer.to_tag)

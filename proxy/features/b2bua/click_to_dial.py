@@ -62,7 +62,11 @@ class ClickToCall(Transfer):
             self.on_2xx(response)
 
     def heartbeat(self) -> None:
-        """Mark the plan as being worked on, and schedule the next heartbeat."""
+        """Update the dialog record to show that this worker is still handling the call.
+
+        This repeats every second while the first party rings. If it stops, another worker resends
+        the INVITE.
+        """
         if self.bridges.transfers.get(self.key) is self and self.set_plan_fields():
             self.worker.layer.timers.start(self.worker.now, HEARTBEAT_S, self, HEARTBEAT_TIMER)
 

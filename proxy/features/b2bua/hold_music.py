@@ -1,4 +1,4 @@
-"""Music on hold for the transferee until the transfer target answers: `transfer(moh_uri=…)`.
+"""Music on hold for the transferee until the transfer target answers: `transfer(music=…)`.
 
 The call to the media server is a separate dialog without a real caller; the transfer itself is
 unaffected. The steps are:
@@ -48,7 +48,10 @@ HOLD_AFTER_S: Final = 1.0  # most phones hold before a transfer, or hang up righ
 
 
 class MusicOnHold(TimerOwner):
-    """The transferee's hold during a transfer; `key` is the media server's dialog, if any."""
+    """Music on hold for the transferee while a transfer is in progress.
+
+    `key` is the key of the dialog with the media server, or empty if there is no such dialog.
+    """
 
     def __init__(self, transfer: Transfer, transferee: CallEnd, key: bytes = b"") -> None:
         self.transfer = transfer
@@ -197,8 +200,9 @@ class MusicOnHold(TimerOwner):
             ).begin()
 
     def _reinvite_transferee(self, cseq_field: str, offer: bytes, then: SdpCallback) -> None:
-        """Send the transferee a re-INVITE with `offer`; `cseq_field` names the plan's CSeq
-        field.
+        """Send the transferee a re-INVITE with the SDP `offer`.
+
+        `cseq_field` names the `TransferState` field in which the re-INVITE's CSeq is stored.
         """
         Reinvite(
             self.transfer, self.transferee, cseq_field, offer, self._block_steps_until(then)

@@ -83,8 +83,10 @@ class LocalCallee:
             relay.dialog = None
 
     def on_in_dialog_request(self, relay: Relay, dialog: Dialog, ours: Dialog) -> int:
-        """Handle an in-dialog request, possibly from the leg bridged to `ours`; return its
-        status.
+        """Handle an in-dialog request to the built-in UAS and return the response status.
+
+        `ours` is the dialog in which this server is the callee. `dialog`, in which the request
+        arrived, is either that dialog or one bridged to it.
         """
         message = relay.message
         if message.method in REJECTED_METHODS:
@@ -209,7 +211,11 @@ class LocalCallee:
             free_parking_slot(dialog)
 
     def start_waiting(self, dialog: Dialog) -> None:
-        """Start music on hold for the caller, or continue the retrieval that it called for."""
+        """Start what a caller waits for after the built-in UAS has answered its call.
+
+        A parked caller gets music on hold. For a caller who is retrieving a parked call, the
+        retrieval continues.
+        """
         parked = read_parking_state(dialog.payload)
         if parked is not None and parked.retrieved_call_key:
             self.calls.sender.run_due_actions(dialog.key)

@@ -59,7 +59,9 @@ def reusable_offer(dialog: Dialog, end: CallEnd) -> bytes:
 
 
 def is_sdp_compatible(current: bytes, offered: bytes, chosen: bytes) -> bool:
-    """Return True if the SDP `current` has the same transport as `offered` and all codecs of
+    """Return True if a party's new SDP `current` needs no renegotiation with its peer.
+
+    It must have the same transport as the earlier offer `offered`, and all codecs of the answer
     `chosen`.
     """
     streams = [parse_sdp(each).streams for each in (current, offered, chosen)]

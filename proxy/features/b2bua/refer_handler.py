@@ -106,7 +106,11 @@ class AcceptedTransfer:
         self.receiver = to  # the transferee's address, for which responses are prepared
 
     def continue_policy(self, refer: ServerRequest, call: ServerRequest) -> Pending:
-        """Inject the INVITE; return an awaitable that moves the REFER's policy over to it."""
+        """Start the INVITE to the transfer target, and return an awaitable for the policy.
+
+        The policy coroutine that handled the REFER awaits it, and then continues with the INVITE as
+        its request.
+        """
         self.inject_invite(call)
         return PolicyHandover(refer, call)
 
@@ -499,7 +503,11 @@ class PolicyHandover(Pending):
 
 
 class ResumedPolicy:
-    """Policy for a transfer's INVITE: first the REFER's suspended coroutine, then the usual."""
+    """The policy function that routes the INVITE of a transfer.
+
+    Its first invocation continues the suspended coroutine that handled the REFER. Later invocations
+    run the normal routing policy.
+    """
 
     def __init__(self, suspended: Coroutine[Any, Any, None], policy: Policy | None) -> None:
         self.suspended: Coroutine[Any, Any, None] | None = suspended

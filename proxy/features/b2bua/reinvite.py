@@ -175,7 +175,11 @@ class RefreshHandler:
         self.acknowledgement: AckRequest | None = None
 
     def on_response(self, response: Message) -> bool:
-        """Handle a final response; return True if the ACK is sent here, to a changed Contact."""
+        """Handle the final response to a ping or session refresh.
+
+        Return True if this method has sent the ACK itself, which it does if the response changed
+        the party's Contact.
+        """
         has_moved = not self.is_answered and record_reinvite_2xx(self.joints, self.end, response)
         self.is_answered |= response.status < 300
         if has_moved and response.cseq_method == "INVITE":
@@ -188,7 +192,11 @@ class RefreshHandler:
 def record_reinvite_2xx(
     joints: BridgedCalls, end: CallEnd, response: Message, offer: bytes = b""
 ) -> bool:
-    """Store a 2xx's session timer, Contact and accepted offer; True if the Contact changed."""
+    """Store what a 2xx to this server's re-INVITE changes in the dialog.
+
+    That is the session timer, the party's Contact and the accepted SDP offer. Return True if the
+    Contact changed.
+    """
     dialog = joints.open(end.key) if response.status < 300 else None
     if dialog is None or not dialog.is_live:
         return False

@@ -23,7 +23,10 @@ if TYPE_CHECKING:
 
 
 def due_refresh_sdp(record: DialogRecord, plan: TransferState, now: int) -> bytes:
-    """Return the SDP for a due session refresh; empty if none is due or an offer is open."""
+    """Return the SDP to repeat in a session refresh re-INVITE to the transferee.
+
+    The result is empty if no refresh is due, or if an SDP offer is still unanswered.
+    """
     timer = active_session_timers(record).get(not plan.transferor_is_caller)
     if timer is None or timer.refresh_method != b"INVITE" or timer.deadline > now:
         return b""

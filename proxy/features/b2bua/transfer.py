@@ -97,7 +97,11 @@ CseqPairs = tuple[tuple[int, int], tuple[int, int]]  # two results of `_last_cse
 
 
 class BridgeEndpoint(NamedTuple):
-    """One leg to bridge: its free side, its call ID in CDRs, and the flags both legs share."""
+    """One of the two calls that a transfer bridges.
+
+    It holds the end of the call that the transferor leaves, the call's ID in CDRs, and the dialog
+    flags that both calls share.
+    """
 
     end: CallEnd
     call: bytes
@@ -285,7 +289,11 @@ class Transfer(TimerOwner):
         self.offer_request.begin()
 
     def answer_open_offer(self, answer: bytes, then: Callable[[], None]) -> bool:
-        """Answer the transferee's open offer, with hold if `answer` is empty; False if none."""
+        """Send an ACK with the answer to the transferee's unanswered SDP offer.
+
+        If `answer` is empty, the transferee is put on hold. Return False if no offer is waiting for
+        an answer.
+        """
         dialog, plan = self.load_plan()
         if dialog is None or plan is None or plan.interim_answer_sdp or not plan.interim_ack_cseq:
             return False
@@ -296,7 +304,10 @@ class Transfer(TimerOwner):
         return self.offer_request.send_answer(answer, then)
 
     def hold_open_offer(self, then: Callable[[], None]) -> bool:
-        """Answer the transferee's open offer with hold while the target rings; False if none."""
+        """Answer the transferee's pending SDP offer with hold, because the target still rings.
+
+        Return False if no offer is waiting for an answer.
+        """
         _, plan = self.load_plan()
         return (
             plan is not None
@@ -361,7 +372,11 @@ class Transfer(TimerOwner):
         )
 
     def yield_to_target_offer(self, key: bytes) -> bool:
-        """Bridge at once and return True if the target sends its own offer after glare (§14.1)."""
+        """Resolve re-INVITE glare with the transfer target in its favour (RFC 3261 §14.1).
+
+        If the target sends its own offer after the glare, the calls are bridged at once and the
+        result is True.
+        """
         _, plan = self.load_plan()
         if (
             not self.is_backing_off
@@ -377,7 +392,10 @@ class Transfer(TimerOwner):
     # -- bridging ---------------------------------------------------------------------------------
 
     def start_bridging(self, number: int, answer: bytes) -> None:
-        """Enter step JOINING with the CSeq and SDP for the target's ACK, then bridge the calls."""
+        """Record that the SDP is agreed, and bridge the transferee's call to the target's.
+
+        `number` and `answer` are the CSeq and the SDP for the ACK to the transfer target.
+        """
         if self.advance(TransferEvent.SDP_AGREED, transferee_sdp=answer, target_ack_cseq=number):
             self.bridge_calls()
 
@@ -669,7 +687,9 @@ class Transfer(TimerOwner):
     def control_relay_music(
         self, transferee: CallEnd, action: Callable[[MediaAnchor, Dialog, bytes], None]
     ) -> None:
-        """Start or stop (`action`) the media relay's music for the transferee, if it has a
+        """Start or stop the music on hold that the media relay plays to the transferee.
+
+        `action` is the function that starts or stops it. Nothing happens if the call has no media
         relay.
         """
         other, media = self.bridges.open(transferee.key), self.worker.features.get(MediaAnchor)
@@ -712,14 +732,20 @@ class Transfer(TimerOwner):
         return self.bridges.open(self.key)
 
     def load_plan(self) -> tuple[Dialog | None, TransferState | None]:
-        """Return the transfer's dialog and its stored plan; either may be None."""
+        """Return the dialog of this transfer and the `TransferState` stored in it.
+
+        Either is None if it no longer exists.
+        """
         dialog = self.dialog()
         return dialog, None if dialog is None or self.is_retired else read_transfer_state(
             dialog.payload
         )
 
     def update_plan(self, change: PlanUpdate) -> bool:
-        """Apply `change` to the plan and its dialog record atomically; False if nothing changed."""
+        """Apply `change` atomically to the stored `TransferState` and its dialog record.
+
+        Return False if nothing changed.
+        """
         dialog = self.dialog()
 
         def edit(record: DialogRecord) -> bool:
@@ -731,7 +757,10 @@ class Transfer(TimerOwner):
         return dialog is not None and not self.is_retired and dialog.edit_record(edit)
 
     def set_plan_fields(self, **values: bytes | int) -> bool:
-        """Set fields of the stored plan; without arguments, only mark it as being worked on."""
+        """Set fields of the `TransferState` that is stored in the dialog record.
+
+        Without arguments, only record that a worker is still handling the transfer.
+        """
 
         def put(record: DialogRecord, plan: TransferState) -> bool:
             for name, value in values.items():
@@ -741,7 +770,11 @@ class Transfer(TimerOwner):
         return self.update_plan(put)
 
     def advance(self, event: TransferEvent, **values: bytes | int) -> bool:
-        """Store the step that follows an event, with these fields; False if it is ignored."""
+        """Apply an event to the transfer's state machine and store the new step.
+
+        `values` are `TransferState` fields to store with it. Return False if the event is ignored
+        at the current step.
+        """
 
         def put(record: DialogRecord, plan: TransferState) -> bool:
             if not _take_step(plan, event):
@@ -753,7 +786,10 @@ class Transfer(TimerOwner):
         return self.update_plan(put)
 
     def keep_alive(self) -> None:
-        """Mark the transfer as alive, reset its restart count and send any due session refresh."""
+        """Record that the transfer is still in progress, so that no other worker restarts it.
+
+        This also resets its restart count and sends a session refresh if one is due.
+        """
         dialog, plan = self.load_plan()
         if dialog is None or plan is None:
             return
@@ -765,7 +801,7 @@ class Transfer(TimerOwner):
             self.music_on_hold.refresh_session(plan, text)
 
     def close(self) -> None:
-        """Remove the plan from the dialog record and retire the transfer."""
+        """End the transfer: remove its state from the dialog record and stop running it."""
 
         def edit(record: DialogRecord) -> bool:
             plan = TransferState.decode(record.transfer)
@@ -785,7 +821,7 @@ class Transfer(TimerOwner):
         self._start_timer(WATCHDOG_TIMER)
 
     def _retire_if_orphaned(self) -> None:
-        """Retire the transfer if its plan is gone and its INVITE is no longer pending."""
+        """Stop running the transfer if its stored state is gone and no INVITE is pending."""
         if self.bridges.transfers.get(self.key) is not self:
             return
         _, plan = self.load_plan()
@@ -796,7 +832,10 @@ class Transfer(TimerOwner):
             self._start_timer(WATCHDOG_TIMER)
 
     def retire(self) -> None:
-        """Unregister the transfer; it only handles retransmissions for another 64*T1."""
+        """Remove the transfer from this worker's running transfers.
+
+        The object remains for another 64*T1, only to handle retransmissions.
+        """
         if self.is_retired:
             return
         self.bridges.transfers.pop(self.key, None)

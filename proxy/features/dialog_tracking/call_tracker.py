@@ -354,7 +354,10 @@ class CallTracker(DialogObserver):
             self.bridges.on_target_refresh(dialog, asking, asking_reached)
 
     def on_fork_succeeded(self, fork: BranchUser) -> None:
-        """After the first 2xx, keep only the dialog's key and ID for further 2xx (64*T1)."""
+        """Release the dialog handle of a fork after its first 2xx.
+
+        Only the dialog's key and ID are kept, for further 2xx responses within 64*T1.
+        """
         dialog = fork.relay.dialog
         if dialog is not None and dialog.leg < 0:
             fork.dialog_key, fork.did = dialog.key, dialog.did
@@ -413,7 +416,11 @@ class CallTracker(DialogObserver):
         return True
 
     def on_ack_sent(self, relay: Relay) -> None:
-        """Record a forwarded ACK. It is for a 2xx if it has our Route, which an INVITE lacks."""
+        """Record a forwarded ACK in its dialog.
+
+        An ACK that carries this server's Route is known to acknowledge a 2xx. The ACK for a failure
+        repeats the INVITE's Route, which lacks that entry.
+        """
         dialog = relay.dialog
         if dialog is None:
             return
@@ -515,7 +522,7 @@ def _merge_dialog_options(record: DialogRecord, flags: int, lifetime: int, tag: 
 
 
 def _from_identity_flags(relay: Relay) -> int:
-    """Return SIGNED_FROM if From is the authenticated account, WITHHELD_FROM if anonymous."""
+    """Return AUTHENTICATED_FROM if From is the account, ANONYMOUS_FROM if anonymous."""
     uri = relay.message.from_uri
     if user_at_host(uri) == relay.account:
         return AUTHENTICATED_FROM

@@ -149,7 +149,7 @@ class Gateways(Feature):
         self._resource_sets: dict[tuple[int, str], GatewaySet] = {}
 
     def attach_hooks(self, features: Features) -> None:
-        """Subscribe to the hooks, and make the gateways' addresses protected against toll fraud."""
+        """Subscribe to the routing hooks, and register the gateways with toll fraud protection."""
         super().attach_hooks(features)
         features[ProtectedAddresses].gateways = self
 

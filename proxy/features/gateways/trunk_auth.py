@@ -77,7 +77,11 @@ class TrunkAuthentication:
             increase_cseq(self.relay, 0)
 
     def _retry_cseq(self) -> int:
-        """Return the CSeq for the retry (§22.2); unchanged if no dialog could track a shift."""
+        """Return the CSeq with which to resend the request with credentials (RFC 3261 §22.2).
+
+        The CSeq stays unchanged if there is no tracked dialog that could renumber the later
+        requests to match.
+        """
         relay, message = self.relay, self.relay.message
         dialog = relay.dialog
         if dialog is not None and dialog.leg >= 0:
@@ -171,7 +175,10 @@ def find_leg_gateway(
 
 
 def _allocate_retry_cseq(dialog: Dialog, number: int) -> int:
-    """Allocate the CSeq for resending an in-dialog request received with `number`; 0: failed."""
+    """Allocate a new CSeq for resending an in-dialog request with credentials.
+
+    `number` is the CSeq with which the request was received. Return 0 on failure.
+    """
     taken = 0
     tag, to_caller = leg_string(dialog.payload, dialog.leg, LEG_TAG), not dialog.from_caller
 

@@ -28,7 +28,11 @@ HOME_NODE_TIMEOUT_S = 2.0  # seconds; a live home node sends 100 Trying within 2
 
 
 class HomeNodes(Feature):
-    """The cluster's home addresses: `own` for this node, `others` by node ID."""
+    """Routing of requests to the cluster node through which a phone has registered.
+
+    Only that home node can reach a phone behind NAT or on a connection. `own` is this node's
+    address, and `others` has the other nodes' addresses by node ID.
+    """
 
     def __init__(self, signer: Signer, own: bytes, others: dict[int, bytes]) -> None:
         self.signer = signer
@@ -36,15 +40,19 @@ class HomeNodes(Feature):
         self.others = others
 
     def on_foreign_route(self, request: Any) -> None:
-        """Mark a request that another home has forwarded to this one."""
+        """Mark a request that another cluster node has forwarded for delivery to a local phone."""
         request.is_from_peer_node = self.is_from_peer(request.message)
 
     def on_request(self, request: Any, policy: Handler) -> Handler | None:
-        """Bypass the policy for a request that another home has already routed."""
+        """Bypass the routing policy for a request that another cluster node has already routed."""
         return _deliver_from_peer if request.is_from_peer_node else policy
 
     def select_contacts(self, request: Any, called: bytes, contacts: list[Target]) -> list[Target]:
-        """Return the targets, replacing those of each other home node by one route to that node."""
+        """Return the targets for registered contacts, routing remote ones via their home node.
+
+        All contacts that only one other node can reach are replaced by a single target for that
+        node.
+        """
         best: dict[bytes, int] = {}
         here: list[Target] = []
         for target in contacts:
@@ -61,7 +69,10 @@ class HomeNodes(Feature):
         return here
 
     def target_for_woken(self, message: Message, called: bytes, phone: Target) -> Target | None:
-        """Return a target for a push-woken phone at another home node; None if it is local."""
+        """Return the target for a phone that re-registered at another node after a push.
+
+        The result is None if this node can reach the phone itself.
+        """
         home = self.others.get(phone.origin, b"")
         if not home or phone.sleeper is None:
             return None

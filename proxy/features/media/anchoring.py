@@ -382,7 +382,11 @@ class SdpRewrite:
 
 
 def relay_call_id(dialog: Dialog, number: str) -> bytes:
-    """Return a call's ID at the media relay; unique even for a reused Call-ID or a move back."""
+    """Return the call ID under which a call's session is known to the media relay.
+
+    It is unique even if the SIP Call-ID is reused, or if the call moves back to a relay that it
+    used before.
+    """
     name = dialog.call_id + b"/" + dialog.did
     return name + b"/" + number.encode() if number else name
 

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 PUSH_EVENTS: Final = {"INVITE": "call", "MESSAGE": "message"}  # push event by SIP method
 POLL_S: Final = 0.2  # interval for polling the location record
-SLOW_POLL_S: Final = 1.0  # interval after SOON_S, when most phones have registered
+SLOW_POLL_S: Final = 1.0  # after FAST_POLL_PERIOD_S, when most phones have registered
 FAST_POLL_PERIOD_S: Final = 6.0
 PUSH_AFTER_S: Final = 1.0  # response timeout before a reachable phone gets a push
 PUSH_TIMEOUT_S: Final = 10.0  # timeout for the push service
@@ -55,7 +55,10 @@ MAX_CALLER_CHARS: Final = 256  # limit on caller URI and name; APNs allows 4,096
 
 
 class PushWait(TimerOwner):
-    """A branch whose phone may need a push; `key` is its stored request, b"" before the push."""
+    """A branch of a fork that may have to wait until a push notification wakes its phone.
+
+    `key` identifies the request as stored for crash recovery. It is empty until the push is sent.
+    """
 
     def __init__(
         self,
@@ -104,7 +107,11 @@ class PushNotifier(Feature):
     # -- sending pushes ----------------------------------------------------------------------
 
     def delay_branch(self, branch: Branch, now: float) -> bool:
-        """Return True if a branch must wait for a push; a reachable phone is only monitored."""
+        """Send a push and return True if a branch must wait until its phone re-registers.
+
+        A phone that appears reachable is called at once, and gets the push only if it does not
+        respond.
+        """
         context = cast("Fork", branch.context)
         request, sleeper = context.relay.message, branch.target.sleeper
         if sleeper is None or not self.can_wake(request.method):
@@ -193,7 +200,10 @@ class PushNotifier(Feature):
     # -- waiting for phones ------------------------------------------------------------------
 
     def poll_registration(self, one: PushWait, now: float) -> bool:
-        """Poll one waiting branch; return True if it has to keep waiting."""
+        """Check whether the phone of a branch that waits for a push has re-registered.
+
+        Return True if the branch has to keep waiting.
+        """
         branch, context = one.branch, one.branch.context
         if context is None or context.final_status or branch.state > CALLING or branch.is_abandoned:
             if one.key and branch.is_abandoned and not branch.has_provisional:

@@ -51,9 +51,10 @@ async def follow_redirect(
 async def _route_redirected(
     request: ProxyRequest, new_uri: bytes, owner: bytes, diversion_header: bytes, at_most: int
 ) -> Outcome | GatewayResult:
-    """Run the policy for a 3xx target, as a call by `owner`, whose binding sent the 3xx.
+    """Run the routing policy for the new URI from a 3xx response.
 
-    If that call fails, the request is restored to its earlier state.
+    The call counts as made by `owner`, the user whose phone sent the 3xx. If that call fails, the
+    request is restored to its earlier state.
     """
     relay, before, forwarder = request.relaying, request.outcome, request.forwarder
     uri, changes, message = relay.request_uri, relay.changes, _message_before_media_relay(request)

@@ -65,10 +65,11 @@ class DelayedResponses(Feature):
     def delay_response(
         self, request: ServerRequest, result: RegisterResult, table: CommittedTable, now: float
     ) -> bool:
-        """Take over a REGISTER's response and return True, unless the 200 can be sent now.
+        """Queue the 200 to a REGISTER until the database has stored the bindings.
 
-        A REGISTER that changed nothing may repeat one that is not yet written, so it waits for all
-        earlier changes.
+        Return True if this queue now takes care of the response, or False if the 200 can be sent at
+        once. A REGISTER that changed nothing may repeat one that is not yet written, so it waits
+        for all earlier changes.
         """
         if result.changed:
             position, version = table.last_change_position, self.clock.last_version

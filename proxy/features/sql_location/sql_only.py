@@ -135,7 +135,9 @@ class SqlOnlyClient(Feature):
             self.worker.registrar.error_counts.full += 1
 
     def expire(self, now: float) -> None:
-        """Remove the fetched records that are older than KEPT_SECONDS."""
+        """Remove the location records that were fetched a while ago from the worker's local
+        table.
+        """
         table = self.worker.registrar.table
         while self.cached_until and next(iter(self.cached_until.values())) <= now:
             key, _ = self.cached_until.popitem(last=False)

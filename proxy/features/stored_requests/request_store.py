@@ -30,7 +30,10 @@ SCAN_BATCH_ROWS: Final = 500  # rows per scan step
 
 
 class StoredRequest(NamedTuple):
-    """A stored request; it is encoded as a binding, so it is replicated like one."""
+    """A request that is kept in shared memory so that another worker can resume it.
+
+    It is encoded like a registrar binding, so that the same code replicates it.
+    """
 
     until: int  # wall-clock seconds
     origin: int  # ID of the owning node

@@ -43,7 +43,10 @@ NUMBER: Final = re.compile(rb"(?:\d[^a-zA-Z\d]*){3}")
 
 
 def is_allowed(relay: Relay, target: Target, address: Address) -> bool:
-    """Return True if the request may go to `address`; otherwise report it and mark `target`."""
+    """Return True if toll fraud protection allows the request to be sent to `address`.
+
+    If not, the denial is logged and counted, and `target` is marked as denied.
+    """
     worker = relay.worker
     if not is_protected(worker, address) and not _names_gateway(worker, relay.next_hop(target).raw):
         return True
@@ -65,7 +68,10 @@ def is_allowed(relay: Relay, target: Target, address: Address) -> bool:
 
 
 def denial_status(target: Target) -> int:
-    """Return the status of a denied branch; a denied binding counts as an unreachable phone."""
+    """Return the status with which a branch fails if toll fraud protection denies it.
+
+    A denied registered contact is treated like an unreachable phone.
+    """
     return UNAVAILABLE if target.provenance & BINDING_URI else FORBIDDEN
 
 
@@ -100,7 +106,10 @@ def address_in_uri(uri: bytes) -> Address | None:
 
 
 def mark_referred(relay: Relay, target: Target) -> None:
-    """Mark `target` for checking, unless the policy replaced the 3xx or Refer-To host."""
+    """Mark a target that came from a 3xx Contact or a Refer-To for toll fraud checks.
+
+    A target whose host the policy has replaced is not marked.
+    """
     if not target.provenance and host_in(target.uri) == host_in(relay.referred_uri):
         target.provenance = REFERRED
 
@@ -202,7 +211,10 @@ def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
 
 
 def _has_party_token(relay: Relay) -> bool:
-    """Return True if our Route certifies that the receiver's side is at a protected address."""
+    """Return True if the request's receiver is certified to be at a protected address.
+
+    The certificate is a signed parameter in this server's Route entry.
+    """
     name = TRUSTED_CALLEE if relay.from_caller else TRUSTED_CALLER
     message = relay.message
     caller_tag = message.from_tag if relay.from_caller else message.to_tag
@@ -210,7 +222,7 @@ def _has_party_token(relay: Relay) -> bool:
 
 
 def lacks_record(relay: Relay) -> bool:
-    """Return True if a request without a dialog names one that this node should know.
+    """Return True if an in-dialog request has no dialog record although it should have one.
 
     The call has ended, the request has an invented tag, or the record was lost in a failover.
     """
@@ -257,9 +269,10 @@ def _may_hand_over(worker: WorkerContext, party: bytes, other: bytes) -> bool:
 
 
 def _dials(request_uri: bytes, contact: bytes, number: bytes) -> bool:
-    """Return True if a Request-URI has a phone number other than `number` and that of `contact`.
+    """Return True if an in-dialog Request-URI dials a new phone number.
 
-    Some gateways treat an INVITE with an unknown To tag as a new call (RFC 3261 §12.2.2).
+    A number is new if it is neither `number` nor the one in `contact`. This matters because some
+    gateways treat an INVITE with an unknown To tag as a new call (RFC 3261 §12.2.2).
     """
     user = parse_uri(request_uri).user
     if user == number or NUMBER.search(unescape_user(user)) is None:
@@ -277,7 +290,9 @@ def party_tokens(relay: Relay, caller: bool, callee: bool) -> bytes:
 
 
 def _party_token(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
-    """Return one such parameter, signed for this dialog."""
+    """Return the signed Record-Route parameter that marks a party as being at a protected
+    address.
+    """
     return name + relay.worker.signer.route_cookie(
         relay.message.call_id, caller_tag, name + relay.did
     )

@@ -27,7 +27,7 @@ from proxy.subscriptions.user_calls import normalize_contact
 
 
 class Party(NamedTuple):
-    """One end of a dialog."""
+    """The caller or callee of a dialog, as far as the server can verify its identity."""
 
     aor: bytes  # user@domain; empty unless it is known to be a local user
     host: bytes  # where the INVITE came from, or was sent to

@@ -22,10 +22,10 @@ def user_with(worker: WorkerContext, aor: bytes) -> User:
 
 
 def recall_payer(worker: WorkerContext, record: DialogRecord, target: bytes) -> User | None:
-    """Return the user who pays for a recall to `target`: always the recalled user, never another.
+    """Return the user to bill when a parked call is recalled to `target`.
 
-    None if the target is only the From of a PBX or a gateway. The policy then sees the recall as a
-    call from that address.
+    That is always the recalled user. The result is None if the target is only the From of a PBX or
+    a gateway. The policy then sees the recall as a call from that address.
     """
     aor = local_aor(worker, target)
     is_proven = (

@@ -24,7 +24,11 @@ IPV4_PREFIXES = (bytes(10) + b"\xff\xff", b"\x00\x64\xff\x9b" + bytes(8))
 
 
 class ProtectedAddresses:
-    """One worker's view of the protected addresses."""
+    """The addresses that toll fraud protection guards, as one worker knows them.
+
+    They are the gateways, the entries of the `address` table and the cluster's own nodes, all of
+    which may trust a request because it comes from this server.
+    """
 
     def __init__(self, table: AddressGroups) -> None:
         self.table = table
@@ -35,7 +39,10 @@ class ProtectedAddresses:
         self._groups: dict[bytes, int] = {}
 
     def attach_hooks(self, features: Features) -> None:
-        """Forget the gateways; if they are still installed, they attach themselves next."""
+        """Clear the reference to the gateways when the worker's features change.
+
+        If gateways are still configured, they register themselves again afterwards.
+        """
         self.gateways = None
 
     def set_peers(self, hosts: Iterable[bytes]) -> None:
@@ -43,7 +50,7 @@ class ProtectedAddresses:
         self.peers = frozenset([canonical_host(host) for host in hosts])
 
     def contains(self, identity: ServerIdentity, address: Address) -> bool:
-        """Return True if `address` is protected."""
+        """Return True if `address` is a gateway, a trusted address, this node or a cluster peer."""
         host, gateways = host_of(address), self.gateways
         if gateways is not None and host in gateways.sources.hosts:
             return True

@@ -59,7 +59,10 @@ def _is_sent_by_user(relay: Relay, sender: Party) -> bool:
 
 
 def _is_checked_by_peer(relay: Relay) -> bool:
-    """Return True if another home tracks the dialog, and has seen this request or will see it."""
+    """Return True if another cluster node is responsible for checking this REFER.
+
+    That node tracks the dialog, and the request has passed it or will pass it.
+    """
     if relay.did != TRACKED_ELSEWHERE:
         return False
     return (

@@ -67,7 +67,7 @@ def internal_tag(signer: Signer, tag: bytes) -> bytes:
 
 
 def external_tag(signer: Signer, hidden: HidingState, side: bytes, tag: bytes) -> bytes:
-    """Return the tag under which the other party sees `side`."""
+    """Return the From or To tag that the other party sees in place of `tag` of party `side`."""
     if not hidden.is_b2bua or not tag:
         return tag
     did = hidden.did()
@@ -125,8 +125,10 @@ def externalize_request(
 
 
 def encode_translation(hidden: HidingState, to_callee: bool) -> bytes:
-    """Encode what `external_id_changes` does to a request as flags and CSeq shift, for
-    `internal_id_changes`.
+    """Encode how topology hiding changes a request's Call-ID, tag and CSeq.
+
+    The result holds flags and the CSeq offset. `internal_id_changes` uses it to undo the changes in
+    a received message.
     """
     ways: bytes = TRANSLATE_CALL_ID if to_callee and hidden.call_id_prefix else b""
     if hidden.is_b2bua:

@@ -53,8 +53,10 @@ def sibling_call_id(token: bytes, call_id: bytes) -> bytes:
 
 
 def _shard_suffix(prefix_hash: int, target_hash: int) -> bytes:
-    """Return three letters that continue the hash `prefix_hash` to the shard of the hash
-    `target_hash`.
+    """Return three letters that make a masked Call-ID hash to the original's worker.
+
+    `prefix_hash` is the hash of the masked Call-ID without these letters, and `target_hash` that of
+    the original.
     """
     letters = LETTERS
     count = len(LETTERS)

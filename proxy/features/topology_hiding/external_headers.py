@@ -33,7 +33,10 @@ def _external_contact(signer: Signer, hidden: HidingState, side: bytes, contact:
 def external_contact_changes(
     signer: Signer, hidden: HidingState, side: bytes, message: Message
 ) -> Changes:
-    """Return the changes that mask a message's Contacts, or remove them without our Route."""
+    """Return the header changes that replace a message's Contacts with this server's.
+
+    If the dialog has no Route entry of this server, the Contacts are removed instead.
+    """
     changes: Changes = {}
     for index in header_line_indexes(message, CONTACT):
         contact = contact_uri(message.value(index))

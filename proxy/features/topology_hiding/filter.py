@@ -31,7 +31,9 @@ class TopologyHiding(TopologyFilter):
         self.used_by_policy = False  # the policy calls hide() or stand_between() somewhere
 
     def restore_request(self, request: Message) -> tuple[Message, HidingState | None] | None:
-        """Return the internal form of a request to a Contact that this server has issued."""
+        """Undo topology hiding in a request that is addressed to a Contact issued by this
+        server.
+        """
         return unhide_request(self.worker, request)
 
     def restore_response(self, response: Message) -> Message:
@@ -43,7 +45,11 @@ class TopologyHiding(TopologyFilter):
         return internal_dialog_ref(self.worker.signer, value)
 
     def state_of_invite(self, request: Message) -> HidingState | None:
-        """Return the state in the dialog record, else the default if the policy hides calls."""
+        """Return the topology hiding state of the INVITE that an ACK or CANCEL belongs to.
+
+        It is read from the dialog record. Without a record, the default state applies if the policy
+        uses topology hiding.
+        """
         known = hiding_of_invite(self.worker, request)
         return HidingState() if known is None and self.used_by_policy else known
 

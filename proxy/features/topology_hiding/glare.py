@@ -21,7 +21,10 @@ RETRY_AFTER: Final = b"Retry-After: 5\r\n"  # §14.2 asks for up to ten seconds
 
 
 def reply_locally_if_needed(relay: Relay, dialog: Dialog) -> None:
-    """Raise Refused with the response if the B2BUA replies to an in-dialog request itself."""
+    """Check whether the B2BUA responds to an in-dialog request itself.
+
+    If so, raise `RequestRejected` with the response to send.
+    """
     if relay.invite:
         check_session_interval(relay.message)
         _check_reinvite_glare(relay, dialog)

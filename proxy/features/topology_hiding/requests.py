@@ -103,8 +103,9 @@ def _is_b2bua_contact(uri: Uri, hidden: HidingState) -> bool:
 
 
 def _with_internal_ids(signer: Signer, request: Message, ways: bytes) -> Message:
-    """Restore an in-dialog request's internal identifiers; `ways` is as in
-    `internal_id_changes`.
+    """Return an in-dialog request with its original Call-ID, tag and CSeq restored.
+
+    `ways` describes how they were changed; see `encode_translation`.
     """
     if not request.to_tag or not ways:
         return request

@@ -84,7 +84,10 @@ def strip_timer_headers(message: Message) -> Changes:
 def request_timer_changes(
     request: Message, dialog: Dialog | None, there: HidingState, to_callee: bool
 ) -> tuple[Changes, bytes]:
-    """Return the changes and new lines that give a refresh its receiver's session timer."""
+    """Return the header changes and new lines for a forwarded session refresh request.
+
+    They replace the sender's session timer with that of the receiver's leg.
+    """
     if not there.has_timers:  # that leg has no refresher
         return strip_timer_headers(request), b""
     timers = (
@@ -98,13 +101,19 @@ def request_timer_changes(
 
 
 def reinvite_timer_headers(record: DialogRecord, to_caller: bool) -> bytes:
-    """Return the timer headers for a server re-INVITE; without them the timer ends (§7.2)."""
+    """Return the session timer headers for a re-INVITE that this server generates.
+
+    A re-INVITE without them would turn the session timer off (RFC 4028 §7.2).
+    """
     timer = active_session_timers(record).get(to_caller)
     return b"" if timer is None else b"Supported: timer\r\n" + timer.header_line(b"uac", b"uas")
 
 
 def check_session_interval(request: Message) -> None:
-    """Raise Refused with 422 if Session-Expires is below the minimum (§9)."""
+    """Reject a request with 422 if its Session-Expires is below the minimum (RFC 4028 §9).
+
+    The rejection is raised as `RequestRejected`.
+    """
     timer = parse_session_timer(request, b"uas")
     if timer is not None and timer.interval_s < MIN_SESSION_EXPIRES_S:
         raise RequestRejected(
@@ -113,9 +122,10 @@ def check_session_interval(request: Message) -> None:
 
 
 def reply_to_session_refresh(relay: Relay, dialog: Dialog) -> None:
-    """Reply locally (raise Refused with 200) to an UPDATE that only refreshes the session.
+    """Respond 200 to an UPDATE that only refreshes the session, without forwarding it.
 
-    The other party may not support UPDATE, and has its own session timer.
+    The other party may not support UPDATE, and has its own session timer. The response is raised as
+    `RequestRejected`.
     """
     request, timer = relay.message, parse_session_timer(relay.message, b"uas")
     names_somebody = request.has(P_ASSERTED_IDENTITY) or request.has(REMOTE_PARTY_ID)

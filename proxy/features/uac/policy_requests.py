@@ -98,12 +98,18 @@ class PolicyRequestSender(Pending):
 
     @property
     def is_from_peer_node(self) -> bool:
-        """Always False: no other home node sent this request (interface of `HomeNodes.reach`)."""
+        """Always False, because this request originates here and not at another cluster node.
+
+        Target selection reads this property from any request.
+        """
         return False
 
     @property
     def message(self) -> PolicyRequestSender:
-        """This object, which provides the Call-ID and From tag that `HomeNodes.reach` reads."""
+        """This object itself, as a substitute for the message that is not built yet.
+
+        Routing via another cluster node reads the Call-ID and From tag from it.
+        """
         return self
 
     def _derive_id(self, what: bytes) -> bytes:
@@ -159,7 +165,11 @@ class PolicyRequestSender(Pending):
         return b"".join(lines)
 
     def on_branch_result(self, answer: SendResult) -> None:
-        """Handle one branch's result: the first 2xx wins, else the first most informative one."""
+        """Handle the final result of one branch of the request.
+
+        The first 2xx completes the request. Otherwise the most informative failure is kept: any
+        other response is preferred to 480, and 480 to a timeout.
+        """
         self.pending_branches -= 1
         if self.best.response is None or _result_rank(answer) > _result_rank(self.best):
             self.best = answer

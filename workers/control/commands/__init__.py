@@ -115,7 +115,7 @@ class Commands(CommandGroup):
         self.rebuild_groups()
 
     def rebuild_groups(self) -> None:
-        """Recreate the command groups, because some cache state from the configuration."""
+        """Recreate the command groups, because some of them cache values from the configuration."""
         self._commands = self.commands()
         for group in COMMAND_GROUPS:
             self._commands |= group(self._child).commands()

@@ -51,7 +51,10 @@ def command(function: Function) -> Function:
 
 
 def runs_inline(function: Function) -> Function:
-    """Mark a command as fast at any table size. All other commands run in a forked process."""
+    """Mark a management command as fast enough to run in the control process itself.
+
+    The command must be fast at any table size. All other commands run in a forked process.
+    """
     function.is_quick = True  # type: ignore[attr-defined]
     return function
 

@@ -34,7 +34,10 @@ ALL_IDENTIFIERS: Final = "all"
 
 
 class StatusIdentifier(NamedTuple):
-    """A status_report identifier with its status and events (times in Unix seconds)."""
+    """The status of one component, which OpenSIPS' status_report module calls an identifier.
+
+    `events` holds (Unix time in seconds, text) pairs.
+    """
 
     name: str
     status: int

@@ -254,7 +254,7 @@ def test_an_ended_call_is_counted_once_however_long_it_stays(keeper, child, tmp_
     profiles = Profiles(ProfileTable.create(None, 16, 64), (), ())
     table = DialogTable.create(str(tmp_path / "dialogs"), 64, seed=7)
     store = DialogStore(table, profiles, DialogRules(), HybridClock(), slots.counters(0))
-    # BYES_OPEN: not finished yet; WRITTEN: already recorded
+    # BYES_PENDING: not finished yet; WRITTEN: already recorded
     for number, flags in enumerate((0, 0, 0, BYES_PENDING, CDR_WRITTEN)):
         record = DialogRecord(b"c%d\0a" % number, from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB)
         record.flags = flags
