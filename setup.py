@@ -25,7 +25,7 @@ from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
 
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
-from workers.system.version import NEXT, version_of
+from workers.system.version import NEXT, git_clone_version
 
 PACKAGES = ("proxy", "sipherd", "workers")
 # -O1 plus inlining and hot/cold splitting compiles in 60 % of the time of -O2, and calls use no
@@ -418,7 +418,7 @@ def version():
     """Return the version from git or, in a source distribution, from PKG-INFO."""
     about = Path("PKG-INFO")
     packed = re.findall(r"(?m)^Version: (.*)", about.read_text()) if about.exists() else []
-    return version_of(Path()) or next(iter(packed), f"{NEXT}.dev0")
+    return git_clone_version(Path()) or next(iter(packed), f"{NEXT}.dev0")
 
 
 class BuildPy(build_py):

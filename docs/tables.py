@@ -15,7 +15,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
 from workers.convert import mappings as vocabulary
-from workers.settings.declaration import RELOADABLE, ValueDescription
+from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
@@ -80,7 +80,9 @@ def describe_values(field: FieldInfo) -> str:
 
 def _describe_type(kind: Any, notes: list[Any]) -> str:
     kind, notes = _unwrap_type(kind, notes)
-    what = next((note.text for note in reversed(notes) if isinstance(note, ValueDescription)), "")
+    what = next(
+        (note.text for note in reversed(notes) if isinstance(note, SettingValueDocLabel)), ""
+    )
     least = next((note.ge for note in notes if isinstance(note, Ge)), None)
     most = next((note.le for note in notes if isinstance(note, Le)), None)
     if kind is bool:
@@ -249,7 +251,7 @@ def render_equivalents() -> str:
     ):
         rows: dict[str, list[str]] = {}
         for word in map(known.__getitem__, COMMON_SCRIPT_NAMES[title].split()):
-            rows.setdefault(word.equivalent, []).append(f"`{word.name}`")
+            rows.setdefault(word.sipherd_equivalent, []).append(f"`{word.name}`")
         out += [f"| {title} | sipherd |", "|---|---|"]
         out += [f"| {' '.join(names)} | {_as_cell(ours)} |" for ours, names in rows.items()]
         out.append("")

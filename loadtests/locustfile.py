@@ -19,9 +19,9 @@ from locust import between, constant, events, task
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from loadtests.phones.agents import Tally
+from loadtests.phones.agents import TrafficCounters
 from loadtests.phones.sip_user import EXPIRES, SipUser, on_phone_loop, parse_server_address
-from loadtests.results.picture import Timeline, draw
+from loadtests.results.picture import Timeline, draw_timeline
 
 WAVE_S = 15.0
 SHORT_S = 60
@@ -111,8 +111,8 @@ class FailoverPair(SipUser):
     @task
     @on_phone_loop
     async def refresh(self) -> None:
-        tally = Tally()
-        with self.measured("REGISTER", "at either of two", tally):
+        tally = TrafficCounters()
+        with self.measure_operation("REGISTER", "at either of two", tally):
             for _ in range(MAX_ATTEMPTS):
                 answer = await self.phone.send_register(EXPIRES, FAILOVER_TIMEOUT_S)
                 if answer is not None and answer.status != 503:
@@ -141,9 +141,9 @@ def _watch(environment: object, **_: object) -> None:
 
     @environment.events.request.add_listener
     def note(response_time: float, exception: object, **_: object) -> None:
-        course.note(time.monotonic() - began, response_time, exception is not None)
+        course.trailing_comment(time.monotonic() - began, response_time, exception is not None)
 
     @environment.events.quitting.add_listener
     def finish(**_: object) -> None:
-        course.close()
-        draw(course, Path(path), f"{environment.parsed_options.num_users} telephones")
+        course.finish_current_second()
+        draw_timeline(course, Path(path), f"{environment.parsed_options.num_users} telephones")

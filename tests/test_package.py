@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from workers.settings.routing import default_script
-from workers.system.version import NEXT, version_of
+from workers.settings.routing import default_policy_path
+from workers.system.version import NEXT, git_clone_version
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -181,17 +181,17 @@ def test_each_commit_has_its_own_version(tmp_path, monkeypatch):
         said = subprocess.run([*git, "rev-parse", "HEAD"], check=True, capture_output=True)
         return said.stdout.decode()[:8]
 
-    assert version_of(tmp_path) == ""
+    assert git_clone_version(tmp_path) == ""
     subprocess.run([*git, "init", "-q"], check=True)
     for _ in "12":
         made = commit()
-        assert version_of(tmp_path) == f"{NEXT}.dev0+g{made}", "which lacks the last release"
+        assert git_clone_version(tmp_path) == f"{NEXT}.dev0+g{made}", "which lacks the last release"
     monkeypatch.setattr("workers.system.version.LAST", made)
     _, made = commit(), commit()
-    assert version_of(tmp_path) == f"{NEXT}.dev2+g{made}"
+    assert git_clone_version(tmp_path) == f"{NEXT}.dev2+g{made}"
     monkeypatch.setenv("PATH", "")
-    assert version_of(tmp_path) == "", "without git"
+    assert git_clone_version(tmp_path) == "", "without git"
 
 
 def test_source_tree_uses_editable_default_policy():
-    assert default_script(ROOT / "workers") == ROOT / "conf" / "routing.py"
+    assert default_policy_path(ROOT / "workers") == ROOT / "conf" / "routing.py"

@@ -37,15 +37,15 @@ ALLOWED_SLEEPS = {
     "workers/control/client.py::_connect": (
         "in the command: until a server that has just begun takes commands"
     ),
-    "workers/control/reload.py::reload": "in the command: until the server has tried it",
-    "workers/control/stop.py::stop": "in the command: until the server has ended",
-    "workers/storage/database.py::Database.transaction": (
+    "workers/control/reload.py::reload_server": "in the command: until the server has tried it",
+    "workers/control/stop.py::stop_server": "in the command: until the server has ended",
+    "workers/storage/database.py::Database.run_in_transaction": (
         "in the storage process: milliseconds before a transaction that lost is tried again"
     ),
     "workers/tables/runtime_dir.py::lock_runtime_dir": (
         "before the first fork, up to two seconds: the processes of a killed supervisor end first"
     ),
-    "workers/udp/event_loop.py::EventLoop.wait_for_events": (
+    "workers/udp/event_loop.py::WorkerEventLoop.wait_for_events": (
         "two milliseconds, if a worker has got nothing but answers to pings: the next ones gather"
     ),
 }

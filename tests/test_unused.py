@@ -18,24 +18,30 @@ ENTRIES = ["@command", "@at_once", "@model_validator", "@compiles"]  # called vi
 USED_ELSEWHERE = {
     "libraries and Python call them": {
         "_finalizer", "_warn_unawaited_coroutine", "cache_ok", "curve_publickey", "curve_secretkey",
-        "curve_server", "curve_serverkey", "describe", "get_col_spec", "inherit_cache",
-        "isolation_level", "linger", "model_config", "num_tickets", "field_title_should_be_set",
+        "curve_server", "curve_serverkey", "describe", "field_title_should_be_set", "get_col_spec",
+        "inherit_cache", "isolation_level", "linger", "model_config", "num_tickets",
     },
     "parameters of OpenSIPS commands": {
         "partition_name",
     },
     "fields that are set by their names": {
-        "last_reinvite", "return_reinvite_cseq", "target_reinvite_cseq", "transferor_hold_cseq",
-        "sdp_origins", "timerec", "transferor_reinvite_cseq",
+        "invite_branch_hash", "last_reinvite", "return_reinvite_cseq", "sdp_origins",
+        "target_reinvite_cseq", "timerec", "transferor_hold_cseq",
     },
     "fields of a tuple that is unpacked": {
         "expected_version",
     },
+    "fields of a tuple that is unpacked or only built": {
+        "all_processes_percent", "argparse_options", "is_preconfigured", "modparam_lines",
+        "other_changed_records", "step_name", "subscribe_cseq", "workers_percent",
+    },
     "only tests use them": {
-        "CALLEE", "COUNT", "check_table", "corruption_count", "end_position", "fingerprints",
-        "from_sockaddr", "get_usage", "leaks_recovered", "name_of", "notify_status", "read_aor",
-        "remaining_state", "retransmission_count", "secret_hash_count", "totals", "version_counter",
-        "via_span", "written_at_ms",
+        "CALLEE", "COUNT", "check_table", "cluster_total", "corruption_count", "counter_totals",
+        "end_position", "fingerprints", "from_sockaddr", "get_usage", "highest_nonce_count",
+        "json_text", "notify_status", "outstanding_query_count", "pipe_count", "read_aor",
+        "recovered_slot_count", "refresh_updates", "remaining_state", "retransmission_count",
+        "secret_hash_count", "set_fingerprint", "sockets_to_watch", "start_lines", "used_nc_bitmap",
+        "version_counter", "versions_by_aor", "via_span", "written_at_ms",
     },
 }
 # fmt: on

@@ -27,13 +27,13 @@ CUT_STEP_S = 0.05
 
 @dataclass
 class InjectedSqlError:
-    """A MySQL error returned for statements that match a pattern, up to `times` times."""
+    """A MySQL error returned for statements that match a pattern, up to `max_injections` times."""
 
-    statement: str
+    statement_pattern: str
     code: int
     message: str = "stands in for another server"
-    times: int = 1_000_000
-    given: int = 0
+    max_injections: int = 1_000_000
+    injection_count: int = 0
 
 
 @dataclass
@@ -41,24 +41,26 @@ class DatabaseProxy:
     """A MySQL protocol proxy that forwards connections on `port` to `server_port`."""
 
     server_port: int
-    idle_s: float = 0.0  # idle timeout of a connection; 0 disables it
+    idle_timeout_s: float = 0.0  # idle timeout of a connection; 0 disables it
     version: str = ""  # server version to report; "" keeps the real one
-    answers: list[InjectedSqlError] = field(default_factory=list)
+    injected_errors: list[InjectedSqlError] = field(default_factory=list)
     # text substitutions in statements
     substitutions: dict[bytes, bytes] = field(default_factory=dict)
     port: int = field(default_factory=free_port)
     is_cut: bool = False
     # the latest statements
     recent_statements: deque[str] = field(default_factory=lambda: deque(maxlen=100))
-    open: dict[asyncio.Task[None], asyncio.StreamWriter] = field(default_factory=dict)
+    open_connections: dict[asyncio.Task[None], asyncio.StreamWriter] = field(default_factory=dict)
 
     def accept(self, client: asyncio.StreamReader, back: asyncio.StreamWriter) -> None:
-        """Start a task for a new connection and record it in `open` for shutdown."""
-        task = asyncio.get_running_loop().create_task(self.connect(client, back))
-        self.open[task] = back
-        task.add_done_callback(self.open.pop)
+        """Start a task for a new connection and record it in `open_connections` for shutdown."""
+        task = asyncio.get_running_loop().create_task(self.proxy_connection(client, back))
+        self.open_connections[task] = back
+        task.add_done_callback(self.open_connections.pop)
 
-    async def connect(self, client: asyncio.StreamReader, back: asyncio.StreamWriter) -> None:
+    async def proxy_connection(
+        self, client: asyncio.StreamReader, back: asyncio.StreamWriter
+    ) -> None:
         """Proxy one connection until either side closes it or it times out."""
         try:
             await self.wait_while_cut()
@@ -102,7 +104,7 @@ class DatabaseProxy:
     ) -> None:
         """Forward client packets to the server, except statements that get an injected error."""
         while True:
-            number, payload = await read_packet(client)
+            number, payload = await read_mysql_packet(client)
             await self.wait_while_cut()
             used[0] = asyncio.get_running_loop().time()
             if number == 0 and payload[:1] == bytes((QUERY,)):
@@ -110,31 +112,31 @@ class DatabaseProxy:
                     payload = payload.replace(word, other)
                 statement = payload[1:].decode("utf-8", "replace")
                 self.recent_statements.append(statement)
-                answer = self.injected_error_for(statement)
+                answer = self.find_injected_error(statement)
                 if answer is not None:
-                    back.write(packet(1, error(answer)))
+                    back.write(build_mysql_packet(1, build_mysql_error_payload(answer)))
                     continue
-            on.write(packet(number, payload))
+            on.write(build_mysql_packet(number, payload))
             await on.drain()
 
     async def forward_results(
         self, server: asyncio.StreamReader, back: asyncio.StreamWriter, used: list[float]
     ) -> None:
         """Forward server data to the client, replacing the version in the greeting if set."""
-        number, greeting = await read_packet(server)
+        number, greeting = await read_mysql_packet(server)
         if self.version:
             _, _, rest = greeting[1:].partition(b"\0")
             greeting = greeting[:1] + self.version.encode() + b"\0" + rest
-        back.write(packet(number, greeting))
+        back.write(build_mysql_packet(number, greeting))
         while data := await server.read(1 << 16):
             await self.wait_while_cut()
             used[0] = asyncio.get_running_loop().time()
             back.write(data)
             await back.drain()
 
-    async def end(self) -> None:
+    async def close_connections(self) -> None:
         """Close all open connections."""
-        ended = dict(self.open)
+        ended = dict(self.open_connections)
         for task, back in ended.items():
             task.cancel()
             back.transport.abort()
@@ -143,9 +145,9 @@ class DatabaseProxy:
 
     def drop_connections(self) -> int:
         """Close all open connections from another thread and return their number."""
-        tasks = list(self.open)
+        tasks = list(self.open_connections)
         if tasks:
-            asyncio.run_coroutine_threadsafe(self.end(), tasks[0].get_loop()).result()
+            asyncio.run_coroutine_threadsafe(self.close_connections(), tasks[0].get_loop()).result()
         return len(tasks)
 
     async def wait_while_cut(self) -> None:
@@ -154,16 +156,18 @@ class DatabaseProxy:
             await asyncio.sleep(CUT_STEP_S)
 
     async def wait_for_idle_timeout(self, used: list[float]) -> None:
-        """Return once the connection has been idle for `idle_s`."""
+        """Return once the connection has been idle for `idle_timeout_s`."""
         now = asyncio.get_running_loop().time
-        while not self.idle_s or now() < used[0] + self.idle_s:
-            await asyncio.sleep(self.idle_s / 20 or 1.0)
+        while not self.idle_timeout_s or now() < used[0] + self.idle_timeout_s:
+            await asyncio.sleep(self.idle_timeout_s / 20 or 1.0)
 
-    def injected_error_for(self, statement: str) -> InjectedSqlError | None:
+    def find_injected_error(self, statement: str) -> InjectedSqlError | None:
         """Return the error to inject for a statement, or None to forward the statement."""
-        for each in self.answers:
-            if each.given < each.times and re.search(each.statement, statement, re.IGNORECASE):
-                each.given += 1
+        for each in self.injected_errors:
+            if each.injection_count < each.max_injections and re.search(
+                each.statement_pattern, statement, re.IGNORECASE
+            ):
+                each.injection_count += 1
                 return each
         return None
 
@@ -178,14 +182,14 @@ class RawTcpProxy(DatabaseProxy):
         back: asyncio.StreamWriter,
         used: list[float],
     ) -> None:
-        await self.copy(client, on, used)
+        await self.copy_until_eof(client, on, used)
 
     async def forward_results(
         self, server: asyncio.StreamReader, back: asyncio.StreamWriter, used: list[float]
     ) -> None:
-        await self.copy(server, back, used)
+        await self.copy_until_eof(server, back, used)
 
-    async def copy(
+    async def copy_until_eof(
         self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, used: list[float]
     ) -> None:
         """Copy one direction of a connection until EOF."""
@@ -196,24 +200,24 @@ class RawTcpProxy(DatabaseProxy):
             await sink.drain()
 
 
-def packet(number: int, payload: bytes) -> bytes:
+def build_mysql_packet(number: int, payload: bytes) -> bytes:
     """Build a MySQL protocol packet."""
     return len(payload).to_bytes(3, "little") + bytes((number,)) + payload
 
 
-async def read_packet(reader: asyncio.StreamReader) -> tuple[int, bytes]:
+async def read_mysql_packet(reader: asyncio.StreamReader) -> tuple[int, bytes]:
     """Read the next MySQL packet and return its sequence number and payload."""
     head = await reader.readexactly(HEADER_BYTES)
     return head[3], await reader.readexactly(int.from_bytes(head[:3], "little"))
 
 
-def error(answer: InjectedSqlError) -> bytes:
+def build_mysql_error_payload(answer: InjectedSqlError) -> bytes:
     """Build the payload of a MySQL error packet."""
     return struct.pack("<BH6s", 0xFF, answer.code, b"#HY000") + answer.message.encode()
 
 
 @contextmanager
-def running(proxy: DatabaseProxy) -> Iterator[DatabaseProxy]:
+def run_proxy_in_thread(proxy: DatabaseProxy) -> Iterator[DatabaseProxy]:
     """Run the proxy in its own thread for the duration of the context."""
     loop, ended = asyncio.new_event_loop(), asyncio.Event()
     listening = threading.Event()
@@ -223,7 +227,7 @@ def running(proxy: DatabaseProxy) -> Iterator[DatabaseProxy]:
         listening.set()
         await ended.wait()
         server.close()
-        await proxy.end()
+        await proxy.close_connections()
 
     def run() -> None:
         with asyncio.Runner(loop_factory=lambda: loop) as runner:

@@ -30,6 +30,6 @@ def empty_databases(kind: str, folder: Path) -> Iterator[Callable[[str], str]]:
         server = SERVERS[kind](Path(data))
         try:
             server.start()
-            yield server.prepared
+            yield server.prepare_empty_database
         finally:
             server.stop()

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import IO
 
-from loadtests.databases.database_proxy import DatabaseProxy, running
+from loadtests.databases.database_proxy import DatabaseProxy, run_proxy_in_thread
 from loadtests.databases.sql_server import PASSWORD, USER, SqlServer
 
 
@@ -46,7 +46,7 @@ class MariaDb(SqlServer):
         super().start()
         if self.idle_s and self.client_port == self.port:
             proxy = DatabaseProxy(self.port, self.idle_s)
-            self.client_port = self.proxy.enter_context(running(proxy)).port
+            self.client_port = self.proxy.enter_context(run_proxy_in_thread(proxy)).port
 
     def create_user(self) -> None:
         """Create sipherd's database user with the password used in the URL."""

@@ -17,7 +17,7 @@ DEBIAN_INSTALL_DIR = Path("/usr/lib/postgresql")  # Debian has one directory of 
 ACCOUNT = "postgres"  # the server refuses to run as root
 
 
-def program(name: str) -> str:
+def postgresql_binary_path(name: str) -> str:
     """Return the path of a PostgreSQL binary of the newest installed version."""
     found = sorted(DEBIAN_INSTALL_DIR.glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3]))
     return str(found[-1]) if found else shutil.which(name) or name
@@ -42,7 +42,7 @@ class PostgreSql(SqlServer):
             source = ("-h", str(primary.folder), "-p", str(primary.port), "-U", "postgres")
             init = ["pg_basebackup", "-D", str(self.data), *source, "-R", "-c", "fast"]
         made = subprocess.run(
-            [program(init[0]), *init[1:], "--no-sync"],
+            [postgresql_binary_path(init[0]), *init[1:], "--no-sync"],
             check=False,
             capture_output=True,
             text=True,
@@ -64,7 +64,7 @@ class PostgreSql(SqlServer):
         }
         words = [word for name, value in settings.items() for word in ("-c", f"{name}={value}")]
         return subprocess.Popen(
-            [program("postgres"), "-D", str(self.data), *words, *self.options],
+            [postgresql_binary_path("postgres"), "-D", str(self.data), *words, *self.options],
             stdout=subprocess.DEVNULL,
             stderr=log,
             cwd="/",
@@ -98,7 +98,7 @@ class PostgreSql(SqlServer):
         if number == signal.SIGKILL:
             self.process.wait()
 
-    def revive(self) -> None:
+    def resume_or_restart(self) -> None:
         """Resume the server if it is stopped, or restart it if it has exited."""
         if self.is_up:
             self.signal(signal.SIGCONT)
@@ -114,7 +114,17 @@ class PostgreSql(SqlServer):
         """Run statements as the administrator and return the client's output."""
         return subprocess.run(
             [
-                *(program("psql"), "-X", "-q", "-A", "-t", "-F", "\t", "-v", "ON_ERROR_STOP=1"),
+                *(
+                    postgresql_binary_path("psql"),
+                    "-X",
+                    "-q",
+                    "-A",
+                    "-t",
+                    "-F",
+                    "\t",
+                    "-v",
+                    "ON_ERROR_STOP=1",
+                ),
                 *("-h", str(self.folder), "-p", str(self.port), "-U", "postgres"),
                 *("-d", database or "postgres"),
             ],

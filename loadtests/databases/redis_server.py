@@ -11,18 +11,18 @@ from typing import Any
 from urllib.parse import quote
 
 from loadtests.databases.database_proxy import RawTcpProxy
-from loadtests.databases.server_process import ServerProcess
+from loadtests.databases.server_process import DatabaseServerProcess
 from loadtests.databases.sql_server import PASSWORD
 from loadtests.machine.ports import free_port
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.layout import REMOVED
-from workers.storage.documents import decode_document
+from workers.storage.documents import decode_location_document
 
 START_S = 60.0
 LOCATION = b"sipherd:location:"
 
 
-class RedisServer(ServerProcess):
+class RedisServer(DatabaseServerProcess):
     """A Redis server process for tests; `address()` returns the URL for sipherd."""
 
     short_timeout_query = "?socket_timeout=1"  # URL suffix that sets a short timeout
@@ -62,34 +62,34 @@ class RedisServer(ServerProcess):
         from redis import RedisError
 
         with suppress(RedisError):
-            return bool(self.do("PING"))
+            return bool(self.run_admin_command("PING"))
         return False
 
-    def client(self) -> Any:
+    def open_admin_client(self) -> Any:
         """Open an administrator connection. No third-party Redis package is needed."""
         from redis import Redis
 
         return Redis(port=self.port, password=PASSWORD)
 
-    def do(self, *words: Any) -> Any:
+    def run_admin_command(self, *words: Any) -> Any:
         """Run a Redis command as the administrator and return its result."""
-        with self.client() as client:
+        with self.open_admin_client() as client:
             return client.execute_command(*words)
 
-    def address(self, database: int = 0) -> str:
+    def database_url(self, database: int = 0) -> str:
         """Return the URL of a database."""
         return f"redis://:{quote(PASSWORD, safe='')}@127.0.0.1:{self.port}/{database}"
 
-    def prepared(self, _name: str) -> str:
+    def prepare_empty_database(self, _name: str) -> str:
         """Flush the server if it is a master and return the URL of the empty database."""
-        if self.do("ROLE")[0] == b"master":
-            self.do("FLUSHALL")
-        return self.address()
+        if self.run_admin_command("ROLE")[0] == b"master":
+            self.run_admin_command("FLUSHALL")
+        return self.database_url()
 
-    def registered(self, _name: str = "") -> dict[str, int]:
+    def registered_cseq_by_user(self, _name: str = "") -> dict[str, int]:
         """Return the highest CSeq of each user that has a binding."""
         found: dict[str, int] = {}
-        for user, binding in self.contacts():
+        for user, binding in self.iter_stored_bindings():
             if not binding.flags & REMOVED:
                 found[user] = max(found.get(user, 0), binding.cseq)
         return found
@@ -98,10 +98,10 @@ class RedisServer(ServerProcess):
         """Return a proxy to the server that can simulate a network cut."""
         return RawTcpProxy(self.port)
 
-    def contacts(self) -> Iterator[tuple[str, Binding]]:
+    def iter_stored_bindings(self) -> Iterator[tuple[str, Binding]]:
         """Yield each stored (user, binding) pair, including removed bindings."""
-        with self.client() as client:
+        with self.open_admin_client() as client:
             for key in client.scan_iter(LOCATION + b"*"):
-                record = decode_document(client.get(key) or b"")
+                record = decode_location_document(client.get(key) or b"")
                 for binding in decode(record) if record is not None else ():
                     yield key.removeprefix(LOCATION).partition(b"@")[0].decode(), binding

@@ -7,7 +7,7 @@ import signal
 import subprocess
 
 
-class ServerProcess:
+class DatabaseServerProcess:
     """A database server process that can be killed, frozen and restarted."""
 
     process: subprocess.Popen[bytes] | None = None
@@ -31,7 +31,7 @@ class ServerProcess:
         """Whether the server process is alive."""
         return self.process is not None and self.process.poll() is None
 
-    def revive(self) -> None:
+    def resume_or_restart(self) -> None:
         """Resume the server if it is stopped, or restart it if it has exited."""
         assert self.process is not None
         if self.is_up:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import IO
 from urllib.parse import quote
 
-from loadtests.databases.server_process import ServerProcess
+from loadtests.databases.server_process import DatabaseServerProcess
 from loadtests.machine.ports import free_port
 from workers.storage.setup import create_tables
 
@@ -16,11 +16,11 @@ USER = "sipherd"
 PASSWORD = "s3cret p@ss/w:rd"
 
 
-class SqlServer(ServerProcess):
+class SqlServer(DatabaseServerProcess):
     """An SQL server process for tests; `url(database)` returns the URL for sipherd."""
 
     scheme = ""  # URL scheme
-    start_s = 60.0
+    start_timeout_s = 60.0
     short_timeout_query = "?read_timeout=1"  # URL suffix that sets a short timeout
 
     def __init__(self, folder: Path, *options: str) -> None:
@@ -34,7 +34,7 @@ class SqlServer(ServerProcess):
         """Start the server and wait until it accepts queries."""
         with (self.folder / "log").open("ab") as log:
             self.process = self._launch(log)
-        deadline = time.monotonic() + self.start_s
+        deadline = time.monotonic() + self.start_timeout_s
         while not (self._seems_ready() and self._answers()):
             if self.process.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError((self.folder / "log").read_text()[-2_000:])
@@ -66,7 +66,7 @@ class SqlServer(ServerProcess):
         """Create a database unless it exists."""
         raise NotImplementedError
 
-    def address(self, database: str) -> str:
+    def database_url(self, database: str) -> str:
         """Return the URL of a database without creating the database."""
         return (
             f"{self.scheme}://{USER}:{quote(PASSWORD, safe='')}@127.0.0.1:{self.client_port}/"
@@ -76,15 +76,15 @@ class SqlServer(ServerProcess):
     def url(self, database: str) -> str:
         """Create a database unless it exists, and return its URL."""
         self.create_database(database)
-        return self.address(database)
+        return self.database_url(database)
 
-    def prepared(self, database: str) -> str:
+    def prepare_empty_database(self, database: str) -> str:
         """Create a database with sipherd's empty tables and return its URL."""
         url = self.url(database)
         create_tables(url)
         return url
 
-    def registered(self, database: str) -> dict[str, int]:
+    def registered_cseq_by_user(self, database: str) -> dict[str, int]:
         """Return the CSeq of each user in the location table."""
         found = self.sql("SELECT username, cseq FROM location", database).split()
         return dict(zip(found[::2], map(int, found[1::2]), strict=True))

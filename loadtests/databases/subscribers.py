@@ -19,13 +19,13 @@ PASSWORD = "not-a-secret"
 
 
 @dataclass(frozen=True)
-class Subscribers:
+class SubscriberDatabase:
     """A MariaDB database of subscribers and its URL."""
 
     url: str
     database: MariaDb
 
-    def settings(self) -> str:
+    def auth_settings_toml(self) -> str:
         """Return the sipherd settings that enable authentication against this database."""
         return (
             f"[storage]\nurls = [{json.dumps(self.url)}]\n"
@@ -34,7 +34,9 @@ class Subscribers:
 
 
 @contextmanager
-def subscribers(count: int, disk_mib: int = 0, idle_s: float = 0.0) -> Iterator[Subscribers]:
+def run_subscriber_database(
+    count: int, disk_mib: int = 0, idle_s: float = 0.0
+) -> Iterator[SubscriberDatabase]:
     """Run a database with callers u0, u1, … and callees b0, b1, …, all with `PASSWORD`.
 
     `disk_mib` limits the size of the database's disk, if the process may mount. With `idle_s`, a
@@ -53,18 +55,18 @@ def subscribers(count: int, disk_mib: int = 0, idle_s: float = 0.0) -> Iterator[
             url = database.url("sipherd")
             create_tables(url)
             insert_users(database, count)
-            yield Subscribers(url, database)
+            yield SubscriberDatabase(url, database)
         finally:
             database.stop()
 
 
 def insert_users(database: MariaDb, count: int, name: str = "sipherd") -> None:
     """Insert the test users into the `subscriber` table."""
-    rows = ",".join(f"('{user}', '{DOMAIN}', '{ha1}')" for user, ha1 in users(count))
+    rows = ",".join(f"('{user}', '{DOMAIN}', '{ha1}')" for user, ha1 in iter_users_with_ha1(count))
     database.sql(f"INSERT INTO {name}.subscriber (username, domain, ha1_sha256) VALUES {rows}")
 
 
-def users(count: int, letters: str = "ub") -> Iterator[tuple[str, str]]:
+def iter_users_with_ha1(count: int, letters: str = "ub") -> Iterator[tuple[str, str]]:
     """Yield each username with its SHA-256 HA1."""
     for letter in letters:
         for number in range(count):
@@ -72,7 +74,7 @@ def users(count: int, letters: str = "ub") -> Iterator[tuple[str, str]]:
             yield user, sha256(f"{user}:{DOMAIN}:{PASSWORD}".encode()).hexdigest()
 
 
-def sqlite_subscribers(file: Path, count: int) -> str:
+def create_sqlite_subscribers(file: Path, count: int) -> str:
     """Create an SQLite database with users u0, u1, … and return its URL."""
     from workers.storage.setup import create_tables
 
@@ -81,6 +83,6 @@ def sqlite_subscribers(file: Path, count: int) -> str:
     with closing(sqlite3.connect(file)) as database, database:
         database.executemany(
             f"INSERT INTO subscriber (username, domain, ha1_sha256) VALUES (?, '{DOMAIN}', ?)",
-            users(count, "u"),
+            iter_users_with_ha1(count, "u"),
         )
     return url

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
 
-from loadtests.machine.namespaces import Network, NotPermitted
+from loadtests.machine.namespaces import NamespaceNetwork, NamespacesNotPermitted
 
 DEVICE: Final = "link0"
 TUNSETIFF: Final = 0x400454CA
@@ -36,12 +36,12 @@ LinkDirection = tuple[int, int]  # (source node, destination node)
 class LinkQuality:
     """Packet loss and delay of one direction of a link."""
 
-    loss: float = 0.0
+    loss_fraction: float = 0.0
     delay_ms: float = 0.0
 
 
 GOOD: Final = LinkQuality()
-CUT: Final = LinkQuality(loss=1.0)
+CUT: Final = LinkQuality(loss_fraction=1.0)
 
 
 def link_address(number: int) -> str:
@@ -49,7 +49,7 @@ def link_address(number: int) -> str:
     return f"10.78.0.{number}"
 
 
-class Links(Network):
+class LossyNodeLinks(NamespaceNetwork):
     """Network namespaces connected by links with adjustable loss and delay."""
 
     def __init__(self, nodes: int, seed: int) -> None:
@@ -71,7 +71,7 @@ class Links(Network):
                 self._devices[node] = self._open(node)
         except OSError as error:
             self._close()
-            raise NotPermitted(f"no TUN devices here: {error.strerror}") from None
+            raise NamespacesNotPermitted(f"no TUN devices here: {error.strerror}") from None
         self._forwarder.start()
         return self
 
@@ -90,21 +90,21 @@ class Links(Network):
             device = os.open(Path("/dev/net/tun"), os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
             wish = struct.pack("16sH22x", DEVICE.encode(), IFF_TUN | IFF_NO_PI)
             fcntl.ioctl(device, TUNSETIFF, wish)
-        self.ip(node, "addr", "add", f"{link_address(node)}/24", "dev", DEVICE)
-        self.ip(node, "link", "set", DEVICE, "up")
+        self.run_ip_command(node, "addr", "add", f"{link_address(node)}/24", "dev", DEVICE)
+        self.run_ip_command(node, "link", "set", DEVICE, "up")
         return device
 
     # -- link quality ------------------------------------------------------------------------------
 
-    def set_all(self, quality: LinkQuality) -> None:
+    def set_quality_of_all_links(self, quality: LinkQuality) -> None:
         """Set the quality of all links in both directions."""
         self.quality = dict.fromkeys(self.directions, quality)
 
-    def set_between(self, one: int, other: int, quality: LinkQuality) -> None:
+    def set_quality_between_nodes(self, one: int, other: int, quality: LinkQuality) -> None:
         """Set the quality of both directions between two nodes."""
         self.quality = {**self.quality, (one, other): quality, (other, one): quality}
 
-    def set_direction(self, source: int, target: int, quality: LinkQuality) -> None:
+    def set_one_way_quality(self, source: int, target: int, quality: LinkQuality) -> None:
         """Set the quality of one direction between two nodes."""
         self.quality = {**self.quality, (source, target): quality}
 
@@ -134,7 +134,7 @@ class Links(Network):
 
     def _on_packet(self, way: LinkDirection, packet: bytes) -> None:
         quality = self.quality.get(way, CUT)
-        if self._random.random() < quality.loss:
+        if self._random.random() < quality.loss_fraction:
             self.lost += 1
         elif quality.delay_ms:
             due = time.monotonic() + self._random.uniform(0.5, 1.5) * quality.delay_ms / 1_000

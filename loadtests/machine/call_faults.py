@@ -53,7 +53,7 @@ _SEEN: Final = struct.Struct(f"{len(CALLS) + 2}q")
 PidRange = tuple[int, int]  # lowest and highest targeted PID
 
 
-def build_library(folder: Path) -> Path:
+def build_fault_injection_library(folder: Path) -> Path:
     """Compile the fault injection library and return its path."""
     library = folder / "failing_calls.so"
     order = "-DCALLS=" + ",".join(call.upper() for call in CALLS)
@@ -62,7 +62,7 @@ def build_library(folder: Path) -> Path:
     return library
 
 
-class CallFaults:
+class SyscallFaultInjector:
     """Controller of the system call faults injected into one process tree."""
 
     def __init__(self, path: Path) -> None:
@@ -72,7 +72,7 @@ class CallFaults:
         with path.open("r+b") as file:
             self._page = mmap.mmap(file.fileno(), size)
 
-    def environment(self, library: Path) -> dict[str, str]:
+    def injection_environment(self, library: Path) -> dict[str, str]:
         """Return the environment that enables fault injection in a process and its children."""
         return {"LD_PRELOAD": str(library), "FAILING_CALLS_FILE": str(self.path)}
 
@@ -102,7 +102,7 @@ class CallFaults:
         return dict(zip(CALLS, counts[1:-1], strict=True))
 
     @property
-    def failed(self) -> int:
+    def failed_call_count(self) -> int:
         """The number of calls that were made to fail."""
         return int(_FAULT.unpack_from(self._page, _PID_RANGE.size)[4])
 

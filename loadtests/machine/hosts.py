@@ -11,8 +11,8 @@ import time
 from pathlib import Path
 from typing import Final
 
-from loadtests.machine.namespaces import PHONES, Network, static_address
-from loadtests.machine.processes import children
+from loadtests.machine.namespaces import PHONES, NamespaceNetwork, node_static_address
+from loadtests.machine.processes import child_pids
 from loadtests.nodes.servers import ROOT, ServerFailed
 
 # Directories that these programs write to or read their settings from.
@@ -48,14 +48,14 @@ while :; do sleep 3600 & wait $! || true; done
 """
 
 
-class Machine:
+class SimulatedHost:
     """A simulated host. Its PID 1 runs the `services` script; killing it ends all processes."""
 
-    def __init__(self, network: Network, number: int, folder: Path, services: str) -> None:
+    def __init__(self, network: NamespaceNetwork, number: int, folder: Path, services: str) -> None:
         self.network, self.number, self.disk = network, number, folder / f"node{number}"
         self.process: subprocess.Popen[bytes] | None = None
         self.disk.mkdir()
-        names = [f"{static_address(each)} node{each}" for each in network.nodes]
+        names = [f"{node_static_address(each)} node{each}" for each in network.nodes]
         (self.disk / "hosts").write_text("\n".join(["127.0.0.1 localhost", *names, ""]))
         (self.disk / "services").write_text(services)
         boot = BOOT.replace("{folders}", " ".join(PRIVATE_DIRECTORIES))
@@ -86,7 +86,7 @@ class Machine:
         """Run a command on the host and return its output."""
         assert self.process is not None
         spaces = ["-m", "-u", "-i", "-n", "-p"]
-        (first,) = children(self.process.pid)
+        (first,) = child_pids(self.process.pid)
         done = subprocess.run(
             ["nsenter", "-t", str(first), *spaces, "--", *words],
             capture_output=True,
@@ -108,7 +108,7 @@ class Machine:
 
     def set_link_state(self, state: str) -> None:
         """Set the host's network link "up" or "down"."""
-        self.network.ip(PHONES, "link", "set", f"node{self.number}", state)
+        self.network.run_ip_command(PHONES, "link", "set", f"node{self.number}", state)
 
     def isolate(self, is_cut: bool) -> None:
         """Isolate the host from the other nodes only, or undo that."""

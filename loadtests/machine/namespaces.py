@@ -26,16 +26,16 @@ CLONE_NEWNET: Final = 0x40000000
 NOT_PERMITTED: Final = 77  # exit status if namespaces are unavailable; argparse uses 2
 
 
-class NotPermitted(Exception):
+class NamespacesNotPermitted(Exception):
     """The process may not create network namespaces; the message gives the reason."""
 
 
-def static_address(number: int) -> str:
+def node_static_address(number: int) -> str:
     """Return the static IP address of a node."""
     return f"10.77.0.{100 + number}"
 
 
-class Network:
+class NamespaceNetwork:
     """Context manager that creates one network namespace for the phones and one per node."""
 
     def __init__(self, nodes: int = 2) -> None:
@@ -43,7 +43,7 @@ class Network:
         self.nodes = range(1, nodes + 1)
         self.holder = 0  # the node that holds the virtual IP
 
-    def name(self, who: int | str) -> str:
+    def namespace_name(self, who: int | str) -> str:
         """Return the namespace name of a node or of the phones."""
         return f"{self.prefix}-{who}"
 
@@ -53,9 +53,13 @@ class Network:
             self._build()
         except subprocess.CalledProcessError as error:
             self._remove()
-            raise NotPermitted(f"no network namespaces here: {error.stderr.strip()}") from None
+            raise NamespacesNotPermitted(
+                f"no network namespaces here: {error.stderr.strip()}"
+            ) from None
         except FileNotFoundError:
-            raise NotPermitted("no network namespaces here: ip is missing (iproute2)") from None
+            raise NamespacesNotPermitted(
+                "no network namespaces here: ip is missing (iproute2)"
+            ) from None
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -63,59 +67,61 @@ class Network:
 
     def _build(self) -> None:
         for who in (PHONES, *self.nodes):
-            ip("netns", "add", self.name(who))
-            self.ip(who, "link", "set", "lo", "up")
-        self.ip(PHONES, "link", "add", "br0", "type", "bridge")
-        self.ip(PHONES, "addr", "add", f"{PHONES_IP}/24", "dev", "br0")
-        self.ip(PHONES, "link", "set", "br0", "up")
+            run_ip_command("netns", "add", self.namespace_name(who))
+            self.run_ip_command(who, "link", "set", "lo", "up")
+        self.run_ip_command(PHONES, "link", "add", "br0", "type", "bridge")
+        self.run_ip_command(PHONES, "addr", "add", f"{PHONES_IP}/24", "dev", "br0")
+        self.run_ip_command(PHONES, "link", "set", "br0", "up")
         for node in self.nodes:
             port = f"node{node}"
-            peer = ["peer", "name", "eth0", "netns", self.name(node)]
-            self.ip(PHONES, "link", "add", port, "type", "veth", *peer)
-            self.ip(PHONES, "link", "set", port, "master", "br0", "up")
-            self.ip(node, "addr", "add", f"{static_address(node)}/24", "dev", "eth0")
-            self.ip(node, "link", "set", "eth0", "up")
+            peer = ["peer", "name", "eth0", "netns", self.namespace_name(node)]
+            self.run_ip_command(PHONES, "link", "add", port, "type", "veth", *peer)
+            self.run_ip_command(PHONES, "link", "set", port, "master", "br0", "up")
+            self.run_ip_command(
+                node, "addr", "add", f"{node_static_address(node)}/24", "dev", "eth0"
+            )
+            self.run_ip_command(node, "link", "set", "eth0", "up")
 
     def _remove(self) -> None:
         for who in (PHONES, *self.nodes):
             with suppress(subprocess.CalledProcessError, FileNotFoundError):
-                ip("netns", "del", self.name(who))
+                run_ip_command("netns", "del", self.namespace_name(who))
 
-    def ip(self, who: int | str, *words: str) -> None:
+    def run_ip_command(self, who: int | str, *words: str) -> None:
         """Run `ip` in a namespace."""
-        ip("-n", self.name(who), *words)
+        run_ip_command("-n", self.namespace_name(who), *words)
 
     def command_in_namespace(self, who: int | str, command: Sequence[str]) -> list[str]:
         """Return the command line that runs `command` in a namespace."""
-        return ["ip", "netns", "exec", self.name(who), *command]
+        return ["ip", "netns", "exec", self.namespace_name(who), *command]
 
     def move_virtual_ip(self, node: int) -> None:
         """Move the virtual IP to a node and flush the phones' ARP entry."""
         if self.holder:
-            self.ip(self.holder, "addr", "del", f"{VIRTUAL_IP}/24", "dev", "eth0")
-        self.ip(node, "addr", "add", f"{VIRTUAL_IP}/24", "dev", "eth0")
+            self.run_ip_command(self.holder, "addr", "del", f"{VIRTUAL_IP}/24", "dev", "eth0")
+        self.run_ip_command(node, "addr", "add", f"{VIRTUAL_IP}/24", "dev", "eth0")
         # same effect as the gratuitous ARP of a real failover
-        self.ip(PHONES, "neigh", "flush", "to", VIRTUAL_IP)
+        self.run_ip_command(PHONES, "neigh", "flush", "to", VIRTUAL_IP)
         self.holder = node
 
     @contextmanager
     def in_namespace(self, who: int | str) -> Iterator[None]:
         """Switch this thread to a namespace, so that the sockets it opens belong there."""
         with Path("/proc/thread-self/ns/net").open("rb") as before:
-            with (FOLDER / self.name(who)).open("rb") as there:
-                enter(there.fileno())
+            with (FOLDER / self.namespace_name(who)).open("rb") as there:
+                enter_namespace(there.fileno())
             try:
                 yield
             finally:
-                enter(before.fileno())
+                enter_namespace(before.fileno())
 
 
-def ip(*words: str) -> None:
+def run_ip_command(*words: str) -> None:
     """Run the iproute2 `ip` command."""
     subprocess.run(["ip", *words], check=True, capture_output=True, text=True)
 
 
-def enter(descriptor: int) -> None:
+def enter_namespace(descriptor: int) -> None:
     """Call setns(2), which Python provides only from 3.12."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.setns(descriptor, CLONE_NEWNET):

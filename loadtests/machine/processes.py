@@ -20,7 +20,7 @@ def _stat(pid: int) -> list[str] | None:
     return text.rpartition(")")[2].split()
 
 
-def children(pid: int) -> list[int]:
+def child_pids(pid: int) -> list[int]:
     """Return the children of `pid`, oldest first, excluding zombies."""
     try:
         text = Path(f"/proc/{pid}/task/{pid}/children").read_text()
@@ -30,19 +30,19 @@ def children(pid: int) -> list[int]:
     return [child for child in found if (stat := _stat(child)) and stat[0] not in "ZX"]
 
 
-def tree(pid: int) -> list[int]:
+def process_tree_pids(pid: int) -> list[int]:
     """Return `pid` and all its live descendants."""
     if not (stat := _stat(pid)) or stat[0] in "ZX":
         return []
     found = [pid]
     for member in found:
-        found.extend(children(member))
+        found.extend(child_pids(member))
     return found
 
 
-def cpu_seconds(pid: int) -> float:
+def tree_cpu_seconds(pid: int) -> float:
     """Return the user and system CPU time of a process tree, excluding exited children."""
-    stats = [stat for member in tree(pid) if (stat := _stat(member))]
+    stats = [stat for member in process_tree_pids(pid) if (stat := _stat(member))]
     return sum(int(stat[11]) + int(stat[12]) for stat in stats) / TICK
 
 
@@ -55,7 +55,7 @@ def process_cpu_seconds(pid: int) -> float:
     return total_ns / 1e9
 
 
-def title(pid: int) -> str:
+def process_title(pid: int) -> str:
     """Return a process's command line; for sipherd, the role without the configuration."""
     try:
         raw = Path(f"/proc/{pid}/cmdline").read_bytes()
@@ -65,11 +65,11 @@ def title(pid: int) -> str:
     return words.partition(" (")[0] if words.startswith("sipherd: ") else words
 
 
-def by_role(supervisor: int) -> dict[str, list[int]]:
+def child_pids_by_role(supervisor: int) -> dict[str, list[int]]:
     """Return the PIDs of a supervisor's children by role, ignoring worker numbers."""
     found: dict[str, list[int]] = defaultdict(list)
-    for pid in children(supervisor):
-        name = title(pid).partition("sipherd: ")[2]
+    for pid in child_pids(supervisor):
+        name = process_title(pid).partition("sipherd: ")[2]
         if name and name != "supervisor":  # otherwise just forked, with no title yet
             found[name.rstrip(" 0123456789")].append(pid)
     return found
@@ -85,7 +85,9 @@ def _kilobytes(pid: int, file: str, name: str) -> int:
 
 def pss_bytes(pid: int) -> int:
     """Return the proportional set size of a process tree (shared pages count once)."""
-    return 1024 * sum(_kilobytes(member, "smaps_rollup", "Pss") for member in tree(pid))
+    return 1024 * sum(
+        _kilobytes(member, "smaps_rollup", "Pss") for member in process_tree_pids(pid)
+    )
 
 
 def rss_bytes(pid: int) -> int:
@@ -93,12 +95,12 @@ def rss_bytes(pid: int) -> int:
     return 1024 * _kilobytes(pid, "status", "VmRSS")
 
 
-def private_bytes(pid: int) -> int:
+def private_memory_bytes(pid: int) -> int:
     """Return the anonymous memory of one process, which is where leaks show."""
     return 1024 * _kilobytes(pid, "status", "RssAnon")
 
 
-def descriptors(pid: int) -> int:
+def count_open_fds(pid: int) -> int:
     """Return the number of open file descriptors of a process."""
     try:
         return len(os.listdir(f"/proc/{pid}/fd"))
@@ -106,7 +108,7 @@ def descriptors(pid: int) -> int:
         return 0
 
 
-def alive(pid: int) -> bool:
+def is_process_alive(pid: int) -> bool:
     """Return True if `pid` exists and is not a zombie."""
     stat = _stat(pid)
     return bool(stat) and stat[0] not in "ZX"
@@ -114,7 +116,7 @@ def alive(pid: int) -> bool:
 
 def signal_tree(pid: int, number: int) -> list[int]:
     """Send a signal to `pid` and then to its descendants, and return their PIDs."""
-    members = tree(pid)
+    members = process_tree_pids(pid)
     for member in members:
         with suppress(ProcessLookupError):
             os.kill(member, number)
@@ -125,7 +127,7 @@ def kill_tree(pid: int, patience: float = 5.0) -> None:
     """Send SIGKILL to `pid` and its descendants, and wait until all have exited."""
     members = signal_tree(pid, signal.SIGKILL)
     deadline = time.monotonic() + patience
-    while any(alive(member) for member in members) and time.monotonic() < deadline:
+    while any(is_process_alive(member) for member in members) and time.monotonic() < deadline:
         with suppress(ChildProcessError):
             os.waitpid(pid, os.WNOHANG)
         time.sleep(0.005)

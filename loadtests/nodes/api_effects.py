@@ -171,7 +171,7 @@ class Effects:
             authorization = credentials.authorization_header("REGISTER", uri, "cnonce")
             headers = f"Contact: {phone.contact}\r\n{authorization}"
             phone.send(phone.request("REGISTER", uri, headers=headers), node)
-            response = phone.final("REGISTER")
+            response = phone.receive_final_response("REGISTER")
             if not credentials.store_challenge(response):
                 break
         return response.status

@@ -20,7 +20,12 @@ from typing import Any, Final
 from loadtests.machine.certificates import generate_certificate
 from loadtests.nodes import counted_worker
 from loadtests.nodes.counted_worker import STATE_EXPIRY_S, ValgrindCounter, WorkerBenchmark
-from loadtests.phones.streaming import MODES, StreamTelephone, insecure_tls_context, refresh
+from loadtests.phones.streaming import (
+    MODES,
+    StreamTelephone,
+    insecure_tls_context,
+    register_all_phones,
+)
 from proxy.constants import FIRST_STREAM_LISTENER, TCP, TLS
 from proxy.core.local_names import ServerIdentity
 from proxy.shm.flows import FlowTable, FlowTables
@@ -30,9 +35,9 @@ from workers.settings.certificates import TlsContexts
 from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.value_types import Endpoint
 from workers.streams import event_loop
-from workers.streams.handshake import Handshaker
+from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.worker_dispatch import WorkerDispatcher
-from workers.system.stream_listeners import StreamListener, open_socket
+from workers.system.stream_listeners import StreamListener, open_listening_socket
 from workers.testing.fake_worker import address
 from workers.udp import event_loop as worker_loop
 from workers.udp.stream_sender import StreamSender
@@ -67,7 +72,7 @@ class StreamBenchmark(WorkerBenchmark):
         super().__init__(folder, "register", wave)
         self.transport = transport
         self.context = insecure_tls_context() if transport == TLS else None
-        sock = open_socket(transport, Endpoint("127.0.0.1", 0))
+        sock = open_listening_socket(transport, Endpoint("127.0.0.1", 0))
         self.port = sock.getsockname()[1]
         endpoint = Endpoint("127.0.0.1", self.port)
         self.listener = StreamListener(FIRST_STREAM_LISTENER, transport, endpoint, sock)
@@ -78,7 +83,7 @@ class StreamBenchmark(WorkerBenchmark):
             [address(self.to)], (b"example.com",), (self.listener.address,)
         )
         worker.flows = FlowTables([flows])
-        streams: Any = SimpleNamespace(flows=worker.flows, mailboxes=[self.mailbox])
+        streams: Any = SimpleNamespace(flow_tables=worker.flows, mailboxes=[self.mailbox])
         self.loop.streams = StreamSender(streams)
         self.streams = self._streams(folder, flows)
         self.streams.set_accepting(True)
@@ -114,25 +119,25 @@ class StreamBenchmark(WorkerBenchmark):
             WorkerDispatcher(child),
             (self.listener,),
             ConnectionAdmission(bounds),
-            Handshaker(StreamSettings(), certificates),
+            ConnectionHandshaker(StreamSettings(), certificates),
             counters,
             silent,
         )
 
-    def pass_time(self, seconds: float) -> None:
+    def advance_clocks(self, seconds: float) -> None:
         """Advance the fake clocks of the worker and the streams process."""
-        super().pass_time(seconds)
+        super().advance_clocks(seconds)
         event_loop.time = worker_loop.time  # type: ignore[attr-defined]
 
     def tick(self) -> None:
         """Run one counted iteration of each event loop."""
-        self.counter.ask(ValgrindCounter.TOGGLE)
+        self.counter.send_client_request(ValgrindCounter.TOGGLE)
         self.streams.run_iteration(self.streams.wait_for_events(0.0))
         self.loop.wait_for_events(lambda *_: [])
         self.loop.run_iteration()
-        self.counter.ask(ValgrindCounter.TOGGLE)
+        self.counter.send_client_request(ValgrindCounter.TOGGLE)
 
-    def telephone(self) -> StreamTelephone:
+    def connect_new_phone(self) -> StreamTelephone:
         """Return a new connected phone."""
         world = self
 
@@ -170,22 +175,22 @@ class StreamBenchmark(WorkerBenchmark):
 
 def run_waves(world: StreamBenchmark, mode: str, waves: int) -> None:
     """Send the warm-up batches of operations, then the batches whose instructions are counted."""
-    phones = [world.telephone() for _ in range(world.wave * (2 if mode == "call" else 1))]
-    refresh(phones)
+    phones = [world.connect_new_phone() for _ in range(world.wave * (2 if mode == "call" else 1))]
+    register_all_phones(phones)
     for turn in range(waves + WARMUP_WAVES):
         if turn == WARMUP_WAVES:
-            world.counter.ask(ValgrindCounter.START)
+            world.counter.send_client_request(ValgrindCounter.START)
         MODES[mode](phones)
-        for _ in range(3):  # same as in `WorkerBenchmark.calls`
-            world.pass_time(STATE_EXPIRY_S if mode == "call" else 0.6)
+        for _ in range(3):  # same as in `WorkerBenchmark.run_call_batch`
+            world.advance_clocks(STATE_EXPIRY_S if mode == "call" else 0.6)
             world.tick()
-    world.counter.ask(ValgrindCounter.DUMP)
-    world.counter.ask(ValgrindCounter.STOP)
+    world.counter.send_client_request(ValgrindCounter.DUMP)
+    world.counter.send_client_request(ValgrindCounter.STOP)
     for phone in phones:
         phone.sock.close()
 
 
-def count(operation: str, wave: int, waves: int) -> None:
+def count_instructions(operation: str, wave: int, waves: int) -> None:
     """Set up one operation and count its instructions."""
     gc.disable()  # as in every worker
     transport, _, mode = operation.rpartition("-")
@@ -206,7 +211,7 @@ def main(wave: str, waves: str, *operations: str) -> int:
     for operation in operations:
         pid = os.fork()
         if not pid:
-            count(operation, int(wave), int(waves))
+            count_instructions(operation, int(wave), int(waves))
             os._exit(0)
         print(pid, flush=True)
         if os.waitpid(pid, 0)[1]:

@@ -73,7 +73,7 @@ class ValgrindCounter:
     def _asking(self, request: int) -> ctypes.Array[ctypes.c_long]:
         return (ctypes.c_long * 6)(0x43540000 + request, ctypes.addressof(self._name))
 
-    def ask(self, request: int) -> None:
+    def send_client_request(self, request: int) -> None:
         """Send a client request to Valgrind: toggle, dump, start or stop counting."""
         self._call(self._at[request])
 
@@ -97,7 +97,9 @@ class WorkerBenchmark:
         dialogs = DialogSettings(enabled=True, capacity=2_000) if is_tracked else None
         policy = load_policy(DEFAULT_SCRIPT)
         if operation in HIDING:
-            policy = RoutingScript(hiding(HIDING[operation], policy.on_request))
+            policy = RoutingScript(
+                wrap_policy_with_topology_hiding(HIDING[operation], policy.on_request)
+            )
         worker = FakeWorker(
             *(folder, policy, (self.to,)),
             capacity=100_000,
@@ -108,9 +110,9 @@ class WorkerBenchmark:
             users = policy_kit.FakeUsers({f"u{i}": "secret" for i in range(wave)})
             policy_kit.enable_authentication(worker, users, Config(), folder)
         self.loop = self._loop(worker)
-        self.pass_time(0.001)
+        self.advance_clocks(0.001)
 
-    def _loop(self, worker: FakeWorker) -> event_loop.EventLoop:
+    def _loop(self, worker: FakeWorker) -> event_loop.WorkerEventLoop:
         ring, inbox = ChangeRing.create(), Inbox.create()
         wake = os.eventfd(0, os.EFD_NONBLOCK)
         worker.location.enable_change_log(ring, LOCATION)
@@ -118,13 +120,13 @@ class WorkerBenchmark:
         dispatch = CallDispatcher(0, shards, [inbox], [wake], worker.worker.counters)
         sockets = [DatagramSocket(self.server.fileno(), 0)]
         readers = ChangeRingReaders(ring, [])
-        loop = event_loop.EventLoop(
+        loop = event_loop.WorkerEventLoop(
             worker.core, sockets, dispatch, inbox, wake, readers, UnusedResolver()
         )
         loop.reading = loop.sockets
         return loop
 
-    def pass_time(self, seconds: float) -> None:
+    def advance_clocks(self, seconds: float) -> None:
         """Advance the worker's fake clocks, which cost about as much to read as real ones."""
         self.now += seconds
         read = {
@@ -135,21 +137,21 @@ class WorkerBenchmark:
         clock = {name: itertools.repeat(value).__next__ for name, value in read.items()}
         event_loop.time = type("Clock", (), clock)  # type: ignore[attr-defined]
         if seconds > 1:
-            self.counter.ask(ValgrindCounter.TOGGLE)
+            self.counter.send_client_request(ValgrindCounter.TOGGLE)
             self.loop.run_timers(self.now)
-            self.counter.ask(ValgrindCounter.TOGGLE)
+            self.counter.send_client_request(ValgrindCounter.TOGGLE)
             self.loop.last_iteration_at = self.now
 
-    def exchange(self, sent: list[str], by: socket.socket) -> tuple[list[str], list[str]]:
+    def exchange_datagrams(self, sent: list[str], by: socket.socket) -> tuple[list[str], list[str]]:
         """Send datagrams, run one loop iteration, and return what caller and callee received."""
         for text in sent:
             by.sendto(text.encode(), self.server.getsockname())
-        self.counter.ask(ValgrindCounter.TOGGLE)
+        self.counter.send_client_request(ValgrindCounter.TOGGLE)
         self.loop.run_iteration()
-        self.counter.ask(ValgrindCounter.TOGGLE)
+        self.counter.send_client_request(ValgrindCounter.TOGGLE)
         return _arrived(self.phone), _arrived(self.callee)
 
-    def request(
+    def build_request(
         self,
         method: str,
         uri: str,
@@ -173,13 +175,13 @@ class WorkerBenchmark:
 
     # -- operations --------------------------------------------------------------------------------
 
-    def options(self, turn: int) -> list[str]:
+    def send_options_batch(self, turn: int) -> list[str]:
         """Send a wave of OPTIONS keepalives and return the responses."""
         uri, to = f"sip:{self.to}", "<sip:ping@example.com>"
-        sent = [self.request("OPTIONS", uri, f"{turn}.{i}", to) for i in range(self.wave)]
-        return self.exchange(sent, self.phone)[0]
+        sent = [self.build_request("OPTIONS", uri, f"{turn}.{i}", to) for i in range(self.wave)]
+        return self.exchange_datagrams(sent, self.phone)[0]
 
-    def register(
+    def send_register_batch(
         self,
         cseq: int,
         at: str = "",
@@ -188,7 +190,7 @@ class WorkerBenchmark:
     ) -> list[str]:
         """Send a wave of REGISTERs that refresh the previous wave; return the responses."""
         sent = [
-            self.request(
+            self.build_request(
                 *(
                     "REGISTER",
                     "sip:example.com",
@@ -202,7 +204,7 @@ class WorkerBenchmark:
             )
             for i in range(self.wave)
         ]
-        return self.exchange(sent, self.phone)[0]
+        return self.exchange_datagrams(sent, self.phone)[0]
 
     def register_as_vendor(
         self, make: str, cseq: int, proof: Callable[[int], str] = lambda i: ""
@@ -223,13 +225,13 @@ class WorkerBenchmark:
             for name, value in known.items():
                 text = text.replace(f"@{name}@", value)
             sent.append(text)
-        return self.exchange(sent, self.phone)[0]
+        return self.exchange_datagrams(sent, self.phone)[0]
 
-    def calls(self, turn: int) -> list[str]:
+    def run_call_batch(self, turn: int) -> list[str]:
         """Run a wave of complete calls, then advance time until all their state has expired."""
         headers = f"Contact: <sip:caller@{self.me}>\r\nContent-Type: application/sdp\r\n"
         invites = [
-            self.request(
+            self.build_request(
                 *("INVITE", f"sip:u{i}@example.com", f"{turn}.{i}", f"<sip:u{i}@example.com>"),
                 headers=headers,
                 body=SDP,
@@ -239,16 +241,18 @@ class WorkerBenchmark:
         contact = f";tag=uas\r\nContact: <sip:uas@{self.other}>"
         rung = [
             _response(one, status, contact, body)
-            for one in self.exchange(invites, self.phone)[1]
+            for one in self.exchange_datagrams(invites, self.phone)[1]
             for status, body in (("180 Ringing", ""), ("200 OK", SDP))
         ]
-        taken = [one for one in self.exchange(rung, self.callee)[0] if " 200 OK" in one]
+        taken = [one for one in self.exchange_datagrams(rung, self.callee)[0] if " 200 OK" in one]
         for method, cseq in (("ACK", 1), ("BYE", 2)):
             later = [self._in_dialog_request(one, method, cseq) for one in taken]
-            arrived = self.exchange(later, self.phone)[1]
-        ended = self.exchange([_response(one, "200 OK") for one in arrived], self.callee)[0]
+            arrived = self.exchange_datagrams(later, self.phone)[1]
+        ended = self.exchange_datagrams([_response(one, "200 OK") for one in arrived], self.callee)[
+            0
+        ]
         for _ in range(3):  # 64*T1, plus the timers started at that point
-            self.pass_time(STATE_EXPIRY_S)
+            self.advance_clocks(STATE_EXPIRY_S)
         return ended
 
     def _in_dialog_request(self, answer: str, method: str, cseq: int) -> str:
@@ -256,10 +260,10 @@ class WorkerBenchmark:
         uri, to = _value(answer, "Contact")[1:-1], _value(answer, "To")
         is_routed = "\r\nRecord-Route" in answer
         headers = f"Route: {_value(answer, 'Record-Route')}\r\n" if is_routed else ""
-        return self.request(method, uri, call, to, cseq=cseq, headers=headers)
+        return self.build_request(method, uri, call, to, cseq=cseq, headers=headers)
 
 
-def hiding(hide: Callable[[Any], None], policy: Policy) -> Policy:
+def wrap_policy_with_topology_hiding(hide: Callable[[Any], None], policy: Policy) -> Policy:
     """Wrap the default policy so that `hide` is applied to each initial INVITE."""
 
     async def on_request(request: Any) -> None:
@@ -300,11 +304,11 @@ def _response(request: str, status: str, to: str = "", body: str = "") -> str:
 def run_waves(world: WorkerBenchmark, operation: str, waves: int, begun: int = 2) -> None:
     """Send the warm-up batches of operations, then the batches whose instructions are counted."""
     calls = operation in CALLS
-    uri, register = "sip:example.com", world.register
+    uri, register = "sip:example.com", world.send_register_batch
     if operation in VENDOR_REGISTERS:
         uri = VENDOR_REGISTERS[operation].split()[1].replace("@DOMAIN@", "example.com")
         register = partial(world.register_as_vendor, operation)
-    asked = world.register(1, world.other) if calls else register(1)
+    asked = world.send_register_batch(1, world.other) if calls else register(1)
     challenges = {int(re.findall(r"sip:u(\d+)@", one)[0]): parse(one.encode()) for one in asked}
 
     def proof(turn: int) -> Callable[[int], str]:
@@ -315,17 +319,19 @@ def run_waves(world: WorkerBenchmark, operation: str, waves: int, begun: int = 2
 
     for turn in range(waves + begun):
         if turn == begun:
-            world.counter.ask(ValgrindCounter.START)
+            world.counter.send_client_request(ValgrindCounter.START)
         if calls:
-            answers = world.calls(turn)
+            answers = world.run_call_batch(turn)
         elif operation == "options":
-            answers = world.options(turn)
+            answers = world.send_options_batch(turn)
         elif operation == "digest" or operation in VENDOR_REGISTERS:
             answers = register(turn + 2, proof=proof(turn))
         else:  # a phone uses a new Call-ID after a power cycle
-            answers = world.register(turn + 2, call=f"{turn}" if operation == "restarted" else "r")
+            answers = world.send_register_batch(
+                turn + 2, call=f"{turn}" if operation == "restarted" else "r"
+            )
         done = sum(one.startswith("SIP/2.0 200") for one in answers)
         if done != world.wave:
             raise SystemExit(f"{operation}: {done} of {world.wave} came to their right end")
-    world.counter.ask(ValgrindCounter.DUMP)
-    world.counter.ask(ValgrindCounter.STOP)
+    world.counter.send_client_request(ValgrindCounter.DUMP)
+    world.counter.send_client_request(ValgrindCounter.STOP)

@@ -11,8 +11,8 @@ from typing import Any, Final
 import zmq
 
 from loadtests.machine import processes
-from loadtests.machine.bad_links import Links, link_address
-from loadtests.machine.namespaces import static_address
+from loadtests.machine.bad_links import LossyNodeLinks, link_address
+from loadtests.machine.namespaces import node_static_address
 from loadtests.nodes.servers import DOMAIN, ServerFailed, Sipherd, wait_until
 from proxy.errors import SipherdError
 from workers.control.client import send_command
@@ -46,7 +46,7 @@ seed_fallback_interval = 1
 """
 
 
-def build_shim(folder: Path) -> Path:
+def build_clock_shift_library(folder: Path) -> Path:
     """Compile the library that shifts the wall clock and return its path."""
     library = folder / "shifted_clock.so"
     flags = ["-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC"]
@@ -54,14 +54,14 @@ def build_shim(folder: Path) -> Path:
     return library
 
 
-class FaultNode(Sipherd):
+class FaultInjectionNode(Sipherd):
     """A sipherd cluster node in its own network namespace."""
 
-    def __init__(self, links: Links, folder: Path, number: int, shim: Path) -> None:
+    def __init__(self, links: LossyNodeLinks, folder: Path, number: int, shim: Path) -> None:
         folder.mkdir()
         super().__init__(folder, port=5060)
         self.links, self.number, self.shim = links, number, shim
-        self.host = static_address(number)
+        self.host = node_static_address(number)
         self.clock = folder / "clock"
         self.shift_clock(0)
 
@@ -94,30 +94,30 @@ class FaultNode(Sipherd):
         while time.monotonic() < deadline:
             if self.process is None or self.process.poll() is not None:
                 break
-            if self.status():
+            if self.cluster_status():
                 return
             time.sleep(0.05)
         raise ServerFailed(f"node {self.number} does not start:\n{self.log[-4000:]}")
 
-    def ask(self, method: str, **params: object) -> Any:
+    def try_control_command(self, method: str, **params: object) -> Any:
         """Run a control command without starting `sipherd ctl`; return None on no response."""
         try:
             return send_command(self.runtime_dir, method, params).get("result")
         except SipherdError:
             return None
 
-    def status(self) -> dict[str, Any]:
+    def cluster_status(self) -> dict[str, Any]:
         """Return the node's cluster status, or {} if it is unavailable."""
-        clusters = (self.ask("cluster_status") or {}).get("Clusters", [])
+        clusters = (self.try_control_command("cluster_status") or {}).get("Clusters", [])
         return dict(clusters[0]) if clusters else {}
 
-    def contacts(self) -> dict[str, int]:
+    def contact_cseq_by_user(self) -> dict[str, int]:
         """Return the CSeq of each registered user's contact on this node.
 
         For a user with several contacts, the value is the negated number of contacts.
         """
         found = {}
-        for domain in (self.ask("ul_dump") or {}).get("Domains", []):
+        for domain in (self.try_control_command("ul_dump") or {}).get("Domains", []):
             for row in domain["AORs"]:
                 contacts = row["Contacts"]
                 cseq = contacts[0]["Cseq"] if len(contacts) == 1 else -len(contacts)
@@ -136,8 +136,8 @@ class FaultNode(Sipherd):
     def pids_by_role(self) -> dict[str, list[int]]:
         """Return the node's PIDs by role, including the supervisor."""
         found = {"supervisor": [self.pid]}
-        for pid in processes.children(self.pid):
-            kind = processes.title(pid).partition("sipherd: ")[2].rstrip(" 0123456789")
+        for pid in processes.child_pids(self.pid):
+            kind = processes.process_title(pid).partition("sipherd: ")[2].rstrip(" 0123456789")
             found.setdefault(kind.partition(" (")[0], []).append(pid)
         return found
 
@@ -148,27 +148,27 @@ class FaultNode(Sipherd):
 
 
 def make_nodes(
-    links: Links, folder: Path, capacity: int = 10_000, more: str = ""
-) -> list[FaultNode]:
+    links: LossyNodeLinks, folder: Path, capacity: int = 10_000, more: str = ""
+) -> list[FaultInjectionNode]:
     """Create and configure all nodes without starting them."""
-    shim = build_shim(folder)
+    shim = build_clock_shift_library(folder)
     keys = {}
     for number in links.nodes:
         public, secret = zmq.curve_keypair()
         keys[number] = (public.decode(), secret.decode())
-    nodes = [FaultNode(links, folder / f"node-{n}", n, shim) for n in links.nodes]
+    nodes = [FaultInjectionNode(links, folder / f"node-{n}", n, shim) for n in links.nodes]
     for node in nodes:
         node.configure(keys, capacity, more)
     return nodes
 
 
-def are_equal(nodes: list[FaultNode]) -> bool:
+def are_nodes_in_sync(nodes: list[FaultInjectionNode]) -> bool:
     """Return True if all nodes report that they are synced and have the same digest."""
-    found = [node.status() for node in nodes]
+    found = [node.cluster_status() for node in nodes]
     return all(each.get("synced") for each in found) and len({s["digest"] for s in found}) == 1
 
 
-def wait_for_convergence(nodes: list[FaultNode], patience: float = 30.0) -> None:
+def wait_for_convergence(nodes: list[FaultInjectionNode], patience: float = 30.0) -> None:
     """Wait until all nodes have the same data."""
-    if not wait_until(lambda: are_equal(nodes), patience, 0.1):
-        raise ServerFailed(f"the nodes do not agree: {[node.status() for node in nodes]}")
+    if not wait_until(lambda: are_nodes_in_sync(nodes), patience, 0.1):
+        raise ServerFailed(f"the nodes do not agree: {[node.cluster_status() for node in nodes]}")

@@ -11,77 +11,89 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from loadtests.machine.bad_links import CUT, GOOD, LinkQuality, Links
-from loadtests.nodes.fault_nodes import FaultNode
+from loadtests.machine.bad_links import CUT, GOOD, LinkQuality, LossyNodeLinks
+from loadtests.nodes.fault_nodes import FaultInjectionNode
 
-Fault = Callable[[Links, list[FaultNode], float], None]
+Fault = Callable[[LossyNodeLinks, list[FaultInjectionNode], float], None]
 SKEW_MS: Final = 300_000
 WORKER_REPLACED_S: Final = 13.0  # hang_seconds plus a margin
 BETWEEN_KILLS_S: Final = 0.7
 
 
 @dataclass(frozen=True)
-class Scenario:
+class ClusterFaultScenario:
     """A fault and the cluster setup in which it is injected."""
 
     name: str
-    nodes: int
+    node_count: int
     description: str
     fault: Fault
-    roaming: bool = True  # phones use any node; if False, each sticks to one node
+    phones_use_any_node: bool = True  # phones use any node; if False, each sticks to one node
     settings: str = ""  # extra [cluster] settings
     phones_stop_early: bool = False  # phones stop sending for good before the fault ends
 
 
-def lossy(share: float, delay_ms: float = 0.0) -> Fault:
+def make_packet_loss_fault(share: float, delay_ms: float = 0.0) -> Fault:
     """Return a fault in which all links lose this fraction of their packets."""
 
-    def fault(links: Links, _nodes: list[FaultNode], seconds: float) -> None:
-        links.set_all(LinkQuality(share, delay_ms))
+    def fault(links: LossyNodeLinks, _nodes: list[FaultInjectionNode], seconds: float) -> None:
+        links.set_quality_of_all_links(LinkQuality(share, delay_ms))
         time.sleep(seconds)
-        links.set_all(GOOD)
+        links.set_quality_of_all_links(GOOD)
 
     return fault
 
 
-def one_way(links: Links, _nodes: list[FaultNode], seconds: float) -> None:
+def cut_link_one_way(
+    links: LossyNodeLinks, _nodes: list[FaultInjectionNode], seconds: float
+) -> None:
     """Drop all packets from node 1 to node 2, but not the other way."""
-    links.set_direction(1, 2, CUT)
+    links.set_one_way_quality(1, 2, CUT)
     time.sleep(seconds)
-    links.set_all(GOOD)
+    links.set_quality_of_all_links(GOOD)
 
 
-def partition(links: Links, nodes: list[FaultNode], seconds: float) -> None:
+def partition_first_node(
+    links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
+) -> None:
     """Partition node 1 from all other nodes."""
     for node in nodes[1:]:
-        links.set_between(1, node.number, CUT)
+        links.set_quality_between_nodes(1, node.number, CUT)
     time.sleep(seconds)
-    links.set_all(GOOD)
+    links.set_quality_of_all_links(GOOD)
 
 
-def broken_link(links: Links, _nodes: list[FaultNode], seconds: float) -> None:
+def cut_direct_link(
+    links: LossyNodeLinks, _nodes: list[FaultInjectionNode], seconds: float
+) -> None:
     """Cut the link between nodes 1 and 2, so that they can only communicate via node 3."""
-    links.set_between(1, 2, CUT)
+    links.set_quality_between_nodes(1, 2, CUT)
     time.sleep(seconds)
-    links.set_all(GOOD)
+    links.set_quality_of_all_links(GOOD)
 
 
-def flapping(links: Links, nodes: list[FaultNode], seconds: float) -> None:
+def flap_first_node_links(
+    links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
+) -> None:
     """Repeatedly partition and reconnect node 1."""
     until = time.monotonic() + seconds
     while time.monotonic() < until:
-        partition(links, nodes, 1.0)
+        partition_first_node(links, nodes, 1.0)
         time.sleep(0.6)
 
 
-def frozen(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
+def freeze_last_node(
+    _links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
+) -> None:
     """Freeze all processes of the last node with SIGSTOP."""
     nodes[-1].freeze()
     time.sleep(seconds)
     nodes[-1].thaw()
 
 
-def frozen_clusterer(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
+def freeze_clusterer(
+    _links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
+) -> None:
     """Freeze the last node's clusterer with SIGSTOP; it is replaced if it hangs too long."""
     pid = nodes[-1].pids_by_role()["clusterer"][0]
     os.kill(pid, signal.SIGSTOP)
@@ -90,19 +102,19 @@ def frozen_clusterer(_links: Links, nodes: list[FaultNode], seconds: float) -> N
         os.kill(pid, signal.SIGCONT)
 
 
-def frozen_worker(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
+def freeze_worker(_links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
     """Freeze a worker of the last node with SIGSTOP until it is replaced."""
     pid = nodes[-1].pids_by_role()["udp worker"][0]
     os.kill(pid, signal.SIGSTOP)
     time.sleep(max(seconds, WORKER_REPLACED_S))
 
 
-def kill_repeatedly(kind: str) -> Fault:
+def make_repeated_kill_fault(kind: str) -> Fault:
     """Return a fault that repeatedly kills processes of one role on each node, on lossy links."""
 
-    def fault(links: Links, nodes: list[FaultNode], seconds: float) -> None:
+    def fault(links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
         chance = random.Random(kind)
-        links.set_all(LinkQuality(0.05))
+        links.set_quality_of_all_links(LinkQuality(0.05))
         until = time.monotonic() + seconds
         while time.monotonic() < until:
             for node in nodes:
@@ -111,22 +123,26 @@ def kill_repeatedly(kind: str) -> Fault:
                 with suppress(ProcessLookupError):
                     os.kill(chance.choice(pids), signal.SIGKILL)
                 time.sleep(BETWEEN_KILLS_S)
-        links.set_all(GOOD)
+        links.set_quality_of_all_links(GOOD)
 
     return fault
 
 
-def killed_supervisor(links: Links, nodes: list[FaultNode], seconds: float) -> None:
+def kill_and_restart_supervisor(
+    links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
+) -> None:
     """Kill a supervisor and its children with SIGKILL, then restart the node."""
-    links.set_all(LinkQuality(0.05))
+    links.set_quality_of_all_links(LinkQuality(0.05))
     os.kill(nodes[0].pid, signal.SIGKILL)
     nodes[0].kill_everything()
     time.sleep(seconds / 2)
     nodes[0].start(30.0)
-    links.set_all(GOOD)
+    links.set_quality_of_all_links(GOOD)
 
 
-def killed_nodes(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
+def kill_nodes_in_turn(
+    _links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
+) -> None:
     """Kill each node in turn with SIGKILL and restart it with its tables intact."""
     for node in nodes:
         node.kill_everything()
@@ -135,7 +151,9 @@ def killed_nodes(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
         time.sleep(1.0)
 
 
-def emptied_node(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
+def restart_node_without_tables(
+    _links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
+) -> None:
     """Kill the last node with SIGKILL and restart it without its tables."""
     time.sleep(1.0)  # let it replicate what only this node has
     nodes[-1].kill_everything()
@@ -144,10 +162,10 @@ def emptied_node(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
     nodes[-1].start(30.0)
 
 
-def wrong_clock(shift_ms: int) -> Fault:
+def make_clock_jump_fault(shift_ms: int) -> Fault:
     """Return a fault that shifts the last node's clock and then corrects it."""
 
-    def fault(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
+    def fault(_links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
         nodes[-1].shift_clock(shift_ms)
         time.sleep(seconds)
         nodes[-1].shift_clock(0)
@@ -155,86 +173,132 @@ def wrong_clock(shift_ms: int) -> Fault:
     return fault
 
 
-def skewed(shift_ms: int) -> Fault:
+def make_clock_skew_fault(shift_ms: int) -> Fault:
     """Return a fault that permanently shifts the last node's clock and partitions node 1."""
 
-    def fault(links: Links, nodes: list[FaultNode], seconds: float) -> None:
+    def fault(links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
         nodes[-1].shift_clock(shift_ms)
-        partition(links, nodes, seconds)
+        partition_first_node(links, nodes, seconds)
 
     return fault
 
 
-def mixed_faults(links: Links, nodes: list[FaultNode], seconds: float) -> None:
+def inject_mixed_faults(
+    links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
+) -> None:
     """Inject a random mix of packet loss, link cuts, kills and frozen nodes."""
     chance = random.Random(int(seconds))
     until = time.monotonic() + seconds
     while time.monotonic() < until:
-        links.set_all(LinkQuality(chance.choice((0.0, 0.1, 0.3)), chance.choice((0.0, 20.0))))
+        links.set_quality_of_all_links(
+            LinkQuality(chance.choice((0.0, 0.1, 0.3)), chance.choice((0.0, 20.0)))
+        )
         one, other = chance.sample([node.number for node in nodes], 2)
-        links.set_direction(one, other, CUT)
+        links.set_one_way_quality(one, other, CUT)
         node = chance.choice(nodes)
         kind = chance.choice(("clusterer", "udp worker", "frozen"))
         if kind == "frozen":
-            frozen(links, [node], 1.5)
+            freeze_last_node(links, [node], 1.5)
         else:
             for pid in node.pids_by_role().get(kind, []):
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
         time.sleep(1.0)
-    links.set_all(GOOD)
+    links.set_quality_of_all_links(GOOD)
 
 
 KINDS: Final = ("udp worker", "clusterer", "timekeeper", "control")
 LARGE_CLOCK_LEAD: Final = "max_clock_lead_seconds = 600"
 ALL: Final = (
-    Scenario("loss-10", 2, "links lose a tenth of their packets", lossy(0.1)),
-    Scenario("loss-30", 2, "links lose 30 % of their packets, the rest is late", lossy(0.3, 10)),
-    Scenario("loss-20-of-3", 3, "links lose a fifth of their packets", lossy(0.2, 5)),
-    Scenario("one-way", 2, "node 2 does not hear node 1", one_way),
-    Scenario("one-way-of-3", 3, "node 2 does not hear node 1", one_way),
-    Scenario("partition", 2, "no link, both work on", partition),
-    Scenario("partition-of-3", 3, "node 1 on its own, the others on theirs", partition),
-    Scenario("broken-link", 3, "nodes 1 and 2 reach each other over node 3", broken_link),
-    Scenario("flapping", 2, "the link comes and goes", flapping),
-    Scenario("frozen", 2, "SIGSTOP of a whole node", frozen),
-    Scenario(
-        "frozen-last-words", 2, "the same; nobody speaks after it", frozen, phones_stop_early=True
+    ClusterFaultScenario(
+        "loss-10", 2, "links lose a tenth of their packets", make_packet_loss_fault(0.1)
     ),
-    Scenario(
-        "partition-last-words", 2, "no link; nobody speaks after", partition, phones_stop_early=True
+    ClusterFaultScenario(
+        "loss-30",
+        2,
+        "links lose 30 % of their packets, the rest is late",
+        make_packet_loss_fault(0.3, 10),
     ),
-    Scenario("frozen-of-3", 3, "SIGSTOP of a whole node", frozen),
-    Scenario("frozen-clusterer", 2, "SIGSTOP of a clusterer alone", frozen_clusterer),
-    Scenario("frozen-worker", 2, "SIGSTOP of a worker", frozen_worker, phones_stop_early=True),
+    ClusterFaultScenario(
+        "loss-20-of-3", 3, "links lose a fifth of their packets", make_packet_loss_fault(0.2, 5)
+    ),
+    ClusterFaultScenario("one-way", 2, "node 2 does not hear node 1", cut_link_one_way),
+    ClusterFaultScenario("one-way-of-3", 3, "node 2 does not hear node 1", cut_link_one_way),
+    ClusterFaultScenario("partition", 2, "no link, both work on", partition_first_node),
+    ClusterFaultScenario(
+        "partition-of-3", 3, "node 1 on its own, the others on theirs", partition_first_node
+    ),
+    ClusterFaultScenario(
+        "broken-link", 3, "nodes 1 and 2 reach each other over node 3", cut_direct_link
+    ),
+    ClusterFaultScenario("flapping", 2, "the link comes and goes", flap_first_node_links),
+    ClusterFaultScenario("frozen", 2, "SIGSTOP of a whole node", freeze_last_node),
+    ClusterFaultScenario(
+        "frozen-last-words",
+        2,
+        "the same; nobody speaks after it",
+        freeze_last_node,
+        phones_stop_early=True,
+    ),
+    ClusterFaultScenario(
+        "partition-last-words",
+        2,
+        "no link; nobody speaks after",
+        partition_first_node,
+        phones_stop_early=True,
+    ),
+    ClusterFaultScenario("frozen-of-3", 3, "SIGSTOP of a whole node", freeze_last_node),
+    ClusterFaultScenario("frozen-clusterer", 2, "SIGSTOP of a clusterer alone", freeze_clusterer),
+    ClusterFaultScenario(
+        "frozen-worker", 2, "SIGSTOP of a worker", freeze_worker, phones_stop_early=True
+    ),
     *(
-        Scenario(
-            f"kill-{kind.replace(' ', '-')}", 2, f"kill -9 of each {kind}", kill_repeatedly(kind)
+        ClusterFaultScenario(
+            f"kill-{kind.replace(' ', '-')}",
+            2,
+            f"kill -9 of each {kind}",
+            make_repeated_kill_fault(kind),
         )
         for kind in KINDS
     ),
-    Scenario("kill-supervisor", 2, "kill -9 of a supervisor", killed_supervisor),
-    Scenario("kill-nodes", 2, "kill -9 of all of a node, then of the other", killed_nodes),
-    Scenario("kill-nodes-of-3", 3, "kill -9 of all of each node in turn", killed_nodes),
-    Scenario("emptied-node", 2, "a node and its tables are lost", emptied_node),
-    Scenario("clock-ahead", 2, "a clock 300 s ahead, then right", wrong_clock(SKEW_MS), False),
-    Scenario("clock-behind", 2, "a clock 300 s behind, then right", wrong_clock(-SKEW_MS), False),
-    Scenario(
+    ClusterFaultScenario(
+        "kill-supervisor", 2, "kill -9 of a supervisor", kill_and_restart_supervisor
+    ),
+    ClusterFaultScenario(
+        "kill-nodes", 2, "kill -9 of all of a node, then of the other", kill_nodes_in_turn
+    ),
+    ClusterFaultScenario(
+        "kill-nodes-of-3", 3, "kill -9 of all of each node in turn", kill_nodes_in_turn
+    ),
+    ClusterFaultScenario(
+        "emptied-node", 2, "a node and its tables are lost", restart_node_without_tables
+    ),
+    ClusterFaultScenario(
+        "clock-ahead", 2, "a clock 300 s ahead, then right", make_clock_jump_fault(SKEW_MS), False
+    ),
+    ClusterFaultScenario(
+        "clock-behind",
+        2,
+        "a clock 300 s behind, then right",
+        make_clock_jump_fault(-SKEW_MS),
+        False,
+    ),
+    ClusterFaultScenario(
         "skew-ahead",
         2,
         "300 s ahead for good, 600 s allowed, and a partition",
-        skewed(SKEW_MS),
+        make_clock_skew_fault(SKEW_MS),
         False,
         LARGE_CLOCK_LEAD,
     ),
-    Scenario(
+    ClusterFaultScenario(
         "skew-behind",
         2,
         "300 s behind for good, 600 s allowed, and a partition",
-        skewed(-SKEW_MS),
+        make_clock_skew_fault(-SKEW_MS),
         False,
         LARGE_CLOCK_LEAD,
     ),
-    Scenario("everything", 3, "loss, cuts, kills, frozen nodes", mixed_faults),
+    ClusterFaultScenario("everything", 3, "loss, cuts, kills, frozen nodes", inject_mixed_faults),
 )
 SCENARIOS: Final = {each.name: each for each in ALL}

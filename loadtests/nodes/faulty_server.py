@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine import processes
-from loadtests.machine.call_faults import CallFaults
+from loadtests.machine.call_faults import SyscallFaultInjector
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
-from loadtests.nodes.warm_start import WarmSipherd, WarmStarter
+from loadtests.nodes.warm_start import ForkServerClient, WarmSipherd
 from loadtests.phones.phone import SDP, Phone
-from loadtests.phones.wire import Dialog, Packet, request
+from loadtests.phones.wire import Dialog, Packet, build_request
 from proxy.errors import SipherdError
 from proxy.shm.repair import check_table_file
 from workers.control.client import send_command
@@ -83,7 +83,7 @@ class PhonePair:
         names = (f"{address};tag={user}", address)
         contact = f"Contact: <sip:{user}@{self.callee.address}>\r\nExpires: {expires}\r\n"
         call = (f"register-{user}", next(_numbers))
-        text = request(self.caller, "REGISTER", f"sip:{DOMAIN}", *call, *names, contact)
+        text = build_request(self.caller, "REGISTER", f"sip:{DOMAIN}", *call, *names, contact)
         status = self._status(text)
         if status != 200:
             self.registered.pop(user, None)  # state unknown
@@ -91,7 +91,7 @@ class PhonePair:
             self.registered[user] = expires > 0
         return status
 
-    def options(self) -> int:
+    def send_options(self) -> int:
         """Send OPTIONS to the server and return the response status, or 0 on timeout."""
         return self._status(self.caller.request("OPTIONS"))
 
@@ -108,7 +108,7 @@ class PhonePair:
         if final.status != 200:
             self.caller.ack_failure(invite, final)
             return final.status, 0
-        dialog = Dialog.of_caller(invite, final)
+        dialog = Dialog.for_caller(invite, final)
         self.caller.send(dialog.request(self.caller, "ACK"))
         return 200, self._status(dialog.request(self.caller, "BYE", dialog.cseq + 1))
 
@@ -148,7 +148,7 @@ _INTERPRETER_TRACEBACKS: Final = (
 
 
 @dataclass
-class Outcome:
+class FaultOutcome:
     """The result of one injected fault."""
 
     failed: bool = False  # the system call was reached and made to fail
@@ -161,7 +161,9 @@ class Outcome:
 class FaultBench:
     """A test bench that runs fault scenarios and reuses the server while it stays healthy."""
 
-    def __init__(self, faults: CallFaults, starter: WarmStarter, folder: Path) -> None:
+    def __init__(
+        self, faults: SyscallFaultInjector, starter: ForkServerClient, folder: Path
+    ) -> None:
         self.faults, self._starter, self._folder = faults, starter, folder
         self.port = free_port()
         self.server: WarmSipherd | None = None
@@ -176,7 +178,7 @@ class FaultBench:
 
     def new_server(self, stored: bool = False, kept: Path | None = None) -> WarmSipherd:
         """Create an unstarted server in a new directory, optionally with existing tables."""
-        self.discard()
+        self.discard_server()
         self._number += 1
         folder = self._folder / str(self._number)
         folder.mkdir()
@@ -195,8 +197,8 @@ class FaultBench:
         if self.server is not None and self.stored == stored and self._deaths <= MAX_CRASHES:
             return self.server
         server = self.new_server(stored)
-        server.begin()
-        assert server.is_up(UP_S), server.log
+        server.start_without_waiting()
+        assert server.wait_until_running(UP_S), server.log
         for user in INITIAL_USERS:
             assert self.booth.register(user) == 200, server.log
         return server
@@ -208,10 +210,10 @@ class FaultBench:
             server.kill_supervisor()
             self._kept = self._folder / "kept"
             shutil.copytree(server.runtime_dir, self._kept, ignore=shutil.ignore_patterns("*.sock"))
-            self.discard()
+            self.discard_server()
         return self._kept
 
-    def discard(self) -> None:
+    def discard_server(self) -> None:
         """Kill the current server and delete its directory."""
         self.faults.stop()
         server, self.server = self.server, None
@@ -223,27 +225,34 @@ class FaultBench:
     # -- observations ------------------------------------------------------------------------------
 
     @property
-    def running(self) -> WarmSipherd:
+    def current_server(self) -> WarmSipherd:
         """The current server."""
         assert self.server is not None
         return self.server
 
-    def mark(self) -> None:
+    def mark_log_position(self) -> None:
         """Remember the current end of the log as the start of the next scenario."""
-        self._mark = len(self.running.log)
+        self._mark = len(self.current_server.log)
 
     def log_since_mark(self) -> str:
-        """Return the log written since `mark`."""
-        return self.running.log[self._mark :]
+        """Return the log written since `mark_log_position`."""
+        return self.current_server.log[self._mark :]
 
-    def children(self) -> dict[str, int]:
+    def child_pids_by_title(self) -> dict[str, int]:
         """Return the PIDs of the supervisor's children by process title."""
-        found = {processes.title(pid): pid for pid in processes.children(self.running.pid)}
+        found = {
+            processes.process_title(pid): pid
+            for pid in processes.child_pids(self.current_server.pid)
+        }
         return {title.removeprefix("sipherd: "): pid for title, pid in found.items()}
 
-    def workers(self) -> list[int]:
+    def worker_pids(self) -> list[int]:
         """Return the PIDs of the UDP workers."""
-        return [pid for title, pid in self.children().items() if title.startswith("udp worker")]
+        return [
+            pid
+            for title, pid in self.child_pids_by_title().items()
+            if title.startswith("udp worker")
+        ]
 
     def are_expected_processes(self, titles: set[str]) -> bool:
         """Return True if these titles are exactly those of the expected child processes."""
@@ -255,30 +264,32 @@ class FaultBench:
 
     def has_all_processes(self) -> bool:
         """Return True if exactly the expected children run and the control process responds."""
-        found = self.children()
+        found = self.child_pids_by_title()
         if not self.are_expected_processes(set(found)) or set(
-            processes.children(self.running.pid)
+            processes.child_pids(self.current_server.pid)
         ) != {*found.values()}:
             return False
-        answer = self.control("ps", {})
+        answer = self.run_control_command("ps", {})
         rows = answer["Processes"] if answer else []
         return self.are_expected_processes({row["Type"] for row in rows} - {"supervisor"})
 
     # -- checks ------------------------------------------------------------------------------------
 
-    def check_recovery(self, outcome: Outcome) -> None:
+    def check_recovery(self, outcome: FaultOutcome) -> None:
         """Check that the server has recovered from a fault, and record problems in `outcome`."""
         text = self.log_since_mark()
         deaths = len(_CRASH_LINE.findall(text))
         if has_traceback(text):
             outcome.problems.append("the log has a traceback")
-        if self.running.has_ended():
-            outcome.problems.append(f"the server ended with status {self.running.exit_status}")
+        if self.current_server.has_ended():
+            outcome.problems.append(
+                f"the server ended with status {self.current_server.exit_status}"
+            )
         else:
             outcome.problems += self._service_problems()
             deaths = len(_CRASH_LINE.findall(self.log_since_mark()))
         # Log messages are rate-limited per cause, so an earlier line also counts.
-        if outcome.refused and not _PROBLEM_LINE.search(self.running.log):
+        if outcome.refused and not _PROBLEM_LINE.search(self.current_server.log):
             outcome.problems.append("something was not done, and no line says why")
         outcome.deaths = deaths
         self._deaths += deaths
@@ -288,12 +299,12 @@ class FaultBench:
         deadline = time.monotonic() + RECOVERY_S
         while not self.has_all_processes():
             if time.monotonic() > deadline:
-                return [f"not all processes are there: {sorted(self.children())}"]
-            if self.running.has_ended():
-                return [f"the server ended with status {self.running.exit_status}"]
+                return [f"not all processes are there: {sorted(self.child_pids_by_title())}"]
+            if self.current_server.has_ended():
+                return [f"the server ended with status {self.current_server.exit_status}"]
             time.sleep(0.01)
         problems = []
-        statuses = [self.booth.options() for _ in range(PROBES)]
+        statuses = [self.booth.send_options() for _ in range(PROBES)]
         if set(statuses) != {200}:
             problems.append(f"OPTIONS were answered {statuses}")
         while (status := self.booth.register("probe")) != 200:
@@ -304,13 +315,14 @@ class FaultBench:
     def _table_problems(self, deadline: float) -> list[str]:
         """Check that the tables contain all confirmed registrations; return the problems."""
         problems = []
-        table = self.running.runtime_dir / LOCATION_FILE
-        if faults := check_table_file(str(table)).faults:
+        table = self.current_server.runtime_dir / LOCATION_FILE
+        if faults := check_table_file(str(table)).errors:
             problems.append(f"{table.name}: {faults}")
         bad = [path.name for path in table.parent.glob("*.bad-*")]
         if bad and self.booth.registered.keys() >= {*INITIAL_USERS}:
             problems.append(f"put aside: {bad}")
-        while (answer := self.control("ul_dump", {})) is None:  # the control process may crash late
+        # the control process may crash late
+        while (answer := self.run_control_command("ul_dump", {})) is None:
             if time.monotonic() > deadline:
                 return [*problems, "ul_dump is not answered"]
         dump = answer["Domains"][0]["AORs"]
@@ -322,16 +334,16 @@ class FaultBench:
 
     def kill_worker(self) -> int:
         """Kill a worker with SIGKILL and return its PID."""
-        victim = min(self.workers())
+        victim = min(self.worker_pids())
         os.kill(victim, signal.SIGKILL)
         return victim
 
-    def control(self, method: str, params: dict[str, Any]) -> Any:
+    def run_control_command(self, method: str, params: dict[str, Any]) -> Any:
         """Run a control command and return its result, or None if it failed."""
         with suppress(SipherdError):
-            return send_command(self.running.runtime_dir, method, params, COMMAND_TIMEOUT_S).get(
-                "result"
-            )
+            return send_command(
+                self.current_server.runtime_dir, method, params, COMMAND_TIMEOUT_S
+            ).get("result")
         return None
 
 

@@ -25,12 +25,12 @@ keepalived --dont-fork --log-console --use-file /run/sipherd/keepalived.conf &
 """
 
 
-def services(binary: Path) -> str:
+def build_boot_script(binary: Path) -> str:
     """Return the script that starts a host's services at boot."""
     return SERVICES.format(binary=binary, failover=SHIPPED.parent)
 
 
-def settings(virtual: str = VIRTUAL_IP, router: int = 77) -> str:
+def build_keepalived_config(virtual: str = VIRTUAL_IP, router: int = 77) -> str:
     """Return the shipped keepalived configuration with the test's virtual IP and router ID."""
     text = SHIPPED.read_text()
     for shipped, here in (

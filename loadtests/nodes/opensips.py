@@ -26,7 +26,7 @@ class OpenSips(Server):
         self.program = Path(found).resolve()
 
     @property
-    def modules(self) -> Path:
+    def module_directory(self) -> Path:
         """The directory of the OpenSIPS modules."""
         for place in MODULE_DIRECTORIES:
             for folder in sorted(self.program.parent.glob(place)):
@@ -37,7 +37,7 @@ class OpenSips(Server):
     def command(self) -> list[str]:
         template = Path(__file__).with_name("opensips.cfg").read_text()
         listen = f"socket=udp:{self.host}:{self.port}"
-        text = template.replace("#LISTEN#", listen).replace("#MODULES#", str(self.modules))
+        text = template.replace("#LISTEN#", listen).replace("#MODULES#", str(self.module_directory))
         config = self.directory / "opensips.cfg"
         config.write_text(text)
         folder = str(self.directory)

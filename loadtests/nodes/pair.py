@@ -48,13 +48,13 @@ class ClusterNode(Sipherd):
             f"contents = {json.dumps(contents)}\n{settings}"
         )
 
-    def status(self) -> Status:
+    def cluster_status(self) -> Status:
         """Return the node's cluster status, or {} if it is unavailable."""
         answer = send_command(self.runtime_dir, "cluster_status", {})
         found: list[Status] = answer.get("result", {}).get("Clusters", [])
         return found[0] if found else {}
 
-    def registered(self) -> int:
+    def registered_user_count(self) -> int:
         """Return the number of registered users on this node."""
         answer = send_command(
             self.runtime_dir, "get_statistics", {"statistics": ["registered_users"]}
@@ -62,7 +62,7 @@ class ClusterNode(Sipherd):
         return int(answer["result"]["usrloc:registered_users"])
 
 
-def make_pair(
+def make_cluster_pair(
     folder: Path,
     capacity: int,
     settings: Sequence[str] = ("", ""),

@@ -84,7 +84,7 @@ class Rtpengine:
                 return None
             return found
 
-    def calls(self) -> list[bytes]:
+    def active_call_ids(self) -> list[bytes]:
         """Return the Call-IDs of the calls whose media is being relayed."""
         answer = self.ng_command("list")
         assert answer is not None

@@ -96,7 +96,7 @@ class Server:
         """The server's complete log so far."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
-    def tracebacks(self) -> int:
+    def count_tracebacks(self) -> int:
         """Count the exceptions in the log, not including those of a rejected policy."""
         return len(re.findall(r"^Traceback|\binternal error\b", self.log, re.MULTILINE))
 
@@ -255,7 +255,7 @@ class Sipherd(Server):
         found: dict[str, int] = self.ctl("get_statistics", statistics=list(names))
         return found
 
-    def table_check(self) -> subprocess.CompletedProcess[str]:
+    def run_table_check(self) -> subprocess.CompletedProcess[str]:
         """Run `sipherd table check` on this server's tables."""
         return self.run_command("table", "check", "-c", str(self.config_path))
 
@@ -264,16 +264,20 @@ class Sipherd(Server):
         answer = self.ctl("ul_dump", **({"page": page} if page else {}))
         return {row["AOR"]: row["Contacts"] for table in answer["Domains"] for row in table["AORs"]}
 
-    def cpu_by_role(self) -> dict[str, float]:
+    def cpu_seconds_by_role(self) -> dict[str, float]:
         """Return the CPU seconds used by each process role."""
         return {
-            role: sum(processes.cpu_seconds(pid) for pid in pids)
-            for role, pids in processes.by_role(self.pid).items()
+            role: sum(processes.tree_cpu_seconds(pid) for pid in pids)
+            for role, pids in processes.child_pids_by_role(self.pid).items()
         }
 
-    def workers_alive(self) -> list[int]:
+    def worker_pids(self) -> list[int]:
         """Return the PIDs of the UDP workers, found by their process titles."""
-        return [pid for pid in processes.children(self.pid) if "worker" in processes.title(pid)]
+        return [
+            pid
+            for pid in processes.child_pids(self.pid)
+            if "worker" in processes.process_title(pid)
+        ]
 
 
 class Kamailio(Server):
@@ -339,7 +343,7 @@ def wait_until(condition: Any, patience: float = 5.0, step: float = 0.02) -> boo
     return True
 
 
-def json_line(text: str | Sequence[str]) -> Any:
+def parse_last_json_line(text: str | Sequence[str]) -> Any:
     """Parse the last line of a program's output that is a JSON object."""
     lines = text.splitlines() if isinstance(text, str) else text
     return next(json.loads(line) for line in reversed(lines) if line.startswith("{"))

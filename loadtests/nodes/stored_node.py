@@ -34,6 +34,6 @@ class Node(WarmServer):
 
     def is_registered(self, user: str) -> bool:
         answer = send_command(
-            self.runtime, "ul_show_contact", {"table_name": "location", "aor": user}
+            self.runtime_dir, "ul_show_contact", {"table_name": "location", "aor": user}
         )
         return "result" in answer

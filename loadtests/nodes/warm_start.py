@@ -34,7 +34,7 @@ from loadtests.machine import call_faults, processes
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import ROOT, ServerFailed, Sipherd, wait_for
 from workers.control.client import send_command
-from workers.system.pure_python import select_module_variant
+from workers.system.pure_python import select_compiled_or_source
 
 PATIENCE_S = 30.0  # generous, because the machine may be busy
 START_S = 90.0  # a program may have to be compiled first
@@ -42,7 +42,7 @@ START_S = 90.0  # a program may have to be compiled first
 
 def main() -> None:
     """Serve requests on stdin: start a program and print its PID, or print an exit status."""
-    select_module_variant()
+    select_compiled_or_source()
     from workers.cli import command_line, start  # noqa: F401
     from workers.settings.policy_script import compile_script, run_script
     from workers.settings.script_lint import reject_missing_awaits
@@ -85,7 +85,7 @@ def run_in_child(asked: dict[str, Any]) -> None:
             os.environ.clear()
             os.environ.update(asked["environment"])
         select_fault_targets(asked["who"])
-        status = run(asked["words"])
+        status = run_python_command(asked["words"])
     except SystemExit as end:
         status = end.code if isinstance(end.code, int) else 1
     except BaseException:  # noqa: BLE001 - the caller sees it by the status and in the log
@@ -94,7 +94,7 @@ def run_in_child(asked: dict[str, Any]) -> None:
         os._exit(status)
 
 
-def run(words: list[str]) -> int:
+def run_python_command(words: list[str]) -> int:
     """Run the equivalent of `python WORD…`; `-m workers` uses the preloaded modules."""
     sys.orig_argv = [sys.executable, *words]
     if words[:2] == ["-m", "workers"]:
@@ -116,10 +116,10 @@ def select_fault_targets(who: str) -> None:
         call_faults.target_pids(os.environ["FAILING_CALLS_FILE"], chosen[who])
 
 
-class WarmProcess:
+class ForkServerProcess:
     """A program started by the fork server, with the interface of subprocess.Popen."""
 
-    def __init__(self, starter: WarmStarter, pid: int) -> None:
+    def __init__(self, starter: ForkServerClient, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
         self._starter = starter
@@ -159,7 +159,7 @@ class WarmProcess:
         self.send_signal(signal.SIGKILL)
 
 
-class WarmStarter:
+class ForkServerClient:
     """Client of the fork server, which starts programs with preloaded modules."""
 
     def __init__(self, environment: Mapping[str, str]) -> None:
@@ -180,12 +180,12 @@ class WarmStarter:
         log: Path,
         environment: Mapping[str, str] | None = None,
         who: str = "",
-    ) -> WarmProcess:
+    ) -> ForkServerProcess:
         """Start `python WORD…` with output to `log`; by default it inherits the environment."""
         asked = {"words": [*words], "log": str(log), "environment": environment, "who": who}
-        return WarmProcess(self, self.send_request(asked))
+        return ForkServerProcess(self, self.send_request(asked))
 
-    def load(self, module: str) -> None:
+    def preload_module(self, module: str) -> None:
         """Preload a module that later programs need, such as a database driver."""
         self.send_request({"load": module})
 
@@ -203,9 +203,9 @@ class WarmStarter:
 
 
 @functools.cache
-def starter() -> WarmStarter:
+def shared_fork_server() -> ForkServerClient:
     """Return this process's shared fork server, starting it on first use."""
-    made = WarmStarter({})
+    made = ForkServerClient({})
     atexit.register(made.close)
     return made
 
@@ -217,10 +217,10 @@ class WarmServer:
         self.folder, self.port = folder, free_port()
         self.file, self.log_path = folder / "s.toml", folder / "stderr"
         self.file.write_text(settings.replace("PORT", str(self.port)))
-        self.process: subprocess.Popen[bytes] | WarmProcess | None = None
+        self.process: subprocess.Popen[bytes] | ForkServerProcess | None = None
 
     @property
-    def runtime(self) -> Path:
+    def runtime_dir(self) -> Path:
         """The server's `runtime_dir`."""
         return self.folder / "var"
 
@@ -238,19 +238,19 @@ class WarmServer:
     def launch(self) -> Self:
         """Start the server without waiting for it."""
         words = ["-m", "workers", "run", "-c", str(self.file)]
-        self.process = starter().start(words, self.log_path)
+        self.process = shared_fork_server().start(words, self.log_path)
         return self
 
     def start(self) -> Self:
         """Start the server and wait until it is running."""
         before = self.log.count(" running ")
         self.launch()
-        up = lambda: self.log.count(" running ") > before or self.status() is not None  # noqa: E731
+        up = lambda: self.log.count(" running ") > before or self.poll_exit_status() is not None  # noqa: E731
         wait_for(up, START_S)
-        assert self.status() is None, self.log
+        assert self.poll_exit_status() is None, self.log
         return self
 
-    def status(self) -> int | None:
+    def poll_exit_status(self) -> int | None:
         """Return the exit status, or None while the server is running."""
         assert self.process is not None
         return self.process.poll()
@@ -272,20 +272,20 @@ class WarmServer:
 
     def kill(self) -> None:
         """Kill the supervisor and wait until all its children have exited."""
-        members = processes.tree(self.pid)
+        members = processes.process_tree_pids(self.pid)
         self.signal(signal.SIGCONT)
         self.signal(signal.SIGKILL)
         self.wait()
-        wait_for(lambda: not any(map(processes.alive, members)))
+        wait_for(lambda: not any(map(processes.is_process_alive, members)))
 
     def cleanup(self) -> None:
         """Kill the server if it is still running."""
-        if self.process is not None and self.status() is None:
+        if self.process is not None and self.poll_exit_status() is None:
             self.kill()
 
     def ctl(self, method: str, *values: Any, **params: Any) -> Any:
         """Run a control command, assert that it succeeds, and return its result."""
-        answer = send_command(self.runtime, method, list(values) or params)
+        answer = send_command(self.runtime_dir, method, list(values) or params)
         assert "error" not in answer, answer
         return answer["result"]
 
@@ -293,10 +293,12 @@ class WarmServer:
 class WarmSipherd(Sipherd):
     """A `Sipherd` started by the fork server."""
 
-    def __init__(self, starter: WarmStarter, directory: Path, settings: str, port: int) -> None:
+    def __init__(
+        self, starter: ForkServerClient, directory: Path, settings: str, port: int
+    ) -> None:
         super().__init__(directory, port=port, capacity=1_000, settings=settings)
         self._starter = starter
-        self.warm: WarmProcess | None = None
+        self.warm: ForkServerProcess | None = None
 
     @property
     def pid(self) -> int:
@@ -308,7 +310,7 @@ class WarmSipherd(Sipherd):
         """The exit status, or None if no exit has been detected yet."""
         return self.warm.returncode if self.warm else None
 
-    def begin(self, who: str = "") -> None:
+    def start_without_waiting(self, who: str = "") -> None:
         """Start the server without waiting for it."""
         self.warm = self._starter.start(self.command()[1:], self.log_path, who=who)
 
@@ -318,7 +320,7 @@ class WarmSipherd(Sipherd):
             return self.warm is not None and self.warm.wait(patience_s) is not None
         return False
 
-    def is_up(self, patience_s: float) -> bool:
+    def wait_until_running(self, patience_s: float) -> bool:
         """Wait until the server is running; return False if it exits or times out."""
         deadline = time.monotonic() + patience_s
         while f"supervisor[{self.pid}]: running" not in self.log:
@@ -332,7 +334,7 @@ class WarmSipherd(Sipherd):
         if self.warm is not None:
             self.warm.send_signal(number)
 
-    def finish(self, patience_s: float = 20.0) -> int:
+    def terminate_and_wait(self, patience_s: float = 20.0) -> int:
         """Send SIGTERM and return the exit status; raise ServerFailed on timeout."""
         self.signal(signal.SIGTERM)
         if not self.has_ended(patience_s):
@@ -343,11 +345,14 @@ class WarmSipherd(Sipherd):
 
     def kill_supervisor(self) -> None:
         """Kill the supervisor with SIGKILL; the kernel then kills its children."""
-        members = processes.tree(self.pid)
+        members = processes.process_tree_pids(self.pid)
         self.signal(signal.SIGKILL)
         self.has_ended(10)
         deadline = time.monotonic() + 5
-        while any(processes.alive(member) for member in members) and time.monotonic() < deadline:
+        while (
+            any(processes.is_process_alive(member) for member in members)
+            and time.monotonic() < deadline
+        ):
             time.sleep(0.002)
 
 

@@ -20,13 +20,13 @@ from loadtests.phones.wire import (
     T2,
     TRANSACTION_TIMEOUT_S,
     Dialog,
-    Line,
     Packet,
-    Timers,
+    RetransmissionTimers,
+    SharedPhoneSocket,
     UacTransaction,
-    hop_by_hop,
-    request,
-    respond,
+    build_cancel_or_failure_ack,
+    build_request,
+    build_response,
 )
 
 MAX_RETRIES = 20  # consecutive REGISTER retries, for example after 503
@@ -34,7 +34,7 @@ _numbers = itertools.count(1)
 
 
 @dataclass
-class Tally:
+class TrafficCounters:
     """The counters and failures of a run."""
 
     registered: int = 0
@@ -50,11 +50,11 @@ class Tally:
     failures: list[str] = field(default_factory=list)
 
 
-def respond_in_dialog(line: Line, packet: Packet, is_up: bool) -> None:
+def respond_in_dialog(line: SharedPhoneSocket, packet: Packet, is_up: bool) -> None:
     """Respond to a request with 200 if its call is up, otherwise with 481."""
     if not packet.status and packet.method != "ACK":
         status, body = "200 OK" if is_up else "481 No Such Call", SDP * (packet.method == "INVITE")
-        line.send(respond(line, packet, status, packet.get("call-id"), body))
+        line.send(build_response(line, packet, status, packet.get("call-id"), body))
 
 
 class Registrant:
@@ -66,8 +66,8 @@ class Registrant:
     def __init__(
         self,
         user: str,
-        line: Line,
-        tally: Tally,
+        line: SharedPhoneSocket,
+        tally: TrafficCounters,
         retries_on_timeout: bool = False,
         login: Credentials | None = None,
         domain: str = DOMAIN,
@@ -130,9 +130,9 @@ class Registrant:
             extra += self.login.authorization_header("REGISTER", uri, f"{self.cseq}")
             call = (self.call_id, self.cseq, f"{address};tag={self.user}", address)
             inquiry = UacTransaction(
-                self.line, request(self.line, "REGISTER", uri, *call, extra), to
+                self.line, build_request(self.line, "REGISTER", uri, *call, extra), to
             )
-            answer = await inquiry.final(patience)
+            answer = await inquiry.send_and_await_final(patience)
             self.tally.repeated += inquiry.repeated
             if is_last or answer is None or not self.login.store_challenge(answer):
                 break
@@ -159,7 +159,9 @@ class Callee:
 
     accepted_bye_statuses: tuple[int, ...] = (200,)  # acceptable statuses for the callee's BYE
 
-    def __init__(self, line: Line, tally: Tally, chance: random.Random) -> None:
+    def __init__(
+        self, line: SharedPhoneSocket, tally: TrafficCounters, chance: random.Random
+    ) -> None:
         self.line, self.tally, self.chance = line, tally, chance
         self.calls: dict[str, IncomingCall] = {}
         self.tasks: set[asyncio.Task[None]] = set()
@@ -180,7 +182,7 @@ class Callee:
         elif packet.method == "BYE":
             call.over.set()
         elif packet.method == "CANCEL" and call.is_ringing:
-            self.run(self.send_final_response(call, "487 Request Terminated"))
+            self.spawn_task(self.send_final_response(call, "487 Request Terminated"))
 
     def on_invite(self, packet: Packet, call: IncomingCall | None) -> None:
         """Handle an initial INVITE: a new call, a retransmission or a merged request."""
@@ -188,14 +190,14 @@ class Callee:
             call = self.calls[packet.get("call-id")] = IncomingCall(packet)
             self.ring(call)
             if call.kind != "cancel":
-                self.run(self.answer_or_reject(call))
+                self.spawn_task(self.answer_or_reject(call))
         else:
             self.tally.merged += packet.branch != call.invite.branch
             if call.last_response:
                 self.line.send(call.last_response)
 
     def ring(self, call: IncomingCall) -> None:
-        call.last_response = respond(self.line, call.invite, "180 Ringing", call.id)
+        call.last_response = build_response(self.line, call.invite, "180 Ringing", call.id)
         self.line.send(call.last_response)
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
@@ -209,47 +211,47 @@ class Callee:
     async def send_final_response(self, call: IncomingCall, status: str = "200 OK") -> None:
         """Send a final response and retransmit it until the ACK arrives (timers G and H)."""
         body = SDP if status.startswith("2") else ""
-        call.last_response = final = respond(self.line, call.invite, status, call.id, body)
-        timers = Timers(time.monotonic())
+        call.last_response = final = build_response(self.line, call.invite, status, call.id, body)
+        timers = RetransmissionTimers(time.monotonic())
         self.line.send(final)
         while not timers.has_timed_out(now := time.monotonic()):
             try:
-                async with asyncio.timeout(timers.next() - now):
+                async with asyncio.timeout(timers.next_event_time() - now):
                     await call.acked.wait()
                 return
             except TimeoutError:
-                if timers.fire(time.monotonic()):
+                if timers.advance_if_retransmit_due(time.monotonic()):
                     self.tally.repeated += 1
                     self.line.send(final)
         self.tally.failures.append(f"callee {call.id}: no ACK for {status}")
 
-    def run(self, what: Coroutine[Any, Any, None]) -> None:
+    def spawn_task(self, what: Coroutine[Any, Any, None]) -> None:
         task = asyncio.ensure_future(what)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
     async def hang_up(self, call: IncomingCall) -> None:
         """Send the callee's BYE along the route set. It may cross the caller's BYE."""
-        text = Dialog.of_callee(call.invite, call.id).request(self.line, "BYE")
-        answer = await UacTransaction(self.line, text).final()
+        text = Dialog.for_callee(call.invite, call.id).request(self.line, "BYE")
+        answer = await UacTransaction(self.line, text).send_and_await_final()
         if not call.over.is_set() and (
             answer is None or answer.status not in self.accepted_bye_statuses
         ):
             self.tally.failures.append(f"callee {call.id}: BYE: {answer and answer.first}")
 
 
-class Call:
+class OutgoingCall:
     """An outgoing call to a registered callee, from INVITE to the end."""
 
     # expected final status per call kind
-    statuses: ClassVar = {"answer": 200, "busy": 486, "cancel": 487, "away": 480}
+    expected_status_by_kind: ClassVar = {"answer": 200, "busy": 486, "cancel": 487, "away": 480}
 
     def __init__(
         self,
-        line: Line,
+        line: SharedPhoneSocket,
         user: str,
         kind: str,
-        tally: Tally,
+        tally: TrafficCounters,
         chance: random.Random,
         login: Credentials | None = None,
         domain: str = DOMAIN,
@@ -262,14 +264,14 @@ class Call:
         self.in_setup = self.is_over = False
         self.hung_up = asyncio.Event()  # by the remote party
         self.ack = ""
-        self.transaction = self.invite()
+        self.transaction = self.create_invite_transaction()
         self.repeated = 0  # retransmissions of all requests except the latest INVITE
         line.owners[self.call_id] = self.handle
 
-    def invite(self) -> UacTransaction:
+    def create_invite_transaction(self) -> UacTransaction:
         """Create the client transaction for the initial INVITE or a re-INVITE."""
         extra = f"Contact: <sip:{self.login.user}@{self.line.address}>\r\n"
-        if "tag=" not in self.dialog.theirs:
+        if "tag=" not in self.dialog.to_header:
             extra += self.login.authorization_header("INVITE", self.dialog.target, self.call_id)
         return UacTransaction(self.line, self.dialog.request(self.line, "INVITE", 0, extra, SDP))
 
@@ -281,7 +283,7 @@ class Call:
         elif packet.method == "INVITE" and packet.status >= 200 and self.ack:
             self.line.send(self.ack)
 
-    def fail(self, what: str) -> None:
+    def record_failure(self, what: str) -> None:
         self.tally.failures.append(f"call {self.call_id}: {what}")
 
     async def run(self) -> None:
@@ -310,14 +312,14 @@ class Call:
         self, wanted: int = 200, patience: float = 2 * TRANSACTION_TIMEOUT_S
     ) -> Packet | None:
         """Return the next response with status >= `wanted`, authenticating if challenged."""
-        answer = await self.transaction.next(wanted, patience)
+        answer = await self.transaction.next_response(wanted, patience)
         if answer is not None and self.dialog.cseq == 1 and self.login.store_challenge(answer):
             self.ack_failure(answer)
             self.repeated += self.transaction.repeated
             self.dialog.cseq += 1
-            self.transaction = self.invite()
+            self.transaction = self.create_invite_transaction()
             self.transaction.send()
-            answer = await self.transaction.next(wanted, patience)
+            answer = await self.transaction.next_response(wanted, patience)
         return answer
 
     async def connect(self, rings: Callable[[], None] = lambda: None) -> int:
@@ -339,11 +341,11 @@ class Call:
         """Wait for the final response and continue the call accordingly."""
         final = await self.next_response(200, patience)
         if final is None:
-            self.fail("no final answer")
-        elif final.status != self.statuses.get(self.kind, 200):
-            self.fail(final.first)
+            self.record_failure("no final answer")
+        elif final.status != self.expected_status_by_kind.get(self.kind, 200):
+            self.record_failure(final.first)
         elif final.status == 200:
-            await self.talk(final)
+            await self.ack_talk_and_hang_up(final)
         else:
             self.ack_failure(final)
             self.tally.busy += self.kind == "busy"
@@ -351,12 +353,14 @@ class Call:
 
     def ack_failure(self, final: Packet) -> None:
         """Send the hop-by-hop ACK for a failure response."""
-        self.ack = hop_by_hop(self.line, "ACK", self.transaction.text, final.get("to"))
+        self.ack = build_cancel_or_failure_ack(
+            self.line, "ACK", self.transaction.text, final.get("to")
+        )
         self.line.send(self.ack)
 
     async def cancel(self) -> bool:
-        if await self.transaction.next(180) is None:
-            self.fail("no ringing")
+        if await self.transaction.next_response(180) is None:
+            self.record_failure("no ringing")
             return False
         await asyncio.sleep(self.chance.uniform(0.0, 0.3))
         return await self.send_request("CANCEL") == 200
@@ -369,17 +373,17 @@ class Call:
         self.is_over = self.is_over or method in ("BYE", "CANCEL")
         self.dialog.cseq += method != "CANCEL"
         if method == "INVITE":
-            inquiry = self.invite()
+            inquiry = self.create_invite_transaction()
         elif method == "CANCEL":
             inquiry = UacTransaction(
-                self.line, hop_by_hop(self.line, method, self.transaction.text)
+                self.line, build_cancel_or_failure_ack(self.line, method, self.transaction.text)
             )
         else:
             inquiry = UacTransaction(self.line, self.dialog.request(self.line, method))
-        answer = await inquiry.final()
+        answer = await inquiry.send_and_await_final()
         self.repeated += inquiry.repeated
         if answer is None or answer.status not in (200, *others):
-            self.fail(f"{method}: {answer.first if answer else 'no answer'}")
+            self.record_failure(f"{method}: {answer.first if answer else 'no answer'}")
         elif method == "INVITE" and answer.status == 200:
             self.acknowledge(answer)
         return answer.status if answer else 0
@@ -395,7 +399,7 @@ class Call:
         self.line.send(self.ack)
         self.in_setup = False
 
-    async def talk(self, final: Packet) -> None:
+    async def ack_talk_and_hang_up(self, final: Packet) -> None:
         """ACK the 2xx, stay in the call briefly, and send BYE."""
         self.acknowledge(final)
         await self.wait_call_duration()

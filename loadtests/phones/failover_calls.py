@@ -6,8 +6,8 @@ import asyncio
 import random
 from typing import ClassVar
 
-from loadtests.phones.agents import Call, Callee, IncomingCall, Tally
-from loadtests.phones.wire import Line, Packet
+from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, TrafficCounters
+from loadtests.phones.wire import Packet, SharedPhoneSocket
 
 RINGING = ("answered", "repeated", "unheard", "cancelled")
 ENDING = ("ended", "hanging", "operator")
@@ -51,7 +51,7 @@ class CseqChecker:
         self.last: dict[str, int] = {}
         self.seen: set[tuple[str, str]] = set()
 
-    def check_order(self, packet: Packet, tally: Tally) -> bool:
+    def check_order(self, packet: Packet, tally: TrafficCounters) -> bool:
         """Return True if a request's CSeq is in order; otherwise record a failure."""
         if (packet.method, packet.branch) in self.seen:
             return True  # retransmission from a node that has not seen the response yet
@@ -64,11 +64,15 @@ class CseqChecker:
         return True
 
 
-class Phone(Callee):
+class FailoverCallee(Callee):
     """A callee whose behaviour is selected by the first word of the Call-ID."""
 
     def __init__(
-        self, line: Line, tally: Tally, chance: random.Random, moment: FailoverEvents
+        self,
+        line: SharedPhoneSocket,
+        tally: TrafficCounters,
+        chance: random.Random,
+        moment: FailoverEvents,
     ) -> None:
         super().__init__(line, tally, chance)
         self.moment = moment
@@ -102,12 +106,14 @@ class Phone(Callee):
             await self.hang_up(call)
 
 
-class Caller(Call):
+class FailoverCall(OutgoingCall):
     """An outgoing call whose `kind` selects its behaviour during the failover."""
 
-    statuses: ClassVar = {"cancelled": 487}
+    expected_status_by_kind: ClassVar = {"cancelled": 487}
 
-    def __init__(self, line: Line, user: str, kind: str, phone: Phone) -> None:
+    def __init__(
+        self, line: SharedPhoneSocket, user: str, kind: str, phone: FailoverCallee
+    ) -> None:
         super().__init__(line, user, kind, phone.tally, phone.chance)
         self.moment, self.phone = phone.moment, phone
         self.numbers = CseqChecker()
@@ -122,9 +128,9 @@ class Caller(Call):
         self.transaction.send()
         if self.kind in RINGING:
             status = 100 if self.kind == "unheard" else 180
-            ringing = await self.transaction.next(status)
+            ringing = await self.transaction.next_response(status)
             if ringing is None or ringing.status != status:
-                self.fail(ringing.first if ringing else "does not ring")
+                self.record_failure(ringing.first if ringing else "does not ring")
                 return
             self.ready_for_failover.set()
             await self.moment.moved.wait()
@@ -136,7 +142,7 @@ class Caller(Call):
                     return
         await self.await_final_response()
 
-    async def talk(self, final: Packet) -> None:
+    async def ack_talk_and_hang_up(self, final: Packet) -> None:
         if self.kind == "unacked":
             self.ready_for_failover.set()
             await self.moment.moved.wait()
@@ -158,7 +164,7 @@ class Caller(Call):
         try:
             await asyncio.wait_for(self.hung_up.wait(), 60.0)
         except TimeoutError:
-            self.fail("nobody has hung up")
+            self.record_failure("nobody has hung up")
             return
         if self.kind != "callee":
             for _ in range(100):
@@ -166,6 +172,6 @@ class Caller(Call):
                     break
                 await asyncio.sleep(0.05)
             else:
-                self.fail("the callee was not told of the end")
+                self.record_failure("the callee was not told of the end")
                 return
         self.tally.answered += 1

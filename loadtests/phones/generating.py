@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any
 
 from loadtests.machine.ports import free_port
-from loadtests.nodes.servers import Server, json_line
+from loadtests.nodes.servers import Server, parse_last_json_line
 
 HERE = Path(__file__).parent
 HEADERS = (HERE / "sip_load.h", HERE.parents[1] / "proxy" / "sip" / "hashes.h")
 
 
-def build(name: str = "generator") -> Path:
+def compile_load_generator(name: str = "generator") -> Path:
     """Compile `name`.c, once per version of its source, and return the binary's path."""
     source = HERE / f"{name}.c"
     sources = b"".join(path.read_bytes() for path in (source, *HEADERS))
@@ -34,7 +34,7 @@ def build(name: str = "generator") -> Path:
     return binary
 
 
-def local_ports(server: Server) -> int:
+def generator_first_port(server: Server) -> int:
     """Return the first local port that the load generator uses for a server.
 
     The port is fixed per server, so that repeated runs refresh the same contacts instead of adding
@@ -45,20 +45,20 @@ def local_ports(server: Server) -> int:
     return server.generator_port
 
 
-def generate(
+def run_load_generator(
     server: Server, mode: str, *options: object, timeout: float = 180, strict: bool = True
 ) -> dict[str, Any]:
     """Run the generator and return its JSON result. With `strict`, raise on any failure."""
     done = subprocess.run(
         [
-            str(build()),
+            str(compile_load_generator()),
             mode,
             "-t",
             f"{server.host}:{server.port}",
             "-p",
             str(server.pid),
             "-f",
-            str(local_ports(server)),
+            str(generator_first_port(server)),
             "-D",
             server.domain,
             *map(str, options),
@@ -70,7 +70,7 @@ def generate(
     )
     if done.returncode == 2 or not done.stdout:
         raise RuntimeError(f"generator {mode}: {done.stderr}")
-    found: dict[str, Any] = json_line(done.stdout)
+    found: dict[str, Any] = parse_last_json_line(done.stdout)
     if done.returncode and strict:
         said = server.log[-2_000:]
         raise RuntimeError(f"{server.name}, {mode}: operations failed: {found}\n{said}")

@@ -97,7 +97,7 @@ COMPACT = {
 }
 
 
-def message(
+def build_request_template(
     method: str, user: str, local: str, extra: str = "", body: bytes = b"", uri: str = ""
 ) -> bytes:
     """Build a valid request template with `MARK` in its Call-ID, branch, tag and CSeq."""
@@ -112,12 +112,12 @@ def message(
     ).encode() + body
 
 
-def numbered(template: bytes, number: int) -> bytes:
+def instantiate_template(template: bytes, number: int) -> bytes:
     """Make a unique message from a template by replacing `MARK` with a number."""
     return template.replace(MARK, b"%08d" % (10_000_000 + number))
 
 
-def corpus(local: str, server: str) -> list[bytes]:
+def build_template_corpus(local: str, server: str) -> list[bytes]:
     """Return a valid template for every kind of message."""
     mark = MARK.decode()
     contact = f"Contact: <sip:mutant@{local}>\r\n"
@@ -127,17 +127,19 @@ def corpus(local: str, server: str) -> list[bytes]:
     )
     routes = f"Route: <sip:{server};lr>\r\nRecord-Route: <sip:{server};lr>\r\n"
     via = f"Via: SIP/2.0/UDP {server};branch=z9hG4bKm{mark}\r\n"
-    in_dialog = message("BYE", "callee", local, routes, uri=f"sip:callee@{local}")
+    in_dialog = build_request_template("BYE", "callee", local, routes, uri=f"sip:callee@{local}")
     return [
-        message("REGISTER", f"m{mark}", local, contact + "Expires: 3600\r\n"),
-        message("REGISTER", "mutant", local, many),
-        message("REGISTER", "mutant", local, "Contact: *\r\nExpires: 0\r\n"),
-        message("INVITE", "callee", local, contact, SDP),
-        message("INVITE", "nobody", local, contact, SDP),
-        message("OPTIONS", "x", local, "Accept: application/sdp\r\nSupported: path\r\n"),
-        message("MESSAGE", "callee", local, body=b"hello"),
-        message("ACK", "callee", local, routes),
-        message("CANCEL", "callee", local),
+        build_request_template("REGISTER", f"m{mark}", local, contact + "Expires: 3600\r\n"),
+        build_request_template("REGISTER", "mutant", local, many),
+        build_request_template("REGISTER", "mutant", local, "Contact: *\r\nExpires: 0\r\n"),
+        build_request_template("INVITE", "callee", local, contact, SDP),
+        build_request_template("INVITE", "nobody", local, contact, SDP),
+        build_request_template(
+            "OPTIONS", "x", local, "Accept: application/sdp\r\nSupported: path\r\n"
+        ),
+        build_request_template("MESSAGE", "callee", local, body=b"hello"),
+        build_request_template("ACK", "callee", local, routes),
+        build_request_template("CANCEL", "callee", local),
         in_dialog.replace(b"callee@" + DOMAIN.encode() + b">", b"callee@x>;tag=t"),
         (
             f"SIP/2.0 200 OK\r\n{via}Via: SIP/2.0/UDP {local};branch=z9hG4bKr{mark};rport=5\r\n"
@@ -153,7 +155,7 @@ def corpus(local: str, server: str) -> list[bytes]:
     ]
 
 
-class Mutator:
+class SipMessageFuzzer:
     """A message fuzzer. The same seed produces the same mutations."""
 
     def __init__(self, seed: int) -> None:
@@ -171,10 +173,10 @@ class Mutator:
             self.repeat_line,
             self.swap_lines,
             self.truncate,
-            self.compact_name,
-            self.space_colon,
+            self.use_compact_header_name,
+            self.add_space_before_colon,
             self.fold_line,
-            self.bare_line_ends,
+            self.use_bare_line_endings,
             self.grow,
         ]
 
@@ -190,7 +192,7 @@ class Mutator:
                 found = chance.choice(self.mutations)(bytearray(found))
         return bytes(found[:65_507])
 
-    def span(self, data: bytearray, longest: int = 60) -> tuple[int, int]:
+    def random_span(self, data: bytearray, longest: int = 60) -> tuple[int, int]:
         start = self.chance.randrange(len(data))
         return start, min(len(data), start + self.chance.randint(1, longest))
 
@@ -200,17 +202,17 @@ class Mutator:
         return data
 
     def replace_bytes(self, data: bytearray) -> bytearray:
-        start, end = self.span(data, 8)
+        start, end = self.random_span(data, 8)
         data[start:end] = self.chance.randbytes(end - start)
         return data
 
     def delete_span(self, data: bytearray) -> bytearray:
-        start, end = self.span(data)
+        start, end = self.random_span(data)
         del data[start:end]
         return data
 
     def repeat_span(self, data: bytearray) -> bytearray:
-        start, end = self.span(data)
+        start, end = self.random_span(data)
         data[end:end] = data[start:end] * self.chance.randint(1, 5)
         return data
 
@@ -226,22 +228,22 @@ class Mutator:
             data[start:end] = self.chance.choice(NUMBERS)
         return data
 
-    def lines(self, data: bytearray) -> list[bytes]:
+    def split_lines(self, data: bytearray) -> list[bytes]:
         return bytes(data).split(b"\r\n")
 
     def drop_line(self, data: bytearray) -> bytes:
-        lines = self.lines(data)
+        lines = self.split_lines(data)
         del lines[self.chance.randrange(len(lines))]
         return b"\r\n".join(lines)
 
     def repeat_line(self, data: bytearray) -> bytes:
-        lines = self.lines(data)
+        lines = self.split_lines(data)
         at = self.chance.randrange(len(lines))
         lines[at:at] = [lines[at]] * self.chance.choice((1, 1, 2, 10, 100))
         return b"\r\n".join(lines)
 
     def swap_lines(self, data: bytearray) -> bytes:
-        lines = self.lines(data)
+        lines = self.split_lines(data)
         a, b = self.chance.randrange(len(lines)), self.chance.randrange(len(lines))
         lines[a], lines[b] = lines[b], lines[a]
         return b"\r\n".join(lines)
@@ -249,11 +251,11 @@ class Mutator:
     def truncate(self, data: bytearray) -> bytearray:
         return data[: self.chance.randrange(len(data))]
 
-    def compact_name(self, data: bytearray) -> bytes:
+    def use_compact_header_name(self, data: bytearray) -> bytes:
         name = self.chance.choice(list(COMPACT))
         return bytes(data).replace(b"\r\n" + name + b":", b"\r\n" + COMPACT[name] + b":")
 
-    def space_colon(self, data: bytearray) -> bytes:
+    def add_space_before_colon(self, data: bytearray) -> bytes:
         space = self.chance.choice((b" :", b"\t:", b"\0:", b"\x0b:", b" \r\n :"))
         return bytes(data).replace(b":", space, self.chance.randint(1, 6))
 
@@ -261,7 +263,7 @@ class Mutator:
         spot = self.chance.choice((b" ", b";", b","))
         return bytes(data).replace(spot, b"\r\n " + spot, self.chance.randint(1, 5))
 
-    def bare_line_ends(self, data: bytearray) -> bytes:
+    def use_bare_line_endings(self, data: bytearray) -> bytes:
         end = self.chance.choice((b"\n", b"\r"))
         return bytes(data).replace(b"\r\n", end, self.chance.randint(1, 20))
 

@@ -17,7 +17,7 @@ from loadtests.phones import wire
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import SDP
 from loadtests.phones.wire import BUFFER, T1, Dialog, Packet
-from proxy.streams.framing import Framer
+from proxy.streams.framing import SipStreamFramer
 
 PATIENCE_S = 20.0
 REALM = "carrier"
@@ -25,7 +25,7 @@ Seen = Callable[[Packet], None]
 SendFunction = Callable[[bytes], object]  # sends data back to a message's source
 
 
-class Switch:
+class SharedUdpTransport:
     """A UDP socket, shared by several simulated user agents, and the thread that reads it.
 
     Each message is passed to the user agent or carrier that it addresses. Messages are sent to the
@@ -85,12 +85,12 @@ class Switch:
     def dispatch(self, data: bytes, way: SendFunction) -> None:
         """Deliver a message to the party that it is addressed to."""
         self.send_to_peer, got = way, Packet(data)
-        if party := self.parties.get(addressee(got)) or self.parties.get(""):
+        if party := self.parties.get(addressed_user(got)) or self.parties.get(""):
             party.on_message(got)
 
 
-class StreamSwitch(Switch):
-    """A `Switch` that accepts TCP or TLS connections and never needs to retransmit."""
+class SharedStreamTransport(SharedUdpTransport):
+    """A `SharedUdpTransport` that accepts TCP or TLS connections and never needs to retransmit."""
 
     def __init__(self, host: str, context: ssl.SSLContext | None = None) -> None:
         self.context, self.transport = context, "TLS" if context else "TCP"
@@ -117,11 +117,13 @@ class StreamSwitch(Switch):
         with suppress(OSError):
             while True:
                 connection, _ = self.sock.accept()
-                threading.Thread(target=self.listen, args=[connection], daemon=True).start()
+                threading.Thread(
+                    target=self.serve_connection, args=[connection], daemon=True
+                ).start()
 
-    def listen(self, connection: socket.socket) -> None:
+    def serve_connection(self, connection: socket.socket) -> None:
         """Read and dispatch the messages of one connection."""
-        framer = Framer()
+        framer = SipStreamFramer()
         with suppress(OSError):
             self.connections.append(connection)
             if self.context is not None:
@@ -140,7 +142,7 @@ class StreamSwitch(Switch):
             return connection.recv(65_535)
 
 
-def addressee(got: Packet) -> str:
+def addressed_user(got: Packet) -> str:
     """Return the local user that a request or response is for."""
     if got.status:
         return got.branch.partition("~")[2]
@@ -169,7 +171,7 @@ class Party:
     def __init__(
         self,
         user: str,
-        switch: Switch,
+        switch: SharedUdpTransport,
         domain: str = DOMAIN,
         says: str = "200 OK",
         login: Credentials | None = None,
@@ -190,14 +192,14 @@ class Party:
         self.targets: dict[str, str] = {}  # current remote target by Call-ID
         switch.parties[user] = self
 
-    def transaction(self, got: Packet) -> tuple[str, ...]:
+    def transaction_key(self, got: Packet) -> tuple[str, ...]:
         """Return a message's transaction key. An ACK has the key of its INVITE."""
         number = got.get("CSeq").replace("ACK", "INVITE")
         return self.user, got.get("Call-ID"), number, got.tag("From")
 
     def on_message(self, got: Packet) -> None:
         """Respond to a request, or record a response."""
-        name = self.transaction(got)
+        name = self.transaction_key(got)
         if got.status or got.method == "ACK":  # a provisional response also stops retransmission
             self.switch.retransmitting.pop(name, None)
         if 0 < got.status < 200 or self.challenge_if_needed(got, name):
@@ -217,7 +219,7 @@ class Party:
             body = self.sdp
         elif got.method == "REGISTER":
             contact = f"{got.get('Contact')};expires={got.get('Expires')}"
-        text = wire.respond(self, got, self.says, f"t{self.user}", body, contact)
+        text = wire.build_response(self, got, self.says, f"t{self.user}", body, contact)
         if body and is_new:
             self.switch.send_reliably(name, text)
         else:
@@ -245,7 +247,7 @@ class Party:
         if got.method == "REGISTER":
             status, field = "401 Who?", "WWW-Authenticate"
         asked = f'{field}: Digest realm="{REALM}", nonce="{len(self.challenged)}"\r\n'
-        self.switch.send(wire.respond(self, got, status, "asking", extra=asked))
+        self.switch.send(wire.build_response(self, got, status, "asking", extra=asked))
         return True
 
     def record_message(self, got: Packet) -> bool:
@@ -257,7 +259,7 @@ class Party:
                 self.message_arrived.notify_all()
         return is_new
 
-    def wait(self, found: Callable[[], list[Packet]], *what: str) -> list[Packet]:
+    def wait_for_messages(self, found: Callable[[], list[Packet]], *what: str) -> list[Packet]:
         """Wait until `found` returns some messages, and return them."""
         with self.message_arrived:
             assert self.message_arrived.wait_for(found, self.patience_s), (
@@ -283,8 +285,8 @@ class Party:
             names = f"{self.own};tag=f{self.user}", to
             call = f"{self.user}-{self.number}-{self.address}", self.number
             body = self.sdp if method == "INVITE" else ""
-            text = wire.request(self, method, uri, *call, *names, extra, body, via)
-        name = self.transaction(Packet(text.encode()))
+            text = wire.build_request(self, method, uri, *call, *names, extra, body, via)
+        name = self.transaction_key(Packet(text.encode()))
         if method == "ACK":
             self.acks[name] = text
             self.switch.send(text)
@@ -295,7 +297,7 @@ class Party:
     def await_response(self, text: str) -> Packet:
         """Wait for the final response to a request and return it."""
         cseq = Packet(text.encode()).get("CSeq")
-        return self.wait(
+        return self.wait_for_messages(
             lambda: [each for each in self.seen if each.status and each.get("CSeq") == cseq], text
         )[0]
 
@@ -306,7 +308,9 @@ class Party:
 
     def expect(self, method: str, text: str = "", after: int = 0) -> Packet:
         """Wait for more than `after` requests of a method containing `text`; return the last."""
-        return self.wait(lambda: self.received_requests(method, text)[after:], method, text)[-1]
+        return self.wait_for_messages(
+            lambda: self.received_requests(method, text)[after:], method, text
+        )[-1]
 
     # -- whole calls ------------------------------------------------------------------------------
 
@@ -322,7 +326,7 @@ class Party:
         invite = self.send_request("INVITE", uri=uri)
         answer = self.await_response(invite)
         assert answer.status == 200, (self.user, uri, answer)
-        made = Dialog.of_caller(invite, answer)
+        made = Dialog.for_caller(invite, answer)
         self.send_request("ACK", made)
         return made
 
@@ -330,9 +334,9 @@ class Party:
         """Return the dialog of the latest incoming call."""
         self.expect("INVITE")
         begun = [each for each in self.received_requests("INVITE") if not each.tag("To")]
-        return Dialog.of_callee(begun[-1], f"t{self.user}")
+        return Dialog.for_callee(begun[-1], f"t{self.user}")
 
-    def talk_to(self, other: Party) -> tuple[Dialog, Dialog]:
+    def establish_call_with_party(self, other: Party) -> tuple[Dialog, Dialog]:
         """Call a registered party and return the caller's and the callee's dialog."""
         call = self.call(f"sip:{other.user}@{other.domain}")
         other.expect("ACK")
@@ -341,7 +345,7 @@ class Party:
     def refer(self, call: Dialog, to: str, extra: str = "", instead: Dialog | None = None) -> None:
         """Transfer the remote party with REFER; `instead` makes it an attended transfer."""
         if instead is not None:
-            tags = (each.partition("tag=")[2] for each in (instead.theirs, instead.ours))
+            tags = (each.partition("tag=")[2] for each in (instead.to_header, instead.from_header))
             to += "?Replaces={}%3Bto-tag%3D{}%3Bfrom-tag%3D{}".format(instead.call_id, *tags)
         asked = self.send_request("REFER", call, extra=f"Refer-To: <sip:{to}>\r\n{extra}")
         assert self.await_response(asked).status == 202

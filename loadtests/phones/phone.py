@@ -85,7 +85,7 @@ class Phone:
             return got
         raise AssertionError(f"{self.user} expected {status or ''} {method}, got nothing")
 
-    def find(
+    def receive_matching(
         self, wanted: Callable[[Packet], object], timeout: float = PATIENCE_S
     ) -> Packet | None:
         """Return the next message that matches `wanted`, skipping others; None on timeout."""
@@ -95,9 +95,9 @@ class Phone:
                 return got
         return None
 
-    def final(self, method: str = "") -> Packet:
+    def receive_final_response(self, method: str = "") -> Packet:
         """Return the next final response of any status, skipping other messages."""
-        got = self.find(lambda got: got.status >= 200 and method in ("", got.method))
+        got = self.receive_matching(lambda got: got.status >= 200 and method in ("", got.method))
         assert got is not None, f"{self.user} expected a final response"
         return got
 
@@ -110,7 +110,7 @@ class Phone:
             headers = contact + login.authorization_header(method, uri, "once")
             text = self.request(method, uri, to=to, headers=headers, call_id=call_id)
             self.send(text)
-            answer = self.final(method)
+            answer = self.receive_final_response(method)
             if method == "INVITE" and answer.status >= 300:
                 self.ack_failure(text, answer)
             if login.challenge or not login.store_challenge(answer):
@@ -151,7 +151,9 @@ class Phone:
         call_id = call_id or f"e2e-{serial}-{self.user}@{self.address}"
         names = (f"<{self.aor}>;tag=f{serial}", to or f"<{self.aor}>")
         rows = (headers, body, self.via())
-        return wire.request(self, method, uri or f"sip:{DOMAIN}", call_id, self.cseq, *names, *rows)
+        return wire.build_request(
+            self, method, uri or f"sip:{DOMAIN}", call_id, self.cseq, *names, *rows
+        )
 
     def register(
         self, expires: int = 3600, contact: str = "", call_id: str = "", status: int = 200
@@ -166,10 +168,10 @@ class Phone:
         self, user: str, cseq: int = 1, timeout: float = PATIENCE_S, **more: Any
     ) -> int:
         """Register `user` at this phone's port and return the status, or 0 on timeout."""
-        self.send(wire.register(user, self.port, cseq, **more))
+        self.send(wire.build_register(user, self.port, cseq, **more))
         name = (f"call-{user}", f"{cseq} REGISTER")
         answers = lambda got: got.status and (got.get("call-id"), got.get("cseq")) == name  # noqa: E731
-        answer = self.find(answers, timeout)
+        answer = self.receive_matching(answers, timeout)
         return answer.status if answer else 0
 
     def invite(self, callee: str, headers: str = "", body: str = SDP) -> str:
@@ -190,26 +192,26 @@ class Phone:
     ) -> None:
         """Send a response to a request."""
         tag, first = tag or f"t{self.user}", f"{status} {reason}"
-        self.send(wire.respond(self, request, first, tag, body, self.contact, headers), to)
+        self.send(wire.build_response(self, request, first, tag, body, self.contact, headers), to)
 
     def acknowledge(self, invite: str) -> Packet:
         """Expect the 200 to an INVITE, send the ACK, and return the 200."""
         answer = self.expect(200, "INVITE")
-        self.send(self.in_dialog("ACK", invite, answer, 0))
+        self.send(self.build_in_dialog_request("ACK", invite, answer, 0))
         return answer
 
     def ack_failure(self, invite: str, final: Packet) -> None:
         """Send the hop-by-hop ACK for a failed INVITE."""
-        self.send(wire.hop_by_hop(self, "ACK", invite, final.get("To")))
+        self.send(wire.build_cancel_or_failure_ack(self, "ACK", invite, final.get("To")))
 
     def cancel(self, invite: str) -> None:
         """Send a CANCEL for an INVITE."""
-        self.send(wire.hop_by_hop(self, "CANCEL", invite))
+        self.send(wire.build_cancel_or_failure_ack(self, "CANCEL", invite))
 
-    def in_dialog(self, method: str, invite: str, answer: Packet, cseq: int) -> str:
+    def build_in_dialog_request(self, method: str, invite: str, answer: Packet, cseq: int) -> str:
         """Build the caller's in-dialog request, using the route set from `answer`."""
         assert answer.target, f"no Contact in {answer.data!r}"
-        return Dialog.of_caller(invite, answer).request(self, method, cseq, via=self.via())
+        return Dialog.for_caller(invite, answer).request(self, method, cseq, via=self.via())
 
 
 # --- whole calls ---
@@ -218,7 +220,7 @@ class Phone:
 Call = tuple[str, Packet, Packet]  # INVITE as sent, INVITE as received, and the 200
 
 
-def talk(caller: Phone, callee: Phone) -> None:
+def make_two_calls(caller: Phone, callee: Phone) -> None:
     """Make two calls: the callee hangs up the first and the caller the second."""
     for ends in (callee, caller):
         hang_up(ends, caller, callee, establish_call(caller, callee))
@@ -241,11 +243,11 @@ def hang_up(ends: Phone, caller: Phone, callee: Phone, call: Call) -> None:
     """End a call with a BYE from `ends`, which is the caller or the callee."""
     invite, asked, answer = call
     if ends is caller:
-        caller.send(caller.in_dialog("BYE", invite, answer, cseq=caller.cseq + 1))
+        caller.send(caller.build_in_dialog_request("BYE", invite, answer, cseq=caller.cseq + 1))
         callee.respond(callee.expect(method="BYE"), 200, "OK")
         caller.expect(200, "BYE")
     else:
-        dialog = Dialog.of_callee(asked, answer.tag("To"))
+        dialog = Dialog.for_callee(asked, answer.tag("To"))
         callee.send(dialog.request(callee, "BYE", via=callee.via()))
         caller.respond(caller.expect(method="BYE"), 200, "OK")
         callee.expect(200, "BYE")

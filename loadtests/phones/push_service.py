@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Self
 
 
-class PushService:
+class FakePushService:
     """An HTTP server that queues each push request and responds with 200."""
 
     def __init__(self, host: str = "127.0.0.1") -> None:

@@ -21,9 +21,9 @@ import gevent
 from locust import User
 
 from loadtests.nodes.servers import hostport
-from loadtests.phones.agents import Call, Callee, IncomingCall, Registrant, Tally
+from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, Line
+from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, SharedPhoneSocket
 
 KEEP_ALIVE_S = 25.0
 CALLEE_HANGUP_RATIO = 0.25  # fraction of calls that the callee ends
@@ -70,11 +70,11 @@ class Stopwatch:
             self.milliseconds = (time.perf_counter() - self.began) * 1_000
 
 
-class Answerer(Callee):
+class LocustCallee(Callee):
     """A callee that rings, answers unless it is busy, and sometimes hangs up."""
 
-    def __init__(self, line: Line, user: SipUser) -> None:
-        super().__init__(line, Tally(), random.Random())
+    def __init__(self, line: SharedPhoneSocket, user: SipUser) -> None:
+        super().__init__(line, TrafficCounters(), random.Random())
         self.user = user
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
@@ -83,7 +83,7 @@ class Answerer(Callee):
         if call.is_ringing:
             await self.send_final_response(call, "486 Busy Here" if is_busy else "200 OK")
         if self.tally.failures:
-            with self.user.measured("ACK", "of our answer", self.tally):
+            with self.user.measure_operation("ACK", "of our answer", self.tally):
                 pass
         elif call.last_response.startswith("SIP/2.0 2"):
             talk_s = (
@@ -92,7 +92,7 @@ class Answerer(Callee):
                 else LONGEST_S
             )
             if not await wait_for_event(call.over, talk_s):
-                with self.user.measured("BYE", "call", self.tally):
+                with self.user.measure_operation("BYE", "call", self.tally):
                     await self.hang_up(call)
         call.over.set()
         await asyncio.sleep(TRANSACTION_TIMEOUT_S)  # keep the call for late retransmissions
@@ -123,7 +123,7 @@ class SipUser(User):
     async def on_start(self) -> None:
         """Open a socket and register."""
         self.line = await self.open_socket()
-        ours = self.line, Tally(), False, self.logins[0], self.domain
+        ours = self.line, TrafficCounters(), False, self.logins[0], self.domain
         self.phone = Registrant(self.name, *ours)
         await self.register("first")
 
@@ -135,7 +135,9 @@ class SipUser(User):
         self.close_socket_later()
 
     @contextlib.contextmanager
-    def measured(self, method: str, name: str, tally: Tally) -> Iterator[Stopwatch]:
+    def measure_operation(
+        self, method: str, name: str, tally: TrafficCounters
+    ) -> Iterator[Stopwatch]:
         """Time the enclosed operation and report it to Locust, with any failure in `tally`."""
         watch = Stopwatch()
         yield watch
@@ -153,14 +155,14 @@ class SipUser(User):
 
     # -- registering -------------------------------------------------------------------------------
 
-    async def open_socket(self) -> Line:
+    async def open_socket(self) -> SharedPhoneSocket:
         """Open a socket on a new port, connected to the server."""
-        line = Line(None)  # a connected socket needs no destination
+        line = SharedPhoneSocket(None)  # a connected socket needs no destination
         await phone_event_loop().create_datagram_endpoint(lambda: line, remote_addr=self.server)
         assert line.transport is not None
         line.address = hostport(*line.transport.get_extra_info("sockname")[:2])
-        Answerer(line, self)
-        keep_alive(line)
+        LocustCallee(line, self)
+        send_nat_keepalives(line)
         return line
 
     def close_socket_later(self) -> None:
@@ -174,14 +176,14 @@ class SipUser(User):
 
     async def register(self, name: str, expires: int = EXPIRES) -> None:
         """Register, authenticating if challenged, and check the contacts in the 200."""
-        with self.measured("REGISTER", name, self.phone.tally):
+        with self.measure_operation("REGISTER", name, self.phone.tally):
             await self.phone.register(expires)
 
     # -- calling -----------------------------------------------------------------------------------
 
     async def call(self, user: str, talk_s: float, again: bool = False) -> None:
         """Make a complete call that is answered or busy; `again` adds a re-INVITE."""
-        call = self.dial(user)
+        call = self.create_call(user)
         if await self.connect(call, 486) != 200:
             return
         if again and not await wait_for_event(call.hung_up, talk_s / 2):
@@ -191,7 +193,7 @@ class SipUser(User):
 
     async def call_then_cancel(self, user: str, patience_s: float) -> None:
         """Make a call and cancel it while it rings. The callee may still answer first."""
-        call = self.dial(user)
+        call = self.create_call(user)
         cancels: list[asyncio.Task[None]] = []
 
         async def give_up() -> None:
@@ -204,19 +206,21 @@ class SipUser(User):
         if status == 200 and not call.hung_up.is_set():
             await self.send_request(call, "BYE", "call")
 
-    def dial(self, user: str) -> Call:
+    def create_call(self, user: str) -> OutgoingCall:
         """Create a call to `user` without sending the INVITE yet."""
-        call = Call(self.line, user, "call", Tally(), random.Random(), self.logins[1], self.domain)
+        call = OutgoingCall(
+            self.line, user, "call", TrafficCounters(), random.Random(), self.logins[1], self.domain
+        )
         phone_event_loop().call_later(
             LONGEST_S + TRANSACTION_TIMEOUT_S, self.line.owners.pop, call.call_id, None
         )
         return call
 
     async def connect(
-        self, call: Call, *others: int, rings: Callable[[], None] = lambda: None
+        self, call: OutgoingCall, *others: int, rings: Callable[[], None] = lambda: None
     ) -> int:
         """Send the INVITE and return the final status, which must be 200 or one of `others`."""
-        with self.measured("INVITE", "until it rings", call.tally) as watch:
+        with self.measure_operation("INVITE", "until it rings", call.tally) as watch:
 
             def heard() -> None:
                 watch.stop()
@@ -226,17 +230,17 @@ class SipUser(User):
             if call.user not in self.callable_users:  # the callee has unregistered in the meantime
                 others += (404, 480)
             if status not in (200, *others):
-                call.fail(f"{status or 'no answer'}")
+                call.record_failure(f"{status or 'no answer'}")
         return status
 
-    async def send_request(self, call: Call, method: str, name: str) -> None:
+    async def send_request(self, call: OutgoingCall, method: str, name: str) -> None:
         """Send a request in a call, allowing for a BYE or final response that crosses it."""
-        with self.measured(method, name, call.tally):
+        with self.measure_operation(method, name, call.tally):
             status = await call.send_request(
                 method, *(CROSSED_STATUSES if method != "CANCEL" else (481,))
             )
             if status != 200 and method != "CANCEL" and not call.hung_up.is_set():
-                call.fail(f"{status}")
+                call.record_failure(f"{status}")
 
 
 async def wait_for_event(event: asyncio.Event, seconds: float) -> bool:
@@ -246,11 +250,13 @@ async def wait_for_event(event: asyncio.Event, seconds: float) -> bool:
     return event.is_set()
 
 
-def keep_alive(line: Line) -> None:
+def send_nat_keepalives(line: SharedPhoneSocket) -> None:
     """Send NAT keepalives for as long as the socket is open."""
     if line.transport and not line.transport.is_closing():
         line.send("\r\n\r\n")
-        phone_event_loop().call_later(random.uniform(0.8, 1.0) * KEEP_ALIVE_S, keep_alive, line)
+        phone_event_loop().call_later(
+            random.uniform(0.8, 1.0) * KEEP_ALIVE_S, send_nat_keepalives, line
+        )
 
 
 def parse_server_address(host: str) -> tuple[str, int]:

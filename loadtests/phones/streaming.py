@@ -11,7 +11,7 @@ from typing import Any
 
 from loadtests.machine import processes
 from loadtests.nodes.servers import DOMAIN, Server
-from loadtests.phones.wire import request
+from loadtests.phones.wire import build_request
 
 PHONES = 128
 IDLE = 1_000
@@ -68,10 +68,10 @@ class StreamTelephone:
         via = f"SIP/2.0/{self.transport} {self.address};branch=z9hG4bK{call}.{self.cseq}{method}"
         names = f"<sip:{self.user}@{DOMAIN}>;tag={self.user}", to
         more = f"Contact: {self.contact}\r\n{more}"
-        text = request(self, method, uri, call, self.cseq, *names, more, via=via)
+        text = build_request(self, method, uri, call, self.cseq, *names, more, via=via)
         self.sock.sendall(text.encode())
 
-    def answer(self, request: str, status: str) -> None:
+    def send_response(self, request: str, status: str) -> None:
         kept = "\n".join(re.findall(r"(?m)^(?:Via|From|Call-ID|CSeq|Record-Route): .*\r$", request))
         to = re.findall(r"(?m)^To: (.*)\r$", request)[0]
         tag = "" if ";tag=" in to else f";tag={self.user}"
@@ -81,7 +81,7 @@ class StreamTelephone:
         )
 
 
-def refresh(phones: list[StreamTelephone]) -> int:
+def register_all_phones(phones: list[StreamTelephone]) -> int:
     """Register all phones and return their number."""
     for phone in phones:
         us = f"<sip:{phone.user}@{DOMAIN}>"
@@ -91,7 +91,7 @@ def refresh(phones: list[StreamTelephone]) -> int:
     return len(phones)
 
 
-def call(phones: list[StreamTelephone]) -> int:
+def call_in_pairs(phones: list[StreamTelephone]) -> int:
     """Make one complete call from each phone in the first half to one in the second."""
     half = len(phones) // 2
     pairs = list(zip(phones[:half], phones[half:], strict=True))
@@ -101,8 +101,8 @@ def call(phones: list[StreamTelephone]) -> int:
         caller.send_request("INVITE", uri, f"<{uri}>", number)
     for _, callee in pairs:
         invite = callee.expect_message(b"INVITE")
-        callee.answer(invite, "180 Ringing")
-        callee.answer(invite, "200 OK")
+        callee.send_response(invite, "180 Ringing")
+        callee.send_response(invite, "200 OK")
     routes = []
     for (caller, _), number in zip(pairs, calls, strict=True):
         caller.expect_message(b"SIP/2.0 180")
@@ -117,13 +117,13 @@ def call(phones: list[StreamTelephone]) -> int:
         callee.expect_message(b"ACK")
         caller.send_request("BYE", *route)
     for _, callee in pairs:
-        callee.answer(callee.expect_message(b"BYE"), "200 OK")
+        callee.send_response(callee.expect_message(b"BYE"), "200 OK")
     for caller, _ in pairs:
         caller.expect_message(b"SIP/2.0 200")
     return half
 
 
-def connect(phones: list[StreamTelephone]) -> int:
+def reconnect_all_phones(phones: list[StreamTelephone]) -> int:
     """Close and reopen the connection of every phone."""
     for phone in phones:
         phone.sock.close()
@@ -141,41 +141,46 @@ def resume_tls_sessions(phones: list[StreamTelephone]) -> int:
             phone.connect()
         assert isinstance(phone.sock, ssl.SSLSocket)
         phone.session = phone.sock.session
-    return connect(phones)
+    return reconnect_all_phones(phones)
 
 
-MODES = {"refresh": refresh, "call": call, "connect": connect, "return": resume_tls_sessions}
+MODES = {
+    "refresh": register_all_phones,
+    "call": call_in_pairs,
+    "connect": reconnect_all_phones,
+    "return": resume_tls_sessions,
+}
 
 
-def memory(server: Server, port: int) -> dict[str, Any]:
+def measure_idle_tls_memory(server: Server, port: int) -> dict[str, Any]:
     """Measure the memory of an idle TLS phone in kB, reported under the CPU time key."""
     context = insecure_tls_context()
     some = [StreamTelephone(port, context) for _ in range(PHONES)]
-    refresh(some)
+    register_all_phones(some)
     before = processes.pss_bytes(server.pid)
     more = [StreamTelephone(port, context) for _ in range(IDLE)]
-    refresh(more)
+    register_all_phones(more)
     used = processes.pss_bytes(server.pid) - before
     for phone in (*some, *more):
         phone.sock.close()
     return {"server_cpu_us": used / IDLE / 1_000, "per_second": 0.0}
 
 
-def stream(server: Server, mode: str, seconds: float) -> dict[str, Any]:
+def run_stream_benchmark(server: Server, mode: str, seconds: float) -> dict[str, Any]:
     """Run one benchmark; `mode` is "tls refresh", "tcp call", "tls memory" and so on."""
     transport, what = mode.split()
     port = server.streams_port + (transport == "tls")
     if what == "memory":  # not in a warm-up run, because the memory it frees would be reused
-        return memory(server, port) if seconds >= 1 else {}
+        return measure_idle_tls_memory(server, port) if seconds >= 1 else {}
     context = insecure_tls_context() if transport == "tls" else None
     phones = [StreamTelephone(port, context) for _ in range(PHONES)]
-    refresh(phones)
+    register_all_phones(phones)
     if what == "return":  # obtain the session tickets first
         resume_tls_sessions(phones)
-    done, before, begun = 0, processes.cpu_seconds(server.pid), time.monotonic()
+    done, before, begun = 0, processes.tree_cpu_seconds(server.pid), time.monotonic()
     while time.monotonic() - begun < seconds:
         done += MODES[what](phones)
-    cost, lasted = processes.cpu_seconds(server.pid) - before, time.monotonic() - begun
+    cost, lasted = processes.tree_cpu_seconds(server.pid) - before, time.monotonic() - begun
     for phone in phones:
         phone.sock.close()
     return {"server_cpu_us": 1e6 * cost / done, "per_second": done / lasted}

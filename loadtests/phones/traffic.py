@@ -15,16 +15,16 @@ from dataclasses import dataclass
 from typing import Any
 
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.agents import Call, Callee, Registrant, Tally
-from loadtests.phones.generating import generate
-from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, Line
+from loadtests.phones.agents import Callee, OutgoingCall, Registrant, TrafficCounters
+from loadtests.phones.generating import run_load_generator
+from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, SharedPhoneSocket
 
 LINES = 8
 FORGET_S = 2 * TRANSACTION_TIMEOUT_S
 
 
 @dataclass(frozen=True)
-class Load:
+class TrafficProfile:
     """The volume and mix of the traffic."""
 
     phones: int = 300
@@ -35,17 +35,17 @@ class Load:
     may_wait: bool = False  # a REGISTER may get 503 or time out
 
 
-class Traffic:
+class BackgroundTraffic:
     """The phones that register and call for the duration of a run."""
 
-    def __init__(self, server: Sipherd, load: Load, chance: random.Random) -> None:
+    def __init__(self, server: Sipherd, load: TrafficProfile, chance: random.Random) -> None:
         self.server, self.load, self.chance = server, load, chance
-        self.tally = Tally()
-        self.lines: list[Line] = []
-        self.callee_lines: list[Line] = []
+        self.tally = TrafficCounters()
+        self.lines: list[SharedPhoneSocket] = []
+        self.callee_lines: list[SharedPhoneSocket] = []
         self.phones: list[Registrant] = []
         self.callees: list[Callee] = []
-        self.calls: set[Call] = set()
+        self.calls: set[OutgoingCall] = set()
         self.ended: list[str] = []  # Call-IDs of finished calls
         self.background: list[dict[str, Any]] = []
         self.failed_generator_starts = 0  # runs of generator.c that failed to start
@@ -55,8 +55,8 @@ class Traffic:
     async def prepare(self) -> None:
         """Open the sockets and register the callees."""
         address = (self.server.host, self.server.port)
-        self.lines = [await Line.open(address) for _ in range(LINES)]
-        self.callee_lines = [await Line.open(address) for _ in range(LINES)]
+        self.lines = [await SharedPhoneSocket.open(address) for _ in range(LINES)]
+        self.callee_lines = [await SharedPhoneSocket.open(address) for _ in range(LINES)]
         self.callees = [Callee(line, self.tally, self.chance) for line in self.callee_lines]
         called = [
             Registrant(f"callee{i}", line, self.tally) for i, line in enumerate(self.callee_lines)
@@ -76,7 +76,9 @@ class Traffic:
         self.spawn(self._keep_calling())
         if rate := self.load.background:
             refreshes = ("refresh", "-u", self.load.background_users, "-r", rate)
-            self.spawn(self.keep_generating([refreshes, ("call", "-u", 100, "-r", rate / 20)]))
+            self.spawn(
+                self.run_generator_until_stopped([refreshes, ("call", "-u", 100, "-r", rate / 20)])
+            )
 
     async def finish(self, patience: float = 150.0) -> None:
         """Stop starting new operations, wait for those in progress, and close the sockets."""
@@ -90,7 +92,7 @@ class Traffic:
             line.close()
 
     @property
-    def in_setup(self) -> int:
+    def calls_in_setup_count(self) -> int:
         """The number of calls being set up."""
         return sum(call.in_setup for call in self.calls)
 
@@ -115,10 +117,10 @@ class Traffic:
             await asyncio.sleep(self.chance.expovariate(1.0) * pause)
             kind = self.chance.choices(("answer", "busy", "cancel"), (8, 1, 1))[0]
             user = f"callee{self.chance.randrange(LINES)}"
-            call = Call(self.chance.choice(self.lines), user, kind, self.tally, self.chance)
+            call = OutgoingCall(self.chance.choice(self.lines), user, kind, self.tally, self.chance)
             self.spawn(self._finish(call))
 
-    async def _finish(self, call: Call) -> None:
+    async def _finish(self, call: OutgoingCall) -> None:
         self.calls.add(call)
         try:
             await call.run()
@@ -127,20 +129,22 @@ class Traffic:
             self.ended.append(call.call_id)
             asyncio.get_running_loop().call_later(FORGET_S, self._forget, call)
 
-    def _forget(self, call: Call) -> None:
+    def _forget(self, call: OutgoingCall) -> None:
         """Drop a call's state once no more retransmissions can arrive."""
         call.line.owners.pop(call.call_id, None)
         for callee in self.callees:
             callee.calls.pop(call.call_id, None)
 
-    async def keep_generating(self, loads: Sequence[tuple[object, ...]]) -> None:
+    async def run_generator_until_stopped(self, loads: Sequence[tuple[object, ...]]) -> None:
         """Run generator.c with each load in turn until the traffic stops."""
         for number, (mode, *options) in enumerate(itertools.cycle(loads)):
             if self.stopping:
                 return
             words = (str(mode), *options, "-d", self.load.slice_s)
             try:
-                found = await asyncio.to_thread(generate, self.server, *words, strict=False)
+                found = await asyncio.to_thread(
+                    run_load_generator, self.server, *words, strict=False
+                )
             except RuntimeError as error:  # the generator could not even register its phones
                 self.failed_generator_starts += 1
                 if not self.load.may_wait:
@@ -152,12 +156,12 @@ class Traffic:
             if gave_up or found["refused"] > told:
                 self.tally.failures.append(f"background run {number}: {found}")
 
-    def background_sum(self, what: str) -> int:
+    def sum_generator_counter(self, what: str) -> int:
         """Return the sum of one generator.c counter over all its runs."""
         return sum(run[what] for run in self.background)
 
 
-def traffic_report(traffic: Traffic) -> dict[str, Any]:
+def traffic_report(traffic: BackgroundTraffic) -> dict[str, Any]:
     """Return the counters and failures of the traffic as a report."""
     tally = traffic.tally
     return {
@@ -170,11 +174,11 @@ def traffic_report(traffic: Traffic) -> dict[str, Any]:
         "calls_cancelled": tally.cancelled,
         "calls_with_repetition": tally.calls_with_repetition,
         "repetitions": tally.repeated,
-        "background_done": traffic.background_sum("done"),
-        "background_resent": traffic.background_sum("resent"),
-        "background_gave_up": traffic.background_sum("gave_up"),
-        "background_refused": traffic.background_sum("refused"),
-        "background_skipped": traffic.background_sum("skipped"),
+        "background_done": traffic.sum_generator_counter("done"),
+        "background_resent": traffic.sum_generator_counter("resent"),
+        "background_gave_up": traffic.sum_generator_counter("gave_up"),
+        "background_refused": traffic.sum_generator_counter("refused"),
+        "background_skipped": traffic.sum_generator_counter("skipped"),
         "background_waited": traffic.failed_generator_starts,
         "merged_invites": tally.merged,
         "failures": tally.failures[:50],
@@ -182,7 +186,7 @@ def traffic_report(traffic: Traffic) -> dict[str, Any]:
     }
 
 
-def compare_bindings(traffic: Traffic, shown: dict[str, set[str]]) -> dict[str, Any]:
+def compare_bindings(traffic: BackgroundTraffic, shown: dict[str, set[str]]) -> dict[str, Any]:
     """Compare the bindings confirmed to the phones with the contacts per user in `shown`."""
     wanted = {phone.user: phone for phone in traffic.phones if phone.bound is not None}
     return {
@@ -193,7 +197,7 @@ def compare_bindings(traffic: Traffic, shown: dict[str, set[str]]) -> dict[str, 
     }
 
 
-def contacts(server: Sipherd) -> dict[str, set[str]]:
+def read_contacts_by_user(server: Sipherd) -> dict[str, set[str]]:
     """Return each user's contacts, from `ul_dump`."""
     return {
         aor.partition("@")[0]: {contact["Contact"] for contact in rows}

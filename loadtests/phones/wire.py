@@ -50,7 +50,7 @@ class Packet:
 
     def tag(self, name: str) -> str:
         """Return the tag of the From or To header."""
-        return parameter(self.get(name), "tag")
+        return header_parameter(self.get(name), "tag")
 
     @property
     def uri(self) -> str:
@@ -60,7 +60,7 @@ class Packet:
     @property
     def branch(self) -> str:
         """The branch of the top Via."""
-        return parameter(self.get("via"), "branch")
+        return header_parameter(self.get("via"), "branch")
 
     @property
     def target(self) -> str:
@@ -74,13 +74,13 @@ class Packet:
         return [one.strip() for row in self.all("record-route") for one in row.split(",")]
 
 
-def parameter(value: str, name: str) -> str:
+def header_parameter(value: str, name: str) -> str:
     """Return a parameter of a header value, or "" if it is missing."""
     found = re.search(rf";{name}=([^;,>\s]+)", value)
     return found[1] if found else ""
 
 
-class Line(asyncio.DatagramProtocol):
+class SharedPhoneSocket(asyncio.DatagramProtocol):
     """A UDP socket shared by simulated phones.
 
     A response goes to its client transaction. Any other message goes to the owner of its Call-ID,
@@ -98,7 +98,9 @@ class Line(asyncio.DatagramProtocol):
         self.sent = 0
 
     @classmethod
-    async def open(cls, server: tuple[str, int], host: str = "127.0.0.1", port: int = 0) -> Line:
+    async def open(
+        cls, server: tuple[str, int], host: str = "127.0.0.1", port: int = 0
+    ) -> SharedPhoneSocket:
         line = cls(server)
         port = port or free_port()
         await asyncio.get_running_loop().create_datagram_endpoint(
@@ -122,11 +124,11 @@ class Line(asyncio.DatagramProtocol):
         if self.transport and not self.transport.is_closing():
             self.transport.sendto(text.encode(), to or self.server)
 
-    def probe(self, call_id: str) -> None:
+    def send_options_ping(self, call_id: str) -> None:
         """Send an OPTIONS ping to the server."""
         uri = f"sip:{DOMAIN}"
         names = (f"<sip:probe@{DOMAIN}>;tag=p", f"<{uri}>")
-        self.send(request(self, "OPTIONS", uri, call_id, 1, *names))
+        self.send(build_request(self, "OPTIONS", uri, call_id, 1, *names))
 
     def close(self) -> None:
         if self.transport:
@@ -134,44 +136,53 @@ class Line(asyncio.DatagramProtocol):
 
 
 @dataclass
-class Timers:
+class RetransmissionTimers:
     """The retransmission and timeout timers of a message sent over UDP.
 
     With `invite` these are timers A and B (RFC 3261 §17.1.1.2). Otherwise they are E and F for
     other requests (§17.1.2.2), or G and H for a final response to an INVITE (§17.2.1, §13.3.1.4).
     """
 
-    began: float
-    invite: bool = False
-    patience: float = TRANSACTION_TIMEOUT_S
+    started_at: float
+    is_invite: bool = False
+    timeout_s: float = TRANSACTION_TIMEOUT_S
     interval: float = T1
-    due: float | None = field(init=False)  # next retransmission; None if there is none
+    # next retransmission; None if there is none
+    next_retransmit_at: float | None = field(init=False)
     deadline: float = field(init=False)
-    repeated: int = 0
+    retransmission_count: int = 0
 
     def __post_init__(self) -> None:
-        self.due = self.began + T1
-        self.deadline = self.began + self.patience
+        self.next_retransmit_at = self.started_at + T1
+        self.deadline = self.started_at + self.timeout_s
 
-    def next(self) -> float:
+    def next_event_time(self) -> float:
         """Return the time of the next retransmission or of the timeout."""
-        return self.deadline if self.due is None else min(self.due, self.deadline)
+        return (
+            self.deadline
+            if self.next_retransmit_at is None
+            else min(self.next_retransmit_at, self.deadline)
+        )
 
-    def provisional(self, now: float) -> None:
+    def on_provisional_response(self, now: float) -> None:
         """Handle a provisional response: stop retransmitting an INVITE, else slow down to T2."""
-        if self.invite:
-            self.due, self.deadline = None, now + RINGING_S
+        if self.is_invite:
+            self.next_retransmit_at, self.deadline = None, now + RINGING_S
         else:
             self.interval = T2
 
-    def fire(self, now: float) -> bool:
+    def advance_if_retransmit_due(self, now: float) -> bool:
         """Return True and advance the timer if a retransmission is due."""
-        if self.has_timed_out(now) or self.due is None or now < self.due:
+        if (
+            self.has_timed_out(now)
+            or self.next_retransmit_at is None
+            or now < self.next_retransmit_at
+        ):
             return False
         doubled = self.interval * 2
-        self.interval = doubled if self.invite else min(doubled, T2)
-        self.due += self.interval
-        self.repeated += 1
+        self.interval = doubled if self.is_invite else min(doubled, T2)
+        self.next_retransmit_at += self.interval
+        self.retransmission_count += 1
         return True
 
     def has_timed_out(self, now: float) -> bool:
@@ -182,7 +193,9 @@ class Timers:
 class UacTransaction:
     """A client transaction that retransmits on timer A or E and queues the responses."""
 
-    def __init__(self, line: Line, text: str, to: tuple[str, int] | None = None) -> None:
+    def __init__(
+        self, line: SharedPhoneSocket, text: str, to: tuple[str, int] | None = None
+    ) -> None:
         self.line, self.text, self.to = line, text, to
         sent = Packet(text.encode())
         self.name = sent.branch, sent.method
@@ -194,18 +207,18 @@ class UacTransaction:
         self.line.transactions[self.name] = self.responses.put_nowait
         self.line.send(self.text, self.to)
 
-    async def next(
+    async def next_response(
         self, wanted: int = 200, patience: float = TRANSACTION_TIMEOUT_S
     ) -> Packet | None:
         """Return the next response with status >= `wanted`, or None on timeout."""
-        timers = Timers(time.monotonic(), self.name[1] == "INVITE", patience)
+        timers = RetransmissionTimers(time.monotonic(), self.name[1] == "INVITE", patience)
         deadline = timers.deadline
         while not timers.has_timed_out(now := time.monotonic()):
             try:
-                async with asyncio.timeout(timers.next() - now):
+                async with asyncio.timeout(timers.next_event_time() - now):
                     packet = await self.responses.get()
             except TimeoutError:
-                if timers.fire(time.monotonic()):
+                if timers.advance_if_retransmit_due(time.monotonic()):
                     self.repeated += 1
                     self.line.send(self.text, self.to)
                 continue
@@ -213,25 +226,25 @@ class UacTransaction:
                 self.line.transactions.pop(self.name, None)
             if packet.status >= wanted:
                 return packet
-            timers.provisional(time.monotonic())
+            timers.on_provisional_response(time.monotonic())
             timers.deadline = deadline  # ringing does not extend the deadline
         self.line.transactions.pop(self.name, None)
         return None
 
-    async def final(self, patience: float = TRANSACTION_TIMEOUT_S) -> Packet | None:
+    async def send_and_await_final(self, patience: float = TRANSACTION_TIMEOUT_S) -> Packet | None:
         """Send the request and return its final response, or None on timeout."""
         self.send()
-        return await self.next(200, patience)
+        return await self.next_response(200, patience)
 
 
-class Addressed(Protocol):
+class HasLocalAddress(Protocol):
     """An object with a local address for Via and Contact."""
 
     address: str
 
 
-def request(
-    line: Addressed,
+def build_request(
+    line: HasLocalAddress,
     method: str,
     uri: str,
     call_id: str,
@@ -252,7 +265,7 @@ def request(
     )
 
 
-def register(
+def build_register(
     user: str,
     port: int,
     cseq: int = 1,
@@ -272,26 +285,32 @@ def register(
     ).encode()
 
 
-def register_over_transport(at: Addressed, user: str, way: str, cseq: int, more: str = "") -> str:
+def build_register_for_transport(
+    at: HasLocalAddress, user: str, way: str, cseq: int, more: str = ""
+) -> str:
     """Build a REGISTER over the given transport; `more` adds Contact URI parameters."""
     us, call = f"<sip:{user}@{DOMAIN}>", f"{way}-{user}"
     contact = f"Contact: <sip:{user}@{at.address};transport={way}{more}>\r\nExpires: 3600\r\n"
     via = f"SIP/2.0/{way} {at.address};branch=z9hG4bK{call}-{cseq};rport"
-    return request(at, "REGISTER", f"sip:{DOMAIN}", call, cseq, f"{us};tag=s", us, contact, via=via)
+    return build_request(
+        at, "REGISTER", f"sip:{DOMAIN}", call, cseq, f"{us};tag=s", us, contact, via=via
+    )
 
 
-def hop_by_hop(line: Addressed, method: str, invite: str, to: str = "") -> str:
+def build_cancel_or_failure_ack(
+    line: HasLocalAddress, method: str, invite: str, to: str = ""
+) -> str:
     """Build a CANCEL or non-2xx ACK with the INVITE's branch and URI (§9.1, §17.1.1.3)."""
     sent = Packet(invite.encode())
     names = (sent.get("from"), to or sent.get("to"))
     route = "".join(f"Route: {value}\r\n" for value in sent.all("route"))
     cseq = int(sent.get("cseq").split()[0])
     via = sent.get("via")
-    return request(line, method, sent.uri, sent.get("call-id"), cseq, *names, route, via=via)
+    return build_request(line, method, sent.uri, sent.get("call-id"), cseq, *names, route, via=via)
 
 
-def respond(
-    line: Addressed,
+def build_response(
+    line: HasLocalAddress,
     to: Packet,
     status: str,
     tag: str,
@@ -320,14 +339,14 @@ class Dialog:
     """One party's dialog state, used to build in-dialog requests (RFC 3261 §12)."""
 
     call_id: str
-    ours: str  # local From value, with tag
-    theirs: str  # To value of outgoing requests
+    from_header: str  # local From value, with tag
+    to_header: str  # To value of outgoing requests
     target: str
     routes: str = ""
     cseq: int = 1
 
     @classmethod
-    def of_caller(cls, invite: str, answer: Packet) -> Dialog:
+    def for_caller(cls, invite: str, answer: Packet) -> Dialog:
         """Create the caller's dialog from the INVITE as sent and its 2xx."""
         sent = Packet(invite.encode())
         cseq = int(sent.get("cseq").split()[0])
@@ -336,21 +355,21 @@ class Dialog:
         return made
 
     @classmethod
-    def of_callee(cls, invite: Packet, tag: str) -> Dialog:
+    def for_callee(cls, invite: Packet, tag: str) -> Dialog:
         """Create the callee's dialog from the received INVITE (§12.1.1)."""
-        ours, routes = f"{invite.get('to')};tag={tag}", route_lines(invite.route)
+        ours, routes = f"{invite.get('to')};tag={tag}", format_route_headers(invite.route)
         return cls(invite.get("call-id"), ours, invite.get("from"), invite.target, routes)
 
     def confirm(self, answer: Packet) -> None:
         """Set up the dialog from a 2xx (§12.1.2); a later 2xx updates the target (§12.2.1.2)."""
         self.target = answer.target or self.target
-        if "tag=" not in self.theirs:
-            self.theirs = answer.get("to")
-            self.routes = route_lines(answer.route[::-1])
+        if "tag=" not in self.to_header:
+            self.to_header = answer.get("to")
+            self.routes = format_route_headers(answer.route[::-1])
 
     def request(
         self,
-        line: Addressed,
+        line: HasLocalAddress,
         method: str,
         cseq: int = 0,
         extra: str = "",
@@ -359,10 +378,12 @@ class Dialog:
     ) -> str:
         """Build an in-dialog request along the route set; `cseq` 0 reuses the current CSeq."""
         rows = (self.routes + extra, body, via)
-        names = (self.ours, self.theirs)
-        return request(line, method, self.target, self.call_id, cseq or self.cseq, *names, *rows)
+        names = (self.from_header, self.to_header)
+        return build_request(
+            line, method, self.target, self.call_id, cseq or self.cseq, *names, *rows
+        )
 
 
-def route_lines(route: list[str]) -> str:
+def format_route_headers(route: list[str]) -> str:
     """Format a route set as Route header lines."""
     return "".join(f"Route: {value}\r\n" for value in route)

@@ -27,13 +27,25 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from loadtests.machine.namespaces import PHONES, PHONES_IP, VIRTUAL_IP, Network, static_address
+from loadtests.machine.namespaces import (
+    PHONES,
+    PHONES_IP,
+    VIRTUAL_IP,
+    NamespaceNetwork,
+    node_static_address,
+)
 from loadtests.nodes.servers import DOMAIN, ServerFailed, wait_until
-from loadtests.phones.agents import Registrant, Tally
-from loadtests.phones.failover_calls import BY_CALLER, REASONS, Caller, FailoverEvents, Phone
-from loadtests.phones.wire import Line, Packet
+from loadtests.phones.agents import Registrant, TrafficCounters
+from loadtests.phones.failover_calls import (
+    BY_CALLER,
+    REASONS,
+    FailoverCall,
+    FailoverCallee,
+    FailoverEvents,
+)
+from loadtests.phones.wire import Packet, SharedPhoneSocket
 from loadtests.reliability import failover
-from loadtests.results.command import measure, options
+from loadtests.results.command import build_option_parser, run_and_report
 
 KINDS: Final = ("caller", "callee", "reinvite", "answered", "cancelled", "repeated", "unheard")
 REPLICATION_S: Final = 0.5  # time for registrations to reach all nodes
@@ -72,28 +84,32 @@ seed_fallback_interval = 1
 """
 
 
-class Anycast(Network):
+class AnycastNetwork(NamespaceNetwork):
     """A network where all nodes have the virtual IP and a packet's fwmark selects the node."""
 
     def _build(self) -> None:
         super()._build()
         for node in self.nodes:
-            self.ip(node, "addr", "add", f"{VIRTUAL_IP}/32", "dev", "lo")
+            self.run_ip_command(node, "addr", "add", f"{VIRTUAL_IP}/32", "dev", "lo")
             table = str(TABLE + node)
-            self.ip(PHONES, "route", "add", VIRTUAL_IP, "via", static_address(node), "table", table)
-            self.ip(PHONES, "rule", "add", "fwmark", str(node), "table", table)
+            self.run_ip_command(
+                PHONES, "route", "add", VIRTUAL_IP, "via", node_static_address(node), "table", table
+            )
+            self.run_ip_command(PHONES, "rule", "add", "fwmark", str(node), "table", table)
 
 
-class Node(failover.Node):
+class AnycastNode(failover.FailoverNode):
     """An anycast node. The nodes differ only in their number."""
 
-    def __init__(self, network: Network, folder: Path, number: int, calls: int) -> None:
+    def __init__(self, network: NamespaceNetwork, folder: Path, number: int, calls: int) -> None:
         super().__init__(network, folder, number, calls, 0)
         others = [each for each in network.nodes if each != number]
         settings = SETTINGS.format(
             id=number,
-            own=static_address(number),
-            peers=", ".join(f'{each} = "tcp://{static_address(each)}:6300"' for each in others),
+            own=node_static_address(number),
+            peers=", ".join(
+                f'{each} = "tcp://{node_static_address(each)}:6300"' for each in others
+            ),
             virtual=VIRTUAL_IP,
             domain=DOMAIN,
             capacity=max(64, 4 * calls),
@@ -101,10 +117,10 @@ class Node(failover.Node):
         self.config_path.write_text(settings)
 
 
-class Router:
+class RandomNodeRouter:
     """A simulated router that picks a random node for each datagram."""
 
-    def __init__(self, nodes: list[Node], chance: random.Random) -> None:
+    def __init__(self, nodes: list[AnycastNode], chance: random.Random) -> None:
         self.chance = chance
         self.reachable_nodes = [node.number for node in nodes]  # the nodes that it has a route to
         self.nodes_by_call: dict[str, set[int]] = defaultdict(set)  # nodes used, by Call-ID
@@ -116,16 +132,16 @@ class Router:
         return node
 
 
-class RoutedLine(Line):
-    """A phone's socket whose datagrams go through the `Router`."""
+class RoutedPhoneSocket(SharedPhoneSocket):
+    """A phone's socket whose datagrams go through the `RandomNodeRouter`."""
 
-    router: Router
+    router: RandomNodeRouter
 
     @classmethod
-    async def behind(cls, router: Router) -> RoutedLine:
+    async def open_via_router(cls, router: RandomNodeRouter) -> RoutedPhoneSocket:
         """Open a socket that sends through `router`."""
         line = await cls.open((VIRTUAL_IP, 5060), PHONES_IP)
-        assert isinstance(line, RoutedLine)
+        assert isinstance(line, RoutedPhoneSocket)
         line.router = router
         return line
 
@@ -137,7 +153,7 @@ class RoutedLine(Line):
 
 
 @asynccontextmanager
-async def slowed(node: Node) -> AsyncIterator[None]:
+async def keep_node_slow(node: AnycastNode) -> AsyncIterator[None]:
     """Keep a node frozen most of the time for the duration of the context."""
 
     async def take_turns() -> None:
@@ -158,23 +174,25 @@ async def slowed(node: Node) -> AsyncIterator[None]:
 class AnycastRun:
     """The calls and results of one anycast run."""
 
-    def __init__(self, nodes: list[Node], args: argparse.Namespace) -> None:
+    def __init__(self, nodes: list[AnycastNode], args: argparse.Namespace) -> None:
         self.nodes, self.args = nodes, args
         self.chance = random.Random(args.seed)
-        self.router = Router(nodes, self.chance)
-        self.tally = Tally()
+        self.router = RandomNodeRouter(nodes, self.chance)
+        self.tally = TrafficCounters()
         self.moment = FailoverEvents()
-        self.calls: list[Caller] = []
+        self.calls: list[FailoverCall] = []
 
     async def run_calls_with_slow_node(self) -> None:
         """Run the calls while the last node is slow."""
-        async with slowed(self.nodes[-1]):
+        async with keep_node_slow(self.nodes[-1]):
             await self.run_calls()
 
     async def run_calls(self) -> None:
         """Register and make the calls. Most are established or ringing when a node is lost."""
-        lines = [await RoutedLine.behind(self.router) for _ in range(2 * LINES)]
-        phones = [Phone(line, self.tally, self.chance, self.moment) for line in lines[:LINES]]
+        lines = [await RoutedPhoneSocket.open_via_router(self.router) for _ in range(2 * LINES)]
+        phones = [
+            FailoverCallee(line, self.tally, self.chance, self.moment) for line in lines[:LINES]
+        ]
         users = [Registrant(f"callee{i}", one.line, self.tally) for i, one in enumerate(phones)]
         await asyncio.gather(*(user.register(3600) for user in users))
         await asyncio.sleep(REPLICATION_S)
@@ -183,7 +201,7 @@ class AnycastRun:
         for number in range(self.args.calls):
             to = number % LINES
             kind = KINDS[number // LINES % len(KINDS)]
-            self.calls.append(Caller(lines[LINES + to], users[to].user, kind, phones[to]))
+            self.calls.append(FailoverCall(lines[LINES + to], users[to].user, kind, phones[to]))
             tasks.append(asyncio.ensure_future(self.calls[-1].run()))
             await asyncio.sleep(1 / self.args.rate)
         there = [asyncio.ensure_future(call.ready_for_failover.wait()) for call in self.calls]
@@ -214,20 +232,20 @@ class AnycastRun:
                 found["for it" if has_part else "for others"].append(call.call_id)
         return found
 
-    def records(self) -> list[dict[str, Any]]:
+    def read_cdrs(self) -> list[dict[str, Any]]:
         """Return the CDRs of all nodes."""
-        return [line for node in self.nodes for line in node.records()]
+        return [line for node in self.nodes for line in node.read_cdrs()]
 
     def calls_with_cdr(self) -> set[str]:
         """Return the Call-IDs that have a CDR."""
-        return {line["call_id"] for line in self.records()}
+        return {line["call_id"] for line in self.read_cdrs()}
 
-    def wrong_records(self) -> list[tuple[object, ...]]:
+    def calls_with_wrong_cdrs(self) -> list[tuple[object, ...]]:
         """Return the calls that do not have exactly one CDR with the expected end reason."""
         wait_until(lambda: len(self.calls_with_cdr()) == len(self.calls), 60.0, 0.25)
         time.sleep(1.0)  # give duplicates time to appear
-        count = Counter(line["call_id"] for line in self.records())
-        told = {line["call_id"]: (line["reason"], line["code"]) for line in self.records()}
+        count = Counter(line["call_id"] for line in self.read_cdrs())
+        told = {line["call_id"]: (line["reason"], line["code"]) for line in self.read_cdrs()}
         return [
             (call.call_id, count[call.call_id], told.get(call.call_id))
             for call in self.calls
@@ -235,7 +253,7 @@ class AnycastRun:
         ]
 
 
-def start_all(nodes: Sequence[Node]) -> None:
+def start_all_nodes(nodes: Sequence[AnycastNode]) -> None:
     """Start all nodes and wait until they are synced."""
     for node in nodes:
         node.start(30.0)
@@ -244,19 +262,19 @@ def start_all(nodes: Sequence[Node]) -> None:
             raise ServerFailed(f"node {node.number} is not synced:\n{node.log[-4000:]}")
 
 
-def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    with Anycast(args.nodes) as network:
+    with AnycastNetwork(args.nodes) as network:
         nodes = []
         for number in network.nodes:
             (folder / str(number)).mkdir()
-            nodes.append(Node(network, folder / str(number), number, args.calls))
+            nodes.append(AnycastNode(network, folder / str(number), number, args.calls))
         try:
-            start_all(nodes)
+            start_all_nodes(nodes)
             run = AnycastRun(list(nodes), args)
             with network.in_namespace(PHONES):
                 asyncio.run(run.run_calls_with_slow_node() if args.slow else run.run_calls())
-            wrong = run.wrong_records()
+            wrong = run.calls_with_wrong_cdrs()
             left = {node.number: node.dialog_counts() for node in run.nodes}
             errors = sum(node.log.count("internal error") for node in nodes)
         finally:
@@ -281,7 +299,7 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
 
 
 if __name__ == "__main__":
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         calls=60,
         nodes=2,
@@ -291,4 +309,4 @@ if __name__ == "__main__":
     what = parser.add_mutually_exclusive_group()
     what.add_argument("--lose", action="store_true", help="one node dies")
     what.add_argument("--slow", action="store_true", help="one node stands still now and then")
-    sys.exit(measure(perform, parser.parse_args()))
+    sys.exit(run_and_report(run_load_test, parser.parse_args()))

@@ -31,10 +31,10 @@ from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import DOMAIN, ServerFailed, wait_until
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import PATIENCE_S, SDP, Phone, hang_up
-from loadtests.phones.push_service import PushService
+from loadtests.phones.push_service import FakePushService
 from loadtests.phones.wire import T1, T2, Dialog, Packet
 from loadtests.reliability import anycast
-from loadtests.results.command import measure, options
+from loadtests.results.command import build_option_parser, run_and_report
 
 PASSWORD: Final = "correct-horse"
 CALLS: Final = 200  # dialog capacity
@@ -85,13 +85,13 @@ class Router:
         self.chosen_nodes: list[int] = []
         self.avoided = 0  # a node to skip for now
 
-    def next(self) -> int:
+    def pick_next_node(self) -> int:
         """Return the number of the node that gets the next datagram."""
         self.last = self.last % self.nodes + 1
         if self.chance is not None:
             self.last = self.chance.randint(1, self.nodes)
         if self.last == self.avoided:
-            return self.next()
+            return self.pick_next_node()
         self.chosen_nodes.append(self.last)
         return self.last
 
@@ -108,7 +108,7 @@ class AnycastPhone(Phone):
         self.cancelled_invite = ""  # this phone's cancelled INVITE, whose 487 it has ACKed
 
     def send(self, data: str | bytes, to: tuple[str, int] | None = None) -> None:
-        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.router.next())
+        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.router.pick_next_node())
         super().send(data, to)
 
     def receive_raw(self, timeout: float = 2.0) -> bytes | None:
@@ -132,7 +132,7 @@ class AnycastPhone(Phone):
             if got.status == 487 and f"Call-ID: {got.get('call-id')}\r\n" in asked:
                 self.ack_failure(asked, got)
 
-    def registration(self, login: str) -> str:
+    def build_register(self, login: str) -> str:
         """Build a REGISTER with the given Authorization header."""
         headers = f"Contact: {self.contact}\r\nExpires: 3600\r\n{login}"
         return self.request("REGISTER", headers=headers, call_id=f"reg-{self.address}")
@@ -140,10 +140,10 @@ class AnycastPhone(Phone):
     def register_with_digest(self, times: int = 1) -> str:
         """Send an authenticated REGISTER `times` times and return its Authorization header."""
         if not self.login.challenge:
-            self.send(self.registration(""))
+            self.send(self.build_register(""))
             assert self.login.store_challenge(self.expect(401, "REGISTER"))
         credentials = self.login.authorization_header("REGISTER", f"sip:{DOMAIN}", "once")
-        text = self.registration(credentials)
+        text = self.build_register(credentials)
         for _ in range(times):
             self.send(text)
             self.seen.clear()
@@ -164,7 +164,7 @@ class AnycastPhone(Phone):
         return text
 
 
-class Round:
+class ScenarioRound:
     """One pass through all call scenarios, with its own phones."""
 
     def __init__(self, router: Router, around: AnycastServers, number: int) -> None:
@@ -182,17 +182,19 @@ class Round:
             used = phone.register_with_digest()
             phone.register_with_digest(times=2)
             for _ in self.nodes:
-                phone.send(phone.registration(used))
+                phone.send(phone.build_register(used))
                 refused = phone.expect(401, "REGISTER")
                 assert "stale=true" in refused.get("www-authenticate"), refused.data
-        self.wait_until_known(self.callee, 2)
+        self.wait_for_bindings_replicated(self.callee, 2)
 
-    def wait_until_known(self, user: str, phones: int) -> None:
+    def wait_for_bindings_replicated(self, user: str, phones: int) -> None:
         """Wait until every node has this many bindings for a user."""
         for node in self.nodes:
-            assert wait_until(lambda node=node: contacts(node, user) == phones, 20.0), user
+            assert wait_until(lambda node=node: count_bindings(node, user) == phones, 20.0), user
 
-    def ring(self, *phones: Phone, headers: str = "") -> tuple[str, list[Packet]]:
+    def call_and_receive_invites(
+        self, *phones: Phone, headers: str = ""
+    ) -> tuple[str, list[Packet]]:
         """Call Bob and return Alice's INVITE as sent and as received by each phone."""
         text = self.alice.call(self.callee, headers)
         asked = [phone.expect(method="INVITE") for phone in phones]
@@ -205,9 +207,9 @@ class Round:
         phone.respond(asked, 487, "Request Terminated")
         phone.expect(method="ACK")
 
-    def fork(self) -> None:
+    def check_parallel_forking(self) -> None:
         """Fork to two phones, answer on one, and send re-INVITEs in both directions."""
-        text, (here, there) = self.ring(self.bob, self.desk)
+        text, (here, there) = self.call_and_receive_invites(self.bob, self.desk)
         for phone, asked in ((self.bob, here), (self.desk, there)):
             phone.respond(asked, 180, "Ringing", tag=phone.address.replace(":", "-"))
             self.alice.expect(180, "INVITE")
@@ -215,7 +217,7 @@ class Round:
         self.desk.respond(there, 200, "OK", tag=tag, body=SDP)
         answer = self.alice.expect(200, "INVITE")
         self.expect_cancel(self.bob, here)
-        mine, other = Dialog.of_caller(text, answer), Dialog.of_callee(there, tag)
+        mine, other = Dialog.for_caller(text, answer), Dialog.for_callee(there, tag)
         self.alice.send(mine.request(self.alice, "ACK", via=self.alice.via()))
         self.desk.expect(method="ACK")
         self.send_reinvites(self.alice, mine, self.desk)
@@ -244,9 +246,9 @@ class Round:
                 asks.ack_failure(text, answer)
             answers.expect(method="ACK")
 
-    def cancel(self) -> None:
+    def check_cancel(self) -> None:
         """Cancel a call as soon as it rings."""
-        text, (here, there) = self.ring(self.bob, self.desk)
+        text, (here, there) = self.call_and_receive_invites(self.bob, self.desk)
         self.calls[here.get("call-id")] = ("Cancelled", 487)
         self.bob.respond(here, 180, "Ringing")
         self.alice.expect(180, "INVITE")
@@ -257,15 +259,17 @@ class Round:
         self.expect_cancel(self.desk, there)
         self.alice.ack_failure(text, self.alice.expect(487, "INVITE", skip=(100, 180)))
 
-    def prack(self) -> None:
+    def check_prack(self) -> None:
         """Make a call with a reliable provisional response and PRACK."""
-        text, (asked, other) = self.ring(self.bob, self.desk, headers="Supported: 100rel\r\n")
+        text, (asked, other) = self.call_and_receive_invites(
+            self.bob, self.desk, headers="Supported: 100rel\r\n"
+        )
         self.desk.respond(other, 180, "Ringing")
         self.alice.expect(180, "INVITE")
         reliable = "Require: 100rel\r\nRSeq: 7\r\n"
         self.bob.respond(asked, 183, "Session Progress", body=SDP, headers=reliable)
         progress = self.alice.expect(183, "INVITE")
-        early = Dialog.of_caller(text, progress)
+        early = Dialog.for_caller(text, progress)
         rack = f"RAck: 7 {early.cseq} INVITE\r\n"
         via = self.alice.via()
         self.alice.send(early.request(self.alice, "PRACK", early.cseq + 1, rack, via=via))
@@ -285,7 +289,7 @@ class Round:
             push = f"pn-provider=apns;pn-param=TEAM.org.example.voip;pn-prid={app.user}"
             app.contact = f"<sip:{app.user}@{app.address};{push}>;+sip.pnsreg"
         self.asleep.register_with_digest()
-        self.wait_until_known(self.asleep.user, 1)
+        self.wait_for_bindings_replicated(self.asleep.user, 1)
         self.asleep.sock.close()
         text = self.alice.call(self.asleep.user)
         assert self.pushes.get(timeout=PATIENCE_S)["event"] == "call"
@@ -304,7 +308,7 @@ class Round:
         alice.send(text)
         alice.router.avoided, began = alice.router.last, time.monotonic()
         alice.cancel(text)
-        if came := self.bob.find(lambda got: got.get("call-id") == call, EARLY_S):
+        if came := self.bob.receive_matching(lambda got: got.get("call-id") == call, EARLY_S):
             assert came.method == "CANCEL", came.data
             assert time.monotonic() - began >= EARLY_S, "it has not waited for news"
         self.bob.cancelled_call_id = self.desk.cancelled_call_id = call
@@ -312,7 +316,7 @@ class Round:
         def is_final(got: Packet) -> bool:
             return got.status >= 200 and got.get("call-id") == call
 
-        while not (end := alice.find(is_final, T1)):
+        while not (end := alice.receive_matching(is_final, T1)):
             assert time.monotonic() - began < PATIENCE_S, "the CANCEL is not answered"
             alice.cancel(text)  # retransmit until a response arrives
         assert (end.status, end.method) == (200, "CANCEL"), end.data
@@ -338,7 +342,13 @@ class Round:
     def run_scenarios(self) -> str:
         """Run all scenarios and return the first failure, or "" if there is none."""
         steps: list[Callable[[], None]] = [
-            *(self.check_nonce_sharing, self.fork, self.cancel, self.prack, self.call_with_push),
+            *(
+                self.check_nonce_sharing,
+                self.check_parallel_forking,
+                self.check_cancel,
+                self.check_prack,
+                self.call_with_push,
+            ),
             *(self.cancel_during_policy, self.retransmit_to_other_node),
         ]
         for step in steps:
@@ -349,7 +359,7 @@ class Round:
         return ""
 
 
-def contacts(node: anycast.Node, user: str) -> int:
+def count_bindings(node: anycast.AnycastNode, user: str) -> int:
     """Return the number of bindings that a node has for a user."""
     aor = f"{user}@{DOMAIN}"
     try:
@@ -358,7 +368,7 @@ def contacts(node: anycast.Node, user: str) -> int:
         return 0
 
 
-def late_retransmissions(rounds: list[Round]) -> list[str]:
+def late_retransmissions(rounds: list[ScenarioRound]) -> list[str]:
     """Return what is still being retransmitted to phones that have responded to everything.
 
     Earlier retransmissions may be due to a busy machine and are ignored. Any further one arrives
@@ -374,11 +384,13 @@ def late_retransmissions(rounds: list[Round]) -> list[str]:
     return [f"repeated to {phones[sock].user}: {sock.recv(65_535)!r}" for sock in late]
 
 
-def wrong_records(nodes: list[anycast.Node], calls: dict[str, tuple[str, int]]) -> list[object]:
+def find_wrong_cdrs(
+    nodes: list[anycast.AnycastNode], calls: dict[str, tuple[str, int]]
+) -> list[object]:
     """Return [] if each call has exactly its expected CDR, else the actual and expected CDRs."""
 
     def records() -> list[tuple[str, tuple[str, int]]]:
-        lines = [line for node in nodes for line in node.records()]
+        lines = [line for node in nodes for line in node.read_cdrs()]
         return sorted((line["call_id"], (line["reason"], line["code"])) for line in lines)
 
     wait_until(lambda: len(records()) >= len(calls), 30.0, 0.1)
@@ -389,10 +401,10 @@ def wrong_records(nodes: list[anycast.Node], calls: dict[str, tuple[str, int]]) 
 class AnycastServers:
     """The servers of a run: the nodes, a push service and, if installed, a media relay."""
 
-    def __init__(self, network: anycast.Anycast, folder: Path, stack: ExitStack) -> None:
+    def __init__(self, network: anycast.AnycastNetwork, folder: Path, stack: ExitStack) -> None:
         self.network = network
         with network.in_namespace(PHONES):
-            service = stack.enter_context(PushService(PHONES_IP))
+            service = stack.enter_context(FakePushService(PHONES_IP))
             self.engine = None
             if shutil.which("rtpengine"):
                 self.engine = stack.enter_context(Rtpengine(folder, PHONES_IP))
@@ -400,12 +412,12 @@ class AnycastServers:
         engines = [self.engine.address] if self.engine else []
         self.settings = SETTINGS.format(push=service.url, engines=json.dumps(engines))
         self.policy = POLICY.replace("MEDIA", "request.anchor_media()" if engines else "pass")
-        self.nodes = [self.node(folder / str(number), number) for number in network.nodes]
+        self.nodes = [self.create_node(folder / str(number), number) for number in network.nodes]
 
-    def node(self, folder: Path, number: int) -> anycast.Node:
+    def create_node(self, folder: Path, number: int) -> anycast.AnycastNode:
         """Create a node with its own empty database."""
         folder.mkdir()
-        node = anycast.Node(self.network, folder, number, CALLS)
+        node = anycast.AnycastNode(self.network, folder, number, CALLS)
         (folder / "policy.py").write_text(self.policy)
         node.config_path.write_text(node.config_path.read_text() + self.settings)
         node.run_command("db", "create", "-c", str(node.config_path))
@@ -414,20 +426,20 @@ class AnycastServers:
     def is_relay_idle(self) -> bool:
         """Return True if the media relay has no calls left."""
         with self.network.in_namespace(PHONES):
-            return self.engine is None or not self.engine.calls()
+            return self.engine is None or not self.engine.active_call_ids()
 
 
-def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    with anycast.Anycast(args.nodes) as network, ExitStack() as stack:
+    with anycast.AnycastNetwork(args.nodes) as network, ExitStack() as stack:
         around = AnycastServers(network, folder, stack)
         nodes = around.nodes
         try:
-            anycast.start_all(nodes)
+            anycast.start_all_nodes(nodes)
             failures, wrong = run_rounds(around, args)
             if not wait_until(around.is_relay_idle, 20.0, 0.1):
                 failures.append("media goes on after the calls")
-            errors = sum(node.tracebacks() for node in nodes)
+            errors = sum(node.count_tracebacks() for node in nodes)
         finally:
             for node in nodes:
                 node.kill_everything()
@@ -443,13 +455,15 @@ def run_rounds(around: AnycastServers, args: argparse.Namespace) -> tuple[list[s
         router = Router(args.nodes, args.seed and args.seed + number)
         router.last = number
         with around.network.in_namespace(PHONES):
-            rounds.append(Round(router, around, number))
+            rounds.append(ScenarioRound(router, around, number))
         if failure := rounds[-1].run_scenarios():
             return [f"round {number}, nodes {router.chosen_nodes}: {failure}"], []
         calls |= rounds[-1].calls
-    return late_retransmissions(rounds), wrong_records(around.nodes, calls)
+    return late_retransmissions(rounds), find_wrong_cdrs(around.nodes, calls)
 
 
 if __name__ == "__main__":
-    parser = options(__doc__, nodes=2, rounds=2, seed=(0, "of the nodes; 0: one after the other"))
-    sys.exit(measure(perform, parser.parse_args()))
+    parser = build_option_parser(
+        __doc__, nodes=2, rounds=2, seed=(0, "of the nodes; 0: one after the other")
+    )
+    sys.exit(run_and_report(run_load_test, parser.parse_args()))

@@ -28,11 +28,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from loadtests.machine.namespaces import PHONES, PHONES_IP, VIRTUAL_IP, Network
+from loadtests.machine.namespaces import PHONES, PHONES_IP, VIRTUAL_IP, NamespaceNetwork
 from loadtests.nodes.servers import ROOT, ServerFailed, wait_until
-from loadtests.phones.wire import Line, Packet
-from loadtests.reliability.failover import Node
-from loadtests.results.command import Report, measure, options
+from loadtests.phones.wire import Packet, SharedPhoneSocket
+from loadtests.reliability.failover import FailoverNode
+from loadtests.results.command import Report, build_option_parser, run_and_report
 from loadtests.speed import blf
 
 REPLICATION_S: Final = 0.3  # long enough to replicate, too short for a retransmission
@@ -45,12 +45,12 @@ class CumulativeBlfTracker(blf.BlfTracker):
     If the state changes again while it is stale, the earlier start time is kept.
     """
 
-    def change(self, phone: int, state: str) -> None:
+    def set_expected_state(self, phone: int, state: str) -> None:
         _, since = self.stale.get(phone, ("", time.monotonic()))
         self.stale[phone] = (state, since)
         self.check_phone(phone)
 
-    def longest_s(self, first: int) -> float:
+    def longest_stale_time_s(self, first: int) -> float:
         """Return the longest stale time from sample `first` on, including ongoing ones."""
         now = time.monotonic()
         lasting = [now - since for _, since in self.stale.values()]
@@ -63,7 +63,9 @@ class BlfFaultRun(blf.BlfRun):
     ring_s, talk_s = 1.5, 2.5
     tracker_class = CumulativeBlfTracker
 
-    def __init__(self, network: Network, nodes: list[Node], args: argparse.Namespace) -> None:
+    def __init__(
+        self, network: NamespaceNetwork, nodes: list[FailoverNode], args: argparse.Namespace
+    ) -> None:
         super().__init__(nodes[0], args, VIRTUAL_IP, PHONES_IP)
         self.network, self.nodes = network, nodes
         self.last_cseqs: dict[str, int] = {}  # the last CSeq of each subscription
@@ -79,7 +81,10 @@ class BlfFaultRun(blf.BlfRun):
             (row["Type"], partial(os.kill, row["PID"], signal.SIGKILL))
             for row in processes["Processes"][1:]
         ]
-        deaths += [("supervisor", self.restart), ("node", partial(self.network.move_virtual_ip, 2))]
+        deaths += [
+            ("supervisor", self.kill_and_restart_first_node),
+            ("node", partial(self.network.move_virtual_ip, 2)),
+        ]
         # until calls are starting and ending steadily
         await asyncio.sleep(self.ring_s + self.talk_s)
         for name, die in deaths:
@@ -88,7 +93,7 @@ class BlfFaultRun(blf.BlfRun):
         self.over = True
         await asyncio.wait_for(calls, SETTLED_S)
 
-    def on_notify(self, line: Line, packet: Packet) -> None:
+    def on_notify(self, line: SharedPhoneSocket, packet: Packet) -> None:
         """Handle a NOTIFY, ignoring one with an older CSeq as real phones do."""
         call, number = packet.get("call-id"), int(packet.get("cseq").split()[0])
         if packet.status or number >= self.last_cseqs.get(call, 0):
@@ -104,22 +109,24 @@ class BlfFaultRun(blf.BlfRun):
             self.nodes[0].kill_everything()
         await asyncio.to_thread(happen)
         await asyncio.sleep(self.args.pause)
-        self.longest_s[what] = round(self.blf.longest_s(first), 2)
+        self.longest_s[what] = round(self.blf.longest_stale_time_s(first), 2)
 
-    def restart(self) -> None:
+    def kill_and_restart_first_node(self) -> None:
         """Kill the first node's supervisor and its children, then restart the node."""
         first = self.nodes[0]
         first.kill_everything()
         first.start()
 
 
-def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     """Run the test on two new nodes and return the report and whether it passed."""
-    with Network() as network:
+    with NamespaceNetwork() as network:
         nodes = []
         for number in (1, 2):
             (folder / str(number)).mkdir()
-            node = Node(network, folder / str(number), number, args.phones * args.watchers, 60)
+            node = FailoverNode(
+                network, folder / str(number), number, args.phones * args.watchers, 60
+            )
             (node.directory / "policy.py").write_text((ROOT / "conf/routing.py").read_text())
             nodes.append(node)
         network.move_virtual_ip(1)
@@ -147,7 +154,7 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
 
 
 if __name__ == "__main__":
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         phones=200,
         watchers=(3, "of each phone"),
@@ -156,4 +163,4 @@ if __name__ == "__main__":
         only=("", "one death: node, supervisor, or a process as `ps` names it"),
         bar=(5.0, "seconds that a lamp may be wrong"),
     )
-    sys.exit(measure(perform, parser.parse_args()))
+    sys.exit(run_and_report(run_load_test, parser.parse_args()))

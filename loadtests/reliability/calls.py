@@ -31,9 +31,9 @@ from typing import Any, ClassVar
 
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.agents import Call, Callee, IncomingCall, Registrant, Tally
-from loadtests.phones.wire import SDP, T1, Line, Packet, respond
-from loadtests.results.command import measure, options
+from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters
+from loadtests.phones.wire import SDP, T1, Packet, SharedPhoneSocket, build_response
+from loadtests.results.command import build_option_parser, run_and_report
 
 POLICY = """
 from proxy.api.request import Request
@@ -71,26 +71,26 @@ NO_ACK_PATIENCE_S = 3.0
 
 
 @dataclass(frozen=True)
-class Ending:
+class ExpectedCallEnding:
     """The expected final status and CDR of one kind of call, and its weight in the mix."""
 
-    status: int
-    reason: str
-    code: int
-    share: int
+    final_status: int
+    cdr_reason: str
+    cdr_code: int
+    weight: int
 
 
 ENDINGS = {
-    "caller": Ending(200, "Downstream BYE", 200, 8),
-    "callee": Ending(200, "Upstream BYE", 200, 8),
-    "forever": Ending(200, "Lifetime Timeout", 200, 2),
-    "crash": Ending(200, "Ping Timeout", 200, 1),
-    "noack": Ending(200, "Upstream BYE", 200, 1),
-    "busy": Ending(486, "Failed", 486, 1),
-    "decline": Ending(603, "Failed", 603, 1),
-    "gone": Ending(480, "Failed", 480, 1),
-    "cancel": Ending(487, "Cancelled", 487, 1),
-    "silent": Ending(408, "Failed", 408, 1),
+    "caller": ExpectedCallEnding(200, "Downstream BYE", 200, 8),
+    "callee": ExpectedCallEnding(200, "Upstream BYE", 200, 8),
+    "forever": ExpectedCallEnding(200, "Lifetime Timeout", 200, 2),
+    "crash": ExpectedCallEnding(200, "Ping Timeout", 200, 1),
+    "noack": ExpectedCallEnding(200, "Upstream BYE", 200, 1),
+    "busy": ExpectedCallEnding(486, "Failed", 486, 1),
+    "decline": ExpectedCallEnding(603, "Failed", 603, 1),
+    "gone": ExpectedCallEnding(480, "Failed", 480, 1),
+    "cancel": ExpectedCallEnding(487, "Cancelled", 487, 1),
+    "silent": ExpectedCallEnding(408, "Failed", 408, 1),
 }
 FAILURES = {"busy": "486 Busy Here", "decline": "603 Decline", "gone": "480 Gone"}
 
@@ -102,8 +102,8 @@ class ScriptedCallee(Callee):
 
     def __init__(
         self,
-        line: Line,
-        tally: Tally,
+        line: SharedPhoneSocket,
+        tally: TrafficCounters,
         chance: random.Random,
         release: asyncio.Event,
         spread: float,
@@ -120,7 +120,7 @@ class ScriptedCallee(Callee):
     async def answer_or_reject(self, call: IncomingCall) -> None:
         await asyncio.sleep(self.chance.uniform(0.02, 0.4))
         if call.kind == "noack":
-            call.last_response = respond(self.line, call.invite, "200 OK", call.id, SDP)
+            call.last_response = build_response(self.line, call.invite, "200 OK", call.id, SDP)
             for _ in range(int(NO_ACK_PATIENCE_S / T1)):
                 self.line.send(call.last_response)
                 await asyncio.sleep(T1)
@@ -133,21 +133,25 @@ class ScriptedCallee(Callee):
             await self.hang_up(call)
 
 
-class Caller(Call):
+class Caller(OutgoingCall):
     """An outgoing call whose `kind` selects how it ends."""
 
-    statuses: ClassVar = {kind: ending.status for kind, ending in ENDINGS.items()}
+    expected_status_by_kind: ClassVar = {
+        kind: ending.final_status for kind, ending in ENDINGS.items()
+    }
 
-    def __init__(self, line: Line, user: str, kind: str, callee: ScriptedCallee) -> None:
+    def __init__(
+        self, line: SharedPhoneSocket, user: str, kind: str, callee: ScriptedCallee
+    ) -> None:
         super().__init__(line, user, kind, callee.tally, callee.chance)
         self.release, self.spread = callee.release, callee.spread
 
     async def await_final_response(self, patience: float = 100.0) -> None:
         await super().await_final_response(patience)
 
-    async def talk(self, final: Packet) -> None:
+    async def ack_talk_and_hang_up(self, final: Packet) -> None:
         if self.kind == "caller":
-            await super().talk(final)
+            await super().ack_talk_and_hang_up(final)
             return
         if self.kind != "noack":
             self.acknowledge(final)
@@ -155,7 +159,7 @@ class Caller(Call):
             await asyncio.wait_for(self.hung_up.wait(), 60.0 if self.kind == "noack" else 400.0)
             self.tally.answered += 1
         except TimeoutError:
-            self.fail("nobody has hung up")
+            self.record_failure("nobody has hung up")
 
     async def wait_call_duration(self) -> None:
         await self.release.wait()
@@ -168,26 +172,30 @@ class CallEndingsRun:
     def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
         self.server, self.args = server, args
         self.chance = random.Random(args.seed)
-        self.tally = Tally()
+        self.tally = TrafficCounters()
         self.calls: list[Caller] = []
         self.peak: dict[str, Any] = {}
         self.killed = 0
 
     async def run_calls(self) -> None:
         address = (self.server.host, self.server.port)
-        lines = [await Line.open(address) for _ in range(16)]
+        lines = [await SharedPhoneSocket.open(address) for _ in range(16)]
         release = asyncio.Event()
         callees = [
             ScriptedCallee(
-                await Line.open(address), self.tally, self.chance, release, self.args.spread
+                await SharedPhoneSocket.open(address),
+                self.tally,
+                self.chance,
+                release,
+                self.args.spread,
             )
             for _ in range(16)
         ]
         users = [Registrant(f"callee{i}", one.line, self.tally) for i, one in enumerate(callees)]
         await asyncio.gather(*(user.register(3600) for user in users))
         kinds = self.args.endings.split(",")
-        weights = [ENDINGS[kind].share for kind in kinds]
-        killer = asyncio.ensure_future(self.kill())
+        weights = [ENDINGS[kind].weight for kind in kinds]
+        killer = asyncio.ensure_future(self.kill_workers_in_turn())
         tasks = []
         for number in range(self.args.calls):
             kind = self.chance.choices(kinds, weights)[0]
@@ -215,17 +223,17 @@ class CallEndingsRun:
             "profile": self.server.ctl("profile_get_size", profile="all")["Profile"]["count"],
         }
 
-    async def kill(self) -> None:
+    async def kill_workers_in_turn(self) -> None:
         """Kill workers one at a time, each only after the previous one has been replaced."""
         while self.killed < self.args.kills:
             await asyncio.sleep(self.chance.uniform(0.02, 2 * self.args.pause))
-            alive = self.server.workers_alive()
+            alive = self.server.worker_pids()
             if len(alive) == self.server.workers:
                 os.kill(self.chance.choice(alive), signal.SIGKILL)
                 self.killed += 1
 
 
-def records(folder: Path) -> list[dict[str, Any]]:
+def read_cdrs(folder: Path) -> list[dict[str, Any]]:
     """Return the parsed lines of the CDR file."""
     path = folder / "cdr.jsonl"
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
@@ -235,17 +243,17 @@ def final_accounting(run: CallEndingsRun, folder: Path, patience: float = 60.0) 
     """Return the leftover dialogs and counts, and the calls without exactly one correct CDR."""
     deadline = time.monotonic() + patience
     server = run.server
-    while time.monotonic() < deadline and len(records(folder)) < len(run.calls):
+    while time.monotonic() < deadline and len(read_cdrs(folder)) < len(run.calls):
         time.sleep(0.5)
     time.sleep(1.0)  # give duplicates time to appear
-    lines = records(folder)
+    lines = read_cdrs(folder)
     by_call = Counter(line["call_id"] for line in lines)
     reasons = {line["call_id"]: (line["reason"], line["code"]) for line in lines}
     wrong = []
     for call in run.calls:
         ending = ENDINGS[call.kind]
         found = reasons.get(call.call_id)
-        if by_call[call.call_id] != 1 or found != (ending.reason, ending.code):
+        if by_call[call.call_id] != 1 or found != (ending.cdr_reason, ending.cdr_code):
             wrong.append((call.call_id, by_call[call.call_id], found))
     statistics = server.statistics("dialog:active_dialogs", "dialog:early_dialogs")
     return {
@@ -262,7 +270,7 @@ def final_accounting(run: CallEndingsRun, folder: Path, patience: float = 60.0) 
     }
 
 
-def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     (folder / "policy.py").write_text(POLICY.replace("LIFETIME", str(args.lifetime)))
     settings, streams = SETTINGS, []
@@ -276,9 +284,9 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
         asyncio.run(run.run_calls())
         found = final_accounting(run, folder)
         if args.media:
-            streams = engine.calls()
+            streams = engine.active_call_ids()
         counted = server.statistics("dialog:", "sipherd:dialog_byes", "sipherd:dialog_pings")
-        check = server.table_check()
+        check = server.run_table_check()
     report = {
         "seed": args.seed,
         "calls": args.calls,
@@ -307,9 +315,9 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
     return report, good
 
 
-def arguments(*words: str) -> argparse.Namespace:
+def parse_arguments(*words: str) -> argparse.Namespace:
     """Parse the command line."""
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         calls=5_000,
         rate=(150.0, "new calls per second"),
@@ -330,4 +338,4 @@ def arguments(*words: str) -> argparse.Namespace:
 
 
 if __name__ == "__main__":
-    sys.exit(measure(perform, arguments(*sys.argv[1:])))
+    sys.exit(run_and_report(run_load_test, parse_arguments(*sys.argv[1:])))

@@ -45,8 +45,8 @@ from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.streaming import insecure_tls_context
-from loadtests.phones.wire import register, register_over_transport
-from loadtests.results.command import Report, measure, options
+from loadtests.phones.wire import build_register, build_register_for_transport
+from loadtests.results.command import Report, build_option_parser, run_and_report
 from workers.settings.streams import SPARE_DESCRIPTORS
 
 SETTINGS = """
@@ -65,10 +65,10 @@ STORM_PROCESSES = 2  # processes for the storm's phones; one cannot open enough 
 STORM_HANDSHAKES = 100  # concurrent handshakes per process; real phones each have their own CPU
 TRUNKS = 25
 ROUNDS = 3_000  # each has one REGISTER over TLS and one over UDP
-_crowd: list[Phone] = []  # this process's phones, connected until it exits
+_crowd: list[TlsPhone] = []  # this process's phones, connected until it exits
 
 
-class Phone:
+class TlsPhone:
     """A phone with one TLS connection that can tell when the connection has closed."""
 
     def __init__(self, number: int, port: int) -> None:
@@ -92,7 +92,7 @@ class Phone:
         self.cseq += 1
         begun = time.perf_counter()
         self.writer.write(
-            register_over_transport(self, f"s{self.number}", "TLS", self.cseq).encode()
+            build_register_for_transport(self, f"s{self.number}", "TLS", self.cseq).encode()
         )
         answer = await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), PATIENCE_S)
         if not answer.startswith(b"SIP/2.0 200"):
@@ -124,11 +124,11 @@ class Phone:
             self.writer.transport.abort()
 
 
-async def connect_and_register(phones: list[Phone]) -> None:
+async def connect_and_register(phones: list[TlsPhone]) -> None:
     """Connect and register all phones, with limited concurrency."""
     context, turn = insecure_tls_context(), asyncio.Semaphore(CONCURRENT_HANDSHAKES)
 
-    async def one(phone: Phone) -> None:
+    async def one(phone: TlsPhone) -> None:
         async with turn:
             await phone.connect(context)
             await phone.register()
@@ -136,9 +136,9 @@ async def connect_and_register(phones: list[Phone]) -> None:
     await asyncio.gather(*map(one, phones))
 
 
-def memory(server: Sipherd) -> int:
+def streams_memory_bytes(server: Sipherd) -> int:
     """Return the memory (PSS) of the streams processes in bytes."""
-    return sum(map(processes.pss_bytes, processes.by_role(server.pid)["streams"]))
+    return sum(map(processes.pss_bytes, processes.child_pids_by_role(server.pid)["streams"]))
 
 
 async def wait_for_count(server: Sipherd, count: Callable[[], int], times: int) -> None:
@@ -149,15 +149,15 @@ async def wait_for_count(server: Sipherd, count: Callable[[], int], times: int) 
         await asyncio.sleep(0.02)
 
 
-async def reloads(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
-    phones = [Phone(number, port) for number in range(args.phones)]
+async def run_reload_test(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
+    phones = [TlsPhone(number, port) for number in range(args.phones)]
     await connect_and_register(phones)
-    idle = memory(server)
+    idle = streams_memory_bytes(server)
 
     def done(what: str) -> int:  # uses counters, because the log is rate-limited
         return server.statistics(what)[f"sipherd:{what}"]
 
-    before, begun, worked = 0, time.monotonic(), processes.cpu_seconds(server.pid)
+    before, begun, worked = 0, time.monotonic(), processes.tree_cpu_seconds(server.pid)
     number = 0
     while number < args.times and time.monotonic() - begun < 60 * args.minutes:
         number += 1
@@ -166,9 +166,9 @@ async def reloads(server: Sipherd, port: int, args: argparse.Namespace) -> Repor
         server.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
         await wait_for_count(server, partial(done, "reloads"), number)
         # measure after the first reload, whose memory is never freed
-        before = before or memory(server)
-    took, worked = time.monotonic() - begun, processes.cpu_seconds(server.pid) - worked
-    after = memory(server)
+        before = before or streams_memory_bytes(server)
+    took, worked = time.monotonic() - begun, processes.tree_cpu_seconds(server.pid) - worked
+    after = streams_memory_bytes(server)
     server.process.send_signal(signal.SIGUSR2)  # type: ignore[union-attr]
     await wait_for_count(server, partial(done, "upgrades"), 1)
     await asyncio.sleep(1)
@@ -197,13 +197,13 @@ def run_storm_phones(port: int, first: int, count: int) -> int:
             *(phone.register_with_retries(context, next(waits), turn) for phone in _crowd)
         )
 
-    _crowd.extend(Phone(first + number, port) for number in range(count))
+    _crowd.extend(TlsPhone(first + number, port) for number in range(count))
     asyncio.run(come())
     return sum(phone.resets for phone in _crowd)
 
 
-async def storm(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
-    trial = [Phone(args.phones + number, port) for number in range(500)]
+async def run_connection_storm_test(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
+    trial = [TlsPhone(args.phones + number, port) for number in range(500)]
     begun = time.monotonic()
     await connect_and_register(trial)
     rate = len(trial) / (time.monotonic() - begun)
@@ -228,11 +228,11 @@ async def storm(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
     }
 
 
-async def slow(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
-    phones = [Phone(args.phones + number, port) for number in range(200)]
+async def run_slow_client_test(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
+    phones = [TlsPhone(args.phones + number, port) for number in range(200)]
     await connect_and_register(phones)
     quiet = sorted([await phone.register() for phone in phones])
-    strangers = [Phone(number, port) for number in range(args.phones)]
+    strangers = [TlsPhone(number, port) for number in range(args.phones)]
     hello = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"
     for number, stranger in enumerate(strangers):
         await stranger.connect(None)
@@ -240,7 +240,7 @@ async def slow(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
         stranger.writer.write(hello if number % 2 else hello[:1])
     begun = time.monotonic()
     busy = sorted([await phone.register() for phone in phones for _ in range(5)])
-    newcomer = Phone(2 * args.phones, port)
+    newcomer = TlsPhone(2 * args.phones, port)
     await newcomer.register_with_retries(insecure_tls_context(), 0.5)
     return {
         "strangers": args.phones,
@@ -252,8 +252,8 @@ async def slow(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
     }
 
 
-async def silent(server: Sipherd, port: int, _args: argparse.Namespace) -> Report:
-    phones = [Phone(number, port) for number in range(CONCURRENT_HANDSHAKES)]
+async def run_silent_trunk_test(server: Sipherd, port: int, _args: argparse.Namespace) -> Report:
+    phones = [TlsPhone(number, port) for number in range(CONCURRENT_HANDSHAKES)]
     await connect_and_register(phones)
     before = await measure_register_latency(server, phones)
     with contextlib.ExitStack() as stack:
@@ -292,7 +292,7 @@ def blackhole_listener() -> Iterator[int]:
 
 
 async def measure_register_latency(
-    server: Sipherd, phones: list[Phone]
+    server: Sipherd, phones: list[TlsPhone]
 ) -> tuple[float, float, float, float]:
     """Return the median and 99th percentile of the REGISTER latency over TLS and over UDP."""
     times: list[list[float]] = [[], []]
@@ -303,7 +303,7 @@ async def measure_register_latency(
         for number in range(ROUNDS):
             times[0].append(await phones[number % len(phones)].register())
             begun = time.perf_counter()
-            sock.send(register("by-udp", own, cseq=number + 1))
+            sock.send(build_register("by-udp", own, cseq=number + 1))
             answer = await asyncio.wait_for(loop.sock_recv(sock, 4_096), PATIENCE_S)
             assert answer.startswith(b"SIP/2.0 200"), answer
             times[1].append(time.perf_counter() - begun)
@@ -313,7 +313,12 @@ async def measure_register_latency(
     return tls[ROUNDS // 2], tls[at], udp[ROUNDS // 2], udp[at]
 
 
-RUNS = {"reloads": reloads, "storm": storm, "slow": slow, "silent": silent}
+RUNS = {
+    "reloads": run_reload_test,
+    "storm": run_connection_storm_test,
+    "slow": run_slow_client_test,
+    "silent": run_silent_trunk_test,
+}
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
@@ -337,11 +342,11 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
 
 
 if __name__ == "__main__":
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         phones=10_000,
         times=(1_000, "reloads"),
         minutes=(30.0, "no more reloads after that"),
     )
     parser.add_argument("run", choices=RUNS)
-    sys.exit(measure(run, parser.parse_args()))
+    sys.exit(run_and_report(run, parser.parse_args()))

@@ -22,8 +22,8 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
 from loadtests.phones.phone import PATIENCE_S, Phone
-from loadtests.phones.wire import register
-from loadtests.results.command import options
+from loadtests.phones.wire import build_register
+from loadtests.results.command import build_option_parser
 from workers.storage.setup import create_tables
 
 MODE = 'mode = "single-instance-sql-write-through"\nwait_seconds = 1.0'
@@ -35,7 +35,7 @@ def record_confirmation(
     phone: Phone, promised: ConfirmedCseqs, patience_s: float = PATIENCE_S
 ) -> bool:
     """Record the user and CSeq of the next response if it is a 200; False on timeout."""
-    answer = phone.find(lambda got: got.status, patience_s)
+    answer = phone.receive_matching(lambda got: got.status, patience_s)
     if answer is not None and answer.status == 200:
         user, cseq = answer.get("call-id").removeprefix("call-"), int(answer.get("cseq").split()[0])
         promised[user] = max(promised.get(user, 0), cseq)
@@ -58,7 +58,7 @@ def run_kill_round(
     users = steady + [f"d{death}n{number}" for number in range(USERS // 2)]
     chance.shuffle(users)
     for user in users:
-        phone.send(register(user, phone.port, cseq=2 * death + 2))
+        phone.send(build_register(user, phone.port, cseq=2 * death + 2))
     for _ in range(chance.randrange(1, USERS - 10)):  # kill in the middle of the burst
         assert record_confirmation(phone, promised)
     time.sleep(chance.random() * 0.002)
@@ -75,7 +75,7 @@ def run_kill_round(
 
 def main() -> int:
     """Run the test and return 1 if a confirmed registration was lost."""
-    parser = options(__doc__, deaths=100, seed=1, idle=0.0)
+    parser = build_option_parser(__doc__, deaths=100, seed=1, idle=0.0)
     arguments = parser.parse_args()
     chance = random.Random(arguments.seed)
     folder = Path(tempfile.mkdtemp(prefix="sipherd-durability-"))

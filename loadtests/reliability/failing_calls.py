@@ -32,11 +32,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from loadtests.machine.call_faults import CALLS, MAX_PID, CallFaults, PidRange, build_library
-from loadtests.nodes.faulty_server import UP_S, WORKERS, FaultBench, Outcome, has_traceback
+from loadtests.machine.call_faults import (
+    CALLS,
+    MAX_PID,
+    PidRange,
+    SyscallFaultInjector,
+    build_fault_injection_library,
+)
+from loadtests.nodes.faulty_server import UP_S, WORKERS, FaultBench, FaultOutcome, has_traceback
 from loadtests.nodes.servers import ServerFailed
-from loadtests.nodes.warm_start import WarmStarter
-from loadtests.results.command import options
+from loadtests.nodes.warm_start import ForkServerClient
+from loadtests.results.command import build_option_parser
 from proxy.errors import ExitStatus
 
 # Scenarios: the processes in which system calls fail, and what the server is doing meanwhile.
@@ -48,121 +54,124 @@ GENERATION_S: Final = 60.0  # includes 30 s for a worker that never starts
 USERS: Final = 6
 
 
-def supervisor(bench: FaultBench) -> PidRange:
-    return bench.running.pid, bench.running.pid
+def supervisor_pid_range(bench: FaultBench) -> PidRange:
+    return bench.current_server.pid, bench.current_server.pid
 
 
-def workers(bench: FaultBench) -> PidRange:
-    return min(bench.workers()), max(bench.workers())
+def worker_pid_range(bench: FaultBench) -> PidRange:
+    return min(bench.worker_pids()), max(bench.worker_pids())
 
 
-def children(bench: FaultBench) -> PidRange:
-    pids = bench.children().values()
+def child_pid_range(bench: FaultBench) -> PidRange:
+    pids = bench.child_pids_by_title().values()
     return min(pids), max(pids)
 
 
-def future_pids(bench: FaultBench) -> PidRange:
+def future_pid_range(bench: FaultBench) -> PidRange:
     """Return the PID range of processes forked from now on, allowing for PID wraparound."""
     last = int(Path("/proc/loadavg").read_text().split()[-1])
-    family = [bench.running.pid, *bench.children().values()]
+    family = [bench.current_server.pid, *bench.child_pids_by_title().values()]
     return last + 1, min((pid for pid in family if pid > last), default=MAX_PID) - 1
 
 
-def control(bench: FaultBench) -> PidRange:
-    pid = bench.children()["control"]
+def control_pid_range(bench: FaultBench) -> PidRange:
+    pid = bench.child_pids_by_title()["control"]
     return pid, pid
 
 
-def storage(bench: FaultBench) -> PidRange:
-    pid = bench.children()["storage"]
+def storage_pid_range(bench: FaultBench) -> PidRange:
+    pid = bench.child_pids_by_title()["storage"]
     return pid, pid
 
 
 @dataclass(frozen=True)
-class Scenario:
+class SyscallFaultScenario:
     """An action on a running server during which a system call fails in the `target_pids`
     processes.
     """
 
     name: str
     target_pids: Callable[[FaultBench], PidRange]
-    act: Callable[[FaultBench], bool]  # returns True if the action succeeded completely
-    stored: bool = False
+    perform_action: Callable[[FaultBench], bool]  # returns True if the action succeeded completely
+    uses_database: bool = False
 
-    def run_with_fault(self, bench: FaultBench, call: str, number: int) -> Outcome:
+    def run_with_fault(self, bench: FaultBench, call: str, number: int) -> FaultOutcome:
         """Run the scenario with one failing call and check that the server recovers."""
-        bench.ensure_running(self.stored)
-        self._act(bench, call, number, outcome := Outcome())
+        bench.ensure_running(self.uses_database)
+        self._act(bench, call, number, outcome := FaultOutcome())
         bench.check_recovery(outcome)
         return outcome
 
-    def count_calls(self, bench: FaultBench) -> dict[str, int]:
+    def count_system_calls(self, bench: FaultBench) -> dict[str, int]:
         """Run the scenario without faults and return the count of each system call."""
-        bench.ensure_running(self.stored)
-        self._act(bench, "", NEVER_REACHED, Outcome())
+        bench.ensure_running(self.uses_database)
+        self._act(bench, "", NEVER_REACHED, FaultOutcome())
         return bench.faults.call_counts
 
-    def _act(self, bench: FaultBench, call: str, number: int, outcome: Outcome) -> None:
-        bench.mark()
+    def _act(self, bench: FaultBench, call: str, number: int, outcome: FaultOutcome) -> None:
+        bench.mark_log_position()
         bench.faults.inject(call, number)
         bench.faults.target_pids(self.target_pids(bench))
-        outcome.refused = not self.act(bench)
+        outcome.refused = not self.perform_action(bench)
         bench.faults.stop()
-        outcome.failed = bool(bench.faults.failed)
+        outcome.failed = bool(bench.faults.failed_call_count)
 
 
-def reload(bench: FaultBench) -> bool:
+def reload_server(bench: FaultBench) -> bool:
     """Send SIGHUP and return True if the reload succeeds.
 
     The counters are used because the log is rate-limited.
     """
-    before = reloads(bench)
-    bench.running.signal(signal.SIGHUP)
+    before = read_reload_counters(bench)
+    bench.current_server.signal(signal.SIGHUP)
     deadline = time.monotonic() + DEADLINE_S
-    while time.monotonic() < deadline and not bench.running.has_ended():
-        if (now := reloads(bench)) != before:
+    while time.monotonic() < deadline and not bench.current_server.has_ended():
+        if (now := read_reload_counters(bench)) != before:
             return now["sipherd:reloads"] > before["sipherd:reloads"]
         time.sleep(0.01)
     return False
 
 
-def reloads(bench: FaultBench) -> dict[str, int]:
+def read_reload_counters(bench: FaultBench) -> dict[str, int]:
     """Return the counters of applied and rejected reloads."""
     names = ["reloads", "reloads_refused"]
     found: dict[str, int] | None = None
-    while found is None and not bench.running.has_ended():
-        found = bench.control("get_statistics", {"statistics": names})
+    while found is None and not bench.current_server.has_ended():
+        found = bench.run_control_command("get_statistics", {"statistics": names})
     return found or {}
 
 
-def replacement(bench: FaultBench) -> bool:
+def kill_and_replace_worker(bench: FaultBench) -> bool:
     """Kill a worker and return True if it is replaced and the server responds."""
     victim = bench.kill_worker()
     deadline = time.monotonic() + DEADLINE_S
-    while time.monotonic() < deadline and not bench.running.has_ended():
-        if bench.are_expected_processes(set(bench.children())) and victim not in bench.workers():
-            return bench.booth.options() == 200
+    while time.monotonic() < deadline and not bench.current_server.has_ended():
+        if (
+            bench.are_expected_processes(set(bench.child_pids_by_title()))
+            and victim not in bench.worker_pids()
+        ):
+            return bench.booth.send_options() == 200
         time.sleep(0.005)
     return False
 
 
-def one_more_worker(bench: FaultBench) -> bool:
+def add_and_remove_worker(bench: FaultBench) -> bool:
     """Add a worker with SIGTTIN, then remove it again with faults disabled."""
-    if not generation_serves(bench, signal.SIGTTIN):
+    if not signal_and_await_new_workers(bench, signal.SIGTTIN):
         return False
     bench.faults.stop()
-    return generation_serves(bench, signal.SIGTTOU)
+    return signal_and_await_new_workers(bench, signal.SIGTTOU)
 
 
-def generation_serves(bench: FaultBench, number: int) -> bool:
+def signal_and_await_new_workers(bench: FaultBench, number: int) -> bool:
     """Send a signal and return True if the new generation of workers starts."""
-    before = set(bench.workers())
+    before = set(bench.worker_pids())
     # not len(before), because a worker may be restarting
     wanted = WORKERS + (number == signal.SIGTTIN)
-    bench.running.signal(number)
+    bench.current_server.signal(number)
     deadline = time.monotonic() + GENERATION_S
-    while time.monotonic() < deadline and not bench.running.has_ended():
-        now = set(bench.workers())
+    while time.monotonic() < deadline and not bench.current_server.has_ended():
+        now = set(bench.worker_pids())
         if len(now) == wanted and not now & before:
             return True
         if ": new workers aborted " in bench.log_since_mark():
@@ -171,7 +180,7 @@ def generation_serves(bench: FaultBench, number: int) -> bool:
     return False
 
 
-def registrations_and_calls(bench: FaultBench) -> bool:
+def register_and_call(bench: FaultBench) -> bool:
     """Register, refresh, unregister and call; return True if everything got a 200."""
     booth, statuses = bench.booth, []
     for number in range(USERS):
@@ -182,54 +191,56 @@ def registrations_and_calls(bench: FaultBench) -> bool:
     return {*statuses} == {200} and {*calls} == {(200, 200)}
 
 
-def commits(bench: FaultBench) -> bool:
+def register_with_db_commit(bench: FaultBench) -> bool:
     """Send REGISTERs whose responses wait for a database commit; True if all got a 200."""
     statuses = [bench.booth.register(f"user{number}") for number in range(3)]
     return {*statuses, bench.booth.register("user0", expires=0)} == {200}
 
 
-def commands(bench: FaultBench) -> bool:
+def run_control_commands(bench: FaultBench) -> bool:
     """Run some control commands and return True if all succeed."""
     asked = [
-        bench.control("ul_dump", {}),
-        bench.control("get_statistics", {"statistics": ["all"]}),
-        bench.control("ps", {}),
+        bench.run_control_command("ul_dump", {}),
+        bench.run_control_command("get_statistics", {"statistics": ["all"]}),
+        bench.run_control_command("ps", {}),
     ]
     return None not in asked
 
 
 @dataclass(frozen=True)
-class StartScenario(Scenario):
+class StartScenario(SyscallFaultScenario):
     """A start, fresh or after a kill, with faults in the supervisor or in its children."""
 
-    of: str = "itself"
-    again: bool = False
+    fault_target: str = "itself"
+    is_restart_after_kill: bool = False
 
-    def run_with_fault(self, bench: FaultBench, call: str, number: int) -> Outcome:
+    def run_with_fault(self, bench: FaultBench, call: str, number: int) -> FaultOutcome:
         """Make one call fail during startup; if the start fails, try once more."""
-        outcome = Outcome()
-        server = bench.new_server(self.stored, bench.killed_server_files() if self.again else None)
+        outcome = FaultOutcome()
+        server = bench.new_server(
+            self.uses_database, bench.killed_server_files() if self.is_restart_after_kill else None
+        )
         bench.faults.inject(call, number)
-        server.begin(self.of)
-        up = server.is_up(UP_S)
+        server.start_without_waiting(self.fault_target)
+        up = server.wait_until_running(UP_S)
         bench.faults.stop()
-        outcome.failed, outcome.refused = bool(bench.faults.failed), not up
+        outcome.failed, outcome.refused = bool(bench.faults.failed_call_count), not up
         if not up:
             self._check_failed_start(bench, outcome)
-            bench.mark()
-            server.begin()
-            if not server.is_up(UP_S):
+            bench.mark_log_position()
+            server.start_without_waiting()
+            if not server.wait_until_running(UP_S):
                 outcome.problems.append("the next start failed as well")
         seen = len(outcome.problems)
-        bench.check_recovery(later := Outcome())
+        bench.check_recovery(later := FaultOutcome())
         outcome.problems += later.problems
         outcome.deaths = later.deaths
         outcome.log = server.log.splitlines() if seen else later.log
-        bench.discard()
+        bench.discard_server()
         return outcome
 
-    def _check_failed_start(self, bench: FaultBench, outcome: Outcome) -> None:
-        server = bench.running
+    def _check_failed_start(self, bench: FaultBench, outcome: FaultOutcome) -> None:
+        server = bench.current_server
         if not server.has_ended(5.0):
             outcome.problems.append("it neither came up nor ended")
             server.kill_supervisor()
@@ -239,24 +250,26 @@ class StartScenario(Scenario):
         if has_traceback(text) or not text.strip():
             outcome.problems.append(f"a refusal that is no sentence: {text[-1500:]!r}")
 
-    def count_calls(self, bench: FaultBench) -> dict[str, int]:
+    def count_system_calls(self, bench: FaultBench) -> dict[str, int]:
         """Return the count of each system call made until the server is up."""
-        server = bench.new_server(self.stored, bench.killed_server_files() if self.again else None)
+        server = bench.new_server(
+            self.uses_database, bench.killed_server_files() if self.is_restart_after_kill else None
+        )
         bench.faults.inject("", NEVER_REACHED)
-        server.begin(self.of)
-        server.is_up(UP_S)
-        bench.discard()
+        server.start_without_waiting(self.fault_target)
+        server.wait_until_running(UP_S)
+        bench.discard_server()
         return bench.faults.call_counts
 
 
 @dataclass(frozen=True)
-class StopScenario(Scenario):
+class StopScenario(SyscallFaultScenario):
     """A shutdown with faults, after which a restarted server must have all the data."""
 
-    def run_with_fault(self, bench: FaultBench, call: str, number: int) -> Outcome:
+    def run_with_fault(self, bench: FaultBench, call: str, number: int) -> FaultOutcome:
         """Make one call fail during shutdown, restart the server and check its data."""
-        server = bench.ensure_running(self.stored)
-        self._act(bench, call, number, outcome := Outcome())
+        server = bench.ensure_running(self.uses_database)
+        self._act(bench, call, number, outcome := FaultOutcome())
         problems = outcome.problems
         if outcome.refused:
             problems.append(f"it ended with status {server.exit_status}")
@@ -264,49 +277,63 @@ class StopScenario(Scenario):
         if has_traceback(text):
             problems.append("the log has a traceback")
         outcome.refused, outcome.log = False, text.splitlines()
-        bench.mark()
-        server.begin()
-        if not server.is_up(UP_S):
+        bench.mark_log_position()
+        server.start_without_waiting()
+        if not server.wait_until_running(UP_S):
             problems.append("the next start failed")
-        bench.check_recovery(later := Outcome())
+        bench.check_recovery(later := FaultOutcome())
         problems += later.problems
         return outcome
 
-    def count_calls(self, bench: FaultBench) -> dict[str, int]:
+    def count_system_calls(self, bench: FaultBench) -> dict[str, int]:
         """Run the scenario without faults and return the count of each system call."""
-        counts = super().count_calls(bench)
-        bench.discard()
+        counts = super().count_system_calls(bench)
+        bench.discard_server()
         return counts
 
 
-def end(bench: FaultBench) -> bool:
+def stop_server(bench: FaultBench) -> bool:
     """Send SIGTERM and return True if the server exits in time with status 0 or 1."""
     with suppress(ServerFailed):
-        return bench.running.finish() in {0, 1}
+        return bench.current_server.terminate_and_wait() in {0, 1}
     return False
 
 
-def no_pids(bench: FaultBench) -> PidRange:
+def empty_pid_range(bench: FaultBench) -> PidRange:
     return 0, 0
 
 
 SCENARIOS: Final = (
-    StartScenario("start of the supervisor", no_pids, end),
-    StartScenario("start of the children", no_pids, end, of="children"),
-    StartScenario("restart of the supervisor", no_pids, end, again=True),
-    StartScenario("restart of the children", no_pids, end, of="children", again=True),
-    Scenario("reload by the supervisor", supervisor, reload),
-    Scenario("reload by its trial", future_pids, reload),
-    Scenario("reload by the children", children, reload),
-    Scenario("replacement by the supervisor", supervisor, replacement),
-    Scenario("replacement by the new worker", future_pids, replacement),
-    Scenario("generation by the supervisor", supervisor, one_more_worker),
-    Scenario("generation by the new workers", future_pids, one_more_worker),
-    Scenario("registering and calling", workers, registrations_and_calls),
-    Scenario("commit", storage, commits, stored=True),
-    Scenario("commands", control, commands),
-    StopScenario("stop by the supervisor", supervisor, end),
-    StopScenario("stop by the children", children, end),
+    StartScenario("start of the supervisor", empty_pid_range, stop_server),
+    StartScenario("start of the children", empty_pid_range, stop_server, fault_target="children"),
+    StartScenario(
+        "restart of the supervisor", empty_pid_range, stop_server, is_restart_after_kill=True
+    ),
+    StartScenario(
+        "restart of the children",
+        empty_pid_range,
+        stop_server,
+        fault_target="children",
+        is_restart_after_kill=True,
+    ),
+    SyscallFaultScenario("reload by the supervisor", supervisor_pid_range, reload_server),
+    SyscallFaultScenario("reload by its trial", future_pid_range, reload_server),
+    SyscallFaultScenario("reload by the children", child_pid_range, reload_server),
+    SyscallFaultScenario(
+        "replacement by the supervisor", supervisor_pid_range, kill_and_replace_worker
+    ),
+    SyscallFaultScenario(
+        "replacement by the new worker", future_pid_range, kill_and_replace_worker
+    ),
+    SyscallFaultScenario(
+        "generation by the supervisor", supervisor_pid_range, add_and_remove_worker
+    ),
+    SyscallFaultScenario("generation by the new workers", future_pid_range, add_and_remove_worker),
+    SyscallFaultScenario("registering and calling", worker_pid_range, register_and_call),
+    SyscallFaultScenario("commit", storage_pid_range, register_with_db_commit, uses_database=True),
+    SyscallFaultScenario("commands", control_pid_range, run_control_commands),
+    StopScenario("stop by the supervisor", supervisor_pid_range, stop_server),
+    StopScenario("stop by the children", child_pid_range, stop_server),
 )
 
 
@@ -327,7 +354,7 @@ class FaultInjectionRun:
         self.deaths: Counter[str] = Counter()
         self.failures: list[dict[str, Any]] = []
 
-    def attempt(self, scenario: Scenario, call: str, number: int) -> bool:
+    def inject_one_fault(self, scenario: SyscallFaultScenario, call: str, number: int) -> bool:
         """Inject one fault and return True if the call was reached."""
         outcome = scenario.run_with_fault(self.bench, call, number)
         self.tried[scenario.name] += 1
@@ -338,44 +365,52 @@ class FaultInjectionRun:
             fault = {"scenario": scenario.name, "call": call, "number": number}
             self.failures.append({**fault, "problems": outcome.problems, "log": outcome.log[-8:]})
             print(json.dumps(self.failures[-1], indent=1), file=sys.stderr, flush=True)
-            self.bench.discard()
+            self.bench.discard_server()
         return outcome.failed
 
-    def series(self, scenario: Scenario, call: str, seen: int, args: argparse.Namespace) -> None:
+    def fail_each_occurrence(
+        self, scenario: SyscallFaultScenario, call: str, seen: int, args: argparse.Namespace
+    ) -> None:
         """Make each occurrence of one system call fail in turn, in one scenario."""
         misses = 0
         for number in range(1, args.upto + 1):
-            misses = 0 if self.attempt(scenario, call, number) else misses + 1
+            misses = 0 if self.inject_one_fault(scenario, call, number) else misses + 1
             if misses >= MISSES:
                 return
         beyond = range(args.upto + 1, seen + 1)
         for number in self.chance.sample(beyond, min(args.beyond, len(beyond))):
-            self.attempt(scenario, call, number)
+            self.inject_one_fault(scenario, call, number)
 
-    def survey(self, words: list[str]) -> dict[tuple[Scenario, str], int]:
+    def count_syscalls_per_scenario(
+        self, words: list[str]
+    ) -> dict[tuple[SyscallFaultScenario, str], int]:
         """Return the count of each system call in each scenario that `words` selects."""
-        found: dict[tuple[Scenario, str], int] = {}
+        found: dict[tuple[SyscallFaultScenario, str], int] = {}
         for scenario in SCENARIOS:
             names = {call: f"{scenario.name} {call}" for call in CALLS}
             wanted = [call for call in CALLS if any(word in names[call] for word in words or [""])]
-            counts = scenario.count_calls(self.bench) if wanted else {}
+            counts = scenario.count_system_calls(self.bench) if wanted else {}
             found.update({(scenario, call): counts[call] for call in wanted if counts[call]})
         return found
 
-    def sample(self, found: dict[tuple[Scenario, str], int], args: argparse.Namespace) -> None:
+    def inject_random_faults(
+        self, found: dict[tuple[SyscallFaultScenario, str], int], args: argparse.Namespace
+    ) -> None:
         """Inject random faults, with every (scenario, call) pair equally likely."""
         pairs = sorted(found, key=lambda pair: (pair[0].name, pair[1]))
         for _ in range(args.sample):
             scenario, call = self.chance.choice(pairs)
-            self.attempt(scenario, call, self.chance.randint(1, min(found[scenario, call], 2_000)))
+            self.inject_one_fault(
+                scenario, call, self.chance.randint(1, min(found[scenario, call], 2_000))
+            )
 
     def run_all_series(
-        self, found: dict[tuple[Scenario, str], int], args: argparse.Namespace
+        self, found: dict[tuple[SyscallFaultScenario, str], int], args: argparse.Namespace
     ) -> None:
         """Run all selected series and print a line for each."""
         for (scenario, call), seen in found.items():
             began, before = time.monotonic(), self.tried[scenario.name]
-            self.series(scenario, call, seen, args)
+            self.fail_each_occurrence(scenario, call, seen, args)
             tried = self.tried[scenario.name] - before
             print(
                 f"{scenario.name}: {call} ({seen} seen): {tried} tried in "
@@ -388,18 +423,18 @@ class FaultInjectionRun:
 def run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
     """Run the test and return the report."""
     began = time.monotonic()
-    faults = CallFaults(folder / "orders")
-    environment = faults.environment(build_library(folder))
+    faults = SyscallFaultInjector(folder / "orders")
+    environment = faults.injection_environment(build_fault_injection_library(folder))
     if args.trace:
         environment["FAILING_CALLS_TRACE"] = "1"
-    starter = WarmStarter({**environment, "PYTHONMALLOC": "malloc"})
+    starter = ForkServerClient({**environment, "PYTHONMALLOC": "malloc"})
     bench = FaultBench(faults, starter, folder)
     run = FaultInjectionRun(bench, random.Random(args.seed))
     try:
-        found = run.survey(args.words)
-        (run.sample if args.sample else run.run_all_series)(found, args)
+        found = run.count_syscalls_per_scenario(args.words)
+        (run.inject_random_faults if args.sample else run.run_all_series)(found, args)
     finally:
-        bench.discard()
+        bench.discard_server()
         starter.close()
     return {
         "seed": args.seed,
@@ -421,7 +456,7 @@ def run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
 
 
 def main() -> int:
-    parser = options(__doc__, upto=200, beyond=30, sample=0, seed=int(time.time()))
+    parser = build_option_parser(__doc__, upto=200, beyond=30, sample=0, seed=int(time.time()))
     parser.add_argument("words", nargs="*", metavar="WORD", help="a part of `scenario call`")
     parser.add_argument("--trace", action="store_true", help="Python's frames at each fault")
     args = parser.parse_args()

@@ -25,20 +25,26 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from loadtests.machine.namespaces import PHONES, PHONES_IP, VIRTUAL_IP, Network, static_address
+from loadtests.machine.namespaces import (
+    PHONES,
+    PHONES_IP,
+    VIRTUAL_IP,
+    NamespaceNetwork,
+    node_static_address,
+)
 from loadtests.nodes.servers import DOMAIN, ServerFailed, Sipherd, wait_until
-from loadtests.phones.agents import Registrant, Tally
+from loadtests.phones.agents import Registrant, TrafficCounters
 from loadtests.phones.failover_calls import (
     BY_CALLER,
     ENDING,
     KINDS,
     REASONS,
-    Caller,
+    FailoverCall,
+    FailoverCallee,
     FailoverEvents,
-    Phone,
 )
-from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, Line
-from loadtests.results.command import measure, options
+from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, SharedPhoneSocket
+from loadtests.results.command import build_option_parser, run_and_report
 
 # -- Two nodes that listen on one address, each in a namespace of its own -------------------------
 
@@ -99,18 +105,20 @@ seed_fallback_interval = 1
 """
 
 
-class Node(Sipherd):
+class FailoverNode(Sipherd):
     """A node of the failover pair, in its own network namespace."""
 
-    def __init__(self, network: Network, folder: Path, number: int, calls: int, life: int) -> None:
+    def __init__(
+        self, network: NamespaceNetwork, folder: Path, number: int, calls: int, life: int
+    ) -> None:
         super().__init__(folder, port=5060)
         self.network, self.number = network, number
         other = 3 - number
         settings = SETTINGS.format(
             id=number,
             other_id=other,
-            own=static_address(number),
-            other=static_address(other),
+            own=node_static_address(number),
+            other=node_static_address(other),
             virtual=VIRTUAL_IP,
             domain=DOMAIN,
             capacity=max(64, 4 * calls),
@@ -164,7 +172,7 @@ class Node(Sipherd):
             "profile": self.ctl("profile_get_size", profile="all")["Profile"]["count"],
         }
 
-    def records(self) -> list[dict[str, Any]]:
+    def read_cdrs(self) -> list[dict[str, Any]]:
         """Return the parsed lines of the node's CDR file."""
         path = self.directory / "cdr.jsonl"
         return [json.loads(row) for row in path.read_text().splitlines()] if path.exists() else []
@@ -176,19 +184,26 @@ class Node(Sipherd):
 class FailoverRun:
     """The calls of one run, with a failover in the middle."""
 
-    def __init__(self, network: Network, nodes: list[Node], args: argparse.Namespace) -> None:
+    def __init__(
+        self, network: NamespaceNetwork, nodes: list[FailoverNode], args: argparse.Namespace
+    ) -> None:
         self.network, self.nodes, self.args = network, nodes, args
         self.chance = random.Random(args.seed)
-        self.tally = Tally()
-        self.calls: list[Caller] = []
+        self.tally = TrafficCounters()
+        self.calls: list[FailoverCall] = []
         self.seen: dict[str, Any] = {}
         self.moment = FailoverEvents()
 
     async def run_calls(self) -> None:
         server = (VIRTUAL_IP, 5060)
-        lines = [await Line.open(server, PHONES_IP) for _ in range(8)]
+        lines = [await SharedPhoneSocket.open(server, PHONES_IP) for _ in range(8)]
         phones = [
-            Phone(await Line.open(server, PHONES_IP), self.tally, self.chance, self.moment)
+            FailoverCallee(
+                await SharedPhoneSocket.open(server, PHONES_IP),
+                self.tally,
+                self.chance,
+                self.moment,
+            )
             for _ in range(8)
         ]
         users = [Registrant(f"callee{i}", one.line, self.tally) for i, one in enumerate(phones)]
@@ -197,7 +212,7 @@ class FailoverRun:
         tasks = []
         for number in range(self.args.calls):
             to = number % 8
-            call = Caller(lines[to], users[to].user, deck[number % len(deck)], phones[to])
+            call = FailoverCall(lines[to], users[to].user, deck[number % len(deck)], phones[to])
             self.calls.append(call)
             tasks.append(asyncio.ensure_future(call.run()))
             await asyncio.sleep(1 / self.args.rate)
@@ -206,7 +221,7 @@ class FailoverRun:
         await asyncio.sleep(self.args.pause)
         self.seen["before"] = await asyncio.to_thread(self.counts_by_node, self.nodes)
         self.moment.leaving.set()
-        await asyncio.to_thread(self.end_by_command)
+        await asyncio.to_thread(self.end_calls_by_command)
         await asyncio.sleep(0.3)
         await asyncio.to_thread(self.fail_over)
         self.moment.moved.set()
@@ -217,7 +232,9 @@ class FailoverRun:
             if all(call.is_up for call in up):
                 break
             await asyncio.sleep(0.05)
-        await self.compare(self.nodes if self.args.how == "return" else self.nodes[1:])
+        await self.compare_dialog_counts(
+            self.nodes if self.args.how == "return" else self.nodes[1:]
+        )
         self.moment.release.set()
         answering = {task for phone in phones for task in phone.tasks}
         await asyncio.wait([*tasks, *answering], timeout=self.args.lifetime + 90)
@@ -226,7 +243,7 @@ class FailoverRun:
         for line in lines + [phone.line for phone in phones]:
             line.close()
 
-    async def compare(self, nodes: list[Node]) -> None:
+    async def compare_dialog_counts(self, nodes: list[FailoverNode]) -> None:
         """Record the live calls and the nodes' counts, waiting until they agree."""
         for _ in range(20):
             await asyncio.sleep(0.25)
@@ -236,11 +253,11 @@ class FailoverRun:
             if all(one["dialogs"] == one["profile"] == live for one in after.values()):
                 return
 
-    def counts_by_node(self, nodes: list[Node]) -> dict[int, dict[str, Any]]:
+    def counts_by_node(self, nodes: list[FailoverNode]) -> dict[int, dict[str, Any]]:
         """Return the dialog counts of each node."""
         return {node.number: node.dialog_counts() for node in nodes}
 
-    def end_by_command(self) -> None:
+    def end_calls_by_command(self) -> None:
         """End the "operator" calls with a control command on the standby node."""
         for call in self.calls:
             if call.kind == "operator":
@@ -273,7 +290,7 @@ def check_call_endings(run: FailoverRun) -> dict[str, Any]:
     second = run.nodes[1]
 
     def records() -> list[dict[str, Any]]:
-        return [line for node in run.nodes for line in node.records()]
+        return [line for node in run.nodes for line in node.read_cdrs()]
 
     wait_until(lambda: len(records()) >= len(run.calls), 20.0, 0.25)
     time.sleep(0.5)  # give duplicates time to appear
@@ -293,15 +310,15 @@ def check_call_endings(run: FailoverRun) -> dict[str, Any]:
     }
 
 
-def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     began = time.monotonic()
-    with Network() as network:
+    with NamespaceNetwork() as network:
         folders = [folder / name for name in ("first", "second")]
         for each in folders:
             each.mkdir()
         first, second = (
-            Node(network, each, number, args.calls, args.lifetime)
+            FailoverNode(network, each, number, args.calls, args.lifetime)
             for number, each in enumerate(folders, 1)
         )
         network.move_virtual_ip(1)
@@ -313,7 +330,7 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
             with network.in_namespace(PHONES):
                 asyncio.run(run.run_calls())
             found = check_call_endings(run)
-            check = second.table_check()
+            check = second.run_table_check()
             logs = first.log + second.log
     before = run.seen["before"]
     report = {
@@ -353,9 +370,9 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
     return report, good
 
 
-def arguments(*words: str) -> argparse.Namespace:
+def parse_arguments(*words: str) -> argparse.Namespace:
     """Parse the command line."""
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         calls=200,
         rate=(60.0, "new calls per second"),
@@ -368,4 +385,4 @@ def arguments(*words: str) -> argparse.Namespace:
 
 
 if __name__ == "__main__":
-    sys.exit(measure(perform, arguments(*sys.argv[1:])))
+    sys.exit(run_and_report(run_load_test, parse_arguments(*sys.argv[1:])))

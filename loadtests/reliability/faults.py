@@ -23,13 +23,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from loadtests.machine.bad_links import Links
-from loadtests.machine.namespaces import NOT_PERMITTED, PHONES, PHONES_IP, NotPermitted
-from loadtests.nodes.fault_nodes import FaultNode, are_equal, make_nodes, wait_for_convergence
-from loadtests.nodes.fault_scenarios import SCENARIOS, Scenario
-from loadtests.phones.agents import Registrant, Tally
-from loadtests.phones.wire import Line
-from loadtests.results.command import options
+from loadtests.machine.bad_links import LossyNodeLinks
+from loadtests.machine.namespaces import NOT_PERMITTED, PHONES, PHONES_IP, NamespacesNotPermitted
+from loadtests.nodes.fault_nodes import (
+    FaultInjectionNode,
+    are_nodes_in_sync,
+    make_nodes,
+    wait_for_convergence,
+)
+from loadtests.nodes.fault_scenarios import SCENARIOS, ClusterFaultScenario
+from loadtests.phones.agents import Registrant, TrafficCounters
+from loadtests.phones.wire import SharedPhoneSocket
+from loadtests.results.command import build_option_parser
 
 # Phones that register, refresh and unregister at any node and record what was confirmed.
 #
@@ -48,36 +53,36 @@ NodeAddress = tuple[str, int]
 
 
 @dataclass(frozen=True)
-class Operation:
+class RegisterOperation:
     """One REGISTER: whether it adds or removes the binding, and which node it was sent to."""
 
     cseq: int
-    binds: bool
+    adds_binding: bool
     node: int
     at: float
 
 
-class Telephone(Registrant):
+class RecordingRegistrant(Registrant):
     """A phone that records the outcome of each of its REGISTERs."""
 
-    def __init__(self, user: str, line: Line, home: int) -> None:
-        super().__init__(user, line, Tally())
+    def __init__(self, user: str, line: SharedPhoneSocket, home: int) -> None:
+        super().__init__(user, line, TrafficCounters())
         self.home = home
-        self.confirmed: Operation | None = None
-        self.unanswered: list[Operation] = []  # timed out since the last confirmed one
+        self.confirmed: RegisterOperation | None = None
+        self.unanswered: list[RegisterOperation] = []  # timed out since the last confirmed one
         self.history: list[str] = []
 
     async def register_at_node(self, binds: bool, node: int, place: NodeAddress) -> bool:
         """Register or unregister at a node and return True if the response is 200."""
-        operation = Operation(self.cseq + 1, binds, node, time.time())
+        operation = RegisterOperation(self.cseq + 1, binds, node, time.time())
         answer = await self.send_register(EXPIRES if binds else 0, PATIENCE_S, place)
         status = answer.status if answer else 0
         self._note(operation, status)
         return status == 200
 
-    def _note(self, operation: Operation, status: int) -> None:
+    def _note(self, operation: RegisterOperation, status: int) -> None:
         self.history.append(
-            f"{operation.at % 1000:.3f} {'+' if operation.binds else '-'}{operation.cseq}"
+            f"{operation.at % 1000:.3f} {'+' if operation.adds_binding else '-'}{operation.cseq}"
             f" at {operation.node}: {status}"
         )
         if status == 200:
@@ -91,30 +96,33 @@ class Telephone(Registrant):
         sure = self.confirmed
         if sure is None:
             return "well"
-        allowed = {(each.cseq if each.binds else None) for each in (sure, *self.unanswered)}
+        allowed = {(each.cseq if each.adds_binding else None) for each in (sure, *self.unanswered)}
         if cseq in allowed:
             return "well"
-        return "lost" if sure.binds else "resurrected"
+        return "lost" if sure.adds_binding else "resurrected"
 
 
-class Load:
+class RegistrationLoad:
     """All phones of a run and their counters."""
 
     def __init__(self, places: dict[int, NodeAddress], seed: int, roaming: bool) -> None:
         self.places, self.roaming = places, roaming
         self.chance = random.Random(seed)
-        self.telephones: list[Telephone] = []
+        self.telephones: list[RecordingRegistrant] = []
         self.acknowledged = self.refused = self.unanswered = 0
         self.stopped = asyncio.Event()
 
-    async def open(self, quiet: int, busy: int) -> None:
+    async def create_and_register_phones(self, quiet: int, busy: int) -> None:
         """Create and register all phones. The `quiet` ones send nothing afterwards."""
-        lines = [await Line.open(next(iter(self.places.values())), PHONES_IP) for _ in range(8)]
+        lines = [
+            await SharedPhoneSocket.open(next(iter(self.places.values())), PHONES_IP)
+            for _ in range(8)
+        ]
         nodes = list(self.places)
         for number in range(quiet + busy):
             kind = "quiet" if number < quiet else "busy"
             home = nodes[number % len(nodes)]
-            self.telephones.append(Telephone(f"{kind}{number}", lines[number % 8], home))
+            self.telephones.append(RecordingRegistrant(f"{kind}{number}", lines[number % 8], home))
         for start in range(0, len(self.telephones), BATCH_SIZE):
             some = self.telephones[start : start + BATCH_SIZE]
             await asyncio.gather(
@@ -126,7 +134,7 @@ class Load:
         busy = [each for each in self.telephones if each.user.startswith("busy")]
         await asyncio.gather(*(self._run_phone(each) for each in busy))
 
-    async def _run_phone(self, telephone: Telephone) -> None:
+    async def _run_phone(self, telephone: RecordingRegistrant) -> None:
         avoided = 0
         while not self.stopped.is_set():
             await asyncio.sleep(self.chance.uniform(0.1, 0.9))
@@ -140,7 +148,9 @@ class Load:
             done = await self._register_and_count(telephone, self.chance.random() < 0.6, node)
             avoided = 0 if done else node
 
-    async def _register_and_count(self, telephone: Telephone, binds: bool, node: int) -> bool:
+    async def _register_and_count(
+        self, telephone: RecordingRegistrant, binds: bool, node: int
+    ) -> bool:
         done = await telephone.register_at_node(binds, node, self.places[node])
         self.acknowledged += done
         if telephone.unanswered:
@@ -149,7 +159,7 @@ class Load:
             self.refused += 1
         return done
 
-    def verdict(self, contacts: dict[str, int]) -> dict[str, list[str]]:
+    def classify_bindings(self, contacts: dict[str, int]) -> dict[str, list[str]]:
         """Group the phones by whether one node's bindings are correct, lost or resurrected."""
         found: dict[str, list[str]] = {"well": [], "lost": [], "resurrected": []}
         for each in self.telephones:
@@ -173,14 +183,20 @@ ScenarioResult = dict[str, Any]
 class ScenarioRun:
     """One run of a fault scenario."""
 
-    def __init__(self, scenario: Scenario, links: Links, nodes: list[FaultNode], seed: int) -> None:
+    def __init__(
+        self,
+        scenario: ClusterFaultScenario,
+        links: LossyNodeLinks,
+        nodes: list[FaultInjectionNode],
+        seed: int,
+    ) -> None:
         self.scenario, self.links, self.nodes = scenario, links, nodes
         places = {node.number: (node.host, SIP_PORT) for node in nodes}
-        self.load = Load(places, seed, scenario.roaming)
+        self.load = RegistrationLoad(places, seed, scenario.phones_use_any_node)
 
     async def run_scenario(self, seconds: float) -> ScenarioResult:
         """Run the scenario under load and return the results."""
-        await self.load.open(QUIET, BUSY)
+        await self.load.create_and_register_phones(QUIET, BUSY)
         await asyncio.to_thread(wait_for_convergence, self.nodes)
         running = asyncio.create_task(self.load.run())
         await asyncio.sleep(1.5)
@@ -189,18 +205,18 @@ class ScenarioRun:
             asyncio.get_running_loop().call_later(wait_s, self.load.stopped.set)
         await asyncio.to_thread(self.scenario.fault, self.links, self.nodes, seconds)
         healed = time.monotonic()
-        first = await asyncio.to_thread(wait_equal, self.nodes, healed)
+        first = await asyncio.to_thread(wait_until_nodes_agree, self.nodes, healed)
         await asyncio.sleep(max(0.0, healed + AFTER_S - time.monotonic()))
         self.load.stopped.set()
         await running
         stopped = time.monotonic()
-        last = await asyncio.to_thread(wait_equal, self.nodes, stopped)
+        last = await asyncio.to_thread(wait_until_nodes_agree, self.nodes, stopped)
         found = await asyncio.to_thread(self.check_bindings)
         return {"equal_s": first, "equal_after_load_s": last, **found}
 
     def check_bindings(self) -> ScenarioResult:
         """Compare the nodes' bindings with what was confirmed to the phones."""
-        verdicts = [self.load.verdict(node.contacts()) for node in self.nodes]
+        verdicts = [self.load.classify_bindings(node.contact_cseq_by_user()) for node in self.nodes]
         lost = {tale for each in verdicts for tale in each["lost"]}
         back = {tale for each in verdicts for tale in each["resurrected"]}
         logs = "".join(node.log for node in self.nodes)
@@ -215,21 +231,23 @@ class ScenarioRun:
         }
 
 
-def wait_equal(nodes: list[FaultNode], since: float) -> float | None:
+def wait_until_nodes_agree(nodes: list[FaultInjectionNode], since: float) -> float | None:
     """Wait until all nodes agree; return the seconds from `since`, or None on timeout."""
     while (found := time.monotonic() - since) < GIVE_UP_S:
-        if are_equal(nodes):
+        if are_nodes_in_sync(nodes):
             time.sleep(REPORT_S)  # the status reports may be stale
-            if are_equal(nodes):
+            if are_nodes_in_sync(nodes):
                 return round(found, 2)
         time.sleep(0.05)
     return None
 
 
-def perform(scenario: Scenario, args: argparse.Namespace, folder: Path) -> ScenarioResult:
+def run_fault_scenario(
+    scenario: ClusterFaultScenario, args: argparse.Namespace, folder: Path
+) -> ScenarioResult:
     """Run one scenario on fresh nodes and return the results."""
     began = time.monotonic()
-    with Links(scenario.nodes, args.seed) as links:
+    with LossyNodeLinks(scenario.node_count, args.seed) as links:
         nodes = make_nodes(links, folder, more=scenario.settings)
         try:
             for node in nodes:
@@ -238,7 +256,7 @@ def perform(scenario: Scenario, args: argparse.Namespace, folder: Path) -> Scena
             run = ScenarioRun(scenario, links, nodes, args.seed)
             with links.in_namespace(PHONES):
                 found = asyncio.run(run.run_scenario(args.seconds))
-            found["table_clean"] = all(node.table_check().returncode == 0 for node in nodes)
+            found["table_clean"] = all(node.run_table_check().returncode == 0 for node in nodes)
         finally:
             for node in nodes:
                 node.kill_everything()
@@ -250,7 +268,7 @@ def perform(scenario: Scenario, args: argparse.Namespace, folder: Path) -> Scena
     return found
 
 
-def is_good(found: ScenarioResult) -> bool:
+def passes_all_checks(found: ScenarioResult) -> bool:
     """Return True if a scenario's results pass all checks."""
     equal_s = found["equal_s"]
     return (
@@ -263,9 +281,11 @@ def is_good(found: ScenarioResult) -> bool:
     )
 
 
-def arguments() -> argparse.Namespace:
+def parse_arguments() -> argparse.Namespace:
     """Parse the command line."""
-    parser = options(__doc__, seconds=(10.0, "how long a fault lasts"), seed=int(time.time()))
+    parser = build_option_parser(
+        __doc__, seconds=(10.0, "how long a fault lasts"), seed=int(time.time())
+    )
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help="all when none is named")
     parser.add_argument("--keep", help="beginning of the names under which logs are kept")
     parser.add_argument("--list", action="store_true", help="only say which scenarios there are")
@@ -277,17 +297,17 @@ def arguments() -> argparse.Namespace:
 
 
 def main() -> int:
-    args = arguments()
+    args = parse_arguments()
     if args.list:
         for scenario in SCENARIOS.values():
-            print(f"{scenario.name:22} {scenario.nodes} nodes: {scenario.description}")
+            print(f"{scenario.name:22} {scenario.node_count} nodes: {scenario.description}")
         return 0
     results: dict[str, ScenarioResult] = {}
     for name in args.scenarios or SCENARIOS:
         with tempfile.TemporaryDirectory(prefix="faults-") as folder:
             try:
-                results[name] = found = perform(SCENARIOS[name], args, Path(folder))
-            except NotPermitted as error:
+                results[name] = found = run_fault_scenario(SCENARIOS[name], args, Path(folder))
+            except NamespacesNotPermitted as error:
                 print(error, file=sys.stderr)
                 return NOT_PERMITTED
         print(name, json.dumps(found), flush=True)
@@ -296,9 +316,9 @@ def main() -> int:
         equal = "never" if found["equal_s"] is None else f"{found['equal_s']:.1f} s"
         print(
             f"{name:22} {found['acknowledged']:12} {found['lost']:5} {found['resurrected']:11}"
-            f" {equal:>7}{'' if is_good(found) else '  NOT WELL'}"
+            f" {equal:>7}{'' if passes_all_checks(found) else '  NOT WELL'}"
         )
-    return 0 if all(map(is_good, results.values())) else 1
+    return 0 if all(map(passes_all_checks, results.values())) else 1
 
 
 if __name__ == "__main__":

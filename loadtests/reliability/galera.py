@@ -33,8 +33,8 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
 from loadtests.phones.phone import Phone
-from loadtests.phones.wire import Packet, register
-from loadtests.results.command import options
+from loadtests.phones.wire import Packet, build_register
+from loadtests.results.command import build_option_parser
 from workers.storage.setup import create_tables
 
 # -- A Galera cluster of MariaDB servers on this machine, and haproxy in front of them ------------
@@ -64,7 +64,7 @@ listen database
 """
 
 
-def provider() -> str:
+def galera_library_path() -> str:
     """Return the path of the library from Debian's galera-4, or "" if it is not installed."""
     return next((path for path in PROVIDERS if Path(path).exists()), "")
 
@@ -72,7 +72,7 @@ def provider() -> str:
 class GaleraNode(MariaDb):
     """One MariaDB node of a Galera cluster. Call `join` before starting it."""
 
-    start_s = 240.0  # includes a full state transfer
+    start_timeout_s = 240.0  # includes a full state transfer
 
     def __init__(self, folder: Path, address: str) -> None:
         super().__init__(folder)
@@ -84,12 +84,12 @@ class GaleraNode(MariaDb):
         self.transfer = f"{address}:{free_port()}"
         self.increment = f"{address}:{free_port()}"
 
-    def join(self, peers: list[str]) -> None:
+    def set_cluster_peers(self, peers: list[str]) -> None:
         """Set the peers to join at the next start; with none, bootstrap a new cluster."""
         host = self.address_here.partition(":")[0]
         self.options = (
             "--wsrep-on=ON",
-            f"--wsrep-provider={provider()}",
+            f"--wsrep-provider={galera_library_path()}",
             "--wsrep-cluster-name=loadtest",
             f"--wsrep-cluster-address=gcomm://{','.join(peers)}",
             f"--wsrep-node-address={host}",
@@ -103,7 +103,7 @@ class GaleraNode(MariaDb):
             *(() if peers else ("--wsrep-new-cluster",)),
         )
 
-    def status(self, name: str) -> str:
+    def wsrep_status(self, name: str) -> str:
         """Return a wsrep status variable, or "" if the server does not respond."""
         try:
             return self.sql(f"SHOW STATUS LIKE 'wsrep_{name}'").partition("\t")[2].strip()
@@ -111,10 +111,13 @@ class GaleraNode(MariaDb):
             return ""
 
     def _answers(self) -> bool:
-        return self.status("ready") == "ON" and self.status("local_state_comment") == "Synced"
+        return (
+            self.wsrep_status("ready") == "ON"
+            and self.wsrep_status("local_state_comment") == "Synced"
+        )
 
 
-class Cluster:
+class GaleraCluster:
     """A Galera cluster with HAProxy balancing connections on `port`."""
 
     def __init__(self, folder: Path, size: int, idle_s: float = 3_600.0) -> None:
@@ -132,7 +135,7 @@ class Cluster:
     def start(self) -> None:
         """Start the nodes one after the other, then HAProxy."""
         for number, node in enumerate(self.nodes):
-            node.join([peer.address_here for peer in self.nodes[:number]])
+            node.set_cluster_peers([peer.address_here for peer in self.nodes[:number]])
             node.start()
         servers = "\n".join(
             f"    server node{number} 127.0.0.1:{node.port} check"
@@ -154,14 +157,14 @@ class Cluster:
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", self.port)) == 0
 
-    def kill(self, number: int) -> None:
+    def kill_node(self, number: int) -> None:
         """Kill a node with SIGKILL."""
         self.nodes[number].signal(signal.SIGKILL)
 
-    def revive(self, number: int) -> None:
+    def restart_node(self, number: int) -> None:
         """Restart a node, which catches up from the others."""
         node = self.nodes[number]
-        node.join([peer.address_here for peer in self.nodes if peer is not node])
+        node.set_cluster_peers([peer.address_here for peer in self.nodes if peer is not node])
         node.start()
 
     def url(self, database: str) -> str:
@@ -170,16 +173,16 @@ class Cluster:
         direct = node.url(database)
         return direct.replace(f":{node.port}/", f":{self.port}/") + "?init_command=" + SYNC_WAIT
 
-    def conflicts(self) -> int:
+    def count_conflicts(self) -> int:
         """Return the number of certification failures and aborted transactions on all nodes."""
         names = ("local_cert_failures", "local_bf_aborts")
-        return sum(int(node.status(name) or 0) for node in self.nodes for name in names)
+        return sum(int(node.wsrep_status(name) or 0) for node in self.nodes for name in names)
 
     def wait_synced(self) -> None:
         """Wait until all running nodes have applied their receive queue."""
         deadline = time.monotonic() + SYNCED_S
         for node in self.nodes:
-            while node.status("local_recv_queue") not in {"0", ""}:
+            while node.wsrep_status("local_recv_queue") not in {"0", ""}:
                 assert time.monotonic() < deadline, "a server of the cluster does not catch up"
                 time.sleep(0.05)
 
@@ -197,7 +200,7 @@ SYNC_WAIT = "SET%20SESSION%20wsrep_sync_wait=3"  # reads and writes wait for ear
 
 def is_installed() -> bool:
     """Return True if Galera, HAProxy and rsync are installed."""
-    return bool(provider() and shutil.which("haproxy") and shutil.which("rsync"))
+    return bool(galera_library_path() and shutil.which("haproxy") and shutil.which("rsync"))
 
 
 # -- the run --------------------------------------------------------------------------------------
@@ -209,16 +212,16 @@ PATIENCE_S = 3.0  # response timeout of a round; longer than wait_seconds
 RECOVERY_S = 60.0
 
 
-def phone_of(node: Node) -> Phone:
+def create_phone_for_node(node: Node) -> Phone:
     """Return a phone that registers users and makes calls at a node."""
     return Phone("caller", ("127.0.0.1", node.port))
 
 
-class Writers:
+class ConflictingRegistrants:
     """Registers the same users with the same contact at every server."""
 
     def __init__(self, nodes: list[Node], users: int) -> None:
-        self.phones = [phone_of(node) for node in nodes]
+        self.phones = [create_phone_for_node(node) for node in nodes]
         self.users = [f"u{number}" for number in range(users)]
         self.cseq = 0
         self.answers: Counter[int] = Counter()
@@ -226,12 +229,12 @@ class Writers:
         self.confirmed: dict[tuple[str, str], int] = {}
         self.silence = self.longest = 0.0
 
-    def round(self) -> None:
+    def register_all_once(self) -> None:
         """Register all users at all servers at once and record the 200 responses."""
         self.cseq += 1
         for user in self.users:
             for number, phone in enumerate(self.phones):
-                said = register(user, self.phones[0].port, cseq=self.cseq)
+                said = build_register(user, self.phones[0].port, cseq=self.cseq)
                 phone.send(said.replace(b"Call-ID: call-", b"Call-ID: server%d-" % number))
         waiting, good = len(self.users) * len(self.phones), False
         began = time.monotonic()
@@ -256,10 +259,10 @@ class Writers:
         """Run rounds for `seconds` and return their number."""
         ends, before = time.monotonic() + seconds, self.cseq
         while time.monotonic() < ends:
-            self.round()
+            self.register_all_once()
         return self.cseq - before
 
-    def lost_registrations(self, cluster: Cluster, alive: int) -> list[str]:
+    def lost_registrations(self, cluster: GaleraCluster, alive: int) -> list[str]:
         """Return the confirmed registrations whose row on database node `alive` is too old."""
         cluster.wait_synced()
         query = "SELECT username, callid, cseq FROM location"
@@ -280,7 +283,7 @@ class Writers:
 
 
 @contextmanager
-def servers(folder: Path, url: str, mode: str) -> Iterator[list[Node]]:
+def run_two_servers(folder: Path, url: str, mode: str) -> Iterator[list[Node]]:
     """Run two sipherd servers on one database."""
     nodes = []
     try:
@@ -302,7 +305,7 @@ def retried_transactions(nodes: list[Node]) -> int:
 
 def count_missed_lookups(nodes: list[Node], tries: int) -> int:
     """Register at one server, call via the other, and return the number of failed lookups."""
-    phones = [phone_of(node) for node in nodes]
+    phones = [create_phone_for_node(node) for node in nodes]
     missed = 0
     for number in range(tries):
         one, other = phones[number % 2], phones[1 - number % 2]
@@ -321,22 +324,24 @@ def count_missed_lookups(nodes: list[Node], tries: int) -> int:
     return missed
 
 
-def try_mode(folder: Path, cluster: Cluster, mode: str, args: argparse.Namespace) -> list[str]:
+def check_storage_mode(
+    folder: Path, cluster: GaleraCluster, mode: str, args: argparse.Namespace
+) -> list[str]:
     """Test conflicts, crashes and quorum loss in one storage mode; return the failures."""
     failures: list[str] = []
     cluster.nodes[0].sql("DELETE FROM location", "sipherd")
-    with servers(folder, cluster.url("sipherd"), mode) as nodes:
-        writers = Writers(nodes, args.users)
+    with run_two_servers(folder, cluster.url("sipherd"), mode) as nodes:
+        writers = ConflictingRegistrants(nodes, args.users)
 
         def part(name: str, seconds: float, alive: int = -1) -> None:
-            refused, before = cluster.conflicts(), retried_transactions(nodes)
+            refused, before = cluster.count_conflicts(), retried_transactions(nodes)
             writers.answers.clear()
             writers.longest = 0.0
             rounds = writers.run(seconds)
             broken = writers.lost_registrations(cluster, alive) if alive >= 0 else []
             print(
                 f"{mode}, {name}: {rounds} rounds, answers {dict(writers.answers)}, "
-                f"refused by Galera {max(0, cluster.conflicts() - refused)}, repeated "
+                f"refused by Galera {max(0, cluster.count_conflicts() - refused)}, repeated "
                 f"{retried_transactions(nodes) - before}, longest without a 200 "
                 f"{writers.longest:.1f} s",
                 flush=True,
@@ -350,17 +355,17 @@ def try_mode(folder: Path, cluster: Cluster, mode: str, args: argparse.Namespace
         if mode == "sql-only" and (missed := count_missed_lookups(nodes, 50)):
             failures.append(f"{mode}: {missed} of 50 registrations were not seen by the other")
         for death in range(args.deaths):
-            cluster.kill(death % 3)
+            cluster.kill_node(death % 3)
             part(f"death of database {death % 3 + 1}", args.seconds, (death + 1) % 3)
             if not writers.answers[200]:
                 failures.append(f"{mode}: nobody took over from database {death % 3 + 1}")
-            cluster.revive(death % 3)
-        cluster.kill(0)
-        cluster.kill(1)
+            cluster.restart_node(death % 3)
+        cluster.kill_node(0)
+        cluster.kill_node(1)
         part("no majority", args.seconds / 2)
         cluster.nodes[2].sql("SET GLOBAL wsrep_provider_options = 'pc.bootstrap=YES'")
-        cluster.revive(0)
-        cluster.revive(1)
+        cluster.restart_node(0)
+        cluster.restart_node(1)
         writers.answers.clear()
         wait_for(lambda: writers.run(0.01) and writers.answers[200], RECOVERY_S)
         part("all back", args.seconds / 2, 0)
@@ -370,16 +375,18 @@ def try_mode(folder: Path, cluster: Cluster, mode: str, args: argparse.Namespace
 
 def main() -> int:
     """Run the test, print the failures and return the exit status."""
-    parser = options(__doc__, seconds=10.0, users=40, deaths=3, idle=3_600.0)
+    parser = build_option_parser(__doc__, seconds=10.0, users=40, deaths=3, idle=3_600.0)
     args = parser.parse_args()
     if not is_installed():
         parser.error("the packages galera-4, haproxy and rsync are needed")
     folder = Path(tempfile.mkdtemp(prefix="sipherd-galera-"))
-    cluster = Cluster(folder, 3, args.idle)
+    cluster = GaleraCluster(folder, 3, args.idle)
     try:
         cluster.start()
         create_tables(cluster.url("sipherd"))
-        failures = [wrong for mode in MODES for wrong in try_mode(folder, cluster, mode, args)]
+        failures = [
+            wrong for mode in MODES for wrong in check_storage_mode(folder, cluster, mode, args)
+        ]
     finally:
         cluster.stop()
         shutil.rmtree(folder, ignore_errors=True)

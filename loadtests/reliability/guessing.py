@@ -21,7 +21,7 @@ from loadtests.nodes.servers import DOMAIN, Sipherd
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Packet
-from loadtests.results.command import options
+from loadtests.results.command import build_option_parser
 
 PASSWORD = "correct-horse"
 SETTINGS = """
@@ -32,7 +32,7 @@ urls = ["sqlite:///users.db"]
 """
 
 
-class Guesser(Phone):
+class PasswordGuesser(Phone):
     """A phone that tries passwords for one user and stores the latest response."""
 
     def __init__(self, server: tuple[str, int], user: str) -> None:
@@ -46,7 +46,7 @@ class Guesser(Phone):
         self.last_line = line
         headers = f"Contact: {self.contact}\r\n{line}"
         self.send(self.request("REGISTER", headers=headers, call_id=f"g-{self.address}"))
-        self.answer = self.final("REGISTER")
+        self.answer = self.receive_final_response("REGISTER")
         return self.answer.status
 
     def guess(self, password: str, number: int) -> int:
@@ -70,15 +70,17 @@ def run(tries: int, users: int, lines: int) -> dict[str, object]:
             server.run_command("db", "add-user", f"user{number}@{DOMAIN}", *config, text=PASSWORD)
         with server:
             address = (server.host, server.port)
-            right = [Guesser(address, "user0").guess(PASSWORD, 0)]
-            guessers = [Guesser(address, f"user{number % users}") for number in range(lines)]
+            right = [PasswordGuesser(address, "user0").guess(PASSWORD, 0)]
+            guessers = [
+                PasswordGuesser(address, f"user{number % users}") for number in range(lines)
+            ]
             started = time.monotonic()
             statuses: dict[int, int] = {}
             for number in range(tries):
                 status = guessers[number % lines].guess(f"guess {number}", number)
                 statuses[status] = statuses.get(status, 0) + 1
             seconds = time.monotonic() - started
-            right.append(Guesser(address, "user0").guess(PASSWORD, 1))
+            right.append(PasswordGuesser(address, "user0").guess(PASSWORD, 1))
             counted = server.statistics("sipherd:")
             return {
                 "tries": tries,
@@ -94,7 +96,7 @@ def run(tries: int, users: int, lines: int) -> dict[str, object]:
 
 def main() -> int:
     """Run the test, print the report and return the exit status."""
-    parser = options(__doc__, tries=10_000, users=10, lines=50)
+    parser = build_option_parser(__doc__, tries=10_000, users=10, lines=50)
     args = parser.parse_args()
     found = run(args.tries, args.users, args.lines)
     print(json.dumps(found, indent=2))

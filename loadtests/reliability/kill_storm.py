@@ -41,11 +41,17 @@ from pathlib import Path
 from typing import Any
 
 from loadtests.machine import processes
-from loadtests.nodes.pair import ClusterNode, make_pair
+from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import Sipherd, wait_until
-from loadtests.phones.traffic import Load, Traffic, compare_bindings, contacts, traffic_report
-from loadtests.reliability.calls import records
-from loadtests.results.command import measure, options
+from loadtests.phones.traffic import (
+    BackgroundTraffic,
+    TrafficProfile,
+    compare_bindings,
+    read_contacts_by_user,
+    traffic_report,
+)
+from loadtests.reliability.calls import read_cdrs
+from loadtests.results.command import build_option_parser, run_and_report
 from loadtests.speed.replication import are_in_sync
 from proxy.shm import layout
 from workers.storage.setup import create_tables
@@ -62,13 +68,13 @@ EARLY_KILL_RATIO = 0.2  # fraction killed before their first heartbeat; the rest
 ROW = struct.Struct("<I4xQQ104x")  # row of processes.table: pid, started_at, heartbeat
 
 
-class Killer:
+class ProcessKiller:
     """Kills the processes of each role one at a time, with all roles in parallel."""
 
     def __init__(self, server: Sipherd, chance: random.Random, pause_s: float) -> None:
         self.server, self.chance, self.pause_s = server, chance, pause_s
         self.expected_counts = {
-            role: len(pids) for role, pids in processes.by_role(server.pid).items()
+            role: len(pids) for role, pids in processes.child_pids_by_role(server.pid).items()
         }
         self.replaced: dict[str, list[float]] = defaultdict(list)  # milliseconds
         self.up: dict[str, list[float]] = defaultdict(list)  # milliseconds to the first heartbeat
@@ -95,7 +101,7 @@ class Killer:
             await asyncio.sleep(self.chance.uniform(0.0, 2 * pause_s))
             if self._left <= 0:
                 return
-            victims = processes.by_role(self.server.pid).get(role)
+            victims = processes.child_pids_by_role(self.server.pid).get(role)
             if not victims:
                 continue  # not replaced, which has already been counted
             victim = self.chance.choice(victims)
@@ -121,7 +127,7 @@ class Killer:
     async def _await_heartbeat(self, role: str, killed: float) -> None:
         while time.monotonic() < killed + BOOT_S:
             pids = set(self._children_by_role().get(role, []))
-            if len(pids) == self.expected_counts[role] and pids <= alive(self.server):
+            if len(pids) == self.expected_counts[role] and pids <= pids_with_heartbeat(self.server):
                 self.up[role].append(1e3 * (time.monotonic() - killed))
                 return
             await asyncio.sleep(2 * self.poll_s)
@@ -130,12 +136,12 @@ class Killer:
     def _children_by_role(self) -> dict[str, list[int]]:
         """Return the children by role, cached briefly for concurrent callers."""
         if time.monotonic() > self._seen_at + self.poll_s / 2:
-            self._seen = processes.by_role(self.server.pid)
+            self._seen = processes.child_pids_by_role(self.server.pid)
             self._seen_at = time.monotonic()
         return self._seen
 
 
-def alive(server: Sipherd) -> set[int]:
+def pids_with_heartbeat(server: Sipherd) -> set[int]:
     """Return the PIDs that have written a heartbeat to the shared process table.
 
     The table is read directly because the control process may be down.
@@ -172,13 +178,13 @@ enabled = {lookups}
 """
 
 
-class Storm:
+class KillStormRun:
     """The traffic, the killer and the measurements of one run."""
 
     def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
         self.server, self.args = server, args
         chance = random.Random(args.seed)
-        load = Load(
+        load = TrafficProfile(
             phones=args.phones,
             calls_per_second=args.calls_per_second,
             background=args.background,
@@ -186,21 +192,21 @@ class Storm:
             slice_s=4 if args.kills > 50 else 1.5,
             may_wait="storage" in args.roles,
         )
-        self.traffic = Traffic(server, load, chance)
-        self.killer = Killer(server, chance, args.pause)
+        self.traffic = BackgroundTraffic(server, load, chance)
+        self.killer = ProcessKiller(server, chance, args.pause)
         self.serving: list[float] = []
         self.lost_probes = self.in_setup_at_kills = 0
 
     def on_kill(self, role: str) -> None:
         """Count the calls in setup at a kill, and probe the server if a worker was killed."""
-        self.in_setup_at_kills += self.traffic.in_setup
+        self.in_setup_at_kills += self.traffic.calls_in_setup_count
         if role == WORKER:
-            self.traffic.spawn(self.probe(time.monotonic()))
+            self.traffic.spawn(self.measure_recovery_time(time.monotonic()))
         if self.killer.kills % 50 == 0:
             said = f"{self.killer.kills} kills, {len(self.traffic.tally.failures)} failures"
             print(said, file=sys.stderr, flush=True)
 
-    async def probe(self, killed: float) -> None:
+    async def measure_recovery_time(self, killed: float) -> None:
         """Send OPTIONS right after a kill and record the time until the last response."""
         last = 0.0
         answers: asyncio.Queue[float] = asyncio.Queue()
@@ -208,7 +214,7 @@ class Storm:
             line = self.traffic.lines[number % len(self.traffic.lines)]
             name = f"probe-{killed:.6f}-{number}"
             line.owners[name] = lambda _: answers.put_nowait(time.monotonic())
-            line.probe(name)
+            line.send_options_ping(name)
             await asyncio.sleep(0.001)
         got = 0
         try:
@@ -233,7 +239,7 @@ class Storm:
         await self.traffic.finish()
 
 
-def latency(values: list[float]) -> dict[str, float]:
+def latency_summary_ms(values: list[float]) -> dict[str, float]:
     """Return the median, 99th percentile and maximum in milliseconds."""
     ordered = sorted(values) or [0.0]
     return {
@@ -249,10 +255,10 @@ def make_servers(args: argparse.Namespace, folder: Path) -> tuple[Sipherd, Clust
     lookups = json.dumps("lookups" in args.roles)
     settings = ALL_ROLES_SETTINGS.format(database=folder / DATABASE, lookups=lookups) + DIALOGS
     create_tables(f"sqlite:///{folder / DATABASE}")
-    return make_pair(folder, CAPACITY, (settings, DIALOGS), ("location", "dialogs"))
+    return make_cluster_pair(folder, CAPACITY, (settings, DIALOGS), ("location", "dialogs"))
 
 
-def in_database(file: Path) -> dict[str, set[str]]:
+def read_database_contacts(file: Path) -> dict[str, set[str]]:
     """Return each user's contacts from the database's `location` table."""
     found: dict[str, set[str]] = {}
     with closing(sqlite3.connect(file)) as database:
@@ -261,18 +267,20 @@ def in_database(file: Path) -> dict[str, set[str]]:
     return found
 
 
-def final_accounting(storm: Storm, folder: Path, other: ClusterNode | None) -> dict[str, Any]:
+def final_accounting(
+    storm: KillStormRun, folder: Path, other: ClusterNode | None
+) -> dict[str, Any]:
     """Check the bindings in every store, the CDRs and the leftover dialogs."""
     traffic, server = storm.traffic, storm.server
-    found: dict[str, Any] = {"bindings": compare_bindings(traffic, contacts(server))}
+    found: dict[str, Any] = {"bindings": compare_bindings(traffic, read_contacts_by_user(server))}
     if other is None:
         return found
-    found["in_database"] = compare_bindings(traffic, in_database(folder / DATABASE))
+    found["in_database"] = compare_bindings(traffic, read_database_contacts(folder / DATABASE))
     assert isinstance(server, ClusterNode)
     found["nodes_equal"] = wait_until(lambda: are_in_sync(server, other), 30)
-    found["on_other_node"] = compare_bindings(traffic, contacts(other))
-    wait_until(lambda: len(records_of(server, traffic)) >= len(traffic.ended), 30, 0.5)
-    written = Counter(records_of(server, traffic))
+    found["on_other_node"] = compare_bindings(traffic, read_contacts_by_user(other))
+    wait_until(lambda: len(read_cdr_call_ids(server, traffic)) >= len(traffic.ended), 30, 0.5)
+    written = Counter(read_cdr_call_ids(server, traffic))
     found["calls_ended"] = len(traffic.ended)
     found["wrong_records"] = [call for call in traffic.ended if written[call] != 1][:20]
     wait_until(lambda: not server.ctl("dlg_list")["count"], 30, 0.5)
@@ -280,13 +288,13 @@ def final_accounting(storm: Storm, folder: Path, other: ClusterNode | None) -> d
     return found
 
 
-def records_of(server: Sipherd, traffic: Traffic) -> list[str]:
+def read_cdr_call_ids(server: Sipherd, traffic: BackgroundTraffic) -> list[str]:
     """Return the Call-ID of each CDR for the test's calls, including duplicates."""
     ours = set(traffic.ended)
-    return [row["call_id"] for row in records(server.directory) if row["call_id"] in ours]
+    return [row["call_id"] for row in read_cdrs(server.directory) if row["call_id"] in ours]
 
 
-def is_complete(found: dict[str, Any]) -> bool:
+def is_accounting_correct(found: dict[str, Any]) -> bool:
     """Return True if no binding, CDR or dialog is missing or left over."""
     places = [found[name] for name in ("bindings", "in_database", "on_other_node") if name in found]
     wrong = [place for place in places if place["missing"] or place["surplus"]]
@@ -301,22 +309,24 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     with ExitStack() as stack:
         for node in filter(None, (server, other)):
             stack.enter_context(node)
-        storm = Storm(server, args)
-        before = (processes.private_bytes(server.pid), processes.descriptors(server.pid))
+        storm = KillStormRun(server, args)
+        before = (processes.private_memory_bytes(server.pid), processes.count_open_fds(server.pid))
         asyncio.run(storm.run())
-        after = (processes.private_bytes(server.pid), processes.descriptors(server.pid))
+        after = (processes.private_memory_bytes(server.pid), processes.count_open_fds(server.pid))
         found = final_accounting(storm, folder, other)
-        check = server.table_check()
-        alive = processes.alive(server.pid) and len(server.workers_alive()) == server.workers
-    replaced = {role: latency(values) for role, values in storm.killer.replaced.items()}
+        check = server.run_table_check()
+        alive = (
+            processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.workers
+        )
+    replaced = {role: latency_summary_ms(values) for role, values in storm.killer.replaced.items()}
     report = {
         "seed": args.seed,
         "kills": storm.killer.kills,
         "kills_by_role": {role: len(times) for role, times in storm.killer.replaced.items()},
         "seconds": round(time.monotonic() - began, 1),
         "replaced": replaced,
-        "up": {role: latency(values) for role, values in storm.killer.up.items()},
-        "serving": latency(storm.serving),
+        "up": {role: latency_summary_ms(values) for role, values in storm.killer.up.items()},
+        "serving": latency_summary_ms(storm.serving),
         "not_replaced": storm.killer.not_replaced,
         "lost_probes": storm.lost_probes,
         **found,
@@ -335,13 +345,13 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         and not storm.traffic.tally.failures
         and not storm.traffic.tally.merged
         and not storm.killer.not_replaced
-        and is_complete(found)
+        and is_accounting_correct(found)
         and (not is_timed or replaced[WORKER]["p99_ms"] <= REPLACED_P99_MS)
     )
     return report, good
 
 
-def roles_of(text: str) -> list[str]:
+def parse_roles_option(text: str) -> list[str]:
     """Parse the `--roles` option."""
     roles = list(ROLES) if text == "all" else text.split(",")
     if unknown := set(roles) - set(ROLES):
@@ -352,7 +362,7 @@ def roles_of(text: str) -> list[str]:
 
 
 if __name__ == "__main__":
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         kills=300,
         pause=(0.3, "mean seconds between two kills in a role"),
@@ -361,5 +371,7 @@ if __name__ == "__main__":
         background=(3_000.0, "operations per second by generator.c; 0: none"),
         seed=int(time.time()),
     )
-    parser.add_argument("--roles", type=roles_of, default=[WORKER], help="all, or some by name")
-    sys.exit(measure(run, parser.parse_args()))
+    parser.add_argument(
+        "--roles", type=parse_roles_option, default=[WORKER], help="all, or some by name"
+    )
+    sys.exit(run_and_report(run, parser.parse_args()))

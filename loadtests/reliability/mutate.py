@@ -32,8 +32,14 @@ from loadtests.machine import processes
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.mutations import Mutator, corpus, message, names_only_local_hosts, numbered
-from loadtests.results.command import options
+from loadtests.phones.mutations import (
+    SipMessageFuzzer,
+    build_request_template,
+    build_template_corpus,
+    instantiate_template,
+    names_only_local_hosts,
+)
+from loadtests.results.command import build_option_parser
 
 BATCH = 50  # fewer than the smallest receive buffer holds
 REST = 190.0  # longer than any timer runs (Timer C: 181 s)
@@ -42,16 +48,16 @@ SLOPE_LIMIT = 1_000_000
 MIN_COUNT_FOR_MEMORY = 1_000_000
 
 
-class Sender:
+class FuzzMessageSender:
     """The socket that sends mutated messages, and the callee that INVITEs are routed to."""
 
     def __init__(self, server: Sipherd, seed: int, private: bool) -> None:
         self.server, self.private = server, private
-        self.mutator = Mutator(seed)
+        self.mutator = SipMessageFuzzer(seed)
         self.sock, self.local = self.open()
         self.callee, self.callee_address = self.open()
-        self.templates = corpus(self.local, f"{server.host}:{server.port}")
-        self.options = message("OPTIONS", "x", self.local)
+        self.templates = build_template_corpus(self.local, f"{server.host}:{server.port}")
+        self.options = build_request_template("OPTIONS", "x", self.local)
         self.number = self.sent = self.left_out = self.unanswered = self.received = 0
         self.slowest = 0.0
 
@@ -67,7 +73,11 @@ class Sender:
         """Register the binding that INVITEs for `callee` are routed to."""
         line = f"Contact: <sip:callee@{self.callee_address}>\r\nExpires: 7200\r\n"
         self.number += 1
-        self.sock.send(numbered(message("REGISTER", "callee", self.local, line), self.number))
+        self.sock.send(
+            instantiate_template(
+                build_request_template("REGISTER", "callee", self.local, line), self.number
+            )
+        )
 
     def send_batch(self) -> None:
         """Send `BATCH` mutated messages."""
@@ -75,7 +85,7 @@ class Sender:
         done = 0
         while done < BATCH:
             self.number += 1
-            good = numbered(chance.choice(self.templates), self.number)
+            good = instantiate_template(chance.choice(self.templates), self.number)
             mutant = self.mutator.mutate(good, chance.choice(self.templates))
             if not self.private and not names_only_local_hosts(mutant):
                 self.left_out += 1
@@ -85,7 +95,7 @@ class Sender:
                 self.sent += 1
             done += 1
 
-    def drain(self) -> list[bytes]:
+    def drain_responses(self) -> list[bytes]:
         """Return all pending responses, and reject the calls that have reached the callee."""
         found = []
         with suppress(BlockingIOError, ConnectionRefusedError):
@@ -109,12 +119,12 @@ class Sender:
         with suppress(OSError):
             self.callee.send(answer)
 
-    def fence(self, patience: float = 8.0) -> None:
+    def wait_until_batch_read(self, patience: float = 8.0) -> None:
         """Send valid OPTIONS on several Call-IDs and wait, to confirm the batch has been read."""
         names = []
         for _ in range(4):
             self.number += 1
-            text = numbered(self.options, self.number)
+            text = instantiate_template(self.options, self.number)
             names.append((b"mutant-%d@" % (10_000_000 + self.number), text))
         began, resend = time.monotonic(), 0.0
         while names and time.monotonic() < began + patience:
@@ -123,7 +133,7 @@ class Sender:
                 for _, text in names:
                     with suppress(BlockingIOError, ConnectionRefusedError):
                         self.sock.send(text)
-            for answer in self.drain():
+            for answer in self.drain_responses():
                 if answer.startswith(b"SIP/2.0 200"):
                     names = [pair for pair in names if pair[0] not in answer]
             time.sleep(0.0002)
@@ -138,7 +148,7 @@ class Sender:
         goal, said = self.sent + count, time.monotonic()
         while self.sent < goal and not self.unanswered:
             self.send_batch()
-            self.fence()
+            self.wait_until_batch_read()
             if time.monotonic() > said + 20:
                 said = time.monotonic()
                 print(f"{self.sent} sent", file=sys.stderr, flush=True)
@@ -148,17 +158,19 @@ class Sender:
 
 def anonymous_memory(server: Sipherd) -> int:
     """Return the anonymous memory of all the server's processes."""
-    return sum(processes.private_bytes(pid) for pid in processes.tree(server.pid))
+    return sum(
+        processes.private_memory_bytes(pid) for pid in processes.process_tree_pids(server.pid)
+    )
 
 
 def run(args: argparse.Namespace, folder: Path, private: bool) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     began = time.monotonic()
     with Sipherd(folder) as server:
-        pids = processes.tree(server.pid)
-        sender = Sender(server, args.seed, private)
+        pids = processes.process_tree_pids(server.pid)
+        sender = FuzzMessageSender(server, args.seed, private)
         sender.register_callee()
-        sender.fence()
+        sender.wait_until_batch_read()
         warm = args.count // 2
         sender.run(warm)
         if args.rest:
@@ -168,8 +180,8 @@ def run(args: argparse.Namespace, folder: Path, private: bool) -> tuple[dict[str
         if args.rest:
             time.sleep(args.rest)
         after = anonymous_memory(server)
-        sender.fence()
-        exited = [pid for pid in pids if not processes.alive(pid)]
+        sender.wait_until_batch_read()
+        exited = [pid for pid in pids if not processes.is_process_alive(pid)]
         sender.sock.close()
         sender.callee.close()
     slope = (after - before) / (args.count - warm) * 1e6
@@ -183,7 +195,7 @@ def run(args: argparse.Namespace, folder: Path, private: bool) -> tuple[dict[str
         "good_unanswered": sender.unanswered,
         "slowest_good_s": round(sender.slowest, 3),
         "exited": len(exited),
-        "tracebacks": server.tracebacks(),
+        "tracebacks": server.count_tracebacks(),
         "log_bytes": len(server.log),
         "memory_before": before,
         "memory_after": after,
@@ -195,7 +207,7 @@ def run(args: argparse.Namespace, folder: Path, private: bool) -> tuple[dict[str
 
 
 def main() -> int:
-    parser = options(__doc__, count=1_000_000, seed=int(time.time()))
+    parser = build_option_parser(__doc__, count=1_000_000, seed=int(time.time()))
     parser.add_argument(
         "--rest",
         type=float,

@@ -30,12 +30,12 @@ from typing import Any
 
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.sql_server import USER
-from loadtests.databases.subscribers import PASSWORD, Subscribers, subscribers
+from loadtests.databases.subscribers import PASSWORD, SubscriberDatabase, run_subscriber_database
 from loadtests.machine.small_disk import fill_disk, free_disk_space, may_mount
 from loadtests.nodes.servers import DOMAIN, Sipherd, wait_until
-from loadtests.phones.generating import generate
-from loadtests.reliability.guessing import Guesser
-from loadtests.results.command import options
+from loadtests.phones.generating import run_load_generator
+from loadtests.reliability.guessing import PasswordGuesser
+from loadtests.results.command import build_option_parser
 
 REGISTERS_PER_S, CALLS_PER_S = 200, 30
 LEAST_S = 1.0
@@ -96,7 +96,7 @@ class OutageRun:
         self.failures: list[str] = []
         self.unknown_users = 0
 
-    def load(self, name: str, seconds: float) -> dict[str, Any]:
+    def measure_traffic_latency(self, name: str, seconds: float) -> dict[str, Any]:
         """Register and then call as known users for `seconds`, and return the latencies."""
         each = max(LEAST_S, seconds / 2)
         said: dict[str, Any] = {"seconds": seconds}
@@ -105,7 +105,9 @@ class OutageRun:
             ("call", CALLS_PER_S, ("-a", PASSWORD)),
         ):
             options = ("-u", self.users, "-d", each, "-r", rate, *more)
-            report = generate(self.server, mode, *options, strict=False, timeout=each + 120)
+            report = run_load_generator(
+                self.server, mode, *options, strict=False, timeout=each + 120
+            )
             if report["gave_up"] or report["refused"] or report["statuses"]:
                 self.failures.append(f"{name}: {mode}: {report}")
             said[mode] = {key: report[key] for key in ("done", "p50_ms", "p99_ms", "max_ms")}
@@ -121,10 +123,10 @@ class OutageRun:
         stranger: bool = True,
     ) -> None:
         """Measure load before and during an outage, end the outage, and wait for the backlog."""
-        before = self.load(f"before {name}", min(seconds, 10.0))
+        before = self.measure_traffic_latency(f"before {name}", min(seconds, 10.0))
         begin()
         ends = time.monotonic() + seconds
-        during = self.load(name, seconds)
+        during = self.measure_traffic_latency(name, seconds)
         if stranger:
             self.check_unknown_user(name)
         time.sleep(max(0.0, ends - time.monotonic()))
@@ -139,7 +141,7 @@ class OutageRun:
             if has > max(MAX_P99_RATIO * had, had + NOISE_MS):
                 self.failures.append(f"{name}: {mode}: p99 {had} ms before, {has} ms during")
 
-    def state(self) -> dict[str, Any]:
+    def first_database_status(self) -> dict[str, Any]:
         """Return the first database's row from db_status."""
         row: dict[str, Any] = self.server.ctl("db_status")["databases"][0]
         return row
@@ -150,19 +152,19 @@ class OutageRun:
 
     def has_drained(self) -> bool:
         """Return True if the first database is in use and up to date."""
-        row = self.state()
+        row = self.first_database_status()
         return bool(row["in_use"] and row["current"])
 
     def check_unknown_user(self, name: str) -> None:
         """Check that an uncached user gets 503 while the database is down."""
         self.unknown_users += 1
         user = f"stranger{self.unknown_users}"
-        with Guesser((self.server.host, self.server.port), user) as guesser:
+        with PasswordGuesser((self.server.host, self.server.port), user) as guesser:
             status = guesser.guess(PASSWORD, 0)
-        if status != 503 and self.state()["state"] == "down":
+        if status != 503 and self.first_database_status()["state"] == "down":
             self.failures.append(f"{name}: an unknown user got {status}")
 
-    def compare(self) -> None:
+    def check_database_matches(self) -> None:
         """Check that the server's bindings and dialogs match the database."""
         self.server.ctl("ul_flush")
         rows = self.database.sql(
@@ -184,18 +186,18 @@ class OutageRun:
 
 
 @contextmanager
-def server_on(run: OutageRun) -> Iterator[None]:
+def run_server_and_check(run: OutageRun) -> Iterator[None]:
     """Run the server, then check the database and that no worker has been restarted."""
     with run.server:
         wait_until(run.has_drained)
-        pids = run.server.workers_alive()
+        pids = run.server.worker_pids()
         yield
-        run.compare()
-        if run.server.workers_alive() != pids:
+        run.check_database_matches()
+        if run.server.worker_pids() != pids:
             run.failures.append("a worker did not live through it")
 
 
-def fill(database: MariaDb) -> None:
+def fill_database_disk(database: MariaDb) -> None:
     """Fill the database's disk and then the free space in its tables."""
     fill_disk(database.folder)
     for row in JUNK:
@@ -204,7 +206,7 @@ def fill(database: MariaDb) -> None:
                 database.sql(row * 50, "sipherd")
 
 
-def empty(database: MariaDb) -> None:
+def free_database_disk(database: MariaDb) -> None:
     """Free the disk space and delete the filler rows."""
     free_disk_space(database.folder)
     database.sql("DELETE FROM dialog WHERE state = 9", "sipherd")
@@ -224,29 +226,34 @@ def run_outages(run: OutageRun, args: argparse.Namespace) -> None:
     run.run_outage("hung", args.hung, lambda: database.signal(stop), lambda: database.signal(go_on))
     run.run_outage("refused", args.other, refuse, database.create_user)
     if may_mount():
-        run.run_outage("full", args.other, lambda: fill(database), lambda: empty(database))
+        run.run_outage(
+            "full",
+            args.other,
+            lambda: fill_database_disk(database),
+            lambda: free_database_disk(database),
+        )
 
 
-def measure(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]]:
+def measure_all_outages(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]]:
     """Run all outages and the failover; return the results and the failures."""
     from workers.storage.setup import create_tables
 
     with (
-        subscribers(args.users, disk_mib=DISK_MIB, idle_s=args.idle) as users,
+        run_subscriber_database(args.users, disk_mib=DISK_MIB, idle_s=args.idle) as users,
         tempfile.TemporaryDirectory() as folder,
     ):
         run = OutageRun(Path(folder), users.database, [users.url], args.users)
-        with server_on(run):
+        with run_server_and_check(run):
             run_outages(run, args)
         spare = f"sqlite:///{folder}/spare.db"
         create_tables(spare)
         second = OutageRun(Path(folder), users.database, [users.url, spare], args.users)
-        with server_on(second):
-            failover(second, users, args.other)
+        with run_server_and_check(second):
+            check_database_failover(second, users, args.other)
         return run.found | second.found, run.failures + second.failures
 
 
-def failover(run: OutageRun, users: Subscribers, seconds: float) -> None:
+def check_database_failover(run: OutageRun, users: SubscriberDatabase, seconds: float) -> None:
     """Kill the first database, check that the second takes over, and restart the first."""
     database = users.database
 
@@ -261,10 +268,10 @@ def failover(run: OutageRun, users: Subscribers, seconds: float) -> None:
 
 def main() -> int:
     """Run the test, print the report and return the exit status."""
-    parser = options(__doc__, dead=120.0, hung=30.0, other=15.0, users=500, idle=0.0)
+    parser = build_option_parser(__doc__, dead=120.0, hung=30.0, other=15.0, users=500, idle=0.0)
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()
-    found, failures = measure(args)
+    found, failures = measure_all_outages(args)
     text = json.dumps({"domain": DOMAIN, **found, "failures": failures}, indent=2)
     print(text)
     if args.json is not None:

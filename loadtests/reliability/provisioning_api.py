@@ -28,13 +28,13 @@ from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from loadtests.databases.empty_databases import empty_databases
 from loadtests.machine.isolation import enter_private_network
-from loadtests.machine.namespaces import NotPermitted
+from loadtests.machine.namespaces import NamespacesNotPermitted
 from loadtests.machine.ports import free_port
 from loadtests.nodes.api_client import TOKEN, ApiClient, Reply, control_settings
 from loadtests.nodes.api_effects import Effects, routing_settings
-from loadtests.nodes.pair import ClusterNode, make_pair
+from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import wait_for
-from loadtests.results.command import Report, measure, options
+from loadtests.results.command import Report, build_option_parser, run_and_report
 from workers.provisioning.resources import RESOURCES
 
 CLIENT_PACKAGE: Final = "sipherd_client"
@@ -119,7 +119,7 @@ def cluster(folder: Path, urls: list[str]) -> Iterator[tuple[ApiClient, list[Clu
     settings = [
         f'{replication}[storage]\nurls = ["{url}"]\n{routing_settings(folder)}' for url in urls
     ]
-    first, second = make_pair(
+    first, second = make_cluster_pair(
         folder, 1_000, [settings[0] + control_settings(api.port), settings[1]]
     )
     with first, second:
@@ -154,14 +154,14 @@ def check_database_kind(kind: str, folder: Path, args: argparse.Namespace) -> tu
 def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     """Check each kind of database in turn."""
     if not enter_private_network():
-        raise NotPermitted("creating a network namespace is not permitted")
+        raise NamespacesNotPermitted("creating a network namespace is not permitted")
     results = {kind: check_database_kind(kind, folder, args) for kind in args.databases.split(",")}
     report = {kind: result for kind, (result, _) in results.items()}
     return report, all(passed for _, passed in results.values())
 
 
 if __name__ == "__main__":
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         databases="sqlite,mariadb,postgresql",
         examples=(100, "generated requests per operation"),
@@ -169,4 +169,4 @@ if __name__ == "__main__":
         paths=(".", "a regular expression for the paths that schemathesis tests"),
         seed=1,
     )
-    sys.exit(measure(run, parser.parse_args()))
+    sys.exit(run_and_report(run, parser.parse_args()))

@@ -25,15 +25,21 @@ from typing import Any
 
 from loadtests.machine import processes
 from loadtests.nodes.servers import ROOT, Sipherd
-from loadtests.phones.generating import generate
-from loadtests.phones.traffic import Load, Traffic, compare_bindings, contacts, traffic_report
-from loadtests.results.command import measure, options
+from loadtests.phones.generating import run_load_generator
+from loadtests.phones.traffic import (
+    BackgroundTraffic,
+    TrafficProfile,
+    compare_bindings,
+    read_contacts_by_user,
+    traffic_report,
+)
+from loadtests.results.command import build_option_parser, run_and_report
 from loadtests.results.samples import (
-    Sample,
+    ResourceSample,
     config_revisions,
     draw_samples,
-    growths,
     read_statistics,
+    second_half_growth_by_key,
     take_sample,
 )
 
@@ -62,7 +68,7 @@ OPEN_FILES = 5  # allowance for control commands in progress
 SAMPLES = 100
 
 
-class Reloads:
+class ReloadTestRun:
     """The traffic, the reloads and the measurements of one run."""
 
     def __init__(self, server: Sipherd, args: argparse.Namespace, rate: float) -> None:
@@ -70,8 +76,8 @@ class Reloads:
         self.settings = server.config_path.read_text()
         self.policy = (ROOT / "conf" / "routing.py").read_text()
         slice_s = 4.0 if args.times > 50 else 1.5
-        load = Load(args.phones, args.calls_per_second, rate, 5_000, slice_s)
-        self.traffic = Traffic(server, load, random.Random(args.seed))
+        load = TrafficProfile(args.phones, args.calls_per_second, rate, 5_000, slice_s)
+        self.traffic = BackgroundTraffic(server, load, random.Random(args.seed))
         self.breaks = itertools.cycle(
             [
                 *((self.settings.replace(*pair), "") for pair in BROKEN_SETTINGS),
@@ -81,9 +87,9 @@ class Reloads:
         self.revision = 1
         self.wrong: list[str] = []
         self.durations_s: list[float] = []
-        self.samples: list[Sample] = []
+        self.samples: list[ResourceSample] = []
 
-    def write(self, number: int, settings: str = "", policy: str = "") -> None:
+    def write_config_files(self, number: int, settings: str = "", policy: str = "") -> None:
         """Write slightly changed settings and policy for a reload, or the given broken ones."""
         usual = f"{self.settings}[registrar]\nmax_expires = {7_200 - number % 97}\n"
         self.server.config_path.write_text(settings or usual)
@@ -93,11 +99,11 @@ class Reloads:
     async def reload(self, number: int) -> None:
         """Send SIGHUP and wait until the reload is rejected or applied in every process."""
         broken = number % BROKEN_EVERY == BROKEN_EVERY - 1
-        self.write(number, *(next(self.breaks) if broken else ()))
-        before = self.outcomes()
+        self.write_config_files(number, *(next(self.breaks) if broken else ()))
+        before = self.reload_counts()
         began = time.monotonic()
         os.kill(self.server.pid, signal.SIGHUP)
-        while (after := self.outcomes()) == before:
+        while (after := self.reload_counts()) == before:
             if time.monotonic() > began + PATIENCE_S:
                 self.wrong.append(f"reload {number}: neither taken nor refused")
                 return
@@ -113,7 +119,7 @@ class Reloads:
                 return
             await asyncio.sleep(POLL_S)
 
-    def outcomes(self) -> tuple[int, int]:
+    def reload_counts(self) -> tuple[int, int]:
         """Return the numbers of applied and rejected reloads."""
         found = read_statistics(self.server, *OUTCOMES)
         return found[OUTCOMES[0]], found[OUTCOMES[1]]
@@ -132,13 +138,14 @@ class Reloads:
                 said = f"{number + 1} reloads, {len(self.wrong)} went wrong"
                 print(said, file=sys.stderr, flush=True)
             await asyncio.sleep(self.args.pause)
-        self.write(self.args.times)  # leave valid files, because `sipherd ctl` reads them too
+        # leave valid files, because `sipherd ctl` reads them too
+        self.write_config_files(self.args.times)
         await self.traffic.finish()
 
 
 def half_of_capacity(server: Sipherd) -> float:
     """Return half of the refresh rate that a closed-loop run achieves."""
-    found = generate(server, "refresh", "-u", 5_000, "-d", 2)
+    found = run_load_generator(server, "refresh", "-u", 5_000, "-d", 2)
     return float(found["per_second"]) / 2
 
 
@@ -154,14 +161,14 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     began = time.monotonic()
     with server:
         rate = args.rate or half_of_capacity(server)
-        reloads = Reloads(server, args, rate)
+        reloads = ReloadTestRun(server, args, rate)
         asyncio.run(reloads.run())
-        bindings = compare_bindings(reloads.traffic, contacts(server))
+        bindings = compare_bindings(reloads.traffic, read_contacts_by_user(server))
         restarts = read_statistics(server, "sipherd:restarts", "sipherd:receive_drops")
-        alive = processes.alive(server.pid)
-        tracebacks = server.tracebacks()
-    grew = growths(reloads.samples, lambda each: each.memory)
-    files = growths(reloads.samples, lambda each: each.descriptors)
+        alive = processes.is_process_alive(server.pid)
+        tracebacks = server.count_tracebacks()
+    grew = second_half_growth_by_key(reloads.samples, lambda each: each.memory_by_process)
+    files = second_half_growth_by_key(reloads.samples, lambda each: each.open_fds_by_process)
     ordered = sorted(reloads.durations_s)
     report = {
         "times": args.times,
@@ -195,7 +202,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
 
 
 if __name__ == "__main__":
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         times=1_000,
         rate=(0.0, "operations per second; 0: half"),
@@ -206,4 +213,4 @@ if __name__ == "__main__":
         seed=int(time.time()),
     )
     parser.add_argument("--picture", type=Path, help="draw memory and descriptors here (PNG)")
-    sys.exit(measure(run, parser.parse_args()))
+    sys.exit(run_and_report(run, parser.parse_args()))

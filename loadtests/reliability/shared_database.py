@@ -26,14 +26,14 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
-from loadtests.databases.database_proxy import running
+from loadtests.databases.database_proxy import run_proxy_in_thread
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.redis_server import RedisServer
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
 from loadtests.phones.phone import Phone
-from loadtests.phones.wire import Packet, register
-from loadtests.results.command import options
+from loadtests.phones.wire import Packet, build_register
+from loadtests.results.command import build_option_parser
 from proxy.errors import SipherdError
 
 # -- A Redis primary and a replica that is promoted when the primary is killed --------------------
@@ -64,15 +64,15 @@ class RedisPair:
         self.primary.signal(number)
         self.primary, self.replica = self.replica, self.primary
         self.primary.options = ()
-        self.primary.do("REPLICAOF", "NO", "ONE")
+        self.primary.run_admin_command("REPLICAOF", "NO", "ONE")
 
-    def revive(self) -> None:
+    def resume_or_restart(self) -> None:
         """Restart any server that is down."""
         self.start()
 
-    def registered(self, name: str) -> dict[str, int]:
+    def registered_cseq_by_user(self, name: str) -> dict[str, int]:
         """Return the highest CSeq of each user that has a binding on the primary."""
-        return self.primary.registered(name)
+        return self.primary.registered_cseq_by_user(name)
 
     def stop(self) -> None:
         """Stop both servers."""
@@ -97,13 +97,13 @@ RECOVERY_S: Final = 240.0  # generous, because the machine may be busy
 SETTLED_S: Final = 10.0  # time for each server to learn of the other's removals
 
 
-class Site:
+class SharedDatabaseSite:
     """A database and two servers, with a proxy between each server and each database host."""
 
     def __init__(self, folder: Path, database: Database, mode: str) -> None:
         self.database, self.name = database, mode.replace("-", "_")
         members = database.members
-        urls = {each.port: each.prepared(self.name) for each in members}
+        urls = {each.port: each.prepare_empty_database(self.name) for each in members}
         self.running = ExitStack()
         self.proxies = [[each.make_proxy() for each in members] for _ in range(2)]
         self.nodes: list[Node] = []
@@ -113,7 +113,7 @@ class Site:
             place.mkdir()
             by_cable = [
                 urls[cable.server_port].replace(f":{cable.server_port}/", f":{cable.port}/")
-                for cable in map(self.running.enter_context, map(running, cables))
+                for cable in map(self.running.enter_context, map(run_proxy_in_thread, cables))
             ]
             node = Node(place, SETTINGS.format(urls=json.dumps(by_cable), mode=mode))
             node.file.write_text(node.file.read_text().replace("[node]", f"[node]\nid = {number}"))
@@ -131,7 +131,7 @@ class Site:
         event = chance.choice(("cut", "mend", "storage", "server", "database"))
         self.events[event] += 1
         if event in {"cut", "mend"}:
-            self.cut(at, event == "cut")
+            self.set_database_link_cut(at, event == "cut")
         elif event == "server":
             node.kill() if self.server_pid(at) else node.start()
         elif event == "storage" and self.server_pid(at) and (pid := storage_pid_of(node)):
@@ -142,31 +142,31 @@ class Site:
         elif event == "database":
             self.database.start()
 
-    def cut(self, at: int, is_cut: bool) -> None:
+    def set_database_link_cut(self, at: int, is_cut: bool) -> None:
         """Cut or restore a server's links to the database."""
         for cable in self.proxies[at]:
             cable.is_cut = is_cut
 
     def restore_all(self) -> None:
         """Restore everything and wait until both servers have flushed their writes."""
-        self.database.revive()
+        self.database.resume_or_restart()
         for at in range(2):
-            self.cut(at, False)
+            self.set_database_link_cut(at, False)
             if not self.server_pid(at):
                 self.nodes[at].start()
         for node in self.nodes:
-            wait_for(lambda node=node: has_written(node), RECOVERY_S)
+            wait_for(lambda node=node: try_ul_flush(node), RECOVERY_S)
 
-    def rows(self) -> dict[str, int]:
+    def stored_cseq_by_user(self) -> dict[str, int]:
         """Return the CSeq of each user in the database."""
-        return self.database.registered(self.name)
+        return self.database.registered_cseq_by_user(self.name)
 
     def stop(self) -> None:
         """Stop the servers and the proxies."""
         for node in self.nodes:
             node.cleanup()
         for at in range(2):
-            self.cut(at, False)
+            self.set_database_link_cut(at, False)
         self.running.close()
 
 
@@ -177,14 +177,14 @@ def storage_pid_of(node: Node) -> int:
     return 0
 
 
-def has_written(node: Node) -> bool:
+def try_ul_flush(node: Node) -> bool:
     """Run `ul_flush` and return True if the server has written everything to its database."""
     with suppress(AssertionError, SipherdError):
         return bool(node.ctl("ul_flush") == "OK")
     return False
 
 
-def has_synced(node: Node) -> bool:
+def try_ul_sync(node: Node) -> bool:
     """Run `ul_sync` and return True if it succeeds; it can time out."""
     with suppress(AssertionError, SipherdError):
         return bool(node.ctl("ul_sync") == "OK")
@@ -200,7 +200,7 @@ def registered_users(node: Node) -> set[str]:
 class Phones:
     """Phones that use both servers and record the responses that they got."""
 
-    def __init__(self, site: Site, users: int, chance: random.Random) -> None:
+    def __init__(self, site: SharedDatabaseSite, users: int, chance: random.Random) -> None:
         self.site, self.chance = site, chance
         self.sockets = [Phone("", ("127.0.0.1", node.port)) for node in site.nodes]
         self.users = [f"u{number}" for number in range(users)]
@@ -210,7 +210,7 @@ class Phones:
         self.possible_states = {user: {False} for user in self.users}
         self.acknowledged = dict.fromkeys(self.users, 0)
 
-    def wave(self) -> None:
+    def send_register_wave(self) -> None:
         """Register or unregister half of the users at once; retry failures at the other server."""
         chance = self.chance
         comes = {user: chance.random() < 0.6 for user in self.users if chance.random() < 0.5}
@@ -227,7 +227,7 @@ class Phones:
         for user, at in asked.items():
             expires = 3_600 if comes[user] else 0
             port = self.sockets[0].port
-            self.sockets[at].send(register(user, port, cseq=self.cseq, expires=expires))
+            self.sockets[at].send(build_register(user, port, cseq=self.cseq, expires=expires))
             self.possible_states[user].add(comes[user])
         waiting, refused = set(asked), set[str]()
         ends = time.monotonic() + RESPONSE_TIMEOUT_S
@@ -261,7 +261,7 @@ class Phones:
 
     def inconsistencies(self) -> list[str]:
         """Return a message for each user whose row contradicts a 200 response."""
-        rows, wrong = self.site.rows(), []
+        rows, wrong = self.site.stored_cseq_by_user(), []
         for user in self.users:
             if (user in rows) not in self.possible_states[user]:
                 wrong.append(f"{user} is {'back' if user in rows else 'missing'}")
@@ -275,18 +275,18 @@ class Phones:
             phone.sock.close()
 
 
-def one_round(phones: Phones) -> list[str]:
+def run_one_round(phones: Phones) -> list[str]:
     """Run waves with faults, restore everything, and return the inconsistencies."""
     site = phones.site
     for _ in range(WAVES):
-        phones.wave()
+        phones.send_register_wave()
     site.restore_all()
     ends = time.monotonic() + SETTLED_S
     while (wrong := phones.inconsistencies()) and time.monotonic() < ends:
         time.sleep(0.1)
     for number, node in enumerate(site.nodes, 1):
-        wait_for(lambda node=node: has_synced(node), RECOVERY_S)
-        differs = registered_users(node) ^ set(site.rows())
+        wait_for(lambda node=node: try_ul_sync(node), RECOVERY_S)
+        differs = registered_users(node) ^ set(site.stored_cseq_by_user())
         wrong += [f"server {number} and the rows differ: {user}" for user in sorted(differs)]
     return wrong
 
@@ -296,12 +296,12 @@ def run(
 ) -> list[str]:
     """Run rounds until one fails, and return its inconsistencies."""
     chance = random.Random(seed)
-    site = Site(folder, database, mode)
+    site = SharedDatabaseSite(folder, database, mode)
     phones = Phones(site, users, chance)
     try:
         site.restore_all()
         for number in range(1, rounds + 1):
-            if wrong := one_round(phones):
+            if wrong := run_one_round(phones):
                 return [f"{mode}, round {number}: {each}" for each in wrong]
         print(f"{mode}: {rounds} rounds, {dict(site.events)}, answers {dict(phones.answers)}")
         return []
@@ -312,7 +312,7 @@ def run(
 
 def main() -> int:
     """Run the test, print the failures and return the exit status."""
-    parser = options(__doc__, rounds=50, users=200, seed=1)
+    parser = build_option_parser(__doc__, rounds=50, users=200, seed=1)
     parser.add_argument("--mode", choices=MODES, action="append")
     parser.add_argument("--store", choices=STORES, default="mariadb")
     parser.add_argument("--keep", action="store_true", help="keep logs and tables")

@@ -31,15 +31,15 @@ from pathlib import Path
 from shutil import copy
 from typing import Any, Final
 
-from loadtests.machine.hosts import Machine
-from loadtests.machine.namespaces import Network, static_address
+from loadtests.machine.hosts import SimulatedHost
+from loadtests.machine.namespaces import NamespaceNetwork, node_static_address
 from loadtests.nodes import keepalived
 from loadtests.nodes.servers import DOMAIN, ServerFailed, wait_until
-from loadtests.phones.agents import Call, Callee, IncomingCall, Registrant, Tally
+from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.wire import Line
-from loadtests.reliability.takeover import HOME, HOME_IP, behind_a_nat, binary
-from loadtests.results.command import measure, options
+from loadtests.phones.wire import SharedPhoneSocket
+from loadtests.reliability.takeover import HOME, HOME_IP, behind_a_nat, sipherd_binary_path
+from loadtests.results.command import build_option_parser, run_and_report
 from workers.storage.setup import create_tables
 
 # -- Authenticating phones that know the addresses of two sites -----------------------------------
@@ -52,11 +52,11 @@ PASSWORD = "not-a-secret"
 PATIENCE_S = 2.0  # timeout before switching sites
 
 
-class Customer(Callee):
+class CustomerPhone(Callee):
     """A customer's phone, which answers every call at once."""
 
-    def __init__(self, user: str, line: Line, sites: list[tuple[str, int]]) -> None:
-        super().__init__(line, Tally(), random.Random())
+    def __init__(self, user: str, line: SharedPhoneSocket, sites: list[tuple[str, int]]) -> None:
+        super().__init__(line, TrafficCounters(), random.Random())
         self.user, self.sites = user, cycle(sites)
         self.home = Registrant(user, line, self.tally, login=Credentials(user, PASSWORD))
         self.login = Credentials(user, PASSWORD)  # for INVITEs
@@ -84,9 +84,9 @@ class Customer(Callee):
                 self.line.server = next(self.sites)
                 self.home.restart()
 
-    async def call(self, user: str) -> tuple[int, Call]:
+    async def call(self, user: str) -> tuple[int, OutgoingCall]:
         """Call a user and return the final status (0 on timeout) and the call."""
-        call = Call(self.line, user, "call", self.tally, self.chance, self.login)
+        call = OutgoingCall(self.line, user, "call", self.tally, self.chance, self.login)
         status = await call.connect()
         self.challenged += call.dialog.cseq > 1
         return status, call
@@ -164,7 +164,9 @@ seed = true
 class Sites:
     """The four simulated hosts of the two sites."""
 
-    def __init__(self, network: Network, folder: Path, limit: int, users: list[str]) -> None:
+    def __init__(
+        self, network: NamespaceNetwork, folder: Path, limit: int, users: list[str]
+    ) -> None:
         everybody = folder / "users.db"
         create_tables(f"sqlite:///{everybody}")
         with closing(sqlite3.connect(everybody)) as database, database:
@@ -172,14 +174,16 @@ class Sites:
                 "INSERT INTO subscriber (username, domain, password) VALUES (?, ?, ?)",
                 [(user, DOMAIN, PASSWORD) for user in users],
             )
-        self.machines: dict[int, Machine] = {}
+        self.machines: dict[int, SimulatedHost] = {}
         for site, numbers in enumerate(SITES):
             for number in numbers:
-                machine = Machine(network, number, folder, keepalived.services(binary()))
+                machine = SimulatedHost(
+                    network, number, folder, keepalived.build_boot_script(sipherd_binary_path())
+                )
                 self.machines[number] = machine
-                machine.disk.joinpath("sipherd.toml").write_text(settings(site, number))
+                machine.disk.joinpath("sipherd.toml").write_text(build_node_config(site, number))
                 machine.disk.joinpath("policy.py").write_text(POLICY.replace("LIMIT", str(limit)))
-                text = keepalived.settings(virtual=ADDRESSES[site], router=site + 1)
+                text = keepalived.build_keepalived_config(virtual=ADDRESSES[site], router=site + 1)
                 machine.disk.joinpath("keepalived.conf").write_text(text)
                 copy(everybody, machine.disk)
 
@@ -194,9 +198,9 @@ class Sites:
     def are_serving(self) -> bool:
         return all(
             self.run_sipherd(number, "health") == "serving" for number in self.machines
-        ) and all(self.holder(site) for site in range(len(SITES)))
+        ) and all(self.virtual_ip_holder(site) for site in range(len(SITES)))
 
-    def holder(self, site: int) -> int:
+    def virtual_ip_holder(self, site: int) -> int:
         """Return the node that holds a site's virtual IP, or 0 if none does."""
         for number in SITES[site]:
             found = self.machines[number].run("ip", "-4", "-o", "addr", "show", "dev", "eth0")
@@ -206,7 +210,7 @@ class Sites:
 
     def run_sipherd(self, number: int, command: str, *words: str) -> str:
         """Run a `sipherd` command on a node and return its output."""
-        words = (str(binary()), command, "-c", "/run/sipherd/sipherd.toml", *words)
+        words = (str(sipherd_binary_path()), command, "-c", "/run/sipherd/sipherd.toml", *words)
         return self.machines[number].run(*words).strip()
 
     def has_registered_users(self, number: int, phones: int) -> bool:
@@ -222,7 +226,7 @@ class Sites:
             for number in self.machines
         ]
 
-    def records(self) -> Counter[str]:
+    def cdr_counts_by_call_id(self) -> Counter[str]:
         """Return the number of CDRs for each Call-ID."""
         found: Counter[str] = Counter()
         for machine in self.machines.values():
@@ -236,17 +240,17 @@ class Sites:
             machine.cut_power()
 
 
-def settings(site: int, number: int) -> str:
+def build_node_config(site: int, number: int) -> str:
     """Return the configuration of a node."""
 
     def links(numbers: Iterator[int]) -> str:
-        return ", ".join(f'{each} = "tcp://{static_address(each)}:5555"' for each in numbers)
+        return ", ".join(f'{each} = "tcp://{node_static_address(each)}:5555"' for each in numbers)
 
     return SETTINGS.format(
         number=number,
         domain=DOMAIN,
         site=site + 1,
-        own=static_address(number),
+        own=node_static_address(number),
         virtual=ADDRESSES[site],
         first=ADDRESSES[0],
         second=ADDRESSES[1],
@@ -258,7 +262,7 @@ def settings(site: int, number: int) -> str:
 class SiteMonitor:
     """Monitors the second site with continuous OPTIONS pings and calls."""
 
-    def __init__(self, phones: list[Customer]) -> None:
+    def __init__(self, phones: list[CustomerPhone]) -> None:
         self.phones = phones
         self.reset()
 
@@ -277,19 +281,19 @@ class SiteMonitor:
             "slowest_answer_s": round(self.slowest, 2),
         }
 
-    async def keep_pinging(self, line: Line) -> None:
+    async def keep_pinging(self, line: SharedPhoneSocket) -> None:
         """Send 20 OPTIONS pings per second and record the longest gap between responses."""
-        line.default_handler = self.answered
+        line.default_handler = self.on_ping_response
         self.answered_at = time.monotonic()
         for number in range(1_000_000):
-            line.probe(f"p{number}")
+            line.send_options_ping(f"p{number}")
             await asyncio.sleep(0.05)
             self.silence = max(self.silence, time.monotonic() - self.answered_at)
 
-    def answered(self, _: object) -> None:
+    def on_ping_response(self, _: object) -> None:
         self.answered_at = time.monotonic()
 
-    async def call(self) -> None:
+    async def keep_calling(self) -> None:
         """Make calls one after the other and count the failures."""
         for number in range(1_000_000):
             caller, callee = (self.phones[(number + n) % len(self.phones)] for n in range(2))
@@ -301,7 +305,7 @@ class SiteMonitor:
             await asyncio.sleep(0.05)
 
 
-async def call_across_sites(sites: Sites, phones: list[Customer]) -> dict[str, Any]:
+async def call_across_sites(sites: Sites, phones: list[CustomerPhone]) -> dict[str, Any]:
     """Make calls within and across sites up to the customer's limit, and check the counts."""
     wanted = len(phones)
     pairs = [(phones[n], phones[(n + 1 + n % 3) % wanted]) for n in range(wanted)]
@@ -314,7 +318,7 @@ async def call_across_sites(sites: Sites, phones: list[Customer]) -> dict[str, A
     over = [(await phone.call(phones[0].user))[0] for phone in (phones[0], phones[-1])]
     ended = await asyncio.gather(*(call.send_request("BYE") for _, call in begun))
     ids = [call.call_id for _, call in begun]
-    recorded = lambda: [sites.records()[one] for one in ids].count(1)  # noqa: E731
+    recorded = lambda: [sites.cdr_counts_by_call_id()[one] for one in ids].count(1)  # noqa: E731
     await asyncio.to_thread(wait_until, lambda: recorded() == wanted, 20.0, 0.2)
     await asyncio.sleep(2.0)  # give duplicates time to appear
     rang = [
@@ -334,19 +338,19 @@ async def call_across_sites(sites: Sites, phones: list[Customer]) -> dict[str, A
 
 
 async def power_off_first_site(
-    sites: Sites, phones: list[Customer], args: argparse.Namespace
+    sites: Sites, phones: list[CustomerPhone], args: argparse.Namespace
 ) -> dict[str, Any]:
     """Power off the first site's servers in turn and return the effects on both sites."""
     lost, spared = phones[::2], phones[1::2]
     staying = [asyncio.ensure_future(one.stay_registered(args.interval)) for one in phones]
     caller, *others = spared
     watch = SiteMonitor(others)
-    line = await Line.open((ADDRESSES[1], 5060), HOME_IP)
+    line = await SharedPhoneSocket.open((ADDRESSES[1], 5060), HOME_IP)
     staying += [
         asyncio.ensure_future(watch.keep_pinging(line)),
-        asyncio.ensure_future(watch.call()),
+        asyncio.ensure_future(watch.keep_calling()),
     ]
-    holder = await asyncio.to_thread(sites.holder, 0)
+    holder = await asyncio.to_thread(sites.virtual_ip_holder, 0)
     await asyncio.sleep(QUIET_S)
     seen = {"other_site_before": watch.results()}
     watch.reset()
@@ -354,12 +358,12 @@ async def power_off_first_site(
         await asyncio.to_thread(sites.machines[number].cut_power)
         began = time.monotonic()
         status, call = await caller.call(lost[0].user)
-        seen[f"{what}_lost"] = {"call_to_it": status, "after_s": since(began)}
+        seen[f"{what}_lost"] = {"call_to_it": status, "after_s": seconds_since(began)}
         if status == 200:
             await call.send_request("BYE")
         while any(one.registered_at < began for one in lost):
             await asyncio.sleep(0.05)
-        seen[f"{what}_lost"]["registered_again_s"] = since(began)
+        seen[f"{what}_lost"]["registered_again_s"] = seconds_since(began)
         reached = [await caller.call(one.user) for one in lost]
         seen[f"{what}_lost"]["reached"] = [status for status, _ in reached].count(200)
         await asyncio.gather(
@@ -372,7 +376,7 @@ async def power_off_first_site(
     return {**seen, "other_site": watch.results()}
 
 
-def since(began: float) -> float:
+def seconds_since(began: float) -> float:
     """Return the seconds elapsed since `began`, rounded."""
     return round(time.monotonic() - began, 2)
 
@@ -384,7 +388,7 @@ async def run_phases(sites: Sites, users: list[str], args: argparse.Namespace) -
     for number, user in enumerate(users):
         first = number % 2
         where = [both[first], both[1 - first]]
-        phones.append(Customer(user, await Line.open(where[0], HOME_IP), where))
+        phones.append(CustomerPhone(user, await SharedPhoneSocket.open(where[0], HOME_IP), where))
     if not all(await asyncio.gather(*(phone.register() for phone in phones))):
         raise ServerFailed("not everybody could register")
 
@@ -403,11 +407,11 @@ async def run_phases(sites: Sites, users: list[str], args: argparse.Namespace) -
             phone.line.close()
 
 
-def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     users = [f"u{number}" for number in range(args.phones)]
     folder.chmod(0o755)
-    with Network(nodes=4) as network, behind_a_nat(network):
+    with NamespaceNetwork(nodes=4) as network, behind_a_nat(network):
         sites = Sites(network, folder, args.phones, users)
         try:
             sites.start()
@@ -428,9 +432,9 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
 
 
 if __name__ == "__main__":
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         phones=(12, "half of them at each site"),
         interval=(10.0, "of registrations, seconds"),
     )
-    sys.exit(measure(perform, parser.parse_args()))
+    sys.exit(run_and_report(run_load_test, parser.parse_args()))

@@ -29,16 +29,22 @@ from loadtests.nodes.servers import Sipherd
 from loadtests.phones.agents import Registrant
 from loadtests.phones.traffic import (
     LINES,
-    Load,
-    Traffic,
+    BackgroundTraffic,
+    TrafficProfile,
     compare_bindings,
-    contacts,
+    read_contacts_by_user,
     traffic_report,
 )
-from loadtests.reliability.mutate import Sender
-from loadtests.results.command import measure, options
-from loadtests.results.picture import Panel
-from loadtests.results.samples import MEGABYTE, Sample, draw_samples, growths, take_sample
+from loadtests.reliability.mutate import FuzzMessageSender
+from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.picture import ChartPanel
+from loadtests.results.samples import (
+    MEGABYTE,
+    ResourceSample,
+    draw_samples,
+    second_half_growth_by_key,
+    take_sample,
+)
 
 SETTINGS = """
 [registrar]
@@ -60,17 +66,17 @@ MAX_GROWTH_RATIO = 0.2  # fraction of the average in use
 HOUR_S = 3_600.0
 
 
-class Soak:
+class SoakTestRun:
     """The mixed traffic and the samples taken of the server."""
 
     def __init__(self, server: Sipherd, args: argparse.Namespace, private: bool) -> None:
         self.server, self.args = server, args
         chance = random.Random(args.seed)
         users = 5_000
-        load = Load(args.phones, args.calls_per_second, args.rate, users, args.slice)
-        self.traffic = Traffic(server, load, chance)
-        self.sender = Sender(server, args.seed, private)
-        self.samples: list[Sample] = []
+        load = TrafficProfile(args.phones, args.calls_per_second, args.rate, users, args.slice)
+        self.traffic = BackgroundTraffic(server, load, chance)
+        self.sender = FuzzMessageSender(server, args.seed, private)
+        self.samples: list[ResourceSample] = []
         self.busy: list[float] = []  # the server's CPU time at each sample
         self.forgotten = 0
 
@@ -84,18 +90,20 @@ class Soak:
         self.traffic.spawn(self._send_mutated_messages())
         ports = ("-f", free_port(2))  # own ports, because the other generator runs concurrently
         self.traffic.spawn(
-            self.traffic.keep_generating([("options", "-r", self.args.rate / 4, *ports)])
+            self.traffic.run_generator_until_stopped(
+                [("options", "-r", self.args.rate / 4, *ports)]
+            )
         )
         while (at := time.monotonic() - began) < 60 * self.args.minutes:
             self.samples.append(take_sample(self.server, at, tuple(METRICS)))
-            self.busy.append(processes.cpu_seconds(self.server.pid))
+            self.busy.append(processes.tree_cpu_seconds(self.server.pid))
             self._print_progress(at)
             await asyncio.sleep(self.args.every)
         await self.traffic.finish()
 
     def _print_progress(self, at: float) -> None:
         last = self.samples[-1]
-        memory = sum(last.memory.values()) / MEGABYTE
+        memory = sum(last.memory_by_process.values()) / MEGABYTE
         figures = ", ".join(f"{last.metrics.get(name, 0)} {word}" for name, word in METRICS.items())
         failures = len(self.traffic.tally.failures)
         line = f"{at:6.0f} s: {memory:.1f} MB, {figures}, {failures} failures"
@@ -115,17 +123,17 @@ class Soak:
         """Send 50 mutated messages per second, each batch followed by valid requests."""
         while not self.traffic.stopping:
             await asyncio.to_thread(self.sender.send_batch)
-            await asyncio.to_thread(self.sender.fence)
+            await asyncio.to_thread(self.sender.wait_until_batch_read)
             await asyncio.sleep(1.0)
 
 
-def check_growth(samples: list[Sample]) -> tuple[dict[str, Any], bool]:
+def check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
     """Return the growth during the second half, and whether it is within the limits."""
     half = samples[len(samples) // 2 :]
-    hours = max(1.0 / 60, (half[-1].at - half[0].at) / HOUR_S) if half else 1.0
-    memory = growths(samples, lambda each: each.memory)
-    files = growths(samples, lambda each: each.descriptors)
-    figures = growths(samples, lambda each: each.metrics)
+    hours = max(1.0 / 60, (half[-1].elapsed_s - half[0].elapsed_s) / HOUR_S) if half else 1.0
+    memory = second_half_growth_by_key(samples, lambda each: each.memory_by_process)
+    files = second_half_growth_by_key(samples, lambda each: each.open_fds_by_process)
+    figures = second_half_growth_by_key(samples, lambda each: each.metrics)
     usual = {
         name: sum(each.metrics.get(name, 0) for each in half) / max(1, len(half))
         for name in METRICS
@@ -153,13 +161,15 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     private = enter_private_network()
     server = Sipherd(folder, capacity=20_000, settings=SETTINGS)
     with server:
-        soak = Soak(server, args, private)
+        soak = SoakTestRun(server, args, private)
         asyncio.run(soak.run())
-        bindings = compare_bindings(soak.traffic, contacts(server))
+        bindings = compare_bindings(soak.traffic, read_contacts_by_user(server))
         counted = server.statistics("sipherd:restarts", "sipherd:receive_drops")
-        check = server.table_check()
-        alive = processes.alive(server.pid) and len(server.workers_alive()) == server.workers
-        tracebacks = server.tracebacks()
+        check = server.run_table_check()
+        alive = (
+            processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.workers
+        )
+        tracebacks = server.count_tracebacks()
     found, flat = check_growth(soak.samples)
     report = {
         "date": datetime.now(UTC).date().isoformat(),
@@ -177,7 +187,9 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         "alive": alive,
     }
     if args.picture:
-        draw_samples(soak.samples, args.picture, f"{args.minutes:g} minutes", usage(soak))
+        draw_samples(
+            soak.samples, args.picture, f"{args.minutes:g} minutes", build_cpu_usage_panel(soak)
+        )
     good = (
         (flat or args.minutes < args.judge_from)
         and alive
@@ -189,12 +201,12 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     return report, good
 
 
-def usage(soak: Soak) -> Panel:
+def build_cpu_usage_panel(soak: SoakTestRun) -> ChartPanel:
     """Return a chart panel of the CPU usage between consecutive samples."""
     samples, busy = soak.samples, soak.busy
     spans = list(zip(samples, samples[1:], busy, busy[1:], strict=False))
-    used = [max(0.0, (b - a) / (late.at - early.at)) for early, late, a, b in spans]
-    return Panel("processors", {"": used}, [late.at for _, late, _, _ in spans])
+    used = [max(0.0, (b - a) / (late.elapsed_s - early.elapsed_s)) for early, late, a, b in spans]
+    return ChartPanel("processors", {"": used}, [late.elapsed_s for _, late, _, _ in spans])
 
 
 def print_table(soak: dict[str, Any]) -> None:
@@ -210,7 +222,7 @@ def print_table(soak: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         minutes=30.0,
         rate=(1_000.0, "refreshes a second"),
@@ -222,4 +234,4 @@ if __name__ == "__main__":
         seed=int(time.time()),
     )
     parser.add_argument("--picture", type=Path, help="draw what was seen here (PNG)")
-    sys.exit(measure(run, parser.parse_args(), print_table))
+    sys.exit(run_and_report(run, parser.parse_args(), print_table))

@@ -36,23 +36,23 @@ from typing import Any, Final
 
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.sql_server import USER
-from loadtests.machine.hosts import Machine
+from loadtests.machine.hosts import SimulatedHost
 from loadtests.machine.namespaces import (
     NOT_PERMITTED,
     PHONES,
     PHONES_IP,
     VIRTUAL_IP,
-    Network,
-    NotPermitted,
-    ip,
-    static_address,
+    NamespaceNetwork,
+    NamespacesNotPermitted,
+    node_static_address,
+    run_ip_command,
 )
 from loadtests.nodes import keepalived
 from loadtests.nodes.servers import DOMAIN, ROOT, ServerFailed
-from loadtests.phones.agents import MAX_RETRIES, Registrant, Tally, respond_in_dialog
-from loadtests.phones.failover_calls import Caller, FailoverEvents, Phone
-from loadtests.phones.wire import Line, Packet, UacTransaction, request
-from loadtests.results.command import options
+from loadtests.phones.agents import MAX_RETRIES, Registrant, TrafficCounters, respond_in_dialog
+from loadtests.phones.failover_calls import FailoverCall, FailoverCallee, FailoverEvents
+from loadtests.phones.wire import Packet, SharedPhoneSocket, UacTransaction, build_request
+from loadtests.results.command import build_option_parser
 
 # -- Phones that measure how long their server is unreachable -------------------------------------
 #
@@ -73,25 +73,27 @@ class PhoneGroup:
 
     def __init__(self, server: tuple[str, int], host: str, calls: int) -> None:
         self.server, self.host, self.count = server, host, calls
-        self.tally, self.moment = Tally(), FailoverEvents()
-        self.calls: list[Caller] = []
+        self.tally, self.moment = TrafficCounters(), FailoverEvents()
+        self.calls: list[FailoverCall] = []
         self.tasks: list[asyncio.Task[Any]] = []
         self.new_users: list[Registrant] = []
         self.answered_at = self.gap_ended_at = time.monotonic()
         self.longest_outage_s = 0.0
         self.refused: dict[int, int] = {}
 
-    async def begin(self) -> None:
+    async def start_traffic(self) -> None:
         """Establish all calls, or leave them ringing, and start pinging and registering."""
-        open_line = lambda: Line.open(self.server, self.host)  # noqa: E731
+        open_line = lambda: SharedPhoneSocket.open(self.server, self.host)  # noqa: E731
         chance = random.Random(7)
         callers = [await open_line() for _ in range(LINES)]
-        phones = [Phone(await open_line(), self.tally, chance, self.moment) for _ in range(LINES)]
+        phones = [
+            FailoverCallee(await open_line(), self.tally, chance, self.moment) for _ in range(LINES)
+        ]
         users = [Registrant(f"callee{n}", one.line, self.tally) for n, one in enumerate(phones)]
         await asyncio.gather(*(user.register(3600) for user in users))
         for number in range(self.count):
             at, kind = number % LINES, KINDS[number % len(KINDS)]
-            call = Caller(callers[at], users[at].user, kind, phones[at])
+            call = FailoverCall(callers[at], users[at].user, kind, phones[at])
             self.calls.append(call)
             self.tasks.append(asyncio.ensure_future(call.run()))
             await asyncio.sleep(0.02)
@@ -99,22 +101,22 @@ class PhoneGroup:
             asyncio.gather(*(call.ready_for_failover.wait() for call in self.calls)), PATIENCE_S
         )
         self.tasks += [
-            asyncio.ensure_future(self.probe(await open_line())),
+            asyncio.ensure_future(self.keep_pinging(await open_line())),
             asyncio.ensure_future(self.register_new_users(await open_line())),
         ]
         await asyncio.sleep(1.0)
-        self.begin_to_measure()
+        self.reset_measurements()
 
-    def begin_to_measure(self) -> None:
+    def reset_measurements(self) -> None:
         """Reset the outage measurements."""
         self.longest_outage_s, self.answered_at, self.refused = 0.0, time.monotonic(), {}
         self.gap_ended_at = self.answered_at
 
-    async def probe(self, line: Line) -> None:
+    async def keep_pinging(self, line: SharedPhoneSocket) -> None:
         """Send OPTIONS pings continuously."""
         line.default_handler = self.on_probe_response
         for number in range(1_000_000):
-            line.probe(f"p{number}")
+            line.send_options_ping(f"p{number}")
             await asyncio.sleep(PROBE_S)
 
     def on_probe_response(self, answer: Packet) -> None:
@@ -127,7 +129,7 @@ class PhoneGroup:
         if gap > 0.3:
             self.gap_ended_at = now
 
-    async def register_new_users(self, line: Line) -> None:
+    async def register_new_users(self, line: SharedPhoneSocket) -> None:
         """Register new users continuously."""
         line.default_handler = partial(respond_in_dialog, line, is_up=True)
         pending = set()
@@ -140,7 +142,7 @@ class PhoneGroup:
             await asyncio.sleep(REGISTER_S)
         await asyncio.gather(*pending)
 
-    async def end(self) -> dict[str, Any]:
+    async def finish_and_report(self) -> dict[str, Any]:
         """Wait for recovery, end all calls, send a MESSAGE to each new user; return the results."""
         began = time.monotonic()
         while time.monotonic() < began + PATIENCE_S:
@@ -157,7 +159,7 @@ class PhoneGroup:
         await asyncio.wait([*self.tasks[:-2], grow], timeout=70)
         probe.cancel()
         registered = [one for one in self.new_users if one.bound]
-        line = await Line.open(self.server, self.host)
+        line = await SharedPhoneSocket.open(self.server, self.host)
         reached = await asyncio.gather(*(self.is_reachable(line, one.user) for one in registered))
         return {
             "silence_s": round(silence, 2),
@@ -169,12 +171,12 @@ class PhoneGroup:
             "failures": self.tally.failures[:5],
         }
 
-    async def is_reachable(self, line: Line, user: str) -> bool:
+    async def is_reachable(self, line: SharedPhoneSocket, user: str) -> bool:
         """Return True if a MESSAGE reaches a registered user, retrying after 503."""
         uri, who = f"sip:{user}@{DOMAIN}", f"<sip:probe@{DOMAIN}>;tag=m"
         for number in range(MAX_RETRIES):
-            text = request(line, "MESSAGE", uri, f"m{number}-{user}", 1, who, f"<{uri}>")
-            answer = await UacTransaction(line, text).final(8.0)
+            text = build_request(line, "MESSAGE", uri, f"m{number}-{user}", 1, who, f"<{uri}>")
+            answer = await UacTransaction(line, text).send_and_await_final(8.0)
             if answer is None or answer.status != 503:
                 return answer is not None and answer.status == 200
             await asyncio.sleep(float(answer.get("retry-after") or 1))
@@ -274,17 +276,21 @@ pacemakerd >/dev/null &
 SHIPPED: Final = ROOT / "conf" / "failover"
 
 
-class Pair:
+class HighAvailabilityPair:
     """A two-node high availability cluster with one of the layouts."""
 
-    def __init__(self, layout: str, network: Network, folder: Path, args: Any, database: str):
+    def __init__(
+        self, layout: str, network: NamespaceNetwork, folder: Path, args: Any, database: str
+    ):
         self.layout, self.network, self.args = layout, network, args
         # `moves_service`: Pacemaker moves sipherd itself
         self.moves_service, self.has_database = layout == "service", bool(database)
         self.keepalived = layout == KEEPALIVED
-        services = keepalived.services(binary()) if self.keepalived else SERVICES
+        services = (
+            keepalived.build_boot_script(sipherd_binary_path()) if self.keepalived else SERVICES
+        )
         self.machines = {
-            number: Machine(network, number, folder, services) for number in network.nodes
+            number: SimulatedHost(network, number, folder, services) for number in network.nodes
         }
         for number, machine in self.machines.items():
             other = 3 - number
@@ -292,22 +298,22 @@ class Pair:
             known = {
                 "number": number,
                 "other_number": other,
-                "own": static_address(number),
-                "other": static_address(other),
+                "own": node_static_address(number),
+                "other": node_static_address(other),
                 "virtual": VIRTUAL_IP,
                 "domain": DOMAIN,
                 "database": database,
             }
             (machine.disk / "sipherd.toml").write_text(text.format(**known))
-            (machine.disk / "keepalived.conf").write_text(keepalived.settings())
+            (machine.disk / "keepalived.conf").write_text(keepalived.build_keepalived_config())
             corosync = machine.disk / "etc" / "corosync"
             corosync.mkdir(parents=True)
             (corosync / "corosync.conf").write_text(
                 COROSYNC.format(
                     token=args.token,
                     consensus=max(150, args.token // 4),
-                    first=static_address(1),
-                    second=static_address(2),
+                    first=node_static_address(1),
+                    second=node_static_address(2),
                 )
             )
 
@@ -316,9 +322,11 @@ class Pair:
         for machine in self.machines.values():
             machine.start()
         if self.keepalived:
-            self.wait(240, self.is_serving, "one address, and sipherd well")
+            self.wait_for_condition(240, self.is_serving, "one address, and sipherd well")
             return
-        self.wait(90, lambda: "Online: [ node1 node2 ]" in self.status(), "both nodes online")
+        self.wait_for_condition(
+            90, lambda: "Online: [ node1 node2 ]" in self.status(), "both nodes online"
+        )
         first = self.machines[1]
         # Mount each node's own directory at the same path.
         for machine in self.machines.values():
@@ -326,24 +334,24 @@ class Pair:
             machine.run("mount", "--bind", str(machine.disk), "/run/sipherd", check=True)
         if self.has_database:
             file = "/run/sipherd/sipherd.toml"
-            first.run(str(binary()), "db", "create", "-c", file, check=True)
-        (first.disk / "crm").write_text(resources(self.moves_service))
+            first.run(str(sipherd_binary_path()), "db", "create", "-c", file, check=True)
+        (first.disk / "crm").write_text(build_pacemaker_resources(self.moves_service))
         first.run("crm", "-F", "configure", "load", "replace", "/run/sipherd/crm", check=True)
-        self.wait(240, self.is_serving, "one address, and sipherd well")
+        self.wait_for_condition(240, self.is_serving, "one address, and sipherd well")
 
     def status(self) -> str:
         if self.keepalived:
             return "\n".join(map(self.health, self.machines))
         return self.machines[1].run("crm_mon", "-1")
 
-    def wait(self, seconds: float, is_so: Callable[[], bool], what: str) -> None:
+    def wait_for_condition(self, seconds: float, is_so: Callable[[], bool], what: str) -> None:
         until = time.monotonic() + seconds
         while not is_so():
             if time.monotonic() > until:
                 raise ServerFailed(f"after {seconds:.0f} s not yet: {what}\n{self.status()}")
             time.sleep(0.3)
 
-    def holders(self) -> list[int]:
+    def virtual_ip_holders(self) -> list[int]:
         """Return the nodes that hold the virtual IP."""
         return [
             number
@@ -355,11 +363,11 @@ class Pair:
 
     def health(self, number: int) -> str:
         """Return the output of `sipherd health` on a node."""
-        words = [str(binary()), "health", "-c", "/run/sipherd/sipherd.toml"]
+        words = [str(sipherd_binary_path()), "health", "-c", "/run/sipherd/sipherd.toml"]
         return self.machines[number].run(*words).strip()
 
     def is_serving(self) -> bool:
-        holders = self.holders()
+        holders = self.virtual_ip_holders()
         where = holders if self.moves_service else self.machines
         return len(holders) == 1 and all(self.health(number) == "serving" for number in where)
 
@@ -372,11 +380,12 @@ class Pair:
             machine.cut_power()
 
 
-def resources(moves: bool) -> str:
+def build_pacemaker_resources(moves: bool) -> str:
     """Return the shipped Pacemaker resources with the test's IP, paths and longer timeouts."""
     text = (SHIPPED / ("pacemaker-moving.crm" if moves else "pacemaker.crm")).read_text()
     server = (
-        f"params binary={binary()} config=/run/sipherd/sipherd.toml user=root log=/run/sipherd/log"
+        f"params binary={sipherd_binary_path()} config=/run/sipherd/sipherd.toml user=root "
+        "log=/run/sipherd/log"
     )
     for shipped, here in (
         ("ip=10.0.0.10 cidr_netmask=24", f"ip={VIRTUAL_IP} cidr_netmask=24 nic=eth0"),
@@ -389,12 +398,12 @@ def resources(moves: bool) -> str:
     return text
 
 
-def binary() -> Path:
+def sipherd_binary_path() -> Path:
     """Return the path of the `sipherd` command in the current Python installation."""
     return Path(sys.executable).parent / "sipherd"
 
 
-def move(pair: Pair, holder: int) -> None:
+def move_virtual_ip(pair: HighAvailabilityPair, holder: int) -> None:
     if pair.keepalived:
         pair.machines[holder].run("pkill", "-TERM", "-x", "keepalived", check=True)
         return
@@ -402,67 +411,67 @@ def move(pair: Pair, holder: int) -> None:
     pair.machines[holder].run("crm_resource", "--move", *words, check=True)
 
 
-def stand_by(pair: Pair, holder: int) -> None:
+def put_node_on_standby(pair: HighAvailabilityPair, holder: int) -> None:
     pair.machines[holder].run("crm_standby", "-N", f"node{holder}", "-v", "on", check=True)
 
 
-def kill(pair: Pair, holder: int) -> None:
+def kill_active_server(pair: HighAvailabilityPair, holder: int) -> None:
     pair.signal(holder, "KILL")
 
 
-def kill_both(pair: Pair, holder: int) -> None:
+def kill_both_servers(pair: HighAvailabilityPair, holder: int) -> None:
     pair.signal(3 - holder, "KILL")
-    kill(pair, holder)
+    kill_active_server(pair, holder)
 
 
-def freeze(pair: Pair, holder: int) -> None:
+def freeze_active_server(pair: HighAvailabilityPair, holder: int) -> None:
     pair.signal(holder, "STOP")
 
 
-def break_and_kill(pair: Pair, holder: int) -> None:
+def break_config_and_kill(pair: HighAvailabilityPair, holder: int) -> None:
     file = pair.machines[holder].disk / "sipherd.toml"
     file.write_text("nonsense\n" + file.read_text())
     pair.signal(holder, "KILL")
 
 
-def cut_power(pair: Pair, holder: int) -> None:
+def cut_power(pair: HighAvailabilityPair, holder: int) -> None:
     pair.machines[holder].cut_power()
 
 
-def split(pair: Pair, holder: int) -> None:
+def partition_nodes(pair: HighAvailabilityPair, holder: int) -> None:
     for machine in pair.machines.values():
         machine.isolate(True)
 
 
-def restore_link(pair: Pair, holder: int) -> None:
+def restore_link(pair: HighAvailabilityPair, holder: int) -> None:
     for machine in pair.machines.values():
         machine.isolate(False)
 
 
-EVENTS: Final[dict[str, Callable[[Pair, int], None]]] = {
-    "planned move": move,
-    "standby": stand_by,
-    "killed": kill,
-    "both killed": kill_both,
-    "frozen": freeze,
-    "cannot start": break_and_kill,
+EVENTS: Final[dict[str, Callable[[HighAvailabilityPair, int], None]]] = {
+    "planned move": move_virtual_ip,
+    "standby": put_node_on_standby,
+    "killed": kill_active_server,
+    "both killed": kill_both_servers,
+    "frozen": freeze_active_server,
+    "cannot start": break_config_and_kill,
     "power cut": cut_power,
-    "link cut": split,
+    "link cut": partition_nodes,
     "link back": restore_link,
 }
 ONLY_PACEMAKER: Final = ("standby",)
 SPLIT_S: Final = 10.0
 
 
-async def observe_event(pair: Pair, event: str, calls: int) -> dict[str, Any]:
+async def observe_event(pair: HighAvailabilityPair, event: str, calls: int) -> dict[str, Any]:
     """Trigger one event while the phones are active, and return what they observed."""
     crowd = PhoneGroup((VIRTUAL_IP, 5060), HOME_IP, calls)
-    await crowd.begin()
-    (holder,) = await asyncio.to_thread(pair.holders)
+    await crowd.start_traffic()
+    (holder,) = await asyncio.to_thread(pair.virtual_ip_holders)
     if event == "link back":
-        await asyncio.to_thread(split, pair, holder)
+        await asyncio.to_thread(partition_nodes, pair, holder)
         await asyncio.sleep(SPLIT_S)
-        crowd.begin_to_measure()
+        crowd.reset_measurements()
     said = {
         f"health_{number}": await asyncio.to_thread(pair.health, number)
         for number in pair.machines
@@ -470,47 +479,47 @@ async def observe_event(pair: Pair, event: str, calls: int) -> dict[str, Any]:
     }
     await asyncio.to_thread(EVENTS[event], pair, holder)
     await asyncio.sleep(2.0)
-    seen = await crowd.end()
-    after = await asyncio.to_thread(pair.holders)
+    seen = await crowd.finish_and_report()
+    after = await asyncio.to_thread(pair.virtual_ip_holders)
     return {"layout": pair.layout, "event": event, **seen, "from": holder, "to": after, **said}
 
 
 @contextmanager
-def behind_a_nat(network: Network) -> Iterator[None]:
+def behind_a_nat(network: NamespaceNetwork) -> Iterator[None]:
     """Create a home network namespace behind a NAT router in the phones' namespace."""
-    home = network.name(HOME)
-    ip("netns", "add", home)
+    home = network.namespace_name(HOME)
+    run_ip_command("netns", "add", home)
     try:
-        network.ip(
+        network.run_ip_command(
             PHONES, "link", "add", "home", "type", "veth", "peer", "name", "eth0", "netns", home
         )
-        network.ip(PHONES, "addr", "add", f"{ROUTER}/24", "dev", "home")
-        network.ip(PHONES, "link", "set", "home", "up")
+        network.run_ip_command(PHONES, "addr", "add", f"{ROUTER}/24", "dev", "home")
+        network.run_ip_command(PHONES, "link", "set", "home", "up")
         for words in (
             ("link", "set", "lo", "up"),
             ("addr", "add", f"{HOME_IP}/24", "dev", "eth0"),
             ("link", "set", "eth0", "up"),
             ("route", "add", "default", "via", ROUTER),
         ):
-            network.ip(HOME, *words)
+            network.run_ip_command(HOME, *words)
         rules = (
             "table ip nat { chain out { type nat hook postrouting priority srcnat; "
             f"ip saddr {HOME_IP} masquerade; }}; }}"
         )
-        run_in(network, PHONES, "sysctl", "-qw", "net.ipv4.ip_forward=1")
-        run_in(network, PHONES, "nft", rules)
+        run_in_namespace(network, PHONES, "sysctl", "-qw", "net.ipv4.ip_forward=1")
+        run_in_namespace(network, PHONES, "nft", rules)
         yield
     finally:
-        ip("netns", "del", home)
+        run_ip_command("netns", "del", home)
 
 
-def run_in(network: Network, who: str, *words: str) -> None:
+def run_in_namespace(network: NamespaceNetwork, who: str, *words: str) -> None:
     """Run a command in a network namespace."""
     subprocess.run(network.command_in_namespace(who, words), check=True)
 
 
 @contextmanager
-def database(network: Network, folder: Path, layout: str) -> Iterator[str]:
+def run_database_if_needed(network: NamespaceNetwork, folder: Path, layout: str) -> Iterator[str]:
     """Run MariaDB in the phones' namespace if the layout needs it; yield its URL or ""."""
     if layout in WITHOUT_DATABASE:
         yield ""
@@ -530,13 +539,13 @@ def database(network: Network, folder: Path, layout: str) -> Iterator[str]:
         server.stop()
 
 
-def perform(layout: str, event: str, args: argparse.Namespace) -> dict[str, Any]:
+def run_failover_event(layout: str, event: str, args: argparse.Namespace) -> dict[str, Any]:
     """Build a new cluster, trigger one event, and return what the phones observed."""
-    with tempfile.TemporaryDirectory(prefix="takeover-") as name, Network() as network:
+    with tempfile.TemporaryDirectory(prefix="takeover-") as name, NamespaceNetwork() as network:
         folder = Path(name)
         folder.chmod(0o755)
-        with behind_a_nat(network), database(network, folder, layout) as url:
-            pair = Pair(layout, network, folder, args, url)
+        with behind_a_nat(network), run_database_if_needed(network, folder, layout) as url:
+            pair = HighAvailabilityPair(layout, network, folder, args, url)
             try:
                 pair.start()
                 with network.in_namespace(HOME):
@@ -549,7 +558,7 @@ def perform(layout: str, event: str, args: argparse.Namespace) -> dict[str, Any]
 
 
 def main() -> int:
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         only=("", f"events with this word: {', '.join(EVENTS)}"),
         calls=60,
@@ -566,8 +575,8 @@ def main() -> int:
             if args.only not in event or (layout == KEEPALIVED and event in ONLY_PACEMAKER):
                 continue
             try:
-                seen = perform(layout, event, args)
-            except NotPermitted as error:
+                seen = run_failover_event(layout, event, args)
+            except NamespacesNotPermitted as error:
                 print(error, file=sys.stderr)
                 return NOT_PERMITTED
             print(json.dumps(seen), flush=True)

@@ -28,11 +28,11 @@ from typing import Any, Final
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN, Sipherd, wait_until
-from loadtests.phones.party import Party, Switch
+from loadtests.phones.party import Party, SharedUdpTransport
 from loadtests.phones.wire import Dialog
-from loadtests.reliability.calls import records
-from loadtests.reliability.kill_storm import WORKER, Killer
-from loadtests.results.command import measure, options
+from loadtests.reliability.calls import read_cdrs
+from loadtests.reliability.kill_storm import WORKER, ProcessKiller
+from loadtests.results.command import build_option_parser, run_and_report
 
 WAYS: Final = {
     "plain": "pass",
@@ -92,20 +92,24 @@ WAIT_S: Final = 90.0  # timeout for a response and for the last CDR
 CallParty = tuple[Party, Dialog]  # one party of a call
 
 
-class Office:
-    """All parties of a run. Each group has its own `Switch`, because some share a Call-ID."""
+class TransferTestRun:
+    """All parties of a run. Each group has its own `SharedUdpTransport`, because some share a
+    Call-ID.
+    """
 
     def __init__(self, args: argparse.Namespace, server: Sipherd, carrier: int) -> None:
         self.args, self.server = args, server
         self.chance = random.Random(args.seed)
         at = (server.host, server.port)
-        self.switches = {name: Switch(at) for name in ("outside", "office", "colleagues")}
-        self.switches["carrier"] = Switch(at, CARRIER, carrier)
-        self.switches["media"] = Switch(at, MEDIA, carrier)
+        self.switches = {
+            name: SharedUdpTransport(at) for name in ("outside", "office", "colleagues")
+        }
+        self.switches["carrier"] = SharedUdpTransport(at, CARRIER, carrier)
+        self.switches["media"] = SharedUdpTransport(at, MEDIA, carrier)
         self.completed: dict[int, str] = {}  # completed scenarios, by number
         self.failures: list[str] = []
 
-    def party(self, switch: str, user: str, says: str = "200 OK") -> Party:
+    def create_party(self, switch: str, user: str, says: str = "200 OK") -> Party:
         """Create a party with this username on one of the switches."""
         made = Party(user, self.switches[switch], says=says)
         made.patience_s = WAIT_S
@@ -117,59 +121,62 @@ class Office:
 
     # -- scenarios ---------------------------------------------------------------------------------
 
-    def begin(self, number: int) -> tuple[CallParty, CallParty]:
+    def establish_initial_call(self, number: int) -> tuple[CallParty, CallParty]:
         """Set up a call from an external caller to Bob and return both parties."""
-        self.party("media", f"music{number}")
-        caller, bob = self.party("outside", f"caller{number}"), self.party("office", f"bob{number}")
+        self.create_party("media", f"music{number}")
+        caller, bob = (
+            self.create_party("outside", f"caller{number}"),
+            self.create_party("office", f"bob{number}"),
+        )
         bob.register()
-        ours, his = caller.talk_to(bob)
+        ours, his = caller.establish_call_with_party(bob)
         self.pause()
         return (caller, ours), (bob, his)
 
     def blind(self, number: int) -> None:
         """Run a blind transfer of the caller to a carrier number."""
-        caller, (bob, call) = self.begin(number)
-        far = self.party("carrier", f"far{number}")
+        caller, (bob, call) = self.establish_initial_call(number)
+        far = self.create_party("carrier", f"far{number}")
         bob.refer(call, f"{far.user}@{DOMAIN}")
         self.expect_transfer_done(bob, call)
-        self.talk(caller, (far, far.incoming_dialog()))
+        self.check_connection_and_hang_up(caller, (far, far.incoming_dialog()))
 
     def busy(self, number: int) -> None:
         """Run a blind transfer to a busy number, after which the original call continues."""
-        caller, (bob, call) = self.begin(number)
-        far = self.party("carrier", f"far{number}", "486 Busy Here")
+        caller, (bob, call) = self.establish_initial_call(number)
+        far = self.create_party("carrier", f"far{number}", "486 Busy Here")
         bob.refer(call, f"{far.user}@{DOMAIN}")
         bob.expect("NOTIFY", "SIP/2.0 486")
-        self.talk(caller, (bob, call))
+        self.check_connection_and_hang_up(caller, (bob, call))
 
     def consulted(self, number: int) -> None:
         """Run an attended transfer of the caller to a carrier number."""
-        caller, (bob, call) = self.begin(number)
-        far = self.party("carrier", f"far{number}")
+        caller, (bob, call) = self.establish_initial_call(number)
+        far = self.create_party("carrier", f"far{number}")
         asking = bob.call(f"sip:{far.user}@{DOMAIN}")
         self.pause()
         bob.refer(call, f"{far.user}@{DOMAIN}", instead=asking)
         bob.expect("BYE", asking.call_id)
         self.expect_transfer_done(bob, call)
-        self.talk(caller, (far, far.incoming_dialog()))
+        self.check_connection_and_hang_up(caller, (far, far.incoming_dialog()))
 
     def parked(self, number: int) -> None:
         """Run a scenario in which Bob parks the caller and Carol retrieves the call."""
-        (caller, ours), (bob, call) = self.begin(number)
+        (caller, ours), (bob, call) = self.establish_initial_call(number)
         bob.refer(call, f"park{number}@{DOMAIN}")
         self.expect_transfer_done(bob, call)
         self.pause()
-        carol = self.party("colleagues", f"carol{number}")
+        carol = self.create_party("colleagues", f"carol{number}")
         hers = carol.call(f"sip:park{number}@{DOMAIN}")
         caller.wait_until_bridged(ours, carol)
-        self.talk((caller, ours), (carol, hers))
+        self.check_connection_and_hang_up((caller, ours), (carol, hers))
 
     def expect_transfer_done(self, party: Party, call: Dialog) -> None:
         """Expect the transferor to get the final NOTIFY and a BYE."""
         party.expect("NOTIFY", "SIP/2.0 200")
         party.expect("BYE", call.call_id)
 
-    def talk(self, *sides: CallParty) -> None:
+    def check_connection_and_hang_up(self, *sides: CallParty) -> None:
         """Check that INFO passes in both directions, then hang up from a random side."""
         for (speaker, call), (listener, _) in (sides, sides[::-1]):
             heard = len(listener.received_requests("INFO"))
@@ -189,7 +196,7 @@ class Office:
 
     async def run_scenarios(self) -> int:
         """Run all scenarios while killing workers, and return the number of kills."""
-        killer = Killer(self.server, self.chance, self.args.calls / self.args.rate / 50)
+        killer = ProcessKiller(self.server, self.chance, self.args.calls / self.args.rate / 50)
         killing = asyncio.ensure_future(killer.kill([WORKER], self.args.kills, lambda _: None))
         kinds = itertools.cycle(self.args.stories.split(","))
         with ThreadPoolExecutor(self.args.calls) as people:
@@ -209,7 +216,7 @@ class Office:
 
 def cdrs_without_music(server: Sipherd) -> list[dict[str, Any]]:
     """Return the CDRs, excluding music on hold calls, which not every caller reaches."""
-    lines = records(server.directory)
+    lines = read_cdrs(server.directory)
     return [line for line in lines if not line["callee"].startswith("sip:music")]
 
 
@@ -240,12 +247,12 @@ def final_accounting(
             if calls[number] != RECORDS[kind]
         ],
         "ended_by_time": sum("Timeout" in line["reason"] for line in lines),
-        "table_faults": server.table_check().returncode,
+        "table_faults": server.run_table_check().returncode,
     }
     return found, dict.fromkeys(found, 0) | {"records": wanted, "dids": wanted, "odd": []}
 
 
-def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     carrier = free_port()
     policy = POLICY.replace("WAY", WAYS[args.way])
@@ -254,10 +261,10 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
     settings = SETTINGS.format(address=f"{CARRIER}:{carrier}")
     began = time.monotonic()
     with Sipherd(folder, settings=settings) as server:
-        office = Office(args, server, carrier)
+        office = TransferTestRun(args, server, carrier)
         kills = asyncio.run(office.run_scenarios())
         found, right = final_accounting(server, office.completed)
-        tracebacks = server.tracebacks()
+        tracebacks = server.count_tracebacks()
     report = {
         "seed": args.seed,
         "calls": args.calls,
@@ -272,9 +279,9 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
     return report, found == right and not office.failures and not tracebacks
 
 
-def arguments(*words: str) -> argparse.Namespace:
+def parse_arguments(*words: str) -> argparse.Namespace:
     """Parse the command line."""
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         calls=400,
         rate=(20.0, "callers per second"),
@@ -289,4 +296,4 @@ def arguments(*words: str) -> argparse.Namespace:
 
 
 if __name__ == "__main__":
-    sys.exit(measure(perform, arguments(*sys.argv[1:])))
+    sys.exit(run_and_report(run_load_test, parse_arguments(*sys.argv[1:])))

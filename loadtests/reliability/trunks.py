@@ -23,16 +23,16 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from loadtests.nodes.pair import ClusterNode, make_pair
+from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import ServerFailed, wait_until
-from loadtests.phones.agents import Call, Callee, IncomingCall, Tally
-from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, Line, Packet
-from loadtests.results.command import measure, options
+from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, TrafficCounters
+from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, Packet, SharedPhoneSocket
+from loadtests.results.command import build_option_parser, run_and_report
 
 # -- A carrier with a concurrent call limit that records every violation --------------------------
 
 
-class Trunk(Line):
+class CarrierSocket(SharedPhoneSocket):
     """The carrier's socket, which sends each response to the address in the top Via."""
 
     def send(self, text: str, to: tuple[str, int] | None = None) -> None:
@@ -43,7 +43,9 @@ class Trunk(Line):
 class Carrier(Callee):
     """A carrier that answers every call at once and counts concurrent calls."""
 
-    def __init__(self, line: Line, tally: Tally, chance: random.Random, limit: int) -> None:
+    def __init__(
+        self, line: SharedPhoneSocket, tally: TrafficCounters, chance: random.Random, limit: int
+    ) -> None:
         super().__init__(line, tally, chance)
         self.limit = limit
         self.up: set[IncomingCall] = set()
@@ -66,31 +68,39 @@ class Carrier(Callee):
             self.up.discard(call)
 
 
-class Attempt(Call):
+class CallAttempt(OutgoingCall):
     """A call attempt that may be rejected with 503 when all channels are in use."""
 
-    def __init__(self, line: Line, tally: Tally, chance: random.Random) -> None:
+    def __init__(
+        self, line: SharedPhoneSocket, tally: TrafficCounters, chance: random.Random
+    ) -> None:
         super().__init__(line, "49301234567", "answer", tally, chance)
         self.is_refused = False
 
     async def place(self) -> None:
         self.transaction.send()
-        final = await self.transaction.next(200, 2 * TRANSACTION_TIMEOUT_S)
+        final = await self.transaction.next_response(200, 2 * TRANSACTION_TIMEOUT_S)
         if final is None:
-            self.fail("no final answer")
+            self.record_failure("no final answer")
         elif final.status == 200:
-            await self.talk(final)
+            await self.ack_talk_and_hang_up(final)
         else:
             self.is_refused = final.status == 503
             self.ack_failure(final)
             if not self.is_refused:
-                self.fail(final.first)
+                self.record_failure(final.first)
 
 
 class CallBurst:
     """A burst of simultaneous attempts. Answered calls stay up until all have a response."""
 
-    def __init__(self, lines: list[Line], attempts: int, tally: Tally, chance: random.Random):
+    def __init__(
+        self,
+        lines: list[SharedPhoneSocket],
+        attempts: int,
+        tally: TrafficCounters,
+        chance: random.Random,
+    ):
         self.waiting = attempts
         self.answered = asyncio.Event()
         self.attempts = [
@@ -110,10 +120,16 @@ class CallBurst:
             self.answered.set()
 
 
-class BurstAttempt(Attempt):
+class BurstAttempt(CallAttempt):
     """A call attempt that is part of a `CallBurst`."""
 
-    def __init__(self, rush: CallBurst, line: Line, tally: Tally, chance: random.Random) -> None:
+    def __init__(
+        self,
+        rush: CallBurst,
+        line: SharedPhoneSocket,
+        tally: TrafficCounters,
+        chance: random.Random,
+    ) -> None:
         super().__init__(line, tally, chance)
         self.rush = rush
 
@@ -125,16 +141,18 @@ class BurstAttempt(Attempt):
         super().ack_failure(final)
         self.rush.count_response()
 
-    def fail(self, what: str) -> None:
-        super().fail(what)
+    def record_failure(self, what: str) -> None:
+        super().record_failure(what)
         self.rush.answered.set()
 
 
-async def keep_dialling(line: Line, tally: Tally, chance: random.Random, until: float) -> int:
+async def keep_dialling(
+    line: SharedPhoneSocket, tally: TrafficCounters, chance: random.Random, until: float
+) -> int:
     """Redial from one phone until the deadline, and return the number of rejections."""
     refused = 0
     while time.monotonic() < until:
-        attempt = Attempt(line, tally, chance)
+        attempt = CallAttempt(line, tally, chance)
         await attempt.run()
         refused += attempt.is_refused
         await asyncio.sleep(chance.uniform(0.0, 0.1))
@@ -177,16 +195,16 @@ class TrunkLimitRun:
         self.folder = folder
         self.args = args
         self.chance = random.Random(args.seed)
-        self.tally = Tally()
+        self.tally = TrafficCounters()
         self.rounds: dict[str, Report] = {}
         self.nodes: tuple[ClusterNode, ...] = ()
         self.refused_in_turn = 0  # rejections while the carrier had no call
 
     async def play(self) -> None:
-        line = await Trunk.open(("", 0))
-        self.carrier = Carrier(line, Tally(), self.chance, self.args.limit)
+        line = await CarrierSocket.open(("", 0))
+        self.carrier = Carrier(line, TrafficCounters(), self.chance, self.args.limit)
         settings = SETTINGS.format(address=line.address, limit=self.args.limit)
-        self.nodes = make_pair(self.folder, 10_000, (settings, settings), CONTENTS)
+        self.nodes = make_cluster_pair(self.folder, 10_000, (settings, settings), CONTENTS)
         for node in self.nodes:
             (node.directory / "policy.py").write_text(POLICY)
         try:
@@ -200,7 +218,10 @@ class TrunkLimitRun:
     def start(self) -> None:
         for node in self.nodes:
             node.start()
-        self.wait("the nodes are not synced", lambda: all(n.status()["synced"] for n in self.nodes))
+        self.wait_for_condition(
+            "the nodes are not synced",
+            lambda: all(n.cluster_status()["synced"] for n in self.nodes),
+        )
 
     async def run_rounds(self) -> None:
         """Run all rounds."""
@@ -219,11 +240,15 @@ class TrunkLimitRun:
     async def alternate_nodes(self) -> None:
         """Make single calls at alternating nodes, so that the quota has to follow them."""
         for node in 5 * self.nodes:
-            await asyncio.to_thread(self.wait, STILL_COUNTED, lambda: not self.count(self.nodes))
-            line = await Line.open((node.host, node.port))
+            await asyncio.to_thread(
+                self.wait_for_condition,
+                STILL_COUNTED,
+                lambda: not self.total_call_count(self.nodes),
+            )
+            line = await SharedPhoneSocket.open((node.host, node.port))
             deadline = time.monotonic() + PATIENCE_S
             while time.monotonic() < deadline:
-                attempt = Attempt(line, self.tally, self.chance)
+                attempt = CallAttempt(line, self.tally, self.chance)
                 await attempt.run()
                 if not attempt.is_refused:
                     break
@@ -233,7 +258,7 @@ class TrunkLimitRun:
             line.close()
 
     async def kill_worker(self) -> None:
-        os.kill(self.nodes[0].workers_alive()[0], signal.SIGKILL)
+        os.kill(self.nodes[0].worker_pids()[0], signal.SIGKILL)
 
     async def kill_node(self) -> None:
         """Kill node 2 and restart it, so that its calls can finish."""
@@ -251,11 +276,17 @@ class TrunkLimitRun:
         """Wait until the quotas add up, run a burst, and wait until all counts are zero."""
         counted = time.monotonic()
         await asyncio.to_thread(
-            self.wait, "places are missing", lambda: sum(map(quota_of, nodes)) == self.args.limit
+            self.wait_for_condition,
+            "places are missing",
+            lambda: sum(map(gateway_quota, nodes)) == self.args.limit,
         )
         seconds_to_divide = time.monotonic() - counted
         self.carrier.peak_calls = self.carrier.total_calls = 0
-        lines = [await Line.open((node.host, node.port)) for node in nodes for _ in range(LINES)]
+        lines = [
+            await SharedPhoneSocket.open((node.host, node.port))
+            for node in nodes
+            for _ in range(LINES)
+        ]
         began = time.monotonic()
         refused = await CallBurst(lines, self.args.attempts, self.tally, self.chance).run()
         until = time.monotonic() + self.args.seconds
@@ -272,7 +303,9 @@ class TrunkLimitRun:
         for line in lines:
             line.close()
         counted = time.monotonic()
-        await asyncio.to_thread(self.wait, STILL_COUNTED, lambda: not self.count(nodes))
+        await asyncio.to_thread(
+            self.wait_for_condition, STILL_COUNTED, lambda: not self.total_call_count(nodes)
+        )
         self.rounds[name] = {
             "most": self.carrier.peak_calls,
             "taken": self.carrier.total_calls,
@@ -282,26 +315,26 @@ class TrunkLimitRun:
             "seconds_to_0": round(time.monotonic() - counted, 1),
         }
 
-    def count(self, nodes: tuple[ClusterNode, ...]) -> int:
+    def total_call_count(self, nodes: tuple[ClusterNode, ...]) -> int:
         """Return the sum of the nodes' cluster-wide call counts."""
-        return sum(map(calls_of, nodes))
+        return sum(map(gateway_call_count, nodes))
 
-    def wait(self, complaint: str, condition: Callable[[], bool]) -> None:
+    def wait_for_condition(self, complaint: str, condition: Callable[[], bool]) -> None:
         if not wait_until(condition, PATIENCE_S, 0.05):
             raise ServerFailed(f"{complaint}: {[node.log[-2000:] for node in self.nodes]}")
 
 
-def calls_of(node: ClusterNode) -> int:
+def gateway_call_count(node: ClusterNode) -> int:
     """Return a node's cluster-wide count of calls on the gateway."""
     return int(node.ctl("gateway_list")["Gateways"][0]["calls"])
 
 
-def quota_of(node: ClusterNode) -> int:
+def gateway_quota(node: ClusterNode) -> int:
     """Return a node's quota of calls on the gateway."""
     return node.ctl("gateway_list")["Gateways"][0]["share"] or 0
 
 
-def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     """Run the test and return the report and whether it passed."""
     run = TrunkLimitRun(folder, args)
     asyncio.run(run.play())
@@ -319,9 +352,9 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     return report, full and not (run.carrier.too_many or run.tally.failures or run.carrier.up)
 
 
-def arguments(*words: str) -> argparse.Namespace:
+def parse_arguments(*words: str) -> argparse.Namespace:
     """Parse the command line."""
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         attempts=(1_000, "at once, in each round"),
         limit=(30, "calls that the carrier takes"),
@@ -333,4 +366,4 @@ def arguments(*words: str) -> argparse.Namespace:
 
 
 if __name__ == "__main__":
-    sys.exit(measure(perform, arguments(*sys.argv[1:])))
+    sys.exit(run_and_report(run_load_test, parse_arguments(*sys.argv[1:])))

@@ -21,10 +21,10 @@ from functools import partial
 from pathlib import Path
 
 from loadtests.nodes.servers import wait_until
-from loadtests.phones.party import Party, Switch
+from loadtests.phones.party import Party, SharedUdpTransport
 from loadtests.phones.wire import Dialog
-from loadtests.reliability.upgrades import PATIENCE_S, Upgradable
-from loadtests.results.command import Report, measure, options
+from loadtests.reliability.upgrades import PATIENCE_S, UpgradableServer
+from loadtests.results.command import Report, build_option_parser, run_and_report
 
 # Uses only the policy API of the released versions.
 POLICY = """
@@ -68,13 +68,13 @@ def _check_and_hang_up(caller: Party, dialog: Dialog, callee: Party) -> None:
 def _start_direct_call(party: MakeParty) -> FinishCall:
     """Connect two parties. The policy picks the mode from the callee's name."""
     caller, callee = party("caller"), party("callee")
-    return partial(_check_and_hang_up, caller, caller.talk_to(callee)[0], callee)
+    return partial(_check_and_hang_up, caller, caller.establish_call_with_party(callee)[0], callee)
 
 
 def _call_and_refer(party: MakeParty, target_user: str) -> tuple[Party, Dialog]:
     """Transfer a new call to `target_user`; return the transferee and its dialog."""
     transferee, transferor = party("transferee"), party("transferor")
-    dialog, transferor_dialog = transferee.talk_to(transferor)
+    dialog, transferor_dialog = transferee.establish_call_with_party(transferor)
     transferor.refer(transferor_dialog, f"{target_user}@{transferor.domain}")
     transferor.expect("BYE")
     return transferee, dialog
@@ -108,23 +108,23 @@ CALL_TYPES = {
 }
 
 
-def _upgrade(server: Upgradable) -> bool:
+def _upgrade(server: UpgradableServer) -> bool:
     """Upgrade to this version and kill the old workers, so that only the tables carry the calls."""
-    old_pids = set(server.versions())
+    old_pids = set(server.versions_by_pid())
     server.programs.install("2")
     os.kill(server.pid, signal.SIGUSR2)
     if not wait_until(lambda: " upgraded version=2 " in server.log, PATIENCE_S, 0.1):
         return False
-    for pid in old_pids.intersection(server.workers_alive()):
+    for pid in old_pids.intersection(server.worker_pids()):
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
-    return wait_until(lambda: set(server.versions().values()) == {"2"}, PATIENCE_S, 0.1)
+    return wait_until(lambda: set(server.versions_by_pid().values()) == {"2"}, PATIENCE_S, 0.1)
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     """Run the test and return the report and whether it passed."""
     (folder / "policy.py").write_text(POLICY)
-    server = Upgradable(folder, SETTINGS)
+    server = UpgradableServer(folder, SETTINGS)
     if args.first:
         server.programs.install_from("1", args.first)
     else:
@@ -133,7 +133,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     with server, ExitStack() as sockets:
 
         def register_party(prefix: str, role: str) -> Party:
-            switch = Switch((server.host, server.port))
+            switch = SharedUdpTransport((server.host, server.port))
             sockets.callback(switch.close)
             party = Party(f"{prefix}-{role}", switch)
             party.register()
@@ -152,7 +152,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
                 lost[name] = str(error)[:200]
         active = "dialog:active_dialogs"
         is_idle = wait_until(lambda: not server.statistics(active)[active], 20.0, 0.1)
-        tracebacks = server.tracebacks()
+        tracebacks = server.count_tracebacks()
     report = {
         "calls": len(calls),
         "upgraded": is_upgraded,
@@ -164,6 +164,6 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
 
 
 if __name__ == "__main__":
-    parser = options(__doc__, calls=(5, "calls of each type"))
+    parser = build_option_parser(__doc__, calls=(5, "calls of each type"))
     parser.add_argument("--first", type=Path, help="compiled source tree of the older version")
-    sys.exit(measure(run, parser.parse_args()))
+    sys.exit(run_and_report(run, parser.parse_args()))

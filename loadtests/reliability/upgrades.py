@@ -32,10 +32,22 @@ from typing import Any
 from loadtests.machine import processes
 from loadtests.nodes.programs import Edits, InstalledVersions
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.traffic import Load, Traffic, compare_bindings, contacts, traffic_report
-from loadtests.phones.wire import Line, Packet
-from loadtests.results.command import measure, options
-from loadtests.results.samples import Sample, draw_samples, growths, read_statistics, take_sample
+from loadtests.phones.traffic import (
+    BackgroundTraffic,
+    TrafficProfile,
+    compare_bindings,
+    read_contacts_by_user,
+    traffic_report,
+)
+from loadtests.phones.wire import Packet, SharedPhoneSocket
+from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.samples import (
+    ResourceSample,
+    draw_samples,
+    read_statistics,
+    second_half_growth_by_key,
+    take_sample,
+)
 from proxy.errors import SipherdError
 from workers.control.client import send_command
 
@@ -49,7 +61,7 @@ FAILING: Edits = {"control/process": ("asyncio.run(_serve(child))", "1 / 0")}
 DRAINING_FDS = 20  # allowance for workers still draining at the end of a short run
 
 
-class Upgradable(Sipherd):
+class UpgradableServer(Sipherd):
     """A server that runs the version that the `current` symlink points to."""
 
     def __init__(self, folder: Path, settings: str = "") -> None:
@@ -70,7 +82,7 @@ class Upgradable(Sipherd):
                 stderr=log,
             )
 
-    def versions(self) -> dict[int, str]:
+    def versions_by_pid(self) -> dict[int, str]:
         """Return the version of each process by PID, or {} if the control process is down."""
         try:
             rows = send_command(self.runtime_dir, "ps", {})["result"]["Processes"]
@@ -79,18 +91,18 @@ class Upgradable(Sipherd):
         return {row["PID"]: row["Version"] for row in rows}
 
 
-class Prober:
+class OptionsPinger:
     """Sends OPTIONS pings at a steady rate from many ports, without retransmission."""
 
     def __init__(self) -> None:
-        self.lines: list[Line] = []
+        self.lines: list[SharedPhoneSocket] = []
         self.sent: dict[str, float] = {}
         self.waits: list[tuple[float, float]] = []  # (send time, response time)
         self.ended = False
 
     async def run(self, address: tuple[str, int]) -> None:
         """Send pings until `ended` is set."""
-        self.lines = [await Line.open(address) for _ in range(16)]
+        self.lines = [await SharedPhoneSocket.open(address) for _ in range(16)]
         number = 0
         while not self.ended:
             self.probe(self.lines[number % len(self.lines)], f"gap-{number}")
@@ -100,7 +112,7 @@ class Prober:
         for line in self.lines:
             line.close()
 
-    def probe(self, line: Line, name: str) -> None:
+    def probe(self, line: SharedPhoneSocket, name: str) -> None:
         """Send one ping and record its response time when the response arrives."""
         self.sent[name] = time.monotonic()
 
@@ -110,28 +122,28 @@ class Prober:
             self.waits.append((began, time.monotonic() - began))
 
         line.owners[name] = answered
-        line.probe(name)
+        line.send_options_ping(name)
 
-    def longest(self, since: float) -> float:
+    def longest_response_time(self, since: float) -> float:
         """Return the longest response time of pings sent since `since`, including pending ones."""
         now = time.monotonic()
         waits = [wait for began, wait in self.waits if began >= since]
         return max([*waits, *(now - began for began in self.sent.values())], default=0.0)
 
 
-class Upgrades:
+class UpgradeTestRun:
     """The traffic, the upgrades and the measurements of one run."""
 
-    def __init__(self, server: Upgradable, args: argparse.Namespace) -> None:
+    def __init__(self, server: UpgradableServer, args: argparse.Namespace) -> None:
         self.server, self.args = server, args
         slice_s = 4.0 if args.times > 5 else 1.5
-        load = Load(args.phones, args.calls_per_second, args.rate, 2_000, slice_s)
-        self.traffic = Traffic(server, load, random.Random(args.seed))
-        self.prober = Prober()
+        load = TrafficProfile(args.phones, args.calls_per_second, args.rate, 2_000, slice_s)
+        self.traffic = BackgroundTraffic(server, load, random.Random(args.seed))
+        self.prober = OptionsPinger()
         self.wrong: list[str] = []
         self.durations_s: list[float] = []
         self.gaps_s: list[float] = []
-        self.samples: list[Sample] = []
+        self.samples: list[ResourceSample] = []
 
     async def install_and_upgrade(self, version: str, edits: Edits, outcome: str) -> float:
         """Install a version, send SIGUSR2, and return the seconds until `outcome` is logged."""
@@ -148,12 +160,12 @@ class Upgrades:
 
     async def run_failing_upgrade(self, number: int) -> None:
         """Trigger a failing upgrade and wait until it has been rolled back."""
-        before = set(self.server.versions().values())
+        before = set(self.server.versions_by_pid().values())
         await self.install_and_upgrade(f"{number + 2}-failing", FAILING, "upgrade failed")
         until = time.monotonic() + PATIENCE_S
-        while not (found := set(self.server.versions().values())) or found - before:
+        while not (found := set(self.server.versions_by_pid().values())) or found - before:
             if time.monotonic() > until:
-                self.wrong.append(f"not undone: {self.server.versions()}")
+                self.wrong.append(f"not undone: {self.server.versions_by_pid()}")
                 return
             await asyncio.sleep(POLL_S)
 
@@ -165,13 +177,13 @@ class Upgrades:
         self.durations_s.append(
             await self.install_and_upgrade(version, {}, f" upgraded version={version} ")
         )
-        found = list(self.server.versions().values())
+        found = list(self.server.versions_by_pid().values())
         if found[0] != version or found.count(version) < 3 + self.server.workers:
             self.wrong.append(f"upgrade to {version}: {found}")
         await asyncio.sleep(0.5)
-        self.gaps_s.append(self.prober.longest(began))
+        self.gaps_s.append(self.prober.longest_response_time(began))
 
-    async def reload(self) -> None:
+    async def keep_reloading(self) -> None:
         """Send SIGHUP periodically, regardless of upgrades in progress."""
         while True:
             os.kill(self.server.pid, signal.SIGHUP)
@@ -181,7 +193,7 @@ class Upgrades:
         """Run all upgrades under load and let the traffic finish."""
         await self.traffic.prepare()
         self.traffic.start()
-        reloading = asyncio.ensure_future(self.reload()) if self.args.reloads else None
+        reloading = asyncio.ensure_future(self.keep_reloading()) if self.args.reloads else None
         prober = asyncio.ensure_future(self.prober.run((self.server.host, self.server.port)))
         await asyncio.sleep(1.0)
         for number in range(self.args.times):
@@ -198,22 +210,22 @@ class Upgrades:
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    server = Upgradable(folder)
+    server = UpgradableServer(folder)
     if args.first:
         server.programs.install_from("1", args.first)
     else:
         server.programs.install("1")
     began = time.monotonic()
     with server:
-        upgrades = Upgrades(server, args)
+        upgrades = UpgradeTestRun(server, args)
         asyncio.run(upgrades.run())
-        bindings = compare_bindings(upgrades.traffic, contacts(server))
+        bindings = compare_bindings(upgrades.traffic, read_contacts_by_user(server))
         counted = ("upgrades", "reloads", "restarts", "receive_drops")
         figures = read_statistics(server, *(f"sipherd:{name}" for name in counted))
-        alive = processes.alive(server.pid)
-        tracebacks = server.tracebacks()
-    grew = growths(upgrades.samples, lambda each: each.memory)
-    files = growths(upgrades.samples, lambda each: each.descriptors)
+        alive = processes.is_process_alive(server.pid)
+        tracebacks = server.count_tracebacks()
+    grew = second_half_growth_by_key(upgrades.samples, lambda each: each.memory_by_process)
+    files = second_half_growth_by_key(upgrades.samples, lambda each: each.open_fds_by_process)
     gaps, taken = sorted(upgrades.gaps_s), sorted(upgrades.durations_s)
     report = {
         "times": args.times,
@@ -252,7 +264,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
 
 
 if __name__ == "__main__":
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         times=20,
         rate=(1_000.0, "operations per second"),
@@ -266,4 +278,4 @@ if __name__ == "__main__":
     parser.add_argument("--first", type=Path, help="sources of the version to begin with")
     parser.add_argument("--failing", action="store_true", help="before each one that is undone")
     parser.add_argument("--reloads", type=float, metavar="SECONDS", help="SIGHUP so often as well")
-    sys.exit(measure(run, parser.parse_args()))
+    sys.exit(run_and_report(run, parser.parse_args()))

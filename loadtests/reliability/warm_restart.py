@@ -25,14 +25,14 @@ from statistics import median
 from typing import Any
 
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.generating import generate, local_ports
-from loadtests.results.command import measure, options
+from loadtests.phones.generating import generator_first_port, run_load_generator
+from loadtests.results.command import build_option_parser, run_and_report
 
 RESTART_SEC = 0.1
 FILLING_S = 1.5  # time for the generator to register its phones
 
 
-def contacts(server: Sipherd) -> dict[str, str]:
+def read_contact_by_user(server: Sipherd) -> dict[str, str]:
     """Return each user's contact, from `ul_dump`."""
     return {
         aor.partition("@")[0]: rows[0]["Contact"] if rows else ""
@@ -40,7 +40,7 @@ def contacts(server: Sipherd) -> dict[str, str]:
     }
 
 
-def restart(server: Sipherd, how: str) -> float:
+def time_kill_and_restart(server: Sipherd, how: str) -> float:
     """Kill and restart the server, and return the measured seconds."""
     if how == "everything":
         server.kill_everything()
@@ -63,7 +63,7 @@ def keep_refreshing(server: Sipherd, args: argparse.Namespace) -> Future[dict[st
     users = min(5_000, args.phones)
     load = ("-u", users, "-r", users / 10, "-d", seconds)
     return ThreadPoolExecutor(1).submit(
-        generate, server, "refresh", *load, timeout=seconds + 60, strict=False
+        run_load_generator, server, "refresh", *load, timeout=seconds + 60, strict=False
     )
 
 
@@ -72,21 +72,21 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     server = Sipherd(folder, capacity=int(args.phones * 1.2))
     try:
         cold = server.start()
-        filled = generate(server, "fill", "-u", args.phones, "-w", 256)
-        own = f"127.0.0.1:{local_ports(server)}"
+        filled = run_load_generator(server, "fill", "-u", args.phones, "-w", 256)
+        own = f"127.0.0.1:{generator_first_port(server)}"
         load = keep_refreshing(server, args)
         time.sleep(FILLING_S if load else 0.0)
-        times = [restart(server, args.how) for _ in range(args.times)]
+        times = [time_kill_and_restart(server, args.how) for _ in range(args.times)]
         warm = max(times)
         meanwhile = load.result() if load else {"gave_up": 0, "refused": 0}
         began = time.monotonic()
-        found = contacts(server)
+        found = read_contact_by_user(server)
         dump_seconds = time.monotonic() - began
         wanted = {f"u{i}": f"sip:u{i}@{own};transport=udp" for i in range(args.phones)}
         missing = [user for user, contact in wanted.items() if found.get(user) != contact]
         count = server.statistics("usrloc:")["usrloc:registered_users"]
-        refreshed = generate(server, "refresh", "-u", 1_000, "-w", 16, "-d", 0.5)
-        check = server.table_check()
+        refreshed = run_load_generator(server, "refresh", "-u", 1_000, "-w", 16, "-d", 0.5)
+        check = server.run_table_check()
         status = server.stop()
     finally:
         server.kill_everything()
@@ -109,7 +109,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         "table_clean": check.returncode == 0,
         "table_check": (check.stdout + check.stderr).strip()[-500:],
         "exit_status": status,
-        "tracebacks": server.tracebacks(),
+        "tracebacks": server.count_tracebacks(),
     }
     good = (
         not missing
@@ -124,11 +124,11 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
 
 
 if __name__ == "__main__":
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         phones=100_000,
         times=(1, "how often; the slowest counts"),
         limit=(2.0, "seconds until it must answer"),
     )
     parser.add_argument("--how", choices=("everything", "supervisor"), default="everything")
-    sys.exit(measure(run, parser.parse_args()))
+    sys.exit(run_and_report(run, parser.parse_args()))

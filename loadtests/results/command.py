@@ -11,13 +11,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from loadtests.machine.namespaces import NOT_PERMITTED, NotPermitted
+from loadtests.machine.namespaces import NOT_PERMITTED, NamespacesNotPermitted
 
 Report = dict[str, Any]
 Measure = Callable[[argparse.Namespace, Path], tuple[Report, bool]]
 
 
-def options(about: str | None, **defaults: Any) -> argparse.ArgumentParser:
+def build_option_parser(about: str | None, **defaults: Any) -> argparse.ArgumentParser:
     """Build an argument parser from keyword defaults, or (default, help text) pairs.
 
     `about`, usually the module's docstring, is shown by `--help`.
@@ -31,7 +31,7 @@ def options(about: str | None, **defaults: Any) -> argparse.ArgumentParser:
     return parser
 
 
-def measure(
+def run_and_report(
     run: Measure, args: argparse.Namespace, show: Callable[[Report], None] | None = None
 ) -> int:
     """Run a test in a temporary directory, print its JSON report, and return the exit status."""
@@ -39,7 +39,7 @@ def measure(
     with tempfile.TemporaryDirectory(prefix=f"{name}-") as folder:
         try:
             report, good = run(args, Path(folder))
-        except NotPermitted as error:
+        except NamespacesNotPermitted as error:
             print(error, file=sys.stderr)
             return NOT_PERMITTED
     if show is not None:

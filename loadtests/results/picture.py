@@ -20,10 +20,10 @@ def percentile(ordered: list[float], share: float) -> float:
 class SecondStats:
     """One second's operations, failures, latency percentiles in ms, and other events."""
 
-    at: int
-    count: int
-    failed: int
-    latencies: tuple[float, ...]
+    elapsed_s: int
+    operation_count: int
+    failure_count: int
+    latency_percentiles_ms: tuple[float, ...]
     events: Mapping[str, int] = field(default_factory=dict)
 
 
@@ -36,15 +36,15 @@ class Timeline:
     _latencies: list[float] = field(default_factory=list)
     _failed: int = 0
 
-    def record(self, at: float, milliseconds: float, failed: bool) -> None:
+    def record_operation(self, at: float, milliseconds: float, failed: bool) -> None:
         """Record an operation that finished `at` seconds into the run."""
         if int(at) > self._at:
-            self.close()
+            self.finish_current_second()
             self._at = int(at)
         self._latencies.append(milliseconds)
         self._failed += failed
 
-    def close(self) -> None:
+    def finish_current_second(self) -> None:
         """Summarise the current second and append it to `seconds`."""
         if self._latencies:
             ordered = sorted(self._latencies)
@@ -54,36 +54,41 @@ class Timeline:
 
 
 @dataclass(frozen=True)
-class Panel:
+class ChartPanel:
     """One panel of a chart: curves or bars over a shared time axis."""
 
     label: str
     curves: Mapping[str, Sequence[float]]
-    at: Sequence[float]
-    logarithmic: bool = False
-    bars: bool = False
+    x_values: Sequence[float]
+    is_logarithmic: bool = False
+    is_bar_chart: bool = False
 
 
-def draw(course: Timeline, path: Path, title: str) -> None:
+def draw_timeline(course: Timeline, path: Path, title: str) -> None:
     """Draw rate, latency, failures and other events over time as a PNG file."""
-    at = [each.at for each in course.seconds]
+    at = [each.elapsed_s for each in course.seconds]
     latencies = {
-        f"p{share * 100:.0f}": [each.latencies[number] for each in course.seconds]
+        f"p{share * 100:.0f}": [each.latency_percentiles_ms[number] for each in course.seconds]
         for number, share in enumerate(QUANTILES)
     }
     panels = [
-        Panel("operations / s", {"": [each.count for each in course.seconds]}, at),
-        Panel("ms", latencies, at, logarithmic=True),
-        Panel("failures / s", {"": [each.failed for each in course.seconds]}, at, bars=True),
+        ChartPanel("operations / s", {"": [each.operation_count for each in course.seconds]}, at),
+        ChartPanel("ms", latencies, at, is_logarithmic=True),
+        ChartPanel(
+            "failures / s",
+            {"": [each.failure_count for each in course.seconds]},
+            at,
+            is_bar_chart=True,
+        ),
     ]
     names = sorted({name for each in course.seconds for name in each.events})
     if names:
         events = {name: [each.events.get(name, 0) for each in course.seconds] for name in names}
-        panels.insert(2, Panel("events / s", events, at, logarithmic=True))
+        panels.insert(2, ChartPanel("events / s", events, at, is_logarithmic=True))
     draw_panels(panels, path, title)
 
 
-def draw_panels(panels: Sequence[Panel], path: Path, title: str) -> None:
+def draw_panels(panels: Sequence[ChartPanel], path: Path, title: str) -> None:
     """Draw stacked panels with a shared time axis as a PNG file."""
     from matplotlib.figure import Figure  # from the `load` extra; needed only here
 
@@ -92,12 +97,12 @@ def draw_panels(panels: Sequence[Panel], path: Path, title: str) -> None:
     rows = figure.subplots(len(panels), 1, sharex=True, squeeze=False)[:, 0]
     for axes, panel in zip(rows, panels, strict=True):
         for name, values in panel.curves.items():
-            if panel.bars:
-                axes.bar(panel.at, values, width=1.0, color="tab:red")
+            if panel.is_bar_chart:
+                axes.bar(panel.x_values, values, width=1.0, color="tab:red")
             else:
-                axes.plot(panel.at, values, label=name or None)
+                axes.plot(panel.x_values, values, label=name or None)
         axes.set_ylabel(panel.label)
-        if panel.logarithmic:
+        if panel.is_logarithmic:
             axes.set_yscale("symlog", linthresh=1)
         if len(panel.curves) > 1:
             axes.legend(loc="upper right", fontsize="small")

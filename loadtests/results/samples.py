@@ -8,31 +8,31 @@ from pathlib import Path
 
 from loadtests.machine import processes
 from loadtests.nodes.servers import Sipherd
-from loadtests.results.picture import Panel, draw_panels
+from loadtests.results.picture import ChartPanel, draw_panels
 from workers.control.client import send_command
 
 MEGABYTE = 1 << 20
 
 
 @dataclass(frozen=True)
-class Sample:
+class ResourceSample:
     """One sample: anonymous memory and open files by process title, and statistics."""
 
-    at: float
-    memory: dict[str, int]
-    descriptors: dict[str, int]
+    elapsed_s: float
+    memory_by_process: dict[str, int]
+    open_fds_by_process: dict[str, int]
     metrics: dict[str, int]
 
 
-def take_sample(server: Sipherd, at: float, names: Sequence[str] = ()) -> Sample:
+def take_sample(server: Sipherd, at: float, names: Sequence[str] = ()) -> ResourceSample:
     """Sample all of the server's processes and the named statistics."""
-    titles = {pid: processes.title(pid) for pid in processes.tree(server.pid)}
+    titles = {pid: processes.process_title(pid) for pid in processes.process_tree_pids(server.pid)}
     ours = {pid: title for pid, title in titles.items() if title.startswith("sipherd: ")}
     figures = read_statistics(server, *names) if names else {}
-    return Sample(
+    return ResourceSample(
         at,
-        {title: processes.private_bytes(pid) for pid, title in ours.items()},
-        {title: processes.descriptors(pid) for pid, title in ours.items()},
+        {title: processes.private_memory_bytes(pid) for pid, title in ours.items()},
+        {title: processes.count_open_fds(pid) for pid, title in ours.items()},
         figures,
     )
 
@@ -50,7 +50,7 @@ def config_revisions(server: Sipherd) -> dict[int, int]:
     return {row["PID"]: row["Edition"] for row in rows[1:]}
 
 
-def growth(points: Sequence[tuple[float, float]]) -> float:
+def fitted_growth(points: Sequence[tuple[float, float]]) -> float:
     """Return a series' growth from first to last point along its least-squares line."""
     middle = sum(x for x, _ in points) / max(1, len(points))
     spread = sum((x - middle) ** 2 for x, _ in points)
@@ -60,27 +60,36 @@ def growth(points: Sequence[tuple[float, float]]) -> float:
     return slope * (points[-1][0] - points[0][0])
 
 
-def growths(samples: Sequence[Sample], of: Callable[[Sample], dict[str, int]]) -> dict[str, int]:
+def second_half_growth_by_key(
+    samples: Sequence[ResourceSample], of: Callable[[ResourceSample], dict[str, int]]
+) -> dict[str, int]:
     """Return the growth in a run's second half for each key present in all its samples."""
     half = samples[len(samples) // 2 :]
     names = set.intersection(*(set(of(each)) for each in half)) if half else set()
-    return {name: round(growth([(each.at, of(each)[name]) for each in half])) for name in names}
-
-
-def draw_samples(samples: Sequence[Sample], path: Path, title: str, *more: Panel) -> None:
-    """Draw memory, descriptors and statistics over time as a PNG file."""
-    at = [each.at for each in samples]
-    names = sorted({name for each in samples for name in each.memory})
-    memory = {
-        name.removeprefix("sipherd: "): [each.memory.get(name, 0) / MEGABYTE for each in samples]
+    return {
+        name: round(fitted_growth([(each.elapsed_s, of(each)[name]) for each in half]))
         for name in names
     }
-    files = {"": [float(sum(each.descriptors.values())) for each in samples]}
+
+
+def draw_samples(
+    samples: Sequence[ResourceSample], path: Path, title: str, *more: ChartPanel
+) -> None:
+    """Draw memory, descriptors and statistics over time as a PNG file."""
+    at = [each.elapsed_s for each in samples]
+    names = sorted({name for each in samples for name in each.memory_by_process})
+    memory = {
+        name.removeprefix("sipherd: "): [
+            each.memory_by_process.get(name, 0) / MEGABYTE for each in samples
+        ]
+        for name in names
+    }
+    files = {"": [float(sum(each.open_fds_by_process.values())) for each in samples]}
     figures = {
         name: [float(each.metrics.get(name, 0)) for each in samples]
         for name in sorted({name for each in samples for name in each.metrics})
     }
-    panels = [*more, Panel("MB of memory", memory, at), Panel("open files", files, at)]
+    panels = [*more, ChartPanel("MB of memory", memory, at), ChartPanel("open files", files, at)]
     if figures:
-        panels.append(Panel("in use", figures, at, logarithmic=True))
+        panels.append(ChartPanel("in use", figures, at, is_logarithmic=True))
     draw_panels(panels, path, title)

@@ -20,13 +20,13 @@ import time
 from pathlib import Path
 from typing import Any
 
-from loadtests.databases.subscribers import PASSWORD, sqlite_subscribers
+from loadtests.databases.subscribers import PASSWORD, create_sqlite_subscribers
 from loadtests.machine import processes
 from loadtests.machine.ports import free_port
-from loadtests.nodes.servers import Sipherd, json_line
-from loadtests.phones.generating import build
-from loadtests.results.command import measure, options
-from loadtests.results.picture import SecondStats, Timeline, draw
+from loadtests.nodes.servers import Sipherd, parse_last_json_line
+from loadtests.phones.generating import compile_load_generator
+from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.picture import SecondStats, Timeline, draw_timeline
 
 EVENTS = ("challenged", "resent", "told_to_wait", "timed_out")
 SETTINGS = """
@@ -41,9 +41,9 @@ nonces = {room}
 """
 
 
-def prepare(args: argparse.Namespace, folder: Path) -> Sipherd:
+def create_server_with_users(args: argparse.Namespace, folder: Path) -> Sipherd:
     """Create a server whose database contains all users."""
-    url = sqlite_subscribers(folder / "users.db", args.phones)
+    url = create_sqlite_subscribers(folder / "users.db", args.phones)
     room = int(args.phones * 1.25) + 1_000
     settings = SETTINGS.format(url=url, mode=args.mode, room=room)
     return Sipherd(folder, capacity=room, settings=settings, workers=args.workers, sheds_load=True)
@@ -62,7 +62,10 @@ def run_avalanche(server: Sipherd, args: argparse.Namespace, course: Path) -> di
         "-D": server.domain,
         "-l": course,
     }
-    command = [str(build("avalanche")), *(str(word) for pair in words.items() for word in pair)]
+    command = [
+        str(compile_load_generator("avalanche")),
+        *(str(word) for pair in words.items() for word in pair),
+    ]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as running:
         while running.poll() is None:
             time.sleep(1.0 if args.within > 10 else 0.1)
@@ -72,7 +75,7 @@ def run_avalanche(server: Sipherd, args: argparse.Namespace, course: Path) -> di
                 line = f"{last['at'] + 1:4} s: {done} registered, p99 {last['p99_ms']:.1f} ms"
                 print(line, file=sys.stderr, flush=True)
         assert running.stdout is not None
-        found: dict[str, Any] = json_line(running.stdout.read())
+        found: dict[str, Any] = parse_last_json_line(running.stdout.read())
     return found
 
 
@@ -100,16 +103,18 @@ def to_timeline(seconds: list[dict[str, Any]]) -> Timeline:
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    server = prepare(args, folder)
+    server = create_server_with_users(args, folder)
     course = folder / "course.json"
     with server:
-        before = server.cpu_by_role()
+        before = server.cpu_seconds_by_role()
         found = run_avalanche(server, args, course)
-        spent = {role: cpu - before[role] for role, cpu in server.cpu_by_role().items()}
+        spent = {role: cpu - before[role] for role, cpu in server.cpu_seconds_by_role().items()}
         names = ("usrloc:registered_users", "sipherd:restarts", "sipherd:receive_drops")
         counted = server.statistics(*names)
-        alive = processes.alive(server.pid) and len(server.workers_alive()) == server.workers
-        check = server.table_check()
+        alive = (
+            processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.workers
+        )
+        check = server.run_table_check()
     report = {
         **found,
         "within_s": args.within,
@@ -119,7 +124,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         "alive": alive,
         "table_clean": check.returncode == 0,
         "table_check": (check.stdout + check.stderr).strip()[-500:],
-        "tracebacks": server.tracebacks(),
+        "tracebacks": server.count_tracebacks(),
     }
     good = (
         found["registered"] == args.phones == counted["usrloc:registered_users"]
@@ -130,7 +135,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     )
     if args.picture:
         title = f"{args.phones} telephones with digest within {args.seconds:.0f} s"
-        draw(to_timeline(read_progress(course)), args.picture, title)
+        draw_timeline(to_timeline(read_progress(course)), args.picture, title)
     return report, good
 
 
@@ -156,7 +161,7 @@ def print_table(report: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         phones=100_000,
         seconds=(30.0, "within which all come to life"),
@@ -166,4 +171,4 @@ if __name__ == "__main__":
         mode=("single-instance-no-db", "of [storage]"),
     )
     parser.add_argument("--picture", type=Path, help="draw rate, latency and events here (PNG)")
-    sys.exit(measure(run, parser.parse_args(), print_table))
+    sys.exit(run_and_report(run, parser.parse_args(), print_table))

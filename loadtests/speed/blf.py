@@ -25,10 +25,10 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.nodes.servers import DOMAIN, Sipherd
-from loadtests.phones.agents import Call, Callee, IncomingCall, Registrant, Tally
+from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.wire import Line, Packet, request, respond
-from loadtests.results.command import Report, measure, options
+from loadtests.phones.wire import Packet, SharedPhoneSocket, build_request, build_response
+from loadtests.results.command import Report, build_option_parser, run_and_report
 from loadtests.results.picture import percentile
 from proxy.subscriptions.notifier import MIN_NOTIFY_INTERVAL_S
 
@@ -42,7 +42,7 @@ IDLE_STATE: Final = "terminated"
 STATE: Final = re.compile(r"<state>(\w+)<")
 
 
-async def until(condition: Callable[[], object], seconds: float) -> None:
+async def wait_for_condition(condition: Callable[[], object], seconds: float) -> None:
     """Wait until `condition()` is true or `seconds` have passed."""
     deadline = time.monotonic() + seconds
     while not condition() and time.monotonic() < deadline:
@@ -60,13 +60,13 @@ class BlfTracker:
         self.overtaken = 0  # still stale when the call changed again
         self.notified = 0
 
-    def change(self, phone: int, state: str) -> None:
+    def set_expected_state(self, phone: int, state: str) -> None:
         """Record the state that a phone's watchers must show from now on."""
         if self.watchers:
             self.overtaken += phone in self.stale
             self.stale[phone] = (state, time.monotonic())
 
-    def show(self, watcher: int, state: str) -> None:
+    def record_notified_state(self, watcher: int, state: str) -> None:
         """Record the state that a watcher received in a NOTIFY."""
         self.notified += 1
         self.shown[watcher] = state
@@ -94,7 +94,7 @@ class BlfRun:
         self.server, self.args, self.here = server, args, here
         self.address = (host or server.host, server.port)
         self.blf = BlfTracker(args.phones, 0)
-        self.tally = Tally()
+        self.tally = TrafficCounters()
         self.chance = random.Random(1)
         self.pairs = args.phones // 2
         self.idle = deque(range(self.pairs))
@@ -104,17 +104,17 @@ class BlfRun:
     async def run_phases(self) -> None:
         """Run the calls without watchers and then with watchers."""
         await self.register()
-        self.cost_ms["unwatched"] = await self.call()
+        self.cost_ms["unwatched"] = await self.measure_call_cpu_time()
         began = time.monotonic()
         await self.subscribe()
         self.subscribed_s = time.monotonic() - began
         await asyncio.sleep(MIN_NOTIFY_INTERVAL_S)
-        self.cost_ms["watched"] = await self.call()
+        self.cost_ms["watched"] = await self.measure_call_cpu_time()
 
     async def register(self) -> None:
         """Register all phones, with one socket for the callers and one for the callees."""
-        self.line = await Line.open(self.address, self.here)
-        self.callee = RingingCallee(self, await Line.open(self.address, self.here))
+        self.line = await SharedPhoneSocket.open(self.address, self.here)
+        self.callee = RingingCallee(self, await SharedPhoneSocket.open(self.address, self.here))
         lines = (self.line, self.callee.line)
         phones = [
             Registrant(f"u{number}", lines[number >= self.pairs], self.tally)
@@ -128,7 +128,7 @@ class BlfRun:
         """Subscribe all watchers, retransmitting until each has received a NOTIFY."""
         self.blf = self.tracker_class(2 * self.pairs, self.args.watchers)
         shown = self.blf.shown
-        lines = [await Line.open(self.address, self.here) for _ in range(LINES)]
+        lines = [await SharedPhoneSocket.open(self.address, self.here) for _ in range(LINES)]
         for line in lines:
             line.default_handler = partial(self.on_notify, line)
         for first in range(0, len(shown), SUBSCRIBES):
@@ -136,21 +136,23 @@ class BlfRun:
             while missing := [watcher for watcher in some if not shown[watcher]]:
                 for watcher in missing:
                     line = lines[watcher % LINES]
-                    line.send(subscription(watcher, watcher // self.args.watchers, line))
-                await until(lambda some=some: all(shown[some.start : some.stop]), REPEAT_S)
+                    line.send(build_subscribe(watcher, watcher // self.args.watchers, line))
+                await wait_for_condition(
+                    lambda some=some: all(shown[some.start : some.stop]), REPEAT_S
+                )
 
-    def on_notify(self, line: Line, packet: Packet) -> None:
+    def on_notify(self, line: SharedPhoneSocket, packet: Packet) -> None:
         """Respond to a NOTIFY and record its state for the watcher."""
         if packet.method == "NOTIFY" and not packet.status:
-            line.send(respond(line, packet, "200 OK", ""))
+            line.send(build_response(line, packet, "200 OK", ""))
             watcher = int(packet.get("call-id").removeprefix("lamp-"))
-            self.blf.show(watcher, STATE.findall(packet.body)[0])
+            self.blf.record_notified_state(watcher, STATE.findall(packet.body)[0])
 
-    async def call(self) -> dict[str, float]:
+    async def measure_call_cpu_time(self) -> dict[str, float]:
         """Make the calls and return the CPU time per call in milliseconds, by process role."""
-        before, calls = self.server.cpu_by_role(), round(self.args.rate * self.args.seconds)
+        before, calls = self.server.cpu_seconds_by_role(), round(self.args.rate * self.args.seconds)
         await self.make_calls(lambda made: made < calls)
-        after = self.server.cpu_by_role()
+        after = self.server.cpu_seconds_by_role()
         return {
             role: round(1_000 * (after[role] - before[role]) / calls, 2)
             for role in ("udp worker", "notifier")
@@ -162,41 +164,41 @@ class BlfRun:
         began = time.monotonic()
         while go_on(len(tasks)):
             await asyncio.sleep(began + len(tasks) / self.args.rate - time.monotonic())
-            await until(lambda: self.idle, SETTLE_S)
-            tasks.append(asyncio.create_task(self.talk(self.idle.popleft())))
+            await wait_for_condition(lambda: self.idle, SETTLE_S)
+            tasks.append(asyncio.create_task(self.make_one_call(self.idle.popleft())))
         await asyncio.gather(*tasks)
-        await until(lambda: not self.blf.stale, SETTLE_S)
+        await wait_for_condition(lambda: not self.blf.stale, SETTLE_S)
 
-    async def talk(self, pair: int) -> None:
+    async def make_one_call(self, pair: int) -> None:
         """Make one call between a pair of idle phones."""
         await WatchedCall(self, pair).run()
         self.idle.append(pair)
 
 
-def subscription(watcher: int, phone: int, line: Line) -> str:
+def build_subscribe(watcher: int, phone: int, line: SharedPhoneSocket) -> str:
     """Build the SUBSCRIBE of one watcher."""
     uri = f"sip:u{phone}@{DOMAIN}"
     names = (f"<sip:w{watcher}@{DOMAIN}>;tag=w{watcher}", f"<{uri}>")
     extra = f"Contact: <sip:w{watcher}@{line.address}>\r\nEvent: dialog\r\nExpires: 3600\r\n"
-    return request(line, "SUBSCRIBE", uri, f"lamp-{watcher}", 1, *names, extra)
+    return build_request(line, "SUBSCRIBE", uri, f"lamp-{watcher}", 1, *names, extra)
 
 
 class RingingCallee(Callee):
     """The callees (second half of the phones), which ring and then answer."""
 
-    def __init__(self, run: BlfRun, line: Line) -> None:
+    def __init__(self, run: BlfRun, line: SharedPhoneSocket) -> None:
         super().__init__(line, run.tally, run.chance)
         self.all = run  # for its BLF tracker
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         phone = int(call.invite.uri.removeprefix("sip:u").partition("@")[0])
-        self.all.blf.change(phone, "early")
+        self.all.blf.set_expected_state(phone, "early")
         await asyncio.sleep(self.all.ring_s)
-        self.all.blf.change(phone, "confirmed")
+        self.all.blf.set_expected_state(phone, "confirmed")
         await self.send_final_response(call)
 
 
-class WatchedCall(Call):
+class WatchedCall(OutgoingCall):
     """A call from a phone in the first half to its partner, ended by the caller."""
 
     def __init__(self, run: BlfRun, phone: int) -> None:
@@ -206,16 +208,16 @@ class WatchedCall(Call):
         super().__init__(run.line, user, "answer", run.tally, run.chance, login)
 
     async def place(self) -> None:
-        self.blf.change(self.phones[0], "confirmed")
+        self.blf.set_expected_state(self.phones[0], "confirmed")
         await super().place()
 
     async def wait_call_duration(self) -> None:
         await asyncio.sleep(self.talk_s)
         for phone in self.phones:
-            self.blf.change(phone, IDLE_STATE)
+            self.blf.set_expected_state(phone, IDLE_STATE)
 
 
-def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+def run_benchmark(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     """Run the benchmark on a new server and return the report and whether it passed."""
     watchers = args.phones * args.watchers
     settings = f"[dialog]\nenabled = true\ncapacity = {watchers + 10_000}\n"
@@ -249,11 +251,11 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
 
 
 if __name__ == "__main__":
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         phones=10_000,
         watchers=(10, "of each phone"),
         rate=(50.0, "calls a second"),
         seconds=(15, "in which calls begin, each time"),
     )
-    sys.exit(measure(perform, parser.parse_args()))
+    sys.exit(run_and_report(run_benchmark, parser.parse_args()))

@@ -21,8 +21,8 @@ from typing import Final
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.generating import generate
-from loadtests.results.command import Report, measure, options
+from loadtests.phones.generating import run_load_generator
+from loadtests.results.command import Report, build_option_parser, run_and_report
 from proxy.shm.event_ring import bucket_for_name
 from proxy.shm.history import EventKind, History, HistoryEvent
 from workers.tables.runtime_dir import HISTORY_FILE
@@ -44,7 +44,7 @@ def timed_request(port: int, method: str, path: str, body: str | None = None) ->
     return (time.perf_counter() - began) * 1_000, size
 
 
-def fill(path: Path, phones: int) -> None:
+def create_full_history_file(path: Path, phones: int) -> None:
     """Create a full history file with calls from every phone."""
     history = History.create(str(path), HISTORY_BYTES)
     now = time.time_ns() // 1_000_000 - EVENTS
@@ -66,9 +66,9 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     )
     settings += f"history_bytes = {HISTORY_BYTES}\n"
     server = Sipherd(folder, capacity=args.phones, settings=settings)
-    fill(server.runtime_dir / HISTORY_FILE, args.phones)
+    create_full_history_file(server.runtime_dir / HISTORY_FILE, args.phones)
     with server:
-        generate(server, "fill", "-u", args.phones, "-w", 256)
+        run_load_generator(server, "fill", "-u", args.phones, "-w", 256)
         until = time.monotonic() + args.seconds
 
         def repeat(port: int, pause: float, *request: str) -> list[tuple[float, int]]:
@@ -107,5 +107,5 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
 
 
 if __name__ == "__main__":
-    parser = options(__doc__, phones=100_000, seconds=10, pages=20)
-    sys.exit(measure(run, parser.parse_args()))
+    parser = build_option_parser(__doc__, phones=100_000, seconds=10, pages=20)
+    sys.exit(run_and_report(run, parser.parse_args()))

@@ -17,19 +17,21 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.machine import processes
-from loadtests.nodes.pair import make_pair
+from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.servers import Server, Sipherd
-from loadtests.results.command import Report, measure, options
+from loadtests.results.command import Report, build_option_parser, run_and_report
 
 MAX_CPU_PERCENT: Final = 0.5  # percent of one CPU
 SETTLED_S: Final = 10.0  # time for the nodes to connect and finish their startup work
 DIALOG: Final = "[dialog]\nenabled = true\n"
 
 
-def seconds_used(server: Server) -> Counter[str]:
+def cpu_seconds_by_process(server: Server) -> Counter[str]:
     """Return the CPU time of each process by its title."""
-    pids = processes.tree(server.pid)
-    return Counter({processes.title(pid): processes.process_cpu_seconds(pid) for pid in pids})
+    pids = processes.process_tree_pids(server.pid)
+    return Counter(
+        {processes.process_title(pid): processes.process_cpu_seconds(pid) for pid in pids}
+    )
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
@@ -38,14 +40,14 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     if args.alone:
         nodes = (Sipherd(folder, settings=DIALOG),)
     else:
-        nodes = make_pair(folder, 10_000, (DIALOG, DIALOG), ("location", "dialogs"))
+        nodes = make_cluster_pair(folder, 10_000, (DIALOG, DIALOG), ("location", "dialogs"))
     with ExitStack() as stack:
         for node in nodes:
             stack.enter_context(node)
         time.sleep(SETTLED_S)
-        before, began = seconds_used(nodes[0]), time.monotonic()
+        before, began = cpu_seconds_by_process(nodes[0]), time.monotonic()
         time.sleep(args.seconds)
-        used, took = seconds_used(nodes[0]), time.monotonic() - began
+        used, took = cpu_seconds_by_process(nodes[0]), time.monotonic() - began
     shares = {name: 100 * (used[name] - before[name]) / took for name in used}
     total = sum(shares.values())
     by_process = {
@@ -60,9 +62,9 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
 
 
 def main() -> int:
-    parser = options(__doc__, seconds=60.0)
+    parser = build_option_parser(__doc__, seconds=60.0)
     parser.add_argument("--alone", action="store_true", help="no cluster")
-    return measure(run, parser.parse_args())
+    return run_and_report(run, parser.parse_args())
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from loadtests.nodes.counted_worker import VENDOR_REGISTERS
-from loadtests.results.command import options
+from loadtests.results.command import build_option_parser
 
 OPERATIONS = ("options", "register", "restarted", "digest", "call", "tracked", *VENDOR_REGISTERS)
 HIDDEN = ("hidden", "between")  # calls with topology hiding and in B2BUA mode
@@ -58,16 +58,19 @@ def run_profiler(
 def best_profiles(operations: Sequence[str], runs: int, folder: Path) -> dict[str, Path]:
     """Return the profile with the lowest count for each operation over several runs."""
     found = [run_profiler(operations, WAVES, folder, 1_000 * run) for run in range(runs)]
-    return {each: min((run[each] for run in found), key=per_operation) for each in operations}
+    return {
+        each: min((run[each] for run in found), key=instructions_per_operation)
+        for each in operations
+    }
 
 
-def per_operation(profile: Path, waves: int = WAVES) -> int:
+def instructions_per_operation(profile: Path, waves: int = WAVES) -> int:
     """Return the number of instructions per operation in a profile."""
     total = re.findall(r"^summary: (\d+)", profile.read_text(), re.MULTILINE)[0]
     return int(total) // WAVE // waves
 
 
-def lines_of(profile: Path) -> Iterator[tuple[Function, int]]:
+def iter_profile_line_costs(profile: Path) -> Iterator[tuple[Function, int]]:
     """Yield each line's cost with its function, excluding the cost of calls."""
     here: Function = ("", "")
     is_call = False
@@ -86,15 +89,15 @@ def lines_of(profile: Path) -> Iterator[tuple[Function, int]]:
             is_call = False
 
 
-def costs_of(profile: Path) -> Costs:
+def self_cost_by_function(profile: Path) -> Costs:
     """Return each function's self cost per operation."""
     costs: Costs = collections.Counter()
-    for function, cost in lines_of(profile):
+    for function, cost in iter_profile_line_costs(profile):
         costs[function] += cost
     return collections.Counter({each: cost // WAVE // WAVES for each, cost in costs.items()})
 
 
-def grouped(costs: Costs, label: Callable[[Function], str]) -> collections.Counter[str]:
+def sum_costs_by_label(costs: Costs, label: Callable[[Function], str]) -> collections.Counter[str]:
     """Sum the costs by label."""
     found: collections.Counter[str] = collections.Counter()
     for function, cost in costs.items():
@@ -103,7 +106,7 @@ def grouped(costs: Costs, label: Callable[[Function], str]) -> collections.Count
 
 
 def main() -> None:
-    parser = options(
+    parser = build_option_parser(
         __doc__, top=(20, "how many rows of that"), runs=(3, "the cheapest of so many counts")
     )
     parser.add_argument(
@@ -119,11 +122,13 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         profiles = best_profiles(given.only.split(","), given.runs, Path(folder))
         for operation, profile in profiles.items():
-            result[operation] = per_operation(profile)
+            result[operation] = instructions_per_operation(profile)
             print(f"{operation}: {result[operation]:,} instructions")
             if given.by:
                 label = (lambda one: one[0]) if given.by == "module" else ": ".join
-                for name, cost in grouped(costs_of(profile), label).most_common(given.top):
+                for name, cost in sum_costs_by_label(
+                    self_cost_by_function(profile), label
+                ).most_common(given.top):
                     print(f"  {cost:9,}  {name}")
     print(json.dumps(result))
 

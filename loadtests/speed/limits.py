@@ -18,13 +18,13 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from loadtests.results.command import options
+from loadtests.results.command import build_option_parser
 from proxy.limits import algorithms
-from proxy.limits.feedback import Gains, Timeline, step
+from proxy.limits.feedback import PidGains, Timeline, run_pid_step
 from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipes import ADMITTED, PipeTable
+from proxy.shm.pipes import ADMITTED, RateLimitTable
 from proxy.shm.sources import FloodSourceTable
 
 TIMES = (1, 2, 10)
@@ -38,7 +38,9 @@ def now_ms() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
-def offer(pipes: PipeTable, algorithm: int, limit: int, rate: float, until: int, log: Path) -> None:
+def offer_load_to_pipe(
+    pipes: RateLimitTable, algorithm: int, limit: int, rate: float, until: int, log: Path
+) -> None:
     """Make `rate` checks per millisecond and write the times of the admitted ones to `log`."""
     admitted = bytearray()
     begin, sent = now_ms(), 0
@@ -46,27 +48,27 @@ def offer(pipes: PipeTable, algorithm: int, limit: int, rate: float, until: int,
         while sent < (now - begin) * rate:
             sent += 1
             moment = now_ms()
-            if pipes.check(b"load", limit, algorithm, moment) == ADMITTED:
+            if pipes.check_request(b"load", limit, algorithm, moment) == ADMITTED:
                 admitted += struct.pack("=Q", moment)
         time.sleep(0.001)
     log.write_bytes(bytes(admitted))
 
 
-def simulate_timekeeper(pipes: PipeTable, times: int, until: int) -> None:
+def simulate_timekeeper(pipes: RateLimitTable, times: int, until: int) -> None:
     """Feed the rate limiter load samples five times per second, as the timekeeper does."""
     course = Timeline()
     while (now := now_ms()) < until:
-        admitted = sum(pipe.counter for pipe in pipe_view.list_pipes(pipes, now))
+        admitted = sum(pipe.admitted_count for pipe in pipe_view.list_pipes(pipes, now))
         load = min(admitted / 2_000, 1.0)
         pipe_view.store_load_sample(pipes, load, 1_000 * times, now)
-        rate, course = step(Gains(), 0.1, load, course)
+        rate, course = run_pid_step(PidGains(), 0.1, load, course)
         pipe_view.set_drop_rate(pipes, b"load", rate)
         time.sleep(0.2)
 
 
 def run(algorithm: int, times: int, arguments: argparse.Namespace, folder: Path) -> bool:
     """Print one row of the table and return True if the limit held in every interval."""
-    pipes = PipeTable.create(None, 16, TIMING, seed=7)
+    pipes = RateLimitTable.create(None, 16, TIMING, seed=7)
     limit = {algorithms.NETWORK: 5_000, algorithms.FEEDBACK: 10}.get(algorithm, arguments.limit)
     until = now_ms() + arguments.seconds * 1_000
     rate = arguments.limit * times / INTERVAL_MS / arguments.workers
@@ -74,7 +76,7 @@ def run(algorithm: int, times: int, arguments: argparse.Namespace, folder: Path)
     children = []
     for log in logs:
         if not (pid := os.fork()):
-            offer(pipes, algorithm, limit, rate, until, log)
+            offer_load_to_pipe(pipes, algorithm, limit, rate, until, log)
             os._exit(0)
         children.append(pid)
     simulate_timekeeper(pipes, times, until)
@@ -92,14 +94,14 @@ def run(algorithm: int, times: int, arguments: argparse.Namespace, folder: Path)
     return most <= limit or algorithm in {algorithms.NETWORK, algorithms.FEEDBACK}
 
 
-def cost(algorithm: int) -> str:
+def describe_check_cost(algorithm: int) -> str:
     """Describe the cost in nanoseconds of an admitting and of a rejecting check."""
-    pipes = PipeTable.create(None, 16, TIMING, seed=7)
+    pipes = RateLimitTable.create(None, 16, TIMING, seed=7)
     figures = []
     for limit in (2**31 - 1, 0):
         begin = time.perf_counter_ns()
         for _ in range(CHECKS):
-            pipes.check(b"load", limit, algorithm, 1_000_000)
+            pipes.check_request(b"load", limit, algorithm, 1_000_000)
         figures.append((time.perf_counter_ns() - begin) / CHECKS)
     return (
         f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {figures[0]:4.0f} ns admits, "
@@ -107,7 +109,7 @@ def cost(algorithm: int) -> str:
     )
 
 
-def cost_of_guard() -> str:
+def describe_flood_guard_cost() -> str:
     """Describe the flood guard's cost per datagram for one, many and banned sources."""
     sources = FloodSourceTable.create(None, 65_536, unit=2_000, density=2**31, seed=7)
     first, figures = parse_source_key("10.0.0.1"), []
@@ -125,7 +127,7 @@ def cost_of_guard() -> str:
 
 def main() -> int:
     """Print the tables and return 1 if a limit was exceeded."""
-    parser = options(__doc__, workers=4, seconds=4, limit=(200, "per second"))
+    parser = build_option_parser(__doc__, workers=4, seconds=4, limit=(200, "per second"))
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         held = [
@@ -134,8 +136,8 @@ def main() -> int:
             for times in TIMES
         ]
     for algorithm in range(len(algorithms.ALGORITHM_NAMES)):
-        print(cost(algorithm))
-    print(cost_of_guard())
+        print(describe_check_cost(algorithm))
+    print(describe_flood_guard_cost())
     return 0 if all(held) else 1
 
 

@@ -21,13 +21,15 @@ from typing import Any
 
 from loadtests.machine import processes
 from loadtests.nodes.servers import Kamailio, Server, Sipherd
-from loadtests.phones.generating import generate
-from loadtests.results.command import options
+from loadtests.phones.generating import run_load_generator
+from loadtests.results.command import build_option_parser
 
 MAX_BYTES_PER_PHONE = 600.0
 
 
-def measure(args: argparse.Namespace, folder: Path, *extra: str) -> dict[str, Any]:
+def measure_registration_memory(
+    args: argparse.Namespace, folder: Path, *extra: str
+) -> dict[str, Any]:
     """Register the phones on a new server and return its memory before and after."""
     folder.mkdir()
     server: Server
@@ -37,9 +39,9 @@ def measure(args: argparse.Namespace, folder: Path, *extra: str) -> dict[str, An
         server = Sipherd(folder, capacity=args.phones)
     with server:
         # warm up, to exclude the fixed cost of serving
-        generate(server, "options", "-d", 1.0, "-w", 128)
+        run_load_generator(server, "options", "-d", 1.0, "-w", 128)
         before = processes.pss_bytes(server.pid)
-        generate(server, "fill", "-u", args.phones, "-w", 256, *extra)
+        run_load_generator(server, "fill", "-u", args.phones, "-w", 256, *extra)
         time.sleep(6)  # Kamailio keeps a finished transaction for 5 s
         after = processes.pss_bytes(server.pid)
         files = sum(file.stat().st_size for file in folder.rglob("location*") if file.is_file())
@@ -52,12 +54,12 @@ def measure(args: argparse.Namespace, folder: Path, *extra: str) -> dict[str, An
 
 
 def main() -> int:
-    parser = options(__doc__, phones=100_000)
+    parser = build_option_parser(__doc__, phones=100_000)
     parser.add_argument("--server", choices=("sipherd", "kamailio"), default="sipherd")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="memory-") as folder:
-        plain = measure(args, Path(folder) / "plain")
-        instance = measure(args, Path(folder) / "instance", "-i")
+        plain = measure_registration_memory(args, Path(folder) / "plain")
+        instance = measure_registration_memory(args, Path(folder) / "instance", "-i")
     print(
         json.dumps(
             {

@@ -24,8 +24,8 @@ from pathlib import Path
 
 from loadtests.machine import processes
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.wire import register
-from loadtests.results.command import options
+from loadtests.phones.wire import build_register
+from loadtests.results.command import build_option_parser
 
 MAX_CPU_PERCENT = 5.0  # percent of one core
 MAX_BURST_RATIO = 1.5  # multiple of the normal pings per second
@@ -34,7 +34,7 @@ UNANSWERED = 200  # REGISTERs in flight
 COPIED = re.compile(rb"^(?:Via|From|To|Call-ID|CSeq):.*\r\n", re.MULTILINE)
 
 
-class Phones:
+class PhonesBehindNat:
     """All phones behind the NAT, sharing one socket."""
 
     def __init__(self, server: Sipherd) -> None:
@@ -54,19 +54,19 @@ class Phones:
         port = self.socket.getsockname()[1]
         for number in range(phones):
             inside = b"192.168.%d.%d:5060" % (number >> 8 & 0xFF, number & 0xFF)
-            datagram = register(f"u{number}", port, expires=7200)
+            datagram = build_register(f"u{number}", port, expires=7200)
             self.socket.send(re.sub(rb"(Contact: <sip:\w+@)[^>]+", rb"\g<1>" + inside, datagram))
             while number - self.registered > UNANSWERED:
-                self.answer(0.05)
-        self.answer_until(lambda: self.registered >= phones, 30)
+                self.respond_to_due_pings(0.05)
+        self.respond_to_pings_until(lambda: self.registered >= phones, 30)
 
-    def answer_until(self, ended: Callable[[], bool], seconds: float) -> None:
+    def respond_to_pings_until(self, ended: Callable[[], bool], seconds: float) -> None:
         """Respond to pings until `ended()` is true or `seconds` have passed."""
         deadline = time.monotonic() + seconds
         while not ended() and time.monotonic() < deadline:
-            self.answer(0.05)
+            self.respond_to_due_pings(0.05)
 
-    def answer(self, seconds: float) -> None:
+    def respond_to_due_pings(self, seconds: float) -> None:
         """Send the responses that are due, then read new messages, waiting up to `seconds`."""
         now = time.monotonic()
         while self.answers and self.answers[0][0] <= now:
@@ -75,7 +75,7 @@ class Phones:
             seconds = min(seconds, self.answers[0][0] - now)
         if not self.selector.select(seconds):
             return
-        for data in self.received():
+        for data in self.iter_received_datagrams():
             if data.startswith(b"OPTIONS"):
                 self.pings[int(now)] += 1
                 lines = b"".join(COPIED.findall(data))
@@ -84,25 +84,25 @@ class Phones:
             elif data.startswith(b"SIP/2.0 200"):
                 self.registered += 1
 
-    def received(self) -> Iterator[bytes]:
+    def iter_received_datagrams(self) -> Iterator[bytes]:
         """Yield the datagrams waiting in the socket."""
         with suppress(BlockingIOError):
             while True:
                 yield self.socket.recv(4_096)
 
 
-def cost(server: Sipherd, phones: Phones, seconds: float) -> float:
+def measure_cpu_percent(server: Sipherd, phones: PhonesBehindNat, seconds: float) -> float:
     """Return the server's usage in percent of a core, the lowest of three intervals."""
     found = []
     for _ in range(3):
-        before, begun = processes.cpu_seconds(server.pid), time.monotonic()
-        phones.answer_until(lambda: False, seconds / 3)
-        used = processes.cpu_seconds(server.pid) - before
+        before, begun = processes.tree_cpu_seconds(server.pid), time.monotonic()
+        phones.respond_to_pings_until(lambda: False, seconds / 3)
+        used = processes.tree_cpu_seconds(server.pid) - before
         found.append(100 * used / (time.monotonic() - begun))
     return min(found)
 
 
-def per_second(phones: Phones, begin: int, end: int) -> list[int]:
+def pings_per_second(phones: PhonesBehindNat, begin: int, end: int) -> list[int]:
     """Return the number of pings received in each whole second."""
     return [phones.pings[second] for second in range(begin, end)]
 
@@ -111,22 +111,22 @@ def run(phones_wanted: int, interval: int, folder: Path) -> dict[str, object]:
     """Run the benchmark on a new server and return the report."""
     settings = f"[nat]\nping = {interval}\n"
     with Sipherd(folder, capacity=phones_wanted * 5 // 4, settings=settings) as server:
-        phones = Phones(server)
+        phones = PhonesBehindNat(server)
         phones.register(phones_wanted)
         # a phone that has just sent something is not pinged
-        phones.answer_until(lambda: False, interval + 1)
+        phones.respond_to_pings_until(lambda: False, interval + 1)
         begin = int(time.monotonic()) + 1
-        busy = cost(server, phones, interval + 2)
-        usual = per_second(phones, begin, begin + interval)
-        os.kill(server.workers_alive()[0], signal.SIGKILL)
+        busy = measure_cpu_percent(server, phones, interval + 2)
+        usual = pings_per_second(phones, begin, begin + interval)
+        os.kill(server.worker_pids()[0], signal.SIGKILL)
         killed = int(time.monotonic())
-        phones.answer_until(lambda: False, interval)
-        after = per_second(phones, killed, killed + interval - 1)
+        phones.respond_to_pings_until(lambda: False, interval)
+        after = pings_per_second(phones, killed, killed + interval - 1)
         config = server.config_path
         config.write_text(config.read_text().replace(settings, "[nat]\nping = 0\n"))
         os.kill(server.pid, signal.SIGHUP)
-        phones.answer_until(lambda: False, 5)
-        idle = cost(server, phones, interval)
+        phones.respond_to_pings_until(lambda: False, 5)
+        idle = measure_cpu_percent(server, phones, interval)
     return {
         "phones": phones.registered,
         "pings_per_round": sum(usual),
@@ -138,7 +138,9 @@ def run(phones_wanted: int, interval: int, folder: Path) -> dict[str, object]:
 
 
 def main() -> None:
-    parser = options(__doc__, phones=100_000, interval=(30, "seconds, as in [nat] ping"))
+    parser = build_option_parser(
+        __doc__, phones=100_000, interval=(30, "seconds, as in [nat] ping")
+    )
     given = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         found = run(given.phones, given.interval, Path(folder))

@@ -30,8 +30,8 @@ from typing import Any, Final
 
 from loadtests.machine import processes
 from loadtests.nodes.servers import ROOT, Server, Sipherd
-from loadtests.phones.generating import generate
-from loadtests.results.command import options
+from loadtests.phones.generating import run_load_generator
+from loadtests.results.command import build_option_parser
 
 USERS: Final = 1_000
 CALL_EVERY: Final = 5
@@ -74,7 +74,7 @@ def split_cpus() -> tuple[set[int], set[int]]:
 
 
 @contextmanager
-def pinned_to(processors: set[int]) -> Iterator[None]:
+def pin_to_cpus(processors: set[int]) -> Iterator[None]:
     """Pin the processes started in this context to the given CPUs."""
     before = os.sched_getaffinity(0)
     os.sched_setaffinity(0, processors)
@@ -92,14 +92,14 @@ class MemorySampler:
     samples: list[int] = field(default_factory=list)
     _over: threading.Event = field(default_factory=threading.Event)
 
-    def watch(self) -> None:
+    def keep_sampling(self) -> None:
         """Take samples until the context exits."""
         while not self._over.wait(SAMPLE_S):
-            pids = self.server.workers_alive()
-            self.samples.append(sum(map(processes.private_bytes, pids)))
+            pids = self.server.worker_pids()
+            self.samples.append(sum(map(processes.private_memory_bytes, pids)))
 
     def __enter__(self) -> MemorySampler:
-        self._thread = threading.Thread(target=self.watch)
+        self._thread = threading.Thread(target=self.keep_sampling)
         self._thread.start()
         return self
 
@@ -108,13 +108,13 @@ class MemorySampler:
         self._thread.join()
 
     @property
-    def growth(self) -> int:
+    def memory_growth(self) -> int:
         """The growth from the end of the first quarter to the peak of the last quarter."""
         quarter = max(1, len(self.samples) // 4)
         return max(self.samples[-quarter:]) - self.samples[quarter - 1] if self.samples else 0
 
 
-def server_for(folder: Path, policy_us: int) -> Sipherd:
+def create_server(folder: Path, policy_us: int) -> Sipherd:
     """Create a server whose policy burns `policy_us` of CPU time per request, if set."""
     settings = ""
     if policy_us:
@@ -125,16 +125,19 @@ def server_for(folder: Path, policy_us: int) -> Sipherd:
     return Sipherd(folder, capacity=20_000, settings=settings, sheds_load=True)
 
 
-def capacity_of(server: Server, window: int, seconds: float) -> dict[str, float]:
+def measure_capacity(server: Server, window: int, seconds: float) -> dict[str, float]:
     """Measure the server's maximum throughput for the mix of REGISTER refreshes and calls.
 
     Also measure the cost of one call, expressed as a number of refreshes.
     """
     mix: tuple[object, ...] = ("-u", USERS, "-w", window, "-c", CALL_EVERY)
-    generate(server, "mix", *mix, "-d", 1, strict=False)  # warm up caches and branch predictors
-    done = generate(server, "mix", *mix, "-d", seconds, strict=False)
-    refresh = generate(server, "refresh", "-u", USERS, "-w", window, "-d", 2, strict=False)
-    call = generate(server, "call", "-u", USERS, "-w", window // 2, "-d", 2, strict=False)
+    # warm up caches and branch predictors
+    run_load_generator(server, "mix", *mix, "-d", 1, strict=False)
+    done = run_load_generator(server, "mix", *mix, "-d", seconds, strict=False)
+    refresh = run_load_generator(
+        server, "refresh", "-u", USERS, "-w", window, "-d", 2, strict=False
+    )
+    call = run_load_generator(server, "call", "-u", USERS, "-w", window // 2, "-d", 2, strict=False)
     weight = call["server_cpu_us"] / refresh["server_cpu_us"]
     return {
         "operations": done["per_second"],
@@ -143,7 +146,7 @@ def capacity_of(server: Server, window: int, seconds: float) -> dict[str, float]
     }
 
 
-def pass_criteria(found: dict[str, Any], untimed: bool) -> dict[str, bool]:
+def evaluate_pass_criteria(found: dict[str, Any], untimed: bool) -> dict[str, bool]:
     """Return each pass criterion and whether it was met."""
     shed = found["shed"]
     always = {
@@ -168,36 +171,38 @@ def pass_criteria(found: dict[str, Any], untimed: bool) -> dict[str, bool]:
     }
 
 
-def offer(
+def offer_fixed_rate_load(
     server: Server, window: int, rate: float, seconds: float, *more: object
 ) -> dict[str, Any]:
     """Offer the mix at a fixed rate in an open loop and return the generator's result."""
     mix: tuple[object, ...] = ("-u", USERS, "-w", window, "-c", CALL_EVERY, "-H", HOLD_S)
     load = (*mix, "-r", round(rate), "-d", seconds, *more)
-    return generate(server, "mix", *load, timeout=seconds + 180, strict=False)
+    return run_load_generator(server, "mix", *load, timeout=seconds + 180, strict=False)
 
 
-def offer_enough(server: Server, window: int, args: argparse.Namespace) -> dict[str, Any]:
+def offer_load_until_enough_done(
+    server: Server, window: int, args: argparse.Namespace
+) -> dict[str, Any]:
     """Repeat the load until enough operations have completed, and return the summed counts."""
     found = dict.fromkeys(SUMMED, 0)
     for _ in range(OFFERS):
-        last = offer(server, window, args.rate, args.seconds)
+        last = offer_fixed_rate_load(server, window, args.rate, args.seconds)
         found = {name: found[name] + last[name] for name in SUMMED}
         if min(found["byes"], found["refreshes"]) > args.least:
             break
     return last | found
 
 
-def measure(
+def measure_overload_phases(
     server: Sipherd, window: int, args: argparse.Namespace, memory: MemorySampler
 ) -> dict[str, Any]:
     """Measure the capacity, then run the overload and recovery phases."""
-    capacity = capacity_of(server, window, min(args.seconds / 4, 5))
+    capacity = measure_capacity(server, window, min(args.seconds / 4, 5))
     rate = args.rate or args.factor * capacity["operations"]
     print(f"capacity {capacity}, offering {rate:.0f}/s", file=sys.stderr, flush=True)
     memory.samples.clear()
     half = round(capacity["operations"] / 2)
-    found = offer(server, window, rate, args.seconds, "-A", half)
+    found = offer_fixed_rate_load(server, window, rate, args.seconds, "-A", half)
     # Exclude the work done in the ten seconds at half capacity.
     calm = 10 * capacity["work"] / 2
     work = (found["refreshes"] + capacity["weight"] * found["calls"] - calm) / args.seconds
@@ -208,15 +213,15 @@ def run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
     """Start a server, overload it, and return the results."""
     theirs, ours = split_cpus()
     window = SLOW_POLICY_WINDOW if args.policy_us else WINDOW
-    with pinned_to(theirs):
-        server = server_for(folder, args.policy_us)
+    with pin_to_cpus(theirs):
+        server = create_server(folder, args.policy_us)
         server.start()
     try:
-        with pinned_to(ours), MemorySampler(server) as memory:
+        with pin_to_cpus(ours), MemorySampler(server) as memory:
             if args.untimed:
-                found = offer_enough(server, window, args)
+                found = offer_load_until_enough_done(server, window, args)
             else:
-                found = measure(server, window, args, memory)
+                found = measure_overload_phases(server, window, args, memory)
         counted = server.statistics("sipherd:")
         log = server.log
     finally:
@@ -227,14 +232,14 @@ def run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
         "restarts": counted["sipherd:restarts"],
         "internal_errors": counted["sipherd:internal_errors"],
         "receive_drops": counted["sipherd:receive_drops"] + counted["sipherd:inbox_full"],
-        "growth_bytes": memory.growth,
+        "growth_bytes": memory.memory_growth,
         "lines": [line for line in log.splitlines() if "overload" in line][:8],
     }
     return found
 
 
 def main() -> int:
-    parser = options(__doc__, seconds=120.0, factor=2.0, policy_us=0, least=0)
+    parser = build_option_parser(__doc__, seconds=120.0, factor=2.0, policy_us=0, least=0)
     parser.add_argument("--rate", type=float, help="operations per second instead of a factor")
     parser.add_argument("--untimed", action="store_true")
     args = parser.parse_args()
@@ -242,7 +247,7 @@ def main() -> int:
         parser.error("--untimed needs a --rate, for nothing is measured")
     with tempfile.TemporaryDirectory(prefix="overload-") as folder:
         found = run(args, Path(folder))
-    verdict = pass_criteria(found, args.untimed)
+    verdict = evaluate_pass_criteria(found, args.untimed)
     for what, met in verdict.items():
         print(f"{'met' if met else 'NOT MET':8}{what}", file=sys.stderr)
     print(json.dumps({**found, "bars": verdict}))

@@ -15,7 +15,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from loadtests.results.command import options
+from loadtests.results.command import build_option_parser
 from tests.support.calls.telephone import Telephone
 from workers.settings.policy_script import RoutingScript, load_policy
 from workers.testing.fake_worker import FakeWorker, address
@@ -37,12 +37,14 @@ class PolicyBenchmark:
 
     def __init__(self, folder: Path, kind: str, with_policy: bool) -> None:
         self.kind = kind
-        script = load_policy(SCRIPT) if with_policy else RoutingScript(self.decide)  # type: ignore[arg-type]
+        script = (
+            load_policy(SCRIPT) if with_policy else RoutingScript(self.perform_final_action_only)
+        )  # type: ignore[arg-type]
         self.world = FakeWorker(folder, script, capacity=10 * MESSAGES)
         self.phone = Telephone("alice", address("192.0.2.1:5060"))
         self.bob = Telephone("bob", address("192.0.2.2:5060"))
 
-    def decide(self, request):  # type: ignore[no-untyped-def]
+    def perform_final_action_only(self, request):  # type: ignore[no-untyped-def]
         """Perform only the final action that conf/routing.py takes for this request."""
         method = request.method
         if method == "OPTIONS":
@@ -54,7 +56,7 @@ class PolicyBenchmark:
             request.relay(request.lookup())
         return DONE
 
-    def request(self) -> bytes:
+    def build_request(self) -> bytes:
         """Build one request of the benchmarked method."""
         if self.kind == "OPTIONS":
             return self.phone.request("OPTIONS", "sip:example.com")
@@ -62,11 +64,11 @@ class PolicyBenchmark:
             return self.phone.register(call_id="reg-alice")
         return self.phone.request("INVITE", "sip:bob@example.com")
 
-    def microseconds(self) -> float:
+    def measure_us_per_message(self) -> float:
         """Run one round and return the CPU microseconds per message."""
         # re-register, because time passes between rounds
         self.world.deliver(self.bob.register(), self.bob.at)
-        data = [self.request() for _ in range(MESSAGES)]
+        data = [self.build_request() for _ in range(MESSAGES)]
         receive, source = self.world.core.receive, self.phone.at
         began = time.process_time()
         for each in data:
@@ -77,7 +79,7 @@ class PolicyBenchmark:
         return took / MESSAGES * 1e6
 
 
-def cost(kind: str) -> tuple[float, float]:
+def measure_policy_cost(kind: str) -> tuple[float, float]:
     """Return the best microseconds per message without and with the policy."""
     with tempfile.TemporaryDirectory() as folder:
         pair = []
@@ -89,18 +91,18 @@ def cost(kind: str) -> tuple[float, float]:
         best = [float("inf"), float("inf")]
         for _ in range(ROUNDS):
             for number, bare in enumerate(pair):
-                best[number] = min(best[number], bare.microseconds())
+                best[number] = min(best[number], bare.measure_us_per_message())
         gc.enable()
     return best[0], best[1]
 
 
 def main() -> int:
     """Print a line per method and return 1 if the policy exceeds its budget."""
-    options(__doc__).parse_args()
+    build_option_parser(__doc__).parse_args()
     worst = 0.0
     print(f"{'request':10} {'without':>9} {'with':>9} {'policy':>9}   µs per message")
     for kind in PolicyBenchmark.KINDS:
-        without, with_policy = cost(kind)
+        without, with_policy = measure_policy_cost(kind)
         share = with_policy - without
         worst = max(worst, share)
         print(f"{kind:10} {without:9.2f} {with_policy:9.2f} {share:9.2f}")

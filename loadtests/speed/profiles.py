@@ -12,7 +12,7 @@ import os
 import sys
 import time
 
-from loadtests.results.command import options
+from loadtests.results.command import build_option_parser
 from proxy.errors import LockTimeout
 from proxy.shm.profile_table import ProfileTable
 
@@ -21,18 +21,18 @@ STEPS = 5_000
 NOW = 1
 
 
-def did(number: int) -> bytes:
+def make_dialog_id(number: int) -> bytes:
     """Return a dialog ID for a number."""
     return number.to_bytes(8, "little") + bytes(8)
 
 
-def attempt(table: ProfileTable, which: int, rounds: int, each: int, cap: int) -> int:
+def attempt_profile_joins(table: ProfileTable, which: int, rounds: int, each: int, cap: int) -> int:
     """Make `each` join attempts per round and return the number of lock timeouts."""
     late = 0
     for round_ in range(rounds):
         key = b"trunk\0%d" % round_
         for number in range(each):
-            who = did(which << 48 | round_ << 16 | number)
+            who = make_dialog_id(which << 48 | round_ << 16 | number)
             while True:
                 try:
                     table.join(key, who, 1, cap, NOW)
@@ -42,7 +42,7 @@ def attempt(table: ProfileTable, which: int, rounds: int, each: int, cap: int) -
     return late
 
 
-def race(workers: int, rounds: int, cap: int) -> bool:
+def race_for_profile_limit(workers: int, rounds: int, cap: int) -> bool:
     """Race the processes and return True if every round admitted exactly `cap`."""
     table = ProfileTable.create(None, 2 * rounds, 4 * rounds * cap)
     each = 10 * cap // workers
@@ -50,7 +50,7 @@ def race(workers: int, rounds: int, cap: int) -> bool:
     for which in range(workers):
         pid = os.fork()
         if pid == 0:
-            attempt(table, which, rounds, each, cap)
+            attempt_profile_joins(table, which, rounds, each, cap)
             os._exit(0)
         children.append(pid)
     for pid in children:
@@ -60,12 +60,12 @@ def race(workers: int, rounds: int, cap: int) -> bool:
     return exact == rounds
 
 
-def cost(size: int) -> str:
+def describe_profile_costs(size: int) -> str:
     """Describe the nanoseconds per join, size query and leave in a profile without a value."""
     table = ProfileTable.create(None, 64, 4 * size)
     for number in range(size):
-        table.join(b"all\0", did(number), 1, 0, NOW)
-    steps = [did(size + number) for number in range(min(STEPS, size))]
+        table.join(b"all\0", make_dialog_id(number), 1, 0, NOW)
+    steps = [make_dialog_id(size + number) for number in range(min(STEPS, size))]
     started = time.perf_counter_ns()
     for who in steps:
         table.join(b"all\0", who, 1, 10 * size, NOW)
@@ -74,7 +74,7 @@ def cost(size: int) -> str:
         table.member_count(b"all\0", NOW)
     asked = time.perf_counter_ns()
     for who in steps:
-        table.leave(b"all\0", who, NOW)
+        table.remove_member(b"all\0", who, NOW)
     left = time.perf_counter_ns()
     count = len(steps)
     return (
@@ -85,11 +85,11 @@ def cost(size: int) -> str:
 
 def main() -> int:
     """Run the cost benchmark and the race; return 1 if a round admitted the wrong number."""
-    parser = options(__doc__, workers=4, rounds=1_000, cap=10)
+    parser = build_option_parser(__doc__, workers=4, rounds=1_000, cap=10)
     arguments = parser.parse_args()
     for size in SIZES:
-        print(cost(size))
-    return 0 if race(arguments.workers, arguments.rounds, arguments.cap) else 1
+        print(describe_profile_costs(size))
+    return 0 if race_for_profile_limit(arguments.workers, arguments.rounds, arguments.cap) else 1
 
 
 if __name__ == "__main__":

@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.machine import processes
-from loadtests.nodes.pair import ClusterNode, make_pair
+from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import DOMAIN, wait_until
-from loadtests.results.command import Report, measure, options
+from loadtests.results.command import Report, build_option_parser, run_and_report
 from workers.storage.setup import create_tables
 
 SETTINGS: Final = 'provisioned = true\n[storage]\nurls = ["sqlite:///{}"]\n'
@@ -29,7 +29,9 @@ QUIET_S: Final = 10.0
 USERS: Final = "SELECT username, ha1 FROM subscriber ORDER BY username"
 
 
-def sql(file: Path, statement: str, *rows: tuple[str, ...]) -> list[tuple[str, ...]]:
+def run_sqlite_statement(
+    file: Path, statement: str, *rows: tuple[str, ...]
+) -> list[tuple[str, ...]]:
     """Run a statement and return its rows; with `rows`, run it once for each of them."""
     with closing(sqlite3.connect(file, timeout=60)) as database, database:
         if rows:
@@ -40,7 +42,7 @@ def sql(file: Path, statement: str, *rows: tuple[str, ...]) -> list[tuple[str, .
 
 def storage_pid_of(node: ClusterNode) -> int:
     """Return the PID of a node's storage process."""
-    return processes.by_role(node.pid)["storage"][0]
+    return processes.child_pids_by_role(node.pid)["storage"][0]
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
@@ -48,28 +50,36 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     one, other = (folder / f"{n}.db" for n in (1, 2))
     for file in (one, other):
         create_tables(f"sqlite:///{file}")
-    first, second = make_pair(folder, 1_000, [SETTINGS.format(file) for file in (one, other)])
+    first, second = make_cluster_pair(
+        folder, 1_000, [SETTINGS.format(file) for file in (one, other)]
+    )
     with first, second:
         pids = storage_pid_of(first), storage_pid_of(second)
-        before = processes.private_bytes(pids[1])
+        before = processes.private_memory_bytes(pids[1])
         users = [(f"user{number}", DOMAIN, f"{number:064}") for number in range(args.users)]
         began = time.monotonic()
-        sql(one, "INSERT INTO subscriber (username, domain, ha1) VALUES (?, ?, ?)", *users)
+        run_sqlite_statement(
+            one, "INSERT INTO subscriber (username, domain, ha1) VALUES (?, ?, ?)", *users
+        )
 
         def has_all() -> bool:
-            return sql(other, "SELECT count(*) FROM subscriber") == [(args.users,)]
+            return run_sqlite_statement(other, "SELECT count(*) FROM subscriber") == [(args.users,)]
 
         wait_until(has_all, PATIENCE_S, 0.2)
-        copied, cost = time.monotonic() - began, [processes.cpu_seconds(pid) for pid in pids]
+        copied, cost = time.monotonic() - began, [processes.tree_cpu_seconds(pid) for pid in pids]
         times = []
         for number in range(args.changes):
             began = time.monotonic()
-            sql(one, f"UPDATE subscriber SET ha1 = 'new' WHERE username = 'user{number}'")
+            run_sqlite_statement(
+                one, f"UPDATE subscriber SET ha1 = 'new' WHERE username = 'user{number}'"
+            )
             query = f"SELECT ha1 FROM subscriber WHERE username = 'user{number}'"
-            wait_until(lambda query=query: sql(other, query) == [("new",)], PATIENCE_S)
+            wait_until(
+                lambda query=query: run_sqlite_statement(other, query) == [("new",)], PATIENCE_S
+            )
             times.append(time.monotonic() - began)
         time.sleep(QUIET_S)
-        busy = processes.cpu_seconds(pids[0])
+        busy = processes.tree_cpu_seconds(pids[0])
         time.sleep(QUIET_S)
         report = {
             "users": args.users,
@@ -77,12 +87,12 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
             "cpu_s": [round(each, 1) for each in cost],
             "change_p50_s": round(statistics.median(times), 2),
             "change_most_s": round(max(times), 2),
-            "idle_cpu": round((processes.cpu_seconds(pids[0]) - busy) / QUIET_S, 4),
-            "memory_mb": round((processes.private_bytes(pids[1]) - before) / 1e6, 1),
+            "idle_cpu": round((processes.tree_cpu_seconds(pids[0]) - busy) / QUIET_S, 4),
+            "memory_mb": round((processes.private_memory_bytes(pids[1]) - before) / 1e6, 1),
         }
-        return report, sql(one, USERS) == sql(other, USERS)
+        return report, run_sqlite_statement(one, USERS) == run_sqlite_statement(other, USERS)
 
 
 if __name__ == "__main__":
-    parser = options(__doc__, users=100_000, changes=10)
-    sys.exit(measure(run, parser.parse_args()))
+    parser = build_option_parser(__doc__, users=100_000, changes=10)
+    sys.exit(run_and_report(run, parser.parse_args()))

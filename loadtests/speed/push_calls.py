@@ -26,11 +26,16 @@ from aiohttp import web
 from loadtests.machine import processes
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, wait_for
-from loadtests.phones.agents import Call, Callee, Tally
-from loadtests.phones.generating import build, generate
+from loadtests.phones.agents import Callee, OutgoingCall, TrafficCounters
+from loadtests.phones.generating import compile_load_generator, run_load_generator
 from loadtests.phones.streaming import StreamTelephone
-from loadtests.phones.wire import Addressed, Line, UacTransaction, register_over_transport
-from loadtests.results.command import Report, measure, options
+from loadtests.phones.wire import (
+    HasLocalAddress,
+    SharedPhoneSocket,
+    UacTransaction,
+    build_register_for_transport,
+)
+from loadtests.results.command import Report, build_option_parser, run_and_report
 from workers.system.descriptors import raise_open_file_limit
 
 SETTINGS: Final = """
@@ -50,9 +55,9 @@ ROLES: Final = ("udp worker", "lookups")
 COUNTED: Final = ("pushes_sent", "pushes_refused", "phones_woken", "phones_too_late")
 
 
-def register(at: Addressed, user: str, way: str) -> str:
+def build_push_register(at: HasLocalAddress, user: str, way: str) -> str:
     """Build the REGISTER of an app, with push notification parameters."""
-    return register_over_transport(
+    return build_register_for_transport(
         at, user, way, 1, f";pn-provider=fcm;pn-param=example;pn-prid={user}"
     )
 
@@ -62,7 +67,7 @@ def register_and_disconnect(server: Sipherd, port: int, users: list[str]) -> Non
     site = StreamTelephone(port, None)
     for first in range(0, len(users), WINDOW):
         some = users[first : first + WINDOW]
-        site.sock.sendall("".join(register(site, user, "TCP") for user in some).encode())
+        site.sock.sendall("".join(build_push_register(site, user, "TCP") for user in some).encode())
         for _ in some:
             site.expect_message(b"SIP/2.0 200")
     site.sock.close()
@@ -70,76 +75,80 @@ def register_and_disconnect(server: Sipherd, port: int, users: list[str]) -> Non
     wait_for(lambda: server.statistics(name)[name] == 0)
 
 
-class Apps:
+class PushCallRun:
     """The called apps, their callers and the push notification service."""
 
     def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
         self.server, self.args = server, args
         self.chance = random.Random(args.seed)
-        self.tally = Tally()
+        self.tally = TrafficCounters()
         self.under_way = self.most_under_way = 0
         self.waking: set[asyncio.Task[None]] = set()
 
     async def run_phases(self, port: int, sleepers: list[str]) -> dict[str, Report]:
         """Call connected and then suspended apps, and return the results of both phases."""
         address = (self.server.host, self.server.port)
-        self.callers = [await Line.open(address) for _ in range(LINES)]
-        self.lines = [await Line.open(address) for _ in range(LINES)]
+        self.callers = [await SharedPhoneSocket.open(address) for _ in range(LINES)]
+        self.lines = [await SharedPhoneSocket.open(address) for _ in range(LINES)]
         for line in self.lines:
             Callee(line, self.tally, self.chance)
         service = web.Application()
-        service.router.add_post("/push", self.push)
+        service.router.add_post("/push", self.handle_push_request)
         runner = web.AppRunner(service, access_log=None)
         await runner.setup()
         await web.TCPSite(runner, "127.0.0.1", port).start()
-        await asyncio.gather(*(self.wake(f"awake{number}") for number in range(AWAKE)))
+        await asyncio.gather(*(self.reregister_app(f"awake{number}") for number in range(AWAKE)))
         count, seconds = int(self.args.rate * self.args.seconds), self.args.seconds
         awake = [f"awake{number % AWAKE}" for number in range(count // 3)]
         found = {
-            "awake": await self.call(awake, seconds / 3),
-            "asleep": await self.call(sleepers[:count], seconds),
+            "awake": await self.call_users(awake, seconds / 3),
+            "asleep": await self.call_users(sleepers[:count], seconds),
         }
         await asyncio.sleep(self.args.answer_s + 1)  # wait for the last end-of-call pushes
         await runner.cleanup()
         return found
 
-    async def push(self, question: web.Request) -> web.Response:
+    async def handle_push_request(self, question: web.Request) -> web.Response:
         """Handle a push request slowly, and wake the app only when responding."""
         push = await question.json()
         self.under_way += 1
         self.most_under_way = max(self.under_way, self.most_under_way)
         await asyncio.sleep(self.args.answer_s)
         self.under_way -= 1
-        if push["event"] == "call" and not is_off(push["prid"]):
-            task = asyncio.create_task(self.wake(push["prid"]))
+        if push["event"] == "call" and not is_app_switched_off(push["prid"]):
+            task = asyncio.create_task(self.reregister_app(push["prid"]))
             self.waking.add(task)
             task.add_done_callback(self.waking.discard)
         return web.Response()
 
-    async def wake(self, user: str) -> None:
+    async def reregister_app(self, user: str) -> None:
         """Re-register an app over UDP."""
         line = self.chance.choice(self.lines)
-        answer = await UacTransaction(line, register(line, user, "UDP")).final()
+        answer = await UacTransaction(
+            line, build_push_register(line, user, "UDP")
+        ).send_and_await_final()
         if answer is None or answer.status != 200:
             self.tally.failures.append(f"REGISTER {user}: {answer}")
 
-    async def call(self, users: list[str], seconds: float) -> Report:
+    async def call_users(self, users: list[str], seconds: float) -> Report:
         """Call each user at `rate` per second, with ordinary calls in parallel for `seconds`."""
-        cpu, memory = self.server.cpu_by_role(), memory_kb(self.server)
+        cpu, memory = self.server.cpu_seconds_by_role(), memory_kb(self.server)
         beside = asyncio.create_task(
-            asyncio.to_thread(generate, self.server, *ORDINARY, "-d", seconds, strict=False)
+            asyncio.to_thread(
+                run_load_generator, self.server, *ORDINARY, "-d", seconds, strict=False
+            )
         )
         calls, began = [], time.monotonic()
         for number, user in enumerate(users):
             await asyncio.sleep(began + number / self.args.rate - time.monotonic())
-            kind = "away" if is_off(user) else "answer"
+            kind = "away" if is_app_switched_off(user) else "answer"
             line = self.callers[number % LINES]
-            call = Call(line, user, kind, self.tally, self.chance)
+            call = OutgoingCall(line, user, kind, self.tally, self.chance)
             calls.append(asyncio.create_task(call.run()))
         under_way, then = sum(not call.done() for call in calls), memory_kb(self.server)
         ordinary = await beside
         await asyncio.gather(*calls)
-        spent = self.server.cpu_by_role()
+        spent = self.server.cpu_seconds_by_role()
         return {
             "called": len(users),
             "under_way": under_way,
@@ -152,27 +161,27 @@ class Apps:
         }
 
 
-def is_off(user: str) -> bool:
+def is_app_switched_off(user: str) -> bool:
     """Return True if this app is switched off and ignores pushes."""
     return user.startswith("asleep") and user.endswith("0")
 
 
 def memory_kb(server: Sipherd) -> dict[str, int]:
     """Return the anonymous memory in kB of the roles that handle pushes."""
-    found = processes.by_role(server.pid)
-    return {role: sum(map(processes.private_bytes, found[role])) // 1024 for role in ROLES}
+    found = processes.child_pids_by_role(server.pid)
+    return {role: sum(map(processes.private_memory_bytes, found[role])) // 1024 for role in ROLES}
 
 
-def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run_benchmark(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    build()
+    compile_load_generator()
     service, port = free_port(), free_port()
     streams = {"tcp": [f"127.0.0.1:{port}"]}
     settings = SETTINGS.format(service)
     sleepers = [f"asleep{number}" for number in range(args.phones)]
     with Sipherd(folder, capacity=2 * args.phones, settings=settings, streams=streams) as server:
         register_and_disconnect(server, port, sleepers)
-        apps = Apps(server, args)
+        apps = PushCallRun(server, args)
         raise_open_file_limit()  # for the push service; the server keeps the shell's limit
         report = asyncio.run(apps.run_phases(service, sleepers))
         counted = server.statistics("sipherd:")
@@ -196,7 +205,7 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
 
 
 if __name__ == "__main__":
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         phones=20_000,
         rate=(200, "calls a second to them"),
@@ -204,4 +213,4 @@ if __name__ == "__main__":
         answer_s=(5.0, "that the push service takes"),
         seed=1,
     )
-    sys.exit(measure(perform, parser.parse_args()))
+    sys.exit(run_and_report(run_benchmark, parser.parse_args()))

@@ -30,11 +30,15 @@ from pathlib import Path
 from typing import Any
 
 from loadtests.machine import processes
-from loadtests.nodes.pair import ClusterNode, make_pair
+from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import DOMAIN, Server, ServerFailed, Sipherd, wait_until
-from loadtests.phones.generating import build, generate, local_ports
+from loadtests.phones.generating import (
+    compile_load_generator,
+    generator_first_port,
+    run_load_generator,
+)
 from loadtests.phones.phone import Phone
-from loadtests.results.command import options
+from loadtests.results.command import build_option_parser
 
 # -- Replication lag: how soon a phone registered at one server is reachable via another ----------
 #
@@ -48,7 +52,7 @@ LOST_S = 2.0
 ServerAddress = tuple[str, int]
 
 
-def lag_of(phone: Phone, server: ServerAddress, user: str) -> float:
+def measure_user_lag(phone: Phone, server: ServerAddress, user: str) -> float:
     """Return the seconds until `server` routes to a registered user, or -1 on timeout."""
     began, uri = time.monotonic(), f"sip:{user}@{DOMAIN}"
     called = f"OPTIONS sip:{user}@".encode()
@@ -68,7 +72,9 @@ def measure_lag(first: ServerAddress, second: ServerAddress, count: int = 300) -
     with Phone("probe", first) as phone:
         users = (f"lag{run}{number}" for number in range(count))
         found = [
-            lag_of(phone, second, user) if phone.try_register(user, timeout=LOST_S) == 200 else -1.0
+            measure_user_lag(phone, second, user)
+            if phone.try_register(user, timeout=LOST_S) == 200
+            else -1.0
             for user in users
         ]
     lags = sorted(lag * 1e3 for lag in found if lag >= 0)
@@ -99,7 +105,7 @@ THRESHOLDS = {
 
 def are_in_sync(first: ClusterNode, second: ClusterNode) -> bool:
     """Return True if both nodes report that they are synced and have the same digest."""
-    one, other = first.status(), second.status()
+    one, other = first.cluster_status(), second.cluster_status()
     return bool(
         one.get("synced") and other.get("synced") and one.get("digest") == other.get("digest")
     )
@@ -108,37 +114,42 @@ def are_in_sync(first: ClusterNode, second: ClusterNode) -> bool:
 def wait_for_sync(first: ClusterNode, second: ClusterNode) -> None:
     """Wait until both nodes have the same data."""
     if not wait_until(lambda: are_in_sync(first, second), PATIENCE_S):
-        raise ServerFailed(f"the nodes do not agree: {first.status()} {second.status()}")
+        raise ServerFailed(
+            f"the nodes do not agree: {first.cluster_status()} {second.cluster_status()}"
+        )
 
 
 # -- cost ------------------------------------------------------------------------------------------
 
 
-def refresh_cost(server: Server, args: argparse.Namespace) -> Results:
+def measure_refresh_cost(server: Server, args: argparse.Namespace) -> Results:
     """Run one closed loop of REGISTERs and return the generator's result."""
-    return generate(server, "refresh", "-u", args.users, "-d", args.seconds, "-w", WINDOW)
+    return run_load_generator(server, "refresh", "-u", args.users, "-d", args.seconds, "-w", WINDOW)
 
 
-def pair_cost(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> Results:
+def measure_pair_cost(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> Results:
     """Run the REGISTER load on the first node and add the second node's CPU cost."""
-    roles, before = first.cpu_by_role(), processes.cpu_seconds(second.pid)
-    found = refresh_cost(first, args)
+    roles, before = first.cpu_seconds_by_role(), processes.tree_cpu_seconds(second.pid)
+    found = measure_refresh_cost(first, args)
     wait_for_sync(first, second)
     operations = found["done"] + args.users  # the generator fills the table first
-    spent = processes.cpu_seconds(second.pid) - before
+    spent = processes.tree_cpu_seconds(second.pid) - before
     found["second_us"] = spent * 1e6 / operations
     found["first_roles_us"] = {
         role: round((used - roles.get(role, 0.0)) * 1e6 / operations, 2)
-        for role, used in first.cpu_by_role().items()
+        for role, used in first.cpu_seconds_by_role().items()
     }
     return found
 
 
-def cost(
+def compare_standalone_and_pair(
     alone: Sipherd, first: ClusterNode, second: ClusterNode, args: argparse.Namespace
 ) -> Results:
     """Measure the standalone node and the pair in turns, so that noise affects both alike."""
-    rows = [(refresh_cost(alone, args), pair_cost(first, second, args)) for _ in range(args.rounds)]
+    rows = [
+        (measure_refresh_cost(alone, args), measure_pair_cost(first, second, args))
+        for _ in range(args.rounds)
+    ]
     alone_us = statistics.median(row[0]["server_cpu_us"] for row in rows)
     first_us = statistics.median(row[1]["server_cpu_us"] for row in rows)
     second_us = statistics.median(row[1]["second_us"] for row in rows)
@@ -157,10 +168,28 @@ def cost(
 # -- lag -------------------------------------------------------------------------------------------
 
 
-def busy_lag(first: ClusterNode, second: ClusterNode, rate: float, users: int) -> Results:
+def measure_lag_under_load(
+    first: ClusterNode, second: ClusterNode, rate: float, users: int
+) -> Results:
     """Measure the lag while REGISTERs arrive at `rate` per second."""
-    command = [str(build()), "refresh", "-t", f"{first.host}:{first.port}", "-p", str(first.pid)]
-    command += ["-f", str(local_ports(first)), "-u", str(users), "-d", "20", "-r", str(rate)]
+    command = [
+        str(compile_load_generator()),
+        "refresh",
+        "-t",
+        f"{first.host}:{first.port}",
+        "-p",
+        str(first.pid),
+    ]
+    command += [
+        "-f",
+        str(generator_first_port(first)),
+        "-u",
+        str(users),
+        "-d",
+        "20",
+        "-r",
+        str(rate),
+    ]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as load:
         time.sleep(2)
         found = measure_lag((first.host, first.port), (second.host, second.port))
@@ -171,22 +200,22 @@ def busy_lag(first: ClusterNode, second: ClusterNode, rate: float, users: int) -
 # -- sync ------------------------------------------------------------------------------------------
 
 
-def donor_p99(first: ClusterNode, seconds: float, args: argparse.Namespace) -> float:
+def measure_first_node_p99(first: ClusterNode, seconds: float, args: argparse.Namespace) -> float:
     """Return the first node's p99 latency under light load."""
     options = ("-u", 1_000, "-d", seconds, "-r", args.rate)
-    return float(generate(first, "refresh", *options)["p99_ms"])
+    return float(run_load_generator(first, "refresh", *options)["p99_ms"])
 
 
-def sync(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> Results:
+def measure_full_sync(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> Results:
     """Time a full sync to a newly enabled node under load, and then to an empty node."""
     second.ctl("clusterer_set_status", cluster_id=1, status=0)
-    generate(first, "fill", "-u", args.phones, "-w", 256)
-    quiet = donor_p99(first, 5, args)
-    with load(first, 5, args) as beside:
+    run_load_generator(first, "fill", "-u", args.phones, "-w", 256)
+    quiet = measure_first_node_p99(first, 5, args)
+    with start_background_load(first, 5, args) as beside:
         time.sleep(1)
         began = time.monotonic()
         second.ctl("clusterer_set_status", cluster_id=1, status=1)
-        wait_for_all(first, second, args.phones)
+        wait_until_all_replicated(first, second, args.phones)
         busy_s = time.monotonic() - began
         out, _ = beside.communicate(timeout=60)
     loaded = json.loads(out.splitlines()[-1])["p99_ms"]
@@ -196,7 +225,7 @@ def sync(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> R
         file.unlink()
     second.start()
     began = time.monotonic()
-    wait_for_all(first, second, args.phones)
+    wait_until_all_replicated(first, second, args.phones)
     idle_s = time.monotonic() - began
     wait_for_sync(first, second)
     return {
@@ -207,21 +236,32 @@ def sync(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> R
     }
 
 
-def load(first: ClusterNode, seconds: float, args: argparse.Namespace) -> subprocess.Popen[str]:
+def start_background_load(
+    first: ClusterNode, seconds: float, args: argparse.Namespace
+) -> subprocess.Popen[str]:
     """Start a light background load on the first node."""
-    command = [str(build()), "refresh", "-t", f"{first.host}:{first.port}", "-p", str(first.pid)]
-    command += ["-f", str(local_ports(first)), "-u", "1000", "-d", str(seconds)]
+    command = [
+        str(compile_load_generator()),
+        "refresh",
+        "-t",
+        f"{first.host}:{first.port}",
+        "-p",
+        str(first.pid),
+    ]
+    command += ["-f", str(generator_first_port(first)), "-u", "1000", "-d", str(seconds)]
     return subprocess.Popen([*command, "-r", str(args.rate)], stdout=subprocess.PIPE, text=True)
 
 
-def wait_for_all(first: ClusterNode, second: ClusterNode, phones: int) -> None:
+def wait_until_all_replicated(first: ClusterNode, second: ClusterNode, phones: int) -> None:
     """Wait until the second node has all phones."""
-    if not wait_until(lambda: second.registered() >= phones, PATIENCE_S, 0.005):
-        raise ServerFailed(f"only some phones came: {first.status()} {second.status()}")
+    if not wait_until(lambda: second.registered_user_count() >= phones, PATIENCE_S, 0.005):
+        raise ServerFailed(
+            f"only some phones came: {first.cluster_status()} {second.cluster_status()}"
+        )
 
 
 def main() -> int:
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         users=10_000,
         seconds=6.0,
@@ -234,20 +274,20 @@ def main() -> int:
     parts = (args.only,) if args.only else ("cost", "lag", "sync")
     found: Results = {}
     with tempfile.TemporaryDirectory(prefix="replication-") as folder:
-        first, second = make_pair(Path(folder), args.phones + 2 * args.users)
+        first, second = make_cluster_pair(Path(folder), args.phones + 2 * args.users)
         alone = Sipherd(Path(folder), capacity=2 * args.users)
         with alone, first, second:
             wait_for_sync(first, second)
             if "cost" in parts:
-                found |= cost(alone, first, second, args)
+                found |= compare_standalone_and_pair(alone, first, second, args)
             if "lag" in parts:
                 rate = found.get("pair_per_second", 10_000) / 2
                 idle = measure_lag((first.host, first.port), (second.host, second.port))
-                busy = busy_lag(first, second, rate, args.users)
+                busy = measure_lag_under_load(first, second, rate, args.users)
                 found |= {f"idle_{name}": value for name, value in idle.items()}
                 found |= {f"busy_{name}": value for name, value in busy.items()}
             if "sync" in parts:
-                found |= sync(first, second, args)
+                found |= measure_full_sync(first, second, args)
     missed = [name for name, bar in THRESHOLDS.items() if name in found and found[name] > bar]
     lost = sum(found.get(f"{part}_lost", 0) for part in ("idle", "busy"))
     print(json.dumps({**found, "bars": THRESHOLDS, "missed": missed, "lost": lost}))

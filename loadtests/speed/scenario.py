@@ -19,9 +19,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from loadtests.nodes.pair import make_pair
+from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.servers import ROOT, Sipherd
-from loadtests.results.command import options
+from loadtests.results.command import build_option_parser
 from loadtests.speed.replication import wait_for_sync
 
 CAPACITY = 50_000
@@ -34,13 +34,13 @@ CLASSES = {
 
 
 @contextmanager
-def servers(scenario: str, folder: Path) -> Iterator[list[Sipherd]]:
+def run_scenario_servers(scenario: str, folder: Path) -> Iterator[list[Sipherd]]:
     """Run the scenario's servers: a single one, or a replicating pair."""
     if scenario != "failover":
         with Sipherd(folder, capacity=CAPACITY) as server:
             yield [server]
         return
-    pair = make_pair(folder, CAPACITY)
+    pair = make_cluster_pair(folder, CAPACITY)
     with pair[0], pair[1]:
         wait_for_sync(*pair)
         yield list(pair)
@@ -64,13 +64,13 @@ def start_locust(args: argparse.Namespace, nodes: list[Sipherd]) -> subprocess.P
 
 
 def main() -> int:
-    parser = options(__doc__, users=300, seconds=60)
+    parser = build_option_parser(__doc__, users=300, seconds=60)
     parser.add_argument("scenario", choices=CLASSES)
     parser.add_argument("--picture", type=Path, help="draw rate, latency and failures here (PNG)")
     args = parser.parse_args()
     with (
         tempfile.TemporaryDirectory(prefix="scenario-") as folder,
-        servers(args.scenario, Path(folder)) as nodes,
+        run_scenario_servers(args.scenario, Path(folder)) as nodes,
         start_locust(args, nodes) as running,
     ):
         if len(nodes) > 1:

@@ -41,14 +41,14 @@ from statistics import median
 from textwrap import wrap
 from typing import Any, Final
 
-from loadtests.databases.subscribers import PASSWORD, Subscribers, subscribers
+from loadtests.databases.subscribers import PASSWORD, SubscriberDatabase, run_subscriber_database
 from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.ports import free_port
 from loadtests.nodes.opensips import OpenSips
 from loadtests.nodes.servers import Kamailio, Server, Sipherd
-from loadtests.phones.generating import generate
-from loadtests.phones.streaming import stream
-from loadtests.results.command import options
+from loadtests.phones.generating import run_load_generator
+from loadtests.phones.streaming import run_stream_benchmark
+from loadtests.results.command import build_option_parser
 
 Modes = dict[str, tuple[str, float, tuple[object, ...]]]
 Runs = dict[str, dict[str, list[dict[str, Any]]]]
@@ -58,27 +58,27 @@ WARMUP_OPTIONS: Final = ("-w", 64, "-u", 1_000, "-d", 15)
 
 
 @dataclass(frozen=True)
-class Setup:
+class BenchmarkSetup:
     """The configuration of both servers and the operations to measure."""
 
     # mode -> (title, limit as a fraction of Kamailio's cost, generator options). A mode with a
     # number suffix runs only in the closed loop.
     modes: Modes
-    settings: str = ""  # extra sipherd settings
-    defines: tuple[str, ...] = ()  # defines for kamailio.cfg
-    users: int = 0  # number of users with digest authentication
-    streams: bool = False  # use TCP and TLS
+    sipherd_settings: str = ""  # extra sipherd settings
+    kamailio_defines: tuple[str, ...] = ()  # defines for kamailio.cfg
+    auth_user_count: int = 0  # number of users with digest authentication
+    uses_tcp_and_tls: bool = False  # use TCP and TLS
     opensips: str = ""  # OpenSIPS binary to use instead of Kamailio
 
-    def server(self, name: str, directory: Path, users: Subscribers | None) -> Server:
+    def create_server(self, name: str, directory: Path, users: SubscriberDatabase | None) -> Server:
         """Create a new server in its own directory."""
         directory.mkdir()
-        port = free_port(2) if self.streams else 0
+        port = free_port(2) if self.uses_tcp_and_tls else 0
         if port:
             generate_certificate(directory)
         server: Server
         if name == "sipherd":
-            settings = self.settings + (users.settings() if users else "")
+            settings = self.sipherd_settings + (users.auth_settings_toml() if users else "")
             listen = {"tcp": [f"127.0.0.1:{port}"], "tls": [f"127.0.0.1:{port + 1}"]}
             streams = listen if port else None
             server = Sipherd(directory, capacity=20_000, settings=settings, streams=streams)
@@ -86,7 +86,7 @@ class Setup:
             server = OpenSips(directory, self.opensips)
         else:
             server = Kamailio(directory)
-            server.defines = self.defines
+            server.defines = self.kamailio_defines
             server.password = PASSWORD if users else ""
         server.streams_port = port
         return server
@@ -95,23 +95,26 @@ class Setup:
         self, server: Server, mode: str, extra: tuple[object, ...], strict: bool
     ) -> dict[str, Any]:
         """Run the load generator once and return its result."""
-        if self.streams:
+        if self.uses_tcp_and_tls:
             seconds = float(str(extra[-1]))
             try:
-                return stream(server, mode, seconds)
+                return run_stream_benchmark(server, mode, seconds)
             except TimeoutError:
                 if strict:
                     raise
-                return stream(server, mode, seconds)  # Kamailio occasionally loses a message
-        return generate(server, mode.split()[0], *extra, strict=strict)
+                # Kamailio occasionally loses a message
+                return run_stream_benchmark(server, mode, seconds)
+        return run_load_generator(server, mode.split()[0], *extra, strict=strict)
 
-    def database(self) -> AbstractContextManager[Subscribers | None]:
+    def subscriber_database(self) -> AbstractContextManager[SubscriberDatabase | None]:
         """Return a context manager for the subscriber database, if the setup needs one."""
-        return subscribers(self.users) if self.users else nullcontext()
+        return (
+            run_subscriber_database(self.auth_user_count) if self.auth_user_count else nullcontext()
+        )
 
 
 SETUPS = {
-    "lean": Setup(
+    "lean": BenchmarkSetup(
         {
             "options": ("OPTIONS answered", 0.40, ("-w", 128)),
             "refresh": ("REGISTER refresh, 10 000 users", 0.40, ("-w", 128, "-u", 10_000)),
@@ -120,12 +123,12 @@ SETUPS = {
             "call 256": ("the same, 256 in flight", 0.52, ("-w", 256, "-u", 1_000)),
         }
     ),
-    "dialogs": Setup(
+    "dialogs": BenchmarkSetup(
         {"call": ("call with its dialog", 0.52, ("-w", 64, "-u", 1_000))},
         "[dialog]\nenabled = true\ncapacity = 200_000\n",  # otherwise some calls are untracked
         ("DIALOGS",),
     ),
-    "auth": Setup(
+    "auth": BenchmarkSetup(
         {
             "refresh": (
                 "REGISTER with digest, 10 000 users",
@@ -133,10 +136,10 @@ SETUPS = {
                 ("-w", 128, "-u", 10_000, "-a", PASSWORD),
             )
         },
-        defines=("AUTH",),
-        users=10_000,
+        kamailio_defines=("AUTH",),
+        auth_user_count=10_000,
     ),
-    "streams": Setup(
+    "streams": BenchmarkSetup(
         {
             "tls memory": ("idle phone on TLS, kB", 0.50, ()),
             "tcp refresh": ("REGISTER refresh by TCP", 0.75, ()),
@@ -149,14 +152,14 @@ SETUPS = {
         '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n[streams]\n'
         'trusted = ["127.0.0.0/8"]\n',
         ("STREAMS",),
-        streams=True,
+        uses_tcp_and_tls=True,
     ),
 }
 
 
-def measure(
-    setup: Setup,
-    users: Subscribers | None,
+def measure_alternating_runs(
+    setup: BenchmarkSetup,
+    users: SubscriberDatabase | None,
     names: list[str],
     rounds: int,
     folder: Path,
@@ -175,9 +178,9 @@ def measure(
             servers = {}
             for name in names:
                 place = folder / f"{label}-{number}-{name}".replace(" ", "-")
-                servers[name] = started.enter_context(setup.server(name, place, users))
+                servers[name] = started.enter_context(setup.create_server(name, place, users))
                 if name == OpenSips.name:
-                    generate(servers[name], "call", *WARMUP_OPTIONS, strict=False)
+                    run_load_generator(servers[name], "call", *WARMUP_OPTIONS, strict=False)
             for mode, extra in options.items():
                 # warm up buffers, caches and branch predictors
                 for name, server in servers.items():
@@ -211,9 +214,9 @@ def cost_rows(runs: Runs, modes: Modes) -> list[dict[str, Any]]:
                 "ratio": median(ratios),
                 "bar": bar,
                 "met": median(ratios) <= bar,
-                "ratio_range": spread(ratios),
-                f"{ours}_range": spread(costs[ours]),
-                f"{peer}_range": spread(costs[peer]),
+                "ratio_range": min_and_max(ratios),
+                f"{ours}_range": min_and_max(costs[ours]),
+                f"{peer}_range": min_and_max(costs[peer]),
                 f"{ours}_per_second": median(r["per_second"] for r in runs[ours][mode]),
                 f"{peer}_per_second": median(r["per_second"] for r in runs[peer][mode]),
             }
@@ -228,7 +231,7 @@ def latency_rows(runs: Runs, modes: Modes, rates: dict[str, int]) -> list[dict[s
         row: dict[str, Any] = {"what": modes[mode][0], "rate": rate}
         for name, found in runs.items():
             row[f"{name}_p99_ms"] = median(run["p99_ms"] for run in found[mode])
-            row[f"{name}_range"] = spread([run["p99_ms"] for run in found[mode]])
+            row[f"{name}_range"] = min_and_max([run["p99_ms"] for run in found[mode]])
             row[f"{name}_p50_ms"] = median(run["p50_ms"] for run in found[mode])
             row[f"{name}_resent"] = sum(run["resent"] for run in found[mode])
         ours, theirs = (row[f"{name}_p99_ms"] for name in runs)
@@ -236,7 +239,7 @@ def latency_rows(runs: Runs, modes: Modes, rates: dict[str, int]) -> list[dict[s
     return rows
 
 
-def spread(values: list[float]) -> list[float]:
+def min_and_max(values: list[float]) -> list[float]:
     """Return the minimum and the maximum."""
     return [min(values), max(values)]
 
@@ -313,17 +316,21 @@ class Comparison:
     runs: dict[str, dict[str, Runs]] = field(default_factory=dict)
     opensips: str = ""
 
-    def add(self, name: str, names: list[str], rounds: int, seconds: float, folder: Path) -> None:
+    def measure_setup(
+        self, name: str, names: list[str], rounds: int, seconds: float, folder: Path
+    ) -> None:
         """Measure one setup. With a single server, only the raw runs are stored."""
         setup = replace(SETUPS[name], opensips=self.opensips)
-        with setup.database() as users:
+        with setup.subscriber_database() as users:
             closed = {mode: (*extra, "-d", seconds) for mode, (_, _, extra) in setup.modes.items()}
-            runs = measure(setup, users, names, rounds, folder, closed, f"{name} cost")
+            runs = measure_alternating_runs(
+                setup, users, names, rounds, folder, closed, f"{name} cost"
+            )
             self.runs[name] = {"closed": runs}
             if len(names) < 2:
                 return
             costs = cost_rows(runs, setup.modes)
-            if setup.streams:
+            if setup.uses_tcp_and_tls:
                 self.costs += costs
                 return
             rates = {
@@ -337,14 +344,16 @@ class Comparison:
                 if mode in rates
             }
             label, repeats = f"{name} latency", max(1, round(seconds))
-            paced = measure(setup, users, names, rounds, folder, opened, label, repeats)
+            paced = measure_alternating_runs(
+                setup, users, names, rounds, folder, opened, label, repeats
+            )
         self.runs[name]["open"] = paced
         self.costs += costs
         self.latencies += latency_rows(paced, setup.modes, rates)
 
 
 def main() -> int:
-    parser = options(
+    parser = build_option_parser(
         __doc__, rounds=5, seconds=3.0, servers=("sipherd,kamailio", argparse.SUPPRESS)
     )
     parser.add_argument("--setup", choices=(*SETUPS, "all"), default="lean")
@@ -362,7 +371,7 @@ def main() -> int:
     found = Comparison(opensips=args.opensips)
     with tempfile.TemporaryDirectory(prefix="side-by-side-") as folder:
         for name in SETUPS if args.setup == "all" else (args.setup,):
-            found.add(name, names, rounds, seconds, Path(folder))
+            found.measure_setup(name, names, rounds, seconds, Path(folder))
     if len(names) < 2:
         print(json.dumps(found.runs))
         return 0

@@ -22,68 +22,70 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine import processes
-from loadtests.machine.bad_links import CUT, GOOD, Links
-from loadtests.machine.namespaces import NOT_PERMITTED, NotPermitted
-from loadtests.nodes.fault_nodes import FaultNode, make_nodes, wait_for_convergence
-from loadtests.phones.generating import generate
-from loadtests.reliability.faults import wait_equal
-from loadtests.results.command import options
+from loadtests.machine.bad_links import CUT, GOOD, LossyNodeLinks
+from loadtests.machine.namespaces import NOT_PERMITTED, NamespacesNotPermitted
+from loadtests.nodes.fault_nodes import FaultInjectionNode, make_nodes, wait_for_convergence
+from loadtests.phones.generating import run_load_generator
+from loadtests.reliability.faults import wait_until_nodes_agree
+from loadtests.results.command import build_option_parser
 
 USERS: Final = 5_000
 THRESHOLDS: Final = {"throughput": 0.95, "cost": 1.05, "memory_mb": 4.0, "equal_s": 5.0}
 
 
-def burst(node: FaultNode, seconds: float) -> tuple[float, float]:
+def measure_register_burst(node: FaultInjectionNode, seconds: float) -> tuple[float, float]:
     """Send REGISTERs at full speed; return the rate and the CPU microseconds per request."""
-    found = generate(node, "refresh", "-u", USERS, "-d", seconds, "-w", 64)
+    found = run_load_generator(node, "refresh", "-u", USERS, "-d", seconds, "-w", 64)
     return found["per_second"], found["server_cpu_us"]
 
 
-def clusterer_memory(node: FaultNode) -> int:
+def clusterer_memory(node: FaultInjectionNode) -> int:
     """Return the anonymous memory of a node's clusterer in bytes."""
-    return processes.private_bytes(node.pids_by_role()["clusterer"][0])
+    return processes.private_memory_bytes(node.pids_by_role()["clusterer"][0])
 
 
-def take_peer_down(links: Links, peer: FaultNode, how: str) -> None:
+def take_peer_down(links: LossyNodeLinks, peer: FaultInjectionNode, how: str) -> None:
     """Kill, freeze or partition the peer."""
     if how == "dead":
         peer.kill_everything()
     elif how == "frozen":
         peer.freeze()
     else:
-        links.set_all(CUT)
+        links.set_quality_of_all_links(CUT)
 
 
-def restore_peer(links: Links, peer: FaultNode, how: str) -> None:
+def restore_peer(links: LossyNodeLinks, peer: FaultInjectionNode, how: str) -> None:
     """Restart, resume or reconnect the peer."""
     if how == "dead":
         peer.start(30.0)
     elif how == "frozen":
         peer.thaw()
     else:
-        links.set_all(GOOD)
+        links.set_quality_of_all_links(GOOD)
 
 
-def measure(links: Links, nodes: list[FaultNode], args: argparse.Namespace) -> dict[str, Any]:
+def measure_peer_outage(
+    links: LossyNodeLinks, nodes: list[FaultInjectionNode], args: argparse.Namespace
+) -> dict[str, Any]:
     """Measure the first node before, during and after the peer's outage."""
     living, peer = nodes
-    generate(living, "fill", "-u", USERS, "-w", 64)
+    run_load_generator(living, "fill", "-u", USERS, "-w", 64)
     wait_for_convergence(nodes)
-    burst(living, 1.0)
-    before = [burst(living, 2.0) for _ in range(5)]
+    measure_register_burst(living, 1.0)
+    before = [measure_register_burst(living, 2.0) for _ in range(5)]
     wait_for_convergence(nodes)
     memory = [clusterer_memory(living)]
     take_peer_down(links, peer, args.how)
     until = time.monotonic() + args.seconds
     meanwhile = []
     while time.monotonic() < until:
-        meanwhile.append(burst(living, 2.0))
-        generate(living, "refresh", "-u", USERS, "-d", 5, "-r", args.rate)
+        meanwhile.append(measure_register_burst(living, 2.0))
+        run_load_generator(living, "refresh", "-u", USERS, "-d", 5, "-r", args.rate)
         memory.append(clusterer_memory(living))
     restore_peer(links, peer, args.how)
-    equal_s = wait_equal(nodes, time.monotonic())
+    equal_s = wait_until_nodes_agree(nodes, time.monotonic())
     memory.append(clusterer_memory(living))
-    after = [burst(living, 2.0) for _ in range(3)]
+    after = [measure_register_burst(living, 2.0) for _ in range(3)]
 
     def ratio(some: list[tuple[float, float]], which: int) -> float:
         base = statistics.median(each[which] for each in before)
@@ -102,9 +104,9 @@ def measure(links: Links, nodes: list[FaultNode], args: argparse.Namespace) -> d
     }
 
 
-def perform(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
+def run_benchmark(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
     """Start two nodes, run the measurement and return the results."""
-    with Links(2, 1) as links:
+    with LossyNodeLinks(2, 1) as links:
         nodes = make_nodes(links, folder, capacity=2 * USERS)
         try:
             for node in nodes:
@@ -112,14 +114,14 @@ def perform(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
             wait_for_convergence(nodes)
             nodes[0].host = "127.0.0.1"  # the generator runs in this node's namespace
             with links.in_namespace(1):
-                return measure(links, nodes, args)
+                return measure_peer_outage(links, nodes, args)
         finally:
             for node in nodes:
                 node.kill_everything()
 
 
 def main() -> int:
-    parser = options(
+    parser = build_option_parser(
         __doc__,
         seconds=(120.0, "how long it is silent"),
         rate=(1_000, "REGISTERs a second meanwhile"),
@@ -128,8 +130,8 @@ def main() -> int:
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="silent-peer-") as folder:
         try:
-            found = perform(args, Path(folder))
-        except NotPermitted as error:
+            found = run_benchmark(args, Path(folder))
+        except NamespacesNotPermitted as error:
             print(error, file=sys.stderr)
             return NOT_PERMITTED
     print(json.dumps(found))

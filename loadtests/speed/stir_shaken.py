@@ -23,7 +23,7 @@ from pathlib import Path
 from loadtests.machine import processes
 from loadtests.machine.shaken_pki import Repository, authority, shaken_claims, signer
 from loadtests.nodes.servers import Server, Sipherd
-from loadtests.results.command import Report, measure, options
+from loadtests.results.command import Report, build_option_parser, run_and_report
 
 CALLER, CALLEE = "12155551212", "12125551213"
 CALLS_IN_FLIGHT = 16
@@ -151,7 +151,7 @@ class CallDriver:
 
 def cpu_seconds(server: Server) -> float:
     """Return the CPU time of all processes of a server."""
-    return sum(map(processes.process_cpu_seconds, processes.tree(server.pid)))
+    return sum(map(processes.process_cpu_seconds, processes.process_tree_pids(server.pid)))
 
 
 def microseconds_per_call(server: Server, operation: str, headers: list[str]) -> float:
@@ -199,4 +199,4 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
 
 
 if __name__ == "__main__":
-    sys.exit(measure(run, options(__doc__, rounds=5, calls=3_000).parse_args()))
+    sys.exit(run_and_report(run, build_option_parser(__doc__, rounds=5, calls=3_000).parse_args()))

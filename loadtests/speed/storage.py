@@ -28,18 +28,18 @@ from sqlalchemy.engine import make_url
 
 from loadtests.databases.mariadb import MariaDb
 from loadtests.machine.ports import free_port
-from loadtests.machine.processes import cpu_seconds
+from loadtests.machine.processes import tree_cpu_seconds
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
-from loadtests.phones.generating import build
-from loadtests.results.command import options
+from loadtests.phones.generating import compile_load_generator
+from loadtests.results.command import build_option_parser
 from workers.storage.database import make_engine
 from workers.storage.setup import create_tables
 
 MIN_COMMIT_RATIO, MAX_LOAD_S = 8.0, 3.0
 
 
-def single_commits(url: str, seconds: float) -> float:
+def measure_single_commit_rate(url: str, seconds: float) -> float:
     """Return the rate of single-row transactions on one connection."""
     engine = make_engine(make_url(url))
     done, ends = 0, time.monotonic() + seconds
@@ -59,10 +59,17 @@ def single_commits(url: str, seconds: float) -> float:
     return done / seconds
 
 
-def registers(node: Node, phones: int, window: int, seconds: float) -> dict[str, Any]:
+def run_register_load(node: Node, phones: int, window: int, seconds: float) -> dict[str, Any]:
     """Refresh `phones` phones with `window` in flight and return the generator's result."""
     assert node.process is not None
-    words = [build(), "refresh", "-t", f"127.0.0.1:{node.port}", "-D", "example.com"]
+    words = [
+        compile_load_generator(),
+        "refresh",
+        "-t",
+        f"127.0.0.1:{node.port}",
+        "-D",
+        "example.com",
+    ]
     words += ["-p", node.process.pid, "-u", phones, "-d", seconds, "-w", window, "-f", free_port()]
     done = subprocess.run([str(word) for word in words], capture_output=True, check=False)
     return dict(json.loads(done.stdout))
@@ -72,17 +79,17 @@ def measure_commits(folder: Path, server: MariaDb, args: argparse.Namespace) -> 
     """Compare REGISTERs per second with single commits; return True if the target is met."""
     url = server.url("load")
     create_tables(url)
-    single = single_commits(url, 3.0)
-    node = node_on(folder, url, args.phones)
+    single = measure_single_commit_rate(url, 3.0)
+    node = create_write_through_node(folder, url, args.phones)
     try:
         node.start()
         assert server.process is not None
         pids = {"storage process": node.storage_pid(), "MariaDB": server.process.pid}
-        before = {name: cpu_seconds(pid) for name, pid in pids.items()}
-        said = registers(node, args.phones, args.window, args.seconds)
-        spent = {name: cpu_seconds(pid) - before[name] for name, pid in pids.items()}
+        before = {name: tree_cpu_seconds(pid) for name, pid in pids.items()}
+        said = run_register_load(node, args.phones, args.window, args.seconds)
+        spent = {name: tree_cpu_seconds(pid) - before[name] for name, pid in pids.items()}
         rate = float(said["per_second"])
-        again = single_commits(url, 3.0)
+        again = measure_single_commit_rate(url, 3.0)
         rows = node.count("storage:rows_written") / max(1, node.count("storage:transactions"))
     finally:
         node.cleanup()
@@ -98,7 +105,7 @@ def measure_commits(folder: Path, server: MariaDb, args: argparse.Namespace) -> 
     return rate >= bar * most
 
 
-def measure_load(folder: Path, server: MariaDb, args: argparse.Namespace) -> bool:
+def measure_startup_load_time(folder: Path, server: MariaDb, args: argparse.Namespace) -> bool:
     """Time the loading of all rows at startup; return True if the target is met."""
     url = server.url("load")
     create_tables(url)
@@ -111,14 +118,14 @@ def measure_load(folder: Path, server: MariaDb, args: argparse.Namespace) -> boo
     )
     while some := ",".join(islice(rows, 5_000)):
         server.sql(f"INSERT INTO location ({columns}) VALUES {some}", "load")
-    node = node_on(folder, url, phones)
+    node = create_write_through_node(folder, url, phones)
     try:
         node.start()
         began = time.monotonic()
         wait_for(lambda: node.ctl("db_status")["loaded"], 120)
         wall = time.monotonic() - began
         pid = node.storage_pid()
-        cpu = cpu_seconds(pid)
+        cpu = tree_cpu_seconds(pid)
         missing = [n for n in (1, phones // 2, phones) if not node.is_registered(f"u{n}")]
     finally:
         node.cleanup()
@@ -129,7 +136,7 @@ def measure_load(folder: Path, server: MariaDb, args: argparse.Namespace) -> boo
     return wall <= bar and not missing
 
 
-def node_on(folder: Path, url: str, phones: int) -> Node:
+def create_write_through_node(folder: Path, url: str, phones: int) -> Node:
     """Create a write-through node with capacity for this many phones."""
     node = Node(folder, f'urls = ["{url}"]\nmode = "single-instance-sql-write-through"')
     node.file.write_text(
@@ -143,7 +150,7 @@ def node_on(folder: Path, url: str, phones: int) -> Node:
 
 def main() -> int:
     """Run the benchmark and return 1 if the target is missed."""
-    parser = options(__doc__, seconds=8.0, phones=0, window=800, bar=0.0)
+    parser = build_option_parser(__doc__, seconds=8.0, phones=0, window=800, bar=0.0)
     parser.add_argument("--load", action="store_true")
     args = parser.parse_args()
     args.phones = args.phones or (100_000 if args.load else 10_000)
@@ -152,7 +159,7 @@ def main() -> int:
         server = MariaDb(folder)
         try:
             server.start()
-            measure = measure_load if args.load else measure_commits
+            measure = measure_startup_load_time if args.load else measure_commits
             return 0 if measure(folder, server, args) else 1
         finally:
             server.stop()

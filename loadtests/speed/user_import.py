@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from loadtests.databases.empty_databases import empty_databases
-from loadtests.results.command import Report, measure, options
+from loadtests.results.command import Report, build_option_parser, run_and_report
 
 
 def timed(config: Path, *words: str) -> tuple[Report, str]:
@@ -50,5 +50,5 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
 
 
 if __name__ == "__main__":
-    parser = options(__doc__, users=100_000, databases="sqlite,mariadb,postgresql")
-    sys.exit(measure(run, parser.parse_args()))
+    parser = build_option_parser(__doc__, users=100_000, databases="sqlite,mariadb,postgresql")
+    sys.exit(run_and_report(run, parser.parse_args()))

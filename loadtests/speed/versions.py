@@ -18,17 +18,19 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from loadtests.results.command import measure, options
-from loadtests.speed.side_by_side import SETUPS, Setup
+from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.speed.side_by_side import SETUPS, BenchmarkSetup
 
-SETUP_NAMES = [name for name, setup in SETUPS.items() if not setup.users]
+SETUP_NAMES = [name for name, setup in SETUPS.items() if not setup.auth_user_count]
 
 
-def compare(setup: Setup, other: Path, folder: Path, pairs: int, seconds: float) -> dict[str, Any]:
+def measure_cost_pairs(
+    setup: BenchmarkSetup, other: Path, folder: Path, pairs: int, seconds: float
+) -> dict[str, Any]:
     """Return the cost pairs (this version, other version) of adjacent runs, by mode."""
     costs: dict[str, Any] = {}
-    with setup.server("sipherd", folder / "ours", None) as ours:
-        theirs = setup.server("sipherd", folder / "other", None)
+    with setup.create_server("sipherd", folder / "ours", None) as ours:
+        theirs = setup.create_server("sipherd", folder / "other", None)
         theirs.root = other
         with theirs:
             for mode, (_, _, extra) in setup.modes.items():
@@ -46,7 +48,7 @@ def compare(setup: Setup, other: Path, folder: Path, pairs: int, seconds: float)
     return costs
 
 
-def row_of(costs: list[tuple[float, float]]) -> dict[str, Any]:
+def summarize_cost_pairs(costs: list[tuple[float, float]]) -> dict[str, Any]:
     """Return the median costs, their median ratio and its 95 % confidence interval."""
     ratios = sorted(ours / other for ours, other in costs)
     middle, reach = len(ratios) / 2, 0.98 * sqrt(len(ratios))
@@ -66,20 +68,24 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     for start in range(args.starts):
         place = folder / str(start)
         place.mkdir()
-        found = compare(
+        found = measure_cost_pairs(
             setup, args.folder.resolve(), place, args.pairs // args.starts, args.seconds
         )
         for mode, pairs in found.items():
             costs.setdefault(mode, []).extend(pairs)
-            print(f"start {start + 1}, {mode}: {row_of(pairs)}", file=sys.stderr, flush=True)
-    report = {mode: row_of(pairs) for mode, pairs in costs.items()}
+            print(
+                f"start {start + 1}, {mode}: {summarize_cost_pairs(pairs)}",
+                file=sys.stderr,
+                flush=True,
+            )
+    report = {mode: summarize_cost_pairs(pairs) for mode, pairs in costs.items()}
     return report, all(row["between"][0] <= 1 for row in report.values())
 
 
 if __name__ == "__main__":
-    parser = options(
+    parser = build_option_parser(
         __doc__, pairs=80, starts=(4, "of both servers"), seconds=(0.25, "of each run")
     )
     parser.add_argument("folder", type=Path, help="the other version's tree")
     parser.add_argument("--setup", choices=SETUP_NAMES, default="lean")
-    sys.exit(measure(run, parser.parse_args()))
+    sys.exit(run_and_report(run, parser.parse_args()))

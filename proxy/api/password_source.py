@@ -49,7 +49,9 @@ class PolicyPasswords:
         find: FindPassword | None = self._worker.features[PolicyServices].find_password
         if find is None or kind != SUBSCRIBER or not isinstance(pending, PendingUserQuery):
             self._query_storage(kind, fields, pending)
-        elif self._worker.pendings.begin(pending, USER_FETCH_TIMEOUT_SECONDS, self._worker.now):
+        elif self._worker.pendings.start_operation(
+            pending, USER_FETCH_TIMEOUT_SECONDS, self._worker.now
+        ):
             PasswordLookup(self._worker, find, pending).begin()
 
 

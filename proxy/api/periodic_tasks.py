@@ -69,7 +69,7 @@ class PeriodicJobRun(Task):
             self._count_at_resume = self.operation_count
         super().resume(pending)
 
-    def count_operation(self) -> None:
+    def count_policy_operation(self) -> None:
         """Count one request, lookup or wait; raise RuntimeError if the job never suspends.
 
         Unlike a request, a job may work through a list of any length. The limit only stops a loop

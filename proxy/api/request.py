@@ -17,7 +17,7 @@ import cython
 
 from proxy.api.server import Server
 from proxy.constants import TRANSPORT_NAMES
-from proxy.core.header_changes import change_body, check_value
+from proxy.core.header_changes import change_body, validate_header_value
 from proxy.core.policy_usage import UNAWAITED_CALLS, CheckedAwaitable, accepting_str
 from proxy.core.privacy import IDENTITY_HEADERS, is_anonymous_uri
 from proxy.core.proxy_request import ProxyRequest, make_billed_request
@@ -31,7 +31,7 @@ from proxy.dialog.topology_hiding import (
     FLAG_B2BUA,
     FLAG_KEEP_USER,
     FLAG_PARAMS_IN_USER,
-    HidingState,
+    TopologyHidingState,
 )
 from proxy.dialog.validation import Validity
 from proxy.errors import BadMessage
@@ -42,7 +42,7 @@ from proxy.features.auth.user_lookup import UserLookup, resolve_alias
 from proxy.features.b2bua.parking import park, redirect_on_hang_up, retrieve_parked_call
 from proxy.features.b2bua.refer_handler import accept_refer
 from proxy.features.b2bua.remote_party import OtherSide
-from proxy.features.blf.subscribe import watch
+from proxy.features.blf.subscribe import handle_blf_subscribe
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile, track_call
 from proxy.features.gateways.failover import (
@@ -176,7 +176,9 @@ class Request(ProxyRequest, Server):
         if self.forwarder is not None:
             return None
         host, port, way = self.source.host.decode(), self.source.port, self.transport
-        return self.worker.features[AddressGroups].check(group, host, port, way, as_text(pattern))
+        return self.worker.features[AddressGroups].find_matching_entry(
+            group, host, port, way, as_text(pattern)
+        )
 
     @property
     def source_group(self) -> int:
@@ -198,7 +200,9 @@ class Request(ProxyRequest, Server):
     def validate_dialog(self) -> Validity:
         """Check an in-dialog request's CSeq, Request-URI and Route against its dialog."""
         calls = self.worker.features.get(CallTracker)
-        return Validity.NO_DIALOG if calls is None else calls.validate_in_dialog(self.relaying)
+        return (
+            Validity.NO_DIALOG if calls is None else calls.validate_in_dialog_request(self.relaying)
+        )
 
     def pipe(self, name: Text, limit: int | None = None, algorithm: str | None = None) -> bool:
         """Check a rate limit; return True and count the request if it is within the limit.
@@ -230,7 +234,7 @@ class Request(ProxyRequest, Server):
             flags = (FLAG_KEEP_USER if user else b"") + (
                 FLAG_PARAMS_IN_USER if did_in_user else b""
             )
-            self.relaying.hiding = HidingState(flags, prefix)
+            self.relaying.hiding = TopologyHidingState(flags, prefix)
 
     def stand_between(self, user: bool = False) -> None:
         """Handle the call in B2BUA mode, for peers that do not accept a proxy; see `hide`.
@@ -241,7 +245,9 @@ class Request(ProxyRequest, Server):
         self.hide(PREFIX, user)
         hiding = self.relaying.hiding
         if hiding is not None and not hiding.is_b2bua:
-            self.relaying.hiding = HidingState(hiding.flags + FLAG_B2BUA, hiding.call_id_prefix)
+            self.relaying.hiding = TopologyHidingState(
+                hiding.flags + FLAG_B2BUA, hiding.call_id_prefix
+            )
 
     def create_dialog(self, flags: str = "", timeout: int = 0, tag: Text = "") -> bool:
         """Track the dialog that this INVITE creates; return False if the dialog table is full.
@@ -288,7 +294,7 @@ class Request(ProxyRequest, Server):
 
         Only users of the same domain may subscribe, unless `strangers` is set.
         """
-        return CheckedAwaitable("watch", watch(self, strangers))
+        return CheckedAwaitable("watch", handle_blf_subscribe(self, strangers))
 
     def pick_up(self, user: Text, strangers: bool = False) -> Awaitable[bool]:
         """Pick up the call that is ringing at `user`; return False if none is ringing.
@@ -384,7 +390,7 @@ class Request(ProxyRequest, Server):
         """Restore the Request-URI and Route from the stored dialog; False if there is none."""
         calls = self.worker.features.get(CallTracker)
         self._uri = None
-        return calls is not None and calls.repair_route(self.relaying)
+        return calls is not None and calls.restore_route_from_dialog(self.relaying)
 
     def attest(self, level: Text, origid: Text | None = None) -> bool:
         """Sign an initial INVITE with STIR/SHAKEN attestation "A", "B" or "C"; call before `relay`.
@@ -432,7 +438,7 @@ class Request(ProxyRequest, Server):
         """Change the Request-URI's user, host or port for later `lookup` and `relay` calls."""
         user = None if user is None else as_bytes(user)
         host = None if host is None else as_bytes(host)
-        self.redirect(uri_with(self.uri, user, host, port))
+        self.set_request_uri(uri_with(self.uri, user, host, port))
 
     def change_from(
         self,
@@ -574,7 +580,7 @@ class Request(ProxyRequest, Server):
         display = None if display is None else as_bytes(display)
         uri = None if uri is None else as_bytes(uri)
         if display is not None:
-            check_value(display)
+            validate_header_value(display)
         if uri is not None:
             try:
                 parse_uri(uri)
@@ -582,7 +588,9 @@ class Request(ProxyRequest, Server):
                 raise ValueError(f"{uri!r} is not a valid URI: {error.reason}") from None
         # by an earlier call of this method
         changed = self.relaying.header_changes().changed_value(header)
-        address = parse_name_addr(changed or self.message.value(self.message.first_of(header)))
+        address = parse_name_addr(
+            changed or self.message.value(self.message.first_header_index(header))
+        )
         if user is not None or host is not None:
             user = None if user is None else as_bytes(user)
             host = None if host is None else as_bytes(host)

@@ -1,2 +1,2 @@
-from proxy.features.home_nodes.forwarding cimport live_bindings
+from proxy.features.home_nodes.forwarding cimport filter_reachable_bindings
 from proxy.sip.uri cimport parse_uri

@@ -10,8 +10,8 @@ from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
 from proxy.core.policy_usage import CheckedAwaitable
 from proxy.core.runner import PolicyRunner, Text
-from proxy.features.dialog_tracking.profiles import call_tracker_of
-from proxy.features.home_nodes.forwarding import live_bindings
+from proxy.features.dialog_tracking.profiles import require_call_tracker
+from proxy.features.home_nodes.forwarding import filter_reachable_bindings
 from proxy.features.lookups.http_lookup import (
     DISABLED,
     HttpLookup,
@@ -20,13 +20,13 @@ from proxy.features.lookups.http_lookup import (
     failed_http_result,
     validate_http_request,
 )
-from proxy.features.lookups.sql_query import SqlChange, SqlQueries, SqlResult, Value
+from proxy.features.lookups.sql_query import PolicySqlClient, SqlChange, SqlResult, Value
 from proxy.features.policy_tools.dialplan import Translation
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.uac.policy_requests import (
     PolicyRequestSender,
-    RequestSpec,
+    PolicyRequestSpec,
     SendResult,
     validate_request_spec,
 )
@@ -103,8 +103,8 @@ class Server(_Runner):
     ) -> Pending:
         validate_http_request(url, body, content_type)
         if body is not None:
-            self.ensure_owner()
-        self.count_operation()
+            self.ensure_worker_owns_request()
+        self.count_policy_operation()
         worker = self.worker
         if HttpLookupClient not in worker.features:
             lookup = HttpLookup()
@@ -128,11 +128,11 @@ class Server(_Runner):
     def _start_sql_query(
         self, statement: Text, values: dict[str, Value], timeout: float, is_typed: bool
     ) -> Awaitable[SqlResult]:
-        if SqlQueries not in self.worker.features:
+        if PolicySqlClient not in self.worker.features:
             raise RuntimeError("this node has no databases")
-        self.count_operation()
-        queries = self.worker.features[SqlQueries]
-        pending = queries.query(as_text(statement), values, timeout, is_typed)
+        self.count_policy_operation()
+        queries = self.worker.features[PolicySqlClient]
+        pending = queries.start_query(as_text(statement), values, timeout, is_typed)
         return CheckedAwaitable("sql_query", pending)
 
     def sql_execute(
@@ -142,11 +142,11 @@ class Server(_Runner):
 
         Values are bound as in `sql_query`.
         """
-        if SqlQueries not in self.worker.features:
+        if PolicySqlClient not in self.worker.features:
             raise RuntimeError("this node has no databases")
-        self.ensure_owner()
-        self.count_operation()
-        changing: Pending = self.worker.features[SqlQueries].change(
+        self.ensure_worker_owns_request()
+        self.count_policy_operation()
+        changing: Pending = self.worker.features[PolicySqlClient].start_write(
             as_text(statement), values, timeout
         )
         return changing
@@ -155,7 +155,7 @@ class Server(_Runner):
         """Check a rate limit; return True and count the use if it is within the limit."""
         if Ratelimit not in self.worker.features:
             raise RuntimeError("this node has no pipes")
-        return self.worker.features[Ratelimit].check(
+        return self.worker.features[Ratelimit].admit_request(
             as_text(name), limit, algorithm, self.worker.now
         )
 
@@ -165,7 +165,7 @@ class Server(_Runner):
             return (
                 self.worker.features[PolicyServices]
                 .tables[as_text(name)]
-                .with_write_hook(self.ensure_owner)
+                .with_write_hook(self.ensure_worker_owns_request)
             )
         except KeyError:
             raise ValueError(f"there is no [tables.{as_text(name)}]") from None
@@ -193,13 +193,13 @@ class Server(_Runner):
         including CRLF.
         """
         sender = b"sip:" + self.worker.identity.host if caller is None else as_bytes(caller)
-        wanted = RequestSpec(method, as_bytes(uri), sender, as_bytes(headers), as_bytes(body))
+        wanted = PolicyRequestSpec(method, as_bytes(uri), sender, as_bytes(headers), as_bytes(body))
         validate_request_spec(wanted)
-        self.ensure_owner()
+        self.ensure_worker_owns_request()
         sending = PolicyRequestSender(
-            self.worker, wanted, b"%d %b" % (self.operation_count, self.run_id())
+            self.worker, wanted, b"%d %b" % (self.operation_count, self.policy_invocation_id())
         )
-        self.wait_for(sending, timeout)
+        self.start_pending_timeout(sending, timeout)
         sending.send()
         return sending
 
@@ -223,14 +223,14 @@ class Server(_Runner):
 
     def profile_size(self, name: Text, value: Text = "") -> int:
         """Return the number of dialogs in a profile; without `value`, for all its values."""
-        store = call_tracker_of(self.worker).tracker.store
-        return store.profiles.size(as_bytes(name), as_bytes(value), self.worker.wall)
+        store = require_call_tracker(self.worker).tracker.store
+        return store.profiles.count_dialogs(as_bytes(name), as_bytes(value), self.worker.wall)
 
     def lookup(self, uri: Text) -> list[Target]:
         """Return a user's registered contacts, ordered by q."""
         worker = self.worker
         phones = worker.registrar.lookup_targets(parse_uri(as_bytes(uri)), "", worker.wall)
-        return live_bindings(worker, phones)
+        return filter_reachable_bindings(worker, phones)
 
 
 class Task(Server, PolicyRunner):

@@ -36,7 +36,7 @@ from proxy.cluster.messages import (
 )
 from proxy.cluster.replication import Replication
 from proxy.cluster.settings import ClusterProtocolSettings
-from proxy.cluster.sync import IncomingSnapshot, OutgoingSnapshot, choose_donor
+from proxy.cluster.sync import IncomingSnapshot, OutgoingSnapshot, choose_snapshot_source
 from proxy.cluster.wire import ClusterOutbox
 
 
@@ -97,7 +97,7 @@ class AntiEntropy:
         ]
 
     @property
-    def is_transferring(self) -> bool:
+    def is_transferring_snapshot(self) -> bool:
         """True while a snapshot is being sent or received, so that a peer waits for this node."""
         return self.incoming is not None or self.outgoing is not None
 
@@ -107,13 +107,16 @@ class AntiEntropy:
 
         This node already has a complete copy of the data, and no snapshot is running or requested.
         """
-        return self.has_baseline and self._queued_request is None and not self.is_transferring
+        return (
+            self.has_baseline and self._queued_request is None and not self.is_transferring_snapshot
+        )
 
     def describe_sync_state(self) -> str:
         """Return a sentence for operators that explains why this node is or is not synced."""
         if self.incoming is not None and not self.has_baseline:
             return (
-                f"a snapshot of node {self.incoming.donor} is coming: {self.incoming.count} records"
+                f"a snapshot of node {self.incoming.source_node} is coming: "
+                f"{self.incoming.record_count} records"
             )
         lacking = self._unsynced_peers()
         troubles = "".join(f"; {t}" for t in (self.links[p].stall_reason for p in lacking) if t)
@@ -152,8 +155,8 @@ class AntiEntropy:
     def _synced_peers(self) -> set[int]:
         found = set()
         for peer, link in self.links.items():
-            beat = self.membership.peers[peer].heartbeat
-            if beat is not None and beat.synced and link.receiver.accepts_changes:
+            beat = self.membership.peers[peer].last_heartbeat
+            if beat is not None and beat.has_baseline and link.receiver.accepts_changes:
                 found.add(peer)
         return found
 
@@ -168,7 +171,7 @@ class AntiEntropy:
             self.started_at = now
         self._check_incoming_timeouts(now)
         self._consider_seeding(now)
-        if self.incoming is None and self.replication.is_scanned:
+        if self.incoming is None and self.replication.are_digests_complete:
             self._request_snapshot(now)
         return self._serve_snapshot(now)
 
@@ -176,7 +179,7 @@ class AntiEntropy:
         pull = self.incoming
         if pull is None:
             return
-        if now - pull.progress_at >= self.settings.timers.snapshot_timeout_ms:
+        if now - pull.last_progress_at >= self.settings.timers.snapshot_timeout_ms:
             self._abort_incoming(now, "it timed out")
         elif (
             not pull.has_response
@@ -186,7 +189,7 @@ class AntiEntropy:
 
     def _abort_incoming(self, now: int, why: str) -> None:
         assert self.incoming is not None
-        donor = self.incoming.donor
+        donor = self.incoming.source_node
         self._set_unsynced_reason(f"the snapshot of node {donor} was aborted: {why}")
         self.wire.counters["snapshots_failed"] += 1
         self._donor_retry_at[donor] = now + self.settings.timers.hello_retry_ms
@@ -210,13 +213,13 @@ class AntiEntropy:
         needy = [peer for peer in needy if now >= self._donor_retry_at.get(peer, 0)]
         load = {}
         for peer in self.links:
-            beat = self.membership.peers[peer].heartbeat
-            load[peer] = beat.snapshot_load if beat is not None else 0
-        donor = choose_donor(self.settings.node, needy, synced, load, self.has_baseline)
+            beat = self.membership.peers[peer].last_heartbeat
+            load[peer] = beat.snapshots_to_serve if beat is not None else 0
+        donor = choose_snapshot_source(self.settings.node, needy, synced, load, self.has_baseline)
         if not donor:
             return
-        beat = self.membership.peers[donor].heartbeat
-        donor_synced = beat is not None and beat.synced
+        beat = self.membership.peers[donor].last_heartbeat
+        donor_synced = beat is not None and beat.has_baseline
         self._request_count += 1
         question = now << 16 | self._request_count & 0xFFFF
         self.links[donor].receiver.has_missed = False
@@ -225,10 +228,10 @@ class AntiEntropy:
 
     def _send_sync_ask(self, pull: IncomingSnapshot, now: int) -> None:
         pull.requested_at = now
-        ask = SyncRequest(pull.request_id, self.replication.digests.checksums)
-        link = self.links[pull.donor]
+        ask = SyncRequest(pull.request_id, self.replication.digests.bucket_checksums)
+        link = self.links[pull.source_node]
         link.unanswered_requests += 1
-        self.wire.send(link, FrameKind.SYNC_ASK, 0, ask.encode())
+        self.wire.send_frame(link, FrameKind.SYNC_ASK, 0, ask.encode())
 
     def on_sync_later(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle SYNC_LATER: the peer is too busy to send a snapshot, so ask again later."""
@@ -250,7 +253,7 @@ class AntiEntropy:
         pull = self._matching_incoming(link, question)
         if pull is None:
             return
-        in_order = frame.sequence == pull.next_frame
+        in_order = frame.sequence == pull.next_frame_number
         if in_order:
             done = self.replication.apply_records(link, records, wall)
             if done <= 0:
@@ -260,26 +263,32 @@ class AntiEntropy:
                 return
             pull.changed_records += done - 1
             pull.accept_frame(frame.sequence, records, now)
-        pull.owes_ack = True
-        pull.has_gap |= frame.sequence > pull.next_frame
+        pull.is_ack_pending = True
+        pull.has_missing_frames |= frame.sequence > pull.next_frame_number
 
     def _matching_incoming(self, link: PeerLink, question: int) -> IncomingSnapshot | None:
         pull = self.incoming
-        is_meant = pull is not None and (pull.donor, pull.request_id) == (link.peer, question)
+        is_meant = pull is not None and (pull.source_node, pull.request_id) == (link.peer, question)
         return pull if is_meant else None
 
-    def send_pending_ack(self) -> None:
+    def send_pending_sync_ack(self) -> None:
         """Send one SYNC_ACK for all snapshot frames received in this loop iteration."""
         pull = self.incoming
-        if pull is not None and pull.owes_ack:
-            gap, pull.owes_ack, pull.has_gap = pull.has_gap, False, False
-            self._send_sync_ack(self.links[pull.donor], pull.request_id, pull.next_frame, gap)
+        if pull is not None and pull.is_ack_pending:
+            gap, pull.is_ack_pending, pull.has_missing_frames = (
+                pull.has_missing_frames,
+                False,
+                False,
+            )
+            self._send_sync_ack(
+                self.links[pull.source_node], pull.request_id, pull.next_frame_number, gap
+            )
 
     def _send_sync_ack(
         self, link: PeerLink, question: int, expected: int, gap: bool = False
     ) -> None:
         ack = SyncAck(question, gap)
-        self.wire.send(link, FrameKind.SYNC_ACK, expected, ack.encode())
+        self.wire.send_frame(link, FrameKind.SYNC_ACK, expected, ack.encode())
 
     def on_snapshot_end(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle SNAPSHOT_END: verify the count and digest, then finish or abort the snapshot."""
@@ -297,7 +306,7 @@ class AntiEntropy:
 
     def _finish_incoming(self, link: PeerLink, pull: IncomingSnapshot, now: int) -> None:
         self.incoming = None
-        self._last_completed = (pull.donor, pull.request_id)
+        self._last_completed = (pull.source_node, pull.request_id)
         # a change missed during the snapshot may not have been included in it
         if not link.receiver.has_missed:
             link.stall_reason = ""
@@ -306,22 +315,24 @@ class AntiEntropy:
             link.receiver.resync_at = now + self.settings.timers.resync_interval_ms
         link.owes_ack = True
         self.last_snapshot = {
-            "node": pull.donor,
-            "records": pull.count,
+            "node": pull.source_node,
+            "records": pull.record_count,
             "new": pull.changed_records,
             "at": now,
         }
         self.wire.counters["snapshots"] += 1
         self.wire.counters["repaired"] += pull.changed_records
-        if pull.donor_synced and not self.has_baseline:
-            self.declare_baseline(f"by a snapshot of node {pull.donor}, {pull.count} records")
+        if pull.is_source_synced and not self.has_baseline:
+            self.declare_baseline(
+                f"by a snapshot of node {pull.source_node}, {pull.record_count} records"
+            )
 
     def on_peer_root_digest(self, link: PeerLink, root: int, now: int) -> None:
         """Compare the root digest in a peer's heartbeat with the local one.
 
         If they are equal, nothing is missing, so the next comparison is postponed.
         """
-        if self.replication.is_scanned and root == self.replication.digests.root:
+        if self.replication.are_digests_complete and root == self.replication.digests.root:
             link.verified_at = now
             if link.receiver.quarantined_version:
                 link.receiver.quarantined_version = 0
@@ -342,10 +353,10 @@ class AntiEntropy:
             if ask.request_id > serving.request_id:
                 self.outgoing = None  # the peer abandoned its previous request
         busy = self._queued_request is not None and self._queued_request[0] != link.peer
-        if self.outgoing is not None or busy or not self.replication.is_scanned:
+        if self.outgoing is not None or busy or not self.replication.are_digests_complete:
             self.deferred_peers[link.peer] = now + 2 * self.settings.timers.hello_retry_ms
             body = SNAPSHOT_HEAD.pack(ask.request_id)
-            self.wire.send(link, FrameKind.SYNC_LATER, 0, body)
+            self.wire.send_frame(link, FrameKind.SYNC_LATER, 0, body)
             return
         self.deferred_peers.pop(link.peer, None)
         self._queued_request = (link.peer, ask)
@@ -360,7 +371,7 @@ class AntiEntropy:
             return
         peer, ask = self._queued_request
         self._queued_request = None
-        wanted = self.replication.digests.differing_buckets(ask.checksums)
+        wanted = self.replication.digests.differing_buckets(ask.bucket_checksums)
         self.outgoing = OutgoingSnapshot(
             peer, ask.request_id, wanted, self.replication.disabled, now
         )
@@ -372,11 +383,18 @@ class AntiEntropy:
         if serving is None or serving.peer != link.peer or serving.request_id != ack.request_id:
             return
         serving.on_ack(frame.sequence, now)
-        if ack.gap and now - serving.last_sent_at >= self.settings.timers.retransmit_ms // 4:
+        if (
+            ack.has_missing_frames
+            and now - serving.last_sent_at >= self.settings.timers.retransmit_ms // 4
+        ):
             serving.last_sent_at = now
             self._retransmit(link, serving)
-        elif serving.are_records_acked and frame.sequence >= serving.next_frame and not ack.gap:
-            serving.acknowledged_end = serving.end_sent
+        elif (
+            serving.are_records_acked
+            and frame.sequence >= serving.next_frame_number
+            and not ack.has_missing_frames
+        ):
+            serving.is_end_message_acked = serving.is_end_message_sent
 
     def _serve_snapshot(self, now: int) -> bool:
         self._begin_serving(now)
@@ -386,43 +404,48 @@ class AntiEntropy:
         link = self.links[serving.peer]
         if (
             not link.next_hop
-            or now - serving.progress_at >= self.settings.timers.snapshot_timeout_ms
+            or now - serving.last_progress_at >= self.settings.timers.snapshot_timeout_ms
         ):
             self.outgoing = None
             return False
         frames = serving.next_frames(self.replication.store, self.settings.snapshot_window)
-        is_searching = serving.end is None and not serving.frames_in_flight
+        is_searching = serving.end_message is None and not serving.frames_in_flight
         if (
             is_searching
-            and now - serving.progress_at >= self.settings.timers.snapshot_timeout_ms // 5
+            and now - serving.last_progress_at >= self.settings.timers.snapshot_timeout_ms // 5
         ):
             # so that a long scan does not time out on either side
             frames.append(serving.build_frame())
         for number, body in frames:
-            self.wire.send(link, FrameKind.SNAPSHOT, number, body)
+            self.wire.send_frame(link, FrameKind.SNAPSHOT, number, body)
             serving.last_sent_at = now
-        if serving.are_records_acked and not serving.end_sent:
+        if serving.are_records_acked and not serving.is_end_message_sent:
             self._send_end(link, serving)
-            serving.end_sent = True
+            serving.is_end_message_sent = True
             serving.last_sent_at = now
-        if serving.acknowledged_end:
+        if serving.is_end_message_acked:
             self.outgoing = None
         elif now - serving.last_sent_at >= self.settings.timers.retransmit_ms:
             serving.last_sent_at = now
             self._retransmit(link, serving)
-        return serving.end is None and len(serving.frames_in_flight) < self.settings.snapshot_window
+        return (
+            serving.end_message is None
+            and len(serving.frames_in_flight) < self.settings.snapshot_window
+        )
 
     def _retransmit(self, link: PeerLink, serving: OutgoingSnapshot) -> None:
         for number, body in serving.frames_in_flight:
-            self.wire.send(link, FrameKind.SNAPSHOT, number, body)
+            self.wire.send_frame(link, FrameKind.SNAPSHOT, number, body)
         if serving.are_records_acked:
             self._send_end(link, serving)
 
     def _send_end(self, link: PeerLink, serving: OutgoingSnapshot) -> None:
-        assert serving.end is not None
-        self.wire.send(link, FrameKind.SNAPSHOT_END, serving.next_frame, serving.end.encode())
+        assert serving.end_message is not None
+        self.wire.send_frame(
+            link, FrameKind.SNAPSHOT_END, serving.next_frame_number, serving.end_message.encode()
+        )
 
-    def snapshot_load(self, now: int) -> int:
+    def count_snapshots_to_serve(self, now: int) -> int:
         """Return the number of snapshots that this node is serving or has deferred.
 
         Joining nodes choose the donor with the lowest value.
@@ -430,12 +453,12 @@ class AntiEntropy:
         waiting = sum(until > now for until in self.deferred_peers.values())
         return waiting + (self.outgoing is not None)
 
-    def drop_peer(self, peer: int) -> None:
+    def abort_snapshots_with_peer(self, peer: int) -> None:
         """Abort any snapshot exchange with a peer that has restarted or is gone."""
         if self.outgoing is not None and self.outgoing.peer == peer:
             self.outgoing = None
         if self._queued_request is not None and self._queued_request[0] == peer:
             self._queued_request = None
-        if self.incoming is not None and self.incoming.donor == peer:
+        if self.incoming is not None and self.incoming.source_node == peer:
             self.incoming = None
             self._set_unsynced_reason(f"node {peer} went down while sending its snapshot")

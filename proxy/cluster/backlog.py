@@ -25,7 +25,7 @@ _HEAD = bytes(ENTRY_HEADER_BYTES)
 PAGE_ENTRIES = 1_024  # entries per page (the last batch may exceed it); a page is searched linearly
 
 
-class Backlog:
+class ReplicationBacklog:
     """The most recent `capacity` local changes.
 
     The position of a change is the number of changes before it in this node's current epoch.
@@ -54,7 +54,7 @@ class Backlog:
         """Append the entry for one changed record."""
         self.extend(encode_backlog_entry(table, key), 1)
 
-    def mark_gap(self) -> None:
+    def mark_changes_lost(self) -> None:
         """Record that changes were lost, so that no peer can resume from an earlier position."""
         self.add(0, b"")
         self.tail = self.head

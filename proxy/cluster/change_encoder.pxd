@@ -1,9 +1,9 @@
 cimport cython
 
 from proxy.cluster.backlog cimport append_backlog_entry
-from proxy.cluster.digests cimport Digests, hash_bytes
+from proxy.cluster.digests cimport AntiEntropyDigests, hash_bytes
 from proxy.versions.record_codec cimport RecordCodec
-from proxy.cluster.frames cimport add_record
+from proxy.cluster.frames cimport append_frame_record
 from proxy.shm.packed cimport put_u32, put_u64
 from proxy.sip.draft cimport BytesBuilder
 
@@ -16,7 +16,7 @@ cdef bytes _HEAD
 cdef class ChangeEncoder:
     cdef readonly dict batches
     cdef readonly long long count, start
-    cdef readonly Digests digests
+    cdef readonly AntiEntropyDigests digests
     cdef dict codecs
     cdef set disabled
     cdef BytesBuilder _notes, _batch
@@ -26,12 +26,12 @@ cdef class ChangeEncoder:
     cdef bytes _key
     cdef unsigned long long _key_hash
 
-    cpdef begin(self, long long start)
+    cpdef begin_iteration(self, long long start)
     cpdef int select_record(self, unsigned int table, bytes key) except -1
     @cython.locals(form=RecordCodec, rest="unsigned long long", found=int)
     cpdef int add_record_state(self, bytes body) except -1
     cdef int _append_change(self, bytes body) except -1
-    cpdef bytes end(self)
+    cpdef bytes finish_iteration(self)
     cdef int _open_batch(self) except -1
     @cython.locals(upto="long long", p="unsigned char *", body=bytes)
     cdef int _close_batch(self) except -1

@@ -12,8 +12,8 @@ from zlib import crc32
 import cython
 
 from proxy.cluster.backlog import append_backlog_entry
-from proxy.cluster.digests import SAME_STATIC_PART, Digests, hash_bytes
-from proxy.cluster.frames import add_record
+from proxy.cluster.digests import SAME_STATIC_PART, AntiEntropyDigests, hash_bytes
+from proxy.cluster.frames import append_frame_record
 from proxy.limits import bounds
 from proxy.sip.draft import BytesBuilder
 from proxy.versions.record_codec import RecordCodec
@@ -39,7 +39,7 @@ class ChangeEncoder:
     """
 
     def __init__(
-        self, digests: Digests, codecs: Mapping[int, RecordCodec], disabled: set[int]
+        self, digests: AntiEntropyDigests, codecs: Mapping[int, RecordCodec], disabled: set[int]
     ) -> None:
         self.digests = digests
         self.codecs = codecs
@@ -55,7 +55,7 @@ class ChangeEncoder:
         self._key = b""
         self._key_hash = 0
 
-    def begin(self, start: int) -> None:
+    def begin_iteration(self, start: int) -> None:
         """Start collecting the local changes of one event loop iteration.
 
         `start` is the position in the replication backlog that the first change will get.
@@ -92,14 +92,14 @@ class ChangeEncoder:
             self.digests.update_by_hash(self._key_hash, 0, 0, 0)
             return 0
         form.compute_fingerprints(body)
-        rest = form.static_hash(body)
+        rest = form.hash_static_part(body)
         found = self.digests.update_by_hash(
             self._key_hash, form.live_fingerprint, form.dead_fingerprint, rest
         )
         if found == _SAME_REST:
             # count it before the batch can be closed
             self._delta_count += self._table not in self.disabled
-            self._append_change(form.to_delta(body, rest))
+            self._append_change(form.encode_delta(body, rest))
         elif found:
             self._append_change(body)
         return 0
@@ -108,7 +108,7 @@ class ChangeEncoder:
         append_backlog_entry(self._notes, self._table, self._key)
         self.count += 1
         if self._table not in self.disabled:
-            add_record(self._batch, self._table, self._key, body)
+            append_frame_record(self._batch, self._table, self._key, body)
             self._records += 1
         if (
             self.start + self.count - self._after == _BATCH_RECORDS
@@ -117,7 +117,7 @@ class ChangeEncoder:
             self._close_batch()
         return 0
 
-    def end(self) -> bytes:
+    def finish_iteration(self) -> bytes:
         """Close the open batch and return this iteration's encoded backlog entries."""
         if self.start + self.count > self._after:
             self._close_batch()

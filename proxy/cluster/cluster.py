@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from proxy.cluster.anti_entropy import AntiEntropy
-from proxy.cluster.counts import SharedCounts
+from proxy.cluster.counts import ClusterWideCounts
 from proxy.cluster.frames import Frame, decode
 from proxy.cluster.link import LinkEvent, LinkState, PeerLink
 from proxy.cluster.membership import Membership
@@ -34,7 +34,7 @@ from proxy.versions.hlc import HybridClock
 Handler = Callable[[PeerLink, Frame, int, int], None]
 SWEEP_MS = 1_000
 # heartbeat fields from this index on describe the node's state
-HEARTBEAT_STATE_INDEX = ClusterHeartbeat._fields.index("synced")
+HEARTBEAT_STATE_INDEX = ClusterHeartbeat._fields.index("has_baseline")
 LINK_CHECK_INTERVAL_MS = 50  # interval for checking links and snapshots while there is activity
 # The most common frames, which trigger no link check. The heartbeat handler schedules one if
 # needed.
@@ -61,7 +61,7 @@ class Cluster:
         )
         self.links = {p: PeerLink(p, pace, settings.window) for p in sorted(settings.peers)}
         self.tags = SharingTags(settings.node, settings.tags, settings.max_lead_ms)
-        self.counts = SharedCounts(pace.counts_expiry_ms)
+        self.counts = ClusterWideCounts(pace.counts_expiry_ms)
         self.replication = Replication(
             settings, store, clock, self.wire, self.membership, self.links
         )
@@ -98,7 +98,7 @@ class Cluster:
             FrameKind.ALLOT: self.quotas.on_quota_assignment,
         }
 
-    def register_handler(self, kind: FrameKind, handler: Handler) -> None:
+    def register_frame_handler(self, kind: FrameKind, handler: Handler) -> None:
         """Register a handler for the frames of one kind."""
         self._handlers[kind] = handler
 
@@ -137,10 +137,10 @@ class Cluster:
             FrameKind.BEAT,
             FrameKind.BYE,
         )
-        if not known or frame.hops or not self.settings.rerouting:
+        if not known or frame.relay_hop_count or not self.settings.rerouting:
             raise BadFrame(f"a frame for node {frame.destination}")
-        if self.enabled and self.membership.is_two_way(frame.destination, now):
-            self.wire.relay(frame)
+        if self.enabled and self.membership.has_two_way_link(frame.destination, now):
+            self.wire.queue_relayed_frame(frame)
 
     def _check_epoch(self, link: PeerLink, frame: Frame) -> bool:
         """Return False if the frame is from an earlier epoch (process run) of the peer.
@@ -160,9 +160,9 @@ class Cluster:
         following.hello_retry_at = 0
         following.quarantined_version = 0
         following.handle_event(LinkEvent.REBORN)
-        link.sender.stop()
+        link.sender.stop_sending()
         link.owes_ack = link.has_gap = False
-        self.anti_entropy.drop_peer(link.peer)
+        self.anti_entropy.abort_snapshots_with_peer(link.peer)
         self.quotas.on_peer_restart(link.peer)
         self._counts_at = self._refresh_at = -1  # the peer has lost the counts sent earlier
 
@@ -170,11 +170,11 @@ class Cluster:
         """Return and clear the outgoing frames, as (next hop, channel, frame) tuples."""
         for link in self.links.values():
             self.replication.send_pending_ack(link)
-        self.anti_entropy.send_pending_ack()
+        self.anti_entropy.send_pending_sync_ack()
         outbox, self.wire.outbox = self.wire.outbox, []
         return outbox
 
-    def drain_events(self) -> list[tuple[str, str]]:
+    def drain_log_events(self) -> list[tuple[str, str]]:
         """Return and clear the pending log events."""
         events, self.wire.events = self.wire.events, []
         return events
@@ -187,7 +187,7 @@ class Cluster:
         if looks:
             for link in self.links.values():
                 self._check_link(link, now, wall)
-            self.replication.negotiate_tables(now)
+            self.replication.negotiate_optional_tables(now)
         more = self.replication.process_local_changes(now, wall)
         if looks:
             gives = self.enabled and self.anti_entropy.tick(now)
@@ -228,14 +228,14 @@ class Cluster:
 
         Call it after `on_frame`. A local change can require an earlier wake-up.
         """
-        if self.replication.may_send():
+        if self.replication.has_sendable_changes():
             return -1
         # quotas are processed together with counts
         return min(self._link_check_at, self._heartbeat_at, self._counts_at)
 
     def _check_link(self, link: PeerLink, now: int, wall: int) -> None:
         """Update a link's next hop, and handle the peer going up or down."""
-        takes_part = self.enabled and self.membership.is_enabled(link.peer)
+        takes_part = self.enabled and self.membership.is_peer_enabled(link.peer)
         hop = self.membership.next_hop(link.peer, now) if takes_part else 0
         if hop != link.next_hop:
             self.wire.log_event("next hop", f"node {link.peer} is reached via {hop or 'no route'}")
@@ -249,8 +249,8 @@ class Cluster:
             self.wire.log_event("node up", f"node {link.peer}")
         elif not hop and following.state != LinkState.DOWN:
             following.handle_event(LinkEvent.LOST)
-            link.sender.stop()
-            self.anti_entropy.drop_peer(link.peer)
+            link.sender.stop_sending()
+            self.anti_entropy.abort_snapshots_with_peer(link.peer)
             self.wire.log_event("node down", f"node {link.peer}")
         if hop:
             self.replication.send_hello(link, now, wall)
@@ -270,19 +270,19 @@ class Cluster:
             self.replication.backlog.head,
             self.anti_entropy.has_baseline,
             self.settings.seed,
-            self.anti_entropy.snapshot_load(now),
+            self.anti_entropy.count_snapshots_to_serve(now),
             self.enabled,
-            self.membership.neighbours(now),
+            self.membership.list_live_peers(now),
             tuple(self.tags.heartbeat_entries()),
         )
         self.wire.send_heartbeat(tuple(self.links), self._heartbeat_sequence, beat.encode())
 
     def _on_heartbeat(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         beat = ClusterHeartbeat.decode(frame.body)
-        before = self.membership.peers[link.peer].heartbeat
+        before = self.membership.peers[link.peer].last_heartbeat
         if before is None or beat[HEARTBEAT_STATE_INDEX:] != before[HEARTBEAT_STATE_INDEX:]:
             self._link_check_at = -1
-        if not self.membership.is_alive(link.peer, now):
+        if not self.membership.is_peer_alive(link.peer, now):
             # the peer may not have noticed the outage, so its state can be unchanged
             self._link_check_at = -1
             self._heartbeat_at = now  # confirm two-way connectivity at once
@@ -300,18 +300,18 @@ class Cluster:
         if self.is_idle and self._link_check_at > now:
             self._link_check_at = self._next_link_check(now)  # restart the failure timeout
         lead_ms = self.membership.allowed_clock_lead_ms(link.peer, self.settings.max_lead_ms)
-        for name, epoch, holder in beat.tags:
+        for name, epoch, holder in beat.sharing_tags:
             if self.tags.on_peer_tag(name, epoch, holder, wall, lead_ms):
                 text = f"{name} is held by {holder or 'no node'} since {epoch}"
                 self.wire.log_event("sharing tag changed", text)
 
     def _on_bye(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         self.membership.mark_down(link.peer)
-        self.counts.drop_node(link.peer)
+        self.counts.drop_node_counts(link.peer)
         if frame.body[:1] == b"\1":
             self.quotas.on_peer_stopped(link.peer)
 
-    def leave(self, idle: bool = False) -> None:
+    def announce_shutdown(self, idle: bool = False) -> None:
         """Send BYE at shutdown, so that peers need not wait for the heartbeat timeout.
 
         `idle` means that no worker is left that could route a call to a gateway.
@@ -343,17 +343,17 @@ class Cluster:
             self._counts_at = max(self._counts_at, self._heartbeat_at)  # send both in one wake-up
         if now >= self._sweep_at:
             self._sweep_at = now + SWEEP_MS
-            self.counts.sweep(now)
+            self.counts.expire_peer_counts(now)
         if now >= self._refresh_at:
             self._refresh_at = now + pace.counts_refresh_ms
-            told = self.counts.drain_all_local()
+            told = self.counts.drain_all_local_counts()
         else:
-            told = self.counts.drain_changed()
+            told = self.counts.drain_changed_counts()
         self._counts_sequence += 1
         for start in range(0, len(told), bounds.COUNTS_PER_FRAME):
             body = CountsReport(tuple(told[start : start + bounds.COUNTS_PER_FRAME])).encode()
             for link in self.links.values():
-                self.wire.send(link, FrameKind.COUNTS, self._counts_sequence, body)
+                self.wire.send_frame(link, FrameKind.COUNTS, self._counts_sequence, body)
 
     def _on_counts(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         told = CountsReport.decode(frame.body)
@@ -366,8 +366,8 @@ class Cluster:
     def set_peers(self, peers: tuple[int, ...], priorities: dict[int, int]) -> None:
         """Replace the list of cluster peers (clusterer_reload, clusterer_remove_node)."""
         for peer in [each for each in self.links if each not in peers]:
-            self.anti_entropy.drop_peer(peer)
-            self.counts.drop_node(peer)
+            self.anti_entropy.abort_snapshots_with_peer(peer)
+            self.counts.drop_node_counts(peer)
             del self.links[peer]
             self.wire.log_event("node removed", f"node {peer}")
         self.membership.set_peers(peers, priorities)
@@ -396,13 +396,13 @@ class Cluster:
         """Set whether this node is a seed, because its database row can change at runtime."""
         self.settings = self.anti_entropy.settings = replace(self.settings, seed=seed)
 
-    def set_capability(self, table: int, enabled: bool, now: int) -> None:
+    def set_table_replication(self, table: int, enabled: bool, now: int) -> None:
         """Enable or disable replication of a table, both ways (clusterer_set_cap_status)."""
         disabled = self.replication.disabled
         if enabled and table in disabled:
             disabled.discard(table)
             # changes were omitted, so the peers must resynchronize too
-            self.replication.backlog.mark_gap()
+            self.replication.backlog.mark_changes_lost()
             self.replication.schedule_resync(now)
         elif not enabled:
             disabled.add(table)

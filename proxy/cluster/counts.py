@@ -28,7 +28,7 @@ class _PeerCounts:
     counts: dict[CountKey, tuple[int, int, int]] = field(default_factory=dict)
 
 
-class SharedCounts:
+class ClusterWideCounts:
     """Dialog profile and rate-limit counts of this node, and the latest ones of each peer."""
 
     def __init__(self, expire_ms: int) -> None:
@@ -44,7 +44,7 @@ class SharedCounts:
         self._updates: dict[PeerCountKey, None] = {}
         self._refreshes: dict[PeerCountKey, None] = {}
 
-    def set_local(self, kind: int, name: bytes, count: int) -> None:
+    def set_local_count(self, kind: int, name: bytes, count: int) -> None:
         """Set this node's value of a dialog profile count or rate-limit count."""
         if count < 0:
             raise ValueError("a count must not be negative")
@@ -59,13 +59,13 @@ class SharedCounts:
             self._zeroed.add((kind, name))
         self._changed[kind, name] = count
 
-    def drain_changed(self) -> list[tuple[int, bytes, int]]:
+    def drain_changed_counts(self) -> list[tuple[int, bytes, int]]:
         """Return the local counts that have changed since the last call."""
         found = [(kind, name, count) for (kind, name), count in self._changed.items()]
         self._changed.clear()
         return found
 
-    def drain_all_local(self) -> list[tuple[int, bytes, int]]:
+    def drain_all_local_counts(self) -> list[tuple[int, bytes, int]]:
         """Return all local counts, including those that fell to zero since the last call."""
         told = {**dict.fromkeys(self._zeroed, 0), **self.local_counts}
         self._changed.clear()
@@ -84,7 +84,7 @@ class SharedCounts:
             return 0
         if epoch > slot.epoch:
             slot.epoch = epoch
-            self.drop_node(node)
+            self.drop_node_counts(node)
         for kind, name, count in told:
             if kind in self.disabled:
                 continue
@@ -106,16 +106,16 @@ class SharedCounts:
             return
         self.disabled.add(kind)
         for known, name in list(self.local_counts):
-            self.set_local(known, name, self.local_counts[known, name])
+            self.set_local_count(known, name, self.local_counts[known, name])
         for node, slot in self._slots.items():
             self._forget(node, [told for told in slot.counts if told[0] == kind])
 
-    def drop_node(self, node: int) -> None:
+    def drop_node_counts(self, node: int) -> None:
         """Discard a node's counts because it has left or another node now handles its calls."""
         if node in self._slots:
             self._forget(node, list(self._slots[node].counts))
 
-    def sweep(self, now: int) -> None:
+    def expire_peer_counts(self, now: int) -> None:
         """Discard the peer counts that were not refreshed in time."""
         for node, slot in self._slots.items():
             over = [n for n, told in slot.counts.items() if now - told[2] >= self.expire_ms]
@@ -142,7 +142,7 @@ class SharedCounts:
         told = slot.counts.get((kind, name)) if slot is not None else None
         return told[0] if told is not None and now - told[2] < self.expire_ms else 0
 
-    def total(self, kind: int, name: bytes, now: int) -> int:
+    def cluster_total(self, kind: int, name: bytes, now: int) -> int:
         """Return the sum of a count over this node and all peers."""
         peers = sum(self.peer_count(node, kind, name, now) for node in self._slots)
         return self.local_counts.get((kind, name), 0) + peers

@@ -37,7 +37,7 @@ class GatewayStateRecord(NamedTuple):
 
     subject: tuple[bytes, ...]
     payload: bytes
-    node: int  # the node that wrote it
+    writer_node: int  # the node that wrote it
     version: int
 
     @property
@@ -54,7 +54,7 @@ class GatewayStateStore:
         self.node = node
         self.clock = clock
 
-    def put(self, kind: bytes, about: bytes, payload: bytes, now_ms: int) -> bool:
+    def write_state(self, kind: bytes, about: bytes, payload: bytes, now_ms: int) -> bool:
         """Write a state record; return False if it already had this value.
 
         If `TableFull` is raised, nothing has changed.
@@ -63,7 +63,7 @@ class GatewayStateStore:
             state_record_key(kind, about), payload[: bounds.DESTINATION_REASON_BYTES], now_ms
         )
 
-    def remove(self, kind: bytes, about: bytes, now_ms: int) -> bool:
+    def remove_state(self, kind: bytes, about: bytes, now_ms: int) -> bool:
         """Replace a state record with a tombstone; return False if there was no record."""
         return self._write(state_record_key(kind, about), None, now_ms)
 
@@ -85,16 +85,18 @@ class GatewayStateStore:
         for _ in range(MAX_COMMIT_ATTEMPTS):
             body, stamp = self.table.read_with_stamp(key)
             known = (
-                merge.payload_of(body) if body is not None and CODEC.is_valid_body(body) else None
+                merge.extract_record_payload(body)
+                if body is not None and CODEC.is_valid_body(body)
+                else None
             )
             if known == payload:
                 return False
             floor = (
                 CODEC.highest_version(body) if body is not None and CODEC.is_valid_body(body) else 0
             )
-            version = self.clock.tick(now_ms, floor)
+            version = self.clock.next_version(now_ms, floor)
             if payload is None:
-                made = merge.tombstone(version, self.node)
+                made = merge.encode_tombstone(version, self.node)
             else:
                 made = merge.encode_live_record(version, self.node, payload)
             if commit_state_record(self.table, key, stamp, made):
@@ -109,7 +111,7 @@ def state_record_key(kind: bytes, about: bytes) -> bytes:
 
 def decode_state_record(key: bytes, body: bytes) -> GatewayStateRecord | None:
     """Decode a gateway state record; return None for a tombstone or a malformed body."""
-    payload = merge.payload_of(body) if CODEC.is_valid_body(body) else None
+    payload = merge.extract_record_payload(body) if CODEC.is_valid_body(body) else None
     if payload is None:
         return None
     version, origin, _, _, _ = merge.HEAD.unpack_from(body)
@@ -126,7 +128,7 @@ def commit_state_record(
     """
     if body is None:
         return table.commit(key, stamp, None, 0, 0)
-    if merge.payload_of(body) is not None:
+    if merge.extract_record_payload(body) is not None:
         return table.commit(key, stamp, body, NEVER, 1)
     due = (CODEC.highest_version(body) >> 16) // 1_000 + TOMBSTONE_S
     return table.commit(key, stamp, body, due, 0)
@@ -138,6 +140,6 @@ def sweep_tombstones(table: DestinationTable, now_s: int, before: int) -> int:
     for keys in iter_batches(partial(table.scan_expired, now_s), SCAN_BATCH_SIZE):
         for key in keys:
             body, stamp = table.read_with_stamp(key)
-            if body is not None and CODEC.prune(body, 0, now_s, 0, before) is None:
+            if body is not None and CODEC.remove_expired_parts(body, 0, now_s, 0, before) is None:
                 dropped += commit_state_record(table, key, stamp, None)
     return dropped

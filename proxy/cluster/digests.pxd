@@ -13,20 +13,20 @@ cpdef unsigned long long hash_bytes(bytes data, unsigned long long start) except
 cpdef unsigned long long part_fingerprint(
     unsigned long long identity, unsigned long long version, unsigned long long origin
 ) noexcept
-cpdef int bucket_of(unsigned int table, bytes key) except -1
+cpdef int digest_bucket_index(unsigned int table, bytes key) except -1
 cpdef unsigned long long _record_checksum(
     unsigned long long key_hash, unsigned long long live, unsigned long long dead
 ) noexcept
 
 
 @cython.final
-cdef class Digests:
+cdef class AntiEntropyDigests:
     cdef bytearray _sums
     cdef readonly unsigned long long root
     cdef FingerprintTable _live
     cdef dict _dead
 
-    cpdef int update(
+    cpdef int update_record(
         self, unsigned int table, bytes key, unsigned long long live, unsigned long long dead,
         unsigned long long rest=*
     ) except -1
@@ -40,7 +40,7 @@ cdef class Digests:
         unsigned long long dead,
                   unsigned long long rest) except -1
     @cython.locals(name="unsigned long long")
-    cpdef bint is_unchanged(self, unsigned int table, bytes key, unsigned long long live,
+    cpdef bint is_record_unchanged(self, unsigned int table, bytes key, unsigned long long live,
                      unsigned long long dead) except -1
     @cython.locals(record=tuple, table=int, key=bytes, body=bytes, form=RecordCodec)
     cpdef update_records(self, dict forms, list records)

@@ -45,7 +45,7 @@ if not cython.compiled:
 
 BUCKETS = 4096
 CHECKSUMS_BYTES = 8 * BUCKETS
-CHANGED = 1  # result of `Digests.update`: the record has changed
+CHANGED = 1  # result of `AntiEntropyDigests.update_record`: the record has changed
 SAME_STATIC_PART = 2  # it has changed, but its static part is the same as when it was last sent
 _CHANGED = CHANGED
 _SAME_STATIC_PART = SAME_STATIC_PART
@@ -66,7 +66,7 @@ def part_fingerprint(identity: int, version: int, origin: int) -> int:
     return mix64(mix64(version ^ identity) ^ origin ^ identity)
 
 
-def bucket_of(table: int, key: bytes) -> int:
+def digest_bucket_index(table: int, key: bytes) -> int:
     """Return the digest bucket of a key."""
     return hash_bytes(key, table) & _BUCKET_MASK
 
@@ -76,7 +76,7 @@ def _record_checksum(key_hash: int, live: int, dead: int) -> int:
     return mix64(key_hash ^ live ^ mix64(dead)) if live or dead else 0
 
 
-class Digests:
+class AntiEntropyDigests:
     """Bucket checksums over one node's records, and the fingerprints of each record."""
 
     def __init__(self) -> None:
@@ -85,7 +85,7 @@ class Digests:
         self._live = FingerprintTable()
         self._dead: dict[int, int] = {}  # only of records with tombstones
 
-    def update(self, table: int, key: bytes, live: int, dead: int, rest: int = 0) -> int:
+    def update_record(self, table: int, key: bytes, live: int, dead: int, rest: int = 0) -> int:
         """Store a record's current fingerprints and update the checksum of its bucket.
 
         `live` and `dead` are the fingerprints of the record's live parts and of its tombstones;
@@ -110,15 +110,17 @@ class Digests:
         return 0
 
     def update_by_hash(self, name: int, live: int, dead: int, rest: int) -> int:
-        """Update a record's fingerprints by key hash; the result is as for `Digests.update`."""
+        """Update a record's fingerprints by key hash; the result is as for
+        `AntiEntropyDigests.update_record`.
+        """
         stamps = self._live
         at = stamps.find_cell(name)
-        old_live = stamps.value_at(at)
+        old_live = stamps.fingerprint_in_cell(at)
         old_dead = self._dead.get(name, 0) if self._dead else 0
         if old_live == live and old_dead == dead:
             return 0
-        found = _SAME_STATIC_PART if rest and stamps.static_hash_at(at) == rest else _CHANGED
-        stamps.put_at(at, name, live, rest)
+        found = _SAME_STATIC_PART if rest and stamps.static_hash_in_cell(at) == rest else _CHANGED
+        stamps.write_cell(at, name, live, rest)
         if dead:
             self._dead[name] = dead
         elif old_dead:
@@ -132,10 +134,10 @@ class Digests:
         self.root = (self.root + change) & _U64_MASK
         return found
 
-    def is_unchanged(self, table: int, key: bytes, live: int, dead: int) -> bool:
+    def is_record_unchanged(self, table: int, key: bytes, live: int, dead: int) -> bool:
         """Return True if the stored fingerprints of a record equal `live` and `dead`."""
         name = hash_bytes(key, table)
-        return self._live.get(name) == live and self._dead.get(name, 0) == dead
+        return self._live.get_fingerprint(name) == live and self._dead.get(name, 0) == dead
 
     def update_records(self, forms: Mapping[int, RecordCodec], records: Sequence[Record]) -> None:
         """Update the digests with records that not every peer has received."""
@@ -143,20 +145,20 @@ class Digests:
             table, key, body = record
             form = forms[table]
             form.compute_fingerprints(body)
-            self.update(table, key, form.live_fingerprint, form.dead_fingerprint)
+            self.update_record(table, key, form.live_fingerprint, form.dead_fingerprint)
 
     @property
-    def checksums(self) -> bytes:
+    def bucket_checksums(self) -> bytes:
         """The checksums of all buckets, as little-endian 64-bit integers."""
         return bytes(self._sums)
 
     @property
-    def count(self) -> int:
+    def live_record_count(self) -> int:
         """The number of records that have a live part."""
         return self._live.count
 
     @property
-    def tombstones(self) -> int:
+    def tombstone_record_count(self) -> int:
         """The number of records that contain a tombstone."""
         return len(self._dead)
 

@@ -11,15 +11,15 @@ cdef class FingerprintTable:
     cdef unsigned long long _mask
     cdef bytearray _cells
 
-    cpdef unsigned long long get(self, unsigned long long name) except? 0
-    cpdef put(self, unsigned long long name, unsigned long long value,
+    cpdef unsigned long long get_fingerprint(self, unsigned long long name) except? 0
+    cpdef set_fingerprint(self, unsigned long long name, unsigned long long value,
               unsigned long long rest=*)
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long value_at(self, Py_ssize_t at) except? 0
+    cpdef unsigned long long fingerprint_in_cell(self, Py_ssize_t at) except? 0
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long static_hash_at(self, Py_ssize_t at) except? 0
+    cpdef unsigned long long static_hash_in_cell(self, Py_ssize_t at) except? 0
     @cython.locals(p="unsigned char *")
-    cdef put_at(self, Py_ssize_t at, unsigned long long name, unsigned long long value,
+    cdef write_cell(self, Py_ssize_t at, unsigned long long name, unsigned long long value,
                 unsigned long long rest)
     @cython.locals(p="const unsigned char *", index="unsigned long long", at=Py_ssize_t)
     cpdef Py_ssize_t find_cell(self, unsigned long long name) except -1

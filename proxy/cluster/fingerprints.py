@@ -24,23 +24,23 @@ class FingerprintTable:
         self._mask = MIN_CELLS - 1
         self._cells = bytearray(CELL_BYTES * MIN_CELLS)
 
-    def get(self, name: int) -> int:
+    def get_fingerprint(self, name: int) -> int:
         """Return the fingerprint of the record with the key hash `name`, or 0 if it has none."""
-        return self.value_at(self.find_cell(name))
+        return self.fingerprint_in_cell(self.find_cell(name))
 
-    def put(self, name: int, value: int, rest: int = 0) -> None:
+    def set_fingerprint(self, name: int, value: int, rest: int = 0) -> None:
         """Store the fingerprint `value` for the record with the key hash `name`.
 
         `rest` is the hash of the record's static part. A fingerprint of 0 deletes the entry.
         """
-        self.put_at(self.find_cell(name), name, value, rest)
+        self.write_cell(self.find_cell(name), name, value, rest)
 
-    def value_at(self, at: int) -> int:
+    def fingerprint_in_cell(self, at: int) -> int:
         """Return the record fingerprint in the table cell at offset `at` (see `find_cell`)."""
         p = self._cells
         return get_u64(p, at + 8)
 
-    def static_hash_at(self, at: int) -> int:
+    def static_hash_in_cell(self, at: int) -> int:
         """Return the hash of a record's static part from the table cell at offset `at`.
 
         The offset is a result of `find_cell`.
@@ -48,7 +48,7 @@ class FingerprintTable:
         p = self._cells
         return get_u64(p, at + 16)
 
-    def put_at(self, at: int, name: int, value: int, rest: int) -> None:
+    def write_cell(self, at: int, name: int, value: int, rest: int) -> None:
         """Write the cell that `find_cell` returned for `name`; a value of 0 deletes the entry."""
         p = self._cells
         if value == 0:

@@ -74,7 +74,16 @@ MAX_BODY_BYTES = bounds.REPLICA_BODY_BYTES
 class Frame:
     """A decoded cluster bus frame: kind, sender, destination, epoch, sequence and body."""
 
-    __slots__ = ("body", "cluster", "destination", "epoch", "hops", "kind", "sender", "sequence")
+    __slots__ = (
+        "body",
+        "cluster",
+        "destination",
+        "epoch",
+        "kind",
+        "relay_hop_count",
+        "sender",
+        "sequence",
+    )
 
     def __init__(
         self,
@@ -85,7 +94,7 @@ class Frame:
         epoch: int,
         sequence: int,
         body: bytes = b"",
-        hops: int = 0,
+        relay_hop_count: int = 0,
     ) -> None:
         self.kind = kind
         self.cluster = cluster
@@ -94,7 +103,7 @@ class Frame:
         self.epoch = epoch
         self.sequence = sequence
         self.body = body
-        self.hops = hops
+        self.relay_hop_count = relay_hop_count
 
     def __repr__(self) -> str:
         way = f"{self.sender}>{self.destination}"
@@ -111,7 +120,7 @@ def encode(frame: Frame, body_sum: int = -1) -> bytes:
         frame.cluster,
         frame.sender,
         frame.destination,
-        frame.hops,
+        frame.relay_hop_count,
         0,
         0,
         len(frame.body),
@@ -151,11 +160,11 @@ def encode_records(head: bytes, records: list[Record]) -> bytes:
     draft.add(head)
     draft.add(len(records).to_bytes(4, "little"))
     for table, key, body in records:
-        add_record(draft, table, key, body)
+        append_frame_record(draft, table, key, body)
     return draft.to_bytes()
 
 
-def add_record(to: BytesBuilder, table: int, key: bytes, body: bytes) -> int:
+def append_frame_record(to: BytesBuilder, table: int, key: bytes, body: bytes) -> int:
     """Append one encoded record to the buffer `to`."""
     at = to.used
     to.add(_EMPTY_RECORD_HEADER)

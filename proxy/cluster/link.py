@@ -110,7 +110,7 @@ class LinkSender:
         self.retransmit_timeout_ms = pace.retransmit_ms
         self._ends: deque[int] = deque()  # end positions of the frames in flight
 
-    def begin(self, position: int, now: int) -> None:
+    def start_sending(self, position: int, now: int) -> None:
         """Start sending changes from `position`."""
         self.started = True
         self.sent = self.acked = position
@@ -120,7 +120,7 @@ class LinkSender:
         self.retransmit_timeout_ms = self.pace.retransmit_ms
         self._ends.clear()
 
-    def stop(self) -> None:
+    def stop_sending(self) -> None:
         """Stop sending changes, for example because the peer is unreachable."""
         self.started = False
         self.is_peer_synced = False
@@ -164,7 +164,7 @@ class LinkSender:
         """Return how long an acknowledgement has been outstanding, or 0 if none is."""
         return 0 if self.waits_since == NOT_WAITING else max(0, now - self.waits_since)
 
-    def rewind(self, position: int, now: int) -> bool:
+    def rewind_for_retransmit(self, position: int, now: int) -> bool:
         """Move the send position back to retransmit from `position`.
 
         Return False and do nothing if the same rewind happened very recently.

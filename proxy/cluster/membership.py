@@ -23,8 +23,8 @@ class Peer:
     node: int
     epoch: int = 0
     last_seen_at: int = NEVER
-    heartbeat: ClusterHeartbeat | None = None
-    offset_ms: int = 0  # its clock minus ours, including the network delay
+    last_heartbeat: ClusterHeartbeat | None = None
+    clock_offset_ms: int = 0  # its clock minus ours, including the network delay
 
 
 class Membership:
@@ -52,48 +52,50 @@ class Membership:
         peer = self.peers[node]
         peer.epoch = epoch
         peer.last_seen_at = now
-        peer.heartbeat = beat
-        peer.offset_ms = beat.wall_ms - wall
+        peer.last_heartbeat = beat
+        peer.clock_offset_ms = beat.wall_ms - wall
 
     def mark_down(self, node: int) -> None:
         """Mark a peer as down because it has sent BYE."""
         self.peers[node].last_seen_at = NEVER
 
-    def is_alive(self, node: int, now: int) -> bool:
+    def is_peer_alive(self, node: int, now: int) -> bool:
         """Return True if a peer's heartbeat arrived within the failure timeout."""
         peer = self.peers.get(node)
         return peer is not None and now - peer.last_seen_at < self.failure_timeout_ms
 
-    def is_two_way(self, node: int, now: int) -> bool:
+    def has_two_way_link(self, node: int, now: int) -> bool:
         """Return True if this node and the peer receive each other's heartbeats."""
-        beat = self.peers[node].heartbeat if self.is_alive(node, now) else None
-        return beat is not None and any(heard == self.node for heard, _ in beat.neighbours)
+        beat = self.peers[node].last_heartbeat if self.is_peer_alive(node, now) else None
+        return beat is not None and any(heard == self.node for heard, _ in beat.live_peers)
 
-    def neighbours(self, now: int) -> tuple[tuple[int, bool], ...]:
+    def list_live_peers(self, now: int) -> tuple[tuple[int, bool], ...]:
         """Return (node, is two-way) for each live peer, to be sent in this node's heartbeats."""
-        return tuple((n, self.is_two_way(n, now)) for n in self.peers if self.is_alive(n, now))
+        return tuple(
+            (n, self.has_two_way_link(n, now)) for n in self.peers if self.is_peer_alive(n, now)
+        )
 
     def next_hop(self, node: int, now: int) -> int:
         """Return the next hop to `node`: the node itself, a relaying peer, or `UNREACHABLE`."""
         if node not in self.peers:
             return UNREACHABLE
-        if self.is_two_way(node, now):
+        if self.has_two_way_link(node, now):
             return node
         if not self.rerouting:
             return UNREACHABLE
         for other, peer in self.peers.items():
             if (
                 other != node
-                and self.is_two_way(other, now)
-                and _can_relay_to(peer.heartbeat, node)
+                and self.has_two_way_link(other, now)
+                and _can_relay_to(peer.last_heartbeat, node)
             ):
                 return other
         return UNREACHABLE
 
-    def is_enabled(self, node: int) -> bool:
+    def is_peer_enabled(self, node: int) -> bool:
         """Return False if a peer's last heartbeat says that it is disabled."""
-        beat = self.peers[node].heartbeat
-        return beat is None or beat.enabled
+        beat = self.peers[node].last_heartbeat
+        return beat is None or beat.is_node_enabled
 
     def allowed_clock_lead_ms(self, node: int, most_ms: int) -> int:
         """Return how far a peer's versions may be ahead of the local clock, in milliseconds.
@@ -103,22 +105,22 @@ class Membership:
         block all later changes.
         """
         peer = self.peers[node]
-        is_right = peer.heartbeat is not None and peer.offset_ms <= most_ms
+        is_right = peer.last_heartbeat is not None and peer.clock_offset_ms <= most_ms
         return max(most_ms, CORRECTED_CLOCK_LEAD_MS) if is_right else most_ms
 
-    def worst_offset_ms(self, node: int) -> int:
+    def worst_clock_offset_ms(self, node: int) -> int:
         """Return how far the clock of `node` is from the local clock, in milliseconds.
 
         If `node` is not a known peer, return the largest offset of any peer.
         """
         peer = self.peers.get(node)
         if peer is not None:
-            return abs(peer.offset_ms)
-        return max((abs(each.offset_ms) for each in self.peers.values()), default=0)
+            return abs(peer.clock_offset_ms)
+        return max((abs(each.clock_offset_ms) for each in self.peers.values()), default=0)
 
 
 def _can_relay_to(beat: ClusterHeartbeat | None, node: int) -> bool:
     """Return True if the sender of a heartbeat is enabled and can relay frames to `node`."""
-    if beat is None or not beat.enabled:
+    if beat is None or not beat.is_node_enabled:
         return False
-    return any(n == node and mutual for n, mutual in beat.neighbours)
+    return any(n == node and mutual for n, mutual in beat.live_peers)

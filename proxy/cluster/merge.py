@@ -26,12 +26,12 @@ def encode_live_record(version: int, origin: int, payload: bytes, expires: int =
     return HEAD.pack(version, origin, 0, 0, expires) + payload
 
 
-def tombstone(version: int, origin: int) -> bytes:
+def encode_tombstone(version: int, origin: int) -> bytes:
     """Return the tombstone body for a removed record."""
     return HEAD.pack(version, origin, TOMBSTONE, 0, 0)
 
 
-def payload_of(body: bytes) -> bytes | None:
+def extract_record_payload(body: bytes) -> bytes | None:
     """Return the payload of a record body, or None if it is a tombstone."""
     return None if body[10] & TOMBSTONE else body[RECORD_HEADER_BYTES:]
 
@@ -76,7 +76,9 @@ class WholeRecordCodec(RecordCodec):
         """
         return theirs if _rank(theirs) > _rank(ours) else ours
 
-    def prune(self, body: bytes, me: int, now_s: int, grace_s: int, before: int) -> bytes | None:
+    def remove_expired_parts(
+        self, body: bytes, me: int, now_s: int, grace_s: int, before: int
+    ) -> bytes | None:
         """Return `body`, or None if the record has expired or is an obsolete tombstone."""
         version, origin, flags, _, expires = HEAD.unpack_from(body)
         if flags & TOMBSTONE:

@@ -165,9 +165,9 @@ class Hello(NamedTuple):
 
     hello_id: int
     epoch: int  # the recipient's epoch for which the sender has all changes, or 0
-    position: int
+    stream_position: int
     wall_ms: int
-    tables: tuple[int, ...]
+    replicated_tables: tuple[int, ...]
     # fingerprint of the sender's secret; empty from earlier versions
     secret_fingerprint: bytes = b""
     supports_opensips_dids: bool = True  # dialog IDs in OpenSIPS' format
@@ -176,7 +176,13 @@ class Hello(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        head = _HELLO.pack(self.hello_id, self.epoch, self.position, self.wall_ms, len(self.tables))
+        head = _HELLO.pack(
+            self.hello_id,
+            self.epoch,
+            self.stream_position,
+            self.wall_ms,
+            len(self.replicated_tables),
+        )
         flags = bytes(
             (
                 self.supports_opensips_dids,
@@ -187,7 +193,7 @@ class Hello(NamedTuple):
         )
         return (
             head
-            + bytes(self.tables)
+            + bytes(self.replicated_tables)
             + self.secret_fingerprint
             + (flags if self.secret_fingerprint else b"")
         )
@@ -205,19 +211,19 @@ class Hello(NamedTuple):
 
 
 class Welcome(NamedTuple):
-    """WELCOME message: the sender's changes follow from `position`.
+    """WELCOME message: the sender's changes follow from `stream_position`.
 
-    Unless `resumed` is set, the recipient must resynchronize. A `hello_id` of 0 marks an
+    Unless `is_stream_resumed` is set, the recipient must resynchronize. A `hello_id` of 0 marks an
     unsolicited WELCOME, for example when the recipient has fallen behind the backlog.
     """
 
     hello_id: int
-    position: int
-    resumed: bool
+    stream_position: int
+    is_stream_resumed: bool
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        return _WELCOME.pack(self.hello_id, self.position, self.resumed)
+        return _WELCOME.pack(self.hello_id, self.stream_position, self.is_stream_resumed)
 
     @classmethod
     def decode(cls, body: bytes) -> Welcome:
@@ -230,20 +236,20 @@ DATA_HEAD = Struct("<Q")  # the position that the batch follows; the frame's seq
 SNAPSHOT_HEAD = Struct("<Q")  # the request ID; the frame's sequence is its number in the snapshot
 
 
-class Ack(NamedTuple):
+class ReplicationAck(NamedTuple):
     """ACK message: the sender has committed all changes up to the frame's sequence."""
 
     epoch: int  # epoch of the acknowledged changes
-    credit: int  # maximum number of frames in flight
-    gap: bool  # changes are missing: retransmit from this position
-    synced: bool  # no older changes are missing either
+    max_frames_in_flight: int  # maximum number of frames in flight
+    has_missing_changes: bool  # changes are missing: retransmit from this position
+    is_synced: bool  # no older changes are missing either
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
         return _ACK.pack(*self)
 
     @classmethod
-    def decode(cls, body: bytes) -> Ack:
+    def decode(cls, body: bytes) -> ReplicationAck:
         """Parse an ACK frame body."""
         epoch, credit, gap, whole = unpack(_ACK, body, 0)
         return cls(epoch, credit, bool(gap), bool(whole))
@@ -253,11 +259,11 @@ class SyncRequest(NamedTuple):
     """SYNC_ASK message: requests all records of the buckets whose checksums differ."""
 
     request_id: int
-    checksums: bytes
+    bucket_checksums: bytes
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        return _SYNC_ASK.pack(self.request_id, BUCKETS) + self.checksums
+        return _SYNC_ASK.pack(self.request_id, BUCKETS) + self.bucket_checksums
 
     @classmethod
     def decode(cls, body: bytes) -> SyncRequest:
@@ -272,7 +278,7 @@ class SnapshotEnd(NamedTuple):
     """SNAPSHOT_END message: the record count and digest of the completed snapshot."""
 
     request_id: int
-    records: int
+    record_count: int
     digest: int
 
     def encode(self) -> bytes:
@@ -289,7 +295,7 @@ class SyncAck(NamedTuple):
     """SYNC_ACK message: acknowledges the snapshot frames below the frame's sequence."""
 
     request_id: int
-    gap: bool
+    has_missing_frames: bool
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
@@ -306,34 +312,34 @@ class ClusterHeartbeat(NamedTuple):
     """Heartbeat (BEAT) message, with the node state that peers need continuously."""
 
     wall_ms: int
-    stable_ms: int  # the sender's changes before this time have reached every node
+    replicated_until_ms: int  # the sender's changes before this time have reached every node
     root_digest: int
-    position: int  # end of the sender's change stream
-    synced: bool
-    seed: bool
-    snapshot_load: int  # snapshots that the sender is serving or has deferred
-    enabled: bool
-    neighbours: tuple[tuple[int, bool], ...]  # live peers, and whether each link is two-way
-    tags: tuple[tuple[str, int, int], ...]  # name, epoch, holder
+    stream_position: int  # end of the sender's change stream
+    has_baseline: bool
+    is_seed_node: bool
+    snapshots_to_serve: int  # snapshots that the sender is serving or has deferred
+    is_node_enabled: bool
+    live_peers: tuple[tuple[int, bool], ...]  # live peers, and whether each link is two-way
+    sharing_tags: tuple[tuple[str, int, int], ...]  # name, epoch, holder
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
         pieces = [
             _BEAT.pack(
                 self.wall_ms,
-                self.stable_ms,
+                self.replicated_until_ms,
                 self.root_digest,
-                self.position,
-                self.synced,
-                self.seed,
-                self.snapshot_load,
-                self.enabled,
-                len(self.neighbours),
+                self.stream_position,
+                self.has_baseline,
+                self.is_seed_node,
+                self.snapshots_to_serve,
+                self.is_node_enabled,
+                len(self.live_peers),
             )
         ]
-        pieces += [_BEAT_NEIGHBOUR.pack(node, mutual) for node, mutual in self.neighbours]
-        pieces.append(len(self.tags).to_bytes(2, "little"))
-        for name, epoch, holder in self.tags:
+        pieces += [_BEAT_NEIGHBOUR.pack(node, mutual) for node, mutual in self.live_peers]
+        pieces.append(len(self.sharing_tags).to_bytes(2, "little"))
+        for name, epoch, holder in self.sharing_tags:
             text = name.encode()
             pieces += [_BEAT_TAG.pack(epoch, holder, len(text)), text]
         return b"".join(pieces)

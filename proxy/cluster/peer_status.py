@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-from proxy.cluster.backlog import Backlog
+from proxy.cluster.backlog import ReplicationBacklog
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.link import PeerLink
 from proxy.cluster.membership import NEVER
@@ -29,10 +29,12 @@ def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
     """Return a short description of a peer's replication status for operators."""
     membership, sending = cluster.membership, link.sender
     peer = membership.peers[link.peer]
-    if not membership.is_enabled(link.peer):
+    if not membership.is_peer_enabled(link.peer):
         return "switched off"
     if not link.next_hop or link.is_unresponsive:
-        return _describe_unreachable(peer.last_seen_at, membership.is_alive(link.peer, now), now)
+        return _describe_unreachable(
+            peer.last_seen_at, membership.is_peer_alive(link.peer, now), now
+        )
     if link.stall_reason:
         return link.stall_reason
     quiet_ms = sending.ack_wait_ms(now)
@@ -41,7 +43,7 @@ def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
         if quiet_ms < STUCK_MS:
             return f"{lacks} behind, catching up"
         return f"{lacks} behind, stalled for {quiet_ms // 1_000} s"
-    is_synced = peer.heartbeat is None or peer.heartbeat.synced
+    is_synced = peer.last_heartbeat is None or peer.last_heartbeat.has_baseline
     return (
         UP_TO_DATE_TEXT
         if sending.started and sending.is_peer_synced and is_synced
@@ -55,7 +57,7 @@ def _describe_unreachable(heard_at: int, is_heard: bool, now: int) -> str:
     return "silent" if heard_at == NEVER else f"silent for {(now - heard_at) // 1_000} s"
 
 
-def describe_missing_changes(backlog: Backlog, position: int) -> str:
+def describe_missing_changes(backlog: ReplicationBacklog, position: int) -> str:
     """Describe the changes since `position`: counts per table, or a total if there are many."""
     count = backlog.head - position
     if count > MAX_ITEMIZED_CHANGES or position < backlog.tail:

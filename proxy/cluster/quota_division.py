@@ -10,21 +10,21 @@ class ChannelDemand(NamedTuple):
     """One node's quota, usage and unmet demand for a gateway's channels."""
 
     quota: int  # channels that the node may use
-    calls: int  # channels in use
+    active_calls: int  # channels in use
     rejected_calls: int = 0  # recent calls that found no free channel
 
     @property
     def free_channels(self) -> int:
         """The number of channels that the node has available for new calls."""
-        return max(0, self.quota - self.calls)
+        return max(0, self.quota - self.active_calls)
 
     @property
     def reserved_channels(self) -> int:
         """The number of channels that cannot be given to other nodes."""
-        return max(self.quota, self.calls)
+        return max(self.quota, self.active_calls)
 
 
-def target_quotas(channels: int, needs: Sequence[ChannelDemand]) -> list[int]:
+def compute_target_quotas(channels: int, needs: Sequence[ChannelDemand]) -> list[int]:
     """Divide a gateway's `channels` among the nodes and return each node's target quota.
 
     Every change costs messages, so the current quotas are kept until a node runs short or a channel
@@ -38,11 +38,11 @@ def target_quotas(channels: int, needs: Sequence[ChannelDemand]) -> list[int]:
     return shares
 
 
-def grantable_quotas(channels: int, needs: Sequence[ChannelDemand]) -> list[int]:
+def compute_grantable_quotas(channels: int, needs: Sequence[ChannelDemand]) -> list[int]:
     """Return the quotas that can be granted now, before other nodes release channels."""
     free = max(0, channels - sum(need.reserved_channels for need in needs))
     given = []
-    for need, share in zip(needs, target_quotas(channels, needs), strict=True):
+    for need, share in zip(needs, compute_target_quotas(channels, needs), strict=True):
         given.append(min(share, need.reserved_channels + free))
         free -= max(0, given[-1] - need.reserved_channels)
     return given
@@ -50,7 +50,7 @@ def grantable_quotas(channels: int, needs: Sequence[ChannelDemand]) -> list[int]
 
 def _needs_more_quota(need: ChannelDemand, share: int) -> bool:
     """Return True if the quota `share` would give the node significantly more free channels."""
-    free = share - need.calls
+    free = share - need.active_calls
     return free > need.free_channels and (
         need.rejected_calls > need.free_channels or free > 2 * need.free_channels
     )
@@ -62,10 +62,10 @@ def _split_evenly(channels: int, needs: Sequence[ChannelDemand]) -> list[int]:
     Nodes that had to reject calls are served first. Leftover channels go to the nodes that already
     have free ones.
     """
-    calls = sum(need.calls for need in needs)
+    calls = sum(need.active_calls for need in needs)
     if calls > channels:  # over the limit: scale down, so that not every ended call is replaced
-        return [need.calls * channels // calls for need in needs]
-    shares = [need.calls for need in needs]
+        return [need.active_calls * channels // calls for need in needs]
+    shares = [need.active_calls for need in needs]
     for most in ([need.rejected_calls for need in needs], [channels] * len(needs)):
         room = channels - sum(shares)
         among = [each for each, wanted in enumerate(most) if wanted]

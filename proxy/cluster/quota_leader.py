@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.quota_division import ChannelDemand, grantable_quotas
+from proxy.cluster.quota_division import ChannelDemand, compute_grantable_quotas
 from proxy.cluster.quota_messages import (
     GatewayQuotaReport,
     QuotaAssignment,
@@ -29,8 +29,8 @@ NO_LEADER = 0
 class GatewayUsage(NamedTuple):
     """One node's usage of a gateway that has a concurrent call limit."""
 
-    limit: int
-    calls: int  # active calls that this node routed to the gateway
+    max_calls: int
+    active_calls: int  # active calls that this node routed to the gateway
     rejected_calls: int = 0  # calls that found no free channel since the last poll
     orphaned_calls: int = 0  # calls still active that were routed by nodes that are gone
 
@@ -41,14 +41,14 @@ class LocalQuota:
 
     usage: GatewayUsage
     quota: int = 0
-    serial: int = 0  # serial number of the last assignment applied
+    assignment_serial: int = 0  # serial number of the last assignment applied
     needs_report: bool = True
 
     def to_report(self, name: bytes) -> GatewayQuotaReport:
         """Return this node's quota and usage in the format that peers report to the leader."""
         limit, calls, wanted, left = self.usage
         return GatewayQuotaReport(
-            name, self.serial, limit, ChannelDemand(self.quota, calls, wanted), left
+            name, self.assignment_serial, limit, ChannelDemand(self.quota, calls, wanted), left
         )
 
 
@@ -56,7 +56,7 @@ class LocalQuota:
 class PeerQuotaState:
     """A peer's quota reports and the assignments sent to it in its current session."""
 
-    session: int
+    quota_session_id: int
     leader: int = NO_LEADER
     leader_epoch: int = 0
     gateway_count: int = 0
@@ -68,11 +68,11 @@ class PeerQuotaState:
         self.leader, self.leader_epoch = told.leader, told.leader_epoch
         self.gateway_count = max(self.gateway_count, told.gateway_count)
         for each in told.gateways:
-            known = self.reports.get(each.name)
+            known = self.reports.get(each.gateway_name)
             if known is None and len(self.reports) >= bounds.MAX_GATEWAYS:
                 continue
-            if known is None or known.serial <= each.serial:
-                self.reports[each.name] = each
+            if known is None or known.assignment_serial <= each.assignment_serial:
+                self.reports[each.gateway_name] = each
 
     def follows_leader(self, leader: int, epoch: int) -> bool:
         """Return True if the peer follows this leader and has reported all its gateways."""
@@ -82,7 +82,7 @@ class PeerQuotaState:
     def has_pending_assignment(self, name: bytes) -> bool:
         """Return True if the peer has not yet confirmed its last assignment for a gateway."""
         order = self.assignments.get(name)
-        return order is not None and self.reports[name].serial < order.serial
+        return order is not None and self.reports[name].assignment_serial < order.serial
 
     def reserved_channels(self, name: bytes) -> int:
         """Return the number of a gateway's channels that the peer uses or is allowed to use."""
@@ -98,9 +98,9 @@ class PeerQuotaState:
 class PeerGroups(NamedTuple):
     """Peers grouped by whether the leader can change their quotas."""
 
-    reachable: list[int]  # reachable and following this leader
-    unreachable: list[int]  # unreachable followers whose lease has not expired
-    never_seen: list[int]  # not seen since this node started
+    reachable_peers: list[int]  # reachable and following this leader
+    unreachable_peers: list[int]  # unreachable followers whose lease has not expired
+    never_seen_peers: list[int]  # not seen since this node started
 
 
 class QuotaAllocator:
@@ -126,7 +126,7 @@ class QuotaAllocator:
         orders: dict[int, list[QuotaAssignment]] = {}
         for name in sorted(names):
             for peer, share in self._changed_quotas(name, standing, own.get(name), take).items():
-                serial = self.peers[peer].reports[name].serial + 1
+                serial = self.peers[peer].reports[name].assignment_serial + 1
                 order = self.peers[peer].assignments[name] = QuotaAssignment(name, serial, share)
                 orders.setdefault(peer, []).append(order)
         for peer, allotted in orders.items():
@@ -142,7 +142,7 @@ class QuotaAllocator:
         """Return the new quota of each peer whose quota for one gateway must change."""
         near = {
             p: self.peers[p].reports[name]
-            for p in standing.reachable
+            for p in standing.reachable_peers
             if name in self.peers[p].reports
         }
         if any(self.peers[peer].has_pending_assignment(name) for peer in near):
@@ -150,11 +150,13 @@ class QuotaAllocator:
         told = near if own is None else {**near, self.node: own.to_report(name)}
         if not told:
             return {}
-        limit = min(each.limit for each in told.values())
+        limit = min(each.max_calls for each in told.values())
         places = limit - max(each.orphaned_calls for each in told.values())
-        places -= sum(self.peers[peer].reserved_channels(name) for peer in standing.unreachable)
-        places -= sum(self._even_quota(limit, peer) for peer in standing.never_seen)
-        given = grantable_quotas(max(0, places), [each.demand for each in told.values()])
+        places -= sum(
+            self.peers[peer].reserved_channels(name) for peer in standing.unreachable_peers
+        )
+        places -= sum(self._even_quota(limit, peer) for peer in standing.never_seen_peers)
+        given = compute_grantable_quotas(max(0, places), [each.demand for each in told.values()])
         shares = dict(zip(told, given, strict=True))
         changed = {
             peer: share for peer, share in shares.items() if share != told[peer].demand.quota
@@ -171,7 +173,7 @@ class QuotaAllocator:
         nodes = sorted([self.node, *self.links])
         return len(range(nodes.index(peer), limit, len(nodes)))
 
-    def resend_unconfirmed(self) -> None:
+    def resend_unconfirmed_quotas(self) -> None:
         """Resend the assignments that peers have not confirmed."""
         for number, peer in self.peers.items():
             if number in self.links and (
@@ -180,9 +182,9 @@ class QuotaAllocator:
                 self._send_assignments(number, [peer.assignments[name] for name in waiting])
 
     def _send_assignments(self, peer: int, orders: list[QuotaAssignment]) -> None:
-        session = self.peers[peer].session
+        session = self.peers[peer].quota_session_id
         for start in range(0, len(orders), bounds.COUNTS_PER_FRAME):
             body = QuotaAssignmentMessage(
                 session, tuple(orders[start : start + bounds.COUNTS_PER_FRAME])
             )
-            self.wire.send(self.links[peer], FrameKind.ALLOT, 0, body.encode())
+            self.wire.send_frame(self.links[peer], FrameKind.ALLOT, 0, body.encode())

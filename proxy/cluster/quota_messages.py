@@ -38,9 +38,9 @@ _ALLOT_ENTRY = Struct("<IIB")
 class GatewayQuotaReport(NamedTuple):
     """One node's quota and usage for one gateway, as reported to the leader."""
 
-    name: bytes
-    serial: int  # serial number of the last assignment applied
-    limit: int  # the gateway's total call limit, as the node knows it
+    gateway_name: bytes
+    assignment_serial: int  # serial number of the last assignment applied
+    max_calls: int  # the gateway's total call limit, as the node knows it
     demand: ChannelDemand
     orphaned_calls: int  # calls still active that were routed by nodes that are gone
 
@@ -50,7 +50,7 @@ class QuotaReportMessage(NamedTuple):
 
     leader: int  # 0 if none
     leader_epoch: int
-    session: int  # incremented each time the sender chooses a leader
+    quota_session_id: int  # incremented each time the sender chooses a leader
     gateway_count: int  # number of gateways for which the sender has a quota
     gateways: tuple[GatewayQuotaReport, ...]
 
@@ -81,7 +81,7 @@ class QuotaReportMessage(NamedTuple):
 class QuotaAssignment(NamedTuple):
     """The leader's assignment of a channel quota on one gateway to one node."""
 
-    name: bytes
+    gateway_name: bytes
     serial: int
     quota: int
 
@@ -89,12 +89,12 @@ class QuotaAssignment(NamedTuple):
 class QuotaAssignmentMessage(NamedTuple):
     """ALLOT message: the leader's quota assignments for the recipient's current session."""
 
-    session: int
+    quota_session_id: int
     assignments: tuple[QuotaAssignment, ...]
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        pieces = [_ALLOT.pack(self.session, len(self.assignments))]
+        pieces = [_ALLOT.pack(self.quota_session_id, len(self.assignments))]
         for name, serial, share in self.assignments:
             pieces += [_ALLOT_ENTRY.pack(serial, share, len(name)), name]
         return b"".join(pieces)

@@ -110,7 +110,7 @@ class QuotaCoordinator:
                 now,
             )
             if everything:
-                self.allocator.resend_unconfirmed()
+                self.allocator.resend_unconfirmed_quotas()
         self._send_reports(everything)
 
     def _poll_usage(self, places: ChannelCounters, now: int) -> bool:
@@ -134,7 +134,9 @@ class QuotaCoordinator:
         """Apply a new quota for one gateway on this node."""
         assert self.counters is not None
         own.quota = share
-        own.usage = own.usage._replace(calls=self.counters.set_quota(name, share), rejected_calls=0)
+        own.usage = own.usage._replace(
+            active_calls=self.counters.set_quota(name, share), rejected_calls=0
+        )
         own.needs_report = True
 
     # -- leader election ---------------------------------------------------------------------------
@@ -178,7 +180,7 @@ class QuotaCoordinator:
         self._session += 1
         self._full_report_at = -1
         for own in self.local_quotas.values():
-            own.serial = 0
+            own.assignment_serial = 0
         self.wire.log_event("gateway quota leader changed", f"node {leader} assigns the quotas")
 
     def _is_gone(self, peer: int, now: int) -> bool:
@@ -196,11 +198,13 @@ class QuotaCoordinator:
             if link.supports_quotas is False or self._is_gone(number, now):
                 continue
             if peer is not None and peer.follows_leader(self.leader, self._epoch):
-                (standing.reachable if link.next_hop else standing.unreachable).append(number)
+                (standing.reachable_peers if link.next_hop else standing.unreachable_peers).append(
+                    number
+                )
             elif link.next_hop or number in self._seen:
                 return
             else:
-                standing.never_seen.append(number)
+                standing.never_seen_peers.append(number)
         self.allocator.assign_quotas(names, standing, self.local_quotas, self._apply_quota)
 
     # -- frames ------------------------------------------------------------------------------------
@@ -224,31 +228,31 @@ class QuotaCoordinator:
         entries = tuple(self.local_quotas[name].to_report(name) for name in names)
         total = len(self.local_quotas) if link.peer == self.leader else 0
         told = QuotaReportMessage(self.leader, self._epoch, self._session, total, entries)
-        self.wire.send(link, FrameKind.PLACES, 0, told.encode())
+        self.wire.send_frame(link, FrameKind.PLACES, 0, told.encode())
 
     def on_quota_report(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle a PLACES frame: store the peer's leader, quotas and demand."""
         told = QuotaReportMessage.decode(frame.body)
         known = self._peers.get(link.peer)
-        if known is not None and told.session < known.session:
+        if known is not None and told.quota_session_id < known.quota_session_id:
             return
-        if known is None or told.session > known.session:
-            known = self._peers[link.peer] = PeerQuotaState(told.session)
+        if known is None or told.quota_session_id > known.quota_session_id:
+            known = self._peers[link.peer] = PeerQuotaState(told.quota_session_id)
         known.on_report(told)
         if self.leader == told.leader == self.settings.node:
-            self._assign_quotas([each.name for each in told.gateways], now)
+            self._assign_quotas([each.gateway_name for each in told.gateways], now)
 
     def on_quota_assignment(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle an ALLOT frame: apply the leader's quota assignments."""
         allotting = QuotaAssignmentMessage.decode(frame.body)
         is_leader = (link.peer, frame.epoch) == (self.leader, self._epoch)
-        if not is_leader or allotting.session != self._session:
+        if not is_leader or allotting.quota_session_id != self._session:
             return
         for order in allotting.assignments:
-            own = self.local_quotas.get(order.name)
-            if own is not None and order.serial > own.serial:
-                own.serial = order.serial
-                self._apply_quota(order.name, own, order.quota)
+            own = self.local_quotas.get(order.gateway_name)
+            if own is not None and order.serial > own.assignment_serial:
+                own.assignment_serial = order.serial
+                self._apply_quota(order.gateway_name, own, order.quota)
         self._send_reports(False)
 
     def on_peer_restart(self, peer: int) -> None:

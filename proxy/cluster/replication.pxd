@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.cluster.digests cimport Digests
+from proxy.cluster.digests cimport AntiEntropyDigests
 from proxy.versions.record_codec cimport RecordCodec
 from proxy.cluster.frames cimport encode_records
 from proxy.versions.hlc cimport HybridClock
@@ -14,7 +14,7 @@ cdef class Replication:
     cdef readonly object settings, store, wire, membership, backlog
     cdef readonly HybridClock clock
     cdef readonly dict links
-    cdef readonly Digests digests
+    cdef readonly AntiEntropyDigests digests
     cdef readonly ChangeEncoder encoder
     cdef readonly set disabled, unsupported_tables
     cdef readonly long long scan_cursor, stable_ms

@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections import deque
 from zlib import crc32
 
-from proxy.cluster.backlog import Backlog, BacklogEntry
+from proxy.cluster.backlog import BacklogEntry, ReplicationBacklog
 from proxy.cluster.change_encoder import Batch, ChangeEncoder
-from proxy.cluster.digests import Digests
+from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import Frame, Record, decode_records, encode_records
 from proxy.cluster.link import REJECT_LOG_INTERVAL_MS, LinkEvent, LinkState, PeerLink
 from proxy.cluster.membership import Membership
-from proxy.cluster.messages import DATA_HEAD, Ack, FrameKind, Hello, Welcome, unpack
+from proxy.cluster.messages import DATA_HEAD, FrameKind, Hello, ReplicationAck, Welcome, unpack
 from proxy.cluster.settings import ClusterProtocolSettings
-from proxy.cluster.store import CHANGES_LOST, ReplicatedTables, ReplicationHorizon
+from proxy.cluster.store import CHANGES_LOST, ExpiryCutoffs, ReplicatedTables
 from proxy.cluster.wire import ClusterOutbox
 from proxy.errors import BadFrame, DeltaBaseMissing, LockTimeout, TableFull
 from proxy.limits import bounds
@@ -53,8 +53,8 @@ class Replication:
         self.wire = wire
         self.membership = membership
         self.links = links
-        self.digests = Digests()
-        self.backlog = Backlog(settings.backlog)
+        self.digests = AntiEntropyDigests()
+        self.backlog = ReplicationBacklog(settings.backlog)
         self.disabled: set[int] = set()  # tables disabled by an operator
         # optional tables that a reachable node does not support
         self.unsupported_tables: set[int] = set()
@@ -73,7 +73,7 @@ class Replication:
     # -- local changes -----------------------------------------------------------------------------
 
     @property
-    def is_scanned(self) -> bool:
+    def are_digests_complete(self) -> bool:
         """True once the initial scan has added all local records to the anti-entropy digests."""
         return self.scan_cursor < 0
 
@@ -83,7 +83,7 @@ class Replication:
             self._scan()
         self._batches.clear()
         more = self._read_changes(now)
-        self.is_drained = not more and self.is_scanned
+        self.is_drained = not more and self.are_digests_complete
         self._update_stable_time(wall)
         for link in self.links.values():
             more |= self._send_batches(link, now)
@@ -91,11 +91,11 @@ class Replication:
 
     def _scan(self) -> None:
         """Add the next batch of local records to the digests, at startup or after lost changes."""
-        records, cursor = self.store.scan(self.scan_cursor, SCAN_BATCH_SIZE)
+        records, cursor = self.store.scan_records(self.scan_cursor, SCAN_BATCH_SIZE)
         self.digests.update_records(self.store.codecs, records)
         self.scan_cursor = cursor if cursor else -1
 
-    def negotiate_tables(self, now: int) -> None:
+    def negotiate_optional_tables(self, now: int) -> None:
         """Exclude from replication the optional tables that a reachable node does not support."""
         known = [link.optional_tables for link in self.links.values() if link.next_hop]
         hidden = {
@@ -119,27 +119,27 @@ class Replication:
     def _restart_scan(self) -> None:
         self.digests.clear()
         self.scan_cursor = 0
-        self.backlog.mark_gap()
+        self.backlog.mark_changes_lost()
 
     def _read_changes(self, now: int) -> bool:
         telling = self.encoder
-        telling.begin(self.backlog.head)
+        telling.begin_iteration(self.backlog.head)
         taken = self.store.read_changes(CHANGE_BATCH_SIZE, now, telling)
         if taken == CHANGES_LOST:
             self.wire.log_event("changes lost", "the change ring was overrun: comparing everything")
             self.wire.counters["overruns"] += 1
             self._restart_scan()
-            telling.begin(self.backlog.head)
+            telling.begin_iteration(self.backlog.head)
             return True
         if telling.count:
-            self.backlog.extend(telling.end(), telling.count)
+            self.backlog.extend(telling.finish_iteration(), telling.count)
         return taken >= CHANGE_BATCH_SIZE
 
     def _send_batches(self, link: PeerLink, now: int) -> bool:
         """Send the batches that a peer's window allows; return True if more are ready to send."""
         sending = link.sender
         if sending.check_retransmit_timeout(now) and link.next_hop:
-            sending.rewind(sending.acked, now)
+            sending.rewind_for_retransmit(sending.acked, now)
             self.wire.counters["resends"] += 1
         frames = 0
         while link.next_hop and sending.may_send(self.backlog.head):
@@ -149,12 +149,12 @@ class Replication:
             if frames == 8:
                 return True  # yield to the bus and the other peers
             upto, body, body_sum, _, _ = self._get_batch(sending.sent, sending.is_peer_synced)
-            self.wire.send(link, FrameKind.DATA, upto, body, body_sum)
+            self.wire.send_frame(link, FrameKind.DATA, upto, body, body_sum)
             sending.on_frame_sent(upto, now)
             frames += 1
         return False
 
-    def may_send(self) -> bool:
+    def has_sendable_changes(self) -> bool:
         """Return True if any peer has unsent changes and room in its send window."""
         head = self.backlog.head
         return any(link.next_hop and link.sender.may_send(head) for link in self.links.values())
@@ -164,8 +164,10 @@ class Replication:
 
         A peer that was behind must then resynchronize.
         """
-        link.sender.begin(self.backlog.head, now)
-        self.wire.send(link, FrameKind.WELCOME, 0, Welcome(0, self.backlog.head, False).encode())
+        link.sender.start_sending(self.backlog.head, now)
+        self.wire.send_frame(
+            link, FrameKind.WELCOME, 0, Welcome(0, self.backlog.head, False).encode()
+        )
         self.wire.counters["skips"] += 1
 
     def _get_batch(self, after: int, may_be_brief: bool) -> Batch:
@@ -198,7 +200,9 @@ class Replication:
         for note in self.backlog.changes_since(after, limit):
             upto += 1
             table, key = note
-            body = None if note in records or table in self.disabled else self.store.fetch(*note)
+            body = (
+                None if note in records or table in self.disabled else self.store.read_record(*note)
+            )
             if body is not None:
                 records[note] = body
                 size += len(key) + len(body)
@@ -248,7 +252,7 @@ class Replication:
         hello = Hello(
             *where, tables, mark, supports_quotas=self.supports_quotas, optional_tables=later
         )
-        self.wire.send(link, FrameKind.HELLO, 0, hello.encode())
+        self.wire.send_frame(link, FrameKind.HELLO, 0, hello.encode())
 
     def repeat_welcome(self, link: PeerLink, now: int) -> None:
         """Send an unsolicited WELCOME periodically until the peer confirms that it is synced.
@@ -274,23 +278,25 @@ class Replication:
             hello.supports_quotas,
         )
         link.optional_tables = hello.optional_tables
-        self.negotiate_tables(now)
+        self.negotiate_optional_tables(now)
         link.stall_reason = self._incompatibility(hello)
         if link.stall_reason:
             self._reject_hello(link, now)
             return
         backlog = self.backlog
-        resumed = hello.epoch == self.wire.epoch and backlog.tail <= hello.position <= backlog.head
-        start = hello.position if resumed else backlog.head
-        link.sender.begin(start, now)
+        resumed = (
+            hello.epoch == self.wire.epoch and backlog.tail <= hello.stream_position <= backlog.head
+        )
+        start = hello.stream_position if resumed else backlog.head
+        link.sender.start_sending(start, now)
         welcome = Welcome(hello.hello_id, start, resumed)
-        self.wire.send(link, FrameKind.WELCOME, 0, welcome.encode())
+        self.wire.send_frame(link, FrameKind.WELCOME, 0, welcome.encode())
 
     def _incompatibility(self, hello: Hello) -> str:
         """Return why a HELLO's sender cannot replicate with this node, or "" if it can."""
         tables = tuple(sorted(self.settings.tables))
-        if hello.tables != tables:
-            return f"it keeps the tables {hello.tables} and we {tables}"
+        if hello.replicated_tables != tables:
+            return f"it keeps the tables {hello.replicated_tables} and we {tables}"
         if hello.secret_fingerprint and self.settings.secret_fingerprint not in (
             b"",
             hello.secret_fingerprint,
@@ -301,7 +307,7 @@ class Replication:
     def _reject_hello(self, link: PeerLink, now: int) -> None:
         """Reject a HELLO by sending no WELCOME. The peer does the same, so both stay unsynced."""
         self.wire.counters["hellos_refused"] += 1
-        link.sender.stop()
+        link.sender.stop_sending()
         if now - link.reject_logged_at >= REJECT_LOG_INTERVAL_MS:
             link.reject_logged_at = now
             self.wire.log_event("node rejected", f"node {link.peer}: {link.stall_reason}")
@@ -311,21 +317,21 @@ class Replication:
         welcome = Welcome.decode(frame.body)
         following = link.receiver
         if welcome.hello_id == 0:
-            if following.accepts_changes and welcome.position > following.position:
-                following.position = welcome.position
+            if following.accepts_changes and welcome.stream_position > following.position:
+                following.position = welcome.stream_position
                 following.resync_at = now
                 following.handle_event(LinkEvent.MISSED)
                 self.wire.counters["skipped"] += 1
-            elif following.accepts_changes and welcome.position == following.position:
+            elif following.accepts_changes and welcome.stream_position == following.position:
                 link.owes_ack = True  # nothing is missing
             return
         if following.state != LinkState.GREETING or welcome.hello_id != following.hello_id:
             return
-        if welcome.resumed and following.can_resume:
+        if welcome.is_stream_resumed and following.can_resume:
             following.resync_at = now + self.settings.timers.first_resync_ms
             following.handle_event(LinkEvent.RESUMED)
         else:
-            following.position = welcome.position
+            following.position = welcome.stream_position
             following.resync_at = now
             following.handle_event(LinkEvent.FRESH)
         link.owes_ack = True
@@ -373,9 +379,9 @@ class Replication:
         for table, _, body in records:
             form = forms[table]
             newest = form.highest_version(body)
-            if not self.clock.observe(newest, wall) and not self._is_clock_lead_allowed(
-                link, newest, wall
-            ):
+            if not self.clock.observe_peer_version(
+                newest, wall
+            ) and not self._is_clock_lead_allowed(link, newest, wall):
                 self._quarantine(link, newest, wall)
                 return 0
         if link.receiver.quarantined_version:
@@ -383,7 +389,7 @@ class Replication:
             link.stall_reason = ""
         if self.unsupported_tables:
             records = [record for record in records if record[0] not in self.unsupported_tables]
-        horizon = self.expiry_horizon(wall)
+        horizon = self.compute_expiry_cutoffs(wall)
         self.store.prefetch(records)
         self.digests.prefetch_records(records)
         outcome = 1
@@ -392,7 +398,7 @@ class Replication:
             if table in self.disabled:
                 continue
             try:
-                stored = self.store.apply(table, key, body, horizon)
+                stored = self.store.merge_peer_record(table, key, body, horizon)
             except (TableFull, LockTimeout) as reason:
                 self.wire.counters["refused"] += 1
                 link.stall_reason = str(reason)
@@ -404,7 +410,7 @@ class Replication:
             if stored is not None:
                 news += 1
                 self._update_digests_after_merge(
-                    forms[table], table, key, self.store.previous_body, stored
+                    forms[table], table, key, self.store.body_before_merge, stored
                 )
         if outcome != 1:
             return outcome
@@ -421,12 +427,12 @@ class Replication:
         """
         if form.was_combined and old is not None:
             form.compute_fingerprints(old)
-            if not self.digests.is_unchanged(
+            if not self.digests.is_record_unchanged(
                 table, key, form.live_fingerprint, form.dead_fingerprint
             ):
                 self.backlog.add(table, key)
         form.compute_fingerprints(new)
-        self.digests.update(table, key, form.live_fingerprint, form.dead_fingerprint)
+        self.digests.update_record(table, key, form.live_fingerprint, form.dead_fingerprint)
 
     def _is_clock_lead_allowed(self, link: PeerLink, version: int, wall: int) -> bool:
         """Return True if a future version is acceptable because the peer's clock was corrected."""
@@ -446,17 +452,17 @@ class Replication:
 
     def on_ack(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle ACK: advance the send window, or rewind if the peer reports a gap."""
-        ack = Ack.decode(frame.body)
+        ack = ReplicationAck.decode(frame.body)
         sending = link.sender
         position = frame.sequence
         if ack.epoch != self.wire.epoch or not sending.started or position > self.backlog.head:
             return
-        credit = min(ack.credit, self.settings.window)
-        if not ack.gap:
-            sending.on_ack(position, credit, ack.synced, now)
+        credit = min(ack.max_frames_in_flight, self.settings.window)
+        if not ack.has_missing_changes:
+            sending.on_ack(position, credit, ack.is_synced, now)
         elif position >= self.backlog.tail:
             sending.is_peer_synced = False  # send no delta records until it is synced again
-            sending.rewind(position, now)
+            sending.rewind_for_retransmit(position, now)
         else:
             self._skip_ahead(link, now)
 
@@ -466,25 +472,25 @@ class Replication:
             return
         following = link.receiver
         whole = following.state == LinkState.FOLLOWING and not link.has_gap and not self.disabled
-        ack = Ack(following.epoch, self.settings.window, link.has_gap, whole)
-        self.wire.send(link, FrameKind.ACK, following.position, ack.encode())
+        ack = ReplicationAck(following.epoch, self.settings.window, link.has_gap, whole)
+        self.wire.send_frame(link, FrameKind.ACK, following.position, ack.encode())
         link.owes_ack = link.has_gap = False
 
     # -- expiry of records and tombstones ----------------------------------------------------------
 
-    def expiry_horizon(self, wall: int) -> ReplicationHorizon:
+    def compute_expiry_cutoffs(self, wall: int) -> ExpiryCutoffs:
         """Return the cutoffs before which records and tombstones count as expired."""
-        grace = max((self.grace_s(peer) for peer in self.links), default=0)
-        return ReplicationHorizon(
-            self.settings.node, wall // 1000, grace, self.tombstone_cutoff(wall)
+        grace = max((self.replica_expiry_grace_s(peer) for peer in self.links), default=0)
+        return ExpiryCutoffs(
+            self.settings.node, wall // 1000, grace, self.tombstone_cutoff_version(wall)
         )
 
-    def grace_s(self, origin: int) -> int:
+    def replica_expiry_grace_s(self, origin: int) -> int:
         """Return how long a replica is kept after expiry, because its origin's clock may lag."""
-        offset = self.membership.worst_offset_ms(origin)
+        offset = self.membership.worst_clock_offset_ms(origin)
         return self.settings.timers.grace_s + (2 * offset + 999) // 1000
 
-    def tombstone_cutoff(self, wall: int) -> int:
+    def tombstone_cutoff_version(self, wall: int) -> int:
         """Return the version below which tombstones can be dropped.
 
         Either everything that they could delete has expired anyway, or every node has confirmed
@@ -495,12 +501,12 @@ class Replication:
         moments = [0]
         if pace.max_record_lifetime_s:
             moments.append(wall - 1000 * (pace.max_record_lifetime_s + pace.grace_s) - 2 * lead)
-        settled = self.stable_version() >> 16
+        settled = self.fully_replicated_version() >> 16
         least_s = 0 if self.is_low_on_space else pace.min_tombstone_age_s
         moments.append(min(settled, wall - 1000 * least_s))
         return max(moments) << 16
 
-    def stable_version(self) -> int:
+    def fully_replicated_version(self) -> int:
         """Return the version below which all changes have reached every node.
 
         The value includes a margin for clock skew. Ended dialogs with a lower version can be
@@ -508,5 +514,8 @@ class Replication:
         """
         stable = self.stable_ms
         for peer in self.membership.peers.values():
-            stable = min(stable, peer.heartbeat.stable_ms if peer.heartbeat is not None else 0)
+            stable = min(
+                stable,
+                peer.last_heartbeat.replicated_until_ms if peer.last_heartbeat is not None else 0,
+            )
         return max(stable - self.settings.max_lead_ms, 0) << 16

@@ -13,7 +13,7 @@ def link_state(cluster: Cluster, link: PeerLink, now: int) -> str:
     """Return OpenSIPS' name for the state of a link: Up, Probe or Down."""
     if link.next_hop:
         return "Up"
-    return "Probe" if cluster.membership.is_alive(link.peer, now) else "Down"
+    return "Probe" if cluster.membership.is_peer_alive(link.peer, now) else "Down"
 
 
 def clusterer_list(cluster: Cluster, now: int) -> StatusDict:
@@ -24,7 +24,7 @@ def clusterer_list(cluster: Cluster, now: int) -> StatusDict:
             {
                 "node_id": peer,
                 "link_state": link_state(cluster, link, now),
-                "state": "enabled" if cluster.membership.is_enabled(peer) else "disabled",
+                "state": "enabled" if cluster.membership.is_peer_enabled(peer) else "disabled",
                 "next_hop": str(link.next_hop) if link.next_hop else "none",
             }
             for peer, link in cluster.links.items()
@@ -37,13 +37,15 @@ def clusterer_list_topology(cluster: Cluster, now: int) -> StatusDict:
     nodes: list[StatusDict] = [
         {
             "node_id": cluster.settings.node,
-            "Neighbours": [node for node, mutual in cluster.membership.neighbours(now) if mutual],
+            "Neighbours": [
+                node for node, mutual in cluster.membership.list_live_peers(now) if mutual
+            ],
         }
     ]
     for peer, known in cluster.membership.peers.items():
         heard = (
-            known.heartbeat.neighbours
-            if known.heartbeat and cluster.membership.is_alive(peer, now)
+            known.last_heartbeat.live_peers
+            if known.last_heartbeat and cluster.membership.is_peer_alive(peer, now)
             else ()
         )
         nodes.append({"node_id": peer, "Neighbours": [node for node, mutual in heard if mutual]})
@@ -90,8 +92,8 @@ def cluster_status(cluster: Cluster, now: int) -> StatusDict:
         "nodes": {
             f"node {peer}": describe_peer_status(cluster, link, now) for peer, link in links.items()
         },
-        "records": replication.digests.count,
-        "tombstones": replication.digests.tombstones,
+        "records": replication.digests.live_record_count,
+        "tombstones": replication.digests.tombstone_record_count,
         "digest": f"{replication.digests.root:016x}",
         "last_repair": last,
         "frames": dict(sorted(cluster.wire.counters.items())),
@@ -103,13 +105,13 @@ def _peer_status(cluster: Cluster, link: PeerLink, now: int) -> StatusDict:
     known = cluster.membership.peers[link.peer]
     following = link.receiver
     sending = link.sender
-    told = known.heartbeat.position if known.heartbeat else 0
+    told = known.last_heartbeat.stream_position if known.last_heartbeat else 0
     return {
         "node_id": link.peer,
         "state": following.state.name.lower(),
         "next_hop": link.next_hop,
-        "heard_ms_ago": now - known.last_seen_at if known.heartbeat else None,
-        "clock_offset_ms": known.offset_ms,
+        "heard_ms_ago": now - known.last_seen_at if known.last_heartbeat else None,
+        "clock_offset_ms": known.clock_offset_ms,
         # The peer's changes not yet applied here, and local changes that it has not acknowledged.
         "behind": max(0, told - following.position) if following.state > LinkState.DOWN else None,
         "it_is_behind": cluster.replication.backlog.head - sending.acked

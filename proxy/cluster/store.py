@@ -11,12 +11,12 @@ from proxy.versions.record_codec import RecordCodec
 CHANGES_LOST = -1  # result of `ReplicatedTables.read_changes` when a full rescan is needed
 
 
-class ReplicationHorizon(NamedTuple):
+class ExpiryCutoffs(NamedTuple):
     """Cutoffs that decide which records and tombstones are too old to accept or keep."""
 
-    node: int  # this node's ID
+    local_node_id: int  # this node's ID
     now_s: int
-    grace_s: int  # records from other nodes expire this much later
+    replica_expiry_grace_s: int  # records from other nodes expire this much later
     tombstone_cutoff: int  # tombstones with lower versions can be dropped
 
 
@@ -24,7 +24,8 @@ class ReplicatedTables(Protocol):
     """Interface to one node's tables that the cluster replicates."""
 
     codecs: dict[int, RecordCodec]
-    previous_body: bytes | None  # the record body before the last `ReplicatedTables.apply`
+    # the record body before the last `ReplicatedTables.merge_peer_record`
+    body_before_merge: bytes | None
 
     def exclude_tables(self, tables: set[int]) -> None:
         """Exclude exactly these tables from replication, in both directions."""
@@ -35,17 +36,17 @@ class ReplicatedTables(Protocol):
         Return the number of change ring entries read; `limit` means that there may be more. Return
         `CHANGES_LOST` if changes were lost and a full rescan is needed.
 
-        Changes made by `apply` may be omitted, because the caller already knows them.
+        Changes made by `merge_peer_record` may be omitted, because the caller already knows them.
         """
 
-    def fetch(self, table: int, key: bytes) -> bytes | None:
+    def read_record(self, table: int, key: bytes) -> bytes | None:
         """Return a record's current body, or None if it does not exist."""
 
     def prefetch(self, records: list[Record]) -> int:
         """Prefetch the table memory for records that are about to be applied."""
 
-    def apply(
-        self, table: int, key: bytes, body: bytes, horizon: ReplicationHorizon
+    def merge_peer_record(
+        self, table: int, key: bytes, body: bytes, horizon: ExpiryCutoffs
     ) -> bytes | None:
         """Merge a peer's `body` into the local record and return the stored result.
 
@@ -53,7 +54,7 @@ class ReplicatedTables(Protocol):
         record unchanged.
         """
 
-    def scan(self, cursor: int, limit: int) -> tuple[list[Record], int]:
+    def scan_records(self, cursor: int, limit: int) -> tuple[list[Record], int]:
         """Return about `limit` records from `cursor` on, and the next cursor.
 
         Cursor 0 marks both the start and the end. A record that changes during the scan may be

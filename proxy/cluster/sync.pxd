@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.cluster.digests cimport bucket_of, hash_bytes
+from proxy.cluster.digests cimport digest_bucket_index, hash_bytes
 from proxy.shm.mixing cimport hash_words, mix64
 
 cdef unsigned long long _U64_MASK
@@ -11,4 +11,4 @@ cpdef unsigned long long snapshot_checksum(list records) except? 0
 @cython.locals(found=list, p="const unsigned char *", record=tuple, table="unsigned int", key=bytes)
 cpdef list _filter_by_bucket(list records, bytes wanted)
 @cython.locals(size=Py_ssize_t, taken=Py_ssize_t, key=bytes, body=bytes)
-cpdef Py_ssize_t records_per_frame(list records) except -1
+cpdef Py_ssize_t count_records_fitting_frame(list records) except -1

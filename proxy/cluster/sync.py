@@ -34,7 +34,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
-from proxy.cluster.digests import bucket_of, hash_bytes
+from proxy.cluster.digests import digest_bucket_index, hash_bytes
 from proxy.cluster.frames import Record, encode_records
 from proxy.cluster.messages import SNAPSHOT_HEAD, SnapshotEnd
 from proxy.cluster.store import ReplicatedTables
@@ -64,12 +64,12 @@ def _filter_by_bucket(records: list[Record], wanted: bytes) -> list[Record]:
     p = wanted
     for record in records:
         table, key, _ = record
-        if p[bucket_of(table, key)]:
+        if p[digest_bucket_index(table, key)]:
             found.append(record)
     return found
 
 
-def records_per_frame(records: list[Record]) -> int:
+def count_records_fitting_frame(records: list[Record]) -> int:
     """Return the number of leading records that fit into one snapshot frame."""
     size = 0
     taken = 0
@@ -85,33 +85,37 @@ def records_per_frame(records: list[Record]) -> int:
 class IncomingSnapshot:
     """Progress of a snapshot that this node has requested from a donor."""
 
-    donor: int
+    source_node: int
     request_id: int
-    donor_synced: bool
+    is_source_synced: bool
     requested_at: int
-    progress_at: int
-    next_frame: int = 0  # the number of the next frame
-    count: int = 0
+    last_progress_at: int
+    next_frame_number: int = 0  # the number of the next frame
+    record_count: int = 0
     digest: int = 0
     changed_records: int = 0  # number of records that changed local data
     has_response: bool = False
-    owes_ack: bool = False
-    has_gap: bool = False  # the pending SYNC_ACK requests a retransmission
+    is_ack_pending: bool = False
+    has_missing_frames: bool = False  # the pending SYNC_ACK requests a retransmission
 
     def accept_frame(self, number: int, records: list[Record], now: int) -> bool:
         """Count a snapshot frame; return False if it is out of order and must be ignored."""
-        if number != self.next_frame:
+        if number != self.next_frame_number:
             return False
-        self.next_frame += 1
-        self.count += len(records)
+        self.next_frame_number += 1
+        self.record_count += len(records)
         self.digest = (self.digest + snapshot_checksum(records)) & _U64_MASK
-        self.progress_at = now
+        self.last_progress_at = now
         self.has_response = True
         return True
 
     def is_complete(self, number: int, end: SnapshotEnd) -> bool:
         """Return True if the frames, records and digest received match SNAPSHOT_END."""
-        return (number, end.records, end.digest) == (self.next_frame, self.count, self.digest)
+        return (number, end.record_count, end.digest) == (
+            self.next_frame_number,
+            self.record_count,
+            self.digest,
+        )
 
 
 @dataclass(slots=True)
@@ -122,17 +126,17 @@ class OutgoingSnapshot:
     request_id: int
     bucket_mask: bytes  # one byte per bucket
     excluded_tables: set[int]  # tables that are not replicated
-    progress_at: int
-    cursor: int = 0
-    scanned: bool = False
-    next_frame: int = 0
-    count: int = 0
+    last_progress_at: int
+    scan_cursor: int = 0
+    is_scan_finished: bool = False
+    next_frame_number: int = 0
+    record_count: int = 0
     digest: int = 0
     unsent_records: list[Record] = field(default_factory=list)
     frames_in_flight: deque[tuple[int, bytes]] = field(default_factory=deque)
-    end: SnapshotEnd | None = None
-    end_sent: bool = False
-    acknowledged_end: bool = False
+    end_message: SnapshotEnd | None = None
+    is_end_message_sent: bool = False
+    is_end_message_acked: bool = False
     last_sent_at: int = 0
 
     def next_frames(self, store: ReplicatedTables, window: int) -> list[tuple[int, bytes]]:
@@ -140,37 +144,40 @@ class OutgoingSnapshot:
         fresh: list[tuple[int, bytes]] = []
         scans = 0
         while (
-            self.end is None
+            self.end_message is None
             and len(self.frames_in_flight) < window
             and len(fresh) < FRAMES_PER_ITERATION
             and scans < SCANS_PER_ITERATION
         ):
-            if not self.scanned and records_per_frame(self.unsent_records) == len(
+            if not self.is_scan_finished and count_records_fitting_frame(
                 self.unsent_records
-            ):
+            ) == len(self.unsent_records):
                 self._scan(store)
                 scans += 1
             elif self.unsent_records:
                 fresh.append(self.build_frame())
             else:
-                self.end = SnapshotEnd(self.request_id, self.count, self.digest)
+                self.end_message = SnapshotEnd(self.request_id, self.record_count, self.digest)
         return fresh
 
     def _scan(self, store: ReplicatedTables) -> None:
-        records, self.cursor = store.scan(self.cursor, SCAN_BATCH_SIZE)
-        self.scanned = self.cursor == 0
+        records, self.scan_cursor = store.scan_records(self.scan_cursor, SCAN_BATCH_SIZE)
+        self.is_scan_finished = self.scan_cursor == 0
         if self.excluded_tables:
             records = [record for record in records if record[0] not in self.excluded_tables]
         self.unsent_records += _filter_by_bucket(records, self.bucket_mask)
 
     def build_frame(self) -> tuple[int, bytes]:
         """Build the next snapshot frame from the records scanned so far."""
-        taken = records_per_frame(self.unsent_records)
+        taken = count_records_fitting_frame(self.unsent_records)
         records = self.unsent_records[:taken]
         del self.unsent_records[:taken]
-        frame = (self.next_frame, encode_records(SNAPSHOT_HEAD.pack(self.request_id), records))
-        self.next_frame += 1
-        self.count += taken
+        frame = (
+            self.next_frame_number,
+            encode_records(SNAPSHOT_HEAD.pack(self.request_id), records),
+        )
+        self.next_frame_number += 1
+        self.record_count += taken
         self.digest = (self.digest + snapshot_checksum(records)) & _U64_MASK
         self.frames_in_flight.append(frame)
         return frame
@@ -179,15 +186,15 @@ class OutgoingSnapshot:
         """Release the frames below `number`, which the peer has acknowledged."""
         while self.frames_in_flight and self.frames_in_flight[0][0] < number:
             self.frames_in_flight.popleft()
-            self.progress_at = now
+            self.last_progress_at = now
 
     @property
     def are_records_acked(self) -> bool:
         """True if the peer has acknowledged all records and only SNAPSHOT_END may remain."""
-        return self.end is not None and not self.frames_in_flight
+        return self.end_message is not None and not self.frames_in_flight
 
 
-def choose_donor(
+def choose_snapshot_source(
     node: int, needy: list[int], synced: set[int], load: dict[int, int], has_baseline: bool
 ) -> int:
     """Return the peer to request the next snapshot from, or 0 if there is none.

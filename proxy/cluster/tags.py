@@ -22,11 +22,11 @@ BACKUP = "backup"
 
 
 @dataclass(frozen=True, slots=True)
-class TagState:
+class SharingTagState:
     """A sharing tag's latest epoch and the node that is active in it (0 if none)."""
 
     epoch: int = 0
-    holder: int = 0
+    active_node: int = 0
 
 
 class SharingTags:
@@ -35,21 +35,21 @@ class SharingTags:
     def __init__(self, node: int, names: tuple[str, ...], max_lead_ms: int) -> None:
         self.node = node
         self.max_lead_ms = max_lead_ms
-        self._tags = {name: TagState() for name in names}
+        self._tags = {name: SharingTagState() for name in names}
 
     @property
     def names(self) -> tuple[str, ...]:
         """The names of the configured sharing tags."""
         return tuple(self._tags)
 
-    def get(self, name: str) -> TagState:
+    def get(self, name: str) -> SharingTagState:
         """Return a sharing tag's state; raise `KeyError` if the tag is not configured."""
         return self._tags[name]
 
     def is_active(self, name: str) -> bool:
         """Return True if this node is active for a sharing tag; False for an unknown tag."""
         tag = self._tags.get(name)
-        return tag is not None and tag.holder == self.node
+        return tag is not None and tag.active_node == self.node
 
     def state(self, name: str) -> str:
         """Return this node's state for a sharing tag as in OpenSIPS: "active" or "backup"."""
@@ -59,13 +59,13 @@ class SharingTags:
         """Make this node active for a sharing tag and return the new epoch."""
         return self._set_holder(name, wall, self.node)
 
-    def restore(self, name: str, epoch: int, holder: int) -> None:
+    def restore_saved_state(self, name: str, epoch: int, holder: int) -> None:
         """Restore a sharing tag's saved state after the clusterer process restarts.
 
         No new epoch is created, so a node that was activated meanwhile keeps the tag.
         """
-        if name in self._tags and self.is_newer(epoch, self._tags[name].epoch):
-            self._tags[name] = TagState(epoch, holder)
+        if name in self._tags and self.is_newer_epoch(epoch, self._tags[name].epoch):
+            self._tags[name] = SharingTagState(epoch, holder)
 
     def step_down(self, name: str, wall: int) -> int:
         """Release a sharing tag after losing the virtual IP, and return the tag's epoch.
@@ -76,7 +76,7 @@ class SharingTags:
 
     def _set_holder(self, name: str, wall: int, holder: int) -> int:
         stamp = max(wall, (self._tags[name].epoch >> NODE_BITS) + 1)
-        self._tags[name] = TagState(stamp << NODE_BITS | self.node, holder)
+        self._tags[name] = SharingTagState(stamp << NODE_BITS | self.node, holder)
         return self._tags[name].epoch
 
     def on_peer_tag(self, name: str, epoch: int, holder: int, wall: int, lead_ms: int = 0) -> bool:
@@ -85,18 +85,18 @@ class SharingTags:
         `lead_ms` can raise the limit on how far the epoch may be ahead of the local clock.
         """
         tag = self._tags.get(name)
-        if tag is None or not self.is_newer(epoch, tag.epoch):
+        if tag is None or not self.is_newer_epoch(epoch, tag.epoch):
             return False
         latest = wall + max(self.max_lead_ms, lead_ms)
         if epoch >> NODE_BITS > latest or holder not in (0, epoch & NODE_MASK):
             return False
-        self._tags[name] = TagState(epoch, holder)
+        self._tags[name] = SharingTagState(epoch, holder)
         if holder == self.node:
             # This node held the tag before it restarted and has not been activated since.
             self._set_holder(name, wall, 0)
         return True
 
-    def is_newer(self, epoch: int, known: int) -> bool:
+    def is_newer_epoch(self, epoch: int, known: int) -> bool:
         """Return True if `epoch` supersedes `known`: the higher epoch wins."""
         return epoch > known
 
@@ -105,4 +105,4 @@ class SharingTags:
 
         Each entry is (name, epoch, active node). Tags that were never activated are omitted.
         """
-        return [(name, tag.epoch, tag.holder) for name, tag in self._tags.items() if tag.epoch]
+        return [(name, tag.epoch, tag.active_node) for name, tag in self._tags.items() if tag.epoch]

@@ -26,7 +26,7 @@ class ClusterOutbox:
         self.events: list[tuple[str, str]] = []
         self.counters: Counter[str] = Counter()
 
-    def send(
+    def send_frame(
         self, link: PeerLink, kind: FrameKind, sequence: int, body: bytes, body_sum: int = -1
     ) -> None:
         """Queue a frame for a peer through its current next hop; drop it if there is none."""
@@ -48,9 +48,9 @@ class ClusterOutbox:
         for peer in peers:
             self._queue_frame(peer, HEARTBEAT_CHANNEL, FrameKind.BYE, peer, 0, body, -1)
 
-    def relay(self, frame: Frame) -> None:
+    def queue_relayed_frame(self, frame: Frame) -> None:
         """Queue a frame for relaying between two nodes that have no direct link."""
-        frame.hops += 1
+        frame.relay_hop_count += 1
         self.outbox.append((frame.destination, DATA_CHANNEL, encode(frame)))
         self.counters["relayed"] += 1
 

@@ -15,15 +15,15 @@ cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT, CONTACT, FINAL, LOCATING, PROXY_
 cdef int RESPONSE_TIMEOUT, SIP_PORT, TIMER_C, TIMER_C_FIRED, TM_TIMEOUT_FINALRESPONSE_INV
 cdef int WWW_AUTHENTICATE
 
-cdef class BranchUser:
+cdef class BranchOwner:
     cdef readonly WorkerContext worker
     cdef readonly Relay relay
     cdef public int final_status
     cdef public int ignored_ring_status
     cdef public bint cancelled
     cdef readonly unsigned int original_cseq
-    cdef bytes dialog_key, did
-    cdef public ReplyRewriter rewriter
+    cdef bytes dialog_key, dialog_id
+    cdef public ReplyRewriter response_rewriter
     cpdef on_branch_response(self, Branch branch, Message message, double now)
     cpdef on_unusable_response(self, Branch branch, Message message, object error, double now)
     cpdef on_branch_resolved(self, Branch branch, object located)
@@ -44,7 +44,7 @@ cdef class Branch(TransactionUser):
     cdef public tuple edits
     cdef public bint has_provisional
     cdef public double rang_at
-    cdef public BranchUser context
+    cdef public BranchOwner context
     cdef readonly int breadth
     cdef public int state
     cdef public Transaction client
@@ -56,8 +56,8 @@ cdef class Branch(TransactionUser):
     cdef public Address address
     cdef public tuple addresses
     cdef public int attempt
-    cdef begin(self, BranchUser context, Target target, int breadth)
-    @cython.locals(context=BranchUser)
+    cdef init_branch(self, BranchOwner context, Target target, int breadth)
+    @cython.locals(context=BranchOwner)
     cdef int record_provisional(self, int status, double now) except -1
     @cython.locals(left=double, layer=TransactionLayer)
     cpdef schedule_timer_c(self, WorkerContext worker, double now)

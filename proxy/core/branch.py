@@ -40,7 +40,7 @@ FLOW_FAILED = 430  # RFC 5626 §11.6
 UNREACHED_STATUSES = (408, FLOW_FAILED)
 
 
-class BranchUser:
+class BranchOwner:
     """Base class of `Fork`: receives branch events and exposes the fork's shared state."""
 
     worker: WorkerContext
@@ -50,8 +50,8 @@ class BranchUser:
     ignored_ring_status: int  # an 18x status that does not count as ringing, 0 for none
     original_cseq: int  # the original CSeq if the request was forwarded with another, else 0
     dialog_key: bytes  # key of the tracked dialog, set after the first 2xx
-    did: bytes
-    rewriter: ReplyRewriter | None  # optional rewriter for forwarded responses
+    dialog_id: bytes
+    response_rewriter: ReplyRewriter | None  # optional rewriter for forwarded responses
 
     def on_branch_response(self, branch: Branch, message: Message, now: float) -> None:
         """Handle a response received on a branch.
@@ -87,7 +87,7 @@ class BranchUser:
 class Branch(TransactionUser):
     """One branch of a fork: a target, its resolved addresses and the client transaction."""
 
-    def begin(self, context: BranchUser, target: Target, breadth: int) -> None:
+    def init_branch(self, context: BranchOwner, target: Target, breadth: int) -> None:
         """Initialise the branch; this is cheaper than passing arguments to `__init__`."""
         self.target = target
         self.status = 0
@@ -98,7 +98,7 @@ class Branch(TransactionUser):
         self.edits: tuple[tuple[int, bytes | None], ...] = ()  # header edits that pass it on
         self.has_provisional = False  # a provisional response was received
         self.rang_at = 0.0  # time of the first 18x that counts as ringing
-        self.context: BranchUser | None = context
+        self.context: BranchOwner | None = context
         self.breadth = breadth
         self.state = LOCATING
         self.client: Transaction | None = None
@@ -233,7 +233,7 @@ def best_response_index(statuses: Sequence[int]) -> int:
     return min(range(len(statuses)), key=lambda index: _response_rank(statuses[index]))
 
 
-def merged_challenges(chosen: Message, others: Sequence[Message]) -> bytes:
+def merge_challenge_headers(chosen: Message, others: Sequence[Message]) -> bytes:
     """Return the challenge header lines of the other 401 and 407 responses (§16.7 step 7)."""
     if chosen.status not in CHALLENGES:
         return b""

@@ -67,12 +67,12 @@ class ClientRequest(TransactionUser):
     @property
     def branch(self) -> bytes:
         """The request's Via branch, derived from `name`."""
-        return self.worker.signer.local_branch(self.name)
+        return self.worker.signer.via_branch_for_own_request(self.name)
 
     @property
     def is_in_flight(self) -> bool:
         """True if a client transaction with this branch and method already exists."""
-        return self.worker.layer.find_client(self.branch, self.method) is not None
+        return self.worker.layer.find_client_transaction(self.branch, self.method) is not None
 
     def send_to(self, uri: bytes, socket: bytes, our_name: bytes = b"") -> None:
         """Send the request to the next hop `uri`, preferably from the listener `socket`.
@@ -96,7 +96,7 @@ class ClientRequest(TransactionUser):
             )
             hop = next_hop(named, identity.transports)
         except (BadMessage, LocateError):
-            self.finish(STATUS_UNREACHABLE)
+            self.report_final_status(STATUS_UNREACHABLE)
             return
         self.worker.resolve(hop.host, hop.port, hop.transport, self._on_resolved)
 
@@ -105,19 +105,19 @@ class ClientRequest(TransactionUser):
         if self.addresses:
             self._send(self.addresses[self.address_index % len(self.addresses)])
         else:
-            self.finish(STATUS_UNREACHABLE)
+            self.report_final_status(STATUS_UNREACHABLE)
 
     def _send(self, address: Address) -> None:
         worker = self.worker
         layer = worker.layer
         if self.may_reach is not None and not self.may_reach(address):
-            self.finish(FORBIDDEN)
+            self.report_final_status(FORBIDDEN)
             return
         listener = worker.identity.select_listener(address, self.preferred_listener, 0)
         if layer.is_full():
             worker.counters.add(TRANSACTIONS_REFUSED, 1)
         if listener < 0 or layer.is_full():
-            self.finish(STATUS_UNREACHABLE)
+            self.report_final_status(STATUS_UNREACHABLE)
             return
         here = worker.identity.contact_address(listener, self.our_name)
         datagram = self.build(self.method, self._via(listener, b""), here)
@@ -142,15 +142,15 @@ class ClientRequest(TransactionUser):
         if self.ack_datagram and 200 <= status < 300:
             self.worker.layer.send_stateless(self.ack_datagram, client.address, client.listener)
         if status >= 200:
-            self.finish(status)
+            self.report_final_status(status)
 
     def on_transaction_timeout(self, transaction: Transaction, now: float) -> None:
         """Report 408 because the transaction timed out."""
-        self.finish(STATUS_TIMEOUT)
+        self.report_final_status(STATUS_TIMEOUT)
 
     def on_transport_error(self, transaction: Transaction, now: float) -> None:
         """Report 503 because the request could not be sent."""
-        self.finish(STATUS_UNREACHABLE)
+        self.report_final_status(STATUS_UNREACHABLE)
 
     def on_transaction_released(self, transaction: Transaction) -> None:
         """Drop the reference to the terminated transaction."""
@@ -164,10 +164,10 @@ class ClientRequest(TransactionUser):
             and timer == CANCEL_TIMEOUT
             and client.state == TransactionState.PROCEEDING
         ):
-            layer.abandon(client)  # no transaction timer would ever end it (§9.1)
+            layer.abandon_transaction(client)  # no transaction timer would ever end it (§9.1)
         if self.finished or client is None:
             return
-        self.finish(0)
+        self.report_final_status(0)
         cancel = build_cancel(parse(client.datagram))
         layer.send_request(
             client.key,
@@ -181,7 +181,7 @@ class ClientRequest(TransactionUser):
         )
         layer.timers.start(now, layer.transaction_timeout, self, CANCEL_TIMEOUT)
 
-    def finish(self, status: int) -> None:
+    def report_final_status(self, status: int) -> None:
         """Call `report` with the final status, at most once."""
         if not self.finished:
             self.finished = True

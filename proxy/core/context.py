@@ -26,7 +26,7 @@ from proxy.transaction.layer import TransactionLayer
 from proxy.versions.hlc import HybridClock
 
 if TYPE_CHECKING:
-    from proxy.core.next_hop.large_requests import LargeRequests
+    from proxy.core.next_hop.large_requests import LargeRequestTcpSelector
     from proxy.registrar.nat_pings import NatPingScheduler
 
 
@@ -113,7 +113,7 @@ class WorkerContext:
         )
         self.nat_pings: NatPingScheduler | None = None  # set if NAT keepalives are sent
         self.flows: FlowTables | None = None  # open connections; None: UDP only
-        self.large_requests: LargeRequests | None = None  # switches large requests to TCP
+        self.large_requests: LargeRequestTcpSelector | None = None  # switches large requests to TCP
         self.dialogs: DialogTracker | None = None  # None: dialog tracking is off
 
     def set_time(self, monotonic: float, wall_ms: int) -> None:

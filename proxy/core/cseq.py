@@ -15,7 +15,7 @@ def increase_cseq(relay: Relay, by: int) -> None:
     message = relay.message
     relay.original_cseq = message.cseq
     value = b"%d %b" % (message.cseq + by, message.method.encode())
-    relay.header_changes().edit(message.first_of(CSEQ), value)
+    relay.header_changes().set_line_value(message.first_header_index(CSEQ), value)
 
 
 def outgoing_cseq(relay: Relay) -> int:
@@ -25,7 +25,7 @@ def outgoing_cseq(relay: Relay) -> int:
 
 def response_with_cseq(message: Message, number: int) -> Message:
     """Return a copy of a response with its CSeq number set to `number`."""
-    index = message.first_of(CSEQ)
+    index = message.first_header_index(CSEQ)
     start, end = message.value_start[index], message.value_end[index]
     value = b"%d %b" % (number, message.cseq_method.encode())
     return parse(message.data[:start] + value + message.data[end:])

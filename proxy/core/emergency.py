@@ -46,7 +46,7 @@ class EmergencyMatcher:
             self._namespace_pattern.search(value) for value in request.named(b"Resource-Priority")
         )
 
-    def is_dialled(self, request: Message) -> bool:
+    def has_emergency_request_uri(self, request: Message) -> bool:
         """Return True if the Request-URI, as it was received, is an emergency number or URN."""
         return self._uri_pattern.match(request.request_uri) is not None
 
@@ -63,7 +63,7 @@ class EmergencyMatcher:
         """Return True if a user part is an emergency number, which gateways never rewrite."""
         return user.partition(b";")[0].removeprefix(b"+") in self.numbers
 
-    def number_uris(self, domain: bytes) -> list[bytes]:
+    def emergency_number_uris(self, domain: bytes) -> list[bytes]:
         """Return a SIP URI in `domain` for each emergency number."""
         return [b"sip:" + number + b"@" + domain for number in self.numbers]
 

@@ -185,7 +185,7 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
     if branch.client is not client or type(branch.context) is not Fork:
         return False
     context = <Fork>branch.context
-    if context.relay is None or context.original_cseq or context.rewriter is not None:
+    if context.relay is None or context.original_cseq or context.response_rewriter is not None:
         return False
     line = span_printable(p, 11, end, PRINTABLE)
     after = via_end_after_flow(p, at + BRANCH_BYTES, end, context.relay.source) + 2
@@ -209,7 +209,7 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
     counts = worker.counters
     counts.add(RCV_REPLIES, 1)
     counts.add(TM_RECEIVED_REPLIES, 1)
-    layer.reserve_slots(client, end)
+    layer.reserve_capacity(client, end)
     if status > 100:
         datagram = PyBytes_FromStringAndSize(NULL, line + found.body_end - after)
         room = PyBytes_AS_STRING(datagram)

@@ -1,20 +1,20 @@
 cimport cython
 from proxy.core.cseq cimport response_with_cseq
-from proxy.core.hooks cimport DialogObserver, Feature, topology_of
+from proxy.core.hooks cimport DialogObserver, Feature, get_topology_filter
 from proxy.dialog.route_set cimport has_contact_uri, remote_target
 from proxy.registrar.lookup cimport Target
 from proxy.core.branch cimport (
     Branch,
-    BranchUser,
+    BranchOwner,
     group_by_q,
     address_after_rebinding,
     responder_nat_address,
 )
 from proxy.core.signing.flow_token cimport contact_with_address, callee_token_edits
-from proxy.core.next_hop.flows cimport current_address
+from proxy.core.next_hop.flows cimport current_phone_address
 from proxy.core.privacy cimport has_privacy_header
 from proxy.core.relay cimport Relay
-from proxy.core.targets cimport destination_status
+from proxy.core.targets cimport check_destination_allowed
 from proxy.core.loop_detection cimport spiral_count
 from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address
@@ -30,26 +30,26 @@ cdef int RESPONSE_TIMEOUT
 cdef int TM_LOCAL_REPLIES, TM_RELAYED_REPLIES, TM_UAC_TRANSACTIONS, TRANSACTIONS_REFUSED
 cdef bytes NOTHING
 
-cdef class ForkUser(TransactionUser):
+cdef class ForkOwner(TransactionUser):
     cpdef on_all_branches_failed(self, Fork context, double now)
     cpdef on_fork_succeeded(self, Fork context, double now)
     cpdef on_peer_takeover(self)
 
-cdef class Fork(BranchUser):
+cdef class Fork(BranchOwner):
     cdef readonly Transaction server
     cdef public list branches
     cdef public bytes cancel_reason
     cdef readonly bint invite
     cdef readonly bint is_in_dialog
     cdef public DialogObserver calls
-    cdef public ForkUser user
+    cdef public ForkOwner user
     cdef public list untried_groups
     cdef public int breadth_divisor
     cdef public int open_branches
     cdef public double response_timeout
     cdef public bint continues_after_6xx
     cdef public bint hides_topology
-    cdef begin(self, ForkUser user, WorkerContext worker, Relay relay, Transaction server)
+    cdef init_fork(self, ForkOwner user, WorkerContext worker, Relay relay, Transaction server)
     @cython.locals(groups=list)
     cpdef start(self, list targets, double now)
     @cython.locals(breadth=int)
@@ -81,22 +81,22 @@ cdef class Fork(BranchUser):
     cpdef close_branch(self, Branch branch, int status, Message message, double now)
     cdef _report_branch_ended(self, Branch branch, Message message)
     @cython.locals(chosen=Branch)
-    cpdef forward_best(self, double now)
+    cpdef forward_best_response(self, double now)
     cpdef cancel(self, bytes reason, double now)
-    cpdef end(self, int status, double now)
+    cpdef end_with_status(self, int status, double now)
     @cython.locals(calls=DialogObserver, heard=list, one=Branch)
     cdef bint _yield_to_peer(self, double now) except *
     @cython.locals(one=Branch)
     cdef list _unresponsive_branches(self)
-    @cython.locals(branch=Branch, user=ForkUser)
-    cpdef end_silently(self, int status, double now)
+    @cython.locals(branch=Branch, user=ForkOwner)
+    cpdef end_without_response(self, int status, double now)
     @cython.locals(branch=Branch)
-    cpdef time_out(self, double now)
+    cpdef time_out_open_branches(self, double now)
     @cython.locals(follows=bint, client=Transaction, successor=Branch)
     cpdef on_response_timeout(self, Branch branch, double now)
     cdef _expire_branch(self, Branch branch, double now)
     cdef _start_response_timer(self, Branch branch, double seconds, double now)
-    @cython.locals(user=ForkUser)
+    @cython.locals(user=ForkOwner)
     cpdef _on_no_open_branches(self, double now)
     cpdef abandon_branch(self, Branch branch, double now)
     @cython.locals(branch=Branch, unheard=bint, told=bytes)
@@ -117,9 +117,9 @@ cdef class Fork(BranchUser):
     @cython.locals(branch=Branch)
     cpdef free_failure_responses(self)
     @cython.locals(branches=list, branch=Branch)
-    cpdef Branch best_branch(self, int first=*)
+    cpdef Branch best_failed_branch(self, int first=*)
     @cython.locals(chosen=Branch)
-    cpdef int best_status(self, int first=*) except -1
+    cpdef int best_failure_status(self, int first=*) except -1
     cpdef int _local_status(self, int status) except -1
     @cython.locals(layer=TransactionLayer, datagram=bytes, key=bytes, way=int)
     cpdef _send_cancel(

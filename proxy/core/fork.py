@@ -13,11 +13,11 @@ from proxy.constants import reason_phrase
 from proxy.core.branch import (
     FLOW_FAILED,
     Branch,
-    BranchUser,
+    BranchOwner,
     address_after_rebinding,
     best_response_index,
     group_by_q,
-    merged_challenges,
+    merge_challenge_headers,
     responder_nat_address,
 )
 from proxy.core.branch_states import (
@@ -30,15 +30,15 @@ from proxy.core.branch_states import (
 )
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import outgoing_cseq, response_with_cseq
-from proxy.core.hooks import DialogObserver, topology_of
+from proxy.core.hooks import DialogObserver, get_topology_filter
 from proxy.core.loop_detection import spiral_count
-from proxy.core.next_hop.flows import current_address
+from proxy.core.next_hop.flows import current_phone_address
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.pending import round_timeout
 from proxy.core.privacy import has_privacy_header, identity_removal_edits
 from proxy.core.relay import Relay
 from proxy.core.signing.flow_token import callee_token_edits, contact_with_address
-from proxy.core.targets import destination_status
+from proxy.core.targets import check_destination_allowed
 from proxy.dialog.route_set import has_contact_uri, remote_target
 from proxy.errors import BadMessage, LocateError
 from proxy.limits.bounds import MAX_BRANCHES, MAX_RESOLVED_TARGETS
@@ -71,11 +71,13 @@ REASON_REJECTED = b'Reason: SIP;cause=%d;text="%b"\r\n'
 RELEASED_RELAY = cast("Relay", None)
 
 
-class ForkUser(TransactionUser):
+class ForkOwner(TransactionUser):
     """Interface of the owner of a fork, which is notified of the fork's outcome."""
 
     def on_all_branches_failed(self, context: Fork, now: float) -> None:
-        """Handle the failure of all branches; `Fork.forward_best` has not been called yet."""
+        """Handle the failure of all branches; `Fork.forward_best_response` has not been called
+        yet.
+        """
 
     def on_fork_succeeded(self, context: Fork, now: float) -> None:
         """Handle the success of the fork, after its first 2xx was forwarded."""
@@ -84,11 +86,11 @@ class ForkUser(TransactionUser):
         """Handle the takeover of the request by another node."""
 
 
-class Fork(BranchUser):
+class Fork(BranchOwner):
     """All branches of one forwarded request, and the server transaction for their responses."""
 
-    def begin(
-        self, user: ForkUser, worker: WorkerContext, relay: Relay, server: Transaction
+    def init_fork(
+        self, user: ForkOwner, worker: WorkerContext, relay: Relay, server: Transaction
     ) -> None:
         """Initialise the fork; this is cheaper than passing arguments to `__init__`."""
         self.worker = worker
@@ -101,10 +103,10 @@ class Fork(BranchUser):
         self.original_cseq = relay.original_cseq
         self.invite = relay.invite
         self.is_in_dialog = len(relay.message.to_tag) > 0  # True for an in-dialog request
-        self.dialog_key = self.did = NOTHING
+        self.dialog_key = self.dialog_id = NOTHING
         self.calls: DialogObserver | None = None  # set if the dialog is tracked
-        self.rewriter = None
-        self.user: ForkUser | None = user
+        self.response_rewriter = None
+        self.user: ForkOwner | None = user
         # untried groups of equal q, the best last
         self.untried_groups: list[list[Target]] | None = None
         self.breadth_divisor = 1  # number of serial groups that share Max-Breadth
@@ -170,7 +172,7 @@ class Fork(BranchUser):
     def _add_branch(self, target: Target, breadth: int) -> Branch:
         """Create a branch for a target and add it to the fork, without sending it."""
         branch = Branch.__new__(Branch)
-        branch.begin(self, target, breadth)
+        branch.init_branch(self, target, breadth)
         self.branches.append(branch)
         return branch
 
@@ -226,7 +228,7 @@ class Fork(BranchUser):
             branch.addresses = located.targets
             self.send_branch(branch, now)
         else:
-            self.worker.log.debug("host name not resolved", failure=located.failure)
+            self.worker.log.debug("host name not resolved", failure=located.failure_reason)
             self.close_branch(branch, 503, None, now)
 
     def send_branch(self, branch: Branch, now: float) -> None:
@@ -236,7 +238,7 @@ class Fork(BranchUser):
         address = branch.address
         if address is None:
             address = branch.addresses[branch.attempt]
-        denied = destination_status(relay, branch.target, address, branch.address is None)
+        denied = check_destination_allowed(relay, branch.target, address, branch.address is None)
         if denied:
             self.close_branch(branch, denied, None, now)
             return
@@ -256,13 +258,13 @@ class Fork(BranchUser):
         attempt = branch.attempt
         if len(self.branches) > 1:
             attempt += MAX_RESOLVED_TARGETS * self.count_earlier_attempts(branch)
-        name = relay.branch(branch.target, attempt)
+        name = relay.make_via_branch(branch.target, attempt)
         worker.layer.clients.prefetch(name)
-        datagram = relay.build(branch.target, name, listener, branch.breadth)
+        datagram = relay.build_branch_request(branch.target, name, listener, branch.breadth)
         large = worker.large_requests
         if large is not None and len(datagram) > large.limit:
             if branch.attempt == 1 and branch.addresses[0].transport != address.transport:
-                large.mark_no_tcp(address, now)
+                large.mark_tcp_unavailable(address, now)
             elif branch.attempt == 0 and self._try_tcp_first(branch, address, now):
                 return
         branch.state = CALLING
@@ -305,7 +307,7 @@ class Fork(BranchUser):
         """
         status = message.status
         if message.via_count == 1:
-            message = topology_of(self.worker).restore_response(message)
+            message = get_topology_filter(self.worker).restore_response(message)
             self.hides_topology = self.hides_topology or message.via_count > 1
         if self.original_cseq:
             message = response_with_cseq(message, self.original_cseq)
@@ -466,8 +468,8 @@ class Fork(BranchUser):
                 relay.message, 100, b"Trying", b"", b"", b"", relay.top_via, False
             )
             if relay.hiding is not None:
-                trying = topology_of(self.worker).rewrite_local_response(relay, trying)
-            self.server.respond(100, trying, now)
+                trying = get_topology_filter(self.worker).rewrite_local_response(relay, trying)
+            self.server.send_response(100, trying, now)
 
     def record_callee_address(self, message: Message, branch: Branch, client: Transaction) -> None:
         """Record the address that a callee's response really came from, for NAT traversal.
@@ -486,7 +488,9 @@ class Fork(BranchUser):
             route = self.worker.identity.record_route_prefix(client.listener, target.our_name)
             branch.edits = callee_token_edits(self.worker.signer, route, message, contact, reached)
         elif self.calls is None and contact:
-            branch.edits = ((message.first_of(CONTACT), contact_with_address(contact, reached)),)
+            branch.edits = (
+                (message.first_header_index(CONTACT), contact_with_address(contact, reached)),
+            )
 
     def _forward_response(
         self, status: int, message: Message | None, branch: Branch, now: float
@@ -494,32 +498,34 @@ class Fork(BranchUser):
         """Forward a branch's response upstream without our Via (§16.7 steps 3 and 9)."""
         datagram = branch.datagram
         branch.datagram = b""
-        if self.rewriter is not None and message is not None:
-            datagram = self.rewriter.rewrite(message, branch.target, b"", branch.edits)
+        if self.response_rewriter is not None and message is not None:
+            datagram = self.response_rewriter.rewrite_response(
+                message, branch.target, b"", branch.edits
+            )
             if not datagram:
                 return
         if self.hides_topology and message is not None:
             dialog = None if self.relay is None else self.relay.dialog
-            datagram = topology_of(self.worker).rewrite_response(message, datagram, dialog)
+            datagram = get_topology_filter(self.worker).rewrite_response(message, datagram, dialog)
         if status >= 200:
             self.final_status = status
-        sent = self.server.respond(status, datagram, now)
+        sent = self.server.send_response(status, datagram, now)
         if not sent and 200 <= status < 300:
             # §16.7 step 5: a 2xx to an INVITE is forwarded even after another final response
             self.worker.layer.send_stateless(datagram, self.server.address, self.server.listener)
         self.worker.counters.add(FWD_REPLIES, 1)
         self.worker.counters.add(TM_RELAYED_REPLIES, 1)
 
-    def forward_best(self, now: float) -> None:
+    def forward_best_response(self, now: float) -> None:
         """Forward the best failure response upstream after all branches have failed."""
         self.user = None
         if not self.final_status:
-            chosen = self.best_branch()
+            chosen = self.best_failed_branch()
             self._send_failure(chosen, now)
             if self.calls is not None:
                 self.calls.on_fork_failed(self, chosen)
             self.free_failure_responses()
-        self.rewriter = None
+        self.response_rewriter = None
 
     def _send_failure(self, chosen: Branch, now: float) -> None:
         """Send one branch's failure upstream, or a local substitute (§16.7 steps 6 to 9)."""
@@ -529,18 +535,20 @@ class Fork(BranchUser):
             self._send_local_failure(self._local_status(chosen.status), now)
             return
         others = [one.response for one in self.branches if one.response is not None]
-        challenges = merged_challenges(message, others) if len(others) > 1 else b""
+        challenges = merge_challenge_headers(message, others) if len(others) > 1 else b""
         if not challenges:
             self._forward_response(message.status, message, chosen, now)
             return
         self.final_status = message.status
-        if self.rewriter is not None:
-            datagram = self.rewriter.rewrite(message, chosen.target, challenges, chosen.edits)
+        if self.response_rewriter is not None:
+            datagram = self.response_rewriter.rewrite_response(
+                message, chosen.target, challenges, chosen.edits
+            )
         else:
             datagram = build_forwarded_response(message, chosen.edits, challenges)
         if self.hides_topology:
-            datagram = topology_of(self.worker).rewrite_response(message, datagram, None)
-        self.server.respond(message.status, datagram, now)
+            datagram = get_topology_filter(self.worker).rewrite_response(message, datagram, None)
+        self.server.send_response(message.status, datagram, now)
         self.worker.counters.add(FWD_REPLIES, 1)
         self.worker.counters.add(TM_RELAYED_REPLIES, 1)
 
@@ -550,7 +558,7 @@ class Fork(BranchUser):
             branch.response = None
             branch.datagram = b""
 
-    def best_branch(self, first: int = 0) -> Branch:
+    def best_failed_branch(self, first: int = 0) -> Branch:
         """Return the branch with the best failure response; prefer 487 if the caller cancelled.
 
         Only branches from index `first` on are considered, if there are any: those of a later
@@ -565,12 +573,12 @@ class Fork(BranchUser):
                     return branch
         return branches[best_response_index([one.status for one in branches])]
 
-    def best_status(self, first: int = 0) -> int:
+    def best_failure_status(self, first: int = 0) -> int:
         """Return the status code of the best failure response, which would go upstream.
 
         Only the branches from index `first` on are considered, if there are any.
         """
-        chosen = self.best_branch(first)
+        chosen = self.best_failed_branch(first)
         if chosen.response is None or chosen.status == 503:
             return self._local_status(chosen.status)
         return chosen.status
@@ -588,7 +596,7 @@ class Fork(BranchUser):
         self.final_status = status
         if status == 408 and not self.invite:
             # RFC 4320 §4.2: it would arrive too late and cause a storm of 408s
-            self.worker.layer.abandon(self.server)
+            self.worker.layer.abandon_transaction(self.server)
             return
         relay = self.relay
         tag = self.worker.signer.local_to_tag(relay.message)
@@ -596,8 +604,8 @@ class Fork(BranchUser):
             relay.message, status, reason_phrase(status), tag, b"", b"", relay.top_via, False
         )
         if relay.hiding is not None:
-            datagram = topology_of(self.worker).rewrite_local_response(relay, datagram)
-        self.server.respond(status, datagram, now)
+            datagram = get_topology_filter(self.worker).rewrite_local_response(relay, datagram)
+        self.server.send_response(status, datagram, now)
         self.worker.counters.add(TM_LOCAL_REPLIES, 1)
 
     # -- cancelling -------------------------------------------------------------------------
@@ -611,15 +619,17 @@ class Fork(BranchUser):
         self.untried_groups = None
         self._cancel_open_branches(now)
 
-    def end(self, status: int, now: float) -> None:
+    def end_with_status(self, status: int, now: float) -> None:
         """Cancel all branches because the request got the final `status` outside this fork."""
-        self.user = self.rewriter = None
+        self.user = self.response_rewriter = None
         if not self.final_status:
             self.final_status = status
             if status < 300:
                 self.cancel_reason = REASON_COMPLETED_ELSEWHERE
             if self.calls is not None:
-                self.calls.on_fork_failed(self, self.best_branch() if self.branches else None)
+                self.calls.on_fork_failed(
+                    self, self.best_failed_branch() if self.branches else None
+                )
             self.free_failure_responses()
             self.untried_groups = None
             self._cancel_open_branches(now)
@@ -645,7 +655,7 @@ class Fork(BranchUser):
             self.relay, len(heard) > 0, self._unresponsive_branches()
         ):
             return False
-        self.end_silently(200, now)
+        self.end_without_response(200, now)
         return True
 
     def _unresponsive_branches(self) -> list[Branch]:
@@ -659,7 +669,7 @@ class Fork(BranchUser):
             if one.client is not None and not one.has_provisional and one.response is None
         ]
 
-    def end_silently(self, status: int, now: float) -> None:
+    def end_without_response(self, status: int, now: float) -> None:
         """End the fork without sending a response, because another node has the call.
 
         That anycast node also keeps the dialog record.
@@ -669,13 +679,13 @@ class Fork(BranchUser):
         for branch in self.branches:
             if branch.state == CALLING and branch.client is not None:
                 branch.state = FINAL
-                self.worker.layer.abandon(branch.client)
-        self.end(status, now)
-        self.worker.layer.abandon(self.server)
+                self.worker.layer.abandon_transaction(branch.client)
+        self.end_with_status(status, now)
+        self.worker.layer.abandon_transaction(self.server)
         if user is not None:
             user.on_peer_takeover()
 
-    def time_out(self, now: float) -> None:
+    def time_out_open_branches(self, now: float) -> None:
         """Give up all open branches because the policy's timeout has expired."""
         if self.final_status or self._yield_to_peer(now):
             return
@@ -701,7 +711,7 @@ class Fork(BranchUser):
             if client is not None and not self.invite:
                 branch.state = FINAL
                 # otherwise both addresses would get the request once this one is up again
-                self.worker.layer.abandon(client)
+                self.worker.layer.abandon_transaction(client)
             self.open_branches += 1
             successor = self._add_branch(branch.target, branch.breadth)
             successor.addresses = branch.addresses
@@ -725,7 +735,7 @@ class Fork(BranchUser):
         client = branch.client
         self.close_branch(branch, 487 if self.cancelled else 408, None, now)
         if client is not None:
-            self.worker.layer.abandon(client)
+            self.worker.layer.abandon_transaction(client)
 
     def _cancel_open_branches(self, now: float) -> None:
         """Cancel every branch without a final response (§16.7 step 10).
@@ -768,7 +778,7 @@ class Fork(BranchUser):
             return
         try:
             asked = parse(client.datagram)
-            address = current_address(self.worker, asked, client.address)
+            address = current_phone_address(self.worker, asked, client.address)
             if address is None:  # the phone's connection is gone
                 self.abandon_branch(branch, now)
             elif branch.state == PROCEEDING:
@@ -782,9 +792,9 @@ class Fork(BranchUser):
         """Send a CANCEL once (§9.1), and start a 64*T1 timer that fires on `owner`."""
         layer = self.worker.layer
         key = client.key
-        if layer.find_client(key, "CANCEL") is None:
+        if layer.find_client_transaction(key, "CANCEL") is None:
             datagram = build_cancel(request, MAX_FORWARDS, self.cancel_reason)
-            way = self.worker.identity.compatible_listener(address, client.listener)
+            way = self.worker.identity.find_compatible_listener(address, client.listener)
             layer.send_request(
                 key,
                 "CANCEL",

@@ -20,7 +20,7 @@ cdef class HeaderChanges:
     cpdef int remove(self, bytes name) except -1
     @cython.locals(found=list)
     cpdef replace(self, bytes name, bytes value)
-    cpdef edit(self, int index, bytes value)
+    cpdef set_line_value(self, int index, bytes value)
     @cython.locals(made=HeaderChanges)
     cpdef HeaderChanges copy_without(self, tuple names)
 
@@ -28,6 +28,6 @@ cdef class HeaderChanges:
     cpdef bytes changed_value(self, int header)
 
 @cython.locals(value=bytes, uri=bytes, ours=bint)
-cpdef bytes policy_contact(HeaderChanges changes, ServerIdentity identity)
+cpdef bytes contact_set_by_policy(HeaderChanges changes, ServerIdentity identity)
 cpdef _check_name(bytes name)
-cpdef check_value(bytes value)
+cpdef validate_header_value(bytes value)

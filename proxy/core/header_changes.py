@@ -73,7 +73,7 @@ class HeaderChanges:
     def add(self, name: bytes, value: bytes) -> None:
         """Add a header line above the existing lines of that header."""
         _check_name(name)
-        check_value(value)
+        validate_header_value(value)
         line = name + b": " + value + b"\r\n"
         if (
             len(self.lines) >= MAX_ADDED_HEADERS
@@ -93,24 +93,24 @@ class HeaderChanges:
         removed = len(self.lines) - len(kept)
         self.lines = kept
         gone = {index for index, value in self.edits if value is None}
-        for index in self.message.lines_named(name):
+        for index in self.message.header_indexes_by_name(name):
             if index not in gone:
-                self.edit(index, None)
+                self.set_line_value(index, None)
                 removed += 1
         return removed
 
     def replace(self, name: bytes, value: bytes) -> None:
         """Replace all lines of a header with a single one, adding it if there is none."""
         _check_name(name)
-        check_value(value)
-        found = self.message.lines_named(name)
+        validate_header_value(value)
+        found = self.message.header_indexes_by_name(name)
         self.remove(name)
         if found:
-            self.edit(found[0], value)
+            self.set_line_value(found[0], value)
         else:
             self.add(name, value)
 
-    def edit(self, index: int, value: bytes | None) -> None:
+    def set_line_value(self, index: int, value: bytes | None) -> None:
         """Set a new value for the header line at `index`; None removes the line."""
         others = [edit for edit in self.edits if edit[0] != index]
         self.edits = (*others, (index, value))
@@ -128,7 +128,9 @@ class HeaderChanges:
         """Return the values of a header's lines after all changes are applied."""
         wanted = header_name_key(name)
         edits = dict(self.edits)
-        found = [edits.get(i, self.message.value(i)) for i in self.message.lines_named(name)]
+        found = [
+            edits.get(i, self.message.value(i)) for i in self.message.header_indexes_by_name(name)
+        ]
         for line in self.lines:
             own, _, value = line.partition(b":")
             if header_name_key(own) == wanted:
@@ -137,7 +139,7 @@ class HeaderChanges:
 
     def changed_value(self, header: int) -> bytes:
         """Return the new value of a header's first line, or empty bytes if it is unchanged."""
-        first = self.message.first_of(header)
+        first = self.message.first_header_index(header)
         for index, value in self.edits:
             if index == first and value is not None:
                 return value
@@ -156,8 +158,8 @@ def change_body(
     Without `content_type`, the type set by the policy is used, else the original one. Raises
     ValueError if the type is missing or the message would be too large.
     """
-    check_value(content_type)
-    index = message.first_of(CONTENT_TYPE)
+    validate_header_value(content_type)
+    index = message.first_header_index(CONTENT_TYPE)
     content_type = content_type or changes.changed_value(CONTENT_TYPE)
     kind = content_type or (message.value(index) if index >= 0 else b"")
     if body and not kind:
@@ -166,11 +168,11 @@ def change_body(
         raise ValueError(f"a message must not exceed {DATAGRAM_BYTES} bytes")
     changes.remove(b"Content-Type")
     if body and index >= 0:
-        changes.edit(index, kind)
+        changes.set_line_value(index, kind)
     return with_body(message, body, content_type if body else b"")
 
 
-def policy_contact(changes: HeaderChanges | None, identity: ServerIdentity) -> bytes:
+def contact_set_by_policy(changes: HeaderChanges | None, identity: ServerIdentity) -> bytes:
     """Return the URI that the policy put into Contact, or empty bytes if there is none.
 
     A URI that points to this server is ignored too, because only the policy can route it.
@@ -178,7 +180,7 @@ def policy_contact(changes: HeaderChanges | None, identity: ServerIdentity) -> b
     value = b"" if changes is None else changes.changed_value(CONTACT)
     uri = contact_uri(value) if value else b""
     try:
-        ours = len(uri) > DIALOG_CONTACT_BYTES or identity.is_ours(parse_uri(uri))
+        ours = len(uri) > DIALOG_CONTACT_BYTES or identity.is_local_uri(parse_uri(uri))
     except BadMessage:
         return b""
     return b"" if ours else uri
@@ -199,7 +201,7 @@ def _check_name(name: bytes) -> None:
         )
 
 
-def check_value(value: bytes) -> None:
+def validate_header_value(value: bytes) -> None:
     """Raise ValueError if a header value contains line breaks or control characters."""
     if _FORBIDDEN.search(value):
         raise ValueError(

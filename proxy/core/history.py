@@ -49,9 +49,11 @@ def add_failed_call_event(request: ServerRequest) -> None:
     context = request.context
     if context is None or not context.branches:
         return
-    if is_ordinary_challenge(request.relaying, context.best_branch()):
+    if is_ordinary_challenge(request.relaying, context.best_failed_branch()):
         return
     told = (
-        {} if request.cancelled else record_branch_failure(request.relaying, context.best_branch())
+        {}
+        if request.cancelled
+        else record_branch_failure(request.relaying, context.best_failed_branch())
     )
-    add_rejection_event(request, told, context.best_status())
+    add_rejection_event(request, told, context.best_failure_status())

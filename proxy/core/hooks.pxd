@@ -1,5 +1,5 @@
 cimport cython
-from proxy.core.branch cimport Branch, BranchUser
+from proxy.core.branch cimport Branch, BranchOwner
 from proxy.core.context cimport WorkerContext
 from proxy.core.relay cimport Relay
 from proxy.dialog.dialog cimport Dialog
@@ -38,11 +38,11 @@ cdef class DialogObserver:
     cpdef Dialog find_dialog(self, Relay relay)
     cdef int before_forward(self, Relay relay) except -1
     cdef on_rejected(self, Relay relay, int status)
-    cdef on_branch_sent(self, BranchUser fork)
-    cdef on_response(self, BranchUser fork, int status, Message message, Branch branch)
-    cdef on_branch_ended(self, BranchUser fork, Branch branch, Message message)
-    cdef on_fork_succeeded(self, BranchUser fork)
-    cdef on_fork_failed(self, BranchUser fork, Branch chosen)
+    cdef on_branch_sent(self, BranchOwner fork)
+    cdef on_response(self, BranchOwner fork, int status, Message message, Branch branch)
+    cdef on_branch_ended(self, BranchOwner fork, Branch branch, Message message)
+    cdef on_fork_succeeded(self, BranchOwner fork)
+    cdef on_fork_failed(self, BranchOwner fork, Branch chosen)
     cdef bint is_handled_elsewhere(self, Relay relay, bint heard, list unheard) except *
     cdef bint before_stateless_request(self, Relay relay) except -1
     cpdef on_ack_sent(self, Relay relay)
@@ -63,4 +63,4 @@ cdef class TopologyFilter:
 
 cdef TopologyFilter _NO_FILTER
 
-cpdef TopologyFilter topology_of(WorkerContext worker)
+cpdef TopologyFilter get_topology_filter(WorkerContext worker)

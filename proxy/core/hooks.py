@@ -14,12 +14,12 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from proxy.core.branch import Branch, BranchUser
+from proxy.core.branch import Branch, BranchOwner
 from proxy.core.context import WorkerContext
 from proxy.core.registry import HOOKS, Features
 from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.topology_hiding import HidingState
+from proxy.dialog.topology_hiding import TopologyHidingState
 from proxy.registrar.lookup import Target
 from proxy.registrar.save import RegisterResult
 from proxy.sip.address import Address
@@ -175,21 +175,21 @@ class DialogObserver:
     def on_rejected(self, relay: Relay, status: int) -> None:
         """Handle a request that was rejected or dropped before any branch was sent."""
 
-    def on_branch_sent(self, fork: BranchUser) -> None:
+    def on_branch_sent(self, fork: BranchOwner) -> None:
         """Handle a branch that is about to be sent."""
 
     def on_response(
-        self, fork: BranchUser, status: int, message: Message | None, branch: Branch
+        self, fork: BranchOwner, status: int, message: Message | None, branch: Branch
     ) -> None:
         """Handle a 1xx or 2xx response that was forwarded; the fast path may pass no `message`."""
 
-    def on_branch_ended(self, fork: BranchUser, branch: Branch, message: Message | None) -> None:
+    def on_branch_ended(self, fork: BranchOwner, branch: Branch, message: Message | None) -> None:
         """Handle an INVITE branch that has ended while the caller has no final response yet."""
 
-    def on_fork_succeeded(self, fork: BranchUser) -> None:
+    def on_fork_succeeded(self, fork: BranchOwner) -> None:
         """Handle the first 2xx response, just before the fork releases its request."""
 
-    def on_fork_failed(self, fork: BranchUser, chosen: Branch | None) -> None:
+    def on_fork_failed(self, fork: BranchOwner, chosen: Branch | None) -> None:
         """Handle a fork that has ended without a 2xx response; `chosen` is its best failure."""
 
     def is_handled_elsewhere(self, relay: Relay, heard: bool, unheard: list[Branch]) -> bool:
@@ -229,7 +229,9 @@ class TopologyFilter:
         """Become the topology filter of a worker."""
         features.topology = self
 
-    def restore_request(self, request: Message) -> tuple[Message, HidingState | None] | None:
+    def restore_request(
+        self, request: Message
+    ) -> tuple[Message, TopologyHidingState | None] | None:
         """Undo topology hiding in a received request.
 
         Return the restored request and the hiding state of its call, or None if the request needs
@@ -245,7 +247,7 @@ class TopologyFilter:
         """Return a Replaces header value with topology hiding undone."""
         return value
 
-    def state_of_invite(self, request: Message) -> HidingState | None:
+    def state_of_invite(self, request: Message) -> TopologyHidingState | None:
         """Return the topology hiding state of the INVITE that an ACK or CANCEL belongs to.
 
         The result is None if there is no such state.
@@ -255,7 +257,8 @@ class TopologyFilter:
     def build_request(
         self, relay: Relay, target: Target, branch: bytes, listener: int, breadth: int
     ) -> bytes:
-        """Build the request for one branch as `Relay.build` does, with the topology hidden.
+        """Build the request for one branch as `Relay.build_branch_request` does, with the topology
+        hidden.
 
         This is called for a request that has `relay.hiding` set.
         """
@@ -280,7 +283,7 @@ class TopologyFilter:
 _NO_FILTER = TopologyFilter()
 
 
-def topology_of(worker: WorkerContext) -> TopologyFilter:
+def get_topology_filter(worker: WorkerContext) -> TopologyFilter:
     """Return the topology filter of a worker, or one that changes nothing."""
     installed = worker.features.topology
     return _NO_FILTER if installed is None else installed

@@ -79,7 +79,7 @@ class ServerIdentity:
         self.v4 = next((i for i, one in enumerate(listeners) if not one.is_v6), -1)
         self.v6 = next((i for i, one in enumerate(listeners) if one.is_v6), -1)
 
-    def add_names(self, names: Iterable[bytes]) -> None:
+    def add_host_names(self, names: Iterable[bytes]) -> None:
         """Add host names by which gateways address this server.
 
         Names are never removed, because established calls may still use them.
@@ -101,28 +101,28 @@ class ServerIdentity:
         for index, one in reversed([*enumerate(self.streams, FIRST_STREAM_LISTENER)]):
             self.listener_by_endpoint[(*place, TRANSPORT_NAMES[one.transport])] = index
 
-    def is_listener(self, host: bytes, port: int) -> bool:
+    def is_listening_address(self, host: bytes, port: int) -> bool:
         """Return True if host and port (0: the default port) belong to a local listener."""
         return (host, port or SIP_PORT) in self.hosts
 
-    def serves(self, host: bytes) -> bool:
+    def serves_domain(self, host: bytes) -> bool:
         """Return True if a URI's host is one of the served domains."""
-        return self.domains.serves(host)
+        return self.domains.is_local_host(host)
 
-    def is_ours(self, uri: Uri) -> bool:
+    def is_local_uri(self, uri: Uri) -> bool:
         """Return True if a URI names one of this server's domains or listeners."""
-        if self.domains.serves(uri.host):
+        if self.domains.is_local_host(uri.host):
             return uri.port == 0 or uri.port == SIP_PORT or uri.port in self.ports
-        return self.is_listener(uri.host, uri.port)
+        return self.is_listening_address(uri.host, uri.port)
 
-    def cached_uri(self, text: bytes) -> Uri | None:
+    def get_cached_local_uri(self, text: bytes) -> Uri | None:
         """Return a cached local URI, or None; the cache is cleared when the domains change."""
         if self.domains.served is not self._cached_for_domains:
             self._cached_for_domains = self.domains.served
             self._uri_cache.clear()
         return self._uri_cache.get(text)
 
-    def cache_uri(self, uri: Uri) -> None:
+    def cache_local_uri(self, uri: Uri) -> None:
         """Cache a local URI that has no user part; a full cache is cleared first."""
         if len(uri.raw) <= URI_CACHE_ENTRY_BYTES:
             if len(self._uri_cache) >= URI_CACHE_SIZE:
@@ -131,7 +131,7 @@ class ServerIdentity:
 
     def is_local_user_uri(self, uri: Uri) -> bool:
         """Return True if a URI's host is local, so that its sender claims to be a local user."""
-        return self.domains.serves(uri.host) or self.is_ours(uri)
+        return self.domains.is_local_host(uri.host) or self.is_local_uri(uri)
 
     def listener_of_route(self, uri: Uri, other: int) -> int:
         """Return the index of the listener named by one of this server's Route entries.
@@ -174,12 +174,12 @@ class ServerIdentity:
     def select_listener(self, address: Address, chosen: int, came_by: int) -> int:
         """Return the listener to send from: `chosen` if set, else one with a route to `address`."""
         if chosen >= 0:
-            return self.compatible_listener(address, chosen)
-        return self.routable_listener(address, came_by)
+            return self.find_compatible_listener(address, chosen)
+        return self.find_listener_with_route(address, came_by)
 
-    def routable_listener(self, address: Address, preferred: int) -> int:
+    def find_listener_with_route(self, address: Address, preferred: int) -> int:
         """Return a listener with a route to `address`, `preferred` if possible; -1 if none."""
-        found = self.compatible_listener(address, preferred)
+        found = self.find_compatible_listener(address, preferred)
         if self.routable_listeners is None or found < 0:
             return found
         leading = self.routable_listeners(address)  # type: ignore[operator]
@@ -196,7 +196,7 @@ class ServerIdentity:
                 able = number if able < 0 else able
         return found if able < 0 else able
 
-    def compatible_listener(self, address: Address, preferred: int) -> int:
+    def find_compatible_listener(self, address: Address, preferred: int) -> int:
         """Return the index of a listener with the same transport and IP version as `address`.
 
         The listener `preferred` is tried first. The result is -1 if none matches.

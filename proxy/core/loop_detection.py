@@ -31,7 +31,7 @@ def has_looped(relay: Relay, source: Address) -> bool:
     for index in range(len(values) - 1):
         if loop in values[index]:
             via = parse_via(values[index])
-            ours = relay.worker.identity.is_listener(via.host, via.port)
+            ours = relay.worker.identity.is_listening_address(via.host, via.port)
             if ours and via.branch[23:31] == loop and len(via.branch) == BRANCH_BYTES:
                 below = parse_via(values[index + 1])
                 if _is_same_sender(below, message.via, source):
@@ -51,7 +51,7 @@ def spiral_count(relay: Relay) -> int:
     if relay.message.via_count > 1:
         for value in relay.message.values(VIA):
             via = parse_via(value)
-            if relay.worker.identity.is_listener(via.host, via.port):
+            if relay.worker.identity.is_listening_address(via.host, via.port):
                 count += 1
     return count
 
@@ -66,9 +66,9 @@ def first_pass_branch(relay: Relay) -> bytes:
     values = relay.message.values(VIA)
     for index in range(len(values) - 1, 0, -1):
         via = parse_via(values[index - 1])
-        if worker.identity.is_listener(via.host, via.port):
+        if worker.identity.is_listening_address(via.host, via.port):
             below = parse_via(values[index])
             _, origin = response_destination(via, below)
-            if worker.signer.verify_branch(via.branch, below.branch, origin, relay.message):
+            if worker.signer.verify_via_branch(via.branch, below.branch, origin, relay.message):
                 return below.branch
     return b""

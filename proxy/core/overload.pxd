@@ -13,12 +13,14 @@ cdef int SHED_ANSWERED, SHED_LATE
 cdef dict CLASS_BY_METHOD, SHED_COUNTERS
 
 @cython.locals(shedder=LoadShedder, kind=int, drawn="unsigned int", verdict=int)
-cpdef bint rejects_for_overload(
+cpdef bint reject_if_overloaded(
     WorkerContext worker, Message message, Address source, int listener
 ) except -1
 @cython.locals(earliest="unsigned int")
 cpdef bytes retry_after_header(LoadShedder shedder, unsigned int drawn)
 @cython.locals(kind=int)
-cpdef int shedding_class(WorkerContext worker, Message message, Address source) except -1
+cpdef int classify_for_load_shedding(
+    WorkerContext worker, Message message, Address source
+) except -1
 @cython.locals(feature=Feature)
 cpdef bint _is_known_registrant(WorkerContext worker, Message message, Address source) except -1

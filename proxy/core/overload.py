@@ -52,7 +52,7 @@ SHED_COUNTERS = {
 }
 
 
-def rejects_for_overload(
+def reject_if_overloaded(
     worker: WorkerContext, message: Message, source: Address, listener: int
 ) -> bool:
     """Reject a new request if the worker is overloaded; return True if it was rejected.
@@ -60,7 +60,7 @@ def rejects_for_overload(
     The rejection is counted. The sender gets a stateless 503 if the worker has time for it.
     """
     shedder = worker.shedder
-    kind = shedding_class(worker, message, source)
+    kind = classify_for_load_shedding(worker, message, source)
     drawn = shedding_hash(message.data, shedder.salt)
     verdict = shedder.decide_admission(kind, drawn)
     if verdict == ADMIT or worker.emergency.matches_request(message):
@@ -84,7 +84,7 @@ def retry_after_header(shedder: LoadShedder, drawn: int) -> bytes:
     return b"Retry-After: %d\r\n" % (earliest + (drawn & JITTER_MASK) % (earliest + 1))
 
 
-def shedding_class(worker: WorkerContext, message: Message, source: Address) -> int:
+def classify_for_load_shedding(worker: WorkerContext, message: Message, source: Address) -> int:
     """Return a request's load shedding class; a REGISTER needs a location table lookup."""
     kind: int = CLASS_BY_METHOD.get(message.method, OTHER)
     if kind == REGISTER:
@@ -95,7 +95,7 @@ def shedding_class(worker: WorkerContext, message: Message, source: Address) -> 
 def _is_known_registrant(worker: WorkerContext, message: Message, source: Address) -> bool:
     """Return True if a REGISTER is for a registered AoR or responds to our challenge."""
     try:
-        aor = worker.registrar.rules.domains.aor(parse_uri(message.to_addr.uri))
+        aor = worker.registrar.rules.domains.aor_key_for_uri(parse_uri(message.to_addr.uri))
         if worker.registrar.table.expires_at(aor):
             return True
         for feature in worker.features.is_challenge_response:

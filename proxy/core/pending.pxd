@@ -19,6 +19,6 @@ cdef class PendingOperations:
     cdef readonly object timers
     cdef readonly object counters
     cdef readonly int count
-    cpdef bint begin(self, Pending pending, double seconds, double now) except *
+    cpdef bint start_operation(self, Pending pending, double seconds, double now) except *
     cpdef on_finished(self)
     cpdef on_timed_out(self)

@@ -26,7 +26,7 @@ TIMED_OUT = TimedOut()
 FINE_TIMER_SECONDS = 10.0  # shorter deadlines are rounded to tenths of a second
 
 
-class Waiter(Protocol):
+class PendingResultWaiter(Protocol):
     """Interface of an object that is resumed when an asynchronous operation completes."""
 
     def resume(self, pending: Pending) -> None:
@@ -44,7 +44,7 @@ class Pending(TimerOwner):
         self.in_progress = False
         self.done = False
         self.result: Any = None
-        self.waiter: Waiter | None = None
+        self.waiter: PendingResultWaiter | None = None
         self.queue: PendingOperations | None = None
 
     def __await__(self) -> Generator[Pending, None, Any]:
@@ -89,7 +89,7 @@ class PendingOperations:
         self.counters = counters
         self.count = 0
 
-    def begin(self, pending: Pending, seconds: float, now: float) -> bool:
+    def start_operation(self, pending: Pending, seconds: float, now: float) -> bool:
         """Register an asynchronous operation and give it a timeout of `seconds`.
 
         If too many operations are pending already, complete this one at once as timed out and

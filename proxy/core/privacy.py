@@ -55,7 +55,7 @@ def withholds_identity(message: Message, changes: HeaderChanges | None) -> bool:
     return not wishes.isdisjoint(PRIVACY_VALUES) or any(map(RPID_PRIVACY_PATTERN.search, parties))
 
 
-def without_identity(lines: bytes) -> bytes:
+def strip_identity_headers(lines: bytes) -> bytes:
     """Return a target's added header lines without any identity headers."""
     hidden = [header_name_key(name) for name in IDENTITY_HEADERS]
     kept = lines.splitlines(keepends=True)
@@ -100,4 +100,6 @@ def identity_removal_edits(
     """Return the edits that remove a withheld identity from a response to an untrusted peer."""
     if not withholds_identity(answer, None) or is_trusted(worker, caller):
         return ()
-    return tuple((index, None) for name in IDENTITY_HEADERS for index in answer.lines_named(name))
+    return tuple(
+        (index, None) for name in IDENTITY_HEADERS for index in answer.header_indexes_by_name(name)
+    )

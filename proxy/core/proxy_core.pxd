@@ -1,9 +1,9 @@
 cimport cython
 from proxy.core.proxy_request cimport ProxyRequest, make_request
-from proxy.core.hooks cimport topology_of
+from proxy.core.hooks cimport get_topology_filter
 from proxy.limits.overload cimport LoadShedder
 from proxy.core.context cimport WorkerContext
-from proxy.core.overload cimport rejects_for_overload
+from proxy.core.overload cimport reject_if_overloaded
 from proxy.core.stateless cimport (
     forward_ack_fast,
     handle_unmatched_ack,
@@ -13,7 +13,7 @@ from proxy.core.stateless cimport (
 from proxy.core.fast_response cimport may_use_response_fast_path, forward_response_fast
 from proxy.sip.address cimport Address, address_from_sockaddr
 from proxy.sip.message cimport Message, parse
-from proxy.sip.patching cimport reason_lines
+from proxy.sip.patching cimport reason_header_lines
 from proxy.sip.scanner cimport classify_datagram
 from proxy.transaction.layer cimport Transaction, TransactionLayer
 

@@ -12,8 +12,8 @@ import cython
 
 from proxy.constants import INTERNAL_LISTENER
 from proxy.core.context import WorkerContext
-from proxy.core.hooks import Handler, topology_of
-from proxy.core.overload import rejects_for_overload
+from proxy.core.hooks import Handler, get_topology_filter
+from proxy.core.overload import reject_if_overloaded
 from proxy.core.proxy_request import ProxyRequest, make_request
 from proxy.core.stateless import (
     forward_ack_fast,
@@ -45,7 +45,7 @@ from proxy.sip import scanner
 from proxy.sip.address import Address, address_from_sockaddr
 from proxy.sip.message import Message, parse
 from proxy.sip.parse_error_response import build_parse_error_response, parse_error_destination
-from proxy.sip.patching import reason_lines
+from proxy.sip.patching import reason_header_lines
 from proxy.sip.scanner import classify_datagram
 from proxy.sip.stun import stun_binding_response
 from proxy.transaction.states import MatchResult
@@ -123,7 +123,7 @@ class ProxyCore:
                 continue
             listener, sockaddr, received_ns, data = part[index]
             if shedder.aged_before_ns:
-                shedder.classify_age(received_ns)
+                shedder.classify_message_age(received_ns)
             self._handle_datagram(parsed[index], data, sockaddr, listener)
 
     def _handle_datagram(self, parsed: object, data: bytes, sockaddr: bytes, listener: int) -> None:
@@ -231,7 +231,7 @@ class ProxyCore:
         """Handle a request: absorb a retransmission, process ACK or CANCEL, or run the policy."""
         worker = self.worker
         worker.counters.add(RCV_REQUESTS, 1)
-        found = worker.layer.receive(message, worker.now)
+        found = worker.layer.match_received_message(message, worker.now)
         if found == ABSORBED:
             if message.method != "ACK":  # the ACK for a non-2xx is not a retransmission
                 worker.counters.add(RETRANSMISSIONS_ABSORBED, 1)
@@ -243,7 +243,7 @@ class ProxyCore:
         elif message.data[message.start] == ord("C") and message.method == "CANCEL":
             self._receive_cancel(make_request(worker, message, source, listener))
         elif found == NEW_REQUEST and not (
-            worker.shedder.active and rejects_for_overload(worker, message, source, listener)
+            worker.shedder.active and reject_if_overloaded(worker, message, source, listener)
         ):
             make_request(worker, message, source, listener).run(self.policy)
 
@@ -251,7 +251,7 @@ class ProxyCore:
         """Pass a response to its client transaction, or forward it if our Via branch is valid."""
         worker = self.worker
         worker.counters.add(RCV_REPLIES, 1)
-        found = worker.layer.receive(message, worker.now)
+        found = worker.layer.match_received_message(message, worker.now)
         if found == STRAY_RESPONSE:
             handle_unmatched_response(worker, message, source, listener)
             return
@@ -278,12 +278,12 @@ class ProxyCore:
             return
         request.reply(200)
         if isinstance(invite, ProxyRequest):
-            invite.cancel(reason_lines(request.message), worker.now)
+            invite.cancel(reason_header_lines(request.message), worker.now)
 
 
 def _unhide_cancel(worker: WorkerContext, cancel: Message) -> Message:
     """Return a CANCEL with topology hiding undone."""
-    found = topology_of(worker).restore_request(cancel)
+    found = get_topology_filter(worker).restore_request(cancel)
     return cancel if found is None else found[0]
 
 

@@ -46,13 +46,13 @@ class ProxyRequest(ServerRequest):
         text = self.relaying.request_uri
         plain = not contains_text(text, b"@")  # typical of keepalives, which reuse a few URIs
         if plain and self._uri is None:
-            self._uri = identity.cached_uri(text)
+            self._uri = identity.get_cached_local_uri(text)
             if self._uri is not None:
                 return True
         uri = self._parsed_uri()
-        if identity.is_ours(uri):
+        if identity.is_local_uri(uri):
             if plain:
-                identity.cache_uri(uri)
+                identity.cache_local_uri(uri)
             return True
         return not uri.is_sip and self.is_emergency
 
@@ -66,7 +66,7 @@ class ProxyRequest(ServerRequest):
         emergency, message = self.worker.emergency, self.message
         if not emergency.matches_request(message):
             return False
-        if self.in_dialog or emergency.is_dialled(message):
+        if self.in_dialog or emergency.has_emergency_request_uri(message):
             return True
         return is_trusted(self.worker, self.source)
 
@@ -94,7 +94,7 @@ class ProxyRequest(ServerRequest):
         for feature in self.worker.features.serves_realm:
             if feature.serves_realm(realm):
                 return True
-        return identity.serves(realm)
+        return identity.serves_domain(realm)
 
     @property
     def is_from_colleague(self) -> bool:
@@ -104,7 +104,7 @@ class ProxyRequest(ServerRequest):
     def _is_from_colleague(self) -> bool:
         """Compute `is_from_colleague`, quickly if From and Request-URI have the same host."""
         domains, host = self.worker.registrar.rules.domains, self._parsed_uri().host
-        home = domains.local_domain_of(host)
+        home = domains.local_domain_for_host(host)
         if self.forwarder is not None:
             return home is not None and home == self.forwarder.domain
         if home is None:
@@ -115,7 +115,7 @@ class ProxyRequest(ServerRequest):
         if (
             is_alike
             and slice_bytes(data, start, start + 4) == b"sip:"
-            and self.worker.identity.serves(host)
+            and self.worker.identity.serves_domain(host)
         ):
             return True
         caller = claimed_caller_uri(self.message)
@@ -124,7 +124,7 @@ class ProxyRequest(ServerRequest):
     @property
     def has_route(self) -> bool:
         """True if Route entries remain after this server's own were removed."""
-        return len(self.relaying.routes()) > 0
+        return len(self.relaying.get_remaining_routes()) > 0
 
     @property
     def came_by_our_route(self) -> bool:
@@ -142,7 +142,7 @@ class ProxyRequest(ServerRequest):
         called = self._parsed_uri() if uri is None else parse_uri(uri)
         found = worker.registrar.lookup_targets(called, self.method, worker.wall)
         if not found and uri is None and self.is_emergency:
-            for number in worker.emergency.number_uris(worker.identity.host):
+            for number in worker.emergency.emergency_number_uris(worker.identity.host):
                 found += self.lookup(number)
         if not found:
             self.refuser = NO_PHONE
@@ -237,7 +237,7 @@ def is_same_tenant(worker: WorkerContext, user: Uri, home: bytes) -> bool:
     A URI with a local address but a foreign port does not count, because it is never challenged.
     """
     domains = worker.registrar.rules.domains
-    own = domains.local_domain_of(user.host)
+    own = domains.local_domain_for_host(user.host)
     is_one = own is not None and (not domains.has_separate_users or own == home)
     return is_one and worker.identity.is_local_user_uri(user)
 
@@ -248,7 +248,7 @@ def make_request(
     """Create a `Request` without calling the class, which costs as much as most policies."""
     kind: type[ProxyRequest] = worker.request_class
     made = kind.__new__(kind)
-    made.begin(worker, message, source, listener)
+    made.init_request(worker, message, source, listener)
     return made
 
 

@@ -4,7 +4,7 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.nat cimport caller_real_address
 from proxy.core.signing.signer cimport Signer
 from proxy.core.signing.flow_token cimport contact_with_address, flow_token, flow_token_address
-from proxy.core.next_hop.flows cimport flow_name
+from proxy.core.next_hop.flows cimport format_connection_id
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.next_hop.locate cimport (
     NextHop,
@@ -68,39 +68,39 @@ cdef class Relay:
     cdef public bytes path
     cdef public bint hides_path
     cdef public object hiding
-    cpdef begin(self, WorkerContext worker, Message message, Address source, int listener)
+    cpdef init_relay(self, WorkerContext worker, Message message, Address source, int listener)
     @cython.locals(source=Address)
-    cpdef bytes fix_via(self)
+    cpdef bytes top_via_with_received(self)
     cpdef HeaderChanges header_changes(self)
     cpdef rewrite_dialog_header(self, int header, bytes value)
-    cpdef redirect(self, bytes uri)
-    cdef consume_only_route(self, bytes did, bytes tokens)
+    cpdef set_request_uri(self, bytes uri)
+    cdef consume_single_own_route(self, bytes did, bytes tokens)
     cpdef bytes other_party_address(self, bytes contact)
     @cython.locals(message=Message, index=int, reach=bytes, contact=bytes)
-    cpdef fix_moved_contact(self)
+    cpdef fix_contact_after_nat_change(self)
     @cython.locals(values=list)
-    cpdef list routes(self)
+    cpdef list get_remaining_routes(self)
     @cython.locals(routes=list, joined=bytes)
     cpdef long long get_loop_hash(self) except *
     @cython.locals(address=Address, hop=NextHop)
     cpdef Address resolve_target(self, Target target, object receiver)
     @cython.locals(found=Address)
-    cpdef Address cached_address(self, Target target)
+    cpdef Address get_cached_target_address(self, Target target)
     @cython.locals(text=bytes)
-    cpdef cache_address(self, Target target, Address address)
+    cpdef cache_target_address(self, Target target, Address address)
     cdef bytes _address_cache_key(self, Target target)
     @cython.locals(routes=list, found=Uri)
     cpdef Uri next_hop(self, Target target)
     @cython.locals(identity=ServerIdentity, chosen=int)
     cpdef int select_listener(self, Target target, Address address) except -2
     @cython.locals(signer=Signer, aim="unsigned long long")
-    cpdef bytes branch(self, Target target, int attempt)
+    cpdef bytes make_via_branch(self, Target target, int attempt)
     @cython.locals(identity=ServerIdentity, changes=HeaderChanges, insert=BytesBuilder,
                    request_uri=bytes,
                    drop=int, edits=tuple, message=Message, hops=int, routes=list, strict=bint,
                    own_lines=bytes, via=bytes, top_via=bytes, lines=bytes, usual=bytes,
                    place=bytes, contact=bytes)
-    cpdef bytes build(self, Target target, bytes branch, int listener, int breadth)
+    cpdef bytes build_branch_request(self, Target target, bytes branch, int listener, int breadth)
     @cython.locals(index=int)
     cdef tuple _limit_breadth(self, tuple edits, BytesBuilder insert, int breadth)
     @cython.locals(value=bytes)

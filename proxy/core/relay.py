@@ -9,9 +9,9 @@ import cython
 from proxy.constants import FIRST_STREAM_LISTENER
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
-from proxy.core.next_hop.flows import flow_name
+from proxy.core.next_hop.flows import format_connection_id
 from proxy.core.next_hop.locate import literal_hop_address, next_hop, with_default_transport
-from proxy.core.privacy import IDENTITY_HEADERS, withholds_identity, without_identity
+from proxy.core.privacy import IDENTITY_HEADERS, strip_identity_headers, withholds_identity
 from proxy.core.signing.flow_token import (
     CALLEE_PARAM,
     CALLER_PARAM,
@@ -23,12 +23,12 @@ from proxy.core.signing.name_token import (
     CALLER_CONTACT_PARAM,
     NAMES_PARAM,
     contact_with_host,
-    decode_names_token,
-    names_token,
+    decode_from_to_token,
+    encode_from_to_token,
 )
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.nat import caller_real_address
-from proxy.dialog.topology_hiding import HidingState
+from proxy.dialog.topology_hiding import TopologyHidingState
 from proxy.errors import BadMessage
 from proxy.limits import bounds
 from proxy.registrar.lookup import Target
@@ -67,7 +67,7 @@ class Relay:
     `originals` the received values of a rewritten From or To.
     """
 
-    def begin(
+    def init_relay(
         self, worker: WorkerContext, message: Message, source: Address, listener: int
     ) -> None:
         """Initialise the state; this is cheaper than passing arguments to `__init__`."""
@@ -101,9 +101,9 @@ class Relay:
         self.referred_uri = b""  # the 3xx Contact or Refer-To that the policy is routing
         self.path = b""  # flow tokens for a Path header to another registrar
         self.hides_path = False  # remove Path from the response
-        self.hiding: HidingState | None = None  # topology hiding state
+        self.hiding: TopologyHidingState | None = None  # topology hiding state
 
-    def fix_via(self) -> bytes:
+    def top_via_with_received(self) -> bytes:
         """Return the request's top Via with received and rport filled in (§18.2.1, RFC 3581)."""
         if not self.top_via:
             self.top_via = top_via_with_received(self.message, self.source)
@@ -117,19 +117,19 @@ class Relay:
 
     def rewrite_dialog_header(self, header: int, value: bytes) -> None:
         """Rewrite From, To or Call-ID; `ReplyRewriter` restores the original in responses."""
-        index = self.message.first_of(header)
+        index = self.message.first_header_index(header)
         if not self.originals:
             self.originals = {}
         self.originals[header] = self.message.value(index)
         self.caller_token = None  # the token includes From and To
-        self.header_changes().edit(index, value)
+        self.header_changes().set_line_value(index, value)
 
-    def redirect(self, uri: bytes) -> None:
+    def set_request_uri(self, uri: bytes) -> None:
         """Change the Request-URI; the loop hash stays that of the received request (R4)."""
         self.get_loop_hash()
         self.request_uri = uri
 
-    def consume_only_route(self, did: bytes, tokens: bytes) -> None:
+    def consume_single_own_route(self, did: bytes, tokens: bytes) -> None:
         """Mark the request's only Route value for removal, because it is this server's own.
 
         `did` and `tokens` are the dialog ID and the flow tokens that the entry carries.
@@ -151,10 +151,10 @@ class Relay:
             self.worker.signer, self.tokens, side, self.message.call_id, contact
         )
 
-    def fix_moved_contact(self) -> None:
+    def fix_contact_after_nat_change(self) -> None:
         """Rewrite the Contact of a sender whose address no longer matches its flow token."""
         message = self.message
-        index = message.first_of(CONTACT)
+        index = message.first_header_index(CONTACT)
         if index < 0 or message.method not in TARGET_REFRESH_METHODS:
             return
         reach = caller_real_address(message, self.source)
@@ -166,9 +166,9 @@ class Relay:
             flow_token_address(self.worker.signer, self.tokens, side, message.call_id, contact)
             != reach
         ):
-            self.header_changes().edit(index, contact_with_address(contact, reach))
+            self.header_changes().set_line_value(index, contact_with_address(contact, reach))
 
-    def routes(self) -> list[bytes]:
+    def get_remaining_routes(self) -> list[bytes]:
         """Return the Route values that remain after our own are removed."""
         if self.remaining_routes is None:
             self.remaining_routes = NO_ROUTES
@@ -182,7 +182,7 @@ class Relay:
     def get_loop_hash(self) -> int:
         """Return the loop detection hash used in every branch of this request (RFC 5393 §4.2)."""
         if self.loop_hash < 0:
-            routes = self.routes()
+            routes = self.get_remaining_routes()
             joined = b",".join(routes) if routes else b""
             self.loop_hash = self.worker.signer.loop_hash(self.message, self.request_uri, joined)
         return self.loop_hash
@@ -203,19 +203,19 @@ class Relay:
         The lookup's result goes to `receiver`. Raises BadMessage or LocateError if the target is
         unusable.
         """
-        address = self.cached_address(target)
+        address = self.get_cached_target_address(target)
         if address is None:
             hop = next_hop(self.next_hop(target), self.worker.identity.transports)
             address = literal_hop_address(hop)
             if address is None:
                 self.worker.resolve(hop.host, hop.port, hop.transport, receiver.on_resolved)
             else:
-                self.cache_address(target, address)
+                self.cache_target_address(target, address)
         return address
 
-    def cached_address(self, target: Target) -> Address | None:
+    def get_cached_target_address(self, target: Target) -> Address | None:
         """Return a target's address from the cache of IP literals (the fast path), or None."""
-        if len(target.path) > 0 or len(target.next_hop) > 0 or len(self.routes()) > 0:
+        if len(target.path) > 0 or len(target.next_hop) > 0 or len(self.get_remaining_routes()) > 0:
             return None
         found = self.worker.address_cache.get(
             target.received if target.received else self._address_cache_key(target)
@@ -223,15 +223,21 @@ class Relay:
         if found is None and target.received:
             found = address_from_uri_target(target.received)
             if found is not None:
-                self.cache_address(target, found)
+                self.cache_target_address(target, found)
         return found
 
-    def cache_address(self, target: Target, address: Address) -> None:
-        """Cache a target's address for `cached_address`; a full cache is cleared first."""
+    def cache_target_address(self, target: Target, address: Address) -> None:
+        """Cache a target's address for `get_cached_target_address`; a full cache is cleared
+        first.
+        """
         text = target.received or self._address_cache_key(target)
         if target.next_hop:
             return
-        if not target.path and not self.routes() and len(text) <= MAX_CACHED_TEXT_BYTES:
+        if (
+            not target.path
+            and not self.get_remaining_routes()
+            and len(text) <= MAX_CACHED_TEXT_BYTES
+        ):
             if len(self.worker.address_cache) >= LITERAL_CACHE_SIZE:
                 self.worker.address_cache.clear()
             self.worker.address_cache[text] = address
@@ -252,7 +258,7 @@ class Relay:
             return parse_uri(target.next_hop)
         if target.path:
             return parse_uri(parse_name_addr(split_commas(target.path)[0]).uri)
-        routes = self.routes()
+        routes = self.get_remaining_routes()
         if routes:
             found = parse_uri(parse_name_addr(routes[0]).uri)
         elif target.received:
@@ -275,7 +281,7 @@ class Relay:
             chosen = identity.sockets.get(target.socket, chosen)
         return identity.select_listener(address, chosen, self.listener)
 
-    def branch(self, target: Target, attempt: int) -> bytes:
+    def make_via_branch(self, target: Target, attempt: int) -> bytes:
         """Return the Via branch parameter for forwarding the request to `target`.
 
         Each value of `attempt` gives another branch, so every address tried gets its own
@@ -283,23 +289,23 @@ class Relay:
         """
         signer, source = self.worker.signer, self.source
         if not self.origin:
-            self.origin = source.host + flow_name(source) if source.flow else source.host
+            self.origin = source.host + format_connection_id(source) if source.flow else source.host
         aim = signer.target_hash(target.uri, target.received, target.path, attempt)
-        return signer.branch(self.message, self.origin, self.get_loop_hash(), aim)
+        return signer.make_via_branch(self.message, self.origin, self.get_loop_hash(), aim)
 
-    def build(self, target: Target, branch: bytes, listener: int, breadth: int) -> bytes:
+    def build_branch_request(
+        self, target: Target, branch: bytes, listener: int, breadth: int
+    ) -> bytes:
         """Build the request for one branch, sent from `listener`; `breadth` 0 omits Max-Breadth."""
         if self.hiding is not None:
             topology = self.worker.features.topology
             assert topology is not None
             return topology.build_request(self, target, branch, listener, breadth)
         message, identity = self.message, self.worker.identity
-        changes = self.changes
-        own_lines = target.headers
-        # phones are outside the trust domain
-        if target.methods and withholds_identity(message, changes):
+        changes, own_lines = self.changes, target.headers
+        if target.methods and withholds_identity(message, changes):  # phones are not trusted
             changes = self.header_changes().copy_without(IDENTITY_HEADERS)
-            own_lines = without_identity(own_lines)
+            own_lines = strip_identity_headers(own_lines)
         insert = _draft
         insert.reset()
         if changes is not None:
@@ -315,8 +321,8 @@ class Relay:
         edits: tuple[tuple[int, bytes | None], ...] = () if changes is None else changes.edits
         if target.path:
             insert.add(b"Route: " + target.path + b"\r\n")
-        elif len(self.routes()) > 0 or self.drop_last:
-            routes = list(self.routes())
+        elif len(self.get_remaining_routes()) > 0 or self.drop_last:
+            routes = list(self.get_remaining_routes())
             strict = len(routes) > 0 and not _is_loose(routes[0])
             if strict or self.drop_last:
                 if strict:
@@ -330,14 +336,14 @@ class Relay:
             edits = self._limit_breadth(edits, insert, breadth)
         hops = message.max_forwards - 1 if message.max_forwards >= 0 else DEFAULT_MAX_FORWARDS
         if self.source.flow:
-            branch += b";i=" + flow_name(self.source)
+            branch += b";i=" + format_connection_id(self.source)
         via, top_via, lines = identity.vias[listener], self.top_via, insert.to_bytes()
         if target.our_name:
             via = identity.via_prefix(listener, target.our_name)
             if self._replaces_contact(target):
                 place = identity.contact_address(listener, target.our_name)
                 contact = contact_with_host(message.header(CONTACT) or b"", place)
-                edits = (*edits, (message.first_of(CONTACT), contact))
+                edits = (*edits, (message.first_header_index(CONTACT), contact))
         if not edits:
             usual = fast_forwarded_request(
                 message, request_uri, via, top_via, hops, drop, lines, branch
@@ -352,7 +358,7 @@ class Relay:
         self, edits: tuple[tuple[int, bytes | None], ...], insert: BytesBuilder, breadth: int
     ) -> tuple[tuple[int, bytes | None], ...]:
         """Set Max-Breadth for downstream proxies (RFC 5393 §5.3.3); return the updated edits."""
-        index = self.message.first_of(MAX_BREADTH)
+        index = self.message.first_header_index(MAX_BREADTH)
         if index >= 0:
             return (*edits, (index, b"%d" % breadth))
         insert.add(FULL_BREADTH if breadth == DEFAULT_BREADTH else b"Max-Breadth: %d\r\n" % breadth)
@@ -414,7 +420,7 @@ class Relay:
             return False
         if not message.to_tag:
             return self.record_route
-        known = decode_names_token(
+        known = decode_from_to_token(
             self.worker.signer, message.call_id, self.tokens, CALLER_CONTACT_PARAM
         )
         return self.from_caller and known == [contact_uri(contact)]
@@ -427,7 +433,7 @@ class Relay:
         uri = parse_uri(self.request_uri)
         if (uri.host, uri.port) in self.worker.identity.names:
             signer, call_id = self.worker.signer, self.message.call_id
-            for contact in decode_names_token(signer, call_id, self.tokens, CALLER_CONTACT_PARAM):
+            for contact in decode_from_to_token(signer, call_id, self.tokens, CALLER_CONTACT_PARAM):
                 self.request_uri = contact
 
     def _flow_tokens(self, target: Target) -> bytes:
@@ -440,7 +446,7 @@ class Relay:
         if self.caller_token is None:
             self.caller_token = b""
             if self.originals:
-                self.caller_token = names_token(signer, call_id, self._from_to_pairs())
+                self.caller_token = encode_from_to_token(signer, call_id, self._from_to_pairs())
             reach = caller_real_address(self.message, self.source)
             if reach:
                 contact = contact_uri(self.message.header(CONTACT) or b"")
@@ -452,7 +458,7 @@ class Relay:
             tokens += flow_token(signer, CALLEE_PARAM, call_id, target.uri, target.received)
         if target.our_name and self._replaces_contact(target):
             contact = contact_uri(self.message.header(CONTACT) or b"")
-            tokens += names_token(signer, call_id, [contact], CALLER_CONTACT_PARAM)
+            tokens += encode_from_to_token(signer, call_id, [contact], CALLER_CONTACT_PARAM)
         return tokens
 
     def _from_to_pairs(self) -> list[bytes]:
@@ -470,7 +476,7 @@ class Relay:
         if not contains_text(self.tokens, NAMES_PARAM):
             return
         message = self.message
-        names = decode_names_token(self.worker.signer, message.call_id, self.tokens)
+        names = decode_from_to_token(self.worker.signer, message.call_id, self.tokens)
         if len(names) != 4:
             return
         caller, shown_caller, callee, shown_callee = names

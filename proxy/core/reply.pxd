@@ -1,6 +1,6 @@
 cimport cython
 from proxy.registrar.lookup cimport Target
-from proxy.core.header_changes cimport HeaderChanges, policy_contact
+from proxy.core.header_changes cimport HeaderChanges, contact_set_by_policy
 from proxy.core.local_names cimport ServerIdentity
 from proxy.core.relay cimport Relay
 from proxy.sip.message cimport Message
@@ -27,6 +27,6 @@ cdef class ReplyRewriter:
     cdef readonly object on_reply
     cdef readonly bytes contact
     @cython.locals(reply=Reply, changes=HeaderChanges)
-    cpdef bytes rewrite(self, Message message, Target target, bytes lines, tuple edits)
+    cpdef bytes rewrite_response(self, Message message, Target target, bytes lines, tuple edits)
     @cython.locals(message=Message, originals=dict, to=bytes)
     cpdef _restore_headers(self, Reply reply)

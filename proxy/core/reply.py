@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from proxy.core.header_changes import HeaderChanges, change_body, policy_contact
+from proxy.core.header_changes import HeaderChanges, change_body, contact_set_by_policy
 from proxy.core.local_names import ServerIdentity
 from proxy.core.relay import Relay
 from proxy.registrar.lookup import Target
@@ -87,7 +87,7 @@ class ReplyRewriter:
         self.on_reply = on_reply
         self.contact = b""  # the Contact that the policy set in the last response
 
-    def rewrite(
+    def rewrite_response(
         self,
         message: Message,
         target: Target,
@@ -104,7 +104,7 @@ class ReplyRewriter:
             reply = Reply(message, target)
             reply.changes.edits = edits
         changes = reply.changes
-        self.contact = policy_contact(changes, self.identity)
+        self.contact = contact_set_by_policy(changes, self.identity)
         if reply.dropped:
             return b""
         self._restore_headers(reply)
@@ -117,11 +117,11 @@ class ReplyRewriter:
             reply.changes.remove(b"Path")
         originals = self.relay.originals
         if CALL_ID in originals:  # a bridged call
-            reply.changes.edit(message.first_of(CALL_ID), originals[CALL_ID])
+            reply.changes.set_line_value(message.first_header_index(CALL_ID), originals[CALL_ID])
         if FROM in originals:
-            reply.changes.edit(message.first_of(FROM), originals[FROM])
+            reply.changes.set_line_value(message.first_header_index(FROM), originals[FROM])
         if TO in originals:
             to = originals[TO]
             if message.to_tag and not parse_name_addr(to).tag:
                 to += b";tag=" + message.to_tag
-            reply.changes.edit(message.first_of(TO), to)
+            reply.changes.set_line_value(message.first_header_index(TO), to)

@@ -1,5 +1,5 @@
 cimport cython
-from proxy.core.hooks cimport DialogObserver, Feature, topology_of
+from proxy.core.hooks cimport DialogObserver, Feature, get_topology_filter
 from proxy.constants cimport reason_phrase
 from proxy.dialog.dialog cimport Dialog
 from proxy.registrar.lookup cimport Target
@@ -10,7 +10,7 @@ from proxy.core.relay cimport Relay
 from proxy.core.reply cimport ReplyRewriter
 from proxy.core.fork cimport Fork
 from proxy.core.branch cimport Branch
-from proxy.core.route cimport is_masked_contact, prepare_routes
+from proxy.core.route cimport is_masked_contact, remove_own_routes
 from proxy.core.runner cimport PolicyRunner
 from proxy.core.loop_detection cimport has_looped
 from proxy.core.context cimport WorkerContext
@@ -39,7 +39,7 @@ cdef class Outcome(Pending):
     cdef public Fork context
     cdef public double timeout
     cdef public bytes stored_key
-    cdef begin(self)
+    cdef init_outcome(self)
     @cython.locals(context=Fork)
     cpdef end(self, int status)
 
@@ -68,8 +68,8 @@ cdef class ServerRequest(PolicyRunner):
     cdef Uri _uri
     cdef dict _values
     cdef object _description
-    cdef begin(self, WorkerContext worker, Message message, Address source, int listener)
-    cpdef redirect(self, bytes uri)
+    cdef init_request(self, WorkerContext worker, Message message, Address source, int listener)
+    cpdef set_request_uri(self, bytes uri)
     @cython.locals(feature=Feature)
     cpdef preprocess_route(self)
     cpdef bint undo_topology_hiding(self) except *
@@ -97,8 +97,8 @@ cdef class ServerRequest(PolicyRunner):
     cpdef cancel(self, bytes reason, double now)
     @cython.locals(message=Message, feature=Feature)
     cpdef run(self, object policy)
-    cpdef bint may_await(self, Pending pending) except *
-    cdef bint can_wait(self) except *
+    cpdef bint is_valid_await_target(self, Pending pending) except *
+    cdef bint prepare_to_suspend(self) except *
     cdef on_bad_message(self, object error)
     @cython.locals(calls=DialogObserver)
     cpdef _fail(self, int status, str reason, bytes headers=*)

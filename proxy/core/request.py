@@ -15,7 +15,7 @@ from proxy.core import history
 from proxy.core.branch import CHALLENGES, suppress_challenge
 from proxy.core.context import WorkerContext
 from proxy.core.fork import Fork
-from proxy.core.hooks import DialogObserver, topology_of
+from proxy.core.hooks import DialogObserver, get_topology_filter
 from proxy.core.loop_detection import has_looped
 from proxy.core.next_hop.locate import literal_hop_address, next_hop
 from proxy.core.next_hop.route_names import resolve_routes_then_run
@@ -24,7 +24,7 @@ from proxy.core.privacy import IDENTITY_HEADERS, has_privacy_header, is_trusted,
 from proxy.core.reject_reasons import record_rejection
 from proxy.core.relay import Relay
 from proxy.core.reply import Reply, ReplyRewriter
-from proxy.core.route import is_masked_contact, prepare_routes
+from proxy.core.route import is_masked_contact, remove_own_routes
 from proxy.core.runner import PolicyRunner
 from proxy.core.targets import target_for_request_uri
 from proxy.dialog.rejection_sources import FAULT, OVERLOAD, REQUEST
@@ -70,9 +70,9 @@ class Outcome(Pending):
     """
 
     def __init__(self) -> None:
-        self.begin()
+        self.init_outcome()
 
-    def begin(self) -> None:
+    def init_outcome(self) -> None:
         """Initialise the state; cheaper than calling the class."""
         self.init_state()
         self.status = 0
@@ -118,7 +118,7 @@ class Outcome(Pending):
         if context is not None and timer == STORE_TIMER:
             self._store_request(context)
         elif context is not None:
-            context.time_out(now)
+            context.time_out_open_branches(now)
 
     def _store_request(self, context: Fork) -> None:
         """Store the request, so that another worker can rerun the policy after a crash (R20)."""
@@ -154,18 +154,18 @@ class ServerRequest(PolicyRunner):
     def __init__(
         self, worker: WorkerContext, message: Message, source: Address, listener: int
     ) -> None:
-        self.begin(worker, message, source, listener)
+        self.init_request(worker, message, source, listener)
 
-    def begin(
+    def init_request(
         self, worker: WorkerContext, message: Message, source: Address, listener: int
     ) -> None:
         """Initialise the state; cheaper than calling the class."""
-        self.init_server(worker)
+        self.init_runner(worker)
         self.message = message
         self.source = source
         self.listener = listener
         self.relaying = Relay.__new__(Relay)
-        self.relaying.begin(worker, message, source, listener)
+        self.relaying.init_relay(worker, message, source, listener)
         self.method = message.method
         self.policy: Callable[[Any], Coroutine[Any, Any, None]] | None = None
         self.server: Transaction | None = None
@@ -207,7 +207,7 @@ class ServerRequest(PolicyRunner):
             if self.in_dialog:
                 for feature in self.worker.features.on_in_dialog_request:
                     policy = feature.on_in_dialog_request(self.relaying, policy)
-            if not self.own_route and len(self.relaying.routes()) > 0:
+            if not self.own_route and len(self.relaying.get_remaining_routes()) > 0:
                 policy = partial(resolve_routes_then_run, policy)
         for feature in self.worker.features.on_request:
             handler = feature.on_request(self, policy)
@@ -216,13 +216,13 @@ class ServerRequest(PolicyRunner):
             policy = handler
         self.start(policy)
 
-    def may_await(self, pending: Pending) -> bool:
+    def is_valid_await_target(self, pending: Pending) -> bool:
         """Return True if `pending` is going to complete and has no other waiter."""
         if isinstance(pending, Outcome) and pending is not self.outcome:
             return False
         return pending.in_progress and pending.waiter is None
 
-    def can_wait(self) -> bool:
+    def prepare_to_suspend(self) -> bool:
         """Return True if the policy may be suspended at an `await`.
 
         A suspended request needs a server transaction, which is created here. The result is False
@@ -257,7 +257,7 @@ class ServerRequest(PolicyRunner):
         PolicyRunner.on_policy_error(self, error)
         self._fail(500, "")
 
-    def run_id(self) -> bytes:
+    def policy_invocation_id(self) -> bytes:
         """Return an ID for the request that is the same for its retransmissions."""
         message = self.message
         return b"%b %b %d" % (message.call_id, message.from_tag, message.cseq)
@@ -268,17 +268,17 @@ class ServerRequest(PolicyRunner):
 
     # -- before forwarding ----------------------------------------------------------------------
 
-    def redirect(self, uri: bytes) -> None:
+    def set_request_uri(self, uri: bytes) -> None:
         """Change the Request-URI, for both forwarding and the policy."""
-        self.relaying.redirect(uri)
+        self.relaying.set_request_uri(uri)
         self._uri = None
 
     def preprocess_route(self) -> None:
         """Remove our own Route entries (§16.4) and undo topology hiding."""
         relay = self.relaying
-        self.own_route = prepare_routes(relay)
+        self.own_route = remove_own_routes(relay)
         if not self.own_route and self.undo_topology_hiding():
-            self.own_route = prepare_routes(relay)
+            self.own_route = remove_own_routes(relay)
         if self.own_route:
             if relay.tokens:
                 relay.translate_from_to()
@@ -291,7 +291,7 @@ class ServerRequest(PolicyRunner):
 
     def undo_topology_hiding(self) -> bool:
         """Undo topology hiding for a request to a masked Contact; return True if it was one."""
-        found = topology_of(self.worker).restore_request(self.message)
+        found = get_topology_filter(self.worker).restore_request(self.message)
         if found is None:
             return False
         self.message, hidden = found
@@ -300,7 +300,7 @@ class ServerRequest(PolicyRunner):
         kept = relay.top_via, relay.origin, relay.record_route, relay.did, relay.dialog
         if hidden is None:
             hidden = relay.hiding
-        relay.begin(self.worker, self.message, self.source, self.listener)
+        relay.init_relay(self.worker, self.message, self.source, self.listener)
         relay.top_via, relay.origin, relay.record_route, relay.did, relay.dialog = kept
         relay.hiding = hidden
         return True
@@ -348,8 +348,10 @@ class ServerRequest(PolicyRunner):
             worker.counters.add(TRANSACTIONS_REFUSED, 1)
             self._reject_no_capacity(503)
             return False
-        self.relaying.fix_via()
-        self.server = layer.create_server(self.message, self.reply_address(), self.listener, self)
+        self.relaying.top_via_with_received()
+        self.server = layer.create_server_transaction(
+            self.message, self.reply_address(), self.listener, self
+        )
         worker.counters.add(TM_UAS_TRANSACTIONS, 1)
         if self.relaying.invite:
             if worker.trying_after > 0:
@@ -380,11 +382,11 @@ class ServerRequest(PolicyRunner):
 
         With `ring_on`, a 6xx does not cancel the other branches.
         """
-        self.count_operation()
+        self.count_policy_operation()
         outcome = self.outcome
         if outcome is None or outcome.status:
             outcome = self.outcome = Outcome.__new__(Outcome)
-            outcome.begin()
+            outcome.init_outcome()
         if self.cancelled:
             self.reject(487)
         for feature in self.worker.features.before_relay:
@@ -404,8 +406,8 @@ class ServerRequest(PolicyRunner):
             return outcome
         context, now = self.context, self.worker.now
         assert context is not None
-        if context.rewriter is None:
-            context.rewriter = self._reply_rewriter()
+        if context.response_rewriter is None:
+            context.response_rewriter = self._reply_rewriter()
         if timeout is None and self.worker.invite_timeout_s > 0 and self.relaying.invite:
             timeout = self.worker.invite_timeout_s
         if timeout is not None:
@@ -430,10 +432,10 @@ class ServerRequest(PolicyRunner):
         if calls is not None and not self.is_from_peer_node and not self._is_admitted(calls):
             return False
         if self.own_route and relay.dialog is None:
-            relay.fix_moved_contact()
+            relay.fix_contact_after_nat_change()
         assert self.server is not None
         context = self.context = _new_fork(relay)
-        context.begin(self, worker, relay, self.server)
+        context.init_fork(self, worker, relay, self.server)
         # only the responses to INVITE, UPDATE and BYE change a dialog
         if relay.dialog is not None and (relay.invite or self.method in ("BYE", "UPDATE")):
             context.calls = calls
@@ -509,7 +511,7 @@ class ServerRequest(PolicyRunner):
         self.outcome = None
         if context is None:
             if self.dropped and self.server is not None:
-                self.worker.layer.abandon(self.server)
+                self.worker.layer.abandon_transaction(self.server)
             elif self.fallback_status and not self.answered and not self.dropped:
                 self._reject_no_capacity(self.fallback_status)
             elif not self.answered and not self.dropped and not self.waiting:
@@ -523,7 +525,7 @@ class ServerRequest(PolicyRunner):
         elif self.dropped:
             self._end_fork(context, 500)
             if self.server is not None:
-                self.worker.layer.abandon(self.server)
+                self.worker.layer.abandon_transaction(self.server)
         elif context.open_branches == 0 and not context.final_status:
             self._forward_best_failure(context)
 
@@ -532,13 +534,13 @@ class ServerRequest(PolicyRunner):
         if self.relaying.dialog is not None and not self.in_dialog:
             # the dialog may have been created after the fork
             context.calls = self.worker.features.dialogs
-        context.end(status, self.worker.now)
+        context.end_with_status(status, self.worker.now)
 
-    def on_dispatched(self) -> None:
+    def on_handed_to_other_worker(self) -> None:
         """Abandon the server transaction after the policy run was dispatched elsewhere."""
         if self.server is not None and self.context is None:
             self.dropped = True
-            self.worker.layer.abandon(self.server)
+            self.worker.layer.abandon_transaction(self.server)
 
     def on_all_branches_failed(self, context: Fork, now: float) -> None:
         """Handle a failed fork: resume a waiting policy, else forward the best failure."""
@@ -549,8 +551,10 @@ class ServerRequest(PolicyRunner):
         waited_for = outcome is not None and self.awaited is outcome
         if outcome is not None:
             tried = self.earlier_branch_count
-            outcome.response = context.best_branch(tried).response if context.branches else None
-            outcome.end(context.best_status(tried) if context.branches else 500)
+            outcome.response = (
+                context.best_failed_branch(tried).response if context.branches else None
+            )
+            outcome.end(context.best_failure_status(tried) if context.branches else 500)
         if not waited_for and self.coroutine is None:
             self._forward_best_failure(context)
 
@@ -561,7 +565,7 @@ class ServerRequest(PolicyRunner):
         elif not self.in_dialog:
             # the dialog may have been created after the fork
             context.calls = self.worker.features.dialogs
-        context.forward_best(self.worker.now)
+        context.forward_best_response(self.worker.now)
 
     def on_fork_succeeded(self, context: Fork, now: float) -> None:
         """Complete the outcome after the fork has forwarded its first 2xx."""
@@ -640,7 +644,7 @@ class ServerRequest(PolicyRunner):
             self.message, status, reason, tag, headers, body, via, False, source
         )
         if self.relaying.hiding is not None:
-            datagram = topology_of(worker).rewrite_local_response(self.relaying, datagram)
+            datagram = get_topology_filter(worker).rewrite_local_response(self.relaying, datagram)
         if status >= 200:
             self.answered = status
             if status == 483:
@@ -650,7 +654,7 @@ class ServerRequest(PolicyRunner):
             if status >= 300 and not self.in_dialog:
                 self._record_rejection_reason(status, reason)
         if self.server is not None:
-            self.server.respond(status, datagram, worker.now)
+            self.server.send_response(status, datagram, worker.now)
             return
         worker.layer.send_stateless(datagram, self.reply_address(), self.listener)
         worker.counters.add(SL_SENT_REPLIES, 1)
@@ -667,7 +671,7 @@ class ServerRequest(PolicyRunner):
         branch = (
             None
             if context is None or not context.branches
-            else context.best_branch(self.earlier_branch_count)
+            else context.best_failed_branch(self.earlier_branch_count)
         )
         told = record_rejection(self.relaying, branch, self.refuser, status, reason)
         if dialog is None:

@@ -12,7 +12,7 @@ cdef bytes CALLER_CONTACT_PARAM
 
 @cython.locals(routes=list, identity=ServerIdentity, request_uri=Uri, uri=Uri, route=NameAddr,
                cookie_seen=bint)
-cpdef bint prepare_routes(Relay relay) except *
+cpdef bint remove_own_routes(Relay relay) except *
 @cython.locals(message=Message, index=int, data=bytes, route=bytes, start=Py_ssize_t,
                own_end=Py_ssize_t, end=Py_ssize_t, at=Py_ssize_t, did=bytes,
                did_end=Py_ssize_t, tokens=bytes)

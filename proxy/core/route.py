@@ -17,7 +17,7 @@ if not cython.compiled:
 COOKIE_BYTES = 16
 
 
-def prepare_routes(relay: Relay) -> bool:
+def remove_own_routes(relay: Relay) -> bool:
     """Undo a strict router's rewriting, then remove our own entries from the Route.
 
     Return True if one of them has this dialog's cookie or belongs to a tracked dialog.
@@ -36,7 +36,7 @@ def prepare_routes(relay: Relay) -> bool:
         relay.drop_last = True
     for route in routes[relay.drop_routes :]:
         uri = parse_uri(route.uri)
-        if uri.user or not identity.is_ours(uri):
+        if uri.user or not identity.is_local_uri(uri):
             break
         relay.drop_routes += 1
         if not cookie_seen:
@@ -65,8 +65,8 @@ def consume_route_fast(relay: Relay) -> bool:
     This is the fast path; return False in any other case.
     """
     message = relay.message
-    index = message.first_of(ROUTE)
-    if message.next_of(index) >= 0 or contains_text(relay.request_uri, b";k="):
+    index = message.first_header_index(ROUTE)
+    if message.next_header_index(index) >= 0 or contains_text(relay.request_uri, b";k="):
         return False
     data = message.data
     route = relay.worker.identity.routes[relay.listener]
@@ -89,7 +89,7 @@ def consume_route_fast(relay: Relay) -> bool:
             return False
     if not _verify_route_cookie(relay, data, at + 3, did):
         return False
-    relay.consume_only_route(did, tokens)
+    relay.consume_single_own_route(did, tokens)
     return True
 
 
@@ -106,7 +106,7 @@ def _is_own_record_route(identity: ServerIdentity, uri: Uri) -> bool:
         not uri.user
         and uri.params != b""
         and (uri.param(b"k") is not None or uri.param(b"did") is not None)
-        and identity.is_ours(uri)
+        and identity.is_local_uri(uri)
     )
 
 
@@ -145,5 +145,5 @@ def _verify_route_cookie(relay: Relay, data: bytes, at: int, did: bytes) -> bool
     message = relay.message
     signer = relay.worker.signer
     call_id = message.call_id
-    relay.from_caller = signer.verify_cookie(data, at, call_id, message.from_tag, did)
-    return relay.from_caller or signer.verify_cookie(data, at, call_id, message.to_tag, did)
+    relay.from_caller = signer.verify_route_cookie(data, at, call_id, message.from_tag, did)
+    return relay.from_caller or signer.verify_route_cookie(data, at, call_id, message.to_tag, did)

@@ -1,5 +1,5 @@
 cimport cython
-from proxy.core.fork cimport ForkUser
+from proxy.core.fork cimport ForkOwner
 from proxy.core.pending cimport Pending
 from proxy.core.context cimport WorkerContext
 
@@ -26,23 +26,23 @@ cdef class Sleep(Pending):
 
 cdef Pending POLICY_FINISHED
 
-cdef class PolicyRunner(ForkUser):
+cdef class PolicyRunner(ForkOwner):
     cdef readonly WorkerContext worker
     cdef public object coroutine
     cdef public Pending awaited
     cdef public int operation_count
     cdef bint auth_unawaited
-    cdef init_server(self, WorkerContext worker)
-    cpdef bytes run_id(self)
-    cpdef ensure_owner(self)
+    cdef init_runner(self, WorkerContext worker)
+    cpdef bytes policy_invocation_id(self)
+    cpdef ensure_worker_owns_request(self)
     cpdef start(self, object policy)
-    cpdef step(self)
+    cpdef resume_policy(self)
     cdef _advance_policy(self)
-    cpdef bint may_await(self, Pending pending) except *
-    cdef bint can_wait(self) except *
+    cpdef bint is_valid_await_target(self, Pending pending) except *
+    cdef bint prepare_to_suspend(self) except *
     cpdef resume(self, Pending pending)
-    cpdef count_operation(self)
-    cpdef Pending wait_for(self, Pending pending, double seconds)
+    cpdef count_policy_operation(self)
+    cpdef Pending start_pending_timeout(self, Pending pending, double seconds)
     cpdef on_policy_returned(self)
     cdef on_bad_message(self, object error)
     cpdef on_policy_error(self, object error)

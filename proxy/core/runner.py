@@ -12,7 +12,7 @@ from typing import Any
 import cython
 
 from proxy.core.context import WorkerContext
-from proxy.core.fork import ForkUser
+from proxy.core.fork import ForkOwner
 from proxy.core.pending import Pending
 from proxy.core.policy_errors import policy_error_location, should_log_occurrence
 from proxy.core.policy_usage import UNAWAITED_CALLS, MissingAwaitError
@@ -43,13 +43,13 @@ class Sleep(Pending):
 POLICY_FINISHED = Pending()  # returned instead of an awaitable when the policy has finished
 
 
-class PolicyRunner(ForkUser):
+class PolicyRunner(ForkOwner):
     """Drives one coroutine of the policy, and reports its errors."""
 
     def __init__(self, worker: WorkerContext) -> None:
-        self.init_server(worker)
+        self.init_runner(worker)
 
-    def init_server(self, worker: WorkerContext) -> None:
+    def init_runner(self, worker: WorkerContext) -> None:
         """Initialise the state; subclasses call this because `super()` is slow when compiled."""
         self.worker = worker
         self.coroutine: Coroutine[Pending, None, None] | None = None
@@ -57,29 +57,29 @@ class PolicyRunner(ForkUser):
         self.operation_count = 0
         self.auth_unawaited = False  # authorize() was called, and not awaited yet
 
-    def run_id(self) -> bytes:
+    def policy_invocation_id(self) -> bytes:
         """Return a unique ID for this invocation of the policy function.
 
         Requests that the policy originates derive their own identifiers from it.
         """
         worker = self.worker
-        version = worker.clock.tick(worker.wall_ms)
+        version = worker.clock.next_version(worker.wall_ms)
         return b"%d %d %d" % (worker.registrar.rules.node, worker.counters.at, version)
 
-    def ensure_owner(self) -> None:
+    def ensure_worker_owns_request(self) -> None:
         """Make sure that this worker is the right one to perform the policy's side effects.
 
         Raise `Dispatched` if the request was handed to the worker that owns its Call-ID.
         """
-        if not self.can_wait():
+        if not self.prepare_to_suspend():
             raise PolicyAborted
 
     def start(self, policy: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
         """Create the policy coroutine and run it to its first await."""
         self.coroutine = policy(self)
-        self.step()
+        self.resume_policy()
 
-    def step(self) -> None:
+    def resume_policy(self) -> None:
         """Resume the policy; an awaitable that it discards without `await` is a policy error."""
         if UNAWAITED_CALLS:  # left over from another run
             UNAWAITED_CALLS.clear()
@@ -100,7 +100,7 @@ class PolicyRunner(ForkUser):
             self.on_bad_message(error)
         except PolicyAborted:
             self.coroutine = None
-            self.on_dispatched()
+            self.on_handed_to_other_worker()
         except BaseException as error:  # noqa: BLE001 - a policy may raise anything, or sys.exit()
             self.coroutine = None
             self.on_policy_error(error)
@@ -108,25 +108,25 @@ class PolicyRunner(ForkUser):
             if awaited is POLICY_FINISHED:
                 self.coroutine = None
                 self.on_policy_returned()
-            elif not isinstance(awaited, Pending) or not self.may_await(awaited):
+            elif not isinstance(awaited, Pending) or not self.is_valid_await_target(awaited):
                 self.coroutine = None
                 self.on_policy_error(
                     TypeError("the policy awaited an object that sipherd cannot complete")
                 )
-            elif self.can_wait():
+            elif self.prepare_to_suspend():
                 self.awaited = awaited
                 awaited.waiter = self
             else:
                 self.coroutine = None
 
-    def may_await(self, pending: Pending) -> bool:
+    def is_valid_await_target(self, pending: Pending) -> bool:
         """Return True if the policy may await the operation `pending`.
 
         The operation must be certain to complete, and nothing else may be waiting for it.
         """
         return pending.in_progress and pending.waiter is None
 
-    def can_wait(self) -> bool:
+    def prepare_to_suspend(self) -> bool:
         """Return True if the policy may be suspended and resumed later."""
         return True
 
@@ -134,9 +134,9 @@ class PolicyRunner(ForkUser):
         """Resume the policy if `pending` is what it is waiting for."""
         if pending is self.awaited:
             self.awaited = None
-            self.step()
+            self.resume_policy()
 
-    def count_operation(self) -> None:
+    def count_policy_operation(self) -> None:
         """Count one relay, lookup or wait by the policy, to detect an endless loop.
 
         Raise RuntimeError if one policy invocation exceeds the limit on such operations.
@@ -149,19 +149,19 @@ class PolicyRunner(ForkUser):
 
     def pause(self, seconds: float) -> Pending:
         """Return an awaitable that finishes after `seconds`."""
-        return self.wait_for(Sleep(), seconds)
+        return self.start_pending_timeout(Sleep(), seconds)
 
-    def wait_for(self, pending: Pending, seconds: float) -> Pending:
+    def start_pending_timeout(self, pending: Pending, seconds: float) -> Pending:
         """Give `pending` a deadline of `seconds`; raise Refused (503) if too many are pending."""
-        self.count_operation()
-        if not self.worker.pendings.begin(pending, seconds, self.worker.now):
+        self.count_policy_operation()
+        if not self.worker.pendings.start_operation(pending, seconds, self.worker.now):
             raise RequestRejected("Too Many Pending Requests", 503, b"Retry-After: 5\r\n")
         return pending
 
     def on_policy_returned(self) -> None:
         """Handle the normal return of the policy."""
 
-    def on_dispatched(self) -> None:
+    def on_handed_to_other_worker(self) -> None:
         """Clean up after the policy run was handed to another worker."""
 
     def on_bad_message(self, error: BadMessage) -> None:

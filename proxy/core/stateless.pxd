@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.proxy_request cimport ProxyRequest, make_request
-from proxy.core.hooks cimport DialogObserver, topology_of
+from proxy.core.hooks cimport DialogObserver, get_topology_filter
 from proxy.dialog.nat cimport real_address_for_contact
 from proxy.dialog.route_set cimport remote_target
 from proxy.registrar.lookup cimport Target, target_for
@@ -8,7 +8,7 @@ from proxy.core.targets cimport target_for_request_uri
 from proxy.core.signing.flow_token cimport contact_with_address, callee_token_edits
 from proxy.core.relay cimport Relay
 from proxy.core.route cimport consume_route_fast
-from proxy.core.targets cimport destination_status
+from proxy.core.targets cimport check_destination_allowed
 from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address
 from proxy.sip.headers cimport Via

@@ -14,15 +14,15 @@ import cython
 
 from proxy.constants import OWN_TAG_BYTES
 from proxy.core.context import WorkerContext
-from proxy.core.hooks import topology_of
-from proxy.core.next_hop.flows import filter_reachable, response_destination
+from proxy.core.hooks import get_topology_filter
+from proxy.core.next_hop.flows import filter_reachable_targets, response_destination
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.next_hop.route_names import pop_cached_local_routes
 from proxy.core.privacy import identity_removal_edits
 from proxy.core.proxy_request import ProxyRequest, make_request
 from proxy.core.relay import Relay
 from proxy.core.signing.flow_token import callee_token_edits, contact_with_address
-from proxy.core.targets import destination_status, reachable_targets, target_for_request_uri
+from proxy.core.targets import check_destination_allowed, reachable_targets, target_for_request_uri
 from proxy.dialog.nat import real_address_for_contact
 from proxy.dialog.route_set import remote_target
 from proxy.errors import LocateError
@@ -70,22 +70,22 @@ def handle_unmatched_response(
     if pings is not None and pings.on_response(message.branch, worker.wall_ms):
         return
     if message.via_count == 1:
-        message = topology_of(worker).restore_response(message)
+        message = get_topology_filter(worker).restore_response(message)
     vias = message.values(VIA)
     top = message.via
     if (
         len(vias) > 1
         and _is_forwardable_status(message)
-        and worker.identity.is_listener(top.host, top.port)
+        and worker.identity.is_listening_address(top.host, top.port)
     ):
         below = parse_via(vias[1])
         address, origin = response_destination(top, below)
         if calls is not None:
             message = calls.restore_response(message)
-        if address is not None and worker.signer.verify_branch(
+        if address is not None and worker.signer.verify_via_branch(
             message.branch, below.branch, origin, message
         ):
-            towards = worker.identity.routable_listener(address, listener)
+            towards = worker.identity.find_listener_with_route(address, listener)
             if towards >= 0 and not _is_abandoned_branch(worker, message):
                 go_on = partial(
                     _forward_stateless_response, worker, address, towards, source, listener
@@ -110,12 +110,12 @@ def _forward_stateless_response(
     calls = worker.features.dialogs
     if calls is not None:
         calls.on_stateless_response(message, source, listener)
-        topology_of(worker).on_stateless_response(message)
+        get_topology_filter(worker).on_stateless_response(message)
     edits = _responder_nat_edits(worker, message, source, listener) + identity_removal_edits(
         worker, message, address
     )
     datagram = build_forwarded_response(message, edits, b"")
-    datagram = topology_of(worker).rewrite_response(message, datagram, None)
+    datagram = get_topology_filter(worker).rewrite_response(message, datagram, None)
     worker.layer.send_stateless(datagram, address, out_listener)
     worker.counters.add(STATELESS_RESPONSES, 1)
     worker.counters.add(FWD_REPLIES, 1)
@@ -135,7 +135,7 @@ def _is_abandoned_branch(worker: WorkerContext, response: Message) -> bool:
     if response.status < 300:
         return False
     upstream = parse(build_forwarded_response(response, (), b""))
-    return worker.layer.find_server(upstream, response.cseq_method) is not None
+    return worker.layer.find_server_transaction(upstream, response.cseq_method) is not None
 
 
 def _responder_nat_edits(
@@ -151,7 +151,7 @@ def _responder_nat_edits(
     if not response.has(RECORD_ROUTE):  # in-dialog: the route set still has the old address
         if worker.features.dialogs is not None:
             return ()
-        return ((response.first_of(CONTACT), contact_with_address(contact, reached)),)
+        return ((response.first_header_index(CONTACT), contact_with_address(contact, reached)),)
     route = worker.identity.routes[listener]
     return callee_token_edits(worker.signer, route, response, contact, reached)
 
@@ -174,12 +174,12 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
         return False
     hidden = None
     if not ack.has(ROUTE):
-        found = topology_of(worker).restore_request(ack)
+        found = get_topology_filter(worker).restore_request(ack)
         if found is None:
             return False
         ack, hidden = found
     relay = Relay.__new__(Relay)
-    relay.begin(worker, ack, source, listener)
+    relay.init_relay(worker, ack, source, listener)
     relay.hiding = hidden
     if not consume_route_fast(relay):
         return False
@@ -189,15 +189,17 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
     if calls is not None and not calls.before_stateless_request(relay):
         return True
     target = target_for_request_uri(relay)
-    address = relay.cached_address(target)
+    address = relay.get_cached_target_address(target)
     way = -1 if address is None else relay.select_listener(target, address)
     if address is None or way < 0:
         return False
-    if destination_status(relay, target, address, False):
+    if check_destination_allowed(relay, target, address, False):
         return True
-    relay.fix_via()
-    branch = relay.branch(target, 0)
-    worker.layer.send_stateless(relay.build(target, branch, way, relay.max_breadth()), address, way)
+    relay.top_via_with_received()
+    branch = relay.make_via_branch(target, 0)
+    worker.layer.send_stateless(
+        relay.build_branch_request(target, branch, way, relay.max_breadth()), address, way
+    )
     worker.counters.add(STATELESS_REQUESTS, 1)
     worker.counters.add(FWD_REQUESTS, 1)
     if calls is not None:
@@ -236,11 +238,13 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
     """Forward an ACK or CANCEL statelessly; return False if it has no destination."""
     if request.message.has(ROUTE) or request.in_dialog:
         request.preprocess_route()
-        if not request.own_route and len(request.relaying.routes()) > 0:
+        if not request.own_route and len(request.relaying.get_remaining_routes()) > 0:
             pop_cached_local_routes(request)
     calls = request.worker.features.dialogs
     if not request.own_route:
-        request.relaying.hiding = topology_of(request.worker).state_of_invite(request.message)
+        request.relaying.hiding = get_topology_filter(request.worker).state_of_invite(
+            request.message
+        )
     if (
         calls is not None
         and len(request.message.to_tag) > 0
@@ -283,7 +287,7 @@ def _is_from_registered_host(request: ProxyRequest) -> bool:
     worker, host = request.worker, request.source.host
     caller = parse_uri(request.message.from_addr.uri)
     phones = worker.registrar.lookup_targets(caller, "INVITE", worker.wall)
-    for phone in filter_reachable(worker, phones):
+    for phone in filter_reachable_targets(worker, phones):
         where = b"sip:" + phone.received if phone.received else phone.uri
         if parse_uri(where).host == host:
             return True
@@ -311,12 +315,14 @@ def _send_to_address(request: ProxyRequest, target: Target, address: Address, br
     worker = request.worker
     relay = request.relaying
     listener = relay.select_listener(target, address)
-    if listener < 0 or destination_status(relay, target, address, False):
+    if listener < 0 or check_destination_allowed(relay, target, address, False):
         worker.counters.add(DROP_REQUESTS, 1)
         return
-    relay.fix_via()
-    branch = relay.branch(target, 0)
-    worker.layer.send_stateless(relay.build(target, branch, listener, breadth), address, listener)
+    relay.top_via_with_received()
+    branch = relay.make_via_branch(target, 0)
+    worker.layer.send_stateless(
+        relay.build_branch_request(target, branch, listener, breadth), address, listener
+    )
     worker.counters.add(STATELESS_REQUESTS, 1)
     worker.counters.add(FWD_REQUESTS, 1)
 

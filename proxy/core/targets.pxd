@@ -1,17 +1,17 @@
 cimport cython
 
 from proxy.sip.address cimport Address
-from proxy.core.hooks cimport Feature, topology_of
+from proxy.core.hooks cimport Feature, get_topology_filter
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.nat cimport is_private_address
-from proxy.dialog.record cimport find_leg, dialog_key, leg_string, dialog_string
-from proxy.dialog.validation cimport recipient_target, is_same_user_and_host
-from proxy.registrar.lookup cimport Target, is_sips, is_tls, lookup, target_for
+from proxy.dialog.record cimport find_leg_offset, dialog_key, read_leg_string, read_dialog_string
+from proxy.dialog.validation cimport recipient_contact, is_same_user_and_host
+from proxy.registrar.lookup cimport Target, is_sips, has_tls_transport, lookup, target_for
 from proxy.core.next_hop.flows cimport (
     switch_to_current_flow,
     is_reachable,
-    filter_reachable,
-    current_received,
+    filter_reachable_targets,
+    current_received_address,
 )
 from proxy.core.relay cimport Relay
 from proxy.core.context cimport WorkerContext
@@ -23,7 +23,7 @@ cdef int CONTACT, FROM_URI, LEG_CONTACT, LEG_REAL_ADDRESS, REAL_ADDRESS, REPLACE
 
 @cython.locals(target=Target, found=Target, dialog=Dialog, feature=Feature)
 cpdef Target target_for_request_uri(Relay relay)
-cpdef update_closed_flow(Relay relay, Target target)
+cpdef retarget_if_flow_closed(Relay relay, Target target)
 @cython.locals(uri=Uri, caller=Uri, known=Uri, key=bytes, phone=Target)
 cpdef Target _out_of_dialog_target(WorkerContext worker, Message request, bytes request_uri)
 @cython.locals(dialog=Dialog, leg=Py_ssize_t, contact=bytes, reached=bytes, target=Target)
@@ -31,4 +31,6 @@ cdef Target _target_from_replaces(WorkerContext worker, bytes replaces, bytes re
 @cython.locals(phone=Target, each=Target, feature=Feature)
 cpdef list reachable_targets(WorkerContext worker, object request, bytes called, list phones)
 @cython.locals(feature=Feature, status=int)
-cpdef int destination_status(Relay relay, Target target, Address address, bint by_dns) except -1
+cpdef int check_destination_allowed(
+    Relay relay, Target target, Address address, bint by_dns
+) except -1

@@ -11,10 +11,10 @@ from typing import Any
 
 from proxy.constants import SIP_PORT
 from proxy.core.context import WorkerContext
-from proxy.core.hooks import topology_of
+from proxy.core.hooks import get_topology_filter
 from proxy.core.next_hop.flows import (
-    current_received,
-    filter_reachable,
+    current_received_address,
+    filter_reachable_targets,
     is_reachable,
     switch_to_current_flow,
 )
@@ -29,16 +29,16 @@ from proxy.dialog.layout import (
     TO_URI,
 )
 from proxy.dialog.nat import is_private_address
-from proxy.dialog.record import dialog_key, dialog_string, find_leg, leg_string
-from proxy.dialog.validation import is_same_user_and_host, recipient_target
+from proxy.dialog.record import dialog_key, find_leg_offset, read_dialog_string, read_leg_string
+from proxy.dialog.validation import is_same_user_and_host, recipient_contact
 from proxy.registrar.layout import IN_DIALOG
-from proxy.registrar.lookup import Target, is_sips, is_tls, lookup, target_for
+from proxy.registrar.lookup import Target, has_tls_transport, is_sips, lookup, target_for
 from proxy.registrar.methods import ALL_METHODS
 from proxy.sip.address import Address
 from proxy.sip.header_ids import REPLACES, ROUTE
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.message import Message
-from proxy.sip.references import split_dialog_ref
+from proxy.sip.references import split_replaces_value
 from proxy.sip.uri import aor_key, parse_uri, uri_with
 
 
@@ -55,32 +55,34 @@ def target_for_request_uri(relay: Relay) -> Target:
                 found = feature.find_target(relay)
                 if found is not None:
                     return found
-        if not relay.routes():
+        if not relay.get_remaining_routes():
             return _out_of_dialog_target(relay.worker, relay.message, relay.request_uri)
     target = target_for(relay.request_uri)
     if relay.message.to_tag:
         target.provenance = IN_DIALOG
     if relay.worker.identity.names and relay.message.to_tag:
         target.our_name = _local_name_from_route(relay)
-    if relay.routes():
+    if relay.get_remaining_routes():
         return target
     dialog = relay.dialog
     if (
         dialog is not None
-        and dialog.leg >= 0
-        and is_same_user_and_host(recipient_target(dialog), target.uri)
+        and dialog.callee_leg_offset >= 0
+        and is_same_user_and_host(recipient_contact(dialog), target.uri)
     ):
         if dialog.from_caller:
-            target.received = leg_string(dialog.payload, dialog.leg, LEG_REAL_ADDRESS)
+            target.received = read_leg_string(
+                dialog.encoded_record, dialog.callee_leg_offset, LEG_REAL_ADDRESS
+            )
         else:
-            target.received = dialog_string(dialog.payload, REAL_ADDRESS)
+            target.received = read_dialog_string(dialog.encoded_record, REAL_ADDRESS)
     if not target.received and relay.tokens:
         target.received = relay.other_party_address(target.uri)
-    update_closed_flow(relay, target)
+    retarget_if_flow_closed(relay, target)
     return target
 
 
-def update_closed_flow(relay: Relay, target: Target) -> None:
+def retarget_if_flow_closed(relay: Relay, target: Target) -> None:
     """If the target's connection has closed, switch to the phone's current connection."""
     if not is_reachable(relay.worker, target):
         switch_to_current_flow(relay.worker, _addressed_aor(relay), target)
@@ -89,9 +91,9 @@ def update_closed_flow(relay: Relay, target: Target) -> None:
 def _addressed_aor(relay: Relay) -> bytes:
     """Return the AoR that a request is for. After a transfer, To still names the old party."""
     dialog = relay.dialog
-    if dialog is None or not relay.message.to_tag or not has_bridge_state(dialog.payload):
+    if dialog is None or not relay.message.to_tag or not has_bridge_state(dialog.encoded_record):
         return relay.message.to_addr.uri
-    return dialog_string(dialog.payload, TO_URI if dialog.from_caller else FROM_URI)
+    return read_dialog_string(dialog.encoded_record, TO_URI if dialog.from_caller else FROM_URI)
 
 
 def _local_name_from_route(relay: Relay) -> bytes:
@@ -135,28 +137,30 @@ def _target_from_replaces(
     tracker = worker.dialogs
     if tracker is None:
         return None
-    call_id, own, other = split_dialog_ref(topology_of(worker).restore_replaces(replaces))
+    call_id, own, other = split_replaces_value(
+        get_topology_filter(worker).restore_replaces(replaces)
+    )
     for caller_tag, callee_tag in ((other, own), (own, other)):
         dialog = tracker.get_dialog(dialog_key(call_id, caller_tag))
         if dialog is None:
             continue
-        leg = find_leg(dialog.payload, callee_tag)
+        leg = find_leg_offset(dialog.encoded_record, callee_tag)
         if leg < 0:
             continue
         if callee_tag == own:
-            contact = leg_string(dialog.payload, leg, LEG_CONTACT)
-            reached = leg_string(dialog.payload, leg, LEG_REAL_ADDRESS)
-            aor = dialog_string(dialog.payload, TO_URI)
+            contact = read_leg_string(dialog.encoded_record, leg, LEG_CONTACT)
+            reached = read_leg_string(dialog.encoded_record, leg, LEG_REAL_ADDRESS)
+            aor = read_dialog_string(dialog.encoded_record, TO_URI)
         else:
             contact, reached = (
-                dialog_string(dialog.payload, CONTACT),
-                dialog_string(dialog.payload, REAL_ADDRESS),
+                read_dialog_string(dialog.encoded_record, CONTACT),
+                read_dialog_string(dialog.encoded_record, REAL_ADDRESS),
             )
-            aor = dialog_string(dialog.payload, FROM_URI)
+            aor = read_dialog_string(dialog.encoded_record, FROM_URI)
         if is_same_user_and_host(contact, request_uri):
             target = target_for(request_uri)
             target.methods = ALL_METHODS  # it is a phone
-            target.received = current_received(worker, aor, contact, reached)
+            target.received = current_received_address(worker, aor, contact, reached)
             return target
     return None
 
@@ -176,15 +180,15 @@ def reachable_targets(
     for feature in worker.features.can_wake:
         if feature.can_wake(request.method):
             return [each for each in phones if each.sleeper or is_reachable(worker, each)]
-    return filter_reachable(worker, phones)
+    return filter_reachable_targets(worker, phones)
 
 
 def is_secure_target(phone: Target) -> bool:
     """Return True if a phone is reached over TLS, by its own connection or at its Contact."""
-    return is_tls(phone.received) or (is_sips(phone.uri) and not phone.received)
+    return has_tls_transport(phone.received) or (is_sips(phone.uri) and not phone.received)
 
 
-def destination_status(relay: Relay, target: Target, address: Address, by_dns: bool) -> int:
+def check_destination_allowed(relay: Relay, target: Target, address: Address, by_dns: bool) -> int:
     """Return 0 if all features allow a request to go to an address, else a failure status."""
     for feature in relay.worker.features.check_destination:
         status = feature.check_destination(relay, target, address, by_dns)

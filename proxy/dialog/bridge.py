@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import AT_FLAGS, EXTENSIONS, HAS_BRIDGE_STATE
-from proxy.dialog.record import dialog_string
+from proxy.dialog.record import read_dialog_string
 from proxy.dialog.states import DialogState
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.shm.words import get_u32
@@ -275,7 +275,7 @@ def has_bridge_state(payload: bytes) -> bool:
 
 def read_extension_field(payload: bytes, name: bytes) -> bytes:
     """Return an extension field of an encoded dialog record, or empty bytes."""
-    return dict(decode_pairs(dialog_string(payload, EXTENSIONS))).get(name, b"")
+    return dict(decode_pairs(read_dialog_string(payload, EXTENSIONS))).get(name, b"")
 
 
 def read_bridge(payload: bytes) -> Bridge | None:
@@ -296,27 +296,32 @@ def read_parking_state(payload: bytes) -> ParkingState | None:
     return ParkingState.decode(found) if found else None
 
 
-def is_own_leg(record: DialogRecord, leg: Leg) -> bool:
+def is_leg_answered_by_server(record: DialogRecord, leg: Leg) -> bool:
     """Return True if this server itself is the callee of `leg`."""
-    return bool(record.parked) and ParkingState.decode(record.parked).local_tag == leg.tag
+    return (
+        bool(record.parking_state)
+        and ParkingState.decode(record.parking_state).local_tag == leg.tag
+    )
 
 
-def vacant_end(record: DialogRecord) -> bool | None:
+def is_caller_end_vacant(record: DialogRecord) -> bool | None:
     """Return which party has left the call or has been transferred away.
 
     The result is True for the caller, False for the callee, and None if both are still present.
     """
-    return bool(Bridge.decode(record.bridge).is_caller_vacant) if record.bridge else None
+    return (
+        bool(Bridge.decode(record.bridge_state).is_caller_vacant) if record.bridge_state else None
+    )
 
 
 def is_party_present(record: DialogRecord, to_caller: bool) -> bool:
     """Return True if the caller (`to_caller`) or else the callee is still in the call."""
-    return vacant_end(record) is not to_caller
+    return is_caller_end_vacant(record) is not to_caller
 
 
 def store_transfer_state(record: DialogRecord, plan: TransferState | None) -> None:
     """Store the transfer state in a record; None clears it."""
-    record.transfer = b"" if plan is None else plan.encode()
+    record.transfer_state = b"" if plan is None else plan.encode()
     update_bridge_flag(record)
 
 
@@ -340,7 +345,7 @@ def vacate_end(
             partner.tag,
         )
         joint.partner_is_caller = int(partner.is_caller)
-    record.bridge = joint.encode()
+    record.bridge_state = joint.encode()
     update_bridge_flag(record)
 
 
@@ -350,7 +355,7 @@ def update_bridge_flag(record: DialogRecord) -> None:
     The flag is set if the record has bridge, transfer or parking state, and cleared otherwise.
     """
     record.flags &= ~HAS_BRIDGE_STATE
-    if record.bridge or record.transfer or record.parked:
+    if record.bridge_state or record.transfer_state or record.parking_state:
         record.flags |= HAS_BRIDGE_STATE
 
 
@@ -387,9 +392,9 @@ def last_received_cseq(leg: Leg, from_caller: bool) -> int:
 
 def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
     """Return the highest CSeq sent to one party, whether forwarded or locally generated."""
-    last, generated, since = leg.caller_cseq, leg.generated_cseq, leg.shift_base_cseq
+    last, generated, since = leg.caller_cseq, leg.generated_cseq, leg.offset_base_cseq
     if to_caller:
-        last, generated, since = leg.cseq, leg.caller_generated_cseq, leg.caller_shift_base_cseq
+        last, generated, since = leg.cseq, leg.caller_generated_cseq, leg.caller_offset_base_cseq
     return generated + max(last - since, 0) if generated else last
 
 
@@ -402,8 +407,8 @@ def rebase_cseq(leg: Leg, to_caller: bool, last: int, since: int) -> None:
     """
     last = max(last, since)
     if to_caller:
-        leg.cseq = leg.caller_shift_base_cseq = since
-        leg.caller_generated_cseq, leg.caller_previous_shift = last, 0
+        leg.cseq = leg.caller_offset_base_cseq = since
+        leg.caller_generated_cseq, leg.caller_previous_cseq_offset = last, 0
     else:
-        leg.caller_cseq = leg.shift_base_cseq = since
-        leg.generated_cseq, leg.previous_shift = last, 0
+        leg.caller_cseq = leg.offset_base_cseq = since
+        leg.generated_cseq, leg.previous_cseq_offset = last, 0

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from proxy.dialog.bridge import read_bridge
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import find_leg
+from proxy.dialog.record import find_leg_offset
 from proxy.dialog.tracker import DialogTracker
 
 
 def bridged_dialog(tracker: DialogTracker, dialog: Dialog) -> Dialog | None:
     """Return the dialog that `dialog` is bridged to, or None if there is none."""
-    joint = read_bridge(dialog.payload)
+    joint = read_bridge(dialog.encoded_record)
     end = None if joint is None else joint.partner
     if end is None:
         return None
     found = tracker.get_dialog(end.key)
     if found is None or found.did != end.did:
         return None
-    leg = find_leg(found.payload, end.tag)
+    leg = find_leg_offset(found.encoded_record, end.tag)
     if leg < 0:
         return None
-    found.leg, found.from_caller = leg, end.is_caller
+    found.callee_leg_offset, found.from_caller = leg, end.is_caller
     return found

@@ -43,7 +43,7 @@ def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CdrDict:
         "forwarded_by": decode_for_json(record.forwarded_by),
         "transferred_by": decode_for_json(record.transferred_by),
         "billed_to": decode_for_json(billed_to(record)),
-        "joined": decode_for_json(Bridge.decode(record.bridge).partner_unique_did),
+        "joined": decode_for_json(Bridge.decode(record.bridge_state).partner_unique_did),
         "source": decode_for_json(record.source),
         "destination": decode_for_json(leg.destination),
         "start": ms_to_seconds(record.created_ms),
@@ -55,8 +55,8 @@ def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CdrDict:
         "reason": record.end_reason_text,
         "hung_up": _ending_party(record),
         "refused_by": "" if answered_ms else decode_for_json(record.rejected_by),
-        "phrase": "" if answered_ms else decode_for_json(record.phrase),
-        "gateways": decode_for_json(record.gateways),
+        "phrase": "" if answered_ms else decode_for_json(record.rejection_phrase),
+        "gateways": decode_for_json(record.gateways_tried),
         "number": decode_for_json(record.sent_number),
         "profiles": [
             [decode_for_json(name), decode_for_json(value)] for name, value in record.profiles
@@ -70,7 +70,7 @@ def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CdrDict:
     if record.media_stats:
         with suppress(orjson.JSONDecodeError):  # a record from another node may hold invalid JSON
             detail["media"] = orjson.loads(record.media_stats)
-    others = [other for other in record.callees if other.answered_ms and other is not leg]
+    others = [other for other in record.callees if other.answered_at_ms and other is not leg]
     if others:
         detail["forks"] = [_fork_entry(other) for other in others]
     if record.attest or record.verstat:
@@ -100,9 +100,9 @@ def _ending_party(record: DialogRecord) -> str:
 
 def _answering_leg(record: DialogRecord) -> Leg:
     """Return the callee leg for the CDR: the first that answered, else the last one added."""
-    answered = [leg for leg in record.callees if leg.answered_ms]
+    answered = [leg for leg in record.callees if leg.answered_at_ms]
     if answered:
-        return min(answered, key=lambda leg: leg.answered_ms)
+        return min(answered, key=lambda leg: leg.answered_at_ms)
     return record.callees[-1] if record.callees else Leg()
 
 
@@ -111,8 +111,8 @@ def _fork_entry(leg: Leg) -> CdrDict:
     return {
         "callee_tag": decode_for_json(leg.tag),
         "destination": decode_for_json(leg.destination),
-        "answer": ms_to_seconds(leg.answered_ms),
-        "end": ms_to_seconds(leg.ended_ms) if leg.ended_ms else None,
+        "answer": ms_to_seconds(leg.answered_at_ms),
+        "end": ms_to_seconds(leg.ended_at_ms) if leg.ended_at_ms else None,
     }
 
 

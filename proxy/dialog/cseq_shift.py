@@ -5,8 +5,8 @@ from that party are therefore forwarded with a higher CSeq, and their responses 
 back. Three values per direction define the shift:
 
 - `Leg.generated_cseq`: the CSeq of the last locally generated request.
-- `Leg.shift_base_cseq`: the party's last CSeq at that time.
-- `Leg.previous_shift`: the shift for CSeqs up to that one, whose ACK may still arrive.
+- `Leg.offset_base_cseq`: the party's last CSeq at that time.
+- `Leg.previous_cseq_offset`: the shift for CSeqs up to that one, whose ACK may still arrive.
 
 Every worker thus shifts a request, and its retransmissions, by the same amount.
 """
@@ -61,23 +61,28 @@ def allocate_cseq(leg: Leg, to_caller: bool, number: int = 0) -> int:
     if to_caller:
         last = max(leg.cseq, number)
         taken = _next_shift_state(
-            last, leg.caller_generated_cseq, leg.caller_shift_base_cseq, leg.caller_previous_shift
+            last,
+            leg.caller_generated_cseq,
+            leg.caller_offset_base_cseq,
+            leg.caller_previous_cseq_offset,
         )
     else:
         taken = _next_shift_state(
             max(leg.caller_cseq, number),
             leg.generated_cseq,
-            leg.shift_base_cseq,
-            leg.previous_shift,
+            leg.offset_base_cseq,
+            leg.previous_cseq_offset,
         )
     if taken[0] > MAX_CSEQ:
         return 0
     if number:
         taken = (*taken[:2], taken[0] - number)
     if to_caller:
-        leg.caller_generated_cseq, leg.caller_shift_base_cseq, leg.caller_previous_shift = taken
+        leg.caller_generated_cseq, leg.caller_offset_base_cseq, leg.caller_previous_cseq_offset = (
+            taken
+        )
     else:
-        leg.generated_cseq, leg.shift_base_cseq, leg.previous_shift = taken
+        leg.generated_cseq, leg.offset_base_cseq, leg.previous_cseq_offset = taken
     return taken[0]
 
 
@@ -89,7 +94,7 @@ def set_initial_cseq_shift(record: DialogRecord, tag: bytes, number: int, sent: 
     leg = record.find_callee(tag)
     if leg is None or leg.generated_cseq:
         return False
-    leg.generated_cseq, leg.shift_base_cseq, leg.previous_shift = sent, number, sent - number
+    leg.generated_cseq, leg.offset_base_cseq, leg.previous_cseq_offset = sent, number, sent - number
     return True
 
 

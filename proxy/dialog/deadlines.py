@@ -39,12 +39,12 @@ NEEDS_CHECK_FLAGS = (
 
 
 @dataclass(frozen=True, slots=True)
-class DialogIntervals:
+class DialogTimerSettings:
     """Configured dialog timer intervals, in seconds."""
 
-    options_ping: int = 30
-    reinvite_ping: int = 300
-    race_condition: int = 5
+    options_ping_interval_s: int = 30
+    reinvite_ping_interval_s: int = 300
+    race_condition_timeout_s: int = 5
     delete_delay: int = 5
 
 
@@ -56,7 +56,7 @@ class DialogPing:
     method: str
 
 
-def due_end_reason(record: DialogRecord, now: int, intervals: DialogIntervals) -> EndReason:
+def due_end_reason(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> EndReason:
     """Return the reason why a live dialog must end now, or `EndReason.NONE`."""
     if record.state == DialogState.DELETED:
         return EndReason.NONE
@@ -66,7 +66,10 @@ def due_end_reason(record: DialogRecord, now: int, intervals: DialogIntervals) -
         return EndReason.NONE
     if record.timeout_at and now >= record.timeout_at:
         return EndReason.LIFETIME_TIMEOUT
-    if _has_cancel_race(record) and now >= record.answered_ms // 1000 + intervals.race_condition:
+    if (
+        _has_cancel_race(record)
+        and now >= record.answered_ms // 1000 + intervals.race_condition_timeout_s
+    ):
         return EndReason.SIP_RACE_CONDITION
     if 0 < _ack_deadline(record) <= now:
         return EndReason.SETUP_TIMEOUT
@@ -92,11 +95,11 @@ def _ack_deadline(record: DialogRecord) -> int:
     states = {leg.state for leg in record.callees}
     if DialogState.CONFIRMED in states or DialogState.CONFIRMED_NA not in {*states, record.state}:
         return 0
-    answered_ms = max([record.answered_ms, *(leg.answered_ms for leg in record.callees)])
+    answered_ms = max([record.answered_ms, *(leg.answered_at_ms for leg in record.callees)])
     return answered_ms // 1000 + ACK_TIMEOUT_S
 
 
-def presume_ack(record: DialogRecord) -> None:
+def confirm_without_ack(record: DialogRecord) -> None:
     """Mark an answered call as confirmed although no ACK was seen.
 
     This is for a node that has taken the call over, because the ACK may have gone to the failed
@@ -109,7 +112,7 @@ def presume_ack(record: DialogRecord) -> None:
             leg.state = DialogState.CONFIRMED
 
 
-def pings_due(record: DialogRecord, now: int, intervals: DialogIntervals) -> list[DialogPing]:
+def pings_due(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> list[DialogPing]:
     """Return the pings that are due. A re-INVITE or refresh replaces OPTIONS to that party."""
     if record.state != DialogState.CONFIRMED or not 0 < record.next_check_at <= now:
         return []
@@ -120,10 +123,10 @@ def pings_due(record: DialogRecord, now: int, intervals: DialogIntervals) -> lis
         if timer.refresh_method and timer.deadline <= now
     }
     for bit, to_caller, method, interval in (
-        (at.PING_CALLER, True, "OPTIONS", intervals.options_ping),
-        (at.PING_CALLEE, False, "OPTIONS", intervals.options_ping),
-        (at.REINVITE_PING_CALLER, True, "INVITE", intervals.reinvite_ping),
-        (at.REINVITE_PING_CALLEE, False, "INVITE", intervals.reinvite_ping),
+        (at.PING_CALLER, True, "OPTIONS", intervals.options_ping_interval_s),
+        (at.PING_CALLEE, False, "OPTIONS", intervals.options_ping_interval_s),
+        (at.REINVITE_PING_CALLER, True, "INVITE", intervals.reinvite_ping_interval_s),
+        (at.REINVITE_PING_CALLEE, False, "INVITE", intervals.reinvite_ping_interval_s),
     ):
         rounds = (now - answered) // interval
         is_turn = rounds > 0 and answered + rounds * interval >= record.next_check_at
@@ -133,9 +136,9 @@ def pings_due(record: DialogRecord, now: int, intervals: DialogIntervals) -> lis
     return [DialogPing(to_caller, method) for to_caller, method in found.items()]
 
 
-def is_parking_due(record: DialogRecord, now: int) -> bool:
+def is_parked_call_check_due(record: DialogRecord, now: int) -> bool:
     """Return True if it is time to recall a parked call or to check for its missing ACK."""
-    return bool(record.parked) and _parking_deadline(record) <= now
+    return bool(record.parking_state) and _parking_deadline(record) <= now
 
 
 def _parking_deadline(record: DialogRecord) -> int:
@@ -143,19 +146,19 @@ def _parking_deadline(record: DialogRecord) -> int:
 
     This is early while the caller's ACK is missing, because it may have been lost with a worker.
     """
-    parked = ParkingState.decode(record.parked)
-    if not lacks_ack(record, parked):
+    parked = ParkingState.decode(record.parking_state)
+    if not is_parked_call_unacked(record, parked):
         return parked.expires_at
     return min(parked.expires_at, record.answered_ms // 1000 + TRANSFER_RECHECK_S)
 
 
-def lacks_ack(record: DialogRecord, parked: ParkingState) -> bool:
+def is_parked_call_unacked(record: DialogRecord, parked: ParkingState) -> bool:
     """Return True if a parked caller has not yet acknowledged this server's 2xx."""
     is_new = record.state == DialogState.CONFIRMED_NA and parked.local_tag != b""
     return is_new and is_party_present(record, True)
 
 
-def next_check_time(record: DialogRecord, now: int, intervals: DialogIntervals) -> int:
+def next_check_time(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> int:
     """Return when an answered or ended dialog must be checked next, as Unix time."""
     if record.state == DialogState.DELETED:
         if record.flags & at.CLEANUP_PENDING:
@@ -164,26 +167,26 @@ def next_check_time(record: DialogRecord, now: int, intervals: DialogIntervals) 
     if record.flags & at.END_REQUESTED:
         return now
     moments = [record.timeout_at] if record.timeout_at else []
-    if record.transfer:
+    if record.transfer_state:
         moments.append(now + TRANSFER_RECHECK_S)
-    elif record.parked:
+    elif record.parking_state:
         moments.append(_parking_deadline(record))
     moments += [timer.deadline for timer in active_session_timers(record).values()]
     answered = record.answered_ms // 1000
     if _has_cancel_race(record):
-        moments.append(answered + intervals.race_condition)
+        moments.append(answered + intervals.race_condition_timeout_s)
     if _ack_deadline(record):
         moments.append(_ack_deadline(record))
     for bits, interval in (
-        (OPTIONS_PING, intervals.options_ping),
-        (REINVITE_PING, intervals.reinvite_ping),
+        (OPTIONS_PING, intervals.options_ping_interval_s),
+        (REINVITE_PING, intervals.reinvite_ping_interval_s),
     ):
         if record.flags & bits:
             moments.append(answered + ((now - answered) // interval + 1) * interval)
     return min(moments, default=record.next_check_at)
 
 
-def may_be_removed(record: DialogRecord, now: int, intervals: DialogIntervals) -> bool:
+def is_dialog_removable(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> bool:
     """Return True if an ended dialog has been kept long enough to be deleted."""
     if record.state != DialogState.DELETED:
         return False

@@ -14,7 +14,7 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from proxy.dialog import layout as at
-from proxy.dialog.record import dialog_string, is_well_formed, leg_string
+from proxy.dialog.record import is_record_well_formed, read_dialog_string, read_leg_string
 from proxy.dialog.states import END_REASON_TEXTS, DialogState, EndReason
 from proxy.errors import CorruptRecord
 from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
@@ -44,7 +44,7 @@ class Leg:
     tag: bytes = _string_field(at.LEG_TAG)
     contact: bytes = _string_field(at.LEG_CONTACT)  # remote target (RFC 3261 §12.1)
     # route set to this party, in sending order, without our own entry
-    routes: bytes = _string_field(at.LEG_ROUTES)
+    route_set: bytes = _string_field(at.LEG_ROUTES)
     socket: bytes = _string_field(at.LEG_SOCKET)  # our listening socket facing this party
     state: int = _int_field(at.LEG_STATE, 1, DialogState.UNCONFIRMED)
     flags: int = _int_field(at.LEG_FLAGS, 1)
@@ -55,21 +55,21 @@ class Leg:
     generated_cseq: int = _int_field(at.LEG_GENERATED, 4)
     # CSeq of our last own request to the caller on this callee's behalf
     caller_generated_cseq: int = _int_field(at.LEG_CALLER_GENERATED, 4)
-    answered_ms: int = _int_field(at.LEG_ANSWERED, 8)
-    ended_ms: int = _int_field(at.LEG_ENDED, 8)
+    answered_at_ms: int = _int_field(at.LEG_ANSWERED, 8)
+    ended_at_ms: int = _int_field(at.LEG_ENDED, 8)
     end_reason: int = _int_field(at.LEG_END_REASON, 2, EndReason.NONE)
     end_code: int = _int_field(at.LEG_END_CODE, 2)
     # value of `caller_cseq` when `generated_cseq` was assigned
-    shift_base_cseq: int = _int_field(at.LEG_SHIFT_BASE, 4)
-    # offset added to the caller's CSeqs up to `shift_base_cseq`
-    previous_shift: int = _int_field(at.LEG_PREV_SHIFT, 4)
+    offset_base_cseq: int = _int_field(at.LEG_SHIFT_BASE, 4)
+    # offset added to the caller's CSeqs up to `offset_base_cseq`
+    previous_cseq_offset: int = _int_field(at.LEG_PREV_SHIFT, 4)
     # value of `cseq` when `caller_generated_cseq` was assigned
-    caller_shift_base_cseq: int = _int_field(at.LEG_CALLER_SHIFT_BASE, 4)
-    caller_previous_shift: int = _int_field(at.LEG_CALLER_PREV_SHIFT, 4)
+    caller_offset_base_cseq: int = _int_field(at.LEG_CALLER_SHIFT_BASE, 4)
+    caller_previous_cseq_offset: int = _int_field(at.LEG_CALLER_PREV_SHIFT, 4)
     # the address to which the INVITE was sent
     destination: bytes = _string_field(at.LEG_DESTINATION)
     # its real address, if it differs from its Contact (NAT)
-    reached: bytes = _string_field(at.LEG_REAL_ADDRESS)
+    real_address: bytes = _string_field(at.LEG_REAL_ADDRESS)
     sdp: bytes = _string_field(at.LEG_SDP)  # its latest SDP, stored only if it may be needed
     unknown: NameValuePairs = field(default_factory=list)  # extension fields of later versions
 
@@ -86,19 +86,19 @@ class DialogRecord:
     key: bytes
     node: int = _int_field(at.AT_NODE, 2)
     epoch: int = _int_field(at.AT_EPOCH, 4)
-    did_number: int = _int_field(at.AT_DID, 8)
+    dialog_id_number: int = _int_field(at.AT_DID, 8)
     state: int = _int_field(at.AT_STATE, 1, DialogState.UNCONFIRMED)
     version: int = _int_field(at.AT_VERSION, 8)
-    owner: int = _int_field(at.AT_OWNER, 2)
+    owner_node: int = _int_field(at.AT_OWNER, 2)
     created_ms: int = _int_field(at.AT_CREATED, 8)
     answered_ms: int = _int_field(at.AT_ANSWERED, 8)
     ended_ms: int = _int_field(at.AT_ENDED, 8)
     timeout_at: int = _int_field(at.AT_TIMEOUT, 4)
-    lifetime: int = _int_field(at.AT_LIFETIME, 4)
+    lifetime_s: int = _int_field(at.AT_LIFETIME, 4)
     next_check_at: int = _int_field(at.AT_DUE, 4)
     flags: int = _int_field(at.AT_FLAGS, 4)
     user_flags: int = _int_field(at.AT_USER_FLAGS, 4)
-    branch: int = _int_field(at.AT_BRANCH, 4)  # hash of the INVITE's Via branch
+    invite_branch_hash: int = _int_field(at.AT_BRANCH, 4)  # hash of the INVITE's Via branch
     invite_cseq: int = _int_field(at.AT_INVITE_CSEQ, 4)
     end_reason: int = _int_field(at.AT_END_REASON, 2, EndReason.NONE)
     end_code: int = _int_field(at.AT_END_CODE, 2)
@@ -109,32 +109,35 @@ class DialogRecord:
     # From and To URIs as forwarded, if they were rewritten
     mangled_from_uri: bytes = _string_field(at.MANGLED_FROM)
     mangled_to_uri: bytes = _string_field(at.MANGLED_TO)
-    media: bytes = extension_field(b"media")  # media relay state of the call (proxy/features/media)
+    # media relay state of the call (proxy/features/media)
+    media_relay_state: bytes = extension_field(b"media")
     # JSON: RTP statistics per party, set when the call has ended
     media_stats: bytes = extension_field(b"heard")
     variables: dict[bytes, bytes] = field(default_factory=dict)
     profiles: NameValuePairs = field(default_factory=list)
-    gateways: bytes = extension_field(b"gateways")  # names of the gateways that were tried
+    gateways_tried: bytes = extension_field(b"gateways")  # names of the gateways that were tried
     # the number as sent, unless the callee is a registered phone
     sent_number: bytes = extension_field(b"number")
     # the source of the rejection (proxy/core/reject_reasons.py)
     rejected_by: bytes = extension_field(b"refuser")
-    phrase: bytes = extension_field(b"phrase")  # reason phrase of the rejection
+    rejection_phrase: bytes = extension_field(b"phrase")  # reason phrase of the rejection
     # the caller's user@domain, if From does not show it
-    hidden_account: bytes = extension_field(b"account")
+    caller_account: bytes = extension_field(b"account")
     # user@domain of the user whose phone redirected the call
     forwarded_by: bytes = extension_field(b"forwarded_by")
-    topology_hiding: bytes = extension_field(b"hidden")  # topology hiding state (see `HidingState`)
+    # topology hiding state (see `TopologyHidingState`)
+    topology_hiding: bytes = extension_field(b"hidden")
     # the Call-ID that callees see, if it was rewritten
     callee_call_id: bytes = extension_field(b"call_id")
-    timers: bytes = extension_field(b"timers")  # session timers of both legs (see `SessionTimer`)
+    # session timers of both legs (see `SessionTimer`)
+    session_timers: bytes = extension_field(b"timers")
     last_reinvite: bytes = extension_field(b"asked")  # the last re-INVITE, in B2BUA mode
     transferred_by: bytes = extension_field(b"transferred_by")  # user@domain of the transferor
     # which end is vacant and the call bridged to it (see `Bridge`)
-    bridge: bytes = extension_field(b"joined")
+    bridge_state: bytes = extension_field(b"joined")
     # state of a transfer in progress (see `TransferState`)
-    transfer: bytes = extension_field(b"plan")
-    parked: bytes = extension_field(b"parked")  # state of a parked call (see `ParkingState`)
+    transfer_state: bytes = extension_field(b"plan")
+    parking_state: bytes = extension_field(b"parked")  # state of a parked call (see `ParkingState`)
     # AoR of the binding that answered, if not To's
     answered_by: bytes = extension_field(b"answered_by")
     attest: bytes = extension_field(b"attest")  # STIR/SHAKEN attestation level
@@ -156,12 +159,12 @@ class DialogRecord:
     @property
     def did(self) -> str:
         """The dialog ID that is carried in Record-Route."""
-        return _format_did(self.node, self.epoch, self.did_number)
+        return _format_did(self.node, self.epoch, self.dialog_id_number)
 
     @property
     def unique_did(self) -> str:
         """A dialog ID that is never reused; an ID in OpenSIPS' format can recur after years."""
-        return f"{self.node:x}.{self.epoch:x}.{self.did_number:x}"
+        return f"{self.node:x}.{self.epoch:x}.{self.dialog_id_number:x}"
 
     @property
     def db_id(self) -> int:
@@ -170,8 +173,8 @@ class DialogRecord:
         OpenSIPS crashes on an index beyond its table, so a dialog ID from version 0.1.0 is mapped
         using the default table size.
         """
-        if self.did_number & at.OPENSIPS_DID_BIT:
-            return self.did_number ^ at.OPENSIPS_DID_BIT
+        if self.dialog_id_number & at.OPENSIPS_DID_BIT:
+            return self.dialog_id_number ^ at.OPENSIPS_DID_BIT
         low = blake2b(self.did.encode(), digest_size=4).digest()
         return (opensips_hash(self.call_id) & 0xFFF) << 32 | int.from_bytes(low, "big") >> 1
 
@@ -186,7 +189,7 @@ class DialogRecord:
 
 
 def _format_did(node: int, epoch: int, counter: int) -> str:
-    """Format a dialog ID as text, as `did_text` does for an encoded record."""
+    """Format a dialog ID as text, as `format_dialog_id` does for an encoded record."""
     if not counter & at.OPENSIPS_DID_BIT:
         return f"{node:x}.{epoch:x}.{counter:x}"
     theirs = counter ^ at.OPENSIPS_DID_BIT
@@ -203,7 +206,7 @@ class RecordLayout:
         self.extensions: dict[bytes, str] = {how["later"]: n for n, how in said if "later" in how}
         self.strings = strings  # the last string holds the extension fields
 
-    def read(self, header: bytes, text_at: Callable[[int], bytes]) -> dict[str, Any]:
+    def decode_fields(self, header: bytes, text_at: Callable[[int], bytes]) -> dict[str, Any]:
         """Decode the fields into a dict by name; `text_at` returns the string at an index."""
         found: dict[str, Any] = {
             name: int.from_bytes(header[where], "little") for name, where in self.numbers.items()
@@ -215,7 +218,7 @@ class RecordLayout:
             found |= {self.extensions[key]: value for key, value in rest if key in self.extensions}
         return found
 
-    def write(self, header: bytearray, record: Any) -> list[bytes]:
+    def encode_fields(self, header: bytearray, record: Any) -> list[bytes]:
         """Write the record's integers into `header` and return its strings in layout order."""
         for name, where in self.numbers.items():
             header[where] = getattr(record, name).to_bytes(where.stop - where.start, "little")
@@ -231,36 +234,38 @@ DIALOG_LAYOUT: Final = RecordLayout(DialogRecord, at.STRING_COUNT)
 LEG_LAYOUT: Final = RecordLayout(Leg, at.LEG_STRING_COUNT)
 CALLER_STRING_INDEXES: Final = {  # the caller's strings are stored among those of the dialog
     "contact": at.CONTACT,
-    "routes": at.ROUTES,
+    "route_set": at.ROUTES,
     "socket": at.SOCKET,
     "sdp": at.SDP,
-    "reached": at.REAL_ADDRESS,
+    "real_address": at.REAL_ADDRESS,
 }
 
 
 def decode(key: bytes, payload: bytes) -> DialogRecord:
     """Decode a stored dialog record; raise `CorruptRecord` if it is malformed."""
-    if not is_well_formed(payload):
+    if not is_record_well_formed(payload):
         raise CorruptRecord(f"corrupt dialog record of {len(payload)} bytes")
     p = payload
     caller = Leg([*key.split(b"\0", 2), b""][1], state=p[at.AT_STATE])
     for name, index in CALLER_STRING_INDEXES.items():
-        setattr(caller, name, dialog_string(p, index))
+        setattr(caller, name, read_dialog_string(p, index))
     return DialogRecord(
         key=key,
-        variables=dict(decode_pairs(dialog_string(p, at.VARIABLES))),
-        profiles=decode_pairs(dialog_string(p, at.PROFILES)),
+        variables=dict(decode_pairs(read_dialog_string(p, at.VARIABLES))),
+        profiles=decode_pairs(read_dialog_string(p, at.PROFILES)),
         caller=caller,
         callees=[
             _decode_leg(p, at.HEADER_BYTES + index * at.LEG_BYTES) for index in range(p[at.AT_LEGS])
         ],
-        **DIALOG_LAYOUT.read(p, lambda index: dialog_string(p, index)),
+        **DIALOG_LAYOUT.decode_fields(p, lambda index: read_dialog_string(p, index)),
     )
 
 
 def _decode_leg(p: bytes, leg: int) -> Leg:
     return Leg(
-        **LEG_LAYOUT.read(p[leg : leg + at.LEG_BYTES], lambda index: leg_string(p, leg, index))
+        **LEG_LAYOUT.decode_fields(
+            p[leg : leg + at.LEG_BYTES], lambda index: read_leg_string(p, leg, index)
+        )
     )
 
 
@@ -269,7 +274,7 @@ def encode(record: DialogRecord) -> bytes:
     if len(record.callees) > 0xFF or len(record.profiles) > 0xFF:
         raise CorruptRecord("a dialog has more than 255 legs or profiles")
     head = bytearray(at.HEADER_BYTES)
-    strings = DIALOG_LAYOUT.write(head, record)
+    strings = DIALOG_LAYOUT.encode_fields(head, record)
     for name, index in CALLER_STRING_INDEXES.items():
         strings[index] = getattr(record.caller, name)
     strings[at.VARIABLES] = encode_pairs(list(record.variables.items()))
@@ -282,7 +287,7 @@ def encode(record: DialogRecord) -> bytes:
     for callee in record.callees:
         leg = bytearray(at.LEG_BYTES)
         put_u32(leg, at.LEG_AT_STRINGS, sum(map(len, strings)))
-        texts = LEG_LAYOUT.write(leg, callee)
+        texts = LEG_LAYOUT.encode_fields(leg, callee)
         _put_lengths(leg, at.LEG_LENGTHS, texts)
         legs.append(leg)
         strings += texts

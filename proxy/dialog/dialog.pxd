@@ -1,14 +1,16 @@
 cimport cython
 
 from proxy.dialog.record cimport (
-    did_of, did_text, find_leg, dialog_key, leg_string, dialog_string, with_string,
+    read_dialog_id, format_dialog_id, find_leg_offset, dialog_key, read_leg_string,
+    read_dialog_string, copy_with_dialog_string,
 )
 from proxy.dialog.transitions cimport (
-    CalleeResponse, after_bye, after_provisional, after_success, with_implied_answer,
-    with_rewritten_uris, mark_ended, is_setup_deadline_fresh,
-    with_remote_target, schedule_early_check,
+    CalleeResponse, record_after_bye_response, record_after_1xx, record_after_2xx,
+    copy_with_implied_answer,
+    copy_with_rewritten_uris, mark_dialog_ended, is_setup_deadline_fresh,
+    copy_with_remote_target, schedule_early_check,
 )
-from proxy.dialog.store cimport DialogStore, version_of
+from proxy.dialog.store cimport DialogStore, dialog_record_version
 from proxy.shm.packed cimport mutable_copy, get_u32, put_u16, put_u32
 from proxy.sip.message cimport Message
 from proxy.shm.named_values cimport encode_pairs, decode_pairs
@@ -28,9 +30,9 @@ cdef int EXPIRED_DIALOGS, FAILED_DIALOGS, PROFILE_REFUSALS, PROFILES_FULL
 @cython.final
 cdef class Dialog:
     cdef public DialogStore store
-    cdef public bytes key, payload, did
+    cdef public bytes key, encoded_record, did
     cdef public unsigned long long stamp
-    cdef public Py_ssize_t leg
+    cdef public Py_ssize_t callee_leg_offset
     cdef public bint from_caller, cancelled, commit_failed
     cdef public unsigned long long request_received_ms
     cdef public dict pending_extensions

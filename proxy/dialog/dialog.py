@@ -36,14 +36,14 @@ from proxy.dialog.layout import (
     WRITE_FAILED,
 )
 from proxy.dialog.record import (
+    copy_with_added_leg,
+    copy_with_dialog_string,
     dialog_key,
-    dialog_string,
-    did_of,
-    did_text,
-    find_leg,
-    leg_string,
-    with_leg,
-    with_string,
+    find_leg_offset,
+    format_dialog_id,
+    read_dialog_id,
+    read_dialog_string,
+    read_leg_string,
 )
 from proxy.dialog.states import (
     EVENT_COUNT,
@@ -52,18 +52,18 @@ from proxy.dialog.states import (
     EndReason,
     flatten_transitions,
 )
-from proxy.dialog.store import DialogStore, version_of
+from proxy.dialog.store import DialogStore, dialog_record_version
 from proxy.dialog.transitions import (
     CalleeResponse,
-    after_bye,
-    after_provisional,
-    after_success,
+    copy_with_implied_answer,
+    copy_with_remote_target,
+    copy_with_rewritten_uris,
     is_setup_deadline_fresh,
-    mark_ended,
+    mark_dialog_ended,
+    record_after_1xx,
+    record_after_2xx,
+    record_after_bye_response,
     schedule_early_check,
-    with_implied_answer,
-    with_remote_target,
-    with_rewritten_uris,
 )
 from proxy.errors import ShmError, TableFull
 from proxy.limits.bounds import (
@@ -105,16 +105,16 @@ REPLICATION_WAIT_MS = 30_000  # long enough to cover a brief outage of the clust
 class Dialog:
     """Handle to a dialog record, holding the copy that was read last.
 
-    `leg` and `from_caller` identify the leg and the sender of the message for which it was looked
-    up.
+    `callee_leg_offset` and `from_caller` identify the leg and the sender of the message for which
+    it was looked up.
     """
 
     store: DialogStore
     key: bytes
-    payload: bytes
+    encoded_record: bytes
     stamp: int
     did: bytes  # dialog ID, as carried in Record-Route
-    leg: int  # offset of the callee leg's header in the record, or -1 if unknown
+    callee_leg_offset: int  # offset of the callee leg's header in the record, or -1 if unknown
     from_caller: bool
     cancelled: bool  # a CANCEL was received for the INVITE
     request_received_ms: int  # when the BYE being handled arrived; 0 if this node has not seen it
@@ -126,7 +126,7 @@ class Dialog:
     @property
     def state(self) -> int:
         """The `DialogState` value, from 1 to 5."""
-        p = self.payload
+        p = self.encoded_record
         return p[AT_STATE]
 
     @property
@@ -141,15 +141,15 @@ class Dialog:
 
     def record(self) -> DialogRecord:
         """Decode and return the copy of the record that was read last."""
-        return decode(self.key, self.payload)
+        return decode(self.key, self.encoded_record)
 
     def variable(self, name: bytes) -> bytes | None:
         """Return the value of a dialog variable, or None if it is not set."""
-        return dict(decode_pairs(dialog_string(self.payload, VARIABLES))).get(name)
+        return dict(decode_pairs(read_dialog_string(self.encoded_record, VARIABLES))).get(name)
 
     def profiles(self) -> list[tuple[bytes, bytes]]:
         """Return the (name, value) pairs of the profiles that the dialog belongs to."""
-        return decode_pairs(dialog_string(self.payload, PROFILES))
+        return decode_pairs(read_dialog_string(self.encoded_record, PROFILES))
 
     # -- changes caused by SIP messages -------------------------------------------------------
 
@@ -170,7 +170,7 @@ class Dialog:
         """
         callee = CalleeResponse(response, socket, destination, contact, reached, flags)
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            draft = after_provisional(self.payload, self.store, self.did, callee)
+            draft = record_after_1xx(self.encoded_record, self.store, self.did, callee)
             if draft is None or self._commit(draft):
                 return
 
@@ -186,15 +186,17 @@ class Dialog:
         """Record a 2xx to the INVITE that is forwarded upstream."""
         callee = CalleeResponse(response, socket, destination, contact, reached, flags)
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            revived = self.payload[AT_STATE] == DELETED
-            draft = after_success(self.payload, self.store, self.did, callee, self.cancelled)
+            revived = self.encoded_record[AT_STATE] == DELETED
+            draft = record_after_2xx(
+                self.encoded_record, self.store, self.did, callee, self.cancelled
+            )
             if draft is None:
                 return
             if self._commit(draft):
                 if self.commit_failed:
                     answer = (response, socket, destination, contact, reached, flags)
                     self.store.queue_retry(partial(self.on_answer, *answer))
-                elif self.payload[AT_STATE] == DELETED:
+                elif self.encoded_record[AT_STATE] == DELETED:
                     self._leave_all_profiles()
                 elif revived:
                     self._rejoin_profiles()
@@ -206,17 +208,19 @@ class Dialog:
         `to_success` means that a 2xx was certainly sent, even if this node has not seen it.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            leg = self.leg
-            payload = self.payload
+            leg = self.callee_leg_offset
+            payload = self.encoded_record
             if to_success and leg >= 0 and payload[leg + LEG_STATE] == EARLY:
-                payload = with_implied_answer(payload, self.store, leg, self.store.wall_ms)
+                payload = copy_with_implied_answer(payload, self.store, leg, self.store.wall_ms)
             p = payload
             if leg < 0 or not TABLE[p[leg + LEG_STATE] * EVENT_COUNT + ACK]:
                 return
-            if payload is not self.payload and payload[leg + LEG_FLAGS] & LEG_HAS_BYE:
+            if payload is not self.encoded_record and payload[leg + LEG_FLAGS] & LEG_HAS_BYE:
                 # the BYE arrived first, through another node
                 now_ms = self.store.wall_ms
-                over = after_bye(payload, self.store, leg, True, 0, 200, now_ms, self.cancelled)
+                over = record_after_bye_response(
+                    payload, self.store, leg, True, 0, 200, now_ms, self.cancelled
+                )
                 if over is None:
                     return
                 draft = over
@@ -228,7 +232,7 @@ class Dialog:
                     put_u32(draft, AT_DUE, get_u32(draft, AT_TIMEOUT))
                     schedule_early_check(draft, self.store)
             if self._commit(draft):
-                if self.payload[AT_STATE] == DELETED:
+                if self.encoded_record[AT_STATE] == DELETED:
                     self._leave_all_profiles()
                 if self.commit_failed:
                     self._retry_later(partial(self.on_ack, to_success))
@@ -240,11 +244,11 @@ class Dialog:
         Return True if it ended the last dialog of the call.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            was_live = self.payload[AT_STATE] != DELETED
-            draft = after_bye(
-                self.payload,
+            was_live = self.encoded_record[AT_STATE] != DELETED
+            draft = record_after_bye_response(
+                self.encoded_record,
                 self.store,
-                self.leg,
+                self.callee_leg_offset,
                 self.from_caller,
                 cseq,
                 status,
@@ -256,7 +260,7 @@ class Dialog:
             if self._commit(draft):
                 if self.commit_failed:
                     self._retry_later(partial(self.on_bye_response, cseq, status))
-                ended = was_live and self.payload[AT_STATE] == DELETED
+                ended = was_live and self.encoded_record[AT_STATE] == DELETED
                 if ended:
                     self._leave_all_profiles()
                 return ended
@@ -265,13 +269,13 @@ class Dialog:
     def on_in_dialog_request(self, request: Message) -> None:
         """Record the CSeq of an in-dialog request other than ACK or BYE."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            leg = self.leg
+            leg = self.callee_leg_offset
             if leg < 0:
                 return
             at = leg + (LEG_CALLER_CSEQ if self.from_caller else LEG_CSEQ)
-            if request.cseq <= get_u32(self.payload, at):
+            if request.cseq <= get_u32(self.encoded_record, at):
                 return
-            draft = mutable_copy(self.payload)
+            draft = mutable_copy(self.encoded_record)
             put_u32(draft, at, request.cseq)
             if self._commit(draft):
                 return
@@ -285,21 +289,23 @@ class Dialog:
         empty contact, which this node has not seen, leaves that party's target unchanged.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            leg = self.leg
+            leg = self.callee_leg_offset
             if leg < 0:
                 return
-            payload = with_remote_target(self.payload, leg, self.from_caller, contact, reached)
-            payload = with_remote_target(
+            payload = copy_with_remote_target(
+                self.encoded_record, leg, self.from_caller, contact, reached
+            )
+            payload = copy_with_remote_target(
                 payload, leg, not self.from_caller, other_contact, other_reached
             )
-            if payload is self.payload or self._commit(bytearray(payload)):
+            if payload is self.encoded_record or self._commit(bytearray(payload)):
                 return
 
     def store_rewritten_uris(self, contact: bytes, from_uri: bytes, to_uri: bytes) -> None:
         """Store the Contact, From and To URIs of the forwarded INVITE; empty means unchanged."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            payload = with_rewritten_uris(self.payload, contact, from_uri, to_uri)
-            if payload is self.payload or self._commit(bytearray(payload)):
+            payload = copy_with_rewritten_uris(self.encoded_record, contact, from_uri, to_uri)
+            if payload is self.encoded_record or self._commit(bytearray(payload)):
                 return
 
     def on_failure(self, status: int) -> bool:
@@ -314,10 +320,10 @@ class Dialog:
         worker has crashed.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            p = self.payload
-            if p[AT_STATE] > EARLY or is_setup_deadline_fresh(self.payload, self.store):
+            p = self.encoded_record
+            if p[AT_STATE] > EARLY or is_setup_deadline_fresh(self.encoded_record, self.store):
                 return
-            draft = mutable_copy(self.payload)
+            draft = mutable_copy(self.encoded_record)
             put_u32(draft, AT_DUE, self.store.wall + self.store.rules.setup_seconds)
             if self._commit(draft):
                 return
@@ -331,19 +337,19 @@ class Dialog:
         already ended.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            p = self.payload
+            p = self.encoded_record
             state = p[AT_STATE]
             if TABLE[state * EVENT_COUNT + event] != DELETED:
                 return False
-            draft = mutable_copy(self.payload)
+            draft = mutable_copy(self.encoded_record)
             if code:
                 put_u16(draft, AT_END_CODE, code)
             put_u32(draft, AT_FLAGS, get_u32(p, AT_FLAGS) | flags)
-            mark_ended(draft, self.store, reason, self.store.wall_ms, self.cancelled)
+            mark_dialog_ended(draft, self.store, reason, self.store.wall_ms, self.cancelled)
             if self._commit(draft):
                 if self.commit_failed:
                     self.store.queue_retry(partial(self.end, event, reason, code, flags))
-                if self.payload[AT_STATE] != DELETED:
+                if self.encoded_record[AT_STATE] != DELETED:
                     return False
                 self._count_end(event, state)
                 self._leave_all_profiles()
@@ -369,14 +375,14 @@ class Dialog:
         `fields` returns the new values for the current encoded record.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            self.pending_extensions = fields(self.payload) or None
-            if self.pending_extensions is None or self._commit(mutable_copy(self.payload)):
+            self.pending_extensions = fields(self.encoded_record) or None
+            if self.pending_extensions is None or self._commit(mutable_copy(self.encoded_record)):
                 return
 
     def set_variable(self, name: bytes, value: bytes) -> bool:
         """Set a dialog variable; return False if it does not fit or the dialog is gone."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            variables = dict(decode_pairs(dialog_string(self.payload, VARIABLES)))
+            variables = dict(decode_pairs(read_dialog_string(self.encoded_record, VARIABLES)))
             variables[name] = value
             if (
                 len(name) > 0xFF
@@ -386,7 +392,9 @@ class Dialog:
             blob = encode_pairs(list(variables.items()))
             if len(blob) > DIALOG_VARS_ENCODED_BYTES:
                 return False
-            if self._commit(bytearray(with_string(self.payload, VARIABLES, blob))):
+            if self._commit(
+                bytearray(copy_with_dialog_string(self.encoded_record, VARIABLES, blob))
+            ):
                 return variables[name] == self.variable(name)
         return False
 
@@ -397,17 +405,17 @@ class Dialog:
         worker dies right after joining, the sweep removes the member once the dialog has ended.
         """
         store = self.store
-        key = store.profiles.key(name, value)
+        key = store.profiles.make_table_key(name, value)
         mine = self.profiles()
         if (name, value) in mine:
             return True
         if len(mine) >= MAX_DIALOG_PROFILES or not self._add_profile_member(key, limit):
             return False
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            payload = self.payload
+            payload = self.encoded_record
             if payload[AT_STATE] != DELETED:
-                blob = dialog_string(payload, PROFILES) + encode_pairs([(name, value)])
-                draft = bytearray(with_string(payload, PROFILES, blob))
+                blob = read_dialog_string(payload, PROFILES) + encode_pairs([(name, value)])
+                draft = bytearray(copy_with_dialog_string(payload, PROFILES, blob))
                 draft[AT_PROFILES] += 1
                 if not self._commit(draft):
                     mine = self.profiles()
@@ -424,13 +432,15 @@ class Dialog:
 
     def leave_profile(self, name: bytes, value: bytes) -> bool:
         """Remove the dialog from a profile; return False if it was not a member."""
-        key = self.store.profiles.key(name, value)
+        key = self.store.profiles.make_table_key(name, value)
         for _ in range(MAX_COMMIT_ATTEMPTS):
             mine = self.profiles()
             if (name, value) not in mine:
                 return False
             mine.remove((name, value))
-            draft = bytearray(with_string(self.payload, PROFILES, encode_pairs(mine)))
+            draft = bytearray(
+                copy_with_dialog_string(self.encoded_record, PROFILES, encode_pairs(mine))
+            )
             draft[AT_PROFILES] = len(mine)
             if self._commit(draft):
                 self._remove_profile_member(key)
@@ -454,44 +464,49 @@ class Dialog:
         if not is_awaited:
             if self.pending_extensions is not None:
                 draft = self._with_pending_extensions(draft)
-            payload = store.with_new_version(draft, version_of(self.payload))
-            stamp = store.write(self.key, self.stamp, payload)
+            payload = store.with_new_version(draft, dialog_record_version(self.encoded_record))
+            stamp = store.commit_record(self.key, self.stamp, payload)
             if stamp > WRITE_FAILED:
                 if (
                     store.on_state_change is not None
-                    and payload[AT_STATE] != self.payload[AT_STATE]
+                    and payload[AT_STATE] != self.encoded_record[AT_STATE]
                 ):
-                    store.on_state_change(self.key, self.payload[AT_STATE], payload)
-                self.payload = payload
+                    store.on_state_change(self.key, self.encoded_record[AT_STATE], payload)
+                self.encoded_record = payload
                 self.stamp = stamp
                 self.pending_extensions = None
                 return True
             if stamp:
                 self.commit_failed = True
                 return True
-        tag = leg_string(self.payload, self.leg, LEG_TAG) if self.leg >= 0 else NOTHING
-        found, stamp = store.read(self.key)
+        tag = (
+            read_leg_string(self.encoded_record, self.callee_leg_offset, LEG_TAG)
+            if self.callee_leg_offset >= 0
+            else NOTHING
+        )
+        found, stamp = store.read_record(self.key)
         if found is None and not self.did:
             # The lookup was for a response, which does not show which party created the dialog.
             call_id, caller = self.key.split(b"\0")
             key = dialog_key(call_id, tag)
-            found, stamp = store.read(key)
+            found, stamp = store.read_record(key)
             if found is not None:
                 self.key, tag, self.from_caller = key, caller, not self.from_caller
-        if found is None or (self.did and did_text(found) != self.did):
+        if found is None or (self.did and format_dialog_id(found) != self.did):
             return True
         self.commit_failed = False
-        if self.leg >= 0:  # the leg may have moved, or be gone if the record is a tombstone
-            leg = find_leg(found, tag)
+        # the leg may have moved, or be gone if the record is a tombstone
+        if self.callee_leg_offset >= 0:
+            leg = find_leg_offset(found, tag)
             if leg < 0 and is_awaited and found[AT_STATE] != DELETED:
                 # no other node has seen a response from this callee either
                 leg = HEADER_BYTES + found[AT_LEGS] * LEG_BYTES
                 cseq = get_u32(found, AT_INVITE_CSEQ)
-                found = with_leg(found, EARLY, cseq, 0, tag, b"", b"", b"", b"", b"")
+                found = copy_with_added_leg(found, EARLY, cseq, 0, tag, b"", b"", b"", b"", b"")
             if leg < 0:
                 return True
-            self.leg = leg
-        self.payload = found
+            self.callee_leg_offset = leg
+        self.encoded_record = found
         self.stamp = stamp
         return False
 
@@ -503,10 +518,12 @@ class Dialog:
 
     def _with_pending_extensions(self, draft: bytearray) -> bytearray:
         payload = bytes(draft)
-        fields = dict(decode_pairs(dialog_string(payload, EXTENSIONS))) | (
+        fields = dict(decode_pairs(read_dialog_string(payload, EXTENSIONS))) | (
             self.pending_extensions or {}
         )
-        return bytearray(with_string(payload, EXTENSIONS, encode_pairs(list(fields.items()))))
+        return bytearray(
+            copy_with_dialog_string(payload, EXTENSIONS, encode_pairs(list(fields.items())))
+        )
 
     def _count_end(self, event: int, state: int) -> None:
         if event == TIMEOUT:
@@ -516,9 +533,9 @@ class Dialog:
 
     def _add_profile_member(self, key: bytes, limit: int) -> bool:
         store = self.store
-        did = did_of(self.payload)
+        did = read_dialog_id(self.encoded_record)
         try:
-            hash32 = store.table.hash_of(self.key)
+            hash32 = store.table.hash_key(self.key)
             if store.profiles.add_member(key, did, hash32, limit, store.wall):
                 return True
             store.counters.add(PROFILE_REFUSALS, 1)
@@ -530,12 +547,14 @@ class Dialog:
 
     def _remove_profile_member(self, key: bytes) -> None:
         try:
-            self.store.profiles.remove_member(key, did_of(self.payload), self.store.wall)
+            self.store.profiles.remove_member(
+                key, read_dialog_id(self.encoded_record), self.store.wall
+            )
         except ShmError as error:
             self.store.count_commit_error(error)  # the sweep removes the member later
 
     def _leave_all_profiles(self) -> None:
-        if self.payload[AT_PROFILES]:
+        if self.encoded_record[AT_PROFILES]:
             for name, value in self.profiles():
                 self._remove_profile_member(name + b"\0" + value)
 
@@ -550,10 +569,10 @@ def make_dialog(store: DialogStore, key: bytes, payload: bytes, stamp: int) -> D
     made = Dialog.__new__(Dialog)
     made.store = store
     made.key = key
-    made.payload = payload
+    made.encoded_record = payload
     made.stamp = stamp
-    made.did = did_text(payload)
-    made.leg = -1
+    made.did = format_dialog_id(payload)
+    made.callee_leg_offset = -1
     made.from_caller = True
     made.cancelled = False
     made.request_received_ms = 0

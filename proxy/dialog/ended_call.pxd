@@ -1,7 +1,7 @@
 cimport cython
 
-from proxy.dialog.record cimport dialog_string
-from proxy.shm.event_ring cimport EventRing, bucket_for_slice
+from proxy.dialog.record cimport read_dialog_string
+from proxy.shm.event_ring cimport EventRing, bucket_for_name_slice
 from proxy.shm.packed cimport (
     zeroed_buffer,
     frozen_copy,
@@ -26,7 +26,9 @@ cdef unsigned long long MAX_DURATION_MS
                callers="unsigned int", callees="unsigned int", who=Py_ssize_t, other=Py_ssize_t,
                who_size=Py_ssize_t, other_size=Py_ssize_t, source_size=Py_ssize_t,
                call_size=Py_ssize_t)
-cpdef bytes log_answered_call(EventRing ring, bytes key, bytes payload, unsigned int node)
+cpdef bytes add_answered_call_to_history(
+    EventRing ring, bytes key, bytes payload, unsigned int node
+)
 cdef unsigned int _bucket_of_host(const unsigned char *p, Py_ssize_t end) noexcept
 cdef Py_ssize_t _index_of(const unsigned char *p, Py_ssize_t at, Py_ssize_t end, int byte) noexcept
 cdef Py_ssize_t _address_at(const unsigned char *p, Py_ssize_t end) noexcept

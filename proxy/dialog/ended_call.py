@@ -17,8 +17,8 @@ from proxy.dialog.layout import (
     SOURCE,
     TO_URI,
 )
-from proxy.dialog.record import dialog_string
-from proxy.shm.event_ring import EventRing, bucket_for_slice
+from proxy.dialog.record import read_dialog_string
+from proxy.shm.event_ring import EventRing, bucket_for_name_slice
 from proxy.shm.history import MAX_TEXT_BYTES, EventKind, HistoryEvent
 
 if not cython.compiled:
@@ -48,7 +48,7 @@ EVENT_HEADER_BYTES = 36  # size of the fixed header, as in `HistoryEvent.encode`
 AT_SIZES = 28
 
 
-def log_answered_call(ring: EventRing, key: bytes, payload: bytes, node: int) -> bytes:
+def add_answered_call_to_history(ring: EventRing, key: bytes, payload: bytes, node: int) -> bytes:
     """Append an ordinary answered call to the history ring and return the encoded event.
 
     This is the fast path for calls answered by a registered phone: it does the work of
@@ -63,8 +63,8 @@ def log_answered_call(ring: EventRing, key: bytes, payload: bytes, node: int) ->
         or not get_u16(p, AT_LENGTHS + 2 * SOURCE)
     ):
         return NOTHING
-    caller, callee = dialog_string(payload, FROM_URI), dialog_string(payload, TO_URI)
-    source = dialog_string(payload, SOURCE)
+    caller, callee = read_dialog_string(payload, FROM_URI), read_dialog_string(payload, TO_URI)
+    source = read_dialog_string(payload, SOURCE)
     who, other = _address_at(caller, len(caller)), _address_at(callee, len(callee))
     who_size = _clamp_text_length(_end_of_address(caller, who, len(caller)) - who)
     other_size = _clamp_text_length(_end_of_address(callee, other, len(callee)) - other)
@@ -90,12 +90,12 @@ def log_answered_call(ring: EventRing, key: bytes, payload: bytes, node: int) ->
     put_bytes(q, EVENT_HEADER_BYTES + who_size + other_size, source, 0, source_size)
     put_bytes(q, len(made) - call_size, key, 0, call_size)
     body = frozen_copy(made)
-    call = bucket_for_slice(key, 0, call_size)
+    call = bucket_for_name_slice(key, 0, call_size)
     newest = ring.newest_in_bucket(call)
     if ring.has_event(newest) and ring.read_body(newest).startswith(body):
         return body  # already added by a process that died before removing the call
-    callers = bucket_for_slice(caller, who, who + who_size)
-    callees = bucket_for_slice(callee, other, other + other_size)
+    callers = bucket_for_name_slice(caller, who, who + who_size)
+    callees = bucket_for_name_slice(callee, other, other + other_size)
     ring.append(body, callers, callees, _bucket_of_host(source, source_size), call)
     return body
 
@@ -105,8 +105,8 @@ def _bucket_of_host(p: bytes, end: int) -> int:
     while end > 0 and p[end - 1] != COLON:
         end -= 1
     if p[0] == BRACKET:
-        return bucket_for_slice(p, 1, end - 2)
-    return bucket_for_slice(p, 0, end - 1)
+        return bucket_for_name_slice(p, 1, end - 2)
+    return bucket_for_name_slice(p, 0, end - 1)
 
 
 def _index_of(p: bytes, at: int, end: int, byte: int) -> int:
@@ -140,8 +140,8 @@ def _clamp_text_length(size: int) -> int:
 
 def caller_account(record: DialogRecord) -> bytes:
     """Return the caller's user@domain as verified by `authorize()`, or empty bytes."""
-    if record.hidden_account or not record.flags & AUTHENTICATED_FROM:
-        return record.hidden_account
+    if record.caller_account or not record.flags & AUTHENTICATED_FROM:
+        return record.caller_account
     return user_at_host(record.from_uri)
 
 
@@ -152,17 +152,17 @@ def call_history_event(record: DialogRecord) -> HistoryEvent:
     return HistoryEvent(
         CALL,
         record.created_ms,
-        record.hidden_account if is_hidden else user_at_host(record.from_uri),
+        record.caller_account if is_hidden else user_at_host(record.from_uri),
         user_at_host(record.to_uri),
         record.source,
         record.call_id,
         b"" if answered_ms else record.rejected_by,
-        b"" if answered_ms else record.phrase,
-        record.gateways,
+        b"" if answered_ms else record.rejection_phrase,
+        record.gateways_tried,
         record.sent_number,
         SUCCESS if answered_ms else record.end_code,
         max(0, record.ended_ms - answered_ms) if answered_ms else 0,
-        account=b"" if is_hidden else record.hidden_account,
+        account=b"" if is_hidden else record.caller_account,
         transferred_by=record.transferred_by,
         details=b"" if answered_ms else dict(record.unknown).get(FAILURE_DETAILS, b""),
     )

@@ -50,9 +50,9 @@ def routing_to_party(side: Leg) -> DialogRouting:
     """
     if not side.contact:
         raise BadMessage("the remote target of the dialog is not known")
-    routes = tuple(split_commas(side.routes)) if side.routes else ()
+    routes = tuple(split_commas(side.route_set)) if side.route_set else ()
     if not routes:
-        next_hop = b"sip:" + side.reached if side.reached else side.contact
+        next_hop = b"sip:" + side.real_address if side.real_address else side.contact
         return DialogRouting(side.contact, (), next_hop, side.socket)
     first = parse_name_addr(routes[0]).uri
     if parse_uri(first).lr:

@@ -53,10 +53,10 @@ def encode_opensips_list(
 
 def parse_opensips_list(blob: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Parse an OpenSIPS list into (name, value) pairs, dropping a truncated last entry."""
-    return ((name, value) for name, _, value in parse_typed_list(blob))
+    return ((name, value) for name, _, value in parse_opensips_typed_list(blob))
 
 
-def parse_typed_list(blob: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
+def parse_opensips_typed_list(blob: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
     """Parse an OpenSIPS list into (name, type, value) tuples."""
     fields: list[bytes] = []
     at = 0

@@ -9,13 +9,13 @@ cdef uint32_t _QUOTA_BASE
 
 
 @cython.final
-cdef class Profiles:
+cdef class DialogProfiles:
     cdef readonly ProfileTable table
     cdef readonly tuple with_value
     cdef readonly dict names
     cdef readonly bint uses_quotas
 
-    cpdef bytes key(self, bytes name, bytes value)
+    cpdef bytes make_table_key(self, bytes name, bytes value)
     @cython.locals(table=ProfileTable, place=bytes, entered=bint)
     cpdef bint add_member(self, bytes key, bytes did, uint32_t dialog_hash, uint32_t limit,
                      uint64_t now) except -1

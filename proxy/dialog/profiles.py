@@ -24,7 +24,7 @@ _QUOTA_KEY_PREFIX = QUOTA_KEY_PREFIX  # C constant for compiled code
 _QUOTA_BASE = QUOTA_BASE
 
 
-class Profiles:
+class DialogProfiles:
     """This node's declared dialog profiles, backed by the shared profile table."""
 
     def __init__(
@@ -42,7 +42,7 @@ class Profiles:
         for name in BUILTIN_PROFILES:
             self.names.setdefault(name, True)
 
-    def key(self, name: bytes, value: bytes) -> bytes:
+    def make_table_key(self, name: bytes, value: bytes) -> bytes:
         """Return the table key for a profile and value; raise `ProfileUnknown` if invalid."""
         takes_value = self.names.get(name)
         if takes_value is None:
@@ -72,24 +72,24 @@ class Profiles:
             entered = table.join(key, did, dialog_hash, limit, now)
         finally:
             if not entered:
-                table.leave(place, did, now)
+                table.remove_member(place, did, now)
         return entered
 
     def remove_member(self, key: bytes, did: bytes, now: int) -> bool:
         """Remove any node's dialog from a profile group; return False if it was not a member."""
         if self.uses_quotas and key.startswith(_GATEWAY_KEY_PREFIX):
-            self.table.leave(_QUOTA_KEY_PREFIX + key, did, now)
-        return self.table.leave(key, did, now)
+            self.table.remove_member(_QUOTA_KEY_PREFIX + key, did, now)
+        return self.table.remove_member(key, did, now)
 
-    def size(self, name: bytes, value: bytes | None, now: int) -> int:
+    def count_dialogs(self, name: bytes, value: bytes | None, now: int) -> int:
         """Return the number of dialogs in a profile; without `value`, the total of all values."""
         if not value and self.names.get(name):
             return sum(
                 own + others for _, own, others in self.table.counts_by_prefix(name + b"\0", now)
             )
-        return self.table.member_count(self.key(name, value or b""), now)
+        return self.table.member_count(self.make_table_key(name, value or b""), now)
 
-    def values(self, name: bytes, now: int) -> list[tuple[bytes, int]]:
+    def sizes_by_value(self, name: bytes, now: int) -> list[tuple[bytes, int]]:
         """Return a (value, number of dialogs) pair for each value of a dialog profile.
 
         A profile that is declared without values gives one pair, whose value is empty.
@@ -101,9 +101,9 @@ class Profiles:
             for key, own, others in self.table.counts_by_prefix(name + b"\0", now)
         ]
 
-    def members(self, name: bytes, value: bytes) -> list[bytes]:
+    def local_dialog_ids(self, name: bytes, value: bytes) -> list[bytes]:
         """Return the 16-byte IDs of this node's dialogs in a profile."""
-        return self.table.list_members(self.key(name, value))
+        return self.table.list_members(self.make_table_key(name, value))
 
 
 def gateway_quota_key(gateway: bytes) -> bytes:

@@ -31,23 +31,23 @@ cdef bytes HEX, NO_SDP
 cdef Py_ssize_t MAX_DID_TEXT_BYTES
 
 cpdef bytes dialog_key(bytes call_id, bytes caller_tag)
-cpdef unsigned int gauge_units(int state) noexcept
+cpdef unsigned int dialog_gauge_weight(int state) noexcept
 @cython.locals(p="const unsigned char *", size=Py_ssize_t, strings=Py_ssize_t, end=Py_ssize_t,
                at=Py_ssize_t, field=int)
-cpdef bint is_well_formed(bytes payload) except -1
+cpdef bint is_record_well_formed(bytes payload) except -1
 @cython.locals(p="const unsigned char *")
-cpdef bytes did_of(bytes payload)
+cpdef bytes read_dialog_id(bytes payload)
 @cython.locals(p="const unsigned char *", out="unsigned char[32]", at=Py_ssize_t, text=bytes)
-cpdef bytes did_text(bytes payload)
+cpdef bytes format_dialog_id(bytes payload)
 @cython.locals(digits="const unsigned char *")
 cdef Py_ssize_t _put_hex(unsigned char *p, Py_ssize_t end, unsigned long long value) noexcept
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, before=int)
-cpdef bytes dialog_string(bytes payload, int field)
+cpdef bytes read_dialog_string(bytes payload, int field)
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, before=int)
-cpdef bytes leg_string(bytes payload, Py_ssize_t leg, int field)
+cpdef bytes read_leg_string(bytes payload, Py_ssize_t leg, int field)
 @cython.locals(p="const unsigned char *", t="const unsigned char *", length=Py_ssize_t,
                strings=Py_ssize_t, at=Py_ssize_t, start=Py_ssize_t, index=Py_ssize_t)
-cpdef Py_ssize_t find_leg(bytes payload, bytes tag) except -2
+cpdef Py_ssize_t find_leg_offset(bytes payload, bytes tag) except -2
 @cython.locals(record=bytearray, p="unsigned char *", size=Py_ssize_t, at=Py_ssize_t, text=bytes,
                end=Py_ssize_t, length=Py_ssize_t)
 cpdef bytes new_dialog_record(bytes did, unsigned long long version, unsigned int owner,
@@ -56,17 +56,18 @@ cpdef bytes new_dialog_record(bytes did, unsigned long long version, unsigned in
 @cython.locals(p="const unsigned char *", q="unsigned char *", grown=bytearray, legs=int,
                leg=Py_ssize_t, size=Py_ssize_t, end=Py_ssize_t, at=Py_ssize_t, length=Py_ssize_t,
                strings=tuple, text=bytes)
-cpdef bytearray draft_with_leg(bytes payload, int state, unsigned int cseq,
+cpdef bytearray mutable_copy_with_added_leg(bytes payload, int state, unsigned int cseq,
                              unsigned long long answered_ms, bytes tag, bytes contact,
                              bytes routes, bytes socket, bytes destination,
                              bytes reached)
-cpdef bytes with_leg(bytes payload, int state, unsigned int cseq, unsigned long long answered_ms,
+cpdef bytes copy_with_added_leg(bytes payload, int state, unsigned int cseq,
+    unsigned long long answered_ms,
                      bytes tag, bytes contact, bytes routes, bytes socket,
                      bytes destination, bytes reached)
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, before=int)
-cpdef bytes with_string(bytes payload, int field, bytes value)
+cpdef bytes copy_with_dialog_string(bytes payload, int field, bytes value)
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, before=int)
-cpdef bytes with_leg_string(bytes payload, Py_ssize_t leg, int field, bytes value)
+cpdef bytes copy_with_leg_string(bytes payload, Py_ssize_t leg, int field, bytes value)
 @cython.locals(p="const unsigned char *", q="unsigned char *", grown=bytearray, old=Py_ssize_t,
                strings=Py_ssize_t, at=Py_ssize_t, offset="unsigned int", size=Py_ssize_t,
                length=Py_ssize_t)

@@ -79,14 +79,14 @@ def dialog_key(call_id: bytes, caller_tag: bytes) -> bytes:
     return _join_with_nul(call_id, caller_tag)
 
 
-def gauge_units(state: int) -> int:
+def dialog_gauge_weight(state: int) -> int:
     """Return the weight that a record in `state` adds to the table's dialog gauges."""
     if state in (CONFIRMED, CONFIRMED_NA):
         return UNITS_ACTIVE
     return UNITS_EARLY if state == EARLY else 0
 
 
-def is_well_formed(payload: bytes) -> bool:
+def is_record_well_formed(payload: bytes) -> bool:
     """Return True if all lengths and offsets in an encoded dialog record are within it."""
     p = payload
     size = len(payload)
@@ -112,13 +112,13 @@ def is_well_formed(payload: bytes) -> bool:
     return True
 
 
-def did_of(payload: bytes) -> bytes:
+def read_dialog_id(payload: bytes) -> bytes:
     """Return the 16-byte, globally unique dialog ID of an encoded record."""
     p = payload
     return p[AT_DID:DID_END]
 
 
-def did_text(payload: bytes) -> bytes:
+def format_dialog_id(payload: bytes) -> bytes:
     """Return the dialog ID as it appears in Record-Route.
 
     It consists of both halves of OpenSIPS' `dlg_id` in hex, lowest digit first, so that OpenSIPS
@@ -166,7 +166,7 @@ def _put_hex(p: bytearray, end: int, value: int) -> int:
             return end
 
 
-def dialog_string(payload: bytes, field: int) -> bytes:
+def read_dialog_string(payload: bytes, field: int) -> bytes:
     """Return the dialog-level string with index `field` from an encoded record."""
     p = payload
     start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
@@ -176,7 +176,7 @@ def dialog_string(payload: bytes, field: int) -> bytes:
     return p[start:end] if end <= len(payload) else b""
 
 
-def leg_string(payload: bytes, leg: int, field: int) -> bytes:
+def read_leg_string(payload: bytes, leg: int, field: int) -> bytes:
     """Return the string with index `field` of the leg whose header is at offset `leg`."""
     p = payload
     start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES + get_u32(p, leg + LEG_AT_STRINGS)
@@ -185,7 +185,7 @@ def leg_string(payload: bytes, leg: int, field: int) -> bytes:
     return p[start : start + get_u16(p, leg + LEG_LENGTHS + 2 * field)]
 
 
-def find_leg(payload: bytes, tag: bytes) -> int:
+def find_leg_offset(payload: bytes, tag: bytes) -> int:
     """Return the offset of the header of the callee leg with this tag, or -1."""
     p = payload
     t = tag
@@ -243,7 +243,7 @@ def new_dialog_record(
     return frozen_copy(record)
 
 
-def with_leg(
+def copy_with_added_leg(
     payload: bytes,
     state: int,
     cseq: int,
@@ -256,13 +256,13 @@ def with_leg(
     reached: bytes,
 ) -> bytes:
     """Return a copy of an encoded record with one more callee leg."""
-    grown = draft_with_leg(
+    grown = mutable_copy_with_added_leg(
         payload, state, cseq, answered_ms, tag, contact, routes, socket, destination, reached
     )
     return frozen_copy(grown)
 
 
-def draft_with_leg(
+def mutable_copy_with_added_leg(
     payload: bytes,
     state: int,
     cseq: int,
@@ -302,7 +302,7 @@ def draft_with_leg(
     return grown
 
 
-def with_string(payload: bytes, field: int, value: bytes) -> bytes:
+def copy_with_dialog_string(payload: bytes, field: int, value: bytes) -> bytes:
     """Return a copy of an encoded record with one dialog-level string replaced."""
     p = payload
     start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
@@ -311,7 +311,7 @@ def with_string(payload: bytes, field: int, value: bytes) -> bytes:
     return _replace_string(payload, AT_LENGTHS + 2 * field, start, value)
 
 
-def with_leg_string(payload: bytes, leg: int, field: int, value: bytes) -> bytes:
+def copy_with_leg_string(payload: bytes, leg: int, field: int, value: bytes) -> bytes:
     """Return a copy of an encoded record with one string of a leg replaced."""
     p = payload
     start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES + get_u32(p, leg + LEG_AT_STRINGS)

@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.dialog.record cimport is_well_formed
+from proxy.dialog.record cimport is_record_well_formed
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.shm.named_values cimport count_valid_pairs
 
@@ -15,12 +15,12 @@ cdef unsigned long long MAX_TIMESTAMP_MS
 cdef unsigned int HIGHEST_CSEQ
 cdef tuple MAX_STRING_LENGTHS, MAX_LEG_STRING_LENGTHS, LEG_CSEQ_OFFSETS
 
-cpdef bint is_plausible(bytes key, bytes payload) except -1
+cpdef bint is_valid_dialog_entry(bytes key, bytes payload) except -1
 @cython.locals(parts=list, part=bytes)
-cpdef bint is_plausible_key(bytes key) except -1
+cpdef bint is_valid_dialog_key(bytes key) except -1
 @cython.locals(p="const unsigned char *", legs=int, start=Py_ssize_t, end=Py_ssize_t, field=int,
                leg=Py_ssize_t)
-cpdef bint is_plausible_record(bytes payload) except -1
+cpdef bint is_valid_dialog_record(bytes payload) except -1
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, field=int, at=int)
 cdef bint _is_plausible_leg(bytes payload, Py_ssize_t leg) except -1
 cdef bint _are_valid_timestamps(bytes payload, Py_ssize_t at, int count) except -1

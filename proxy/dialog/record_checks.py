@@ -1,8 +1,8 @@
 """Validation of dialog records that come from a peer or a database.
 
-`is_well_formed` checks only lengths and offsets, which is enough for records that this node wrote.
-Strings from other sources end up in SIP messages and their numbers in arithmetic, so a record may
-contain nothing that sipherd would not have written.
+`is_record_well_formed` checks only lengths and offsets, which is enough for records that this node
+wrote. Strings from other sources end up in SIP messages and their numbers in arithmetic, so a
+record may contain nothing that sipherd would not have written.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from proxy.dialog.layout import (
     SDP,
     VARIABLES,
 )
-from proxy.dialog.record import is_well_formed
+from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.states import EndReason
 from proxy.limits.bounds import (
     CALL_ID_BYTES,
@@ -107,12 +107,12 @@ SPACE = 0x20
 DELETE = 0x7F
 
 
-def is_plausible(key: bytes, payload: bytes) -> bool:
+def is_valid_dialog_entry(key: bytes, payload: bytes) -> bool:
     """Return True if a dialog key and record could have been created by a sipherd node."""
-    return is_plausible_key(key) and is_plausible_record(payload)
+    return is_valid_dialog_key(key) and is_valid_dialog_record(payload)
 
 
-def is_plausible_key(key: bytes) -> bool:
+def is_valid_dialog_key(key: bytes) -> bool:
     """Return True if `key` is a Call-ID, a tag and an optional dialog ID, all printable."""
     parts = key.split(b"\0")
     if not 2 <= len(parts) <= 3 or len(parts[1]) > TAG_BYTES:
@@ -123,9 +123,9 @@ def is_plausible_key(key: bytes) -> bool:
     return True
 
 
-def is_plausible_record(payload: bytes) -> bool:
+def is_valid_dialog_record(payload: bytes) -> bool:
     """Return True if a record is well formed, with header-safe strings and in-range numbers."""
-    if not is_well_formed(payload):
+    if not is_record_well_formed(payload):
         return False
     p = payload
     legs = p[AT_LEGS]

@@ -1,8 +1,14 @@
 cimport cython
 
 from proxy.versions.record_codec cimport RecordCodec
-from proxy.dialog.record cimport did_of, end_all_legs, find_leg, leg_string, with_leg
-from proxy.dialog.record_checks cimport is_plausible_key, is_plausible_record
+from proxy.dialog.record cimport (
+    read_dialog_id,
+    end_all_legs,
+    find_leg_offset,
+    read_leg_string,
+    copy_with_added_leg,
+)
+from proxy.dialog.record_checks cimport is_valid_dialog_key, is_valid_dialog_record
 from proxy.shm.mixing cimport mix64
 from proxy.shm.packed cimport (
     mutable_copy, frozen_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
@@ -21,7 +27,7 @@ cpdef bytearray make_dialog_tombstone(bytes payload)
 @cython.locals(p="const unsigned char *")
 cpdef bint is_dialog_tombstone(bytes payload) noexcept
 @cython.locals(left="unsigned long long", right="unsigned long long", did=bytes, our_did=bytes)
-cpdef bint is_newer(bytes theirs, bytes ours) except -1
+cpdef bint is_peer_record_newer(bytes theirs, bytes ours) except -1
 @cython.locals(number="unsigned long long")
 cpdef bint _is_same_call(bytes theirs, bytes ours) except -1
 @cython.locals(flags="unsigned int", known=int)
@@ -52,5 +58,5 @@ cdef class DialogCodec(RecordCodec):
                    stamp="unsigned long long", ended=bint)
     cpdef int compute_fingerprints(self, bytes body) except -1
     cpdef bytes merge(self, bytes ours, bytes theirs)
-    cpdef bytes prune(self, bytes body, unsigned int me, unsigned long long now_s,
+    cpdef bytes remove_expired_parts(self, bytes body, unsigned int me, unsigned long long now_s,
                       unsigned long long grace_s, unsigned long long before)

@@ -65,8 +65,14 @@ from proxy.dialog.layout import (
     NEVER,
     STRING_COUNT,
 )
-from proxy.dialog.record import did_of, end_all_legs, find_leg, leg_string, with_leg
-from proxy.dialog.record_checks import is_plausible_key, is_plausible_record
+from proxy.dialog.record import (
+    copy_with_added_leg,
+    end_all_legs,
+    find_leg_offset,
+    read_dialog_id,
+    read_leg_string,
+)
+from proxy.dialog.record_checks import is_valid_dialog_key, is_valid_dialog_record
 from proxy.dialog.states import DialogState
 from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.mixing import mix64
@@ -114,10 +120,10 @@ def is_dialog_tombstone(payload: bytes) -> bool:
     return p[AT_STATE] == DELETED and get_u32(p, AT_FLAGS) & CDR_WRITTEN != 0
 
 
-def is_newer(theirs: bytes, ours: bytes) -> bool:
+def is_peer_record_newer(theirs: bytes, ours: bytes) -> bool:
     """Return True if the peer's record `theirs` wins over the local record `ours`."""
-    did = did_of(theirs)
-    our_did = did_of(ours)
+    did = read_dialog_id(theirs)
+    our_did = read_dialog_id(ours)
     if did == our_did or not _is_same_call(theirs, ours):
         left = get_u64(theirs, AT_CREATED)
         right = get_u64(ours, AT_CREATED)
@@ -147,7 +153,7 @@ def _is_same_call(theirs: bytes, ours: bytes) -> bool:
     number = get_u64(theirs, AT_DID)
     if number != get_u64(ours, AT_DID):
         return False
-    return theirs[AT_DID + 7] & 0x80 != 0 or did_of(theirs) == did_of(ours)
+    return theirs[AT_DID + 7] & 0x80 != 0 or read_dialog_id(theirs) == read_dialog_id(ours)
 
 
 def progress_rank(payload: bytes) -> int:
@@ -175,7 +181,7 @@ def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
     at = HEADER_BYTES
     while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
         if p[at + LEG_STATE] >= CONFIRMED or p[at + LEG_FLAGS] & LEG_HAS_BYE:
-            leg = find_leg(winner, leg_string(loser, at, LEG_TAG))
+            leg = find_leg_offset(winner, read_leg_string(loser, at, LEG_TAG))
             if leg >= 0 and _is_leg_further(w, leg, p, at):
                 if draft is None:
                     draft = mutable_copy(winner)
@@ -195,23 +201,23 @@ def _add_hung_up_legs(winner: bytes, loser: bytes) -> bytes:
     p = loser
     at = HEADER_BYTES
     while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
-        tag = leg_string(loser, at, LEG_TAG)
+        tag = read_leg_string(loser, at, LEG_TAG)
         if (
             p[at + LEG_FLAGS] & LEG_HAS_BYE
             and winner[AT_LEGS] < MAX_DIALOG_LEGS
-            and find_leg(winner, tag) < 0
+            and find_leg_offset(winner, tag) < 0
         ):
-            winner = with_leg(
+            winner = copy_with_added_leg(
                 winner,
                 EARLY,
                 get_u32(p, at + LEG_CALLER_CSEQ),
                 0,
                 tag,
-                leg_string(loser, at, LEG_CONTACT),
-                leg_string(loser, at, LEG_ROUTES),
-                leg_string(loser, at, LEG_SOCKET),
-                leg_string(loser, at, LEG_DESTINATION),
-                leg_string(loser, at, LEG_REAL_ADDRESS),
+                read_leg_string(loser, at, LEG_CONTACT),
+                read_leg_string(loser, at, LEG_ROUTES),
+                read_leg_string(loser, at, LEG_SOCKET),
+                read_leg_string(loser, at, LEG_DESTINATION),
+                read_leg_string(loser, at, LEG_REAL_ADDRESS),
             )
         at += LEG_BYTES
     return winner
@@ -272,11 +278,11 @@ class DialogCodec(RecordCodec):
 
     def is_valid_key(self, key: bytes) -> bool:
         """Return True if `key` is a valid dialog key (Call-ID and tag)."""
-        return is_plausible_key(key)
+        return is_valid_dialog_key(key)
 
     def is_valid_body(self, body: bytes) -> bool:
         """Return True if `body` is a valid dialog record or a header-only tombstone."""
-        if not is_plausible_record(body) or get_u64(body, AT_VERSION) == 0:
+        if not is_valid_dialog_record(body) or get_u64(body, AT_VERSION) == 0:
             return False
         if get_u16(body, AT_OWNER) == 0 or get_u16(body, AT_NODE) == 0:
             return False
@@ -312,11 +318,13 @@ class DialogCodec(RecordCodec):
         further wins (CDR written, CDR started, answered), and then the higher version. If only the
         losing record has seen an ACK or BYE, that leg state is copied into the result.
         """
-        if is_newer(theirs, ours):
+        if is_peer_record_newer(theirs, ours):
             return _merge_leg_progress(theirs, ours)
         return _merge_leg_progress(ours, theirs)
 
-    def prune(self, body: bytes, me: int, now_s: int, grace_s: int, before: int) -> bytes | None:
+    def remove_expired_parts(
+        self, body: bytes, me: int, now_s: int, grace_s: int, before: int
+    ) -> bytes | None:
         """Return `body`, or None if it is a tombstone that every node has.
 
         A call whose lifetime has expired is not dropped here; the active node ends it.

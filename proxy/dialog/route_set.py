@@ -19,7 +19,7 @@ DID_PARAMETER = b";did="
 
 def remote_target(message: Message) -> bytes:
     """Return the remote target URI in a message's Contact, or empty bytes if unusable."""
-    index = message.first_of(CONTACT)
+    index = message.first_header_index(CONTACT)
     if index < 0:
         return b""
     data = message.data
@@ -38,7 +38,7 @@ def remote_target(message: Message) -> bytes:
 
 def has_contact_uri(message: Message, uri: bytes) -> bool:
     """Return True if a message's Contact is exactly `<uri>`; a fast check for a common case."""
-    index = message.first_of(CONTACT)
+    index = message.first_header_index(CONTACT)
     if index < 0:
         return False
     data = message.data
@@ -60,7 +60,7 @@ def routes_to_caller(request: Message) -> bytes:
 
 def routes_to_callee(response: Message, did: bytes) -> bytes:
     """Return the route set towards the callee: the Record-Routes above ours, reversed."""
-    first = response.first_of(RECORD_ROUTE)
+    first = response.first_header_index(RECORD_ROUTE)
     if first < 0:
         return b""
     if _is_own_record_route(response, first, did):  # the common case

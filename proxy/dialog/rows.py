@@ -24,10 +24,10 @@ from proxy.dialog.opensips_fields import (
     extract_opensips_data,
     integer_variable_names,
     parse_opensips_list,
-    parse_typed_list,
+    parse_opensips_typed_list,
     restore_opensips_data,
 )
-from proxy.dialog.record_checks import PAIR_OVERHEAD, is_plausible
+from proxy.dialog.record_checks import PAIR_OVERHEAD, is_valid_dialog_entry
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds
@@ -107,8 +107,9 @@ def dialog_row(record: DialogRecord) -> Row:
         "callee_cseq": str(leg.caller_cseq),
         "caller_ping_cseq": leg.caller_generated_cseq,
         "callee_ping_cseq": leg.generated_cseq,
-        "caller_route_set": _truncate_to_column("caller_route_set", record.caller.routes) or None,
-        "callee_route_set": _truncate_to_column("callee_route_set", leg.routes) or None,
+        "caller_route_set": _truncate_to_column("caller_route_set", record.caller.route_set)
+        or None,
+        "callee_route_set": _truncate_to_column("callee_route_set", leg.route_set) or None,
         "caller_contact": _truncate_to_column("caller_contact", record.caller.contact) or None,
         "callee_contact": _truncate_to_column("callee_contact", leg.contact) or None,
         "caller_sock": _truncate_to_column("caller_sock", to_opensips_socket(record.caller.socket)),
@@ -142,7 +143,7 @@ def ascii_only_row(row: Row) -> Row:
     }
 
 
-def version_of(row: Mapping[str, Any]) -> int:
+def read_row_version(row: Mapping[str, Any]) -> int:
     """Return the version at the start of a row's `vars`, or 0 if another program wrote it."""
     blob = _bytes(row["vars"])
     for mark in (VARS_PREFIX, LEGACY_VARS_PREFIX):
@@ -152,7 +153,7 @@ def version_of(row: Mapping[str, Any]) -> int:
     return 0
 
 
-def base_version_of(row: Mapping[str, Any]) -> int:
+def read_row_base_version(row: Mapping[str, Any]) -> int:
     """Return the version variable from anywhere in `vars`, or 0 if it was removed.
 
     It identifies the version on which another program based its change.
@@ -161,14 +162,16 @@ def base_version_of(row: Mapping[str, Any]) -> int:
     return 0 if len(digits) != 16 or digits.strip(HEX) else int(digits, 16)
 
 
-def read_row(row: Mapping[str, Any], known: DialogRecord | None = None) -> DialogRecord:
+def dialog_record_from_row(
+    row: Mapping[str, Any], known: DialogRecord | None = None
+) -> DialogRecord:
     """Return the dialog record for a row written by sipherd or OpenSIPS.
 
     The record's version is 0 if another program has changed the row. `known` is this node's current
     record, needed because OpenSIPS sometimes empties `vars` and `profiles`. Raise `CorruptRecord`
     if the row is not a valid dialog or contains text that is unsafe in a SIP message.
     """
-    listed = list(parse_typed_list(_bytes(row["vars"])))
+    listed = list(parse_opensips_typed_list(_bytes(row["vars"])))
     texts = {name: value for name, _, value in listed}
     record = _decode_embedded_record(texts.get(RECORD_VARIABLE, b""))
     wrote = record is not None
@@ -217,7 +220,7 @@ def _record_from_opensips_row(row: Mapping[str, Any], texts: Mapping[bytes, byte
     started = _number(row["start_time"]) * 1_000
     record = DialogRecord(
         key=call_id + b"\0" + tag,
-        did_number=at.OPENSIPS_DID_BIT | _number(row["dlg_id"], at.OPENSIPS_DID_BIT - 1),
+        dialog_id_number=at.OPENSIPS_DID_BIT | _number(row["dlg_id"], at.OPENSIPS_DID_BIT - 1),
         created_ms=started,
         answered_ms=started,
         from_uri=_bytes(row["from_uri"])[: bounds.DIALOG_URI_BYTES],
@@ -227,7 +230,7 @@ def _record_from_opensips_row(row: Mapping[str, Any], texts: Mapping[bytes, byte
         caller=Leg(tag=tag, socket=from_opensips_socket(_bytes(row["caller_sock"]))),
     )
     leg = Leg(
-        tag=to_tag, socket=from_opensips_socket(_bytes(row["callee_sock"])), answered_ms=started
+        tag=to_tag, socket=from_opensips_socket(_bytes(row["callee_sock"])), answered_at_ms=started
     )
     if _number(row["flags"]) & OPENSIPS_REINVITE_PING:
         for side, name in zip((record.caller, leg), SDP_VARIABLES, strict=True):
@@ -246,7 +249,7 @@ def _read_state(record: DialogRecord, leg: Leg, value: Any) -> None:
 
 def _read_timeout(record: DialogRecord, _leg: Leg, value: Any) -> None:
     record.timeout_at = _number(value) or 1  # 0 would mean no timeout
-    record.lifetime = max(record.timeout_at - record.answered_ms // 1_000, 1)
+    record.lifetime_s = max(record.timeout_at - record.answered_ms // 1_000, 1)
 
 
 def _read_caller_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
@@ -267,11 +270,11 @@ def _read_callee_ping_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
 
 
 def _read_caller_routes(record: DialogRecord, _leg: Leg, value: Any) -> None:
-    record.caller.routes = _bytes(value)
+    record.caller.route_set = _bytes(value)
 
 
 def _read_callee_routes(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.routes = _bytes(value)
+    leg.route_set = _bytes(value)
 
 
 def _read_caller_contact(record: DialogRecord, _leg: Leg, value: Any) -> None:
@@ -357,7 +360,7 @@ def _encode_validated(record: DialogRecord) -> bytes:
     """Encode a record read from a row; raise `CorruptRecord` if it is invalid."""
     try:
         payload = encode(record)
-        possible = record.key.count(b"\0") == 1 and is_plausible(record.key, payload)
+        possible = record.key.count(b"\0") == 1 and is_valid_dialog_entry(record.key, payload)
     except (ValueError, OverflowError):  # a number too large for its field
         possible = False
     if not possible:

@@ -1,7 +1,7 @@
 cimport cython
 
 @cython.final
-cdef class DialogRules:
+cdef class DialogTrackingSettings:
     cdef readonly unsigned int node, default_timeout, delete_delay, setup_seconds
     cdef readonly bint automatic, refuse_when_full, refuse_late, replicated, anycast
     cdef readonly object intervals

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from proxy.dialog.deadlines import DialogIntervals
+from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.layout import FLAGS_BY_LETTER
 
 
-class DialogRules:
+class DialogTrackingSettings:
     """The `[dialog]` settings used by dialog tracking, plus `node` and `setup_seconds`.
 
     `setup_seconds` is how long an INVITE may show no activity before its worker is assumed dead. It
@@ -20,7 +20,7 @@ class DialogRules:
         automatic: bool = True,
         refuse_when_full: bool = False,
         default_timeout: int = 43_200,
-        intervals: DialogIntervals | None = None,
+        intervals: DialogTimerSettings | None = None,
         refuse_late: bool = True,
         setup_seconds: int = 301,
         tag: bytes = b"",
@@ -31,7 +31,7 @@ class DialogRules:
         self.automatic = automatic
         self.refuse_when_full = refuse_when_full
         self.default_timeout = default_timeout
-        self.intervals = intervals or DialogIntervals()
+        self.intervals = intervals or DialogTimerSettings()
         self.refuse_late = refuse_late
         self.delete_delay = self.intervals.delete_delay
         self.setup_seconds = setup_seconds
@@ -40,7 +40,7 @@ class DialogRules:
         self.anycast = anycast  # any node may change a dialog at any time
 
 
-def flag_bits(letters: str) -> int:
+def parse_dialog_flag_letters(letters: str) -> int:
     """Convert OpenSIPS' create_dialog flag letters to the stored flag bits."""
     unknown = set(letters) - set(FLAGS_BY_LETTER)
     if unknown:

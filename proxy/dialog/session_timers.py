@@ -31,7 +31,7 @@ class SessionTimer(NamedTuple):
             return self.refreshed_at + self.interval_s // 2
         return self.refreshed_at + self.interval_s - min(EXPIRY_MARGIN_S, self.interval_s // 3)
 
-    def header_line(self, ours: bytes, theirs: bytes) -> bytes:
+    def session_expires_line(self, ours: bytes, theirs: bytes) -> bytes:
         """Return the Session-Expires header line.
 
         Its `refresher` parameter is `ours` if this server refreshes, otherwise `theirs`.
@@ -67,7 +67,7 @@ def encode_session_timers(timers: SessionTimersByLeg) -> bytes:
 
 def active_session_timers(record: DialogRecord) -> SessionTimersByLeg:
     """Return the session timers of the parties that are still in the call."""
-    timers = decode_session_timers(record.timers) if record.timers else {}
+    timers = decode_session_timers(record.session_timers) if record.session_timers else {}
     return {side: timer for side, timer in timers.items() if is_party_present(record, side)}
 
 
@@ -77,11 +77,11 @@ def record_session_refresh(record: DialogRecord, to_caller: bool, now: int, soon
     If `soon` is set, schedule the next refresh that many seconds from now instead, to retry after
     glare.
     """
-    timers = decode_session_timers(record.timers)
+    timers = decode_session_timers(record.session_timers)
     timer = timers.get(to_caller)
     if timer is None:
         return False
     since = now + soon - timer.interval_s // 2 if soon else now
     timers[to_caller] = timer._replace(refreshed_at=since)
-    record.timers = encode_session_timers(timers)
+    record.session_timers = encode_session_timers(timers)
     return True

@@ -1,11 +1,11 @@
 cimport cython
 
 from proxy.versions.hlc cimport HybridClock
-from proxy.dialog.profiles cimport Profiles
-from proxy.dialog.record cimport is_well_formed, dialog_string, gauge_units
+from proxy.dialog.profiles cimport DialogProfiles
+from proxy.dialog.record cimport is_record_well_formed, read_dialog_string, dialog_gauge_weight
 from proxy.dialog.replica cimport make_dialog_tombstone
-from proxy.dialog.rules cimport DialogRules
-from proxy.shm.cluster_page cimport ClusterPage
+from proxy.dialog.rules cimport DialogTrackingSettings
+from proxy.shm.cluster_page cimport SharedClusterState
 from proxy.shm.dialog_table cimport DialogTable
 from proxy.shm.process_table cimport Counters
 from proxy.shm.packed cimport (
@@ -23,11 +23,11 @@ cdef unsigned long long BLOCK, WRITE_FAILED
 @cython.final
 cdef class DialogStore:
     cdef readonly DialogTable table
-    cdef readonly Profiles profiles
-    cdef public DialogRules rules
+    cdef readonly DialogProfiles profiles
+    cdef public DialogTrackingSettings rules
     cdef readonly HybridClock clock
     cdef readonly Counters counters
-    cdef readonly ClusterPage cluster
+    cdef readonly SharedClusterState cluster
     cdef public object on_state_change
     cdef readonly long long wall, wall_ms
     cdef unsigned long long next_id, ids_end
@@ -36,27 +36,29 @@ cdef class DialogStore:
 
     cpdef set_time(self, long long wall_ms)
     @cython.locals(made=bytearray, p="unsigned char *")
-    cpdef bytes new_did(self)
+    cpdef bytes new_dialog_id(self)
     @cython.locals(payload=bytes)
-    cpdef tuple read(self, bytes key)
+    cpdef tuple read_record(self, bytes key)
     @cython.locals(tag=bytes, p="const unsigned char *", owner="unsigned int")
     cpdef bint is_responsible_for(self, bytes payload) except *
     cpdef unsigned long long sharing_tag_epoch(self, bytes payload) except? 0
     @cython.locals(p="unsigned char *")
     cpdef bytes with_new_version(self, bytearray draft, unsigned long long floor)
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long write(self, bytes key, unsigned long long stamp,
+    cpdef unsigned long long commit_record(self, bytes key, unsigned long long stamp,
                                    bytes payload) except? 2
-    cpdef bint release_ended(self, bytes key, unsigned long long stamp, bytes payload) except *
-    cpdef bint remove(self, bytes key, unsigned long long stamp) except *
+    cpdef bint release_ended_dialog(
+        self, bytes key, unsigned long long stamp, bytes payload
+    ) except *
+    cpdef bint remove_record(self, bytes key, unsigned long long stamp) except *
     @cython.locals(payload=bytes, stamp="unsigned long long")
     cpdef bint release_if_finished(self, bytes key) except *
     cpdef queue_retry(self, object change)
     cpdef retry_until_replicated(self, object change)
-    cpdef run_retries(self, double now)
+    cpdef retry_failed_commits(self, double now)
     cpdef count_commit_error(self, object error)
 
 
 @cython.locals(p="const unsigned char *", due="long long", answered=bint)
-cpdef bint is_abandoned(bytes payload, long long wall) except *
-cpdef unsigned long long version_of(bytes payload) except? 0
+cpdef bint is_dialog_long_overdue(bytes payload, long long wall) except *
+cpdef unsigned long long dialog_record_version(bytes payload) except? 0

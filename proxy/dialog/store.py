@@ -22,10 +22,10 @@ from proxy.dialog.layout import (
     SHARING_TAG,
     WRITE_FAILED,
 )
-from proxy.dialog.profiles import Profiles
-from proxy.dialog.record import dialog_string, gauge_units, is_well_formed
+from proxy.dialog.profiles import DialogProfiles
+from proxy.dialog.record import dialog_gauge_weight, is_record_well_formed, read_dialog_string
 from proxy.dialog.replica import make_dialog_tombstone
-from proxy.dialog.rules import DialogRules
+from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.errors import LockTimeout, ShmError
 from proxy.limits.counters import (
@@ -33,7 +33,7 @@ from proxy.limits.counters import (
     DIALOG_COMMITS_REFUSED,
     LOCK_TIMEOUTS,
 )
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.dialog_table import ID_BLOCK, DialogTable
 from proxy.shm.process_table import Counters
 from proxy.versions.hlc import HybridClock
@@ -69,11 +69,11 @@ class DialogStore:
     def __init__(
         self,
         table: DialogTable,
-        profiles: Profiles,
-        rules: DialogRules,
+        profiles: DialogProfiles,
+        rules: DialogTrackingSettings,
         clock: HybridClock,
         counters: Counters,
-        cluster: ClusterPage | None = None,
+        cluster: SharedClusterState | None = None,
     ) -> None:
         self.table = table
         self.profiles = profiles
@@ -96,7 +96,7 @@ class DialogStore:
         self.wall_ms = wall_ms
         self.wall = wall_ms // 1000
 
-    def new_did(self) -> bytes:
+    def new_dialog_id(self) -> bytes:
         """Return a new unique dialog ID, as the 16 bytes stored in a record."""
         if self.next_id == self.ids_end:
             self.next_id = self.table.reserve_id_block()
@@ -109,10 +109,10 @@ class DialogStore:
         self.next_id += 1
         return frozen_copy(made)
 
-    def read(self, key: bytes) -> tuple[bytes | None, int]:
+    def read_record(self, key: bytes) -> tuple[bytes | None, int]:
         """Return a key's encoded record and commit stamp, or (None, 0) if absent or corrupt."""
         payload = self.table.read(key)
-        if payload is not None and not is_well_formed(payload):
+        if payload is not None and not is_record_well_formed(payload):
             self.counters.add(CORRUPT_RECORDS, 1)
             return None, 0
         return payload, self.table.last_read_stamp
@@ -129,7 +129,7 @@ class DialogStore:
         """
         if self.cluster is None:
             return True
-        tag = dialog_string(payload, SHARING_TAG)
+        tag = read_dialog_string(payload, SHARING_TAG)
         p = payload
         owner = get_u16(p, AT_OWNER)
         is_open = self.rules.anycast and not get_u32(p, AT_FLAGS) & CDR_STARTED
@@ -137,7 +137,7 @@ class DialogStore:
             owner = get_u16(p, AT_NODE)
         if self.cluster.is_responsible_for(tag, owner):
             return True
-        return is_abandoned(payload, self.wall) and not self.cluster.has_tag(tag)
+        return is_dialog_long_overdue(payload, self.wall) and not self.cluster.has_tag(tag)
 
     def sharing_tag_epoch(self, payload: bytes) -> int:
         """Return the current epoch of a dialog's sharing tag.
@@ -147,17 +147,17 @@ class DialogStore:
         return (
             0
             if self.cluster is None
-            else self.cluster.tag_epoch(dialog_string(payload, SHARING_TAG))
+            else self.cluster.tag_epoch(read_dialog_string(payload, SHARING_TAG))
         )
 
     def with_new_version(self, draft: bytearray, floor: int) -> bytes:
         """Return a modified record with a new version above `floor` and this node as its owner."""
         p = draft
         put_u16(p, AT_OWNER, self.rules.node)
-        put_u64(p, AT_VERSION, self.clock.tick(self.wall_ms, floor))
+        put_u64(p, AT_VERSION, self.clock.next_version(self.wall_ms, floor))
         return frozen_copy(draft)
 
-    def write(self, key: bytes, stamp: int, payload: bytes) -> int:
+    def commit_record(self, key: bytes, stamp: int, payload: bytes) -> int:
         """Write a dialog record, provided that it has not changed since it was read with `stamp`.
 
         Return the record's new stamp, 0 if another process changed the record first, or
@@ -166,7 +166,7 @@ class DialogStore:
         p = payload
         try:
             if not self.table.commit(
-                key, stamp, payload, get_u32(p, AT_DUE), gauge_units(p[AT_STATE])
+                key, stamp, payload, get_u32(p, AT_DUE), dialog_gauge_weight(p[AT_STATE])
             ):
                 return 0
         except ShmError as error:
@@ -174,18 +174,20 @@ class DialogStore:
             return WRITE_FAILED
         return self.table.last_commit_stamp
 
-    def release_ended(self, key: bytes, stamp: int, payload: bytes) -> bool:
+    def release_ended_dialog(self, key: bytes, stamp: int, payload: bytes) -> bool:
         """Remove an ended dialog, or replace it with a tombstone if dialogs are replicated.
 
         Return False if the record has changed in the meantime.
         """
         if not self.rules.replicated:
-            return self.remove(key, stamp)
+            return self.remove_record(key, stamp)
         return (
-            self.write(
+            self.commit_record(
                 key,
                 stamp,
-                self.with_new_version(make_dialog_tombstone(payload), version_of(payload)),
+                self.with_new_version(
+                    make_dialog_tombstone(payload), dialog_record_version(payload)
+                ),
             )
             > WRITE_FAILED
         )
@@ -196,12 +198,12 @@ class DialogStore:
         Return False if the dialog still needs processing. True does not guarantee removal, because
         another process may have changed the record in the meantime.
         """
-        payload, stamp = self.read(key)
+        payload, stamp = self.read_record(key)
         if payload is None or payload[AT_STATE] != DELETED:
             return False
         if get_u32(payload, AT_FLAGS) & CLEANUP_PENDING or not self.is_responsible_for(payload):
             return False
-        self.release_ended(key, stamp, payload)
+        self.release_ended_dialog(key, stamp, payload)
         return True
 
     def queue_retry(self, change: Callable[[], object]) -> None:
@@ -212,7 +214,7 @@ class DialogStore:
         """Queue a change to be retried until its dialog has been replicated to this node."""
         self.replication_waiters.append(change)
 
-    def run_retries(self, now: float) -> None:
+    def retry_failed_commits(self, now: float) -> None:
         """Retry the dialog changes whose commit failed earlier.
 
         Stop at the first commit that fails again, because each failure may mean a slow wait for a
@@ -229,7 +231,7 @@ class DialogStore:
             if len(self.retry_queue) == before:
                 return
 
-    def remove(self, key: bytes, stamp: int) -> bool:
+    def remove_record(self, key: bytes, stamp: int) -> bool:
         """Delete a record; return False if it has changed meanwhile or the commit failed."""
         try:
             return self.table.commit(key, stamp, None, 0, 0)
@@ -243,12 +245,12 @@ class DialogStore:
         self.counters.add(LOCK_TIMEOUTS if timeout else DIALOG_COMMITS_REFUSED, 1)
 
 
-def version_of(payload: bytes) -> int:
+def dialog_record_version(payload: bytes) -> int:
     """Return the version of an encoded dialog record."""
     return get_u64(payload, AT_VERSION)
 
 
-def is_abandoned(payload: bytes, wall: int) -> bool:
+def is_dialog_long_overdue(payload: bytes, wall: int) -> bool:
     """Return True if a dialog's timeout or cleanup is long overdue. Pings are not considered."""
     p = payload
     due = get_u32(p, AT_DUE)

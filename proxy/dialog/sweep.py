@@ -10,10 +10,10 @@ from functools import partial
 from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import AT_FLAGS, END_REQUESTED, HAS_BRIDGE_STATE
-from proxy.dialog.record import is_well_formed
+from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
-from proxy.dialog.store import version_of
+from proxy.dialog.store import dialog_record_version
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import LockTimeout
 from proxy.limits.counters import DIALOGS_FORGOTTEN, LOCK_TIMEOUTS, PROFILE_MEMBERS_SWEPT
@@ -46,7 +46,7 @@ class DialogSweep:
 
     def is_responsible_for(self, dialog: Dialog) -> bool:
         """Return True if this node is responsible for a dialog."""
-        return self.tracker.store.is_responsible_for(dialog.payload)
+        return self.tracker.store.is_responsible_for(dialog.encoded_record)
 
     def on_live_dialog_due(self, dialog: Dialog) -> None:
         """Handle a live dialog that is due; by default, end it with a lifetime timeout."""
@@ -54,12 +54,12 @@ class DialogSweep:
 
     def on_ended_dialog_due(self, dialog: Dialog) -> None:
         """Handle an ended dialog that has been kept long enough; by default, release it."""
-        self.tracker.store.release_ended(dialog.key, dialog.stamp, dialog.payload)
+        self.tracker.store.release_ended_dialog(dialog.key, dialog.stamp, dialog.encoded_record)
 
     def on_batch_done(self) -> None:
         """Hook called after each batch of dialogs; does nothing by default."""
 
-    def sweep(self) -> int:
+    def process_due_dialogs(self) -> int:
         """Process all dialogs that are due and return their number."""
         store = self.tracker.store
         seen = 0
@@ -74,7 +74,7 @@ class DialogSweep:
         """Process one dialog that is due."""
         dialog = self.tracker.get_dialog(key)
         if dialog is None:
-            self.tracker.discard_corrupt(key)
+            self.tracker.delete_record_if_corrupt(key)
         elif not self.is_responsible_for(dialog):
             return  # the responsible node advances its deadline
         elif dialog.state <= DialogState.EARLY and not _needs_worker(dialog):
@@ -104,15 +104,19 @@ class DialogSweep:
         rows, self.tombstone_cursor = table.scan(self.tombstone_cursor, TOMBSTONE_BATCH_SIZE)
         removed = 0
         for key, seen in rows:
-            if is_well_formed(seen) and is_dialog_tombstone(seen) and version_of(seen) < before:
-                payload, stamp = store.read(key)
-                if payload == seen and store.remove(key, stamp):
+            if (
+                is_record_well_formed(seen)
+                and is_dialog_tombstone(seen)
+                and dialog_record_version(seen) < before
+            ):
+                payload, stamp = store.read_record(key)
+                if payload == seen and store.remove_record(key, stamp):
                     removed += 1
-                    if version_of(seen) >= settled:
+                    if dialog_record_version(seen) >= settled:
                         store.counters.add(DIALOGS_FORGOTTEN, 1)
         return removed
 
-    def sweep_profiles(self) -> int:
+    def remove_stale_profile_members(self) -> int:
         """Remove profile members whose dialog has ended and return their number."""
         store = self.tracker.store
         table = store.profiles.table
@@ -122,10 +126,11 @@ class DialogSweep:
             for member, key, did, dialog_hash, joined_at in rows:
                 if not key:
                     table.free_abandoned_slot(member)
-                elif joined_at + NEW_MEMBER_GRACE_S <= store.wall and not self.tracker.is_live(
-                    did, dialog_hash
+                elif (
+                    joined_at + NEW_MEMBER_GRACE_S <= store.wall
+                    and not self.tracker.is_dialog_live(did, dialog_hash)
                 ):
-                    removed += table.leave(key, did, store.wall)
+                    removed += table.remove_member(key, did, store.wall)
             self.group_cursor = table.free_empty_groups(
                 self.group_cursor, GROUP_BATCH_SIZE, store.wall
             )
@@ -138,7 +143,7 @@ class DialogSweep:
 
 def _needs_worker(dialog: Dialog) -> bool:
     """Return True if a worker must handle a dialog: its end was requested or it has a transfer."""
-    flags = get_u32(dialog.payload, AT_FLAGS)
+    flags = get_u32(dialog.encoded_record, AT_FLAGS)
     return bool(flags & END_REQUESTED) or (
-        flags & HAS_BRIDGE_STATE > 0 and read_transfer_state(dialog.payload) is not None
+        flags & HAS_BRIDGE_STATE > 0 and read_transfer_state(dialog.encoded_record) is not None
     )

@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.dialog.record cimport leg_string, dialog_string
+from proxy.dialog.record cimport read_leg_string, read_dialog_string
 from proxy.shm.named_values cimport encode_pairs, decode_pairs, find_pair_value
 from proxy.shm.packed cimport get_u32
 from proxy.sip.grammar cimport PARAM, slice_bytes, find_text, contains_text, span_param
@@ -11,24 +11,30 @@ cdef int EXTENSIONS, LEG_CALLER_GENERATED, LEG_ROUTES, LEG_TAG, ROUTES
 
 
 @cython.final
-cdef class HidingState:
+cdef class TopologyHidingState:
     cdef readonly bytes flags, call_id_prefix, own_routes, routes_to_caller, routes_to_callee
     cdef readonly bint is_tracked, is_b2bua, has_timers
     cpdef list to_fields(self)
-    cpdef bytes did(self)
+    cpdef bytes dialog_id(self)
     cpdef bint needs_callee_cseq_offset(self) except -1
     cpdef int cseq_offset(self, bint to_callee) except? -1
 
 
 @cython.locals(notes=bytes)
-cpdef HidingState read_hiding_state(bytes payload, Py_ssize_t leg)
+cpdef TopologyHidingState read_hiding_state(bytes payload, Py_ssize_t leg)
 cpdef bytes _read_hiding_field(bytes payload)
 @cython.locals(ours=bytes, flags=bytes, prefix=bytes, used=bytes)
-cdef HidingState _parse_hiding_state(bytes notes, bytes tag, bytes to_caller, bytes to_callee)
+cdef TopologyHidingState _parse_hiding_state(
+    bytes notes, bytes tag, bytes to_caller, bytes to_callee
+)
 @cython.locals(notes=bytes, known=dict)
-cpdef dict hiding_state_update(bytes payload, bytes tag, HidingState hidden, bytes call_id)
+cpdef dict hiding_state_extension_fields(
+    bytes payload, bytes tag, TopologyHidingState hidden, bytes call_id
+)
 @cython.locals(route=bytes, place=bytes, user=bytes, named=bytes)
-cpdef bytes build_hiding_contact(HidingState hidden, bytes side, bytes contact, bytes info=*)
+cpdef bytes build_hiding_contact(
+    TopologyHidingState hidden, bytes side, bytes contact, bytes info=*
+)
 @cython.locals(start=int)
 cpdef bytes find_parameter_value(bytes text, bytes name)
 cpdef bytes restore_hiding_parameters(bytes uri)

@@ -20,7 +20,7 @@ from proxy.dialog.layout import (
     LEG_TAG,
     ROUTES,
 )
-from proxy.dialog.record import dialog_string, find_leg, leg_string
+from proxy.dialog.record import find_leg_offset, read_dialog_string, read_leg_string
 from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.named_values import decode_pairs, encode_pairs, find_pair_value
 from proxy.sip.headers import split_commas
@@ -42,7 +42,7 @@ TO_CALLEE = b"2"
 HIDING_FIELD_COUNT = 5
 
 
-class HidingState:
+class TopologyHidingState:
     """Topology hiding state of one dialog.
 
     `flags` holds the flag letters, then the caller's CSeq offset, then a slash and the callee's
@@ -82,7 +82,7 @@ class HidingState:
             self.routes_to_callee,
         ]
 
-    def did(self) -> bytes:
+    def dialog_id(self) -> bytes:
         """Return the dialog ID carried in our Route."""
         return find_parameter_value(self.own_routes, b";did=")
 
@@ -98,20 +98,20 @@ class HidingState:
         return int((of_caller if to_callee else of_callee) or 0)
 
 
-def hiding_state_of_leg(record: DialogRecord, callee: Leg) -> HidingState | None:
+def hiding_state_of_leg(record: DialogRecord, callee: Leg) -> TopologyHidingState | None:
     """Return the topology hiding state of a callee leg, or None if hiding is not used."""
     return _parse_hiding_state(
-        record.topology_hiding, callee.tag, record.caller.routes, callee.routes
+        record.topology_hiding, callee.tag, record.caller.route_set, callee.route_set
     )
 
 
-def read_hiding_state(payload: bytes, leg: int) -> HidingState | None:
+def read_hiding_state(payload: bytes, leg: int) -> TopologyHidingState | None:
     """Return a leg's topology hiding state from an encoded record, or None if not used."""
     notes = _read_hiding_field(payload)
     if not notes:
         return None
-    ways = dialog_string(payload, ROUTES), leg_string(payload, leg, LEG_ROUTES)
-    return _parse_hiding_state(notes, leg_string(payload, leg, LEG_TAG), ways[0], ways[1])
+    ways = read_dialog_string(payload, ROUTES), read_leg_string(payload, leg, LEG_ROUTES)
+    return _parse_hiding_state(notes, read_leg_string(payload, leg, LEG_TAG), ways[0], ways[1])
 
 
 def is_b2bua_record(payload: bytes) -> bool:
@@ -126,32 +126,32 @@ def _read_hiding_field(payload: bytes) -> bytes:
 
     It is a list keyed by callee tag; the entry with an empty key applies to all callees.
     """
-    return find_pair_value(dialog_string(payload, EXTENSIONS), b"hidden") or b""
+    return find_pair_value(read_dialog_string(payload, EXTENSIONS), b"hidden") or b""
 
 
 def _parse_hiding_state(
     notes: bytes, tag: bytes, to_caller: bytes, to_callee: bytes
-) -> HidingState | None:
+) -> TopologyHidingState | None:
     ours = find_pair_value(notes, tag)
     if ours is None:
         return None
     flags, _, prefix = (find_pair_value(notes, b"") or b"").partition(b" ")
     used = find_pair_value(notes, tag + CSEQ_OFFSET_SUFFIX) or b""
-    return HidingState(flags + used, prefix, ours, to_caller, to_callee)
+    return TopologyHidingState(flags + used, prefix, ours, to_caller, to_callee)
 
 
-def hiding_state_for_bridge(hidden: HidingState) -> HidingState:
+def hiding_state_for_bridge(hidden: TopologyHidingState) -> TopologyHidingState:
     """Return a copy of the hiding state for a party in a bridged call.
 
     The routes stay hidden, but the party keeps its own Call-ID, tags and CSeq numbers.
     """
-    return HidingState(
+    return TopologyHidingState(
         FLAG_TRACKED, b"", hidden.own_routes, hidden.routes_to_caller, hidden.routes_to_callee
     )
 
 
-def hiding_state_update(
-    payload: bytes, tag: bytes, hidden: HidingState, call_id: bytes
+def hiding_state_extension_fields(
+    payload: bytes, tag: bytes, hidden: TopologyHidingState, call_id: bytes
 ) -> dict[bytes, bytes]:
     """Return the extension fields that store a callee's hiding state and rewritten Call-ID.
 
@@ -164,19 +164,19 @@ def hiding_state_update(
     # drop untracked early dialogs so that they cannot fill the record
     if len(known) > 2 * MAX_DIALOG_LEGS:
         for name in list(known):
-            if find_leg(payload, name.removesuffix(CSEQ_OFFSET_SUFFIX)) < 0:
+            if find_leg_offset(payload, name.removesuffix(CSEQ_OFFSET_SUFFIX)) < 0:
                 del known[name]
     known |= {b"": hidden.flags + b" " + hidden.call_id_prefix, tag: hidden.own_routes}
     return {b"hidden": encode_pairs([*known.items()])} | ({b"call_id": call_id} if call_id else {})
 
 
-def cseq_offset_update(payload: bytes, leg: int, number: int) -> dict[bytes, bytes]:
+def cseq_offset_extension_fields(payload: bytes, leg: int, number: int) -> dict[bytes, bytes]:
     """Return the extension fields that store a callee's CSeq offset from its first request.
 
     If this server has already sent a request on the callee's behalf, the offset is 0.
     """
     known = dict(decode_pairs(_read_hiding_field(payload)))
-    name = leg_string(payload, leg, LEG_TAG) + CSEQ_OFFSET_SUFFIX
+    name = read_leg_string(payload, leg, LEG_TAG) + CSEQ_OFFSET_SUFFIX
     if name in known:
         return {}
     is_first = get_u32(payload, leg + LEG_CALLER_GENERATED) == 0
@@ -186,7 +186,7 @@ def cseq_offset_update(payload: bytes, leg: int, number: int) -> dict[bytes, byt
 
 
 def build_hiding_contact(
-    hidden: HidingState, side: bytes, contact: bytes, info: bytes = b""
+    hidden: TopologyHidingState, side: bytes, contact: bytes, info: bytes = b""
 ) -> bytes:
     """Return the Contact that points to this server and replaces `contact` of party `side`.
 
@@ -200,7 +200,7 @@ def build_hiding_contact(
         parse_uri(contact).user if contact and contains_text(hidden.flags, FLAG_KEEP_USER) else b""
     )
     if info or not hidden.is_b2bua:
-        info = (info or b";did=" + hidden.did()) + b";th=" + side
+        info = (info or b";did=" + hidden.dialog_id()) + b";th=" + side
     if contains_text(hidden.flags, FLAG_PARAMS_IN_USER):
         named = info.replace(b";", b".").replace(b"=", b".")
         user, info = (user + named).removeprefix(b"."), b""

@@ -3,16 +3,16 @@ cimport cython
 from proxy.dialog.dialog cimport Dialog, make_dialog
 from proxy.dialog.record cimport (
     new_dialog_record,
-    did_of,
-    did_text,
-    find_leg,
-    is_well_formed,
+    read_dialog_id,
+    format_dialog_id,
+    find_leg_offset,
+    is_record_well_formed,
     dialog_key,
 )
 from proxy.dialog.route_set cimport routes_to_caller, remote_target
-from proxy.dialog.rules cimport DialogRules
+from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.dialog.transitions cimport storable_sdp
-from proxy.dialog.store cimport DialogStore, version_of
+from proxy.dialog.store cimport DialogStore, dialog_record_version
 from proxy.shm.mixing cimport fnv1a, mix64
 from proxy.shm.opensips_hash cimport shared_dialog_id
 from proxy.shm.packed cimport get_u32, get_u64
@@ -46,10 +46,10 @@ cdef class DialogTracker:
     @cython.locals(payload=bytes, stamp="unsigned long long")
     cpdef Dialog get_dialog(self, bytes key)
     @cython.locals(payload=bytes, stamp="unsigned long long")
-    cpdef bint discard_corrupt(self, bytes key) except *
+    cpdef bint delete_record_if_corrupt(self, bytes key) except *
     @cython.locals(payload=bytes)
-    cpdef bint is_live(self, bytes did, unsigned int hash32) except *
-    @cython.locals(store=DialogStore, rules=DialogRules, floor="unsigned long long",
+    cpdef bint is_dialog_live(self, bytes did, unsigned int hash32) except *
+    @cython.locals(store=DialogStore, rules=DialogTrackingSettings, floor="unsigned long long",
                    created="unsigned long long")
     cdef bytes _build_record(self, Message invite, bytes did, bytes before, unsigned int branch,
                       bytes socket, unsigned int flags, unsigned int lifetime, bytes source,

@@ -33,15 +33,15 @@ from proxy.dialog.layout import (
 )
 from proxy.dialog.record import (
     dialog_key,
-    did_of,
-    did_text,
-    find_leg,
-    is_well_formed,
+    find_leg_offset,
+    format_dialog_id,
+    is_record_well_formed,
     new_dialog_record,
+    read_dialog_id,
 )
 from proxy.dialog.route_set import remote_target, routes_to_caller
 from proxy.dialog.states import DialogState
-from proxy.dialog.store import DialogStore, version_of
+from proxy.dialog.store import DialogStore, dialog_record_version
 from proxy.dialog.transitions import storable_sdp
 from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.errors import PolicyAborted
@@ -97,12 +97,12 @@ class DialogTracker:
         key = dialog_key(invite.call_id, invite.from_tag)
         branch = self._branch_hash(invite.branch, invite.request_uri)
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            did = store.table.to_opensips_id(store.new_did(), invite.call_id)
+            did = store.table.to_opensips_id(store.new_dialog_id(), invite.call_id)
             if store.rules.anycast:
                 seed = mix64(fnv1a(invite.call_id, branch ^ invite.cseq))
                 did = shared_dialog_id(did, seed & U32_MASK)
             beside = False
-            payload, stamp = store.read(key)
+            payload, stamp = store.read_record(key)
             if payload is not None:
                 if not flags & HAS_BRIDGE_STATE and _is_late_retransmission(
                     payload, invite.cseq, branch, store.wall_ms
@@ -111,7 +111,7 @@ class DialogTracker:
                 if _is_retransmitted_invite(payload, invite.cseq, branch):
                     if payload[AT_STATE] != DELETED:
                         return make_dialog(store, key, payload, stamp)
-                    did = did_of(payload)
+                    did = read_dialog_id(payload)
                 elif payload[AT_STATE] != DELETED:
                     beside = True  # a live call must never be overwritten
                     stamp = 0
@@ -124,8 +124,8 @@ class DialogTracker:
             made = self._build_record(
                 invite, did, payload, branch, socket, flags, lifetime, source, reached, tag, later
             )
-            place = key + b"\0" + did_text(made) if beside else key
-            stamp = store.write(place, stamp, made)
+            place = key + b"\0" + format_dialog_id(made) if beside else key
+            stamp = store.commit_record(place, stamp, made)
             if stamp > WRITE_FAILED:
                 store.counters.add(PROCESSED_DIALOGS, 1)
                 return make_dialog(store, place, made, stamp)
@@ -155,10 +155,10 @@ class DialogTracker:
         `message` is a response to that INVITE, or the INVITE itself in a spiral.
         """
         key = dialog_key(message.call_id, message.from_tag)
-        payload, stamp = self.store.read(key)
-        if did and (payload is None or did_text(payload) != did):
+        payload, stamp = self.store.read_record(key)
+        if did and (payload is None or format_dialog_id(payload) != did):
             key = key + b"\0" + did
-            payload, stamp = self.store.read(key)
+            payload, stamp = self.store.read_record(key)
         if payload is None or get_u32(payload, AT_INVITE_CSEQ) != message.cseq:
             return None
         if not did and get_u32(payload, AT_BRANCH) != self._branch_hash(branch, NOTHING):
@@ -177,20 +177,20 @@ class DialogTracker:
 
     def get_dialog(self, key: bytes) -> Dialog | None:
         """Return the dialog stored under a key, or None."""
-        payload, stamp = self.store.read(key)
+        payload, stamp = self.store.read_record(key)
         return None if payload is None else make_dialog(self.store, key, payload, stamp)
 
-    def discard_corrupt(self, key: bytes) -> bool:
+    def delete_record_if_corrupt(self, key: bytes) -> bool:
         """Delete the record under a key if it is corrupt; return True if it was deleted."""
         payload, stamp = self.store.table.read_with_stamp(key)
-        if payload is None or is_well_formed(payload):
+        if payload is None or is_record_well_formed(payload):
             return False
-        return self.store.remove(key, stamp)
+        return self.store.remove_record(key, stamp)
 
-    def is_live(self, did: bytes, hash32: int) -> bool:
+    def is_dialog_live(self, did: bytes, hash32: int) -> bool:
         """Return True if the dialog with this 16-byte ID and key hash exists and has not ended."""
         for _, payload, _ in self.store.table.bucket_records(hash32):
-            if did_of(payload) == did and payload[AT_STATE] != DELETED:
+            if read_dialog_id(payload) == did and payload[AT_STATE] != DELETED:
                 return True
         return False
 
@@ -219,14 +219,14 @@ class DialogTracker:
         floor = 0
         created = store.wall_ms
         if before is not None:
-            floor = version_of(before)
-            if did_of(before) == did:
+            floor = dialog_record_version(before)
+            if read_dialog_id(before) == did:
                 created = get_u64(before, AT_CREATED)
             elif get_u64(before, AT_CREATED) >= created:
                 created = get_u64(before, AT_CREATED) + 1
         return new_dialog_record(
             did,
-            store.clock.tick(store.wall_ms, floor),
+            store.clock.next_version(store.wall_ms, floor),
             rules.node,
             created,
             store.wall + rules.setup_seconds,
@@ -266,10 +266,10 @@ class DialogTracker:
             found = self.get_dialog(key + b"\0" + did)
         if found is None:
             return None
-        leg = find_leg(found.payload, callee_tag)
+        leg = find_leg_offset(found.encoded_record, callee_tag)
         if leg < 0:
             return None
-        found.leg = leg
+        found.callee_leg_offset = leg
         found.from_caller = from_caller
         return found
 
@@ -281,8 +281,8 @@ class DialogTracker:
         is no room for both, because a record whose CDR is pending must not be lost.
         """
         store = self.store
-        aside = store.write(key + b"\0" + did_text(payload), 0, payload)
-        return aside != WRITE_FAILED and store.remove(key, stamp)
+        aside = store.commit_record(key + b"\0" + format_dialog_id(payload), 0, payload)
+        return aside != WRITE_FAILED and store.remove_record(key, stamp)
 
 
 def _is_retransmitted_invite(payload: bytes, cseq: int, branch: int) -> bool:

@@ -1,8 +1,9 @@
 cimport cython
 
 from proxy.dialog.record cimport (
-    end_all_legs, find_leg, draft_with_leg, leg_string, dialog_string, with_leg, with_leg_string,
-    with_string,
+    end_all_legs, find_leg_offset, mutable_copy_with_added_leg, read_leg_string, read_dialog_string,
+    copy_with_added_leg, copy_with_leg_string,
+    copy_with_dialog_string,
 )
 from proxy.dialog.route_set cimport has_contact_uri, routes_to_callee, remote_target
 from proxy.dialog.store cimport DialogStore
@@ -37,13 +38,13 @@ cpdef bytes storable_sdp(Message message)
 cpdef bint is_setup_deadline_fresh(bytes payload, DialogStore store) except *
 @cython.locals(p="const unsigned char *", state=int, to=int, tag=bytes, leg=Py_ssize_t,
                draft=bytearray, response=Message)
-cpdef bytearray after_provisional(
+cpdef bytearray record_after_1xx(
     bytes payload, DialogStore store, bytes did, CalleeResponse callee
 )
 @cython.locals(p="const unsigned char *", leg=Py_ssize_t, contact=bytes, routes=bytes, event=int,
                draft=bytearray, to=int, cseq="unsigned int", tag=bytes, response=Message,
                reached=bytes, socket=bytes, destination=bytes)
-cpdef bytearray after_success(bytes payload, DialogStore store, bytes did, CalleeResponse callee,
+cpdef bytearray record_after_2xx(bytes payload, DialogStore store, bytes did, CalleeResponse callee,
                               bint cancelled)
 cdef bytes _leg_contact(bytes payload, Py_ssize_t leg)
 @cython.locals(p="const unsigned char *", at=Py_ssize_t)
@@ -52,7 +53,8 @@ cdef Py_ssize_t _find_reusable_leg(bytes payload) except -2
 cdef _mark_answered(bytearray draft, DialogStore store, int status, bint cancelled)
 @cython.locals(p="const unsigned char *", q="unsigned char *", at=Py_ssize_t, ends=bint,
                draft=bytearray, reason=int, rises=bint, over=bint, ended_ms="unsigned long long")
-cpdef bytearray after_bye(bytes payload, DialogStore store, Py_ssize_t leg, bint from_caller,
+cpdef bytearray record_after_bye_response(bytes payload, DialogStore store, Py_ssize_t leg,
+    bint from_caller,
                           unsigned int cseq, int status, unsigned long long bye_received_ms,
                           bint cancelled)
 cpdef schedule_early_check(bytearray draft, DialogStore store)
@@ -61,15 +63,15 @@ cdef bint _has_missed_answer(
     bytes payload, DialogStore store, Py_ssize_t leg, bint from_caller
 ) except *
 @cython.locals(p="const unsigned char *", draft=bytearray)
-cpdef bytes with_implied_answer(bytes payload, DialogStore store, Py_ssize_t leg,
+cpdef bytes copy_with_implied_answer(bytes payload, DialogStore store, Py_ssize_t leg,
                              unsigned long long wall_ms)
 @cython.locals(p="unsigned char *", unanswered="unsigned int")
-cpdef mark_ended(bytearray draft, DialogStore store, int reason, unsigned long long ended_ms,
+cpdef mark_dialog_ended(bytearray draft, DialogStore store, int reason, unsigned long long ended_ms,
             bint cancelled)
-cpdef bytes with_remote_target(
+cpdef bytes copy_with_remote_target(
     bytes payload, Py_ssize_t leg, bint caller, bytes contact, bytes reached
 )
 @cython.locals(field=int, value=bytes)
-cpdef bytes with_rewritten_uris(bytes payload, bytes contact, bytes from_uri, bytes to_uri)
+cpdef bytes copy_with_rewritten_uris(bytes payload, bytes contact, bytes from_uri, bytes to_uri)
 @cython.locals(p="const unsigned char *", at=Py_ssize_t, count=int)
 cdef int _count_confirmed_legs(bytearray payload) except -1

@@ -51,14 +51,14 @@ from proxy.dialog.layout import (
     REAL_ADDRESS,
 )
 from proxy.dialog.record import (
-    dialog_string,
-    draft_with_leg,
+    copy_with_added_leg,
+    copy_with_dialog_string,
+    copy_with_leg_string,
     end_all_legs,
-    find_leg,
-    leg_string,
-    with_leg,
-    with_leg_string,
-    with_string,
+    find_leg_offset,
+    mutable_copy_with_added_leg,
+    read_dialog_string,
+    read_leg_string,
 )
 from proxy.dialog.route_set import has_contact_uri, remote_target, routes_to_callee
 from proxy.dialog.states import (
@@ -149,7 +149,7 @@ def is_setup_deadline_fresh(payload: bytes, store: DialogStore) -> bool:
     return get_u32(payload, AT_DUE) > store.wall + rest
 
 
-def after_provisional(
+def record_after_1xx(
     payload: bytes, store: DialogStore, did: bytes, callee: CalleeResponse
 ) -> bytearray | None:
     """Return the record updated for a forwarded 1xx, or None if nothing changes."""
@@ -160,9 +160,9 @@ def after_provisional(
     tag = response.to_tag
     if not to:
         return None
-    leg = find_leg(payload, tag) if tag else -1
+    leg = find_leg_offset(payload, tag) if tag else -1
     if leg < 0 and tag and p[AT_LEGS] < MAX_DIALOG_LEGS:
-        draft = draft_with_leg(
+        draft = mutable_copy_with_added_leg(
             payload,
             EARLY,
             get_u32(p, AT_INVITE_CSEQ),
@@ -188,14 +188,14 @@ def after_provisional(
     return draft
 
 
-def after_success(
+def record_after_2xx(
     payload: bytes, store: DialogStore, did: bytes, callee: CalleeResponse, cancelled: bool
 ) -> bytearray | None:
     """Return the record updated for a forwarded 2xx, or None if nothing changes."""
     p = payload
     response, contact, reached = callee.response, callee.contact, callee.real_address
     socket, destination = callee.socket, callee.destination
-    leg = find_leg(payload, response.to_tag)
+    leg = find_leg_offset(payload, response.to_tag)
     if not contact and not (leg >= 0 and has_contact_uri(response, _leg_contact(payload, leg))):
         contact = remote_target(response)
     routes = routes_to_callee(response, did)
@@ -210,16 +210,15 @@ def after_success(
         if not TABLE[p[leg + LEG_STATE] * EVENT_COUNT + event]:
             return None
         if contact and _leg_contact(payload, leg) != contact:
-            payload = with_leg_string(payload, leg, LEG_CONTACT, contact)
-        if leg_string(payload, leg, LEG_ROUTES) != routes:
-            payload = with_leg_string(payload, leg, LEG_ROUTES, routes)
-        if reached and leg_string(payload, leg, LEG_REAL_ADDRESS) != reached:
-            payload = with_leg_string(payload, leg, LEG_REAL_ADDRESS, reached)
+            payload = copy_with_leg_string(payload, leg, LEG_CONTACT, contact)
+        if read_leg_string(payload, leg, LEG_ROUTES) != routes:
+            payload = copy_with_leg_string(payload, leg, LEG_ROUTES, routes)
+        if reached and read_leg_string(payload, leg, LEG_REAL_ADDRESS) != reached:
+            payload = copy_with_leg_string(payload, leg, LEG_REAL_ADDRESS, reached)
     elif p[AT_LEGS] < MAX_DIALOG_LEGS:
         leg = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
-        cseq = get_u32(p, AT_INVITE_CSEQ)
-        tag = response.to_tag
-        payload = with_leg(
+        cseq, tag = get_u32(p, AT_INVITE_CSEQ), response.to_tag
+        payload = copy_with_added_leg(
             payload, CONFIRMED_NA, cseq, 0, tag, contact, routes, socket, destination, reached
         )
     else:
@@ -234,25 +233,26 @@ def after_success(
             (LEG_DESTINATION, destination),
             (LEG_REAL_ADDRESS, reached),
         ):
-            payload = with_leg_string(payload, leg, field, text)
+            payload = copy_with_leg_string(payload, leg, field, text)
     if callee.flags & LEG_STORE_SDP:
-        payload = with_leg_string(payload, leg, LEG_SDP, storable_sdp(response))
+        payload = copy_with_leg_string(payload, leg, LEG_SDP, storable_sdp(response))
     draft = mutable_copy(payload)
     draft[leg + LEG_STATE] = CONFIRMED_NA
     draft[leg + LEG_FLAGS] |= callee.flags
     put_u64(draft, leg + LEG_ANSWERED, store.wall_ms)
-    to = TABLE[p[AT_STATE] * EVENT_COUNT + event]
-    if to:
+    if TABLE[p[AT_STATE] * EVENT_COUNT + event]:
         _mark_answered(draft, store, response.status, cancelled)
     if event == SUCCESS_AFTER_BYE and store.rules.replicated:
         # Another node may have seen the first 2xx and its ACK. If not, the caller sends BYE again.
-        return after_bye(frozen_copy(draft), store, leg, True, 0, OK, store.wall_ms, cancelled)
+        return record_after_bye_response(
+            frozen_copy(draft), store, leg, True, 0, OK, store.wall_ms, cancelled
+        )
     return draft
 
 
 def _leg_contact(payload: bytes, leg: int) -> bytes:
     """Return the stored remote target of a callee leg."""
-    return leg_string(payload, leg, LEG_CONTACT)
+    return read_leg_string(payload, leg, LEG_CONTACT)
 
 
 def _find_reusable_leg(payload: bytes) -> int:
@@ -292,7 +292,7 @@ def schedule_early_check(draft: bytearray, store: DialogStore) -> None:
         put_u32(draft, AT_DUE, next_check_time(record, store.wall, store.rules.intervals))
 
 
-def after_bye(
+def record_after_bye_response(
     payload: bytes,
     store: DialogStore,
     leg: int,
@@ -313,7 +313,7 @@ def after_bye(
         return None
     over = status < 300 or status in DIALOG_ENDING_STATUSES
     if over and _has_missed_answer(payload, store, leg, from_caller):
-        payload = with_implied_answer(payload, store, leg, bye_received_ms)
+        payload = copy_with_implied_answer(payload, store, leg, bye_received_ms)
     p = payload
     at = leg + (LEG_CALLER_CSEQ if from_caller else LEG_CSEQ)
     rises = cseq > get_u32(p, at)
@@ -337,7 +337,7 @@ def after_bye(
         put_u64(q, leg + LEG_ENDED, ended_ms)
         put_u16(q, leg + LEG_END_REASON, reason)
         if not _count_confirmed_legs(draft):
-            mark_ended(draft, store, reason, ended_ms, cancelled)
+            mark_dialog_ended(draft, store, reason, ended_ms, cancelled)
         elif get_u32(q, AT_DUE) > store.wall + ACK_TIMEOUT_S:  # the remaining leg may lack its ACK
             put_u32(q, AT_DUE, store.wall + ACK_TIMEOUT_S)
     return draft
@@ -356,7 +356,7 @@ def _has_missed_answer(payload: bytes, store: DialogStore, leg: int, from_caller
     return not from_caller or get_u16(p, AT_OWNER) != store.rules.node
 
 
-def with_implied_answer(payload: bytes, store: DialogStore, leg: int, wall_ms: int) -> bytes:
+def copy_with_implied_answer(payload: bytes, store: DialogStore, leg: int, wall_ms: int) -> bytes:
     """Return a copy of a dialog record with one callee leg marked as answered at `wall_ms`.
 
     This is for a leg whose 2xx passed through another node, so that this node never saw it.
@@ -371,7 +371,7 @@ def with_implied_answer(payload: bytes, store: DialogStore, leg: int, wall_ms: i
     return frozen_copy(draft)
 
 
-def mark_ended(
+def mark_dialog_ended(
     draft: bytearray, store: DialogStore, reason: int, ended_ms: int, cancelled: bool
 ) -> None:
     """End a call and all its legs, keeping the record for a while for late messages."""
@@ -383,30 +383,32 @@ def mark_ended(
         put_u32(p, AT_FLAGS, get_u32(p, AT_FLAGS) | CANCELLED)
 
 
-def with_remote_target(
+def copy_with_remote_target(
     payload: bytes, leg: int, caller: bool, contact: bytes, reached: bytes
 ) -> bytes:
     """Return the record with a new remote target and real address for one party."""
     if not contact:
         return payload
     if caller:
-        if dialog_string(payload, CONTACT) != contact:
-            payload = with_string(payload, CONTACT, contact)
-        if dialog_string(payload, REAL_ADDRESS) != reached:
-            payload = with_string(payload, REAL_ADDRESS, reached)
+        if read_dialog_string(payload, CONTACT) != contact:
+            payload = copy_with_dialog_string(payload, CONTACT, contact)
+        if read_dialog_string(payload, REAL_ADDRESS) != reached:
+            payload = copy_with_dialog_string(payload, REAL_ADDRESS, reached)
         return payload
-    if leg_string(payload, leg, LEG_CONTACT) != contact:
-        payload = with_leg_string(payload, leg, LEG_CONTACT, contact)
-    if leg_string(payload, leg, LEG_REAL_ADDRESS) != reached:
-        payload = with_leg_string(payload, leg, LEG_REAL_ADDRESS, reached)
+    if read_leg_string(payload, leg, LEG_CONTACT) != contact:
+        payload = copy_with_leg_string(payload, leg, LEG_CONTACT, contact)
+    if read_leg_string(payload, leg, LEG_REAL_ADDRESS) != reached:
+        payload = copy_with_leg_string(payload, leg, LEG_REAL_ADDRESS, reached)
     return payload
 
 
-def with_rewritten_uris(payload: bytes, contact: bytes, from_uri: bytes, to_uri: bytes) -> bytes:
+def copy_with_rewritten_uris(
+    payload: bytes, contact: bytes, from_uri: bytes, to_uri: bytes
+) -> bytes:
     """Return the record with the INVITE's rewritten Contact, From and To URIs, if not empty."""
     for field, value in ((CONTACT, contact), (MANGLED_FROM, from_uri), (MANGLED_TO, to_uri)):
-        if value and len(value) <= DIALOG_URI_BYTES and dialog_string(payload, field) != value:
-            payload = with_string(payload, field, value)
+        if value and len(value) <= DIALOG_URI_BYTES and read_dialog_string(payload, field) != value:
+            payload = copy_with_dialog_string(payload, field, value)
     return payload
 
 

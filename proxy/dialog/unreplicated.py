@@ -26,6 +26,6 @@ def placeholder_dialog(
     ringing = Leg(callee, state=DialogState.EARLY)
     payload = encode(DialogRecord(key, state=DialogState.EARLY, callees=[ringing]))
     call = make_dialog(store, key, payload, UNREPLICATED_STAMP)
-    call.did, call.leg, call.from_caller = did, HEADER_BYTES, from_caller
+    call.did, call.callee_leg_offset, call.from_caller = did, HEADER_BYTES, from_caller
     call.request_received_ms = store.wall_ms
     return call

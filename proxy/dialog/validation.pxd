@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.record cimport leg_string, dialog_string
+from proxy.dialog.record cimport read_leg_string, read_dialog_string
 from proxy.shm.packed cimport get_u32
 from proxy.sip.headers cimport parse_name_addr, split_commas
 from proxy.sip.message cimport Message
@@ -9,7 +9,7 @@ from proxy.sip.uri cimport Uri, parse_uri
 
 cdef int CONTACT, LEG_CALLER_CSEQ, LEG_CONTACT, LEG_CSEQ, LEG_ROUTES, ROUTES
 
-cpdef bytes recipient_target(Dialog dialog)
+cpdef bytes recipient_contact(Dialog dialog)
 cpdef tuple recipient_target_and_routes(Dialog dialog)
 cdef bytes _route_uri(bytes route)
 @cython.locals(a=Uri, b=Uri)

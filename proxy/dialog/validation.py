@@ -15,7 +15,7 @@ from proxy.dialog.layout import (
     LEG_ROUTES,
     ROUTES,
 )
-from proxy.dialog.record import dialog_string, leg_string
+from proxy.dialog.record import read_dialog_string, read_leg_string
 from proxy.errors import BadMessage
 from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.message import Message
@@ -35,29 +35,31 @@ class Validity(IntEnum):
     NO_DIALOG = -4
 
 
-def recipient_target(dialog: Dialog) -> bytes:
+def recipient_contact(dialog: Dialog) -> bytes:
     """Return the Contact of the recipient of the request that `dialog` was matched for."""
     if dialog.from_caller:
-        return leg_string(dialog.payload, dialog.leg, LEG_CONTACT)
-    return dialog_string(dialog.payload, CONTACT)
+        return read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_CONTACT)
+    return read_dialog_string(dialog.encoded_record, CONTACT)
 
 
 def recipient_target_and_routes(dialog: Dialog) -> tuple[bytes, list[bytes]]:
     """Return the remote target and route set of the matched request's recipient."""
     if dialog.from_caller:
-        routes = leg_string(dialog.payload, dialog.leg, LEG_ROUTES)
+        routes = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_ROUTES)
     else:
-        routes = dialog_string(dialog.payload, ROUTES)
-    return recipient_target(dialog), split_commas(routes)
+        routes = read_dialog_string(dialog.encoded_record, ROUTES)
+    return recipient_contact(dialog), split_commas(routes)
 
 
-def validate(dialog: Dialog, request: Message, request_uri: bytes, routes: list[bytes]) -> Validity:
+def validate_in_dialog_request(
+    dialog: Dialog, request: Message, request_uri: bytes, routes: list[bytes]
+) -> Validity:
     """Check an in-dialog request's CSeq, Request-URI and remaining Route headers."""
-    if dialog.leg < 0:
+    if dialog.callee_leg_offset < 0:
         return Validity.NO_DIALOG
     at = LEG_CALLER_CSEQ if dialog.from_caller else LEG_CSEQ
     # An equal CSeq is the same request, which may spiral back through another proxy.
-    last = get_u32(dialog.payload, dialog.leg + at)
+    last = get_u32(dialog.encoded_record, dialog.callee_leg_offset + at)
     if request.method != "ACK" and (request.cseq < last or request.cseq == 0):
         return Validity.BAD_CSEQ
     target, expected = recipient_target_and_routes(dialog)

@@ -29,7 +29,7 @@ cdef class GatewaySelector:
     @cython.locals(first=list, last=int, mark=double, low=int, high=int, middle=int)
     cpdef Gateway _pick_first_choice(self)
     @cython.locals(size=Py_ssize_t, one=Py_ssize_t, other=Py_ssize_t)
-    cpdef list sample_two(self, list among)
+    cpdef list pick_two_random_gateways(self, list among)
     @cython.locals(total=double, mark=double, gateway=Gateway)
     cpdef Gateway _pick_by_weight(self, list among)
     @cython.locals(chosen=Gateway, highest=double, equals=int, score=double, gateway=Gateway)

@@ -67,7 +67,7 @@ class GatewaySelector:
     def _has_available_gateway(self, wall_ms: int) -> bool:
         """Return True if any gateway is enabled and available."""
         for gateway in self.members:
-            if not self.table.is_disabled(gateway.row) and self.table.is_ready(
+            if not self.table.is_disabled(gateway.row) and self.table.is_gateway_available(
                 gateway.row, wall_ms
             ):
                 return True
@@ -78,7 +78,7 @@ class GatewaySelector:
         if not self.tried and self.first_choices:
             usual = self._pick_first_choice()
             if not self.table.is_disabled(usual.row) and (
-                self.ignores_health or self.table.is_ready(usual.row, wall_ms)
+                self.ignores_health or self.table.is_gateway_available(usual.row, wall_ms)
             ):
                 self.tried.append(usual)
                 return usual
@@ -90,7 +90,9 @@ class GatewaySelector:
                 continue
             if self.table.is_disabled(gateway.row):
                 continue
-            if not self.ignores_health and not self.table.is_ready(gateway.row, wall_ms):
+            if not self.ignores_health and not self.table.is_gateway_available(
+                gateway.row, wall_ms
+            ):
                 continue
             if level < priority:
                 priority = level
@@ -145,7 +147,7 @@ class GatewaySelector:
         if self.order == _BY_KEY:
             return self._pick_by_key(among)
         if len(among) > _MAX_FULL_COMPARISON:
-            among = self.sample_two(among)
+            among = self.pick_two_random_gateways(among)
         chosen = among[0]
         highest = -1.0e300
         equals = 0
@@ -177,7 +179,7 @@ class GatewaySelector:
             chosen, highest = gateway, drawn
         return chosen
 
-    def sample_two(self, among: list[Gateway]) -> list[Gateway]:
+    def pick_two_random_gateways(self, among: list[Gateway]) -> list[Gateway]:
         """Return two different gateways chosen at random."""
         size = len(among)
         one = int(self.uniform() * size)

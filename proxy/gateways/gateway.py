@@ -57,7 +57,7 @@ class GatewayEntry(NamedTuple):
     sources: tuple[str, ...] = ()  # further networks that it sends requests from
 
     @property
-    def resources(self) -> dict[str, int]:
+    def call_limits_by_resource(self) -> dict[str, int]:
         """The concurrent call limit for each load_balancer resource."""
         parts = [each.partition("=") for each in self.resource.split(";") if each.strip()]
         return {name.strip(): int(most or self.calls) for name, _, most in parts}
@@ -68,7 +68,8 @@ class GatewayEntry(NamedTuple):
         if "=" not in self.resource:
             return {}
         return {
-            gateway_profile_value(self.name, each).encode(): n for each, n in self.resources.items()
+            gateway_profile_value(self.name, each).encode(): n
+            for each, n in self.call_limits_by_resource.items()
         }
 
     @property

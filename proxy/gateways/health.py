@@ -25,7 +25,7 @@ TRIAL_CALL_INTERVAL_MS = 30_000  # interval at which one real call may test a ga
 MAX_RETRY_AFTER_S = 300  # maximum Retry-After that is honoured
 
 
-def record_success(
+def record_gateway_success(
     table: GatewayTable, row: int, now_ms: int, wall_ms: int, probed: bool = False
 ) -> bool:
     """Record a gateway's response to a ping or call; return True if it is now up again."""
@@ -41,10 +41,10 @@ def record_success(
     if answers < SUCCESSES_FOR_UP:
         table.write_u64(row, RETRY_AT, wall_ms)
         return False
-    return set_health(table, row, False, b"", wall_ms)
+    return set_gateway_health(table, row, False, b"", wall_ms)
 
 
-def record_failure(
+def record_gateway_failure(
     table: GatewayTable, row: int, reason: bytes, wall_ms: int, probed: bool = False
 ) -> bool:
     """Record a failed call or ping; return True if the gateway has now gone down.
@@ -63,10 +63,12 @@ def record_failure(
     if table.read_u32(row, DOWN):
         table.write_u32(row, CONSECUTIVE_RESPONSES, 0)
         return False
-    return misses >= FAILURES_FOR_DOWN and set_health(table, row, True, reason, wall_ms)
+    return misses >= FAILURES_FOR_DOWN and set_gateway_health(table, row, True, reason, wall_ms)
 
 
-def set_health(table: GatewayTable, row: int, down: bool, reason: bytes, wall_ms: int) -> bool:
+def set_gateway_health(
+    table: GatewayTable, row: int, down: bool, reason: bytes, wall_ms: int
+) -> bool:
     """Mark a gateway as down or up, and return True if that changed its state.
 
     If several processes report the same change, only one of them gets True.

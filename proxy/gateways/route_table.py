@@ -37,7 +37,7 @@ class RouteTable:
             raise ShmError(f"{arena.path} has an inconsistent header")
 
     @staticmethod
-    def write(
+    def create_table_file(
         path: str | None, rules: Mapping[tuple[int, bytes], bytes], times: int, text: bytes
     ) -> RouteTable:
         """Create a prefix routing table file from `rules`, keyed by (group, prefix).
@@ -78,7 +78,7 @@ class RouteTable:
         return RouteTable(arena)
 
     @property
-    def text(self) -> bytes:
+    def accompanying_text(self) -> bytes:
         """The text stored together with the rules."""
         return self.arena.copy(self._text_at, self._text_bytes)
 

@@ -20,7 +20,7 @@ Uniform = Callable[[], float]
 WeightedNames = list[tuple[str, int]]  # (name, weight) pairs; a carrier's name starts with #
 
 
-class Rule(NamedTuple):
+class DynamicRoutingRule(NamedTuple):
     """A dynamic routing rule, from a row of dr_rules."""
 
     id: int
@@ -35,16 +35,18 @@ class Carrier(NamedTuple):
     """A carrier (a named list of gateways), from a row of dr_carriers."""
 
     enabled: bool
-    only_first: bool
+    use_only_first_gateway: bool
     order: str
-    listed: WeightedNames
+    gateway_names: WeightedNames
     attrs: str = ""
 
 
 class Routes(GatewaySet):
     """The gateways for one call, in failover order. The object is false if it is empty."""
 
-    def __init__(self, members: list[Gateway], prefix: str = "", rule: Rule | None = None) -> None:
+    def __init__(
+        self, members: list[Gateway], prefix: str = "", rule: DynamicRoutingRule | None = None
+    ) -> None:
         super().__init__(members, LISTED)
         self.prefix = prefix
         self.rule = rule
@@ -63,7 +65,7 @@ class DynamicRouter:
         gateways: dict[str, Gateway],
         carriers: dict[str, Carrier],
         groups: dict[str, int],
-        decode: Callable[[bytes], list[Rule]],
+        decode: Callable[[bytes], list[DynamicRoutingRule]],
         is_enabled: Callable[[str], bool] | None = None,
     ) -> None:
         self.route_table = route_table
@@ -73,12 +75,12 @@ class DynamicRouter:
         self._decode = decode
         self._is_enabled = is_enabled or (lambda name: carriers[name].enabled)
 
-    def group_of(self, user: str, domain: str) -> int:
+    def find_caller_group(self, user: str, domain: str) -> int:
         """Return a caller's routing group, or 0 if the caller has none."""
         found = self.groups.get(f"{user}@{domain.removesuffix('.')}")
         return self.groups.get(user, 0) if found is None else found
 
-    def rule_for(self, number: str, group: int) -> tuple[str, Rule] | None:
+    def find_rule(self, number: str, group: int) -> tuple[str, DynamicRoutingRule] | None:
         """Return (matched prefix, rule) for a number, or None if no rule applies."""
         digits = number.encode()
         for prefix, value in self.route_table.matching_prefixes(group, digits):
@@ -87,11 +89,11 @@ class DynamicRouter:
             for rule in self._decode(value):  # in order of decreasing priority
                 if rule.time == ALWAYS or self.route_table.is_recurrence_active(rule.time):
                     return prefix.decode(), rule
-        return self.rule_for(number.lstrip("+"), group) if digits.startswith(b"+") else None
+        return self.find_rule(number.lstrip("+"), group) if digits.startswith(b"+") else None
 
-    def routes(self, number: str, group: int, uniform: Uniform) -> Routes:
+    def select_gateways(self, number: str, group: int, uniform: Uniform) -> Routes:
         """Return the gateways for a number, skipping names that are not defined."""
-        found = self.rule_for(number, group)
+        found = self.find_rule(number, group)
         if found is None:
             return Routes([])
         prefix, rule = found
@@ -110,8 +112,8 @@ class DynamicRouter:
         carrier = self.carriers.get(name[1:])
         if carrier is None or not self._is_enabled(name[1:]):
             return
-        names = order_destinations(carrier.listed, carrier.order, uniform)
-        for each in names[:1] if carrier.only_first else names:
+        names = order_destinations(carrier.gateway_names, carrier.order, uniform)
+        for each in names[:1] if carrier.use_only_first_gateway else names:
             if each in self.gateways:
                 yield self.gateways[each]
 

@@ -81,7 +81,7 @@ class GatewaySources:
         """Return the addresses of each gateway, by gateway name."""
         return {gateway.name: addresses for gateway, addresses in self._addresses.items()}
 
-    def at(self, host: bytes) -> set[Gateway]:
+    def gateways_at_host(self, host: bytes) -> set[Gateway]:
         """Return the gateways at an IP address."""
         return {*self._by_host.get(host, {}).get((ANY, ANY), ()), *self._networks.gateways_at(host)}
 

@@ -15,7 +15,7 @@ ALGORITHM_IDS: Final = {name: number for number, name in enumerate(ALGORITHM_NAM
 }
 
 
-def algorithm_id(name: str) -> int:
+def rate_limit_algorithm_id(name: str) -> int:
     """Return the ID of a rate limit algorithm by case-insensitive name, or raise ValueError."""
     number = ALGORITHM_IDS.get(name.upper())
     if number is None:

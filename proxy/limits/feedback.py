@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 DROP_ALL: Final = 10_000  # drop rates are in hundredths of a percent
 
 
-class Gains(NamedTuple):
+class PidGains(NamedTuple):
     """The integral, proportional and derivative gains, in percent per unit of error."""
 
     ki: float = -25.0
@@ -15,33 +15,37 @@ class Gains(NamedTuple):
     kd: float = 0.0
 
 
-class ControllerState(NamedTuple):
+class PidControllerState(NamedTuple):
     """The controller state between two steps: the integral and the last error."""
 
-    total: float = 0.0
-    last: float = 0.0
+    error_integral: float = 0.0
+    last_error: float = 0.0
 
 
-def step(
-    gains: Gains, target: float, load: float, state: ControllerState
-) -> tuple[int, ControllerState]:
+def run_pid_step(
+    gains: PidGains, target: float, load: float, state: PidControllerState
+) -> tuple[int, PidControllerState]:
     """Return the next drop rate and state; `target` and `load` are CPU fractions from 0 to 1.
 
     The integral is clamped to prevent windup: it stays at or below zero, so that idle time earns
     no credit, and above the value that drops everything, so that the controller recovers at once.
     """
     error = target - load
-    total = min(0.0, state.total + error) if state.total < 0 or error < 0 else state.total
+    total = (
+        min(0.0, state.error_integral + error)
+        if state.error_integral < 0 or error < 0
+        else state.error_integral
+    )
     if gains.ki < 0:
         total = max(total, 100.0 / gains.ki)
-    percent = gains.kp * error + gains.ki * total + gains.kd * (error - state.last)
-    return round(min(max(percent, 0.0), 100.0) * DROP_ALL / 100), ControllerState(total, error)
+    percent = gains.kp * error + gains.ki * total + gains.kd * (error - state.last_error)
+    return round(min(max(percent, 0.0), 100.0) * DROP_ALL / 100), PidControllerState(total, error)
 
 
-def resume(gains: Gains, drop_rate: int) -> ControllerState:
+def pid_state_from_drop_rate(gains: PidGains, drop_rate: int) -> PidControllerState:
     """Return the PID controller state that produces `drop_rate`.
 
     The controller uses it to continue smoothly after a process restart.
     """
     percent = drop_rate * 100 / DROP_ALL
-    return ControllerState(percent / gains.ki if gains.ki < 0 else 0.0)
+    return PidControllerState(percent / gains.ki if gains.ki < 0 else 0.0)

@@ -31,9 +31,9 @@ cdef class LoadShedder:
     cdef long long offered_counts[6]
     cdef double smoothed_loads[6]
     cpdef apply_settings(self, object rules)
-    cpdef observe_delay(self, double waited, double standing, double now)
+    cpdef observe_queue_delay(self, double waited, double standing, double now)
     cpdef set_age_cutoffs(self, double waited, double standing, long long now_ns)
-    cpdef classify_age(self, long long received_ns)
+    cpdef classify_message_age(self, long long received_ns)
     @cython.locals(elapsed=double, delay=double, change=double)
     cpdef _update_pressure(self, double now)
     @cython.locals(granted=double, unsaid=double)
@@ -42,5 +42,5 @@ cdef class LoadShedder:
     cdef _update_thresholds(self)
     @cython.locals(place=int, threshold=int)
     cpdef int decide_admission(self, int kind, unsigned int request_hash) except -1
-    cpdef int threshold(self, int kind) except -1
+    cpdef int shedding_threshold(self, int kind) except -1
     cpdef count_kernel_drops(self, long long count)

@@ -83,8 +83,8 @@ class OverloadRules(NamedTuple):
     are in seconds.
     """
 
-    target_delay: float = 0.005  # acceptable queueing delay
-    stale_after: float = 0.5  # age at which the sender has already retransmitted
+    target_delay_s: float = 0.005  # acceptable queueing delay
+    stale_after_s: float = 0.5  # age at which the sender has already retransmitted
     max_reject_rate: float = 10_000.0
     retry_after: int = 10
 
@@ -121,12 +121,12 @@ class LoadShedder:
 
     def apply_settings(self, rules: OverloadRules) -> None:
         """Apply new overload settings."""
-        self.target_delay = rules.target_delay
-        self.stale_after = rules.stale_after
+        self.target_delay = rules.target_delay_s
+        self.stale_after = rules.stale_after_s
         self.max_reject_rate = rules.max_reject_rate
         self.retry_after = rules.retry_after
 
-    def observe_delay(self, waited: float, standing: float, now: float) -> None:
+    def observe_queue_delay(self, waited: float, standing: float, now: float) -> None:
         """Record the queueing delays of one loop iteration, and update the controller if due.
 
         `waited` is the age of the oldest message, and `standing` the age of the oldest message of a
@@ -141,7 +141,7 @@ class LoadShedder:
     def set_age_cutoffs(self, waited: float, standing: float, now_ns: int) -> None:
         """Compute the receive times before which messages are too old in this iteration.
 
-        `waited` and `standing` are the values passed to `observe_delay`.
+        `waited` and `standing` are the values passed to `observe_queue_delay`.
         """
         self.is_aged = self.is_late = False
         self.late_before_ns = (
@@ -151,7 +151,7 @@ class LoadShedder:
         if self.pressure > 0 and standing > AGED_DELAY_FACTOR * self.target_delay:
             self.aged_before_ns = now_ns - int(AGED_DELAY_FACTOR * self.target_delay * 1e9)
 
-    def classify_age(self, received_ns: int) -> None:
+    def classify_message_age(self, received_ns: int) -> None:
         """Record whether the current message has been queued for too long to be served.
 
         `received_ns` is its receive time, or 0 if the kernel gave no timestamp.
@@ -222,7 +222,7 @@ class LoadShedder:
         self.shed_count += 1
         return _DROP if place < threshold * self.silent_drop_fraction else _REFUSE
 
-    def threshold(self, kind: int) -> int:
+    def shedding_threshold(self, kind: int) -> int:
         """Return the hash value below which requests of this class are shed."""
         return self.thresholds[kind]
 

@@ -2,8 +2,8 @@ cimport cython
 
 from proxy.registrar.record cimport (
     binding_count,
-    end_of_strings,
-    binding_string,
+    binding_strings_end_offset,
+    read_binding_string,
     binding_string_offset,
 )
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64

@@ -35,9 +35,9 @@ from proxy.registrar.layout import (
 )
 from proxy.registrar.record import (
     binding_count,
-    binding_string,
     binding_string_offset,
-    end_of_strings,
+    binding_strings_end_offset,
+    read_binding_string,
 )
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
@@ -124,16 +124,16 @@ def _decode_binding(payload: bytes, at: int) -> Binding:
     binding.flags = get_u16(p, at + AT_FLAGS)
     binding.origin = get_u16(p, at + AT_ORIGIN)
     binding.is_unresponsive = get_u16(p, at + AT_UNRESPONSIVE) != 0
-    binding.contact = binding_string(payload, at, CONTACT)
-    binding.received = binding_string(payload, at, RECEIVED)
-    binding.path = binding_string(payload, at, PATH)
-    binding.socket = binding_string(payload, at, SOCKET)
-    binding.call_id = binding_string(payload, at, CALL_ID)
-    binding.instance = binding_string(payload, at, INSTANCE)
-    binding.user_agent = binding_string(payload, at, USER_AGENT)
-    binding.tag = binding_string(payload, at, TAG)
+    binding.contact = read_binding_string(payload, at, CONTACT)
+    binding.received = read_binding_string(payload, at, RECEIVED)
+    binding.path = read_binding_string(payload, at, PATH)
+    binding.socket = read_binding_string(payload, at, SOCKET)
+    binding.call_id = read_binding_string(payload, at, CALL_ID)
+    binding.instance = read_binding_string(payload, at, INSTANCE)
+    binding.user_agent = read_binding_string(payload, at, USER_AGENT)
+    binding.tag = read_binding_string(payload, at, TAG)
     start = binding_string_offset(p, at, STRING_COUNT)
-    end = end_of_strings(payload, at)
+    end = binding_strings_end_offset(payload, at)
     if end > start and count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) >= 0:
         binding.extensions = dict(decode_pairs(payload[start:end]))
     return binding

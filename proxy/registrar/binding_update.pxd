@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.registrar.binding cimport Binding
-from proxy.registrar.registration cimport Registration, check_contact, reg_id_of
+from proxy.registrar.registration cimport Registration, validate_contact, contact_reg_id
 from proxy.registrar.rules cimport RegistrarRules
 from proxy.registrar.tombstones cimport wildcard_bindings
 from proxy.sip.headers cimport ContactValue
@@ -16,7 +16,7 @@ cdef class BindingUpdate:
     cdef readonly list bindings, changed, unknown_removals
     cdef readonly int retransmitted, removed, added, moved
 
-    cpdef bint is_updated(self, Binding binding)
+    cpdef bint is_binding_updated(self, Binding binding)
 
 
 @cython.locals(plan=BindingUpdate, binding=Binding, contact=ContactValue)

@@ -7,7 +7,7 @@ from proxy.errors import BadMessage, RequestRejected
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import BEHIND_NAT, PUSH_TOKEN, REGISTERED_FROM, REGISTERED_SINCE
 from proxy.registrar.push import find_push_binding, set_push_token
-from proxy.registrar.registration import Registration, check_contact, reg_id_of
+from proxy.registrar.registration import Registration, contact_reg_id, validate_contact
 from proxy.registrar.tombstones import wildcard_bindings
 from proxy.sip.headers import ContactValue
 from proxy.sip.uri import Uri, parse_uri, uri_equal
@@ -41,13 +41,13 @@ class BindingUpdate:
         return bool(self.changed) or self.removed > 0
 
     @property
-    def history_event(self) -> int:
+    def history_event_kind(self) -> int:
         """The kind of history event: 0 none, 1 added, 2 moved, 3 removed."""
         if self.moved or (self.added and self.removed):
             return 2
         return 1 if self.added else 3 if self.removed else 0
 
-    def is_updated(self, binding: Binding) -> bool:
+    def is_binding_updated(self, binding: Binding) -> bool:
         """Return True if this request has already added or updated `binding`."""
         for other in self.changed:  # noqa: SIM110 - a closure cannot be compiled here
             if other is binding:
@@ -58,7 +58,7 @@ class BindingUpdate:
 def compute_binding_update(live: list[Binding], registration: Registration) -> BindingUpdate:
     """Apply a REGISTER to the live bindings; raise `BadMessage` if it must be rejected."""
     plan = BindingUpdate(live)
-    if registration.star:
+    if registration.has_wildcard_contact:
         for binding in live:
             if binding.call_id == registration.call_id and registration.cseq <= binding.cseq:
                 raise _out_of_order()
@@ -80,14 +80,14 @@ def compute_binding_update(live: list[Binding], registration: Registration) -> B
 
 
 def _apply_contact(plan: BindingUpdate, contact: ContactValue, wanted: Registration) -> None:
-    uri = check_contact(contact)
+    uri = validate_contact(contact)
     seconds = wanted.requested_expires(contact)
     binding = _find_binding(plan.bindings, contact, uri, wanted)
     if binding is not None and seconds == 0 and _has_moved(binding, uri, wanted):
         return
     if (
         binding is not None
-        and not plan.is_updated(binding)
+        and not plan.is_binding_updated(binding)
         and _is_retransmission(binding, contact, seconds, wanted)
     ):
         plan.retransmitted += 1
@@ -106,7 +106,7 @@ def _apply_contact(plan: BindingUpdate, contact: ContactValue, wanted: Registrat
         plan.added += 1
     elif binding.received != wanted.received or binding.contact != contact.uri:
         plan.moved += 1
-    if not plan.is_updated(binding):
+    if not plan.is_binding_updated(binding):
         plan.changed.append(binding)
     _update_binding(binding, contact, wanted)
 
@@ -115,7 +115,7 @@ def _identity_binding(contact: ContactValue) -> Binding:
     """Return a binding with only the fields that identify a contact, for its tombstone."""
     binding = Binding(contact.uri)
     binding.instance = contact.instance
-    binding.reg_id = reg_id_of(contact)
+    binding.reg_id = contact_reg_id(contact)
     return binding
 
 
@@ -160,7 +160,7 @@ def _remove_old_addresses(plan: BindingUpdate, wanted: Registration) -> None:
             if (
                 old.reg_id == 0
                 and old.instance.lower() == new.instance.lower()
-                and not plan.is_updated(old)
+                and not plan.is_binding_updated(old)
                 and _contact_hostport(old.contact) != _contact_hostport(new.contact)
             ):
                 if old.call_id == wanted.call_id and old.cseq >= wanted.cseq:
@@ -199,7 +199,7 @@ def _find_binding(
     A push client is matched by its token (RFC 8599 §5.3), then a flow by instance and reg-id (RFC
     5626 §6), then any contact by URI (RFC 3261 §10.3, step 7).
     """
-    reg_id = reg_id_of(contact)
+    reg_id = contact_reg_id(contact)
     if wanted.push_tokens and contact.uri in wanted.push_tokens and not reg_id:
         woken = find_push_binding(bindings, contact, wanted.push_tokens[contact.uri])
         if woken is not None:
@@ -235,7 +235,7 @@ def _update_binding(binding: Binding, contact: ContactValue, wanted: Registratio
     binding.socket = wanted.socket
     binding.path = wanted.path
     binding.instance = contact.instance
-    binding.reg_id = reg_id_of(contact)
+    binding.reg_id = contact_reg_id(contact)
     binding.user_agent = wanted.user_agent
     binding.methods = wanted.methods
     binding.q = contact.q
@@ -244,7 +244,7 @@ def _update_binding(binding: Binding, contact: ContactValue, wanted: Registratio
     binding.origin = rules.node
     binding.is_unresponsive = False
     binding.tag = rules.tag
-    if hosts := wanted.registered_from(contact):
+    if hosts := wanted.source_hosts_to_store(contact):
         binding.extensions[REGISTERED_FROM] = hosts
     else:
         binding.extensions.pop(REGISTERED_FROM, None)
@@ -267,7 +267,7 @@ def _evict_bindings(plan: BindingUpdate, wanted: Registration) -> None:
     own: list[Binding] = []
     others: list[Binding] = []
     for binding in plan.bindings:
-        if not plan.is_updated(binding):
+        if not plan.is_binding_updated(binding):
             (own if binding.call_id == wanted.call_id else others).append(binding)
     own.sort(key=_age_sort_key)
     others.sort(key=_age_sort_key)

@@ -1,11 +1,11 @@
 cimport cython
 
 from proxy.registrar.binding cimport encode
-from proxy.registrar.record cimport binding_count, next_expiry, gauge_units
+from proxy.registrar.record cimport binding_count, next_expiry, location_gauge_weight
 from proxy.shm.table cimport SharedHashTable
 
 @cython.locals(count=Py_ssize_t)
-cpdef bint commit_record(
+cpdef bint commit_location_record(
     SharedHashTable table, bytes aor, unsigned long long stamp, bytes record
 ) except -1
 cpdef bint commit_bindings(SharedHashTable table, bytes aor, unsigned long long stamp,

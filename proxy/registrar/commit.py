@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from proxy.registrar.binding import Binding, encode
-from proxy.registrar.record import binding_count, gauge_units, next_expiry
+from proxy.registrar.record import binding_count, location_gauge_weight, next_expiry
 from proxy.shm.table import SharedHashTable
 
 
-def commit_record(table: SharedHashTable, aor: bytes, stamp: int, record: bytes | None) -> bool:
+def commit_location_record(
+    table: SharedHashTable, aor: bytes, stamp: int, record: bytes | None
+) -> bool:
     """Replace an AoR's location record, or delete it if `record` is None.
 
     `stamp` is the change stamp obtained when the record was read. Return False without writing if
@@ -16,11 +18,13 @@ def commit_record(table: SharedHashTable, aor: bytes, stamp: int, record: bytes 
     if record is None:
         return table.commit(aor, stamp, None, 0, 0)
     count = binding_count(record)
-    return table.commit(aor, stamp, record, next_expiry(record, count), gauge_units(record, count))
+    return table.commit(
+        aor, stamp, record, next_expiry(record, count), location_gauge_weight(record, count)
+    )
 
 
 def commit_bindings(
     table: SharedHashTable, aor: bytes, stamp: int, bindings: list[Binding]
 ) -> bool:
     """Encode and commit an AoR's bindings; return False if the record changed meanwhile."""
-    return commit_record(table, aor, stamp, encode(bindings) if bindings else None)
+    return commit_location_record(table, aor, stamp, encode(bindings) if bindings else None)

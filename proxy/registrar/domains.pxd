@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.sip.uri cimport Uri, aor_key, canonical_v6, legacy_aor_key
+from proxy.sip.uri cimport Uri, aor_key, canonical_ipv6, legacy_aor_key
 
 
 @cython.final
@@ -12,12 +12,12 @@ cdef class Domains:
     cdef readonly bint has_separate_users
     cdef readonly object rows
 
-    cpdef bint serves(self, bytes host) except *
-    cpdef bytes local_domain_of(self, bytes host)
+    cpdef bint is_local_host(self, bytes host) except *
+    cpdef bytes local_domain_for_host(self, bytes host)
     cdef bytes _resolve_variant(self, bytes host)
     cpdef bint _is_local_subdomain(self, bytes host) except *
-    cpdef bytes aor(self, Uri uri)
+    cpdef bytes aor_key_for_uri(self, Uri uri)
     cpdef list fallback_aors(self, Uri uri)
 
 
-cpdef bint is_address(bytes host) except -1
+cpdef bint is_ip_address(bytes host) except -1

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from proxy.limits.bounds import MAX_DOMAINS_SEARCHED
-from proxy.sip.uri import Uri, aor_key, canonical_v6, legacy_aor_key
+from proxy.sip.uri import Uri, aor_key, canonical_ipv6, legacy_aor_key
 
 
 class Domains:
@@ -29,7 +29,9 @@ class Domains:
     ) -> None:
         self.configured = [normalize_domain(domain) for domain in configured]
         self.hosts: list[bytes] = []
-        self.default_domain = next((name for name in self.configured if not is_address(name)), b"")
+        self.default_domain = next(
+            (name for name in self.configured if not is_ip_address(name)), b""
+        )
         self.has_separate_users = has_separate_users
         self.rows: Sequence[Sequence[bytes | None]] = ()
         self.add_hosts(hosts)
@@ -54,21 +56,23 @@ class Domains:
         self.wildcard_domains = frozenset(parents)  # domains whose subdomains are local too
         homes = dict.fromkeys(self.hosts, self.default_domain or b"".join(self.configured[:1]))
         for name in (*self.configured, *listed):
-            homes[name] = self.default_domain if self.default_domain and is_address(name) else name
+            homes[name] = (
+                self.default_domain if self.default_domain and is_ip_address(name) else name
+            )
         self.domain_by_host = homes
         self.served = frozenset(homes)  # replaced by a new object on every change
         # Other hosts under which a user may be registered: addresses, and domains unless they have
         # separate users.
         others = [name for name in homes if homes[name] == name]
         if self.has_separate_users:
-            others = [name for name in others if is_address(name)]
+            others = [name for name in others if is_ip_address(name)]
         self.fallback_domains = others[:MAX_DOMAINS_SEARCHED]
 
-    def serves(self, host: bytes) -> bool:
+    def is_local_host(self, host: bytes) -> bool:
         """Return True if `host` is a local domain or address."""
-        return self.local_domain_of(host) is not None
+        return self.local_domain_for_host(host) is not None
 
-    def local_domain_of(self, host: bytes) -> bytes | None:
+    def local_domain_for_host(self, host: bytes) -> bytes | None:
         """Return the local domain that a URI's host maps to, or None if the host is not local."""
         home = self.domain_by_host.get(host)
         return self._resolve_variant(host) if home is None else home
@@ -76,7 +80,7 @@ class Domains:
     def _resolve_variant(self, host: bytes) -> bytes | None:
         """Return the local domain for a subdomain or a non-canonical spelling, or None."""
         if b":" in host:
-            return self.domain_by_host.get(canonical_v6(host))
+            return self.domain_by_host.get(canonical_ipv6(host))
         if host.endswith(b"."):  # a fully qualified name (RFC 1034 §3.1)
             host = host[:-1]
         home = self.domain_by_host.get(host)
@@ -93,16 +97,16 @@ class Domains:
             if host in self.wildcard_domains:
                 return True
 
-    def aor(self, uri: Uri) -> bytes:
+    def aor_key_for_uri(self, uri: Uri) -> bytes:
         """Return the location table key (AoR) for a URI."""
-        return aor_key(uri, self.local_domain_of(uri.host) or b"")
+        return aor_key(uri, self.local_domain_for_host(uri.host) or b"")
 
     def fallback_aors(self, uri: Uri) -> list[bytes]:
         """Return the other AoR keys to try for a user who has no binding under the main key."""
         found: list[bytes] = []
-        if not uri.is_sip or not uri.user or self.local_domain_of(uri.host) is None:
+        if not uri.is_sip or not uri.user or self.local_domain_for_host(uri.host) is None:
             return found
-        aor = self.aor(uri)
+        aor = self.aor_key_for_uri(uri)
         keys = [legacy_aor_key(uri)] + [aor_key(uri, other) for other in self.fallback_domains]
         for key in keys:
             if key != aor and key not in found:
@@ -115,7 +119,7 @@ def normalize_domain(written: bytes) -> bytes:
     return written.strip().lower().removesuffix(b".")
 
 
-def is_address(host: bytes) -> bool:
+def is_ip_address(host: bytes) -> bool:
     """Return True if `host` is an IP address rather than a name such as "pbx1"."""
     if b":" in host:
         return True

@@ -8,7 +8,11 @@ from proxy.registrar.commit import commit_bindings
 from proxy.registrar.layout import PUSH_TOKEN, REMOVED
 from proxy.registrar.push import set_push_token
 from proxy.registrar.rules import RegistrarRules
-from proxy.registrar.tombstones import tombstones_of, wildcard_bindings, with_tombstones
+from proxy.registrar.tombstones import (
+    bindings_with_tombstones,
+    make_binding_tombstones,
+    wildcard_bindings,
+)
 from proxy.shm.table import SharedHashTable
 from proxy.versions.hlc import HybridClock
 
@@ -113,7 +117,7 @@ class LocationEditor:
             return [], stamp  # a corrupt record is overwritten
 
     def _next_version(self, stored: list[Binding], now_ms: int) -> int:
-        return self.clock.tick(now_ms, max([old.version for old in stored], default=0))
+        return self.clock.next_version(now_ms, max([old.version for old in stored], default=0))
 
     def _commit(
         self,
@@ -126,7 +130,9 @@ class LocationEditor:
     ) -> bool:
         if self.rules.replicated:
             now = (version >> 16) // 1_000
-            kept = with_tombstones(kept, stored, tombstones_of(gone, now, self.rules.node), version)
+            kept = bindings_with_tombstones(
+                kept, stored, make_binding_tombstones(gone, now, self.rules.node), version
+            )
         return commit_bindings(self.table, aor, stamp, kept)
 
 

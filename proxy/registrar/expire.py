@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from proxy.registrar.binding import LocationErrorCounts
-from proxy.registrar.commit import commit_record
+from proxy.registrar.commit import commit_location_record
 from proxy.registrar.layout import LAST_VERSION
-from proxy.registrar.record import binding_count, gauge_units
+from proxy.registrar.record import binding_count, location_gauge_weight
 from proxy.registrar.replica import BindingsCodec
 from proxy.shm.layout import TOMBSTONE_UNITS
 from proxy.shm.table import SharedHashTable
@@ -16,28 +16,32 @@ MAX_COMMIT_ATTEMPTS = 8  # a record that changes this often is being refreshed, 
 CODEC = BindingsCodec()
 
 
-class ExpiryHorizon(NamedTuple):
+class BindingExpiryCutoffs(NamedTuple):
     """Cutoffs that decide which bindings and tombstones have expired."""
 
-    node: int  # this node's ID
+    local_node_id: int  # this node's ID
     now: int  # Unix time
-    grace_s: int  # bindings registered on other nodes expire this many seconds later
+    replica_expiry_grace_s: int  # bindings registered on other nodes expire this many seconds later
     tombstone_cutoff: int  # tombstones with lower versions can be dropped
 
     def is_expired(self, expires: int, origin: int) -> bool:
         """Return True if a binding registered on node `origin` has expired."""
-        return 0 < expires <= self.now - (0 if origin == self.node else self.grace_s)
+        return (
+            0
+            < expires
+            <= self.now - (0 if origin == self.local_node_id else self.replica_expiry_grace_s)
+        )
 
 
-def standalone_horizon(node: int, now: int) -> ExpiryHorizon:
+def standalone_expiry_cutoffs(node: int, now: int) -> BindingExpiryCutoffs:
     """Return the expiry cutoffs for a standalone server, which needs no tombstones."""
-    return ExpiryHorizon(node, now, 0, LAST_VERSION)
+    return BindingExpiryCutoffs(node, now, 0, LAST_VERSION)
 
 
 def expire_bindings(
     table: SharedHashTable,
     key: bytes,
-    horizon: ExpiryHorizon,
+    horizon: BindingExpiryCutoffs,
     faults: LocationErrorCounts | None = None,
 ) -> int:
     """Remove the expired bindings of one AoR and return their number."""
@@ -52,10 +56,10 @@ def expire_bindings(
             if table.commit(key, stamp, None, 0, 0):
                 return 0
             continue
-        kept = CODEC.prune(payload, *horizon)
+        kept = CODEC.remove_expired_parts(payload, *horizon)
         if kept is payload:
             return 0
-        if commit_record(table, key, stamp, kept):
+        if commit_location_record(table, key, stamp, kept):
             return _count_bindings(payload) - _count_bindings(kept)
         if faults is not None:
             faults.conflicts += 1
@@ -63,4 +67,8 @@ def expire_bindings(
 
 
 def _count_bindings(record: bytes | None) -> int:
-    return 0 if record is None else gauge_units(record, binding_count(record)) % TOMBSTONE_UNITS
+    return (
+        0
+        if record is None
+        else location_gauge_weight(record, binding_count(record)) % TOMBSTONE_UNITS
+    )

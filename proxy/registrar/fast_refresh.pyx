@@ -10,7 +10,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from libc.string cimport memcmp, memcpy
 
 from proxy.registrar.domains cimport Domains
-from proxy.registrar.record cimport contact_lines, with_refreshed_binding
+from proxy.registrar.record cimport contact_lines, copy_with_refreshed_binding
 from proxy.registrar.rules cimport RegistrarRules
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.shm.table cimport SharedHashTable
@@ -185,8 +185,8 @@ cdef class FastRefresh:
         if hidden and 0 < rules.nat_expires < until:
             until = rules.nat_expires
         until += now
-        record = with_refreshed_binding(
-            payload, HEADER_BYTES, clock.tick(now_ms, get_u64(stored, HEADER_BYTES)),
+        record = copy_with_refreshed_binding(
+            payload, HEADER_BYTES, clock.next_version(now_ms, get_u64(stored, HEADER_BYTES)),
             <unsigned int>until,
             message.cseq, <unsigned int>now, methods, q, <unsigned int>rules.node
         )

@@ -6,9 +6,9 @@ from proxy.shm.named_values cimport count_valid_pairs
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.registrar.record cimport (
     binding_count,
-    end_of_strings,
-    is_live,
-    binding_string,
+    binding_strings_end_offset,
+    is_binding_live,
+    read_binding_string,
     binding_string_offset,
 )
 
@@ -54,7 +54,7 @@ cdef Target _target_at(bytes payload, Py_ssize_t at, unsigned int methods)
 cpdef bytes registered_from(bytes payload, Py_ssize_t at)
 @cython.locals(p="const unsigned char *")
 cpdef bint is_sips(bytes uri) except -1
-cpdef bint is_tls(bytes reach) except -1
+cpdef bint has_tls_transport(bytes reach) except -1
 cpdef bint has_live_binding(SharedHashTable table, bytes aor_key, unsigned int now) except -1
 @cython.locals(target=Target)
 cpdef Target target_for(bytes uri, bytes next_hop=*, bytes socket=*)

@@ -26,13 +26,13 @@ from proxy.registrar.layout import (
     STRING_COUNT,
 )
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD
-from proxy.registrar.push import PUSH_MARKER, PushClient, push_client_at
+from proxy.registrar.push import PUSH_MARKER, PushClient, read_push_client
 from proxy.registrar.record import (
     binding_count,
-    binding_string,
     binding_string_offset,
-    end_of_strings,
-    is_live,
+    binding_strings_end_offset,
+    is_binding_live,
+    read_binding_string,
 )
 from proxy.shm.named_values import decode_pairs
 from proxy.shm.table import SharedHashTable
@@ -110,17 +110,17 @@ def lookup(
     flows = 0
     at = HEADER_BYTES
     for _ in range(count):
-        if is_live(payload, at, now):
+        if is_binding_live(payload, at, now):
             methods = get_u32(payload, at + AT_METHODS)
             if wanted == 0 or methods & wanted:
                 target = _target_at(payload, at, methods)
                 target.aor = aor_key
                 if get_u32(payload, at + AT_REG_ID):
-                    target.phone = binding_string(payload, at, INSTANCE).lower()
+                    target.phone = read_binding_string(payload, at, INSTANCE).lower()
                     target.version = get_u64(payload, at + AT_VERSION)
                     flows += 1
                 if target.uri.endswith(PUSH_MARKER):
-                    target.sleeper = push_client_at(payload, at, aor_key)
+                    target.sleeper = read_push_client(payload, at, aor_key)
                     # a push client may ignore pings, so it keeps its q
                     if target.q == UNRESPONSIVE_Q:
                         q = get_u16(payload, at + AT_Q)
@@ -151,12 +151,12 @@ def _one_flow_per_phone(targets: list[Target]) -> list[Target]:
 def _target_at(payload: bytes, at: int, methods: int) -> Target:
     """Return the target for the binding at offset `at` of a valid location record."""
     target = Target.__new__(Target)
-    target.uri = binding_string(payload, at, CONTACT)
-    target.received = binding_string(payload, at, RECEIVED)
+    target.uri = read_binding_string(payload, at, CONTACT)
+    target.received = read_binding_string(payload, at, RECEIVED)
     if is_sips(target.uri) and b";flow=" not in target.received:
         target.received = b""  # use TLS to the contact, unless the phone has opened a connection
-    target.path = binding_string(payload, at, PATH)
-    target.socket = binding_string(payload, at, SOCKET)
+    target.path = read_binding_string(payload, at, PATH)
+    target.socket = read_binding_string(payload, at, SOCKET)
     q = get_u16(payload, at + AT_Q)
     target.q = DEFAULT_Q if q == NO_Q else q
     if get_u16(payload, at + AT_UNRESPONSIVE):
@@ -181,7 +181,10 @@ def registered_from(payload: bytes, at: int) -> bytes:
     `at` is the binding's offset in the location record. The result is empty if the hosts are not
     stored, which is the case if the binding leads back to the REGISTER's source.
     """
-    start, end = binding_string_offset(payload, at, STRING_COUNT), end_of_strings(payload, at)
+    start, end = (
+        binding_string_offset(payload, at, STRING_COUNT),
+        binding_strings_end_offset(payload, at),
+    )
     if (
         end - start < SHORTEST_REGISTERED_FROM
         or count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) < 0
@@ -196,7 +199,7 @@ def is_sips(uri: bytes) -> bool:
     return len(uri) > 5 and p[4] == ord(":") and (p[3] == ord("s") or p[3] == ord("S"))
 
 
-def is_tls(reach: bytes) -> bool:
+def has_tls_transport(reach: bytes) -> bool:
     """Return True if an address has the transport parameter tls or wss."""
     return b";transport=tls" in reach or b";transport=wss" in reach
 

@@ -1,7 +1,7 @@
 cimport cython
 
-from proxy.registrar.record cimport binding_count, is_live, binding_string
-from proxy.shm.cluster_page cimport ClusterPage
+from proxy.registrar.record cimport binding_count, is_binding_live, read_binding_string
+from proxy.shm.cluster_page cimport SharedClusterState
 from proxy.shm.packed cimport get_u16, get_u32
 from proxy.shm.table cimport SharedHashTable
 from proxy.sip.address cimport Address, parse_address
@@ -27,7 +27,7 @@ cdef class NatPingScheduler:
     cdef readonly object editor
     cdef public dict listeners
     cdef public bytes node_parameter
-    cdef readonly ClusterPage cluster
+    cdef readonly SharedClusterState cluster
     cdef readonly long long bucket, last_run_ms, round
     cdef readonly dict unanswered, previous_unanswered, unresponsive, previous_unresponsive
 
@@ -52,5 +52,5 @@ cdef class NatPingScheduler:
     @cython.locals(name=bytes, draft=BytesBuilder)
     cdef bytes _build_options(self, bytes contact, bytes socket, unsigned int number, bytes call_id)
     @cython.locals(number="unsigned int", others=list)
-    cpdef list record_responses(self, list numbers, long long wall_ms)
+    cpdef list record_ping_responses(self, list numbers, long long wall_ms)
     cpdef bint on_response(self, bytes branch, long long wall_ms) except *

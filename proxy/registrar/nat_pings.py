@@ -29,8 +29,8 @@ from proxy.registrar.layout import (
     TAG,
 )
 from proxy.registrar.push import PUSH_MARKER as WAKES
-from proxy.registrar.record import binding_count, binding_string, is_live
-from proxy.shm.cluster_page import ClusterPage
+from proxy.registrar.record import binding_count, is_binding_live, read_binding_string
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.table import SharedHashTable
 from proxy.sip.address import Address, parse_address
 from proxy.sip.draft import BytesBuilder
@@ -98,7 +98,7 @@ class NatPingScheduler:
         table: SharedHashTable,
         editor: LocationEditor,
         listeners: dict[bytes, int],
-        cluster: ClusterPage | None = None,
+        cluster: SharedClusterState | None = None,
     ) -> None:
         self.table = table
         self.editor = editor
@@ -165,14 +165,14 @@ class NatPingScheduler:
         """
         return (
             get_u16(payload, at + AT_FLAGS) & BEHIND_NAT != 0
-            and is_live(payload, at, now)
+            and is_binding_live(payload, at, now)
             and not 0
             < get_u32(payload, at + AT_EXPIRES)
             <= get_u32(payload, at + AT_MODIFIED) + interval
             and (
                 self.cluster is None
                 or self.cluster.is_responsible_for(
-                    binding_string(payload, at, TAG), get_u16(payload, at + AT_ORIGIN)
+                    read_binding_string(payload, at, TAG), get_u16(payload, at + AT_ORIGIN)
                 )
             )
         )
@@ -181,11 +181,11 @@ class NatPingScheduler:
         self, aor: bytes, payload: bytes, at: int, now: int, call_id: bytes, pings: list[NatPing]
     ) -> None:
         """Queue a ping from the socket that the contact registered on, as its NAT requires."""
-        socket = binding_string(payload, at, SOCKET)
+        socket = read_binding_string(payload, at, SOCKET)
         listener = self.listeners.get(socket, -1)
         contact, received = (
-            binding_string(payload, at, CONTACT),
-            binding_string(payload, at, RECEIVED),
+            read_binding_string(payload, at, CONTACT),
+            read_binding_string(payload, at, RECEIVED),
         )
         host, _, port = received.rpartition(b":")
         if listener < 0 or not port.isdigit():  # connections have their own keepalive
@@ -211,7 +211,7 @@ class NatPingScheduler:
         Return True if it was removed.
         """
         modified, expires = get_u32(payload, at + AT_MODIFIED), get_u32(payload, at + AT_EXPIRES)
-        received = binding_string(payload, at, RECEIVED)
+        received = read_binding_string(payload, at, RECEIVED)
         is_overdue = expires != 0 and now > modified + (expires - modified) * OVERDUE_FRACTION
         with suppress(ShmError):  # the record is locked; the next ping retries
             # a push client may be asleep
@@ -258,10 +258,10 @@ class NatPingScheduler:
             number = int(branch[-8:], 16)
         except ValueError:
             return False
-        self.record_responses([number], wall_ms)
+        self.record_ping_responses([number], wall_ms)
         return True
 
-    def record_responses(self, numbers: list[int], wall_ms: int) -> list[int]:
+    def record_ping_responses(self, numbers: list[int], wall_ms: int) -> list[int]:
         """Record responses by ping ID and return the IDs of pings that this worker did not send.
 
         Bits above the low 32 of each number are ignored.

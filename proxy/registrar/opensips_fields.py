@@ -80,7 +80,7 @@ class OpensipsDataCache:
             if row["contact"] in parts:
                 _restore_opensips_data(row, parts[row["contact"]])
 
-    def forget(self, aor: bytes) -> None:
+    def discard_aor(self, aor: bytes) -> None:
         """Discard the preserved data of an AoR that has no contacts left."""
         self._parts.pop(aor, None)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.errors import BadMessage
-from proxy.registrar.registration import reg_id_of
+from proxy.registrar.registration import contact_reg_id
 from proxy.sip.header_ids import CONTACT, PATH, REQUIRE, SUPPORTED
 from proxy.sip.headers import parse_contacts, parse_routes
 from proxy.sip.message import Message
@@ -23,7 +23,7 @@ def require_outbound_line(request: Message, accepts_path: bool) -> bytes:
     options = [each.lower() for each in (*request.values(SUPPORTED), *request.values(REQUIRE))]
     if b"outbound" not in options:
         return b""
-    if not any(reg_id_of(each) for each in parse_contacts(request.headers(CONTACT))):
+    if not any(contact_reg_id(each) for each in parse_contacts(request.headers(CONTACT))):
         return b""
     if request.via_count == 1 or (accepts_path and _has_outbound_edge(request)):
         return REQUIRE_OUTBOUND

@@ -18,7 +18,7 @@ FURTHER_VIAS = 3
 HOST_BYTES = 45  # of the longest IPv6 address
 
 
-def hosts_passed(request: Message, source: Address) -> bytes:
+def register_via_hosts(request: Message, source: Address) -> bytes:
     """Return the source host of a REGISTER and the hosts of its further Vias, space-separated."""
     if request.via_count == 1:
         return source.host
@@ -32,7 +32,9 @@ def hosts_passed(request: Message, source: Address) -> bytes:
     return b" ".join(hosts)
 
 
-def leads_to_source(contact: bytes, received: bytes, path: bytes, source: Address) -> bool:
+def is_reached_at_register_source(
+    contact: bytes, received: bytes, path: bytes, source: Address
+) -> bool:
     """Return True if requests for a binding go to the host that registered it."""
     if path:
         return False

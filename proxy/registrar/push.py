@@ -23,7 +23,11 @@ from proxy.registrar.layout import (
     RECEIVED,
     STRING_COUNT,
 )
-from proxy.registrar.record import binding_string, binding_string_offset, end_of_strings
+from proxy.registrar.record import (
+    binding_string_offset,
+    binding_strings_end_offset,
+    read_binding_string,
+)
 from proxy.shm.named_values import decode_pairs
 
 if TYPE_CHECKING:
@@ -91,7 +95,7 @@ class PushClient(NamedTuple):
         """A hash of the token, which identifies the phone but cannot be used to wake it."""
         return blake2b(self.token, digest_size=8).hexdigest().encode()
 
-    def destination(self, event: str) -> dict[str, str]:
+    def push_parameters(self, event: str) -> dict[str, str]:
         """Return the provider, param and prid for a push notification about `event`."""
         parts = (unquote(part.decode("utf-8", "replace")) for part in self.token.split(b" "))
         provider, param, prid = parts
@@ -190,11 +194,15 @@ def find_push_binding(
     return None
 
 
-def push_client_at(payload: bytes, at: int, aor: bytes) -> PushClient | None:
+def read_push_client(payload: bytes, at: int, aor: bytes) -> PushClient | None:
     """Return the push data of the binding at offset `at`, or None if it has no token."""
     later = dict(
         decode_pairs(
-            payload[binding_string_offset(payload, at, STRING_COUNT) : end_of_strings(payload, at)]
+            payload[
+                binding_string_offset(payload, at, STRING_COUNT) : binding_strings_end_offset(
+                    payload, at
+                )
+            ]
         )
     )
     token = later.get(PUSH_TOKEN)
@@ -204,8 +212,8 @@ def push_client_at(payload: bytes, at: int, aor: bytes) -> PushClient | None:
     last = (
         cseq
         + modified
-        + binding_string(payload, at, RECEIVED)
-        + binding_string(payload, at, CALL_ID)
+        + read_binding_string(payload, at, RECEIVED)
+        + read_binding_string(payload, at, CALL_ID)
     )
     return PushClient(aor, token, last, payload[at + AT_UNRESPONSIVE] != 0)
 

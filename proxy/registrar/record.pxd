@@ -15,7 +15,7 @@ cdef BytesBuilder _draft
                at=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t, field=int)
 cpdef Py_ssize_t binding_count(bytes payload) except -2
 @cython.locals(p="const unsigned char *")
-cpdef Py_ssize_t end_of_strings(bytes payload, Py_ssize_t at) except -1
+cpdef Py_ssize_t binding_strings_end_offset(bytes payload, Py_ssize_t at) except -1
 @cython.locals(start=Py_ssize_t, before=int)
 cpdef Py_ssize_t binding_string_offset(const unsigned char *p, Py_ssize_t at, int field) noexcept
 @cython.locals(p="const unsigned char *", start=Py_ssize_t)
@@ -23,21 +23,21 @@ cdef int _append_binding_string(
     BytesBuilder draft, bytes payload, Py_ssize_t at, int field
 ) except -1
 @cython.locals(p="const unsigned char *", start=Py_ssize_t)
-cpdef bytes binding_string(bytes payload, Py_ssize_t at, int field)
+cpdef bytes read_binding_string(bytes payload, Py_ssize_t at, int field)
 @cython.locals(p="const unsigned char *", length=Py_ssize_t, start=Py_ssize_t)
 cpdef bint binding_string_equals(bytes payload, Py_ssize_t at, int field, bytes value) except -1
 @cython.locals(expires="unsigned int")
-cpdef bint is_live(const unsigned char *payload, Py_ssize_t at, unsigned int now) noexcept
+cpdef bint is_binding_live(const unsigned char *payload, Py_ssize_t at, unsigned int now) noexcept
 @cython.locals(at=Py_ssize_t, _=Py_ssize_t)
-cpdef Py_ssize_t find_contact(bytes payload, Py_ssize_t count, bytes contact) except -2
+cpdef Py_ssize_t find_contact_offset(bytes payload, Py_ssize_t count, bytes contact) except -2
 @cython.locals(p="const unsigned char *", at=Py_ssize_t, earliest="unsigned int",
                expires="unsigned int", removed="unsigned long long", _=Py_ssize_t)
 cpdef unsigned int next_expiry(bytes payload, Py_ssize_t count) except? 0
 cpdef bint _is_tombstone(const unsigned char *payload, Py_ssize_t at) noexcept
 @cython.locals(p="const unsigned char *", units="unsigned int", at=Py_ssize_t, _=Py_ssize_t)
-cpdef unsigned int gauge_units(bytes payload, Py_ssize_t count) except? 0
+cpdef unsigned int location_gauge_weight(bytes payload, Py_ssize_t count) except? 0
 @cython.locals(p="unsigned char *", draft=BytesBuilder)
-cpdef bytes with_refreshed_binding(bytes payload, Py_ssize_t at, unsigned long long version,
+cpdef bytes copy_with_refreshed_binding(bytes payload, Py_ssize_t at, unsigned long long version,
     unsigned int expires,
                     unsigned int cseq, unsigned int modified, unsigned int methods, int q,
                     unsigned int origin)
@@ -45,7 +45,7 @@ cpdef bytes with_refreshed_binding(bytes payload, Py_ssize_t at, unsigned long l
                version="unsigned long long", _=Py_ssize_t)
 cpdef unsigned long long highest_version(bytes payload, Py_ssize_t count) except? 0
 @cython.locals(live=Py_ssize_t, index=Py_ssize_t)
-cpdef Py_ssize_t live_count(bytes payload, Py_ssize_t count, unsigned int now) except -1
+cpdef Py_ssize_t count_live_bindings(bytes payload, Py_ssize_t count, unsigned int now) except -1
 @cython.locals(draft=BytesBuilder, at=Py_ssize_t, _=Py_ssize_t)
 cpdef bytes contact_lines(bytes payload, Py_ssize_t count, unsigned int now)
 @cython.locals(p="const unsigned char *", expires="unsigned int", q="unsigned int",

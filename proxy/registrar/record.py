@@ -67,7 +67,7 @@ def binding_count(payload: bytes) -> int:
     return count
 
 
-def end_of_strings(payload: bytes, at: int) -> int:
+def binding_strings_end_offset(payload: bytes, at: int) -> int:
     """Return the end offset of the strings and extension fields of the binding at `at`."""
     p = payload
     at += BINDING_BYTES
@@ -82,7 +82,7 @@ def binding_string_offset(p: bytes, at: int, field: int) -> int:
     return start
 
 
-def binding_string(payload: bytes, at: int, field: int) -> bytes:
+def read_binding_string(payload: bytes, at: int, field: int) -> bytes:
     """Return string `field` of the binding at offset `at` in a valid record."""
     p = payload
     start = binding_string_offset(p, at, field)
@@ -108,13 +108,13 @@ def binding_string_equals(payload: bytes, at: int, field: int, value: bytes) -> 
     return slice_equals(p, start, start + length, value)
 
 
-def is_live(payload: bytes, at: int, now: int) -> bool:
+def is_binding_live(payload: bytes, at: int, now: int) -> bool:
     """Return True if the binding at offset `at` is permanent or has not expired at `now`."""
     expires = get_u32(payload, at + AT_EXPIRES)
     return expires == 0 or expires > now
 
 
-def find_contact(payload: bytes, count: int, contact: bytes) -> int:
+def find_contact_offset(payload: bytes, count: int, contact: bytes) -> int:
     """Return the offset of the binding with exactly this contact, or -1."""
     at = HEADER_BYTES
     for _ in range(count):
@@ -145,7 +145,7 @@ def _is_tombstone(payload: bytes, at: int) -> bool:
     return get_u16(payload, at + AT_FLAGS) & REMOVED != 0
 
 
-def gauge_units(payload: bytes, count: int) -> int:
+def location_gauge_weight(payload: bytes, count: int) -> int:
     """Return the amount that a location record adds to the table's statistics gauge.
 
     That is its number of bindings. A record in which all bindings are removed adds
@@ -159,7 +159,7 @@ def gauge_units(payload: bytes, count: int) -> int:
     return units if units else TOMBSTONE_UNITS
 
 
-def with_refreshed_binding(
+def copy_with_refreshed_binding(
     payload: bytes,
     at: int,
     version: int,
@@ -199,11 +199,11 @@ def highest_version(payload: bytes, count: int) -> int:
     return highest
 
 
-def live_count(payload: bytes, count: int, now: int) -> int:
+def count_live_bindings(payload: bytes, count: int, now: int) -> int:
     """Return the number of unexpired bindings in a record."""
     live = 0
     for index in range(count):
-        live += is_live(payload, HEADER_BYTES + index * BINDING_BYTES, now)
+        live += is_binding_live(payload, HEADER_BYTES + index * BINDING_BYTES, now)
     return live
 
 
@@ -213,7 +213,7 @@ def contact_lines(payload: bytes, count: int, now: int) -> bytes:
     draft.reset()
     at = HEADER_BYTES
     for _ in range(count):
-        if is_live(payload, at, now):
+        if is_binding_live(payload, at, now):
             _add_contact_line(draft, payload, at, now)
         at += BINDING_BYTES
     return draft.to_bytes()

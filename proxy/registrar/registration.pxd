@@ -1,7 +1,7 @@
 cimport cython
 
-from proxy.registrar.domains cimport Domains, is_address
-from proxy.registrar.provenance cimport hosts_passed, leads_to_source
+from proxy.registrar.domains cimport Domains, is_ip_address
+from proxy.registrar.provenance cimport register_via_hosts, is_reached_at_register_source
 from proxy.registrar.rules cimport RegistrarRules
 from proxy.sip.address cimport Address
 from proxy.sip.grammar cimport slice_bytes, contains_text
@@ -29,19 +29,19 @@ cdef class Registration:
     cdef readonly list contacts
     cdef readonly long long now, now_ms, default_expires, cseq
     cdef readonly unsigned int methods
-    cdef readonly bint star, supports_path
+    cdef readonly bint has_wildcard_contact, supports_path
     cdef readonly dict push_tokens
     cdef readonly bytes feature_caps
     cdef readonly Message request
 
-    cpdef bytes registered_from(self, ContactValue contact)
+    cpdef bytes source_hosts_to_store(self, ContactValue contact)
     cpdef long long requested_expires(self, ContactValue contact)
     @cython.locals(expires="long long", seconds="long long")
     cpdef long long expiry_time(self, ContactValue contact) except? 0
 
 
 @cython.locals(wanted=Registration, to=Uri, to_uri=bytes)
-cpdef Registration read_registration(Message request, Address source, bytes listener,
+cpdef Registration parse_register_request(Message request, Address source, bytes listener,
                                      long long now, long long now_ms, RegistrarRules rules)
 @cython.locals(home=bytes, former=bytes)
 cdef int _read_aor(Registration wanted, Uri to) except -1
@@ -55,5 +55,5 @@ cdef int _read_contacts(Registration wanted, Message request) except -1
 @cython.locals(rules=RegistrarRules)
 cdef _read_push(Registration wanted, ContactValue contact)
 @cython.locals(instance=bytes, uri=Uri)
-cpdef Uri check_contact(ContactValue contact)
-cpdef long long reg_id_of(ContactValue contact)
+cpdef Uri validate_contact(ContactValue contact)
+cpdef long long contact_reg_id(ContactValue contact)

@@ -13,9 +13,9 @@ from proxy.limits.bounds import (
     PATH_BYTES,
     USER_AGENT_BYTES,
 )
-from proxy.registrar.domains import is_address
+from proxy.registrar.domains import is_ip_address
 from proxy.registrar.methods import ALL_METHODS
-from proxy.registrar.provenance import hosts_passed, leads_to_source
+from proxy.registrar.provenance import is_reached_at_register_source, register_via_hosts
 from proxy.registrar.push import parse_push_contact
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.address import Address
@@ -50,7 +50,7 @@ class Registration:
     aor: bytes
     legacy_aor: bytes  # the AoR key used by version 0.1.0, if it differs
     contacts: list[ContactValue]
-    star: bool
+    has_wildcard_contact: bool
     default_expires: int  # expiry for contacts without an expires parameter
     path: bytes
     supports_path: bool
@@ -60,15 +60,15 @@ class Registration:
     feature_caps: bytes  # Feature-Caps lines for the response
     request: Message
 
-    def registered_from(self, contact: ContactValue) -> bytes:
+    def source_hosts_to_store(self, contact: ContactValue) -> bytes:
         """Return the hosts that this REGISTER passed, for storing with the binding of `contact`.
 
         Toll fraud protection uses them. The result is empty if the binding leads back to the
         REGISTER's source.
         """
-        if leads_to_source(contact.uri, self.received, self.path, self.source):
+        if is_reached_at_register_source(contact.uri, self.received, self.path, self.source):
             return b""
-        return hosts_passed(self.request, self.source)
+        return register_via_hosts(self.request, self.source)
 
     def requested_expires(self, contact: ContactValue) -> int:
         """Return the expiry in seconds requested for `contact` (RFC 3261 §10.2.1.1)."""
@@ -86,7 +86,7 @@ class Registration:
         return expires if expires < MAX_EXPIRY_TIME else MAX_EXPIRY_TIME
 
 
-def read_registration(
+def parse_register_request(
     request: Message,
     source: Address,
     listener: bytes,
@@ -107,7 +107,7 @@ def read_registration(
     wanted.call_id = request.call_id
     wanted.cseq = request.cseq
     wanted.contacts = []
-    wanted.star = False
+    wanted.has_wildcard_contact = False
     wanted.default_expires = 0
     wanted.legacy_aor = wanted.path = b""
     wanted.supports_path = False
@@ -136,7 +136,7 @@ def _read_aor(wanted: Registration, to: Uri) -> None:
     """Set the AoR from the To URI; raise 404 if it is not local (RFC 3261 §10.3, step 5)."""
     if not to.is_sip or not to.user:
         raise BadMessage("Not Found", 404)
-    home = wanted.rules.domains.local_domain_of(to.host)
+    home = wanted.rules.domains.local_domain_for_host(to.host)
     if home is None:
         raise BadMessage("Domain Not Served Here", 404)
     wanted.aor = aor_key(to, home)
@@ -154,7 +154,7 @@ def _check_registrar(asked: Uri, domain: bytes, rules: RegistrarRules) -> None:
         raise BadMessage("Unsupported URI Scheme", 416)
     if (
         not uri_has_host(b"sip:" + asked.host, domain)
-        and rules.domains.local_domain_of(asked.host) is None
+        and rules.domains.local_domain_for_host(asked.host) is None
     ):
         raise BadMessage("Not the Registrar of This Domain", 404)
 
@@ -170,7 +170,7 @@ def is_behind_nat(request: Message, source: Address, contacts: list[ContactValue
         return True
     if request.wants_rport() and (request.sent_by_port() or SIP_PORT) != source.port:
         return True
-    if request.next_of(request.first_of(VIA)) >= 0:
+    if request.next_header_index(request.first_header_index(VIA)) >= 0:
         return False
     for contact in contacts:
         if contact.star:
@@ -179,7 +179,7 @@ def is_behind_nat(request: Message, source: Address, contacts: list[ContactValue
             continue
         uri = parse_uri(contact.uri)
         if uri.host != source.host:
-            if is_address(uri.host):
+            if is_ip_address(uri.host):
                 return True
         elif uri.port == 0 and contains_text(contact.uri, b"]:0" if source.is_v6 else b":0"):
             return True  # the phone does not know its own port
@@ -225,13 +225,13 @@ def _read_contacts(wanted: Registration, request: Message) -> None:
             # alone.
             if expires is None or wanted.default_expires != 0:
                 raise BadMessage("Contact * needs Expires 0 and no other Contact", 400)
-            wanted.star = True
+            wanted.has_wildcard_contact = True
         elif rules.is_too_brief(wanted.requested_expires(contact)):
             lines = b"Min-Expires: " + str(rules.min_expires).encode() + b"\r\n"
             raise RequestRejected("Interval Too Brief", 423, lines)
     allow = request.header(ALLOW)
     if allow is not None:
-        if request.next_of(request.first_of(ALLOW)) >= 0:
+        if request.next_header_index(request.first_header_index(ALLOW)) >= 0:
             allow = b",".join(request.headers(ALLOW))
         wanted.methods = rules.allowed_methods(allow)
     agent = request.header(USER_AGENT)
@@ -253,7 +253,7 @@ def _read_push(wanted: Registration, contact: ContactValue) -> None:
     wanted.feature_caps = push.feature_caps or wanted.feature_caps
 
 
-def check_contact(contact: ContactValue) -> Uri:
+def validate_contact(contact: ContactValue) -> Uri:
     """Return a contact's parsed URI; raise `BadMessage` if the contact cannot be stored."""
     if len(contact.uri) > CONTACT_BYTES:
         raise BadMessage("Contact too long", 400)
@@ -266,6 +266,6 @@ def check_contact(contact: ContactValue) -> Uri:
     return uri
 
 
-def reg_id_of(contact: ContactValue) -> int:
+def contact_reg_id(contact: ContactValue) -> int:
     """Return a contact's reg-id if it also has an instance (RFC 5626 §4.2), otherwise 0."""
     return contact.reg_id if contact.instance and 0 < contact.reg_id <= MAX_CSEQ else 0

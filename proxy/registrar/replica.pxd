@@ -4,8 +4,8 @@ from proxy.shm.named_values cimport count_valid_pairs
 from proxy.versions.record_codec cimport RecordCodec
 from proxy.registrar.record cimport (
     binding_count,
-    end_of_strings,
-    binding_string,
+    binding_strings_end_offset,
+    read_binding_string,
     binding_string_offset,
 )
 from proxy.shm.mixing cimport fnv1a, fnv1a_slice, hash_words, mix64
@@ -25,7 +25,9 @@ cpdef bytes binding_identity(bytes payload, Py_ssize_t at)
 cpdef unsigned long long _binding_fingerprint(bytes payload, Py_ssize_t at) except? 0
 @cython.locals(left="unsigned long long", right="unsigned long long", origin="unsigned int",
                our_origin="unsigned int")
-cpdef bint is_newer(bytes theirs, Py_ssize_t at, bytes ours, Py_ssize_t our_at) except *
+cpdef bint is_peer_binding_newer(
+    bytes theirs, Py_ssize_t at, bytes ours, Py_ssize_t our_at
+) except *
 cdef tuple _tie_breaker(bytes payload, Py_ssize_t at)
 cdef bytes _strings(bytes payload, Py_ssize_t at)
 @cython.locals(count=Py_ssize_t, index=Py_ssize_t, news=Py_ssize_t, chosen=dict)
@@ -36,7 +38,9 @@ cdef bint _keep_newer(dict chosen, bytes payload, Py_ssize_t at) except *
                from_ours=Py_ssize_t)
 cdef bytes _without_removed(dict chosen, bytes ours, bytes theirs)
 @cython.locals(left="unsigned long long", right="unsigned long long")
-cpdef bint precedes(bytes payload, Py_ssize_t at, bytes other, Py_ssize_t other_at) except -1
+cpdef bint is_binding_older(
+    bytes payload, Py_ssize_t at, bytes other, Py_ssize_t other_at
+) except -1
 @cython.locals(count=Py_ssize_t, head=bytearray, pieces=list, size=Py_ssize_t, to=Py_ssize_t,
                payload=bytes, at=Py_ssize_t, text=bytes)
 cpdef bytes _build_location_record(list bindings)
@@ -59,13 +63,13 @@ cdef class BindingsCodec(RecordCodec):
                    dead="unsigned long long")
     cpdef int compute_fingerprints(self, bytes body) except -1
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long static_hash(self, bytes body) except? 0
+    cpdef unsigned long long hash_static_part(self, bytes body) except? 0
     @cython.locals(p="const unsigned char *", end=Py_ssize_t, draft=BytesBuilder,
                    q="unsigned char *")
-    cpdef bytes to_delta(self, bytes body, unsigned long long rest)
+    cpdef bytes encode_delta(self, bytes body, unsigned long long rest)
     @cython.locals(end=Py_ssize_t, draft=BytesBuilder, q="unsigned char *", whole=bytes)
     cpdef bytes expand_delta(self, bytes body, bytes ours)
     cpdef bytes merge(self, bytes ours, bytes theirs)
     @cython.locals(count=Py_ssize_t, index=Py_ssize_t, over=Py_ssize_t, at=Py_ssize_t, kept=list)
-    cpdef bytes prune(self, bytes body, unsigned int me, unsigned long long now_s,
+    cpdef bytes remove_expired_parts(self, bytes body, unsigned int me, unsigned long long now_s,
                       unsigned long long grace_s, unsigned long long before)

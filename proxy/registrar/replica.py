@@ -47,9 +47,9 @@ from proxy.registrar.layout import (
 )
 from proxy.registrar.record import (
     binding_count,
-    binding_string,
     binding_string_offset,
-    end_of_strings,
+    binding_strings_end_offset,
+    read_binding_string,
 )
 from proxy.shm.mixing import fnv1a, fnv1a_slice, hash_words, mix64
 from proxy.sip.draft import BytesBuilder
@@ -72,8 +72,8 @@ def binding_identity(payload: bytes, at: int) -> bytes:
     """Return the identity of a binding: its flow (RFC 5626 §6), else its contact URI."""
     reg_id = get_u32(payload, at + AT_REG_ID)
     if reg_id == 0:
-        return binding_string(payload, at, CONTACT)
-    return binding_string(payload, at, INSTANCE).lower() + b"\0%d" % reg_id
+        return read_binding_string(payload, at, CONTACT)
+    return read_binding_string(payload, at, INSTANCE).lower() + b"\0%d" % reg_id
 
 
 def _binding_fingerprint(payload: bytes, at: int) -> int:
@@ -93,7 +93,7 @@ def _binding_fingerprint(payload: bytes, at: int) -> int:
     return mix64(mix64(version ^ value ^ mix64(told)) ^ get_u16(payload, at + AT_ORIGIN) ^ value)
 
 
-def is_newer(theirs: bytes, at: int, ours: bytes, our_at: int) -> bool:
+def is_peer_binding_newer(theirs: bytes, at: int, ours: bytes, our_at: int) -> bool:
     """Return True if the peer's state of a binding wins over the local one.
 
     The higher version wins, then the higher origin node, then a tombstone, then the higher bytes.
@@ -117,7 +117,7 @@ def _tie_breaker(payload: bytes, at: int) -> tuple[bool, bytes, bytes]:
 
 
 def _strings(payload: bytes, at: int) -> bytes:
-    return payload[get_u32(payload, at + AT_STRINGS) : end_of_strings(payload, at)]
+    return payload[get_u32(payload, at + AT_STRINGS) : binding_strings_end_offset(payload, at)]
 
 
 def merge(ours: bytes, theirs: bytes) -> bytes:
@@ -148,7 +148,7 @@ def _without_removed(chosen: dict[bytes, tuple[bytes, int]], ours: bytes, theirs
     if get_u16(everything, everything_at + AT_FLAGS) & REMOVED:
         for name in list(chosen):
             payload, at = chosen[name]
-            if precedes(payload, at, everything, everything_at):
+            if is_binding_older(payload, at, everything, everything_at):
                 del chosen[name]
     from_ours = 0
     for payload, _ in chosen.values():
@@ -160,7 +160,7 @@ def _without_removed(chosen: dict[bytes, tuple[bytes, int]], ours: bytes, theirs
     return _assemble(chosen)
 
 
-def precedes(payload: bytes, at: int, other: bytes, other_at: int) -> bool:
+def is_binding_older(payload: bytes, at: int, other: bytes, other_at: int) -> bool:
     """Return True if one binding has a lower (version, origin) than another."""
     left = get_u64(payload, at)
     right = get_u64(other, other_at)
@@ -172,7 +172,7 @@ def precedes(payload: bytes, at: int, other: bytes, other_at: int) -> bool:
 def _keep_newer(chosen: dict[bytes, tuple[bytes, int]], payload: bytes, at: int) -> bool:
     name = binding_identity(payload, at)
     held = chosen.get(name)
-    if held is not None and not is_newer(payload, at, held[0], held[1]):
+    if held is not None and not is_peer_binding_newer(payload, at, held[0], held[1]):
         return False
     chosen[name] = (payload, at)
     return True
@@ -259,7 +259,10 @@ class BindingsCodec(RecordCodec):
             if get_u32(body, at + AT_REG_ID) == 0 and get_u16(body, at + AT_LENGTHS) == 0:
                 return False
             later = binding_string_offset(body, at, STRING_COUNT)
-            if count_valid_pairs(body, later, end_of_strings(body, at), 0xFF, 0xFFFF) < 0:
+            if (
+                count_valid_pairs(body, later, binding_strings_end_offset(body, at), 0xFF, 0xFFFF)
+                < 0
+            ):
                 return False
         return count > 0
 
@@ -287,12 +290,12 @@ class BindingsCodec(RecordCodec):
         self.dead_fingerprint = dead
         return 0
 
-    def static_hash(self, body: bytes) -> int:
+    def hash_static_part(self, body: bytes) -> int:
         """Return the hash of the record's strings, which a refresh does not change."""
         p = body
         return hash_words(body, HEADER_BYTES + p[1] * BINDING_BYTES)
 
-    def to_delta(self, body: bytes, rest: int) -> bytes:
+    def encode_delta(self, body: bytes, rest: int) -> bytes:
         """Return a short form of a location record for replicating a registration refresh.
 
         The record's strings, which the peer already has, are replaced by their hash `rest`.
@@ -339,7 +342,9 @@ class BindingsCodec(RecordCodec):
         """
         return merge(ours, theirs)
 
-    def prune(self, body: bytes, me: int, now_s: int, grace_s: int, before: int) -> bytes | None:
+    def remove_expired_parts(
+        self, body: bytes, me: int, now_s: int, grace_s: int, before: int
+    ) -> bytes | None:
         """Return the record without expired bindings and tombstones below `before`, or None.
 
         A binding registered on another node expires `grace_s` later than by the local clock.

@@ -24,7 +24,7 @@ from proxy.registrar.tombstones import binding_key, is_wildcard_tombstone
 IN_DOUBT: Final = -1  # special digest: the outcome of the last transaction is unknown
 
 
-class KnownRows(NamedTuple):
+class KnownDatabaseRows(NamedTuple):
     """The database rows of one AoR, as far as this node has read or written them.
 
     `rows` alternates row IDs and versions, in one flat tuple to save memory per phone.
@@ -32,41 +32,45 @@ class KnownRows(NamedTuple):
     unknown. `removal_version` is the version of the last removal written to the database.
     """
 
-    rows: tuple[int, ...]
+    row_ids_and_versions: tuple[int, ...]
     static_digest: int = 0
     removal_version: int = 0
 
     @property
-    def versions(self) -> dict[int, int]:
+    def versions_by_row_id(self) -> dict[int, int]:
         """The version of each row, by row ID."""
-        return dict(zip(self.rows[::2], self.rows[1::2], strict=True))
+        return dict(
+            zip(self.row_ids_and_versions[::2], self.row_ids_and_versions[1::2], strict=True)
+        )
 
 
 class RowChanges(NamedTuple):
     """The database writes needed for one AoR.
 
     `rows` are written. `deleted` maps row IDs to versions; a row is deleted unless it is newer.
-    `removed` are tombstones not yet written to the database. `known` is the state afterwards, or
-    None if nothing is left.
+    `unwritten_tombstones` are tombstones not yet written to the database. `known` is the state
+    afterwards, or None if nothing is left.
     """
 
-    rows: list[Row]
-    deleted: dict[int, int]
-    removed: list[Binding]
-    known: KnownRows | None
+    rows_to_write: list[Row]
+    rows_to_delete: dict[int, int]
+    unwritten_tombstones: list[Binding]
+    known_rows_after: KnownDatabaseRows | None
 
 
-NO_ROWS: Final = KnownRows(())
+NO_ROWS: Final = KnownDatabaseRows(())
 
 
-def make_known_rows(versions: Iterable[tuple[int, int]], rest: int = 0, told: int = 0) -> KnownRows:
-    """Return a `KnownRows` for (row ID, version) pairs."""
-    return KnownRows(tuple(each for pair in versions for each in pair), rest, told)
+def make_known_rows(
+    versions: Iterable[tuple[int, int]], rest: int = 0, told: int = 0
+) -> KnownDatabaseRows:
+    """Return a `KnownDatabaseRows` for (row ID, version) pairs."""
+    return KnownDatabaseRows(tuple(each for pair in versions for each in pair), rest, told)
 
 
 def compute_row_changes(
     key: bytes,
-    known: KnownRows | None,
+    known: KnownDatabaseRows | None,
     bindings: list[Binding],
     as_time: DatetimeConverter,
     by_call_id: bool,
@@ -80,7 +84,7 @@ def compute_row_changes(
     higher version comes from a wrong clock; it is deleted first, or it would never be replaced.
     """
     before = known or NO_ROWS
-    had = before.versions
+    had = before.versions_by_row_id
     live = [binding for binding in bindings if not binding.flags & REMOVED]
     dead = [binding for binding in bindings if binding.flags & REMOVED]
     removed = [tombstone for tombstone in dead if tombstone.version > before.removal_version]
@@ -123,19 +127,21 @@ def is_removed_by(tombstone: Binding, binding: Binding) -> bool:
     return is_wildcard_tombstone(tombstone) or binding_key(tombstone) == binding_key(binding)
 
 
-def rows_in_doubt(before: KnownRows | None, after: KnownRows | None) -> KnownRows:
+def union_of_known_rows(
+    before: KnownDatabaseRows | None, after: KnownDatabaseRows | None
+) -> KnownDatabaseRows:
     """Return the rows that the database may hold after a transaction with unknown outcome.
 
     These are the rows of both states, `before` and `after` the transaction.
     """
     old, new = (before or NO_ROWS), (after or NO_ROWS)
-    rows = old.versions
-    for identity, version in new.versions.items():
+    rows = old.versions_by_row_id
+    for identity, version in new.versions_by_row_id.items():
         rows[identity] = max(version, rows.get(identity, 0))
     return make_known_rows(rows.items(), IN_DOUBT, old.removal_version)
 
 
-def merge_loaded(
+def merge_loaded_bindings(
     stored: list[Binding],
     loaded: list[Binding],
     now: int,

@@ -21,7 +21,7 @@ from proxy.registrar.layout import (
     HEADER_BYTES,
 )
 from proxy.registrar.record import binding_count
-from proxy.registrar.row_differences import KnownRows
+from proxy.registrar.row_differences import KnownDatabaseRows
 from proxy.registrar.rows import KV_STORE_PREFIX, DatetimeConverter
 from proxy.shm.table import SharedHashTable
 
@@ -39,9 +39,9 @@ MAX_DB_CSEQ = 0x7FFF_FFFF  # cseq is signed in OpenSIPS' table
 class ClassifiedChanges(NamedTuple):
     """Changed records, split into plain refreshes (with the resulting row state) and others."""
 
-    refreshed: list[RefreshValues]
-    known: dict[bytes, KnownRows]
-    others: list[tuple[bytes, bytes | None]]
+    refresh_updates: list[RefreshValues]
+    known_rows_after: dict[bytes, KnownDatabaseRows]
+    other_changed_records: list[tuple[bytes, bytes | None]]
 
 
 def static_fields_digest(payload: bytes) -> int:
@@ -64,13 +64,13 @@ def static_fields_digest(payload: bytes) -> int:
 def classify_changes(
     keys: Iterable[bytes],
     table: SharedHashTable,
-    known: Mapping[bytes, KnownRows],
+    known: Mapping[bytes, KnownDatabaseRows],
     node: int,
     as_time: DatetimeConverter,
 ) -> ClassifiedChanges:
     """Separate the plain refreshes received by this node from all other changed records."""
     refreshed: list[RefreshValues] = []
-    after: dict[bytes, KnownRows] = {}
+    after: dict[bytes, KnownDatabaseRows] = {}
     others: list[tuple[bytes, bytes | None]] = []
     last_time = -1
     when = ""
@@ -84,7 +84,7 @@ def classify_changes(
         if not rest or rest != static_fields_digest(payload):
             others.append((key, payload))
             continue
-        rows = had.rows
+        rows = had.row_ids_and_versions
         version = rows[1]
         p = payload
         new_version = get_u64(p, HEADER_BYTES + AT_VERSION)
@@ -108,5 +108,5 @@ def classify_changes(
                 f"{VERSION_PREFIX}{new_version:016x}",
             )
         )
-        after[key] = KnownRows((rows[0], new_version), rest, had.removal_version)
+        after[key] = KnownDatabaseRows((rows[0], new_version), rest, had.removal_version)
     return ClassifiedChanges(refreshed, after, others)

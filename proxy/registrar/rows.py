@@ -71,7 +71,7 @@ def location_row(key: bytes, binding: Binding, identity: int, as_time: DatetimeC
         more["_q"] = str(binding.q)
     if binding.reg_id:
         more["_ri"] = str(binding.reg_id)
-    # always set: OpenSIPS moves it first, which `version_of` detects
+    # always set: OpenSIPS moves it first, which `read_kv_store_version` detects
     more["_on"] = str(binding.origin)
     if binding.flags >> FLAG_SHIFT:
         more[OWN_FLAGS_KEY] = str(binding.flags)
@@ -148,7 +148,7 @@ def ascii_only_row(row: Row) -> Row:
     return plain
 
 
-def version_of(kv_store: Any) -> int:
+def read_kv_store_version(kv_store: Any) -> int:
     """Return the version at the start of a row's kv_store, or 0 if another program wrote it."""
     if not isinstance(kv_store, str) or not kv_store.startswith(KV_STORE_PREFIX):
         return 0
@@ -206,7 +206,7 @@ class LocationRowReader:
         made.instance = _column_bytes("sip_instance", row, more).strip(b'"')
         made.socket = from_opensips_socket(_column_bytes("socket", row, more))
         made.methods = ALL_METHODS if row["methods"] is None else _number(row["methods"])
-        made.version = version_of(row["kv_store"])
+        made.version = read_kv_store_version(row["kv_store"])
         # Prefer the version's timestamp: a DATETIME has no time zone and is affected by DST.
         changed = made.version // VERSIONS_PER_SECOND or self.as_seconds(row["last_modified"])
         made.modified = min(max(changed, 0), MAX_TIMESTAMP)

@@ -3,18 +3,19 @@ cimport cython
 from proxy.shm.table cimport SharedHashTable
 from proxy.versions.hlc cimport HybridClock
 from proxy.registrar.binding cimport Binding, LocationErrorCounts, decode, encode
-from proxy.registrar.commit cimport commit_record
+from proxy.registrar.commit cimport commit_location_record
 from proxy.registrar.domains cimport Domains
 from proxy.registrar.lookup cimport lookup, registered_from
 from proxy.registrar.binding_update cimport BindingUpdate, compute_binding_update
 from proxy.shm.packed cimport get_u32
 from proxy.registrar.record cimport (
-    binding_count, contact_lines, next_expiry, find_contact, highest_version, is_live,
-    with_refreshed_binding, binding_string_equals, gauge_units,
+    binding_count, contact_lines, next_expiry, find_contact_offset, highest_version,
+    is_binding_live,
+    copy_with_refreshed_binding, binding_string_equals, location_gauge_weight,
 )
-from proxy.registrar.registration cimport Registration, read_registration, reg_id_of
+from proxy.registrar.registration cimport Registration, parse_register_request, contact_reg_id
 from proxy.registrar.rules cimport RegistrarRules
-from proxy.registrar.tombstones cimport with_tombstones, tombstones_of
+from proxy.registrar.tombstones cimport bindings_with_tombstones, make_binding_tombstones
 from proxy.registrar.fast_refresh cimport FastRefresh
 from proxy.sip.address cimport Address
 from proxy.sip.headers cimport ContactValue
@@ -29,7 +30,7 @@ cdef int AT_CSEQ, AT_REG_ID, CALL_ID, INSTANCE, PATH, RECEIVED, SOCKET, TAG, USE
 cdef class RegisterResult:
     cdef readonly int status
     cdef readonly bytes reason, headers, aor
-    cdef readonly bint changed
+    cdef readonly bint is_record_changed
 
 
 @cython.locals(result=RegisterResult)

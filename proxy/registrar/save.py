@@ -9,7 +9,7 @@ import cython
 from proxy.errors import BadMessage, LockTimeout, RequestRejected, ShmError
 from proxy.registrar.binding import Binding, LocationErrorCounts, decode, encode
 from proxy.registrar.binding_update import compute_binding_update
-from proxy.registrar.commit import commit_record
+from proxy.registrar.commit import commit_location_record
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import (
     AT_CSEQ,
@@ -28,17 +28,17 @@ from proxy.registrar.record import (
     binding_count,
     binding_string_equals,
     contact_lines,
-    find_contact,
-    gauge_units,
+    copy_with_refreshed_binding,
+    find_contact_offset,
     highest_version,
-    is_live,
+    is_binding_live,
+    location_gauge_weight,
     next_expiry,
-    with_refreshed_binding,
 )
-from proxy.registrar.registration import Registration, read_registration, reg_id_of
+from proxy.registrar.registration import Registration, contact_reg_id, parse_register_request
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.tombstone_collection import has_excess_tombstones
-from proxy.registrar.tombstones import tombstones_of, with_tombstones
+from proxy.registrar.tombstones import bindings_with_tombstones, make_binding_tombstones
 from proxy.shm.table import SharedHashTable
 from proxy.sip.address import Address
 from proxy.sip.message import Message
@@ -62,7 +62,7 @@ class RegisterResult:
     reason: bytes
     headers: bytes  # complete header lines
     aor: bytes
-    changed: bool  # a new record was committed
+    is_record_changed: bool  # a new record was committed
 
     def __repr__(self) -> str:
         return f"<RegisterResult {self.status} {self.reason!r} {self.headers!r}>"
@@ -75,7 +75,7 @@ def _make_result(status: int, reason: bytes, headers: bytes, aor: bytes) -> Regi
     result.reason = reason
     result.headers = headers
     result.aor = aor
-    result.changed = False
+    result.is_record_changed = False
     return result
 
 
@@ -118,12 +118,12 @@ class Registrar:
                 if REG_ID_PARAM in headers:
                     headers += require_outbound_line(request, rules.accepts_path)
                 refreshed = _make_result(200, b"OK", headers, usual.aor)
-                refreshed.changed = True
+                refreshed.is_record_changed = True
                 return refreshed
             if usual.conflicts:
                 faults.conflicts += usual.conflicts
                 usual.conflicts = 0
-            wanted = read_registration(request, source, listener, now, now_ms, rules)
+            wanted = parse_register_request(request, source, listener, now, now_ms, rules)
             aor = wanted.aor
             if wanted.legacy_aor and table.read(wanted.legacy_aor) is not None:
                 LocationEditor(table, rules, self.clock).move_bindings(
@@ -152,7 +152,7 @@ class Registrar:
         every contact.
         """
         domains = self.rules.domains
-        targets = lookup(self.table, domains.aor(uri), method, now, self.error_counts)
+        targets = lookup(self.table, domains.aor_key_for_uri(uri), method, now, self.error_counts)
         if not targets:
             for key in domains.fallback_aors(uri):
                 targets = lookup(self.table, key, method, now, self.error_counts)
@@ -169,7 +169,9 @@ class Registrar:
             if count < 0:
                 self.error_counts.corrupt += 1
                 count = 0
-        single = len(wanted.contacts) == 1 and not wanted.star and not wanted.push_tokens
+        single = (
+            len(wanted.contacts) == 1 and not wanted.has_wildcard_contact and not wanted.push_tokens
+        )
         if payload is not None and count and single:
             at = _find_refreshed_binding(payload, count, wanted)
             if at:
@@ -183,10 +185,10 @@ class Registrar:
     ) -> RegisterResult | None:
         """Refresh the binding at offset `at`; return None on a commit conflict."""
         contact = wanted.contacts[0]
-        record = with_refreshed_binding(
+        record = copy_with_refreshed_binding(
             payload,
             at,
-            self.clock.tick(wanted.now_ms, highest_version(payload, count)),
+            self.clock.next_version(wanted.now_ms, highest_version(payload, count)),
             wanted.expiry_time(contact),
             wanted.cseq,
             wanted.now,
@@ -194,11 +196,11 @@ class Registrar:
             contact.q,
             wanted.rules.node,
         )
-        due, units = next_expiry(record, count), gauge_units(record, count)
+        due, units = next_expiry(record, count), location_gauge_weight(record, count)
         if not self.table.commit(wanted.aor, stamp, record, due, units):
             return None
         result = _ok_result(wanted, record, count)
-        result.changed = True
+        result.is_record_changed = True
         return result
 
     def _update_bindings(
@@ -210,8 +212,8 @@ class Registrar:
         rules = wanted.rules
         # Create the tombstones first, because `compute_binding_update` modifies the bindings in
         # place.
-        each_leaves_one = rules.replicated and not wanted.star
-        gone = tombstones_of(live, wanted.now, rules.node) if each_leaves_one else []
+        each_leaves_one = rules.replicated and not wanted.has_wildcard_contact
+        gone = make_binding_tombstones(live, wanted.now, rules.node) if each_leaves_one else []
         plan = compute_binding_update(live, wanted)
         if not plan.needs_write:
             return _ok_result(wanted, payload, count)
@@ -219,47 +221,47 @@ class Registrar:
             return _ok_result(
                 wanted, None, 0
             )  # no room for a tombstone of a binding that only other nodes may have
-        version = self.clock.tick(wanted.now_ms, _highest_version(stored))
+        version = self.clock.next_version(wanted.now_ms, _highest_version(stored))
         for binding in plan.changed:
             binding.version = version
         kept = plan.bindings
         if rules.replicated:
-            gone += tombstones_of(plan.unknown_removals, wanted.now, rules.node)
-            kept = with_tombstones(kept, stored, gone, version)
+            gone += make_binding_tombstones(plan.unknown_removals, wanted.now, rules.node)
+            kept = bindings_with_tombstones(kept, stored, gone, version)
         record = encode(kept) if kept else None
-        witness = self.on_binding_event if plan.history_event else None
+        witness = self.on_binding_event if plan.history_event_kind else None
         has_room = payload is not None or self.table.count < self.table.capacity
         if witness is not None and has_room:
             # before the commit, so that a crash here causes a retransmission
-            witness(plan.history_event, wanted)
-        if not commit_record(self.table, wanted.aor, stamp, record):
+            witness(plan.history_event_kind, wanted)
+        if not commit_location_record(self.table, wanted.aor, stamp, record):
             return None
         if witness is not None and not has_room:
             # a full table can accept one more record after a writer died
-            witness(plan.history_event, wanted)
+            witness(plan.history_event_kind, wanted)
         result = _ok_result(wanted, record, len(kept))
-        result.changed = True
+        result.is_record_changed = True
         return result
 
 
 def _find_refreshed_binding(payload: bytes, count: int, wanted: Registration) -> int:
     """Return the offset of the binding that a REGISTER only refreshes, or 0 otherwise."""
     contact = wanted.contacts[0]
-    at = find_contact(payload, count, contact.uri)
+    at = find_contact_offset(payload, count, contact.uri)
     if (
         at > 0
         and wanted.requested_expires(contact) > 0
-        and is_live(payload, at, wanted.now)
+        and is_binding_live(payload, at, wanted.now)
         and wanted.cseq > get_u32(payload, at + AT_CSEQ)
         and binding_string_equals(payload, at, CALL_ID, wanted.call_id)
         and binding_string_equals(payload, at, RECEIVED, wanted.received)
         and binding_string_equals(payload, at, SOCKET, wanted.socket)
         and binding_string_equals(payload, at, PATH, wanted.path)
         and binding_string_equals(payload, at, INSTANCE, contact.instance)
-        and get_u32(payload, at + AT_REG_ID) == reg_id_of(contact)
+        and get_u32(payload, at + AT_REG_ID) == contact_reg_id(contact)
         and binding_string_equals(payload, at, USER_AGENT, wanted.user_agent)
         and binding_string_equals(payload, at, TAG, wanted.rules.tag)
-        and registered_from(payload, at) == wanted.registered_from(contact)
+        and registered_from(payload, at) == wanted.source_hosts_to_store(contact)
     ):
         return at
     return 0

@@ -9,7 +9,7 @@ binding back until it expires.
 from __future__ import annotations
 
 from proxy.errors import LockTimeout
-from proxy.registrar.record import binding_count, gauge_units, highest_version
+from proxy.registrar.record import binding_count, highest_version, location_gauge_weight
 from proxy.shm.layout import TOMBSTONE_UNITS
 from proxy.shm.table import SharedHashTable
 
@@ -24,7 +24,7 @@ def has_excess_tombstones(table: SharedHashTable) -> bool:
 
 def _excess_tombstones(table: SharedHashTable) -> int:
     """Return how many tombstone-only records must be deleted; 0 or less means none."""
-    graves = table.units // TOMBSTONE_UNITS
+    graves = table.gauge_total // TOMBSTONE_UNITS
     most = table.capacity // MAX_TOMBSTONE_DIVISOR
     room = table.capacity - table.capacity // RESERVE_DIVISOR - table.count
     return max(graves - most, -room)
@@ -48,13 +48,13 @@ class TombstoneCollector:
         """True while a scan of the table is in progress."""
         return self._cursor != 0
 
-    def tick(self, settled: int, limit: int) -> int:
+    def scan_next_batch(self, settled: int, limit: int) -> int:
         """Scan about `limit` records and return the number of records deleted.
 
         `settled` is the version below which every node has all changes.
         """
         table = self.table
-        if not has_excess_tombstones(table) or table.units < TOMBSTONE_UNITS:
+        if not has_excess_tombstones(table) or table.gauge_total < TOMBSTONE_UNITS:
             self._cursor = self._before = 0
             self._versions.clear()
             return 0
@@ -62,7 +62,7 @@ class TombstoneCollector:
         removed = 0
         for key, payload in rows:
             count = binding_count(payload)
-            if count > 0 and gauge_units(payload, count) == TOMBSTONE_UNITS:
+            if count > 0 and location_gauge_weight(payload, count) == TOMBSTONE_UNITS:
                 version = highest_version(payload, count)
                 if version >= max(settled, self._before):
                     self._versions.append(version)

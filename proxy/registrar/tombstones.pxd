@@ -7,11 +7,11 @@ cdef Py_ssize_t MAX_TOMBSTONES
 
 cpdef bytes binding_key(Binding binding)
 @cython.locals(made=Binding)
-cpdef Binding tombstone_of(Binding binding, unsigned int now, unsigned int node)
+cpdef Binding make_binding_tombstone(Binding binding, unsigned int now, unsigned int node)
 cpdef list wildcard_bindings()
 cpdef bint is_wildcard_tombstone(Binding binding) except -1
 @cython.locals(binding=Binding)
-cpdef list tombstones_of(list bindings, unsigned int now, unsigned int node)
+cpdef list make_binding_tombstones(list bindings, unsigned int now, unsigned int node)
 @cython.locals(binding=Binding, old=Binding, each=Binding, names=set, dead=dict, name=bytes,
                tombstones=list, everything=Binding, least="unsigned long long")
-cpdef list with_tombstones(list kept, list stored, list gone, unsigned long long version)
+cpdef list bindings_with_tombstones(list kept, list stored, list gone, unsigned long long version)

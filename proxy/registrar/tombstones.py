@@ -43,7 +43,7 @@ def binding_key(binding: Binding) -> bytes:
     return binding.instance.lower() + b"\0%d" % binding.reg_id
 
 
-def tombstone_of(binding: Binding, now: int, node: int) -> Binding:
+def make_binding_tombstone(binding: Binding, now: int, node: int) -> Binding:
     """Return a tombstone with only a binding's identity; the caller assigns its version."""
     made = Binding(b"" if binding.reg_id else binding.contact)
     if binding.reg_id:
@@ -66,12 +66,12 @@ def is_wildcard_tombstone(binding: Binding) -> bool:
     return binding.flags & REMOVED != 0 and binding.contact == ALL_CONTACTS
 
 
-def tombstones_of(bindings: list[Binding], now: int, node: int) -> list[Binding]:
+def make_binding_tombstones(bindings: list[Binding], now: int, node: int) -> list[Binding]:
     """Return tombstones for live bindings. Call it before the bindings are modified."""
-    return [tombstone_of(binding, now, node) for binding in bindings]
+    return [make_binding_tombstone(binding, now, node) for binding in bindings]
 
 
-def with_tombstones(
+def bindings_with_tombstones(
     kept: list[Binding], stored: list[Binding], gone: list[Binding], version: int
 ) -> list[Binding]:
     """Return `kept` plus the tombstones in `stored` and `gone` that no kept binding replaces.

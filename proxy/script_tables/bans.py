@@ -27,4 +27,4 @@ def apply_ban_record(
     if not live or source in trusted:
         sources.lift_ban(source, now_ms)
         return False
-    return sources.insert_and_ban(source, now_ms + live[-1].expires_ms - wall_ms, now_ms)
+    return sources.insert_and_ban(source, now_ms + live[-1].expires_at_ms - wall_ms, now_ms)

@@ -42,13 +42,15 @@ class ScriptRecordCodec(RecordCodec):
         merged = encode(decode(ours).merged_with(decode(theirs)))
         return ours if merged == ours else theirs if merged == theirs else merged
 
-    def prune(self, body: bytes, me: int, now_s: int, grace_s: int, before: int) -> bytes | None:
+    def remove_expired_parts(
+        self, body: bytes, me: int, now_s: int, grace_s: int, before: int
+    ) -> bytes | None:
         """Return `body`, or None if the record has expired and its grace period is over.
 
         The tombstone of a removed or replaced permanent value can be dropped once every node has
         it.
         """
         record = decode(body)
-        if record.expires_ms == NEVER_EXPIRES and record.newest_version < before:
-            record = record._replace(cutoff_expires_ms=0)
-        return None if record.expires_ms + 1_000 * grace_s <= 1_000 * now_s else body
+        if record.expires_at_ms == NEVER_EXPIRES and record.newest_version < before:
+            record = record._replace(invalidation_expires_at_ms=0)
+        return None if record.expires_at_ms + 1_000 * grace_s <= 1_000 * now_s else body

@@ -38,9 +38,9 @@ _IS_NUMBER: Final = 0xFFFF
 class RecordPart(NamedTuple):
     """One node's contribution to a script table record."""
 
-    created: NodeVersion
+    created_version: NodeVersion
     change_count: int
-    expires_ms: int
+    expires_at_ms: int
     value: Value
 
     @property
@@ -51,25 +51,25 @@ class RecordPart(NamedTuple):
     @property
     def merge_key(self) -> tuple[int, int, bool, Value]:
         """The sort key for merging two states of the same part: the higher one wins."""
-        return self.change_count, self.expires_ms, self.is_number, self.value
+        return self.change_count, self.expires_at_ms, self.is_number, self.value
 
 
 class ScriptRecord(NamedTuple):
     """The replicated state of one key in a script table."""
 
-    cutoff: NodeVersion = (0, 0)
-    cutoff_expires_ms: int = 0
+    invalid_up_to_version: NodeVersion = (0, 0)
+    invalidation_expires_at_ms: int = 0
     parts: tuple[RecordPart, ...] = ()
 
     @property
     def newest_version(self) -> int:
         """The highest version in the record."""
-        return (self.parts[-1].created if self.parts else self.cutoff)[0]
+        return (self.parts[-1].created_version if self.parts else self.invalid_up_to_version)[0]
 
     @property
-    def expires_ms(self) -> int:
+    def expires_at_ms(self) -> int:
         """The wall-clock time in ms at which all parts and the cutoff have expired."""
-        return max((self.cutoff_expires_ms, *(part.expires_ms for part in self.parts)))
+        return max((self.invalidation_expires_at_ms, *(part.expires_at_ms for part in self.parts)))
 
     def value(self, now_ms: int) -> Value | None:
         """Return the current text or sum, or None if the key has no value."""
@@ -83,7 +83,7 @@ class ScriptRecord(NamedTuple):
 
     def live_parts(self, now_ms: int) -> list[RecordPart]:
         """Return the parts that have not expired."""
-        return [part for part in self.parts if part.expires_ms > now_ms]
+        return [part for part in self.parts if part.expires_at_ms > now_ms]
 
     def with_value(
         self, value: Value, ends_ms: int, mark: NodeVersion, now_ms: int
@@ -95,7 +95,10 @@ class ScriptRecord(NamedTuple):
     def as_tombstone(self, mark: NodeVersion, now_ms: int) -> ScriptRecord:
         """Return a tombstone that invalidates all parts up to `mark`."""
         until_ms = max(
-            (self.cutoff_expires_ms, *(part.expires_ms for part in self.live_parts(now_ms)))
+            (
+                self.invalidation_expires_at_ms,
+                *(part.expires_at_ms for part in self.live_parts(now_ms)),
+            )
         )
         return ScriptRecord(mark, until_ms)
 
@@ -106,33 +109,45 @@ class ScriptRecord(NamedTuple):
         if isinstance(text, bytes):  # an external program may have stored a number as text
             if not _INTEGER_PATTERN.fullmatch(text):
                 raise ValueError("the stored value is a string, not a number")
-            return self.with_value(_check_range(int(text) + by), live[-1].expires_ms, mark, now_ms)
+            return self.with_value(
+                _check_range(int(text) + by), live[-1].expires_at_ms, mark, now_ms
+            )
         counting = [part for part in live if part.is_number]
-        own = next((part for part in reversed(counting) if part.created[1] == mark[1]), None)
+        own = next(
+            (part for part in reversed(counting) if part.created_version[1] == mark[1]), None
+        )
         if own is None:
-            ends_ms = max((part.expires_ms for part in counting), default=ends_ms)
+            ends_ms = max((part.expires_at_ms for part in counting), default=ends_ms)
             part = RecordPart(mark, 1, ends_ms, by)
         else:
             part = own._replace(
                 change_count=own.change_count + 1, value=_int_or_zero(own.value) + by
             )
         _check_range(_int_or_zero(part.value))
-        first = min(each.created for each in (*live, part))
+        first = min(each.created_version for each in (*live, part))
         # these have all expired
-        over = [each.created for each in self.parts if each.created < first]
-        parts = {each.created: each for each in self.parts if each.created >= first}
-        parts[part.created] = part
-        return ScriptRecord(max((self.cutoff, *over)), self.cutoff_expires_ms, _sorted_parts(parts))
+        over = [each.created_version for each in self.parts if each.created_version < first]
+        parts = {each.created_version: each for each in self.parts if each.created_version >= first}
+        parts[part.created_version] = part
+        return ScriptRecord(
+            max((self.invalid_up_to_version, *over)),
+            self.invalidation_expires_at_ms,
+            _sorted_parts(parts),
+        )
 
     def merged_with(self, other: ScriptRecord) -> ScriptRecord:
         """Return the merge of this record with another node's copy."""
-        cut = max(self.cutoff, other.cutoff)
-        parts = {part.created: part for part in self.parts if part.created > cut}
+        cut = max(self.invalid_up_to_version, other.invalid_up_to_version)
+        parts = {part.created_version: part for part in self.parts if part.created_version > cut}
         for part in other.parts:
-            if part.created > cut:
-                parts[part.created] = max(parts.get(part.created, part), part, key=_merge_key)
+            if part.created_version > cut:
+                parts[part.created_version] = max(
+                    parts.get(part.created_version, part), part, key=_merge_key
+                )
         return ScriptRecord(
-            cut, max(self.cutoff_expires_ms, other.cutoff_expires_ms), _sorted_parts(parts)
+            cut,
+            max(self.invalidation_expires_at_ms, other.invalidation_expires_at_ms),
+            _sorted_parts(parts),
         )
 
 
@@ -156,12 +171,18 @@ def _sorted_parts(parts: dict[NodeVersion, RecordPart]) -> tuple[RecordPart, ...
 
 def encode(record: ScriptRecord) -> bytes:
     """Serialize a record for storage and replication."""
-    pieces = [_HEAD.pack(*record.cutoff, len(record.parts), record.cutoff_expires_ms)]
+    pieces = [
+        _HEAD.pack(
+            *record.invalid_up_to_version, len(record.parts), record.invalidation_expires_at_ms
+        )
+    ]
     for part in record.parts:
         value = part.value
         size = len(value) if isinstance(value, bytes) else _IS_NUMBER
         pieces.append(
-            _PART.pack(*part.created, size, part.change_count & 0xFFFF_FFFF, part.expires_ms)
+            _PART.pack(
+                *part.created_version, size, part.change_count & 0xFFFF_FFFF, part.expires_at_ms
+            )
         )
         pieces.append(value if isinstance(value, bytes) else _NUMBER.pack(value))
     return b"".join(pieces)

@@ -84,7 +84,7 @@ class ScriptTable:
             self._writer.now_ms(),
         )
         value = record.value(now_ms)
-        return None if value is None else (value, record.live_parts(now_ms)[-1].expires_ms)
+        return None if value is None else (value, record.live_parts(now_ms)[-1].expires_at_ms)
 
     def set(self, key: Text, value: Text | int, seconds: float | None = None) -> None:
         """Store a text or an integer; `seconds` overrides the table's default lifetime."""
@@ -163,7 +163,7 @@ class ScriptTable:
             body = self.records.read(name)
             stamp = self.records.last_read_stamp
             before = decode_or_empty(body)
-            version = writer.clock.tick(writer.now_ms(), before.newest_version)
+            version = writer.clock.next_version(writer.now_ms(), before.newest_version)
             after = change(before, (version, writer.node))
             if after is before:
                 return before
@@ -215,20 +215,20 @@ def commit_with_eviction(
     if body is None:
         return records.commit(name, stamp, None, 0, 0)
     record = decode(body)
-    due_ms = record.expires_ms
+    due_ms = record.expires_at_ms
     if due_ms == NEVER_EXPIRES:
         asked_ms = version_milliseconds(record.newest_version) + TOMBSTONE_CHECK_MS
-        due_ms = max((asked_ms, *(part.expires_ms for part in record.parts)))
+        due_ms = max((asked_ms, *(part.expires_at_ms for part in record.parts)))
     for _ in range(MAX_EVICTIONS):
         try:
             return records.commit(name, stamp, body, due_ms, int(len(record.parts) > 0))
         except TableFull:
             counters.add(TABLES_FULL, 1)
-            records.evict_one(name)
+            records.evict_soonest_expiring(name)
     return True  # drop the new record, which would have been evicted next
 
 
-def sweep_expired(
+def delete_expired_records(
     records: ScriptRecordStore,
     horizon: tuple[int, int, int],
     now_ms: int,
@@ -236,7 +236,7 @@ def sweep_expired(
 ) -> None:
     """Delete the expired and corrupt records of a script table.
 
-    `horizon` is the result of `ClusterPage.expiry_horizon`, which says how long replicas and
+    `horizon` is the result of `SharedClusterState.expiry_cutoffs`, which says how long replicas and
     tombstones are kept.
     """
     me, grace_s, before = horizon
@@ -247,7 +247,7 @@ def sweep_expired(
             body, stamp = records.read_with_stamp(name)
             if body is None:
                 continue
-            if not CODEC.is_valid_body(body) or not CODEC.prune(
+            if not CODEC.is_valid_body(body) or not CODEC.remove_expired_parts(
                 body, me, now_ms // 1_000, grace_s, before
             ):
                 records.commit(name, stamp, None, 0, 0)

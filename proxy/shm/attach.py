@@ -1,8 +1,8 @@
 """Creation of table files, and their recovery after a stop or crash.
 
-`FileTable.attach` always runs the full recovery, even after a clean shutdown. It checks the header,
-reinitialises the locks and the page table, verifies the checksum of every record, frees orphaned
-slots, and rebuilds the free lists and counts. 100,000 records take about 0.1 s.
+`FileTable.open_and_recover` always runs the full recovery, even after a clean shutdown. It checks
+the header, reinitialises the locks and the page table, verifies the checksum of every record, frees
+orphaned slots, and rebuilds the free lists and counts. 100,000 records take about 0.1 s.
 
 The hash chains define which records exist. A record in no chain was uncommitted or replaced, and is
 freed. If its bucket is damaged, every valid record of that bucket is relinked instead, so that a
@@ -56,7 +56,7 @@ class FileTable(SharedHashTable):
         have no space for its first large record.
         """
         least = _MIN_TABLE_BYTES // max(capacity, 1)
-        geometry, size = layout.plan_table(
+        geometry, size = layout.compute_table_geometry(
             capacity, max(bytes_per_record or cls.BYTES_PER_RECORD, least)
         )
         arena = Arena.create(path, size)
@@ -68,11 +68,11 @@ class FileTable(SharedHashTable):
             boot_id=boot_id,
             created_at=created_at,
         )
-        layout.set_clean(arena, False)
+        layout.set_clean_shutdown_flag(arena, False)
         return table
 
     @classmethod
-    def attach(cls, path: str, *, boot_id: bytes = b"") -> Self:
+    def open_and_recover(cls, path: str, *, boot_id: bytes = b"") -> Self:
         """Open an existing table file exclusively and recover it after a stop or crash.
 
         Raise ShmError if the file cannot be trusted.
@@ -80,11 +80,11 @@ class FileTable(SharedHashTable):
         arena = Arena.open_exclusive(path)
         header = layout.read_header(arena, cls.KIND, layout.TABLE_LAYOUT)
         table = open_table(cls, arena, header)
-        layout.set_clean(arena, False)
+        layout.set_clean_shutdown_flag(arena, False)
         layout.set_boot_id(arena, boot_id)
         found = _recover_table(table)
         table.recovery_result = found._replace(
-            was_clean=header.clean, same_boot=header.boot_id == boot_id
+            was_clean=header.was_closed_cleanly, same_boot=header.boot_id == boot_id
         )
         return table
 
@@ -96,9 +96,9 @@ class FileTable(SharedHashTable):
 
 def open_table(kind: type[TableType], arena: Arena, header: layout.FileHeader) -> TableType:
     """Check the geometry in `header` and return a table over the unchanged mapping."""
-    planned, size = layout.plan_table(header.geometry[0], header.geometry[9])
-    layout.reject_header_if(arena, planned != header.geometry or size != arena.size)
-    return kind(arena, header.geometry, header.seed)
+    planned, size = layout.compute_table_geometry(header.geometry[0], header.geometry[9])
+    layout.raise_if_header_mismatch(arena, planned != header.geometry or size != arena.size)
+    return kind(arena, header.geometry, header.hash_seed)
 
 
 def _init_locks(table: SharedHashTable) -> int:
@@ -107,7 +107,7 @@ def _init_locks(table: SharedHashTable) -> int:
         table.arena.init_lock(table.stripes_at + stripe * _LINE)
     for size_class in range(_CLASSES):
         for free_list in range(_LISTS):
-            table.arena.init_lock(table.slabs.lock_offset(size_class, free_list))
+            table.arena.init_lock(table.slabs.free_list_lock_offset(size_class, free_list))
     return 0
 
 
@@ -120,14 +120,14 @@ def _recover_table(table: SharedHashTable) -> layout.RecoveryResult:
     dropped = _mark_reachable(table, kept, damaged)
     freed, adopted = _sweep_unlinked_slots(table, kept, damaged)
     for page in range(table.slabs.page_count):
-        if table.slabs.page_class(page) >= 0:
-            table.slabs.release_page(page)  # the free lists are rebuilt below
+        if table.slabs.page_size_class(page) >= 0:
+            table.slabs.release_page_if_empty(page)  # the free lists are rebuilt below
     for size_class in range(_CLASSES):
         for free_list in range(_LISTS):
             table.slabs.rebuild_free_list(size_class, free_list)
     for stripe in range(table.stripe_mask + 1):
         table.repair_stripe(stripe)
-    table.recount()
+    table.recount_records()
     records = table.count
     return layout.RecoveryResult(
         records, dropped - adopted, freed, was_clean=False, same_boot=False
@@ -142,7 +142,7 @@ def _clear_pages(table: SharedHashTable) -> int:
         if not table.arena.is_zero(at, _PAGE):
             table.arena.zero(at, _PAGE)
     for page in range(slabs.page_count):
-        if slabs.page_class(page) < 0:
+        if slabs.page_size_class(page) < 0:
             table.arena.put_u32(slabs.table_at + 4 * page, 0)
     table.arena.put_u32(slabs.hint_at, 0)
     return 0
@@ -160,7 +160,7 @@ def _dirty_unassigned_pages(table: SharedHashTable) -> list[int]:
         at = slabs.pages_at + page * _PAGE
         if written_at < at:
             written_at = table.arena.next_data_offset(at)
-        if written_at < at + _PAGE and slabs.page_class(page) < 0:
+        if written_at < at + _PAGE and slabs.page_size_class(page) < 0:
             found.append(page)
     return found
 
@@ -172,7 +172,7 @@ def _mark_reachable(table: SharedHashTable, kept: bytearray, damaged: bytearray)
     """
     dropped = 0
     for bucket in range(table.bucket_mask + 1):
-        link_at = table.bucket_at(bucket)
+        link_at = table.bucket_head_offset(bucket)
         if table.arena.u32(link_at) == 0:
             continue
         bad = table.repair_chain(bucket)
@@ -197,7 +197,7 @@ def _sweep_unlinked_slots(
     freed = 0
     adopted = 0
     for page in range(slabs.page_count):
-        size_class = slabs.page_class(page)
+        size_class = slabs.page_size_class(page)
         if size_class < 0:
             continue
         size = slabs.class_slot_size(size_class)
@@ -221,12 +221,12 @@ def _relink(table: SharedHashTable, slot_at: int, bucket: int) -> bool:
     """Relink a valid orphaned record unless its key is in the chain; True if relinked."""
     if not table.is_valid_record(slot_at, bucket):
         return False
-    key = table.key_at(slot_at)
-    at = table.slabs.follow_link(table.bucket_at(bucket))
+    key = table.read_slot_key(slot_at)
+    at = table.slabs.follow_link(table.bucket_head_offset(bucket))
     while at != 0:
-        if table.key_at(at) == key:
+        if table.read_slot_key(at) == key:
             return False
         at = table.slabs.follow_link(at + _NEXT)
-    table.arena.put_u32(slot_at + _NEXT, table.arena.u32(table.bucket_at(bucket)))
-    table.arena.put_u32(table.bucket_at(bucket), slot_at >> 5)
+    table.arena.put_u32(slot_at + _NEXT, table.arena.u32(table.bucket_head_offset(bucket)))
+    table.arena.put_u32(table.bucket_head_offset(bucket), slot_at >> 5)
     return True

@@ -24,9 +24,9 @@ cdef class HashChains:
     cdef size_t _link_at
     cdef uint32_t _steps
 
-    cpdef uint32_t hash_of(self, bytes key)
-    cpdef size_t stripe_at(self, uint32_t hash32)
-    cpdef size_t bucket_at(self, uint32_t hash32)
+    cpdef uint32_t hash_key(self, bytes key)
+    cpdef size_t stripe_lock_offset(self, uint32_t hash32)
+    cpdef size_t bucket_head_offset(self, uint32_t hash32)
     cpdef int lock_stripe(self, uint32_t stripe) except -1
     cpdef int recover_stripe(self, uint32_t stripe) except -1
     @cython.locals(at="size_t", link_at="size_t", steps="uint32_t", key_length="size_t")
@@ -35,8 +35,8 @@ cdef class HashChains:
     cdef size_t _find_slot_locked(self, bytes key, uint32_t hash32) except? 2
     @cython.locals(stamp="uint64_t")
     cdef uint64_t _stamp(self, size_t at) except? 0
-    cpdef bytes key_at(self, size_t at)
-    cpdef uint32_t checksum(self, size_t at, size_t length) except? 0
+    cpdef bytes read_slot_key(self, size_t at)
+    cpdef uint32_t record_checksum(self, size_t at, size_t length) except? 0
     @cython.locals(key_length="size_t", length="size_t", size="size_t")
     cpdef bint is_valid_record(self, size_t at, uint32_t bucket) except -1
     @cython.locals(bucket="uint32_t", at="size_t", records="uint32_t", units="uint64_t",
@@ -45,6 +45,6 @@ cdef class HashChains:
     @cython.locals(link_at="size_t", at="size_t", steps="uint32_t", dropped="int",
                    follows="uint32_t")
     cpdef int repair_chain(self, uint32_t bucket) except -1
-    cpdef int recount(self) except -1
+    cpdef int recount_records(self) except -1
     @cython.locals(stripe="Py_ssize_t", total="uint64_t")
     cdef uint64_t _sum_counts(self) except? 1

@@ -62,15 +62,15 @@ class HashChains:
         self.changes = ring
         self.table_id = table_id
 
-    def hash_of(self, key: bytes) -> int:
+    def hash_key(self, key: bytes) -> int:
         """Return the keyed 32-bit hash that selects a key's stripe and bucket."""
         return hash64(key, self.seed) & _MASK32
 
-    def stripe_at(self, hash32: int) -> int:
+    def stripe_lock_offset(self, hash32: int) -> int:
         """Return the offset of the lock that protects the bucket of a key hash."""
         return self.stripes_at + (hash32 & self.stripe_mask) * _LINE
 
-    def bucket_at(self, hash32: int) -> int:
+    def bucket_head_offset(self, hash32: int) -> int:
         """Return the offset of the bucket head for a hash."""
         return self.buckets_at + (hash32 & self.bucket_mask) * 4
 
@@ -96,7 +96,7 @@ class HashChains:
 
     def _find_slot(self, key: bytes, hash32: int) -> int:
         """Return the slot offset of a key, 0 if absent, or `_BROKEN` if the chain is corrupt."""
-        link_at = self.bucket_at(hash32)
+        link_at = self.bucket_head_offset(hash32)
         key_length = len(key)
         steps = 0
         at = self.slabs.follow_link(link_at)
@@ -129,11 +129,11 @@ class HashChains:
         stamp = self.arena.u32(at + _GENERATION)
         return stamp << 32 | at >> 5
 
-    def key_at(self, at: int) -> bytes:
+    def read_slot_key(self, at: int) -> bytes:
         """Return the key of the record in the slot at offset `at`."""
         return self.arena.copy(at + _HEADER, self.arena.u32(at + _KEY_LENGTH))
 
-    def checksum(self, at: int, length: int) -> int:
+    def record_checksum(self, at: int, length: int) -> int:
         """Compute the checksum of the record at `at`; `length` covers key and payload."""
         return self.arena.hash_range(at + _HASH, _HEADER - _HASH + length, self.seed) & _MASK32
 
@@ -148,7 +148,7 @@ class HashChains:
             return False
         if self.arena.u32(at + _HASH) & self.bucket_mask != bucket:
             return False
-        return self.arena.u32(at + _CHECKSUM) == self.checksum(at, key_length + length)
+        return self.arena.u32(at + _CHECKSUM) == self.record_checksum(at, key_length + length)
 
     def repair_stripe(self, stripe: int) -> int:
         """Unlink corrupt records from a stripe and recount it. The lock must be held."""
@@ -157,10 +157,10 @@ class HashChains:
         units = 0
         self.arena.put_u32(stripe_at + _EPOCH, (self.arena.u32(stripe_at + _EPOCH) + 1) & _MASK32)
         for bucket in range(stripe, self.bucket_mask + 1, self.stripe_mask + 1):
-            if self.arena.u32(self.bucket_at(bucket)) == 0:
+            if self.arena.u32(self.bucket_head_offset(bucket)) == 0:
                 continue  # most buckets of a sparse table are empty
             self.repair_chain(bucket)
-            at = self.slabs.follow_link(self.bucket_at(bucket))
+            at = self.slabs.follow_link(self.bucket_head_offset(bucket))
             while at != 0:
                 records += 1
                 units += self.arena.u32(at + _UNITS)
@@ -173,7 +173,7 @@ class HashChains:
 
     def repair_chain(self, bucket: int) -> int:
         """Unlink corrupt records and everything after a broken link; return the number dropped."""
-        link_at = self.bucket_at(bucket)
+        link_at = self.bucket_head_offset(bucket)
         steps = 0
         dropped = 0
         at = self.slabs.follow_link(link_at)
@@ -186,12 +186,12 @@ class HashChains:
                 dropped += 1
             steps += 1
             if steps > 2 * _MAX_CHAIN:
-                self.arena.put_u32(self.bucket_at(bucket), 0)
+                self.arena.put_u32(self.bucket_head_offset(bucket), 0)
                 return dropped + 1
             at = self.slabs.follow_link(link_at)
         return dropped
 
-    def recount(self) -> int:
+    def recount_records(self) -> int:
         """Reset the table's approximate record count from the exact per-stripe counts."""
         self.arena.put_u64(_RECORDS_AT, self._sum_counts())
         return 0

@@ -1,7 +1,7 @@
 cimport cython
 from libc.stdint cimport uint64_t
 
-from proxy.shm.changes cimport ChangeRing, units_for_key
+from proxy.shm.changes cimport ChangeRing, ring_units_for_key
 
 cdef int _OVERRUN, _PASSED, _STRIPE, _WAITING
 cdef long long _PUBLISH_TIMEOUT_MS
@@ -27,10 +27,10 @@ cdef class ChangeReader:
     cdef uint64_t _lost
     cdef long long _waiting_since_ms
 
-    cpdef resume(self)
+    cpdef skip_to_ring_head(self)
     @cython.locals(found=list, ring=ChangeRing, state=int)
     cpdef list read_changes(self, Py_ssize_t limit, long long now_ms)
     @cython.locals(ring=ChangeRing, state=int)
-    cpdef int advance(self, long long now_ms) except -1
+    cpdef int read_next_entry(self, long long now_ms) except -1
     cpdef bint skip_own_change(self, bytes key, uint64_t ends) except -1
     cdef bint _has_wait_expired(self, long long now_ms) except *

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.shm.changes import OVERRUN, PASSED, STRIPE, WAITING, ChangeRing, units_for_key
+from proxy.shm.changes import OVERRUN, PASSED, STRIPE, WAITING, ChangeRing, ring_units_for_key
 
 PUBLISH_TIMEOUT_MS = 20  # wait for a stalled writer to publish a reserved entry
 _OVERRUN = OVERRUN
@@ -50,20 +50,21 @@ def make_change(table: int, key: bytes, stripe: int = -1, ends: int = 0) -> Tabl
 class ChangeReader:
     """One process's read position in the change ring, the shared log of table writes.
 
-    If writers overwrite entries before they are read, `overrun` is set until `resume` is called.
+    If writers overwrite entries before they are read, `overrun` is set until `skip_to_ring_head` is
+    called.
     """
 
     def __init__(self, ring: ChangeRing) -> None:
         self.ring = ring
-        self.position = ring.head
+        self.position = ring.head_position
         self.overrun = False
-        self._lost = ring.lost_count
+        self._lost = ring.lost_change_count
         self._waiting_since_ms = -1
 
-    def resume(self) -> None:
+    def skip_to_ring_head(self) -> None:
         """Skip to the head of the ring. Call this before a full resync so no change is missed."""
-        self._lost = self.ring.lost_count
-        self.position = self.ring.head
+        self._lost = self.ring.lost_change_count
+        self.position = self.ring.head_position
         self.overrun = False
         self._waiting_since_ms = -1
 
@@ -72,7 +73,7 @@ class ChangeReader:
         found: list[TableChange] = []
         ring = self.ring
         while len(found) < limit:
-            state = self.advance(now_ms)
+            state = self.read_next_entry(now_ms)
             if state in (_WAITING, _OVERRUN):
                 break
             if state == _STRIPE:
@@ -82,23 +83,24 @@ class ChangeReader:
                 found.append(make_change(ring.table, ring.key, -1, ring.next_position))
         return found
 
-    def advance(self, now_ms: int) -> int:
+    def read_next_entry(self, now_ms: int) -> int:
         """Read the next change ring entry into the ring's `table` and `key` attributes.
 
         The result says what was found: a change to one record, a change to a whole lock stripe, no
         entry yet, or an overrun in which entries were lost.
         """
         ring = self.ring
-        if ring.lost_count != self._lost:
+        if ring.lost_change_count != self._lost:
             self.overrun = True
         while not self.overrun:
-            state = ring.read(self.position)
+            state = ring.read_entry(self.position)
             if state == _OVERRUN:
                 self.overrun = True
             elif state == _WAITING:
-                if self.position == ring.head or not self._has_wait_expired(now_ms):
+                if self.position == ring.head_position or not self._has_wait_expired(now_ms):
                     return _WAITING
-                ring.skip(self.position)  # on the next read it is either skipped or published
+                # on the next read it is either skipped or published
+                ring.skip_unpublished_entry(self.position)
             else:
                 self.position = ring.next_position
                 self._waiting_since_ms = -1
@@ -108,7 +110,7 @@ class ChangeReader:
 
     def skip_own_change(self, key: bytes, ends: int) -> bool:
         """Skip an entry that this process wrote, if it is the next one; True if skipped."""
-        if self.position + units_for_key(key) != ends:
+        if self.position + ring_units_for_key(key) != ends:
             return False
         self.position = ends
         return True

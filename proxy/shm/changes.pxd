@@ -30,22 +30,22 @@ cdef class ChangeRing:
     cdef uint64_t _record_lost_change(self) except? 0
     @cython.locals(at="size_t", word="uint64_t", table="uint32_t",
                    length="uint32_t", size="size_t", key="bytes")
-    cpdef int read(self, uint64_t position) except -1
+    cpdef int read_entry(self, uint64_t position) except -1
     @cython.locals(at="size_t", held="uint64_t")
-    cpdef bint skip(self, uint64_t position) except -1
+    cpdef bint skip_unpublished_entry(self, uint64_t position) except -1
     @cython.locals(key="bytes", done="size_t")
     cdef bytes _read_key(self, uint64_t position, size_t size)
     cdef size_t _unit_offset(self, uint64_t position)
     cdef uint32_t _checksum(self, uint64_t position, uint32_t table, uint32_t length,
                          bytes key) except? 0
     @cython.locals(at="size_t")
-    cpdef bint announce_sleep(self, uint32_t reader, uint64_t cursor) except -1
-    cpdef int mark_awake(self, uint32_t reader) except -1
-    cpdef bint is_sleeping(self, uint32_t reader) except -1
-    cpdef int set_done_position(self, uint32_t reader, uint64_t position) except -1
-    cpdef uint64_t done_position(self, uint32_t reader) except? 0
+    cpdef bint request_reader_wakeup(self, uint32_t reader, uint64_t cursor) except -1
+    cpdef int cancel_reader_wakeup(self, uint32_t reader) except -1
+    cpdef bint is_reader_sleeping(self, uint32_t reader) except -1
+    cpdef int set_processed_position(self, uint32_t reader, uint64_t position) except -1
+    cpdef uint64_t processed_position(self, uint32_t reader) except? 0
     cdef size_t _reader_at(self, uint32_t reader) except 0
 
 
 @cython.locals(size="size_t")
-cpdef uint64_t units_for_key(bytes key) except 0
+cpdef uint64_t ring_units_for_key(bytes key) except 0

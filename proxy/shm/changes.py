@@ -46,7 +46,7 @@ LAYOUT = (
 WHOLE_STRIPE = 0xFFFF  # special key length: the key is a stripe number
 MAX_KEY_BYTES = 1_000
 MAX_READERS = 4
-# Results of `ChangeRing.read`.
+# Results of `ChangeRing.read_entry`.
 WAITING = 0  # no entry yet
 READ = 1  # the key of a changed record
 STRIPE = 2  # a stripe number: any of its records may have changed
@@ -99,7 +99,7 @@ class ChangeRing:
         if units < 64 or units & (units - 1):
             raise ShmError(f"a change ring of {units} units is not possible: a power of two >= 64")
         total = _UNITS_AT + units * _UNIT
-        arena = layout.allocate(path, total)
+        arena = layout.allocate_shared_file(path, total)
         arena.put_u64(_HEAD_AT, units)  # puts never-written units before every position
         layout.write_header(arena, KIND, LAYOUT, (units,))
         return ChangeRing(arena)
@@ -108,7 +108,7 @@ class ChangeRing:
     def from_arena(arena: Arena) -> ChangeRing:
         """Return the change ring in an existing mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
-        layout.reject_header_if(arena, _UNITS_AT + header.geometry[0] * _UNIT != arena.size)
+        layout.raise_if_header_mismatch(arena, _UNITS_AT + header.geometry[0] * _UNIT != arena.size)
         return ChangeRing(arena)
 
     # -- writers ---------------------------------------------------------------------------------
@@ -125,7 +125,7 @@ class ChangeRing:
         size = len(key)
         if size > _MAX_KEY_BYTES:
             return self._record_lost_change()
-        units = units_for_key(key)
+        units = ring_units_for_key(key)
         for _attempt in range(_ATTEMPTS):
             position = self.arena.fetch_add_u64(_HEAD_AT, units)
             at = self._unit_offset(position)
@@ -166,16 +166,16 @@ class ChangeRing:
     # -- readers ---------------------------------------------------------------------------------
 
     @property
-    def head(self) -> int:
+    def head_position(self) -> int:
         """The position of the next entry. A reader that wants only new changes starts here."""
         return self.arena.u64(_HEAD_AT)
 
     @property
-    def lost_count(self) -> int:
+    def lost_change_count(self) -> int:
         """The number of changes that could not be logged."""
         return self.arena.u64(_LOST_AT)
 
-    def read(self, position: int) -> int:
+    def read_entry(self, position: int) -> int:
         """Read the change ring entry at `position` and return a code for what was found.
 
         A change to one record, or to a whole lock stripe, sets `table`, `key` and `next_position`;
@@ -202,12 +202,12 @@ class ChangeRing:
         key = self._read_key(position, size)
         if self.arena.u32(at + _CHECK) != self._checksum(position, table, length, key):
             return _OVERRUN
-        self.next_position = position + units_for_key(key)
+        self.next_position = position + ring_units_for_key(key)
         self.table = table
         self.key = key
         return _STRIPE if length == _WHOLE_STRIPE else _READ
 
-    def skip(self, position: int) -> bool:
+    def skip_unpublished_entry(self, position: int) -> bool:
         """Mark a reserved but unpublished entry as skipped; return True on success.
 
         If its writer is still alive, it appends the entry again.
@@ -237,7 +237,7 @@ class ChangeRing:
 
     # -- reader wake-up and progress -------------------------------------------------------------
 
-    def announce_sleep(self, reader: int, cursor: int) -> bool:
+    def request_reader_wakeup(self, reader: int, cursor: int) -> bool:
         """Ask writers to wake this reader; return False if there are entries to read instead."""
         at = self._reader_at(reader)
         self.arena.put_u32(at, 1)
@@ -247,22 +247,22 @@ class ChangeRing:
         self.arena.put_u32(at, 0)
         return False
 
-    def mark_awake(self, reader: int) -> int:
+    def cancel_reader_wakeup(self, reader: int) -> int:
         """Cancel a reader's request to be woken."""
         self.arena.put_u32(self._reader_at(reader), 0)
         return 0
 
-    def is_sleeping(self, reader: int) -> bool:
+    def is_reader_sleeping(self, reader: int) -> bool:
         """Return True if a reader has asked to be woken. Writers check this after appending."""
         self.arena.fence()
         return self.arena.u32(self._reader_at(reader)) != 0
 
-    def set_done_position(self, reader: int, position: int) -> int:
+    def set_processed_position(self, reader: int, position: int) -> int:
         """Record that a reader has stored or sent all changes before `position`."""
         self.arena.put_u64(self._reader_at(reader) + _DONE, position)
         return 0
 
-    def done_position(self, reader: int) -> int:
+    def processed_position(self, reader: int) -> int:
         """Return the position up to which a reader has processed the changes."""
         return self.arena.u64(self._reader_at(reader) + _DONE)
 
@@ -272,7 +272,7 @@ class ChangeRing:
         return _READERS_AT + reader * _LINE
 
 
-def units_for_key(key: bytes) -> int:
+def ring_units_for_key(key: bytes) -> int:
     """Return the number of ring units that an entry for `key` occupies."""
     size = len(key)
     return (

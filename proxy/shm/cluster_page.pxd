@@ -8,28 +8,28 @@ cdef uint64_t _SYNCED, _ACTIVE, _EPOCH
 
 
 @cython.final
-cdef class ClusterPage:
+cdef class SharedClusterState:
     cdef readonly Arena arena
     cdef readonly uint64_t node
     cdef readonly tuple tags
     cdef readonly dict tag_offsets
     cdef readonly dict cluster_offsets
 
-    cpdef bint is_active(self, bytes tag) except *
+    cpdef bint is_active_for_tag(self, bytes tag) except *
     cpdef bint is_responsible_for(self, bytes tag, uint64_t owner) except *
     cpdef bint has_tag(self, bytes tag) except *
     cpdef uint64_t tag_epoch(self, bytes tag) except? 0
     @cython.locals(word="uint64_t")
-    cpdef int set_tag(self, bytes tag, uint64_t epoch, bint active) except -1
+    cpdef int set_sharing_tag_state(self, bytes tag, uint64_t epoch, bint active) except -1
     cpdef uint64_t tag_change_count(self) except? 0
     @cython.locals(me="uint64_t", grace_s="uint64_t")
-    cpdef tuple expiry_horizon(self, bytes tag=*)
-    cpdef uint64_t settled_version(self) except? 0
-    cpdef int set_expiry_horizon(
+    cpdef tuple expiry_cutoffs(self, bytes tag=*)
+    cpdef uint64_t fully_replicated_version(self) except? 0
+    cpdef int set_expiry_cutoffs(
         self, uint64_t before, uint64_t settled, uint64_t grace_s
     ) except -1
     cpdef bint is_synced(self, uint64_t cluster) except *
     @cython.locals(word="uint64_t")
     cpdef int set_synced(self, uint64_t cluster, bint synced) except -1
-    cpdef uint64_t incarnation(self) except? 0
-    cpdef int set_incarnation(self, uint64_t epoch) except -1
+    cpdef uint64_t clusterer_start_epoch(self) except? 0
+    cpdef int set_clusterer_start_epoch(self, uint64_t epoch) except -1

@@ -46,7 +46,7 @@ _ACTIVE = 1 << 63
 _EPOCH = _ACTIVE - 1
 
 
-class ClusterPage:
+class SharedClusterState:
     """Shared cluster state: created by the supervisor, written by the clusterer, read by all."""
 
     def __init__(
@@ -69,32 +69,32 @@ class ClusterPage:
         tags: Sequence[str] = (),
         clusters: Sequence[int] = (1,),
         grace_s: int = 0,
-    ) -> ClusterPage:
+    ) -> SharedClusterState:
         """Create the shared cluster state for a node that has just started.
 
         All sharing tags are in backup state, no cluster is synced, and no tombstone may be dropped
         yet.
         """
-        arena = layout.allocate(path, _SIZE)
+        arena = layout.allocate_shared_file(path, _SIZE)
         layout.write_header(arena, KIND, LAYOUT, (_TAGS, _CLUSTERS))
-        page = ClusterPage(arena, node, tags, clusters)
-        page.set_expiry_horizon(0, 0, grace_s)
+        page = SharedClusterState(arena, node, tags, clusters)
+        page.set_expiry_cutoffs(0, 0, grace_s)
         return page
 
     @staticmethod
     def from_arena(
         arena: Arena, node: int, tags: Sequence[str] = (), clusters: Sequence[int] = (1,)
-    ) -> ClusterPage:
+    ) -> SharedClusterState:
         """Return the cluster page in an existing mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
-        layout.reject_header_if(
+        layout.raise_if_header_mismatch(
             arena, header.geometry[:2] != (_TAGS, _CLUSTERS) or arena.size != _SIZE
         )
-        return ClusterPage(arena, node, tags, clusters)
+        return SharedClusterState(arena, node, tags, clusters)
 
     # -- sharing tags ------------------------------------------------------------------------------
 
-    def is_active(self, tag: bytes) -> bool:
+    def is_active_for_tag(self, tag: bytes) -> bool:
         """Return True if a sharing tag is configured on this node and active here."""
         at = self.tag_offsets.get(tag)
         if at is None:
@@ -120,7 +120,7 @@ class ClusterPage:
         at = self.tag_offsets.get(tag)
         return 0 if at is None else self.arena.u64(at) & _EPOCH
 
-    def set_tag(self, tag: bytes, epoch: int, active: bool) -> None:
+    def set_sharing_tag_state(self, tag: bytes, epoch: int, active: bool) -> None:
         """Set a sharing tag to active or backup. Only the clusterer may call this."""
         at = self.tag_offsets.get(tag)
         if at is None or epoch > _EPOCH:
@@ -137,7 +137,7 @@ class ClusterPage:
 
     # -- expiry horizon ----------------------------------------------------------------------------
 
-    def expiry_horizon(self, tag: bytes = b"") -> tuple[int, int, int]:
+    def expiry_cutoffs(self, tag: bytes = b"") -> tuple[int, int, int]:
         """Return the parameters for expiring records: (own node ID, grace seconds, version).
 
         Records created by another node outlive their expiry by the grace period, because that
@@ -154,11 +154,11 @@ class ClusterPage:
                 me = 0
         return me, grace_s, self.arena.u64(_TOMBSTONE_HORIZON)
 
-    def settled_version(self) -> int:
+    def fully_replicated_version(self) -> int:
         """Return the version below which all nodes have every change and no frame is in flight."""
         return self.arena.u64(_SETTLED)
 
-    def set_expiry_horizon(self, before: int, settled: int, grace_s: int) -> None:
+    def set_expiry_cutoffs(self, before: int, settled: int, grace_s: int) -> None:
         """Publish the cutoffs by which all processes expire replicated records.
 
         Tombstones with versions below `before` can be dropped, all nodes have every change below
@@ -185,10 +185,10 @@ class ClusterPage:
             word |= _SYNCED
         self.arena.put_u64(at, word)
 
-    def incarnation(self) -> int:
+    def clusterer_start_epoch(self) -> int:
         """Return the epoch of the clusterer's last start; 0 if none under this supervisor."""
         return self.arena.u64(_INCARNATION)
 
-    def set_incarnation(self, epoch: int) -> None:
+    def set_clusterer_start_epoch(self, epoch: int) -> None:
         """Publish the epoch of the clusterer's start. Only the clusterer may call this."""
         self.arena.put_u64(_INCARNATION, epoch)

@@ -24,7 +24,7 @@ def complete_since_ms(table: SharedHashTable) -> int:
     return since
 
 
-def mark_complete(table: SharedHashTable, now: float) -> None:
+def mark_table_complete(table: SharedHashTable, now: float) -> None:
     """Record that a table has lost no records from `now` on.
 
     An earlier such time is kept if the table already has one.
@@ -37,7 +37,7 @@ def mark_complete(table: SharedHashTable, now: float) -> None:
     table.set_legacy_timestamp(0)
 
 
-def resume_continuity(table: SharedHashTable, now: float) -> None:
+def init_complete_since(table: SharedHashTable, now: float) -> None:
     """Set, at startup, the time since which a table has lost no records.
 
     The stored time is kept unless a power cut or damage has lost records, in which case it becomes
@@ -45,10 +45,10 @@ def resume_continuity(table: SharedHashTable, now: float) -> None:
     """
     if not _is_intact(table):
         table.arena.put_u64(_SINCE, 0)
-    mark_complete(table, now)
+    mark_table_complete(table, now)
 
 
-def copy_continuity(table: SharedHashTable, larger: SharedHashTable) -> None:
+def copy_completeness_state(table: SharedHashTable, larger: SharedHashTable) -> None:
     """Copy the completeness time and shutdown token to the table that replaces this one."""
     record_shutdown(larger, *last_shutdown(table))
     for word in (_SINCE, _SINCE_MS) if _is_intact(table) else ():

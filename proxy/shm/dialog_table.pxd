@@ -16,5 +16,5 @@ cdef class DialogTable(FileTable):
     @cython.locals(size="uint32_t")
     cpdef bytes to_opensips_id(self, bytes did, bytes call_id)
     @cython.locals(line="size_t", units="uint64_t", early="uint64_t", active="uint64_t")
-    cpdef tuple gauges(self)
+    cpdef tuple count_early_and_active(self)
     cpdef list bucket_records(self, uint32_t hash32)

@@ -61,7 +61,7 @@ class DialogTable(FileTable):
         size = self.arena.u32(_HASH_SIZE_AT)
         return opensips_dialog_id(did, call_id, size) if size else did
 
-    def gauges(self) -> tuple[int, int]:
+    def count_early_and_active(self) -> tuple[int, int]:
         """Return the numbers of early and active dialogs, summed over all stripes.
 
         A stripe can count up to 65535 of each, and is recounted after a crash.

@@ -13,7 +13,7 @@ cdef class DrainingCalls:
     cdef readonly Arena arena
     cdef readonly Py_ssize_t used
 
-    cpdef bint has(self, uint32_t call) except *
+    cpdef bint contains_call(self, uint32_t call) except *
     @cython.locals(at="size_t")
     cpdef bint add(self, uint32_t call) except *
     @cython.locals(at="size_t")

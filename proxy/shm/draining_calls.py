@@ -41,7 +41,7 @@ class DrainingCalls:
     def create(path: str | None = None) -> DrainingCalls:
         """Create an empty set; anonymous shared memory if `path` is None."""
         size = _SLOTS_AT + _BYTES
-        arena = layout.allocate(path, size)
+        arena = layout.allocate_shared_file(path, size)
         layout.write_header(arena, KIND, LAYOUT, (SLOTS,))
         return DrainingCalls(arena)
 
@@ -54,7 +54,7 @@ class DrainingCalls:
     def from_arena(arena: Arena) -> DrainingCalls:
         """Return the set in an existing mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
-        layout.reject_header_if(
+        layout.raise_if_header_mismatch(
             arena, header.geometry[0] != SLOTS or arena.size != _SLOTS_AT + _BYTES
         )
         return DrainingCalls(arena)
@@ -64,7 +64,7 @@ class DrainingCalls:
         self.arena.zero(_SLOTS_AT, _BYTES)
         self.used = 0
 
-    def has(self, call: int) -> bool:
+    def contains_call(self, call: int) -> bool:
         """Return True if the draining worker still handles the call with this hash."""
         call = _stored_hash(call)
         return self.arena.u32(self._find_slot(call)) == call

@@ -22,7 +22,7 @@ def earliest_expiry(table: SharedHashTable, cursor: int, limit: int) -> tuple[in
     end = min(bucket + limit, table.bucket_mask + 1)
     first = _NEVER
     while bucket < end:
-        at = table.slabs.follow_link(table.bucket_at(bucket))
+        at = table.slabs.follow_link(table.bucket_head_offset(bucket))
         steps = 0
         while at != 0 and steps < _MAX_CHAIN:
             if table.slabs.slot_size(at) == 0:

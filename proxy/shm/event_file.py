@@ -69,7 +69,7 @@ class EventFile:
             position = ring.oldest_position()
             if not position or not is_old(ring.read_body(position)):
                 return
-            size = ring.size_at(position)
+            size = ring.event_size(position)
             ring.discard_before(position + 1)
             ring.arena.zero(
                 ring.file_offset(position) + EVENT_HEADER_BYTES, size - EVENT_HEADER_BYTES

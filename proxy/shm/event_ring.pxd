@@ -38,12 +38,14 @@ cdef class EventRing:
     cpdef uint64_t next_position(self, uint64_t position) except? 1
     cdef uint64_t _skip_padding(self, uint64_t position) except? 1
     @cython.locals(left=uint64_t, size=uint64_t)
-    cpdef uint64_t size_at(self, uint64_t position) except? 1
+    cpdef uint64_t event_size(self, uint64_t position) except? 1
     cpdef size_t file_offset(self, uint64_t position) except? 1
 
 
 cpdef unsigned int bucket_for_name(bytes name) except? 4294967295
 @cython.locals(value=uint64_t, byte=int)
-cpdef unsigned int bucket_for_slice(const unsigned char *p, Py_ssize_t at, Py_ssize_t end) noexcept
-cpdef bytes search_key(bytes name)
-cpdef bytes without_port(bytes source)
+cpdef unsigned int bucket_for_name_slice(
+    const unsigned char *p, Py_ssize_t at, Py_ssize_t end
+) noexcept
+cpdef bytes normalize_search_name(bytes name)
+cpdef bytes strip_port(bytes source)

@@ -58,7 +58,7 @@ class EventRing:
     @staticmethod
     def create(path: str | None, size: int) -> EventRing:
         """Create an empty ring in a file of `size` bytes."""
-        ring = EventRing(layout.allocate(path, size))
+        ring = EventRing(layout.allocate_shared_file(path, size))
         ring.arena.put_u64(_HEAD_AT, ring.size)  # position 0 is reserved to mean "none"
         ring.arena.put_u64(_FLOOR_AT, ring.size)
         layout.write_header(ring.arena, KIND, LAYOUT, ())
@@ -108,7 +108,7 @@ class EventRing:
         """Discard the oldest events until none starts before position `least`."""
         floor = self.arena.u64(_FLOOR_AT)
         while floor < least:
-            floor += self.size_at(floor)
+            floor += self.event_size(floor)
         self.arena.put_u64(_FLOOR_AT, floor)
 
     def _distance_to_previous(self, bucket: int, position: int) -> int:
@@ -141,7 +141,7 @@ class EventRing:
 
     def read_body(self, position: int) -> bytes:
         """Return the body of the event at `position`, or b"" if it has been overwritten."""
-        size = self.size_at(position)
+        size = self.event_size(position)
         body = (
             self.arena.copy(
                 self.file_offset(position) + _EVENT_HEADER_BYTES, size - _EVENT_HEADER_BYTES
@@ -157,14 +157,14 @@ class EventRing:
 
     def next_position(self, position: int) -> int:
         """Return the position of the event after `position`, or 0 if there is none."""
-        return self._skip_padding(position + self.size_at(position))
+        return self._skip_padding(position + self.event_size(position))
 
     def _skip_padding(self, position: int) -> int:
         if self.has_event(position) and self.arena.u32(self.file_offset(position)) == 0:
             position += self.size - position % self.size
         return position if self.has_event(position) else 0
 
-    def size_at(self, position: int) -> int:
+    def event_size(self, position: int) -> int:
         """Return the size of the event at `position`, or of the padding at the end of the ring."""
         left = self.size - position % self.size
         size = self.arena.u32(self.file_offset(position))
@@ -177,11 +177,13 @@ class EventRing:
 
 def bucket_for_name(name: bytes) -> int:
     """Return the index bucket for a user, number, host or Call-ID."""
-    return bucket_for_slice(name, 0, len(name))
+    return bucket_for_name_slice(name, 0, len(name))
 
 
-def bucket_for_slice(p: bytes, at: int, end: int) -> int:
-    """Return the index bucket for the name in `p[at:end]`, normalised as by `search_key`."""
+def bucket_for_name_slice(p: bytes, at: int, end: int) -> int:
+    """Return the index bucket for the name in `p[at:end]`, normalised as by
+    `normalize_search_name`.
+    """
     value = _OFFSET
     if at < end and p[at] == _PLUS:
         at += 1
@@ -192,11 +194,11 @@ def bucket_for_slice(p: bytes, at: int, end: int) -> int:
     return mix64(value) & _MASK
 
 
-def search_key(name: bytes) -> bytes:
+def normalize_search_name(name: bytes) -> bytes:
     """Normalise a name for lookup: lower case, without the domain or a leading "+"."""
     return name.partition(b"@")[0].removeprefix(b"+").lower()
 
 
-def without_port(source: bytes) -> bytes:
+def strip_port(source: bytes) -> bytes:
     """Return the host of a host:port string, without IPv6 brackets."""
     return (source.rpartition(b":")[0] or source).strip(b"[]")

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from proxy.shm.named_words import NamedWords
+from proxy.shm.named_words import NamedSharedIntegers
 
 
 class PolicyCounters:
     """The custom policy counters declared in the configuration."""
 
-    def __init__(self, words: NamedWords, names: Iterable[str]) -> None:
+    def __init__(self, words: NamedSharedIntegers, names: Iterable[str]) -> None:
         self._arena = words.arena
         in_use = [name.encode() for name in names]
         self._offsets = {name.decode(): words.find_or_allocate(name, in_use) for name in in_use}

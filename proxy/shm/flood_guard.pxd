@@ -21,7 +21,7 @@ cdef class FloodGuard:
 
     @cython.locals(answer=int)
     cpdef bint should_drop(self, uint64_t source) except *
-    cpdef bint may_inspect(self) except *
+    cpdef bint admit_emergency_check(self) except *
     @cython.locals(second=uint64_t)
-    cpdef bint is_exempt(self, bytes datagram) except *
+    cpdef bint is_emergency_exempt(self, bytes datagram) except *
     cpdef count_drop(self)

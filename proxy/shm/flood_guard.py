@@ -56,7 +56,7 @@ class FloodGuard:
             self.on_limit_exceeded(source, self.now_ms)
         return answer & _BANNED != 0
 
-    def may_inspect(self) -> bool:
+    def admit_emergency_check(self) -> bool:
         """Return True if one more datagram from a banned source may be checked for an emergency
         call.
 
@@ -70,7 +70,7 @@ class FloodGuard:
         self.inspected_count += 1
         return self.inspected_count <= INSPECTIONS_PER_MS
 
-    def is_exempt(self, datagram: bytes) -> bool:
+    def is_emergency_exempt(self, datagram: bytes) -> bool:
         """Return True if a banned source's datagram is an emergency call that may pass."""
         if self.is_emergency is None or not self.is_emergency(datagram):
             return False

@@ -41,7 +41,7 @@ _MASK = 0xFFFFFF
 class Flow(NamedTuple):
     """An open TCP, TLS or WebSocket connection."""
 
-    number: int
+    flow_id: int
     opened_at: int  # wall-clock seconds
     has_registration: bool  # a contact is registered over this connection
     listener: int
@@ -69,26 +69,28 @@ class FlowTable:
     def from_arena(arena: Arena) -> FlowTable:
         """Return the flow table in an existing mapping, without modifying it."""
         slots, place = layout.read_header(arena, KIND, LAYOUT).geometry[:2]
-        layout.reject_header_if(arena, slots != SLOTS or arena.size != _SLOTS_AT + SLOTS * _SLOT)
+        layout.raise_if_header_mismatch(
+            arena, slots != SLOTS or arena.size != _SLOTS_AT + SLOTS * _SLOT
+        )
         return FlowTable(arena, place)
 
     # -- used by the owning process ------------------------------------------------------------
 
     def reset(self) -> None:
         """Clear all connections when a new streams process starts, and set the state to OPEN."""
-        self.set_state(NO_PROCESS)
+        self.set_process_state(NO_PROCESS)
         self.arena.zero(_SLOTS_AT, self.arena.u32(_TOP_AT) * _SLOT)
         self.arena.put_u32(_TOP_AT, 0)
-        self.set_state(OPEN)
+        self.set_process_state(OPEN)
 
-    def set_state(self, state: int) -> None:
+    def set_process_state(self, state: int) -> None:
         """Set the state of the streams process that owns this table.
 
         In state `OPEN` it accepts connections. `NO_PROCESS` marks all its connections as closed.
         """
         self.arena.put_u32(_STATE_AT, state)
 
-    def open(
+    def add_connection(
         self, slot: int, listener: int, transport: int, is_ours: bool, now: int, sockaddr: bytes
     ) -> int:
         """Store a new connection in `slot` and return its flow ID."""
@@ -114,7 +116,7 @@ class FlowTable:
         self.arena.put_u32(_slot_offset(slot) + _HALF_CLOSED, self.arena.u32(_slot_offset(slot)))
         self.arena.put_u32(_slot_offset(slot), 0)
 
-    def close(self, slot: int) -> None:
+    def mark_connection_closed(self, slot: int) -> None:
         """Mark the connection in `slot` as closed."""
         self.arena.put_u32(_slot_offset(slot), 0)
         self.arena.put_u32(_slot_offset(slot) + _HALF_CLOSED, 0)
@@ -150,7 +152,7 @@ class FlowTable:
         """Return True if a contact has registered over this flow."""
         return self.arena.u32(_slot_offset(number >> 32 & _MASK) + _BOUND) == number & _MASK32
 
-    def open_flows(self) -> list[Flow]:
+    def list_open_flows(self) -> list[Flow]:
         """Return all open connections. One that changes during the call may be inconsistent."""
         top = self.arena.u32(_TOP_AT) if self.state != NO_PROCESS else 0
         return [found for slot in range(top) if (found := self._flow(slot)) is not None]

@@ -28,7 +28,7 @@ cdef class GatewayTable:
     @cython.locals(hash32=uint32_t, step=uint32_t, row=uint32_t, at=size_t, oldest=int64_t,
                    since=uint64_t, used_at=uint32_t)
     cdef int64_t _allocate_row(self, bytes name, uint64_t now_s) except -1
-    cpdef bytes name_of(self, uint32_t row)
+    cpdef bytes gateway_name(self, uint32_t row)
     cpdef uint32_t read_u32(self, uint32_t row, size_t field) except? 4294967295
     cpdef int write_u32(self, uint32_t row, size_t field, uint32_t value) except -1
     cpdef bint compare_swap_u32(
@@ -38,7 +38,7 @@ cdef class GatewayTable:
     cpdef int write_u64(self, uint32_t row, size_t field, uint64_t value) except -1
     cpdef bint is_disabled(self, uint32_t row) except -1
     @cython.locals(at=size_t)
-    cpdef bint is_ready(self, uint32_t row, uint64_t wall_ms) except -1
+    cpdef bint is_gateway_available(self, uint32_t row, uint64_t wall_ms) except -1
     cpdef bytes down_reason(self, uint32_t row)
     cpdef int set_down_reason(self, uint32_t row, bytes reason) except -1
     cpdef int increment_counter(self, uint32_t row, size_t count, int64_t n=*) except -1

@@ -82,7 +82,7 @@ class GatewayTable:
     def create(path: str | None, rows: int) -> GatewayTable:
         """Create an empty table; anonymous shared memory if `path` is None."""
         size = _ROWS + rows * _ROW
-        arena = layout.allocate(path, size)
+        arena = layout.allocate_shared_file(path, size)
         arena.init_lock(_LOCK)
         layout.write_header(arena, KIND, LAYOUT, (rows,))
         return GatewayTable(arena, rows)
@@ -91,16 +91,16 @@ class GatewayTable:
     def from_arena(arena: Arena) -> GatewayTable:
         """Return the gateway table in an existing mapping, without modifying it."""
         rows = layout.read_header(arena, KIND, LAYOUT).geometry[0]
-        layout.reject_header_if(arena, _ROWS + rows * _ROW != arena.size)
+        layout.raise_if_header_mismatch(arena, _ROWS + rows * _ROW != arena.size)
         return GatewayTable(arena, rows)
 
     @property
-    def generation(self) -> int:
+    def snapshot_generation(self) -> int:
         """The generation of the snapshot file with the gateways from the database; 0 if none."""
         return self.arena.u64(_GENERATION)
 
     @property
-    def load_count(self) -> int:
+    def db_load_attempts(self) -> int:
         """The number of attempts to load the gateway tables from the database."""
         return self.arena.u64(_LOADS)
 
@@ -108,16 +108,16 @@ class GatewayTable:
         """Make the gateway snapshot file with this generation the current one."""
         self.arena.put_u64(_GENERATION, generation)
 
-    def count_load(self) -> None:
+    def count_db_load_attempt(self) -> None:
         """Count an attempt to load the gateway tables, whether or not it succeeded."""
-        self.arena.put_u64(_LOADS, self.load_count + 1)
+        self.arena.put_u64(_LOADS, self.db_load_attempts + 1)
 
     @property
-    def is_loading(self) -> bool:
+    def is_loading_from_db(self) -> bool:
         """True while a database load is running, whose result may predate recent changes."""
         return self.arena.u64(_READING) != 0
 
-    def set_loading(self, begins: bool) -> None:
+    def set_loading_from_db(self, begins: bool) -> None:
         """Record that a load of the gateway tables has started (True) or ended (False)."""
         self.arena.put_u64(_READING, int(begins))
 
@@ -201,7 +201,7 @@ class GatewayTable:
         self.arena.put_u32(at + _LENGTH, len(name))  # commit point
         return oldest
 
-    def name_of(self, row: int) -> bytes:
+    def gateway_name(self, row: int) -> bytes:
         """Return the name of the gateway in `row`, or b"" if the row is unused."""
         at = self._row_offset(row)
         return self.arena.copy(at + _NAME, self.arena.u32(at + _LENGTH))
@@ -234,7 +234,7 @@ class GatewayTable:
         """Return True if the operator has disabled the gateway."""
         return self.arena.u32(self._row_offset(row) + _DISABLED) != 0
 
-    def is_ready(self, row: int, wall_ms: int) -> bool:
+    def is_gateway_available(self, row: int, wall_ms: int) -> bool:
         """Return True if a call may be sent to the gateway in `row`.
 
         The gateway must be up and not paused by Retry-After, or else be due for another attempt.

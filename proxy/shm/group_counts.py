@@ -73,7 +73,7 @@ class ProfileCountTracker:
             if before:
                 gone.append(self.keys.pop(group))
             if count:
-                key = table.key_at(group)
+                key = table.read_group_key(group)
                 if not key or table.arena.u32(at + _GENERATION) != generation:
                     count = 0  # the group is being reassigned; check it next time
                 else:

@@ -15,7 +15,12 @@ from typing import Final, NamedTuple, Self
 
 from proxy.errors import ShmError
 from proxy.shm.event_file import EventFile, split_text_fields
-from proxy.shm.event_ring import EVENT_HEADER_BYTES, bucket_for_name, search_key, without_port
+from proxy.shm.event_ring import (
+    EVENT_HEADER_BYTES,
+    bucket_for_name,
+    normalize_search_name,
+    strip_port,
+)
 from proxy.shm.layout import KIND_WORDS_AT
 
 EVENT_STRUCT: Final = Struct("<BBHHBBQIII8B")
@@ -155,10 +160,10 @@ class HistoryEvent(NamedTuple):
     def search_keys(self) -> tuple[bytes, bytes, bytes, bytes]:
         """The search keys of the event: user, other party, source host and Call-ID."""
         return (
-            search_key(self.who),
-            search_key(self.other),
-            without_port(self.source),
-            search_key(self.call_id),
+            normalize_search_name(self.who),
+            normalize_search_name(self.other),
+            strip_port(self.source),
+            normalize_search_name(self.call_id),
         )
 
     @property
@@ -168,7 +173,7 @@ class HistoryEvent(NamedTuple):
         These are `search_keys`, except that a transferring user replaces the source host.
         """
         who, other, source, call = self.search_keys
-        by = search_key(self.transferred_by) if b"@" in self.transferred_by else source
+        by = normalize_search_name(self.transferred_by) if b"@" in self.transferred_by else source
         return who, other, by, call
 
     def matches_search(self, text: bytes) -> bool:
@@ -176,9 +181,9 @@ class HistoryEvent(NamedTuple):
         users = (self.who, self.other, self.account, self.transferred_by)
         if text in (*users, self.source, self.call_id):
             return True
-        return b"@" not in text and search_key(text) in (
+        return b"@" not in text and normalize_search_name(text) in (
             *self.search_keys,
-            *map(search_key, users[2:]),
+            *map(normalize_search_name, users[2:]),
         )
 
     def is_duplicate_of(self, before: HistoryEvent) -> bool:
@@ -192,7 +197,7 @@ class HistoryEvent(NamedTuple):
         """Return True if this event is a recurrence of `before`. Answered calls never are."""
         return (
             (self.kind, self.who, self.other) == (before.kind, before.who, before.other)
-            and without_port(self.source) == without_port(before.source)
+            and strip_port(self.source) == strip_port(before.source)
             and self.code == before.code != 200
             and (self.refuser, self.phrase) == (before.refuser, before.phrase)
             and self.details == before.details
@@ -215,7 +220,7 @@ class History(EventFile):
         body = event.encode()
         if len(body) >= EVENT_STRUCT.size + MAX_TEXT_BYTES:  # a text field may have been truncated
             event = HistoryEvent.decode(body)
-        earlier = self.find_earlier_match(event)
+        earlier = self.find_duplicate_or_repeat(event)
         if earlier is None:
             self._append(event, body)
             return True
@@ -252,7 +257,7 @@ class History(EventFile):
             )
         arena.put_u64(head, position)
 
-    def latest_in_category(self, thread: EventCategory) -> Iterator[HistoryEvent]:
+    def newest_events_in_category(self, thread: EventCategory) -> Iterator[HistoryEvent]:
         """Yield the events of a category, newest first."""
         arena = self.ring.arena
         position = arena.u64(HEADS_AT + 8 * thread)
@@ -267,7 +272,7 @@ class History(EventFile):
                 return
             position -= 8 * step
 
-    def find_earlier_match(self, event: HistoryEvent) -> tuple[int, HistoryEvent] | None:
+    def find_duplicate_or_repeat(self, event: HistoryEvent) -> tuple[int, HistoryEvent] | None:
         """Return the position and stored event that `event` duplicates or repeats, or None."""
         chain = self.bucket_events(bucket_for_name(event.search_keys[0]))
         for position, body in islice(chain, DUPLICATE_SEARCH_DEPTH + 1):
@@ -289,13 +294,15 @@ class History(EventFile):
         """Return the latest events for a user, number, address or Call-ID, newest first."""
         found: list[HistoryEvent] = []
         text = text[:MAX_TEXT_BYTES]
-        for bucket in dict.fromkeys(map(bucket_for_name, (search_key(text), without_port(text)))):
+        for bucket in dict.fromkeys(
+            map(bucket_for_name, (normalize_search_name(text), strip_port(text)))
+        ):
             found += islice(self._matching_events(bucket, text), most)
         return sorted(found, key=lambda event: event.last_ms, reverse=True)[:most]
 
     def events_for_user(self, who: bytes) -> Iterator[HistoryEvent]:
         """Yield the events of user@domain, newest first."""
-        return self._matching_events(bucket_for_name(search_key(who)), who)
+        return self._matching_events(bucket_for_name(normalize_search_name(who)), who)
 
     def _matching_events(self, bucket: int, text: bytes) -> Iterator[HistoryEvent]:
         has_domain = b"@" in text  # if so, it appears verbatim in the event
@@ -336,7 +343,9 @@ class History(EventFile):
         for number in {run[at:] for run in digits for at in range(len(run) - len(end) + 1)}:
             for event in self.search(number, 1):
                 users = (event.who, event.other, event.transferred_by)
-                yield next((user for user in users if search_key(user) == number), event.other)
+                yield next(
+                    (user for user in users if normalize_search_name(user) == number), event.other
+                )
 
     def oldest_event_ms(self) -> int:
         """Return the time of the oldest event in Unix ms, or 0 if there is none."""

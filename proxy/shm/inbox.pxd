@@ -36,8 +36,8 @@ cdef class Inbox:
     cdef uint64_t _rewind(self, uint64_t tail) except? 0
     cpdef int consume_peeked(self) except -1
     @cython.locals(number=uint32_t)
-    cpdef bint announce_sleep(self) except -1
-    cpdef int mark_awake(self) except -1
+    cpdef bint request_wakeup(self) except -1
+    cpdef int cancel_wakeup_request(self) except -1
     @cython.locals(number=uint32_t)
-    cpdef uint32_t sleep_id(self) except? 0
-    cpdef mark_woken(self, uint32_t sleep)
+    cpdef uint32_t wakeup_request_id(self) except? 0
+    cpdef mark_wakeup_sent(self, uint32_t sleep)

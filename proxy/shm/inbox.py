@@ -77,7 +77,7 @@ class Inbox:
         if size < 4096 or size & (size - 1):
             raise ShmError(f"an inbox of {size} bytes is not possible: a power of two from 4096 on")
         total = _RING_AT + size
-        arena = layout.allocate(path, total)
+        arena = layout.allocate_shared_file(path, total)
         arena.init_lock(_LOCK_AT)
         layout.write_header(arena, KIND, LAYOUT, (size,))
         return Inbox(arena)
@@ -93,7 +93,7 @@ class Inbox:
     def from_arena(arena: Arena) -> Inbox:
         """Return the inbox in an existing mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
-        layout.reject_header_if(arena, header.geometry[0] + _RING_AT != arena.size)
+        layout.raise_if_header_mismatch(arena, header.geometry[0] + _RING_AT != arena.size)
         return Inbox(arena)
 
     @staticmethod
@@ -129,7 +129,9 @@ class Inbox:
         self.arena.fence()
         return _WAKE if self.arena.u32(_SLEEPING_AT) & 1 else _QUEUED
 
-    def push_waiting(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> int:
+    def push_with_long_timeout(
+        self, listener: int, sockaddr: bytes, received_ns: int, data: bytes
+    ) -> int:
         """Retry `push` with a long lock timeout, for a message that is not retransmitted."""
         self.arena.lock_wait_ns = LONG_WAIT_NS
         try:
@@ -232,7 +234,7 @@ class Inbox:
         self.arena.put_u64(_TAIL_AT, self.next_position)
         return 0
 
-    def announce_sleep(self) -> bool:
+    def request_wakeup(self) -> bool:
         """Ask producers to wake the inbox's owner, which is about to sleep.
 
         Return False if there are messages to read instead. Each sleep gets its own odd ID, and ends
@@ -243,20 +245,20 @@ class Inbox:
         self.arena.fence()
         if self.arena.u64(_HEAD_AT) == self.arena.u64(_TAIL_AT):
             return True
-        self.mark_awake()
+        self.cancel_wakeup_request()
         return False
 
-    def mark_awake(self) -> int:
+    def cancel_wakeup_request(self) -> int:
         """Cancel the owner's request to be woken."""
         self.arena.put_u32(_SLEEPING_AT, (self.arena.u32(_SLEEPING_AT) + 1) & _EVEN)
         return 0
 
-    def sleep_id(self) -> int:
+    def wakeup_request_id(self) -> int:
         """Return the ID of the owner's current sleep, or 0 if it needs no wake-up."""
         number = self.arena.u32(_SLEEPING_AT)
         return number if number & 1 else 0
 
-    def mark_woken(self, sleep: int) -> None:
+    def mark_wakeup_sent(self, sleep: int) -> None:
         """Record that the owner has been woken from this sleep, to avoid duplicate wake-ups.
 
         Call this after sending the wake-up, because the caller may die in between. A later sleep is

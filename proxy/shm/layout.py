@@ -98,11 +98,11 @@ class FileHeader(NamedTuple):
     """The parsed header of a shared file, including whether it was closed cleanly."""
 
     geometry: tuple[int, ...]
-    seed: int
+    hash_seed: int
     created_at: int
     boot_id: bytes
-    clean: bool
-    epoch: int
+    was_closed_cleanly: bool
+    open_count: int
 
 
 class RecoveryResult(NamedTuple):
@@ -115,24 +115,24 @@ class RecoveryResult(NamedTuple):
     same_boot: bool
 
 
-class CheckReport(NamedTuple):
+class TableCheckReport(NamedTuple):
     """The result of a consistency check of a table file."""
 
     kind: str
     records: int
     units: int
-    free: int
-    leaked: int
-    slots: int
+    free_slots: int
+    leaked_slots: int
+    total_slots: int
     used_bytes: int
     capacity: int
     in_use: bool
-    faults: list[str]
+    errors: list[str]
 
     @property
     def ok(self) -> bool:
         """True if the table is undamaged and every slot is accounted for."""
-        return not self.faults
+        return not self.errors
 
     def labelled_counts(self) -> dict[str, int]:
         """Return the table's statistics with labels for the operator."""
@@ -146,15 +146,15 @@ class CheckReport(NamedTuple):
             }
         return {
             **found,
-            "free": self.free,
-            "leaked": self.leaked,
-            "slots": self.slots,
+            "free": self.free_slots,
+            "leaked": self.leaked_slots,
+            "slots": self.total_slots,
             "used bytes": self.used_bytes,
             "capacity": self.capacity,
         }
 
 
-def plan_table(capacity: int, bytes_per_record: int) -> tuple[tuple[int, ...], int]:
+def compute_table_geometry(capacity: int, bytes_per_record: int) -> tuple[tuple[int, ...], int]:
     """Compute a table's geometry and file size within `capacity * bytes_per_record` bytes."""
     buckets = 64
     while buckets < capacity:
@@ -177,7 +177,7 @@ def plan_table(capacity: int, bytes_per_record: int) -> tuple[tuple[int, ...], i
     ), size
 
 
-def allocate(path: str | None, size: int) -> Arena:
+def allocate_shared_file(path: str | None, size: int) -> Arena:
     """Allocate a new shared file, or anonymous shared memory if `path` is None."""
     return Arena.anonymous(size) if path is None else Arena.create(path, size)
 
@@ -224,15 +224,15 @@ def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
     words = range(_GEOMETRY, _GEOMETRY + 8 * _GEOMETRY_WORDS, 8)
     return FileHeader(
         geometry=tuple(arena.u64(word) for word in words),
-        seed=arena.u64(_SEED),
+        hash_seed=arena.u64(_SEED),
         created_at=arena.u64(_CREATED_AT),
         boot_id=arena.copy(_BOOT_ID, _BOOT_ID_BYTES).rstrip(b"\0"),
-        clean=arena.u32(_CLEAN) == 1,
-        epoch=arena.u32(_EPOCH),
+        was_closed_cleanly=arena.u32(_CLEAN) == 1,
+        open_count=arena.u32(_EPOCH),
     )
 
 
-def reject_header_if(arena: Arena, contradicts: bool) -> None:
+def raise_if_header_mismatch(arena: Arena, contradicts: bool) -> None:
     """Raise ShmError if `contradicts`: the header does not fit the file or this program."""
     if contradicts:
         raise ShmError(f"{arena.path} has an inconsistent header")
@@ -243,7 +243,7 @@ def set_boot_id(arena: Arena, boot_id: bytes) -> None:
     arena.put(_BOOT_ID, boot_id[:_BOOT_ID_BYTES].ljust(_BOOT_ID_BYTES, b"\0"))
 
 
-def set_clean(arena: Arena, clean: bool) -> None:
+def set_clean_shutdown_flag(arena: Arena, clean: bool) -> None:
     """Set the clean-shutdown flag. Clearing it, on opening for use, increments the epoch."""
     arena.put_u32(_CLEAN, 1 if clean else 0)
     if not clean:

@@ -10,4 +10,4 @@ cdef uint64_t _TOMBSTONE_UNITS
 @cython.final
 cdef class LocationTable(FileTable):
     @cython.locals(users="long long", contacts="long long", line="size_t", units="uint64_t")
-    cpdef tuple gauges(self)
+    cpdef tuple count_aors_and_bindings(self)

@@ -20,7 +20,7 @@ class LocationTable(FileTable):
     KIND = b"location"
     BYTES_PER_RECORD = 600
 
-    def gauges(self) -> tuple[int, int]:
+    def count_aors_and_bindings(self) -> tuple[int, int]:
         """Return the number of AoRs with a live binding and the number of live bindings."""
         users = self.count
         contacts = 0

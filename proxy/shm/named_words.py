@@ -19,7 +19,7 @@ _SLOTS_AT: Final = layout.HEADER_BYTES
 _SLOT_BYTES: Final = 16
 
 
-class NamedWords:
+class NamedSharedIntegers:
     """A shared memory file of 64-bit integers that processes look up by name."""
 
     def __init__(self, arena: Arena, places: int) -> None:
@@ -27,18 +27,18 @@ class NamedWords:
         self._slot_offsets = range(_SLOTS_AT, _SLOTS_AT + places * _SLOT_BYTES, _SLOT_BYTES)
 
     @staticmethod
-    def create(path: str | None, places: int) -> NamedWords:
+    def create(path: str | None, places: int) -> NamedSharedIntegers:
         """Create an empty table with `places` slots."""
-        arena = layout.allocate(path, _SLOTS_AT + places * _SLOT_BYTES)
+        arena = layout.allocate_shared_file(path, _SLOTS_AT + places * _SLOT_BYTES)
         layout.write_header(arena, KIND, LAYOUT, (places,))
-        return NamedWords(arena, places)
+        return NamedSharedIntegers(arena, places)
 
     @staticmethod
-    def from_arena(arena: Arena) -> NamedWords:
+    def from_arena(arena: Arena) -> NamedSharedIntegers:
         """Return the table in an existing mapping, without modifying it."""
         places = layout.read_header(arena, KIND, LAYOUT).geometry[0]
-        layout.reject_header_if(arena, arena.size < _SLOTS_AT + places * _SLOT_BYTES)
-        return NamedWords(arena, places)
+        layout.raise_if_header_mismatch(arena, arena.size < _SLOTS_AT + places * _SLOT_BYTES)
+        return NamedSharedIntegers(arena, places)
 
     def word_offsets(self) -> list[int]:
         """Return the offsets of the words in all slots."""

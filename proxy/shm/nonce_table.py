@@ -1,4 +1,5 @@
-"""Digest replay protection: the nonce counts (`nc`) seen for each nonce (RFC 7616 §3.4).
+"""Digest replay protection: the nonce counts (`highest_nonce_count`) seen for each nonce (RFC 7616
+§3.4).
 
 The table has a fixed number of sets, each with a robust lock and ten slots. A nonce belongs to one
 set. When the set is full, its oldest nonce is evicted and the set records that nonce's issue time.
@@ -13,10 +14,11 @@ and the number of nonces evicted while still valid (u64). Ten slots of 40 bytes 
 
 - 0: u64 serial (0: free); stored last for a new nonce and cleared first for an old one
 - 8: u64 issue time in ms
-- 16: u32 highest `nc` used
+- 16: u32 highest `highest_nonce_count` used
 - 20: u32 time of that use, in seconds
-- 24: u64 window: bit n is set if nc - 1 - n was used; all ones while `nc` is being raised
-- 32: u64 hash of the request that used `nc`, to recognise its retransmissions
+- 24: u64 window: bit n is set if nc - 1 - n was used; all ones while `highest_nonce_count` is being
+  raised
+- 32: u64 hash of the request that used `highest_nonce_count`, to recognise its retransmissions
 
 The stores are ordered so that a crash can only make a nonce look more used than it was. The phone
 is then challenged once more.
@@ -50,7 +52,7 @@ _ISSUED = 8
 _NC = 16
 _USED = 20
 _WINDOW = 24  # bit n: nc - 1 - n was seen
-_REQUEST_HASH = 32  # hash of the whole request that used `nc`
+_REQUEST_HASH = 32  # hash of the whole request that used `highest_nonce_count`
 _CREATED_AT = layout.KIND_WORDS_AT  # creation time of the table, in the header
 _MASK64 = 0xFFFFFFFFFFFFFFFF
 _MASK32 = 0xFFFFFFFF
@@ -68,8 +70,8 @@ class NonceUsage(NamedTuple):
 
     serial: int
     issued_ms: int
-    nc: int
-    window: int
+    highest_nonce_count: int
+    used_nc_bitmap: int
 
 
 class NonceTable:
@@ -89,7 +91,7 @@ class NonceTable:
         while sets * SLOTS_PER_SET < nonces:
             sets *= 2
         size = _SETS_AT + sets * _SET
-        arena = layout.allocate(path, size)
+        arena = layout.allocate_shared_file(path, size)
         arena.put_u64(_CREATED_AT, now_ms)
         for index in range(sets):
             arena.init_lock(_SETS_AT + index * _SET)
@@ -97,7 +99,7 @@ class NonceTable:
         return NonceTable(arena, sets, lifetime_ms)
 
     @staticmethod
-    def attach(path: str) -> NonceTable:
+    def open_and_recover(path: str) -> NonceTable:
         """Open an existing nonce table exclusively and reinitialise its locks."""
         table = NonceTable.from_arena(Arena.open_exclusive(path))
         for index in range(table.set_mask + 1):
@@ -109,7 +111,7 @@ class NonceTable:
         """Return the nonce table in an existing mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
         sets = header.geometry[0]
-        layout.reject_header_if(
+        layout.raise_if_header_mismatch(
             arena, sets < 1 or sets & (sets - 1) != 0 or _SETS_AT + sets * _SET != arena.size
         )
         return NonceTable(arena, sets, header.geometry[1])
@@ -156,7 +158,7 @@ class NonceTable:
         return (self.set_mask + 1) * SLOTS_PER_SET
 
     @property
-    def count(self) -> int:
+    def occupied_slot_count(self) -> int:
         """The number of occupied slots, including those of expired nonces."""
         taken = 0
         for index in range(self.set_mask + 1):
@@ -166,7 +168,7 @@ class NonceTable:
         return taken
 
     @property
-    def evicted(self) -> int:
+    def evicted_nonce_count(self) -> int:
         """The number of nonces that were evicted while still valid."""
         ends = range(_SETS_AT, _SETS_AT + (self.set_mask + 1) * _SET, _SET)
         return sum(self.arena.u64(at + _EVICTED) for at in ends)

@@ -29,12 +29,12 @@ _NUMBER: Final = 8
 class PendingEvent(NamedTuple):
     """An outbox event that the receiver has not accepted yet."""
 
-    number: int
+    sequence_number: int
     id: bytes
     text: bytes
 
 
-class Outbox(EventFile):
+class EventOutbox(EventFile):
     """A persistent queue of outgoing events, opened by its writer or the delivering process."""
 
     def __init__(self, ring: EventRing) -> None:
@@ -46,24 +46,24 @@ class Outbox(EventFile):
     def open_exclusive(cls, path: str) -> Self:
         """Open the outbox for writing; raise ShmError if it is invalid or has a writer."""
         outbox = super().open_exclusive(path)
-        outbox.newest_number = outbox.accepted_number
+        outbox.newest_number = outbox.last_accepted_sequence
         for _, event in outbox._events(outbox.ring.oldest_position()):
-            outbox.newest_number = max(outbox.newest_number, event.number)
+            outbox.newest_number = max(outbox.newest_number, event.sequence_number)
         return outbox
 
     @property
-    def accepted_number(self) -> int:
+    def last_accepted_sequence(self) -> int:
         """The number of the last event that the receiver accepted."""
         return self.ring.arena.u64(_ACCEPTED_AT)
 
-    @accepted_number.setter
-    def accepted_number(self, number: int) -> None:
+    @last_accepted_sequence.setter
+    def last_accepted_sequence(self, number: int) -> None:
         self.ring.arena.put_u64(_ACCEPTED_AT, number)
 
     @property
-    def backlog(self) -> int:
+    def pending_event_count(self) -> int:
         """The number of events that have not been accepted yet."""
-        return max(0, self.ring.arena.u64(_NEWEST_AT) - self.accepted_number)
+        return max(0, self.ring.arena.u64(_NEWEST_AT) - self.last_accepted_sequence)
 
     @property
     def processed_until_ms(self) -> int:
@@ -87,25 +87,25 @@ class Outbox(EventFile):
 
     def copy_from(self, before: Self) -> None:
         """Copy the pending events and the delivery state from the outbox that this one replaces."""
-        self.newest_number = self.accepted_number = before.accepted_number
+        self.newest_number = self.last_accepted_sequence = before.last_accepted_sequence
         self.processed_until_ms = before.processed_until_ms
         for event in before.pending_events(before.newest_number):
             self._append(event)
 
     def _append(self, event: PendingEvent) -> None:
         bucket = bucket_for_name(event.id)
-        body = event.number.to_bytes(_NUMBER, "little") + event.id + event.text
+        body = event.sequence_number.to_bytes(_NUMBER, "little") + event.id + event.text
         self.ring.append(body, bucket, bucket, bucket, bucket)
-        self.newest_number = event.number
-        self.ring.arena.put_u64(_NEWEST_AT, event.number)
+        self.newest_number = event.sequence_number
+        self.ring.arena.put_u64(_NEWEST_AT, event.sequence_number)
 
     def pending_events(self, most: int) -> list[PendingEvent]:
         """Return up to `most` of the events not yet accepted, oldest first."""
-        accepted = self.accepted_number
+        accepted = self.last_accepted_sequence
         at = self._read_at if self.ring.has_event(self._read_at) else self.ring.oldest_position()
         found: list[PendingEvent] = []
         for position, event in self._events(at):
-            if event.number <= accepted:
+            if event.sequence_number <= accepted:
                 self._read_at = position
             elif len(found) == most:
                 break
@@ -113,7 +113,7 @@ class Outbox(EventFile):
                 found.append(event)
         return found
 
-    def newest(self) -> list[PendingEvent]:
+    def newest_event_as_list(self) -> list[PendingEvent]:
         """Return a list with the newest event, or an empty list while one is being appended."""
         return [event for _, event in islice(self._events(self.ring.arena.u64(_LAST_AT)), 1)]
 

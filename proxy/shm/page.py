@@ -17,7 +17,7 @@ _BUFFERS_AT: Final = 2 * layout.HEADER_BYTES
 _TRIES: Final = 10
 
 
-class SharedPage:
+class SharedByteString:
     """A short byte string in shared memory that one process replaces and all others read.
 
     It is double-buffered, so a read is disturbed only if two writes happen during it.
@@ -28,22 +28,22 @@ class SharedPage:
         self.buffer_bytes = (arena.size - _BUFFERS_AT) // 2
 
     @staticmethod
-    def create(path: str | None = None, size: int = SIZE) -> SharedPage:
+    def create(path: str | None = None, size: int = SIZE) -> SharedByteString:
         """Create an empty page for a text under half of `size`; anonymous if `path` is None."""
-        arena = layout.allocate(path, size)
+        arena = layout.allocate_shared_file(path, size)
         layout.write_header(arena, KIND, LAYOUT, (size,))
-        return SharedPage(arena)
+        return SharedByteString(arena)
 
     @staticmethod
-    def from_arena(arena: Arena) -> SharedPage:
+    def from_arena(arena: Arena) -> SharedByteString:
         """Return the page in an existing mapping, without modifying it."""
-        layout.reject_header_if(
+        layout.raise_if_header_mismatch(
             arena, layout.read_header(arena, KIND, LAYOUT).geometry[0] != arena.size
         )
-        return SharedPage(arena)
+        return SharedByteString(arena)
 
     @property
-    def serial(self) -> int:
+    def change_serial(self) -> int:
         """A counter that changes with every write; 0 before the first write."""
         return self.arena.u32(_SERIAL_AT)
 

@@ -98,13 +98,13 @@ class PipeFileGeometry(NamedTuple):
     """The geometry of the pipe file: tag count, entry offset and size, and file size."""
 
     capacity: int
-    tags: int
-    entries_at: int
-    stride: int
-    size: int
+    index_slot_count: int
+    entries_offset: int
+    entry_bytes: int
+    file_bytes: int
 
 
-def compute_geometry(capacity: int, timing: PipeTiming) -> PipeFileGeometry:
+def compute_pipe_file_geometry(capacity: int, timing: PipeTiming) -> PipeFileGeometry:
     """Compute the geometry of a file for `capacity` pipes."""
     slots = timing.window_slots
     if capacity < 1 or not 1 <= slots <= bounds.MAX_PIPE_SLOTS or timing.timer_interval < 1:

@@ -8,7 +8,7 @@ cdef size_t _NAME_BYTES, _TAGS, _NAME_LENGTH, _NAME
 
 
 @cython.final
-cdef class PipeTags:
+cdef class PipeHashIndex:
     cdef Arena _arena
     cdef size_t _capacity, _entries_at, _stride
     cdef int64_t _mask

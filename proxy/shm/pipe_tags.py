@@ -13,7 +13,7 @@ _NAME_LENGTH = pipe_layout.NAME_LENGTH
 _NAME = pipe_layout.NAME
 
 
-class PipeTags:
+class PipeHashIndex:
     """The hash index of a pipe table. The caller must hold the table's lock."""
 
     def __init__(self, arena: Arena, tags: int, entries_at: int, stride: int, seed: int) -> None:

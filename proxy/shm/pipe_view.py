@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from proxy.limits import algorithms, bounds
-from proxy.limits.feedback import Gains
+from proxy.limits.feedback import PidGains
 from proxy.shm import pipe_layout as at
-from proxy.shm.pipes import PipeTable
+from proxy.shm.pipes import RateLimitTable
 
 _MASK32: Final = 0xFFFFFFFF
 _MASK64: Final = 0xFFFFFFFFFFFFFFFF
@@ -22,20 +22,20 @@ class PipeSnapshot(NamedTuple):
     name: bytes
     algorithm: int
     limit: int
-    counter: int
+    admitted_count: int
     drop_rate: int
-    declared: bool
+    is_preconfigured: bool
 
 
 class PipeDump(NamedTuple):
     """A pipe's snapshot with its SBT window slots and the counts of peer nodes."""
 
     pipe: PipeSnapshot
-    slots: list[int]
-    remote: dict[int, int]
+    window_slot_counts: list[int]
+    counts_by_peer: dict[int, int]
 
 
-def _pipe_at(pipes: PipeTable, entry: int, now_ms: int) -> PipeSnapshot:
+def _pipe_at(pipes: RateLimitTable, entry: int, now_ms: int) -> PipeSnapshot:
     arena = pipes.arena
     length = min(arena.u32(entry + at.NAME_LENGTH), bounds.PIPE_NAME_BYTES)
     algorithm = arena.u32(entry + at.ALGORITHM) % len(algorithms.ALGORITHM_NAMES)
@@ -43,15 +43,17 @@ def _pipe_at(pipes: PipeTable, entry: int, now_ms: int) -> PipeSnapshot:
         arena.copy(entry + at.NAME, length),
         algorithm,
         arena.u64(entry + at.LIMIT),
-        pipes.recent_count(entry, algorithm, now_ms),
+        pipes.recently_admitted_count(entry, algorithm, now_ms),
         arena.u32(entry + at.DROP_RATE),
         arena.u32(entry + at.DECLARED) != 0,
     )
 
 
-def declare_pipe(pipes: PipeTable, name: bytes, limit: int, algorithm: int, now_ms: int) -> bool:
+def declare_pipe(
+    pipes: RateLimitTable, name: bytes, limit: int, algorithm: int, now_ms: int
+) -> bool:
     """Create a preconfigured pipe that never expires; return False if the table is full."""
-    entry = pipes.find_or_create(name, limit, algorithm, now_ms)
+    entry = pipes.find_or_create_pipe(name, limit, algorithm, now_ms)
     if entry:
         pipes.arena.put_u32(entry + at.DECLARED, 1)
         pipes.arena.put_u64(entry + at.LIMIT, limit)
@@ -59,23 +61,27 @@ def declare_pipe(pipes: PipeTable, name: bytes, limit: int, algorithm: int, now_
     return entry != 0
 
 
-def list_pipes(pipes: PipeTable, now_ms: int, algorithm: int | None = None) -> list[PipeSnapshot]:
+def list_pipes(
+    pipes: RateLimitTable, now_ms: int, algorithm: int | None = None
+) -> list[PipeSnapshot]:
     """Return all pipes, or those with one algorithm, sorted by name."""
     return sorted(
         _pipe_at(pipes, entry, now_ms)
-        for entry in pipes.entries()
+        for entry in pipes.all_pipe_offsets()
         if algorithm is None or pipes.arena.u32(entry + at.ALGORITHM) == algorithm
     )
 
 
-def has_pipe_with_algorithm(pipes: PipeTable, algorithm: int) -> bool:
+def has_pipe_with_algorithm(pipes: RateLimitTable, algorithm: int) -> bool:
     """Return True if any pipe uses this algorithm."""
-    return any(pipes.arena.u32(entry + at.ALGORITHM) == algorithm for entry in pipes.entries())
+    return any(
+        pipes.arena.u32(entry + at.ALGORITHM) == algorithm for entry in pipes.all_pipe_offsets()
+    )
 
 
-def dump_pipe(pipes: PipeTable, name: bytes, now_ms: int) -> PipeDump | None:
+def dump_pipe(pipes: RateLimitTable, name: bytes, now_ms: int) -> PipeDump | None:
     """Return the full state of the named pipe, or None if it does not exist."""
-    entry = pipes.find_entry(name)
+    entry = pipes.find_pipe_offset(name)
     if not entry:
         return None
     pipe = _pipe_at(pipes, entry, now_ms)
@@ -85,7 +91,7 @@ def dump_pipe(pipes: PipeTable, name: bytes, now_ms: int) -> PipeDump | None:
     return PipeDump(pipe, slots, _remote_counts(pipes, entry, now_ms))
 
 
-def _window_counts(pipes: PipeTable, entry: int, now_ms: int) -> list[int]:
+def _window_counts(pipes: RateLimitTable, entry: int, now_ms: int) -> list[int]:
     """Return the count of each slot in a pipe's window, oldest first."""
     timing = pipes.timing
     newest = now_ms // timing.slot_period
@@ -96,9 +102,9 @@ def _window_counts(pipes: PipeTable, entry: int, now_ms: int) -> list[int]:
     return counts
 
 
-def reset_pipe(pipes: PipeTable, name: bytes) -> bool:
+def reset_pipe(pipes: RateLimitTable, name: bytes) -> bool:
     """Reset a pipe's local counts, but not those of peers; return False if it does not exist."""
-    entry = pipes.find_entry(name)
+    entry = pipes.find_pipe_offset(name)
     if not entry:
         return False
     for word in range(at.OFFERED, at.REMOTE, 8):
@@ -111,28 +117,28 @@ def reset_pipe(pipes: PipeTable, name: bytes) -> bool:
 # -- load and queues ------------------------------------------------------------------------------
 
 
-def store_load_sample(pipes: PipeTable, load: float, waiting: int, now_ms: int) -> None:
+def store_load_sample(pipes: RateLimitTable, load: float, waiting: int, now_ms: int) -> None:
     """Store the CPU load (0 to 1) and the number of bytes waiting in receive queues."""
     pipes.arena.put_u64(at.LOAD, round(load * 10_000))
     pipes.arena.put_u64(at.QUEUED_BYTES, waiting)
     pipes.arena.put_u64(at.SAMPLED_AT, max(now_ms, 1))
 
 
-def get_gains(pipes: PipeTable) -> Gains:
+def get_pid_gains(pipes: RateLimitTable) -> PidGains:
     """Return the gains of the FEEDBACK controller."""
     words = (pipes.arena.u64(at.GAINS + 8 * place) for place in range(3))
-    return Gains(*((word - (word >> 63 << 64)) / _MILLION for word in words))
+    return PidGains(*((word - (word >> 63 << 64)) / _MILLION for word in words))
 
 
-def set_gains(pipes: PipeTable, chosen: Gains) -> None:
+def set_pid_gains(pipes: RateLimitTable, chosen: PidGains) -> None:
     """Set the gains of the FEEDBACK controller for all processes."""
     for place, gain in enumerate(chosen):
         pipes.arena.put_u64(at.GAINS + 8 * place, round(gain * _MILLION) & _MASK64)
 
 
-def set_drop_rate(pipes: PipeTable, name: bytes, drop_rate: int) -> None:
+def set_drop_rate(pipes: RateLimitTable, name: bytes, drop_rate: int) -> None:
     """Set the fraction of requests that a FEEDBACK pipe rejects, in hundredths of a percent."""
-    entry = pipes.find_entry(name)
+    entry = pipes.find_pipe_offset(name)
     if entry:
         pipes.arena.put_u32(entry + at.DROP_RATE, drop_rate)
 
@@ -140,14 +146,14 @@ def set_drop_rate(pipes: PipeTable, name: bytes, drop_rate: int) -> None:
 # -- peer nodes -----------------------------------------------------------------------------------
 
 
-def local_counts(pipes: PipeTable, now_ms: int) -> list[tuple[bytes, int]]:
+def local_pipe_counts(pipes: RateLimitTable, now_ms: int) -> list[tuple[bytes, int]]:
     """Return (name, local count) for every pipe that has recently admitted requests.
 
     The counts are absolute, so a duplicated or lost report is corrected by the next one.
     """
     found = []
-    for entry in pipes.recently_used_entries(now_ms):
-        count = pipes.recent_count(entry, pipes.arena.u32(entry + at.ALGORITHM), now_ms)
+    for entry in pipes.active_pipe_offsets(now_ms):
+        count = pipes.recently_admitted_count(entry, pipes.arena.u32(entry + at.ALGORITHM), now_ms)
         if count:
             length = min(pipes.arena.u32(entry + at.NAME_LENGTH), bounds.PIPE_NAME_BYTES)
             found.append((pipes.arena.copy(entry + at.NAME, length), count))
@@ -155,7 +161,7 @@ def local_counts(pipes: PipeTable, now_ms: int) -> list[tuple[bytes, int]]:
 
 
 def store_peer_count(
-    pipes: PipeTable,
+    pipes: RateLimitTable,
     name: bytes,
     node: int,
     incarnation: int,
@@ -168,7 +174,7 @@ def store_peer_count(
     counts from eight peers, or has a count from a newer incarnation of this node. Only the
     clusterer may call this.
     """
-    entry = pipes.find_entry(name)
+    entry = pipes.find_pipe_offset(name)
     if not entry:
         return False
     place = _find_peer_slot(pipes, entry, node, now_ms)
@@ -191,7 +197,7 @@ def store_peer_count(
     return True
 
 
-def _find_peer_slot(pipes: PipeTable, entry: int, node: int, now_ms: int) -> int:
+def _find_peer_slot(pipes: RateLimitTable, entry: int, node: int, now_ms: int) -> int:
     """Return the index of a node's peer slot in a pipe, or of a reusable one; -1 if none."""
     free = -1
     for place in range(bounds.MAX_PIPE_NODES):
@@ -205,12 +211,14 @@ def _find_peer_slot(pipes: PipeTable, entry: int, node: int, now_ms: int) -> int
 
 
 def _is_fresh(word: int, now_ms: int) -> bool:
-    """Return True if a peer's count is at most ten seconds old, as in `PipeTable._peer_count`."""
+    """Return True if a peer's count is at most ten seconds old, as in
+    `RateLimitTable._peer_count`.
+    """
     age = now_ms // TENTH_MS - (word >> 32)
     return word != 0 and age <= PEER_COUNT_TTL_TENTHS
 
 
-def _remote_counts(pipes: PipeTable, entry: int, now_ms: int) -> dict[int, int]:
+def _remote_counts(pipes: RateLimitTable, entry: int, now_ms: int) -> dict[int, int]:
     """Return the unexpired counts of peer nodes for a pipe, by node ID."""
     counts = {}
     for place in range(bounds.MAX_PIPE_NODES):

@@ -17,7 +17,7 @@ cdef size_t _OFFERED, _ADMITTED, _REMOTE, _REMOTE_BYTES, _SLOTS
 
 
 @cython.final
-cdef class PipeTable:
+cdef class RateLimitTable:
     cdef readonly Arena arena
     cdef readonly object timing
     cdef readonly uint32_t capacity
@@ -33,7 +33,7 @@ cdef class PipeTable:
     cdef bint _per_interval
 
     @cython.locals(at="size_t")
-    cpdef int check(self, bytes name, uint64_t limit, uint32_t algorithm,
+    cpdef int check_request(self, bytes name, uint64_t limit, uint32_t algorithm,
                     uint64_t now_ms) except -1
     @cython.locals(most="uint64_t")
     cpdef uint64_t limit_for_interval(self, uint64_t limit) noexcept
@@ -52,7 +52,9 @@ cdef class PipeTable:
     @cython.locals(sampled_at="uint64_t")
     cdef bint _has_fresh_sample(self, uint64_t now_ms) except *
     @cython.locals(oldest="uint64_t", span="uint64_t")
-    cpdef uint64_t recent_count(self, size_t at, uint32_t algorithm, uint64_t now_ms) except? 0
+    cpdef uint64_t recently_admitted_count(
+        self, size_t at, uint32_t algorithm, uint64_t now_ms
+    ) except? 0
     @cython.locals(remotes="uint32_t", taken="uint64_t")
     cdef uint64_t _remaining_quota(self, size_t at, uint64_t most, uint64_t now_ms) except? 0
     @cython.locals(oldest="uint64_t", total="uint64_t", word="uint64_t", place="size_t")
@@ -68,14 +70,14 @@ cdef class PipeTable:
     cdef int _undo_increment(self, size_t at, uint64_t epoch) except -1
     cdef int _touch(self, size_t at, uint64_t limit, uint32_t algorithm, uint64_t now_ms) except -1
     @cython.locals(tag="int64_t")
-    cpdef size_t find_entry(self, bytes name) except? 0
+    cpdef size_t find_pipe_offset(self, bytes name) except? 0
     @cython.locals(hashed="uint64_t", mask="size_t", index="size_t", _="size_t", word="uint64_t",
                    at="size_t")
     cdef int64_t _find_tag(self, bytes name) except? -1
     cdef size_t _entry(self, size_t number) noexcept
     cdef bytes _shortened(self, bytes name)
     @cython.locals(at="size_t", number="int64_t")
-    cpdef size_t find_or_create(self, bytes name, uint64_t limit, uint32_t algorithm,
+    cpdef size_t find_or_create_pipe(self, bytes name, uint64_t limit, uint32_t algorithm,
                       uint64_t now_ms) except? 0
     @cython.locals(at="size_t", hashed="uint64_t", index="size_t", word="uint64_t", tag="uint64_t")
     cdef size_t _init_entry(self, size_t number, bytes name, uint64_t limit, uint32_t algorithm,
@@ -86,11 +88,11 @@ cdef class PipeTable:
     @cython.locals(at="size_t", length="uint32_t", index="int64_t", mask="int64_t")
     cdef int _remove(self, size_t number) except -1
     @cython.locals(removed="int", longer="uint64_t", number="size_t")
-    cpdef int expire_idle(self, uint64_t now_ms) except -1
+    cpdef int remove_idle_pipes(self, uint64_t now_ms) except -1
     cdef bint _lock(self) except *
     @cython.locals(live="uint32_t", number="uint64_t", index="size_t")
     cpdef int _repair(self) except -1
     @cython.locals(number="uint64_t", index="size_t", found="list")
-    cpdef list entries(self)
+    cpdef list all_pipe_offsets(self)
     @cython.locals(found=list, number="uint32_t", at="size_t", used_at="uint64_t")
-    cpdef list recently_used_entries(self, uint64_t now_ms)
+    cpdef list active_pipe_offsets(self, uint64_t now_ms)

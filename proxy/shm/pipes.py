@@ -15,7 +15,7 @@ from proxy.limits.rates import is_sampled, sliding_window_count
 from proxy.shm import layout, pipe_layout
 from proxy.shm.arena import Arena, hash64
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipe_tags import PipeTags
+from proxy.shm.pipe_tags import PipeHashIndex
 
 REJECTED = 0
 ADMITTED = 1
@@ -61,17 +61,17 @@ _REMOTE_BYTES = pipe_layout.REMOTE_BYTES
 _SLOTS = pipe_layout.SLOTS
 
 
-class PipeTable:
+class RateLimitTable:
     """The shared rate limiters (pipes) of one node. Times are system-wide monotonic ms."""
 
     def __init__(self, arena: Arena, capacity: int, timing: PipeTiming, seed: int) -> None:
-        plan = pipe_layout.compute_geometry(capacity, timing)
+        plan = pipe_layout.compute_pipe_file_geometry(capacity, timing)
         self.arena = arena
         self.timing = timing
         self.capacity = capacity
-        self.tags = plan.tags
-        self.entries_at = plan.entries_at
-        self.stride = plan.stride
+        self.tags = plan.index_slot_count
+        self.entries_at = plan.entries_offset
+        self.stride = plan.entry_bytes
         self.seed = seed
         self._interval = timing.timer_interval
         self._slot_period = timing.slot_period
@@ -82,37 +82,39 @@ class PipeTable:
         arena.lock_wait_ns = _WAIT_NS
 
     @staticmethod
-    def create(path: str | None, capacity: int, timing: PipeTiming, *, seed: int = 0) -> PipeTable:
+    def create(
+        path: str | None, capacity: int, timing: PipeTiming, *, seed: int = 0
+    ) -> RateLimitTable:
         """Create an empty pipe table; anonymous shared memory if `path` is None."""
-        plan = pipe_layout.compute_geometry(capacity, timing)
-        arena = layout.allocate(path, plan.size)
+        plan = pipe_layout.compute_pipe_file_geometry(capacity, timing)
+        arena = layout.allocate_shared_file(path, plan.file_bytes)
         arena.init_lock(_LOCK)
         words = (capacity, *map(int, timing))
         layout.write_header(arena, pipe_layout.KIND, pipe_layout.LAYOUT, words, seed=seed)
-        return PipeTable(arena, capacity, timing, seed)
+        return RateLimitTable(arena, capacity, timing, seed)
 
     @staticmethod
-    def from_arena(arena: Arena) -> PipeTable:
+    def from_arena(arena: Arena) -> RateLimitTable:
         """Return the pipe table in an existing mapping, without modifying it."""
         header = layout.read_header(arena, pipe_layout.KIND, pipe_layout.LAYOUT)
         words = header.geometry
         timing = PipeTiming(words[1], words[2], words[3], bool(words[4]), words[5])
-        layout.reject_header_if(
-            arena, pipe_layout.compute_geometry(words[0], timing).size != arena.size
+        layout.raise_if_header_mismatch(
+            arena, pipe_layout.compute_pipe_file_geometry(words[0], timing).file_bytes != arena.size
         )
-        return PipeTable(arena, words[0], timing, header.seed)
+        return RateLimitTable(arena, words[0], timing, header.hash_seed)
 
     # -- admission ----------------------------------------------------------------------------
 
-    def check(self, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
+    def check_request(self, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
         """Check one request against a rate limit (pipe), which is created if it does not exist.
 
         Return `ADMITTED` if the request is within the limit and `REJECTED` if not.
         `PIPE_TABLE_FULL` means that the pipe could not be created.
         """
-        at = self.find_entry(name)
+        at = self.find_pipe_offset(name)
         if at == 0:
-            at = self.find_or_create(name, limit, algorithm, now_ms)
+            at = self.find_or_create_pipe(name, limit, algorithm, now_ms)
             if at == 0:
                 return PIPE_TABLE_FULL
         self._touch(at, limit, algorithm, now_ms)
@@ -147,7 +149,7 @@ class PipeTable:
         return most if most < _MAX_LIMIT else _MAX_LIMIT
 
     def _check_slots(self, at: int, most: int, algorithm: int, now_ms: int) -> int:
-        if self.recent_count(at, algorithm, now_ms) >= most:
+        if self.recently_admitted_count(at, algorithm, now_ms) >= most:
             return REJECTED
         if algorithm == _SECOND:
             epoch = (now_ms // min(self._slot_period, _SECOND_STEP_MS)) & _MASK32
@@ -155,7 +157,7 @@ class PipeTable:
             epoch = (now_ms // self._slot_period) & _MASK32
         own = at + _SLOTS + 8 * (epoch % self._ring)
         self._add(own, epoch)
-        if self.recent_count(at, algorithm, now_ms) > most:
+        if self.recently_admitted_count(at, algorithm, now_ms) > most:
             self._undo_increment(own, epoch)
             return REJECTED
         return ADMITTED
@@ -199,7 +201,7 @@ class PipeTable:
         sampled_at = self.arena.u64(_SAMPLED_AT)
         return sampled_at != 0 and now_ms < sampled_at + _STALE_MS
 
-    def recent_count(self, at: int, algorithm: int, now_ms: int) -> int:
+    def recently_admitted_count(self, at: int, algorithm: int, now_ms: int) -> int:
         """Return the number of requests this node recently admitted through the pipe at `at`."""
         if algorithm == _SBT:
             oldest = (now_ms // self._slot_period - self._slots + 1) & _MASK32
@@ -274,7 +276,7 @@ class PipeTable:
 
     # -- lookup, creation and removal ---------------------------------------------------------
 
-    def find_entry(self, name: bytes) -> int:
+    def find_pipe_offset(self, name: bytes) -> int:
         """Return the offset of a pipe's entry, or 0 if it does not exist. Takes no lock."""
         if len(name) > _NAME_BYTES:
             name = self._shortened(name)
@@ -306,14 +308,14 @@ class PipeTable:
         # Do not use the table's seed, because peer nodes identify the pipe by this name.
         return name[: _NAME_BYTES - 17] + b"~%016x" % hash64(name, 0)
 
-    def find_or_create(self, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
+    def find_or_create_pipe(self, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
         """Return the offset of a pipe's entry, creating it if needed; 0 if that fails."""
         if len(name) > _NAME_BYTES:
             name = self._shortened(name)
         if not self._lock():
             return 0
         try:
-            at = self.find_entry(name)
+            at = self.find_pipe_offset(name)
             if at == 0:
                 number = self._free_entry(now_ms)
                 if number >= 0:
@@ -382,7 +384,7 @@ class PipeTable:
         index = self._find_tag(name)
         if index >= 0:
             self.arena.put_u64(_TAGS + 8 * index, _DELETED_TAG)
-            PipeTags(
+            PipeHashIndex(
                 self.arena, self.tags, self.entries_at, self.stride, self.seed
             ).clear_deleted_tags(index)
             # a corrupt count may be 0
@@ -390,7 +392,7 @@ class PipeTable:
         self.arena.put_u32(at, 0)
         return 0
 
-    def expire_idle(self, now_ms: int) -> int:
+    def remove_idle_pipes(self, now_ms: int) -> int:
         """Remove pipes unused for `expire_time` and return their number. Run by the timekeeper."""
         removed = 0
         if not self._lock():  # also repairs the table if the last holder died
@@ -429,7 +431,7 @@ class PipeTable:
         self.arena.put_u32(_PIPE_COUNT, live)
         return 0
 
-    def entries(self) -> list[int]:
+    def all_pipe_offsets(self) -> list[int]:
         """Return the entry offsets of all pipes."""
         found = []
         for index in range(self.tags):
@@ -438,7 +440,7 @@ class PipeTable:
                 found.append(self._entry(number - 1))
         return found
 
-    def recently_used_entries(self, now_ms: int) -> list[int]:
+    def active_pipe_offsets(self, now_ms: int) -> list[int]:
         """Return the entry offsets of the pipes that may have admitted requests recently."""
         found = []
         for number in range(self.capacity):
@@ -449,6 +451,6 @@ class PipeTable:
         return found
 
     @property
-    def count(self) -> int:
+    def pipe_count(self) -> int:
         """The number of pipes in the table."""
         return self.arena.u32(_PIPE_COUNT)

@@ -40,6 +40,6 @@ cdef class ProcessTable:
     cpdef int record_heartbeat(self, uint32_t row, uint64_t now) except -1
     cpdef Counters counters(self, uint32_t row)
     @cython.locals(at="size_t", row="Py_ssize_t", summed="uint64_t", word="uint64_t")
-    cpdef int64_t total(self, uint32_t counter) except? -1
+    cpdef int64_t counter_total(self, uint32_t counter) except? -1
     cdef ProcessTable _extension_for(self, uint32_t counter)
     cdef size_t _row_at(self, uint32_t row) except 0

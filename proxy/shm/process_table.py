@@ -54,10 +54,10 @@ class ProcessRow(NamedTuple):
     pid: int
     role: str
     started_at: int
-    heartbeat: int
-    starts: int
+    last_heartbeat_at: int
+    start_count: int
     version: str  # program version
-    folder: str = ""  # program directory; only the end of a long path
+    program_directory: str = ""  # program directory; only the end of a long path
 
 
 class Counters:
@@ -128,7 +128,7 @@ class ProcessTable:
             * layout.CACHE_LINE_BYTES
         )
         size = _ROWS_AT + rows * _ROW + (rows + 1) * stride
-        arena = layout.allocate(path, size)
+        arena = layout.allocate_shared_file(path, size)
         layout.write_header(arena, KIND, LAYOUT, (rows, counters), boot_id=boot_id)
         return ProcessTable(arena, rows, counters)
 
@@ -142,7 +142,7 @@ class ProcessTable:
         """Return the process table in an existing mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
         slots = ProcessTable(arena, header.geometry[0], header.geometry[1])
-        layout.reject_header_if(
+        layout.raise_if_header_mismatch(
             arena, slots.matrix_at + (slots.rows + 1) * slots.stride != arena.size
         )
         return slots
@@ -182,7 +182,7 @@ class ProcessTable:
         self.arena.put_u64(at + _HEARTBEAT, now)
         return 0
 
-    def row(self, row: int) -> ProcessRow:
+    def read_row(self, row: int) -> ProcessRow:
         """Return a snapshot of one row."""
         at = self._row_at(row)
         return ProcessRow(
@@ -190,10 +190,10 @@ class ProcessTable:
             pid=self.arena.u32(at + _PID),
             role=self._text(at + _ROLE, _ROLE_BYTES),
             started_at=self.arena.u64(at + _STARTED_AT),
-            heartbeat=self.arena.u64(at + _HEARTBEAT),
-            starts=self.arena.u32(at + _STARTS),
+            last_heartbeat_at=self.arena.u64(at + _HEARTBEAT),
+            start_count=self.arena.u32(at + _STARTS),
             version=self._text(at + _VERSION, _VERSION_BYTES),
-            folder=self._text(at + _FOLDER, _FOLDER_BYTES),
+            program_directory=self._text(at + _FOLDER, _FOLDER_BYTES),
         )
 
     def _text(self, at: int, length: int) -> str:
@@ -201,7 +201,7 @@ class ProcessTable:
 
     def occupied_rows(self) -> list[ProcessRow]:
         """Return the rows that are held by a process."""
-        return [row for row in map(self.row, range(self.rows)) if row.pid != 0]
+        return [row for row in map(self.read_row, range(self.rows)) if row.pid != 0]
 
     def pids(self) -> dict[int, int]:
         """Return the PID of each occupied row. Cheap enough to call every second."""
@@ -220,10 +220,10 @@ class ProcessTable:
         """The number of counters per row, including those in extension files."""
         return self.counter_count + (0 if self.extension is None else self.extension.column_count)
 
-    def total(self, counter: int) -> int:
+    def counter_total(self, counter: int) -> int:
         """Return the sum of a counter over all rows since its last reset."""
         if counter >= self.counter_count:
-            return self._extension_for(counter).total(counter - self.counter_count)
+            return self._extension_for(counter).counter_total(counter - self.counter_count)
         at = self.matrix_at + 8 * counter
         summed = 0
         for row in range(self.rows):
@@ -232,17 +232,17 @@ class ProcessTable:
         summed = (summed - self.arena.u64(at)) & _MASK64
         return summed if summed < 0x8000000000000000 else summed - 0x10000000000000000
 
-    def totals(self, count: int | None = None) -> list[int]:
+    def counter_totals(self, count: int | None = None) -> list[int]:
         """Return the totals of the first `count` counters, or of all counters."""
-        return [self.total(counter) for counter in range(count or self.column_count)]
+        return [self.counter_total(counter) for counter in range(count or self.column_count)]
 
-    def reset(self, counter: int) -> None:
+    def reset_counter(self, counter: int) -> None:
         """Reset a counter's total to zero by raising its baseline; the rows keep their values."""
         if counter >= self.counter_count:
-            self._extension_for(counter).reset(counter - self.counter_count)
+            self._extension_for(counter).reset_counter(counter - self.counter_count)
             return
         at = self.matrix_at + 8 * counter
-        self.arena.add_u64(at, self.total(counter))
+        self.arena.add_u64(at, self.counter_total(counter))
 
     def _extension_for(self, counter: int) -> ProcessTable:
         if self.extension is None:

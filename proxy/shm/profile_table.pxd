@@ -25,7 +25,7 @@ cdef class ProfileTable:
     cpdef bint join(self, bytes key, bytes did, uint32_t dialog_hash, uint32_t limit,
                     uint64_t now, bint may_be_member=*) except -1
     @cython.locals(hash32=uint32_t, stripe_at=size_t, group=int64_t, member=int64_t)
-    cpdef bint leave(self, bytes key, bytes did, uint64_t now) except -1
+    cpdef bint remove_member(self, bytes key, bytes did, uint64_t now) except -1
     @cython.locals(hash32=uint32_t, stripe_at=size_t, group=int64_t, at=size_t)
     cpdef bint store_peer_count(self, bytes key, uint32_t node, uint32_t incarnation,
         uint32_t count,
@@ -36,7 +36,7 @@ cdef class ProfileTable:
     cpdef bint has_group(self, bytes key) except *
     @cython.locals(stripe=size_t)
     cpdef _finish_interrupted_ops(self)
-    cpdef bytes key_at(self, uint32_t group)
+    cpdef bytes read_group_key(self, uint32_t group)
     @cython.locals(found=list, group=uint32_t, group_at=size_t, key=bytes, count=uint32_t)
     cpdef list counts_by_prefix(self, bytes prefix, uint64_t now)
     @cython.locals(at=size_t)
@@ -52,7 +52,7 @@ cdef class ProfileTable:
     cpdef bint free_abandoned_slot(self, uint32_t member) except -1
     @cython.locals(hash32=uint32_t, stripe_at=size_t)
     cpdef bint _free_group_if_empty(self, uint32_t group, uint64_t now) except -1
-    cpdef uint32_t hash_of(self, bytes key) except 0
+    cpdef uint32_t hash_group_key(self, bytes key) except 0
     @cython.locals(at=size_t)
     cdef size_t _acquire(self, uint32_t hash32) except 0
     @cython.locals(op=uint32_t, group=uint32_t, before=uint32_t, at=size_t, owner=uint32_t,

@@ -69,7 +69,7 @@ class ProfileTable:
         groups = _power_of_two(max(groups, _GROUP_WINDOW))
         members = _power_of_two(max(members, _MEMBER_WINDOW))
         size = _INDEX_AT + groups * (4 + _GROUP) + members * _MEMBER
-        arena = layout.allocate(path, size)
+        arena = layout.allocate_shared_file(path, size)
         for stripe in range(_STRIPES):
             arena.init_lock(_STRIPES_AT + stripe * _LINE)
         layout.write_header(arena, KIND, LAYOUT, (groups, members), seed=seed)
@@ -80,10 +80,10 @@ class ProfileTable:
         """Return the profile table in an existing mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
         groups, members = header.geometry[:2]
-        layout.reject_header_if(
+        layout.raise_if_header_mismatch(
             arena, _INDEX_AT + groups * (4 + _GROUP) + members * _MEMBER != arena.size
         )
-        return ProfileTable(arena, groups, members, header.seed)
+        return ProfileTable(arena, groups, members, header.hash_seed)
 
     # -- atomic updates -----------------------------------------------------------------------
 
@@ -101,7 +101,7 @@ class ProfileTable:
         Call this once per dialog, or pass `may_be_member` so that an existing member is not added
         twice. TableFull and LockTimeout leave the table unchanged.
         """
-        hash32 = self.hash_of(key)
+        hash32 = self.hash_group_key(key)
         stripe_at = self._acquire(hash32)
         try:
             group = self._find_group(key, hash32)
@@ -126,9 +126,9 @@ class ProfileTable:
         finally:
             self.arena.unlock(stripe_at)
 
-    def leave(self, key: bytes, did: bytes, now: int) -> bool:
+    def remove_member(self, key: bytes, did: bytes, now: int) -> bool:
         """Remove a dialog from a profile group; return False if it was not a member."""
-        hash32 = self.hash_of(key)
+        hash32 = self.hash_group_key(key)
         stripe_at = self._acquire(hash32)
         try:
             group = self._find_group(key, hash32)
@@ -146,7 +146,7 @@ class ProfileTable:
         self, key: bytes, node: int, incarnation: int, count: int, expires_at: int, now: int
     ) -> bool:
         """Store a peer node's member count for a group; False if stale or no slot is free."""
-        hash32 = self.hash_of(key)
+        hash32 = self.hash_group_key(key)
         stripe_at = self._acquire(hash32)
         try:
             group = self._find_group(key, hash32)
@@ -175,7 +175,7 @@ class ProfileTable:
 
     def member_count(self, key: bytes, now: int) -> int:
         """Return the number of members of a profile group on this node and its peers."""
-        hash32 = self.hash_of(key)
+        hash32 = self.hash_group_key(key)
         while True:
             group = self._find_group(key, hash32)
             if group < 0:
@@ -190,9 +190,9 @@ class ProfileTable:
 
     def has_group(self, key: bytes) -> bool:
         """Return True if the profile group exists, with local or remote members."""
-        return self._find_group(key, self.hash_of(key)) >= 0
+        return self._find_group(key, self.hash_group_key(key)) >= 0
 
-    def key_at(self, group: int) -> bytes:
+    def read_group_key(self, group: int) -> bytes:
         """Return the key of group number `group`, or b"" while the group is being created."""
         return self._key_of(self.groups_at + group * _GROUP)
 
@@ -305,7 +305,7 @@ class ProfileTable:
 
     # -- internals ----------------------------------------------------------------------------
 
-    def hash_of(self, key: bytes) -> int:
+    def hash_group_key(self, key: bytes) -> int:
         """Return the keyed, non-zero hash that selects a group's stripe and slot."""
         return (hash64(key, self.seed) & _MASK32) or 1
 
@@ -358,7 +358,7 @@ class ProfileTable:
 
     def _member_offsets(self, key: bytes) -> list[int]:
         """Return the offsets of a group's member slots."""
-        group = self._find_group(key, self.hash_of(key))
+        group = self._find_group(key, self.hash_group_key(key))
         found: list[int] = []
         if group < 0:
             return found

@@ -14,7 +14,7 @@ cdef int _CLASSES, _LISTS, _BUSY, _OWNER_DIED
                size="size_t",
                size_class="int", found="Py_ssize_t", seen="Py_ssize_t",
                visited="size_t")
-cpdef Py_ssize_t scavenge(SharedHashTable table, Py_ssize_t budget=*) except -1
+cpdef Py_ssize_t reclaim_leaked_slots(SharedHashTable table, Py_ssize_t budget=*) except -1
 @cython.locals(stripe="uint32_t", at="size_t", got="int", size_class="int", free_list="int")
 cpdef int recover_abandoned_locks(SharedHashTable table) except -1
 @cython.locals(hash32="uint32_t", stripe="uint32_t", stripe_at="size_t")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from proxy.errors import LockTimeout, ShmError
 from proxy.shm import attach, layout
 from proxy.shm.arena import BUSY, OWNER_DIED, Arena
-from proxy.shm.layout import CheckReport
+from proxy.shm.layout import TableCheckReport
 from proxy.shm.table import SharedHashTable
 
 _FREE = layout.FREE
@@ -31,14 +31,14 @@ _KIND = 16  # offset of the kind in the file header
 _CHECK_LOCK_WAIT_NS = 2_000_000_000  # a check can afford to wait for locks
 
 
-def scavenge(table: SharedHashTable, budget: int = 1000) -> int:
+def reclaim_leaked_slots(table: SharedHashTable, budget: int = 1000) -> int:
     """Free the table slots that crashed writers have leaked, and return their number.
 
     One call scans about `budget` slots and also recovers abandoned locks. If the table has no free
     page left, pages that have become empty are released too.
     """
     recover_abandoned_locks(table)
-    table.slabs.release_pages()
+    table.slabs.release_empty_pages()
     slabs = table.slabs
     arena = table.arena
     page = table.scavenge_cursor
@@ -47,7 +47,7 @@ def scavenge(table: SharedHashTable, budget: int = 1000) -> int:
     visited = 0
     while seen < budget and visited < slabs.page_count:
         visited += 1
-        size_class = slabs.page_class(page)
+        size_class = slabs.page_size_class(page)
         if size_class >= 0:
             size = slabs.class_slot_size(size_class)
             at = slabs.pages_at + page * _PAGE
@@ -60,7 +60,7 @@ def scavenge(table: SharedHashTable, budget: int = 1000) -> int:
         page += 1
         if page == slabs.page_count:
             page = 0
-            table.recount()
+            table.recount_records()
     table.scavenge_cursor = page
     if found:
         arena.add_u64(_RECOVERED_AT, found)
@@ -72,7 +72,7 @@ def recover_abandoned_locks(table: SharedHashTable) -> int:
     mended = 0
     for size_class in range(_CLASSES):
         for free_list in range(_LISTS):
-            if table.slabs.recover_if_abandoned(size_class, free_list):
+            if table.slabs.recover_abandoned_free_list(size_class, free_list):
                 mended += 1
     for stripe in range(table.stripe_mask + 1):
         at = table.stripes_at + stripe * _LINE
@@ -105,13 +105,13 @@ def _free_if_leaked(table: SharedHashTable, at: int) -> bool:
             or _is_linked(table, at, hash32)
         ):
             return False
-        return table.retire_slot(at, hash32)
+        return table.free_unlinked_slot(at, hash32)
     finally:
-        table.arena.unlock(table.stripe_at(hash32))
+        table.arena.unlock(table.stripe_lock_offset(hash32))
 
 
 def _is_linked(table: SharedHashTable, at: int, hash32: int) -> bool:
-    here = table.slabs.follow_link(table.bucket_at(hash32))
+    here = table.slabs.follow_link(table.bucket_head_offset(hash32))
     steps = 0
     while here != 0 and here != at and steps < _MAX_CHAIN and table.slabs.slot_size(here):
         here = table.slabs.follow_link(here + _NEXT)
@@ -129,10 +129,10 @@ def _has_moved(table: SharedHashTable, at: int) -> bool:
             or _is_linked(table, at, hash32)
         )
     finally:
-        table.arena.unlock(table.stripe_at(hash32))
+        table.arena.unlock(table.stripe_lock_offset(hash32))
 
 
-def check_table_file(path: str) -> CheckReport:
+def check_table_file(path: str) -> TableCheckReport:
     """Check a table file, even while a server uses it. An unused file is not modified."""
     try:
         arena = Arena.open_private(path)
@@ -146,32 +146,32 @@ def check_table_file(path: str) -> CheckReport:
         arena, kind if kind in TABLE_KINDS else TABLE_KINDS[0], layout.TABLE_LAYOUT
     )
     table = attach.open_table(SharedHashTable, arena, header)
-    return _build_report(table, in_use, in_use or header.clean)
+    return _build_report(table, in_use, in_use or header.was_closed_cleanly)
 
 
-def check_table(table: SharedHashTable) -> CheckReport:
+def check_table(table: SharedHashTable) -> TableCheckReport:
     """Check the invariants of an attached table, locking one stripe at a time."""
     return _build_report(table, True, True)
 
 
-def _build_report(table: SharedHashTable, locking: bool, settled: bool) -> CheckReport:
+def _build_report(table: SharedHashTable, locking: bool, settled: bool) -> TableCheckReport:
     kept = bytearray((table.arena.size >> 5) + 1)
     faults: list[str] = []
     records, units = _examine_stripes(table, kept, faults, locking, settled)
     # After a crash of all processes, lists and counts may be one step behind until the next attach.
     free = _examine_lists(table, kept, faults if settled else [], locking)
     slots, leaked = _examine_pages(table, kept, locking)
-    return CheckReport(
+    return TableCheckReport(
         kind=table.arena.copy(_KIND, 16).rstrip(b"\0").decode(),
         records=records,
         units=units,
-        free=free,
-        leaked=leaked,
-        slots=slots,
+        free_slots=free,
+        leaked_slots=leaked,
+        total_slots=slots,
         used_bytes=table.used_bytes,
         capacity=table.capacity,
         in_use=locking,
-        faults=faults,
+        errors=faults,
     )
 
 
@@ -211,7 +211,7 @@ def _examine_chain(
     units = 0
     steps = 0
     keys = set()
-    at = table.slabs.follow_link(table.bucket_at(bucket))
+    at = table.slabs.follow_link(table.bucket_head_offset(bucket))
     while at != 0:
         if not table.is_valid_record(at, bucket):
             faults.append(f"bucket {bucket}: the record at {at} is damaged")
@@ -221,7 +221,7 @@ def _examine_chain(
             break
         steps += 1
         kept[at >> 5] = 1
-        key = table.key_at(at)
+        key = table.read_slot_key(at)
         if key in keys:
             faults.append(f"bucket {bucket}: two records have the key {key!r}")
         keys.add(key)
@@ -240,7 +240,7 @@ def _examine_lists(
     for size_class in range(_CLASSES):
         size = slabs.class_slot_size(size_class)
         for free_list in range(_LISTS):
-            lock_at = slabs.lock_offset(size_class, free_list)
+            lock_at = slabs.free_list_lock_offset(size_class, free_list)
             if locking:
                 slabs.lock_free_list(size_class, free_list)
             try:
@@ -271,7 +271,7 @@ def _examine_pages(table: SharedHashTable, kept: bytearray, locking: bool) -> tu
     slots = 0
     leaked = 0
     for page in range(slabs.page_count):
-        size_class = slabs.page_class(page)
+        size_class = slabs.page_size_class(page)
         if size_class < 0:
             continue
         size = slabs.class_slot_size(size_class)

@@ -41,14 +41,14 @@ class SharedRowLists:
         """Create the file with `lists` empty lists of `room` bytes each."""
         room = (room + 63) & ~63
         size = _LISTS_AT + lists * (layout.CACHE_LINE_BYTES + 2 * (_HALF_HEAD + room))
-        arena = layout.allocate(path, size)
+        arena = layout.allocate_shared_file(path, size)
         page = SharedRowLists(arena, lists, room)
         page._make_locks()
         layout.write_header(arena, KIND, LAYOUT, (lists, room))
         return page
 
     @staticmethod
-    def attach(path: str) -> SharedRowLists:
+    def open_and_recover(path: str) -> SharedRowLists:
         """Open an existing file exclusively and reinitialise its locks."""
         page = SharedRowLists.from_arena(Arena.open_exclusive(path))
         page._make_locks()
@@ -59,18 +59,18 @@ class SharedRowLists:
         """Return the row lists in an existing mapping, without modifying it."""
         geometry = layout.read_header(arena, KIND, LAYOUT).geometry
         page = SharedRowLists(arena, geometry[0], geometry[1])
-        layout.reject_header_if(arena, page._list_at(page.list_count) != arena.size)
+        layout.raise_if_header_mismatch(arena, page._list_at(page.list_count) != arena.size)
         return page
 
     def generation(self, number: int) -> int:
         """Return a counter that changes whenever the list is published; 0 if it never was."""
         return self.arena.u32(self._list_at(number) + _GENERATION)
 
-    def publish(self, number: int, rows: Rows) -> None:
+    def publish_rows(self, number: int, rows: Rows) -> None:
         """Replace a list. If the rows do not fit, raise ShmError and keep the old list."""
-        self.publish_packed(number, pack_rows(rows))
+        self.publish_encoded_rows(number, pack_rows(rows))
 
-    def publish_packed(self, number: int, data: bytes) -> None:
+    def publish_encoded_rows(self, number: int, data: bytes) -> None:
         """Replace a list with rows that `pack_rows` has already encoded."""
         if len(data) > self.max_list_bytes:
             raise ShmError(
@@ -90,12 +90,12 @@ class SharedRowLists:
         finally:
             self.arena.unlock(at)
 
-    def read(self, number: int) -> tuple[int, list[list[bytes | None]]] | None:
+    def read_rows(self, number: int) -> tuple[int, list[list[bytes | None]]] | None:
         """Return a list's generation and rows, or None if it is changing or corrupt."""
-        found = self.read_packed(number)
+        found = self.read_encoded_rows(number)
         return None if found is None else (found[0], list(unpack_rows(found[1])))
 
-    def read_packed(self, number: int) -> tuple[int, bytes] | None:
+    def read_encoded_rows(self, number: int) -> tuple[int, bytes] | None:
         """Return a list's generation and encoded rows, or None if it is changing or corrupt."""
         at = self._list_at(number)
         generation = self.arena.u32(at + _GENERATION)

@@ -19,10 +19,10 @@ class ScriptRecordStore(FileTable):
     KIND = b"script"
     BYTES_PER_RECORD = 300  # larger records reduce the capacity
 
-    def evict_one(self, key: bytes) -> bool:
+    def evict_soonest_expiring(self, key: bytes) -> bool:
         """Evict the record near `key` that expires soonest; return False if none was evicted."""
         keys, _ = self.scan_expired(
-            MAX_TIMESTAMP, self.hash_of(key) & self.bucket_mask, EVICTION_SAMPLE_SIZE
+            MAX_TIMESTAMP, self.hash_key(key) & self.bucket_mask, EVICTION_SAMPLE_SIZE
         )
         if not keys:
             keys, _ = self.scan_expired(MAX_TIMESTAMP, 0, EVICTION_SAMPLE_SIZE)

@@ -11,4 +11,4 @@ cdef uint32_t _MASK
 cdef class ShardTable:
     cdef readonly Arena arena
 
-    cpdef int owner(self, uint32_t call_id_hash) except -1
+    cpdef int owning_worker(self, uint32_t call_id_hash) except -1

@@ -28,22 +28,22 @@ class ShardTable:
     def create(path: str | None, workers: int) -> ShardTable:
         """Create a table that distributes the shards over workers 0 to `workers` - 1."""
         size = _SHARDS_AT + 2 * SHARDS
-        arena = layout.allocate(path, size)
+        arena = layout.allocate_shared_file(path, size)
         layout.write_header(arena, KIND, LAYOUT, (SHARDS,))
         shards = ShardTable(arena)
-        shards.distribute(list(range(workers)))
+        shards.distribute_shards(list(range(workers)))
         return shards
 
     @staticmethod
     def from_arena(arena: Arena) -> ShardTable:
         """Return the shard table in an existing mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
-        layout.reject_header_if(
+        layout.raise_if_header_mismatch(
             arena, header.geometry[0] != SHARDS or arena.size < _SHARDS_AT + 2 * SHARDS
         )
         return ShardTable(arena)
 
-    def owner(self, call_id_hash: int) -> int:
+    def owning_worker(self, call_id_hash: int) -> int:
         """Return the index of the worker that owns a Call-ID hash."""
         return self.arena.u16(_SHARDS_AT + 2 * (call_id_hash & _MASK))
 
@@ -53,7 +53,7 @@ class ShardTable:
             raise ShmError(f"there is no shard {shard}")
         self.arena.put_u16(_SHARDS_AT + 2 * shard, worker)
 
-    def distribute(self, workers: list[int]) -> None:
+    def distribute_shards(self, workers: list[int]) -> None:
         """Distribute all shards round-robin over these workers."""
         for shard in range(SHARDS):
             self.assign_shard(shard, workers[shard % len(workers)])
@@ -61,7 +61,7 @@ class ShardTable:
     def copy(self) -> ShardTable:
         """Return a private copy of the current table."""
         copied = ShardTable.create(None, 1)
-        copied.distribute([self.owner(shard) for shard in range(SHARDS)])
+        copied.distribute_shards([self.owning_worker(shard) for shard in range(SHARDS)])
         return copied
 
     @property

@@ -25,7 +25,7 @@ cdef class SlabAllocator:
     cpdef size_t class_slot_size(self, int size_class)
 
     @cython.locals(entry="uint32_t", size_class="int", free_list="int")
-    cpdef int page_class(self, size_t page) except -2
+    cpdef int page_size_class(self, size_t page) except -2
     @cython.locals(page="size_t", size="size_t", offset="size_t", size_class="int")
     cpdef size_t slot_size(self, size_t at) except? 0
     @cython.locals(at="size_t")
@@ -44,12 +44,12 @@ cdef class SlabAllocator:
                    at="size_t", head_at="size_t", follows="uint32_t", generation="uint32_t")
     cdef bint _grow(self, int size_class, int free_list) except -1
     @cython.locals(size_class="int", free_list="int", page="size_t")
-    cpdef int release_pages(self) except -1
+    cpdef int release_empty_pages(self) except -1
     @cython.locals(entry="uint32_t", lock_at="size_t", released="int", got="int", page="size_t")
     cdef int _release_list(self, int size_class, int free_list) except -1
     @cython.locals(size="size_t", first="size_t", at="size_t", generation="uint32_t",
                    used="uint32_t")
-    cpdef bint release_page(self, size_t page) except -1
+    cpdef bint release_page_if_empty(self, size_t page) except -1
     @cython.locals(page="size_t", lock_at="size_t", entry="uint32_t", size_class="int",
                    free_list="int", got="int", tries="int")
     cpdef bint free_slot(self, size_t at) except -1
@@ -57,7 +57,7 @@ cdef class SlabAllocator:
     @cython.locals(entry="uint32_t", page="size_t", at="size_t", end="size_t", size="size_t",
                    head="size_t")
     cpdef int rebuild_free_list(self, int size_class, int free_list) except -1
-    cpdef size_t lock_offset(self, int size_class, int free_list)
+    cpdef size_t free_list_lock_offset(self, int size_class, int free_list)
     cpdef int lock_free_list(self, int size_class, int free_list) except -1
     @cython.locals(lock_at="size_t", got="int")
-    cpdef bint recover_if_abandoned(self, int size_class, int free_list) except -1
+    cpdef bint recover_abandoned_free_list(self, int size_class, int free_list) except -1

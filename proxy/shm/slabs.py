@@ -102,7 +102,7 @@ class SlabAllocator:
         self.repairs_at = layout.KIND_WORDS_AT + 16
         self.class_by_units = _CLASS_BY_UNITS
 
-    def page_class(self, page: int) -> int:
+    def page_size_class(self, page: int) -> int:
         """Return the size class of a page, or -1 if the page is unassigned."""
         entry = self.arena.u32(self.table_at + 4 * page)
         size_class = (entry & 0xFF) - 1
@@ -123,7 +123,7 @@ class SlabAllocator:
         page = (at - self.pages_at) // _PAGE
         if page >= self.page_count:
             return 0
-        size_class = self.page_class(page)
+        size_class = self.page_size_class(page)
         if size_class < 0:
             return 0
         size = self.class_slot_size(size_class)
@@ -180,7 +180,7 @@ class SlabAllocator:
 
     def _allocate_from_list(self, size_class: int, free_list: int, hash32: int, how: int) -> int:
         """Allocate from one free list; return 0 if it is empty, or `_IS_BUSY` if it is locked."""
-        lock_at = self.lock_offset(size_class, free_list)
+        lock_at = self.free_list_lock_offset(size_class, free_list)
         if how & _WAIT == 0:
             got = self.arena.try_lock(lock_at)
             if got == _BUSY:
@@ -198,7 +198,7 @@ class SlabAllocator:
         return at
 
     def _pop(self, size_class: int, free_list: int, hash32: int, how: int) -> int:
-        head_at = self.lock_offset(size_class, free_list) + _AFTER_LOCK
+        head_at = self.free_list_lock_offset(size_class, free_list) + _AFTER_LOCK
         at = self.follow_link(head_at)
         if at == 0:
             return 0
@@ -232,7 +232,7 @@ class SlabAllocator:
         size = self.class_slot_size(size_class)
         slots = _PAGE // size
         first = self.pages_at + page * _PAGE
-        head_at = self.lock_offset(size_class, free_list) + _AFTER_LOCK
+        head_at = self.free_list_lock_offset(size_class, free_list) + _AFTER_LOCK
         generation = self.arena.u32(self.first_generation_at)
         for index in range(slots):
             at = first + index * size
@@ -243,7 +243,7 @@ class SlabAllocator:
         self.arena.put_u32(head_at, first >> 5)
         return True
 
-    def release_pages(self) -> int:
+    def release_empty_pages(self) -> int:
         """Release empty pages if no free page is left; return the number released.
 
         Only one process may call this at a time. A locked free list is skipped.
@@ -263,7 +263,7 @@ class SlabAllocator:
 
     def _release_list(self, size_class: int, free_list: int) -> int:
         entry = _page_entry(size_class, free_list)
-        lock_at = self.lock_offset(size_class, free_list)
+        lock_at = self.free_list_lock_offset(size_class, free_list)
         released = 0
         got = self.arena.try_lock(lock_at)
         if got == _BUSY:
@@ -272,7 +272,9 @@ class SlabAllocator:
             if got == _OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
             for page in range(self.page_count):
-                if self.arena.u32(self.table_at + 4 * page) == entry and self.release_page(page):
+                if self.arena.u32(self.table_at + 4 * page) == entry and self.release_page_if_empty(
+                    page
+                ):
                     released += 1
             if released:
                 self.rebuild_free_list(size_class, free_list)
@@ -280,13 +282,13 @@ class SlabAllocator:
             self.arena.unlock(lock_at)
         return released
 
-    def release_page(self, page: int) -> bool:
+    def release_page_if_empty(self, page: int) -> bool:
         """Unassign a page if all its slots are free; return True if it was released.
 
         The caller holds the lock of the page's free list and rebuilds the list afterwards. After a
         crash in between, the list is rebuilt from the slot states and the page is intact.
         """
-        size = self.class_slot_size(self.page_class(page))
+        size = self.class_slot_size(self.page_size_class(page))
         first = self.pages_at + page * _PAGE
         generation = self.arena.u32(self.first_generation_at)
         at = first
@@ -310,7 +312,7 @@ class SlabAllocator:
         entry = self.arena.u32(self.table_at + 4 * page)
         size_class = (entry & 0xFF) - 1
         free_list = entry >> 8 & 0xFF
-        lock_at = self.lock_offset(size_class, free_list)
+        lock_at = self.free_list_lock_offset(size_class, free_list)
         got = self.arena.try_lock(lock_at)
         tries = 0
         while got == _BUSY:
@@ -344,28 +346,30 @@ class SlabAllocator:
                     self.arena.put_u32(at + _NEXT, head >> 5)
                     head = at
                 at += size
-        self.arena.put_u32(self.lock_offset(size_class, free_list) + _AFTER_LOCK, head >> 5)
+        self.arena.put_u32(
+            self.free_list_lock_offset(size_class, free_list) + _AFTER_LOCK, head >> 5
+        )
         return 0
 
     def _recover_free_list(self, size_class: int, free_list: int) -> int:
         self.rebuild_free_list(size_class, free_list)
-        self.arena.mark_consistent(self.lock_offset(size_class, free_list))
+        self.arena.mark_consistent(self.free_list_lock_offset(size_class, free_list))
         self.arena.add_u64(self.repairs_at, 1)
         return 0
 
-    def lock_offset(self, size_class: int, free_list: int) -> int:
+    def free_list_lock_offset(self, size_class: int, free_list: int) -> int:
         """Return the offset of a free list's lock. The list head follows the lock."""
         return self.lists_at + (size_class * _LISTS + free_list) * _LINE
 
     def lock_free_list(self, size_class: int, free_list: int) -> int:
         """Lock a free list, rebuilding it if the previous holder died. May raise LockTimeout."""
-        if self.arena.lock(self.lock_offset(size_class, free_list)):
+        if self.arena.lock(self.free_list_lock_offset(size_class, free_list)):
             self._recover_free_list(size_class, free_list)
         return 0
 
-    def recover_if_abandoned(self, size_class: int, free_list: int) -> bool:
+    def recover_abandoned_free_list(self, size_class: int, free_list: int) -> bool:
         """Rebuild a free list if its lock holder died, without blocking; True if rebuilt."""
-        lock_at = self.lock_offset(size_class, free_list)
+        lock_at = self.free_list_lock_offset(size_class, free_list)
         got = self.arena.try_lock(lock_at)
         if got == _BUSY:
             return False

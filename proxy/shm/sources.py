@@ -67,7 +67,7 @@ class FloodSourceTable:
         while sets * _WAYS < capacity:
             sets *= 2
         size = _SETS_AT + sets * _SET
-        arena = layout.allocate(path, size)
+        arena = layout.allocate_shared_file(path, size)
         layout.write_header(arena, KIND, LAYOUT, (sets, unit, density), seed=seed)
         return FloodSourceTable(arena, sets, seed, unit, density)
 
@@ -76,10 +76,10 @@ class FloodSourceTable:
         """Return the source table in an existing mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
         sets, unit, density = header.geometry[:3]
-        layout.reject_header_if(
+        layout.raise_if_header_mismatch(
             arena, _SETS_AT + sets * _SET != arena.size or unit < 1 or sets & (sets - 1) != 0
         )
-        return FloodSourceTable(arena, sets, header.seed, unit, density)
+        return FloodSourceTable(arena, sets, header.hash_seed, unit, density)
 
     def count_datagram(self, source: int, now_ms: int) -> int:
         """Count a datagram from `source` and return the flood guard's verdict.

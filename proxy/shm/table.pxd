@@ -52,7 +52,7 @@ cdef class SharedHashTable(HashChains):
     @cython.locals(stripe_at="size_t", count="uint32_t")
     cdef int _update_counts(self, uint32_t hash32, int records, int64_t units) except -1
     @cython.locals(epoch_at="size_t")
-    cpdef bint retire_slot(self, size_t at, uint32_t hash32) except -1
+    cpdef bint free_unlinked_slot(self, size_t at, uint32_t hash32) except -1
     @cython.locals(epoch_at="size_t", epoch="uint32_t", attempt="int", rows="list")
     cdef list _read_bucket(self, uint32_t bucket, bint only_due, uint64_t now)
     @cython.locals(at="size_t", steps="uint32_t")

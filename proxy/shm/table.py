@@ -38,13 +38,13 @@ The last slot of a list is reserved for a record that replaces one of the same s
 still accepts every refresh. A record takes a larger slot if its own size has no slot or page left.
 When no page is unassigned, the scavenger releases the pages whose slots are all free. Under the
 list's lock, it raises header word 580 to the page's highest generation, zeroes the page, clears its
-page word and rebuilds the list. `FileTable.attach` does the same. Otherwise a past burst of large
-records would keep all pages from small ones.
+page word and rebuilds the list. `FileTable.open_and_recover` does the same. Otherwise a past burst
+of large records would keep all pages from small ones.
 
 The state word is authoritative: a slot belongs on its page's free list if and only if it is free,
 so a list can always be rebuilt exactly. A slot that is neither free nor in the chain of its hash,
-checked under the stripe's lock, is leaked. The scavenger (`repair.scavenge`, run by the timekeeper)
-frees it, and also recovers abandoned locks that no other process has touched.
+checked under the stripe's lock, is leaked. The scavenger (`repair.reclaim_leaked_slots`, run by the
+timekeeper) frees it, and also recovers abandoned locks that no other process has touched.
 """
 
 from __future__ import annotations
@@ -110,8 +110,8 @@ class SharedHashTable(HashChains):
         The record's stamp, which `commit` needs to detect a concurrent change, is left in
         `last_read_stamp`.
         """
-        hash32 = self.hash_of(key)
-        epoch_at = self.stripe_at(hash32) + _EPOCH
+        hash32 = self.hash_key(key)
+        epoch_at = self.stripe_lock_offset(hash32) + _EPOCH
         for _attempt in range(_RETRIES):
             epoch = self.arena.u32(epoch_at)
             at = self._find_slot(key, hash32)
@@ -138,16 +138,16 @@ class SharedHashTable(HashChains):
         Memory last written by another core is slow to read; this lets the loads overlap.
         """
         for key in keys:
-            hash32 = self.hash_of(key)
-            self.arena.prefetch(self.stripe_at(hash32), _LINE)
-            self.arena.prefetch(self.bucket_at(hash32), 4)
+            hash32 = self.hash_key(key)
+            self.arena.prefetch(self.stripe_lock_offset(hash32), _LINE)
+            self.arena.prefetch(self.bucket_head_offset(hash32), 4)
         for key in keys:
-            self._prefetch_bucket(self.hash_of(key))
+            self._prefetch_bucket(self.hash_key(key))
         return 0
 
     def _prefetch_bucket(self, bucket: int) -> int:
         """Prefetch the first record of a bucket, which is usually the only one."""
-        at = self.slabs.follow_link(self.bucket_at(bucket))
+        at = self.slabs.follow_link(self.bucket_head_offset(bucket))
         if at != 0 and at <= self.arena.size - _PREFETCH_BYTES:
             self.arena.prefetch(at, _PREFETCH_BYTES)
         return 0
@@ -160,8 +160,8 @@ class SharedHashTable(HashChains):
         Return False without writing if it has changed. Stamp 0 inserts a new record, and payload
         None deletes the record. TableFull and LockTimeout leave the table unchanged.
         """
-        hash32 = self.hash_of(key)
-        stripe_at = self.stripe_at(hash32)
+        hash32 = self.hash_key(key)
+        stripe_at = self.stripe_lock_offset(hash32)
         self.lock_stripe(hash32 & self.stripe_mask)
         try:
             return self._commit_locked(key, hash32, stamp, payload, expires_at, units)
@@ -170,7 +170,7 @@ class SharedHashTable(HashChains):
 
     def expires_at(self, key: bytes) -> int:
         """Return a record's expiry time in the unit its writer uses, or 0 if it is absent."""
-        for row in self._read_bucket(self.hash_of(key) & self.bucket_mask, False, 0):
+        for row in self._read_bucket(self.hash_key(key) & self.bucket_mask, False, 0):
             if row[0] == key:
                 expires_at: int = row[2]
                 return expires_at
@@ -224,7 +224,7 @@ class SharedHashTable(HashChains):
         return self._sum_counts()
 
     @property
-    def units(self) -> int:
+    def gauge_total(self) -> int:
         """The sum of the amounts that all records contribute to the table's statistics gauge.
 
         Its meaning depends on the table; the location table counts live bindings.
@@ -235,7 +235,7 @@ class SharedHashTable(HashChains):
     @property
     def used_bytes(self) -> int:
         """The size of the file without its unassigned pages."""
-        owned = sum(self.slabs.page_class(page) >= 0 for page in range(self.slabs.page_count))
+        owned = sum(self.slabs.page_size_class(page) >= 0 for page in range(self.slabs.page_count))
         return self.slabs.pages_at + owned * layout.PAGE_BYTES
 
     @property
@@ -244,12 +244,12 @@ class SharedHashTable(HashChains):
         return self.arena.size
 
     @property
-    def repair_count(self) -> int:
+    def recovered_lock_count(self) -> int:
         """The number of locks recovered from processes that died holding them."""
         return self.arena.u64(_REPAIRS_AT)
 
     @property
-    def leaks_recovered(self) -> int:
+    def recovered_slot_count(self) -> int:
         """The number of slots leaked by crashed writers that the scavenger has freed."""
         return self.arena.u64(_RECOVERED_AT)
 
@@ -261,14 +261,14 @@ class SharedHashTable(HashChains):
     def close(self, clean: bool = False) -> None:
         """Unmap the table. Pass `clean` if all other processes have already closed it."""
         if clean:
-            layout.set_clean(self.arena, True)
+            layout.set_clean_shutdown_flag(self.arena, True)
         self.arena.close()
 
     # -- internals -------------------------------------------------------------------------------
 
     def _read_locked(self, key: bytes, hash32: int) -> bytes | None:
         """Read a record under the stripe lock, after lock-free reads failed or found damage."""
-        stripe_at = self.stripe_at(hash32)
+        stripe_at = self.stripe_lock_offset(hash32)
         self.lock_stripe(hash32 & self.stripe_mask)
         try:
             at = self._find_slot_locked(key, hash32)
@@ -300,7 +300,7 @@ class SharedHashTable(HashChains):
                 return True
             self._check_capacity()
             fresh = self._write_slot(key, hash32, payload, expires_at, units, 0)
-            link_at = self.bucket_at(hash32)
+            link_at = self.bucket_head_offset(hash32)
             self.arena.put_u32(fresh + _NEXT, self.arena.u32(link_at))
             self.arena.put_u32(fresh + _STATE, _LIVE)
             self.arena.put_u32(link_at, fresh >> 5)  # commit point of an insert
@@ -329,7 +329,7 @@ class SharedHashTable(HashChains):
                 self.last_change_position = self.changes.append_change(self.table_id, key)
             if units != old_units:
                 self._update_counts(hash32, 0, units - old_units)
-        self.retire_slot(at, hash32)
+        self.free_unlinked_slot(at, hash32)
         return True
 
     def _check_capacity(self) -> int:
@@ -338,7 +338,7 @@ class SharedHashTable(HashChains):
         The approximate count may drift after a crash, so the stripes are recounted first.
         """
         if self.arena.u64(_RECORDS_AT) >= self.capacity:
-            self.recount()
+            self.recount_records()
             if self.arena.u64(_RECORDS_AT) >= self.capacity:
                 raise TableFull(f"{self.arena.path} holds its {self.capacity} records")
         if self._steps >= _MAX_CHAIN - 1:
@@ -364,11 +364,11 @@ class SharedHashTable(HashChains):
         self.arena.put_u64(at + _EXPIRES_AT, expires_at)
         self.arena.put(at + _HEADER, key)
         self.arena.put(at + _HEADER + key_length, payload)
-        self.arena.put_u32(at + _CHECKSUM, self.checksum(at, key_length + length))
+        self.arena.put_u32(at + _CHECKSUM, self.record_checksum(at, key_length + length))
         return at
 
     def _update_counts(self, hash32: int, records: int, units: int) -> int:
-        stripe_at = self.stripe_at(hash32)
+        stripe_at = self.stripe_lock_offset(hash32)
         if records != 0:
             count = self.arena.u32(stripe_at + _COUNT) + records
             # negative only after corruption
@@ -377,18 +377,18 @@ class SharedHashTable(HashChains):
         self.arena.add_unshared_u64(stripe_at + _UNITS_SUM, units)
         return 0
 
-    def retire_slot(self, at: int, hash32: int) -> bool:
+    def free_unlinked_slot(self, at: int, hash32: int) -> bool:
         """Free the slot of a record that has been replaced or deleted.
 
         The stripe's change counter (epoch) is incremented first, so that a lock-free reader that
         was copying the record retries. The stripe lock must be held.
         """
-        epoch_at = self.stripe_at(hash32) + _EPOCH
+        epoch_at = self.stripe_lock_offset(hash32) + _EPOCH
         self.arena.put_u32(epoch_at, (self.arena.u32(epoch_at) + 1) & _MASK32)
         return self.slabs.free_slot(at)
 
     def _read_bucket(self, bucket: int, only_due: bool, now: int) -> list[tuple[bytes, bytes, int]]:
-        epoch_at = self.stripe_at(bucket) + _EPOCH
+        epoch_at = self.stripe_lock_offset(bucket) + _EPOCH
         for _attempt in range(_RETRIES):
             epoch = self.arena.u32(epoch_at)
             rows = self._walk_chain(bucket, only_due, now)
@@ -402,14 +402,14 @@ class SharedHashTable(HashChains):
                 rows = self._walk_chain(bucket, only_due, now)
             return rows or []
         finally:
-            self.arena.unlock(self.stripe_at(bucket))
+            self.arena.unlock(self.stripe_lock_offset(bucket))
 
     def _may_have_expired(self, bucket: int, now: int) -> bool:
         """Return True if a bucket may hold an expired record; a quick check without a lock.
 
         A concurrent change may be missed, but the next check finds it.
         """
-        at = self.slabs.follow_link(self.bucket_at(bucket))
+        at = self.slabs.follow_link(self.bucket_head_offset(bucket))
         steps = 0
         while at != 0:
             if (
@@ -426,7 +426,7 @@ class SharedHashTable(HashChains):
         self, bucket: int, only_due: bool, now: int
     ) -> list[tuple[bytes, bytes, int]] | None:
         rows: list[tuple[bytes, bytes, int]] = []
-        at = self.slabs.follow_link(self.bucket_at(bucket))
+        at = self.slabs.follow_link(self.bucket_head_offset(bucket))
         steps = 0
         while at != 0:
             size = self.slabs.slot_size(at)

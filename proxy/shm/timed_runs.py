@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from proxy.shm.named_words import NamedWords
+from proxy.shm.named_words import NamedSharedIntegers
 
 _RUNNER: Final = 0xFFFF
 
@@ -18,7 +18,7 @@ _RUNNER: Final = 0xFFFF
 class PeriodicTaskRuns:
     """The run state of a node's periodic tasks. Times are monotonic ms; `row` is this process."""
 
-    def __init__(self, words: NamedWords, row: int) -> None:
+    def __init__(self, words: NamedSharedIntegers, row: int) -> None:
         self._words = words
         self._arena = words.arena
         self._row = row

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from proxy.shm.named_words import NamedWords
+from proxy.shm.named_words import NamedSharedIntegers
 
 # The events of the webhook and of `on_event`. Append only: each has a bit in the shared word.
 EVENT_NAMES: Final = (
@@ -22,7 +22,7 @@ _FIRST_BIT: Final = 16
 _IN_USE: Final = 1 << 62
 
 
-def publish_wanted_events(words: NamedWords, names: Iterable[str]) -> None:
+def publish_wanted_events(words: NamedSharedIntegers, names: Iterable[str]) -> None:
     """Tell the timekeeper, which does not load the policy, for which events it has handlers."""
     bits = sum(1 << _FIRST_BIT + EVENT_NAMES.index(name) for name in names)
     offset = words.find_or_allocate(_WANTED_EVENTS) if bits else words.find_offset(_WANTED_EVENTS)
@@ -30,7 +30,7 @@ def publish_wanted_events(words: NamedWords, names: Iterable[str]) -> None:
         words.arena.compare_swap_u64(offset, words.arena.u64(offset), bits | _IN_USE)
 
 
-def read_wanted_events(words: NamedWords) -> frozenset[str]:
+def read_wanted_events(words: NamedSharedIntegers) -> frozenset[str]:
     """Return the names of the events for which the policy has handlers."""
     offset = words.find_offset(_WANTED_EVENTS)
     bits = words.arena.u64(offset) >> _FIRST_BIT if offset else 0

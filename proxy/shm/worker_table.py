@@ -81,7 +81,7 @@ class WorkerTable:
     def create(path: str | None = None) -> WorkerTable:
         """Create a table without workers; anonymous shared memory if `path` is None."""
         size = _SLOTS_AT + MAX_WORKER_SLOTS * _SLOT_BYTES
-        arena = layout.allocate(path, size)
+        arena = layout.allocate_shared_file(path, size)
         layout.write_header(arena, KIND, LAYOUT, (MAX_WORKER_SLOTS,))
         return WorkerTable(arena)
 
@@ -89,7 +89,7 @@ class WorkerTable:
     def from_arena(arena: Arena) -> WorkerTable:
         """Return the worker table in an existing mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
-        layout.reject_header_if(
+        layout.raise_if_header_mismatch(
             arena,
             header.geometry[0] != MAX_WORKER_SLOTS
             or arena.size != _SLOTS_AT + MAX_WORKER_SLOTS * _SLOT_BYTES,
@@ -144,14 +144,14 @@ class WorkerTable:
         self.arena.put_u32(_slot_offset(place) + _LIVE, min(live, 0xFFFFFFFF))
         self.arena.put_u32(_slot_offset(place) + _PHASE, phase)
 
-    def set_drop_baseline(self, place: int, before: int) -> None:
+    def set_socket_drop_baseline(self, place: int, before: int) -> None:
         """Store the kernel's drop count of a worker's sockets, as the baseline for counting drops.
 
         If the worker is killed, its successor continues from this value.
         """
         self.arena.put_u64(_slot_offset(place) + _DROPS, before & _MASK64)
 
-    def drop_baseline(self, place: int) -> int | None:
+    def socket_drop_baseline(self, place: int) -> int | None:
         """Return the stored baseline drop count of a worker's sockets, or None if unset."""
         word = self.arena.u64(_slot_offset(place) + _DROPS)
         if word == _UNKNOWN:

@@ -11,7 +11,7 @@ cdef class Address:
     cdef readonly bytes hostport
     cdef readonly bint is_v6
     cdef readonly bint is_unicast
-    cdef readonly bytes rport_received
+    cdef readonly bytes via_rport_received_params
     cdef readonly int transport
     cdef readonly unsigned long long flow
     cdef readonly bytes name

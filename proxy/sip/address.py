@@ -41,11 +41,11 @@ class Address:
         "is_v6",
         "name",
         "port",
-        "rport_received",
         "sockaddr",
         "transport",
         "uri_target",
         "via_flow_text",
+        "via_rport_received_params",
     )
 
     host: bytes
@@ -54,7 +54,7 @@ class Address:
     hostport: bytes
     is_v6: bool
     is_unicast: bool
-    rport_received: bytes
+    via_rport_received_params: bytes
     transport: int
     flow: int
     name: bytes
@@ -194,7 +194,7 @@ def _build_address(raw: bytes) -> Address:
     made.port = raw[2] << 8 | raw[3]
     made.hostport = b"%b:%d" % (bracketed, made.port)
     # The text that completes `;rport` in a Via (RFC 3581 §4; no brackets, RFC 5118 §4.5).
-    made.rport_received = b"=%d;received=%b" % (made.port, made.host)
+    made.via_rport_received_params = b"=%d;received=%b" % (made.port, made.host)
     made.uri_target = made.hostport
     made.transport = UDP
     made.flow = 0

@@ -22,6 +22,8 @@ cdef class DigestVerifier:
 
     @cython.locals(kind=int, a2=bytes, text=bytes)
     cpdef bytes expected_response(self, Credentials given, bytes method, bytes body, bytes ha1)
-    cpdef bint matches(self, Credentials given, bytes method, bytes body, bytes ha1) except *
+    cpdef bint is_response_correct(
+        self, Credentials given, bytes method, bytes body, bytes ha1
+    ) except *
     @cython.locals(text=bytes, known=dict, a2=bytes)
     cdef bytes _ha2(self, Credentials given, int kind, bytes method, bytes body)

@@ -82,7 +82,9 @@ class DigestVerifier:
         self.secret_hash_count += 1
         return hashed(text).hexdigest().encode()
 
-    def matches(self, given: Credentials, method: bytes, body: bytes, ha1: bytes) -> bool:
+    def is_response_correct(
+        self, given: Credentials, method: bytes, body: bytes, ha1: bytes
+    ) -> bool:
         """Return True if the digest response was made with this HA1, comparing in constant time."""
         return compare_digest(self.expected_response(given, method, body, ha1), given.response)
 

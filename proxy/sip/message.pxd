@@ -88,8 +88,8 @@ cdef class Message:
     cdef int to_at[24]
 
     cdef int _init_fields(self, bytes data) except -1
-    cpdef int first_of(self, int header_id) except -2
-    cpdef int next_of(self, int index) except -2
+    cpdef int first_header_index(self, int header_id) except -2
+    cpdef int next_header_index(self, int index) except -2
     cpdef bint has(self, int header_id) except -1
     @cython.locals(text=bytes)
     cpdef bytes value(self, int index)
@@ -98,7 +98,7 @@ cdef class Message:
     cpdef bytes sent_by_and_branch(self)
     cpdef int sent_by_port(self) except -1
     cpdef bint wants_rport(self) except *
-    cpdef tuple span(self, int index)
+    cpdef tuple header_line_offsets(self, int index)
     @cython.locals(index=int)
     cpdef header(self, int header_id)
     @cython.locals(index=int, found=list)
@@ -106,7 +106,7 @@ cdef class Message:
     cpdef list values(self, int header_id)
     cpdef list named(self, bytes name)
     @cython.locals(index=int, start=int, end=int, own=bytes, wanted=int, found=list, matches=bint)
-    cpdef list lines_named(self, bytes name)
+    cpdef list header_indexes_by_name(self, bytes name)
 
 
 @cython.locals(made=Message, p=Bytes, i=int, end=int)

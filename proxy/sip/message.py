@@ -117,11 +117,11 @@ class Message:
             self.via_at, self.from_at, self.to_at = [0] * 24, [0] * 24, [0] * 24
         return 0
 
-    def first_of(self, header_id: int) -> int:
+    def first_header_index(self, header_id: int) -> int:
         """Return the index of the first line with this header ID, or -1."""
         return self._first[header_id] - 1 if 0 <= header_id < 64 else -1
 
-    def next_of(self, index: int) -> int:
+    def next_header_index(self, index: int) -> int:
         """Return the index of the next line of the same header, or -1."""
         return self._next[index] - 1 if 0 <= index < self.header_count else -1
 
@@ -136,7 +136,7 @@ class Message:
         text = slice_bytes(self.data, self.value_start[index], self.value_end[index])
         return LINE_FOLD_PATTERN.sub(b" ", text) if contains_text(text, b"\r") else text
 
-    def span(self, index: int) -> tuple[int, int, int, int, int]:
+    def header_line_offsets(self, index: int) -> tuple[int, int, int, int, int]:
         """Return header line `index` as (ID, name start, value start, value end, line end)."""
         if not 0 <= index < self.header_count:
             raise IndexError(index)
@@ -150,13 +150,13 @@ class Message:
 
     def header(self, header_id: int) -> bytes | None:
         """Return the value of the first header with this ID, or None if there is none."""
-        index = self.first_of(header_id)
+        index = self.first_header_index(header_id)
         return self.value(index) if index >= 0 else None
 
     def headers(self, header_id: int) -> list[bytes]:
         """Return the value of each line with this header ID."""
         found = []
-        index = self.first_of(header_id)
+        index = self.first_header_index(header_id)
         while index >= 0:
             found.append(self.value(index))
             index = self._next[index] - 1
@@ -168,9 +168,9 @@ class Message:
 
     def named(self, name: bytes) -> list[bytes]:
         """Return the value of each header line with this name, ignoring case."""
-        return [self.value(index) for index in self.lines_named(name)]
+        return [self.value(index) for index in self.header_indexes_by_name(name)]
 
-    def lines_named(self, name: bytes) -> list[int]:
+    def header_indexes_by_name(self, name: bytes) -> list[int]:
         """Return the index of each header line with this name, ignoring case."""
         wanted = header_id(name)
         found = []

@@ -58,7 +58,7 @@ def _top_via(value: bytes, source: Address | None) -> bytes:
         ]
         params = b"".join(b";" + part for part in kept)
         symmetric = via.rport >= 0 or via.host != source.host  # as in `top_via_with_received`
-        rport = b";rport" + source.rport_received if symmetric else b""
+        rport = b";rport" + source.via_rport_received_params if symmetric else b""
         received = b"" if rport else b";received=" + source.host
         first = b"SIP/2.0/%b %b%b%b%b" % (via.transport, via.hostport, params, rport, received)
     return b", ".join([first, *rest])

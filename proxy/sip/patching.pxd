@@ -80,4 +80,4 @@ cdef bytes _build_hop_by_hop_request(
 )
 cpdef bytes build_ack(Message request_sent, Message response, int max_forwards=*)
 cpdef bytes build_cancel(Message request_sent, int max_forwards=*, bytes reason=*)
-cpdef bytes reason_lines(Message cancel)
+cpdef bytes reason_header_lines(Message cancel)

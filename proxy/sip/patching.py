@@ -92,7 +92,7 @@ def build_response(
                 start = at[13]
             elif fills and source is not None:
                 draft.add_slice(data, start, at[11])
-                draft.add(source.rport_received)
+                draft.add(source.via_rport_received_params)
                 start = at[11]
         elif number == TO and to_tag and request.to_at[6] < 0:
             draft.add_slice(data, start, request.to_at[5])
@@ -133,13 +133,13 @@ def top_via_with_received(request: Message, source: Address) -> bytes:
         draft = _draft
         draft.reset()
         draft.add_slice(data, at[14], at[11])
-        draft.add(source.rport_received)
+        draft.add(source.via_rport_received_params)
         draft.add_slice(data, at[11], at[13])
         return draft.to_bytes()
     value = slice_bytes(data, at[14], at[13])
     if _via_matches_source(data, at, source):
         return value
-    return value + b";rport" + source.rport_received
+    return value + b";rport" + source.via_rport_received_params
 
 
 def via_matches_source(request: Message, source: Address) -> bool:
@@ -172,7 +172,7 @@ def _rewrite_top_via(data: bytes, at: list[int], source: Address) -> bytes:
             continue
         pieces.append(b";" + data[out[20] : out[21] if out[22] < 0 else out[23]])
     if at[9] >= 0 or not _via_matches_source(data, at, source):
-        pieces.append(b";rport" + source.rport_received)
+        pieces.append(b";rport" + source.via_rport_received_params)
     return b"".join(pieces)
 
 
@@ -203,7 +203,7 @@ def reconnect_address(response: bytes, closed_flow: Address) -> Address | None:
     way = TRANSPORT_SPECS[closed_flow.transport]
     if closed_flow.transport == UDP or way.is_websocket:
         return None
-    address = parse_address(closed_flow.host, via.port or way.port)
+    address = parse_address(closed_flow.host, via.port or way.default_port)
     return address_with_transport(
         address, closed_flow.transport, 0, via.host if way.is_secure else b""
     )
@@ -245,7 +245,7 @@ class MessageEdits:
         if not cython.compiled:
             p = request.data + b"\0"
             out = [0] * 24
-        index = request.first_of(ROUTE)
+        index = request.first_header_index(ROUTE)
         while count > 0 and index >= 0:
             end = request.value_end[index]
             i = request.value_start[index]
@@ -256,7 +256,7 @@ class MessageEdits:
                 self.add(request.value_start[index], skip_lws(p, i, end), b"")
             else:
                 self.add(request.name_start[index], request.name_start[index + 1], b"")
-            index = request.next_of(index)
+            index = request.next_header_index(index)
         return 0
 
     def add_header_edits(
@@ -317,7 +317,7 @@ def build_forwarded_request(
     cuts.clear()
     cuts.add(request.via_at[14], request.via_at[13], top_via)
     if max_forwards >= 0:
-        index = request.first_of(MAX_FORWARDS)
+        index = request.first_header_index(MAX_FORWARDS)
         number = _DECIMAL_TEXTS[max_forwards]
         if index < 0:
             draft.add(b"Max-Forwards: ")
@@ -342,7 +342,7 @@ def build_forwarded_response(
     p = data
     if not cython.compiled:
         p = data + b"\0"
-    index = response.first_of(VIA)
+    index = response.first_header_index(VIA)
     end = response.value_end[index]
     after = skip_lws(p, response.via_at[13], end)
     while after < end and p[after] == ord(";"):  # skip an extra ";", which is not part of the value
@@ -351,7 +351,7 @@ def build_forwarded_response(
     cuts.clear()
     if after < end:  # another value follows a comma
         cuts.add(response.via_at[14], skip_lws(p, after + 1, end), b"")
-    elif response.next_of(index) < 0:
+    elif response.next_header_index(index) < 0:
         raise BadMessage("Via: the response is for us")
     else:
         cuts.add(response.name_start[index], response.name_start[index + 1], b"")
@@ -370,12 +370,12 @@ _cuts = MessageEdits()
 def _raw_header_lines(message: Message, number: int) -> bytes:
     """Return all lines of the header with ID `number`, exactly as received."""
     pieces = []
-    index = message.first_of(number)
+    index = message.first_header_index(number)
     while index >= 0:
         pieces.append(
             slice_bytes(message.data, message.name_start[index], message.name_start[index + 1])
         )
-        index = message.next_of(index)
+        index = message.next_header_index(index)
     return b"".join(pieces)
 
 
@@ -413,6 +413,6 @@ def build_cancel(request_sent: Message, max_forwards: int = 70, reason: bytes = 
     )
 
 
-def reason_lines(cancel: Message) -> bytes:
+def reason_header_lines(cancel: Message) -> bytes:
     """Return the Reason header lines of a CANCEL."""
     return _raw_header_lines(cancel, REASON)

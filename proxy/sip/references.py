@@ -29,7 +29,7 @@ def shift_cseq_references(request: Message, shift: Callable[[int], int]) -> dict
     """
     name, pattern = CSEQ_REFERENCE_BY_METHOD[request.method]
     values = {}
-    for index in request.lines_named(name):
+    for index in request.header_indexes_by_name(name):
         value = request.value(index)
         found = pattern.match(value)
         if (
@@ -41,7 +41,7 @@ def shift_cseq_references(request: Message, shift: Callable[[int], int]) -> dict
     return values
 
 
-def split_dialog_ref(dialog_ref: bytes) -> tuple[bytes, bytes, bytes]:
+def split_replaces_value(dialog_ref: bytes) -> tuple[bytes, bytes, bytes]:
     """Split a Replaces value into its Call-ID, to-tag and from-tag (RFC 3891 §6.1)."""
     call_id, _, named = dialog_ref.partition(b";")
     tags = {found[1].lower(): found[3] for found in DIALOG_TAG_PARAM.finditer(named)}

@@ -22,13 +22,13 @@ cpdef int classify_datagram(bytes data) except -1
 @cython.locals(p=Bytes, end=int, i=int)
 cpdef bint is_stateless_request(bytes data) except -1
 @cython.locals(p=Bytes, end=int, i=int, at=int)
-cpdef long long find_call_id(bytes data) except -2
+cpdef long long find_call_id_offsets(bytes data) except -2
 @cython.locals(at=int)
 cdef long long _value_span(Bytes p, long long start, int end) noexcept
 @cython.locals(found="long long")
 cpdef unsigned int datagram_call_id_hash(bytes data) except? 0
 @cython.locals(found="long long")
-cdef unsigned int call_id_hash_at(Bytes p, int start, int end) noexcept
+cdef unsigned int hash_call_id_in_header(Bytes p, int start, int end) noexcept
 cpdef unsigned int hash_call_id(bytes call_id) except? 0
 @cython.locals(i=int, value="unsigned int")
 cdef unsigned int _fnv1a(Bytes p, int start, int end) noexcept

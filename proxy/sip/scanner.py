@@ -78,7 +78,7 @@ def is_stateless_request(data: bytes) -> bool:
     return True
 
 
-def find_call_id(data: bytes) -> int:
+def find_call_id_offsets(data: bytes) -> int:
     """Return the offsets of the Call-ID value as start << 16 | end, or -1 if there is none.
 
     For every message that `parse` accepts, this is the same value that `parse` finds.
@@ -126,13 +126,13 @@ def _value_span(p: bytes, start: int, end: int) -> int:
 
 def datagram_call_id_hash(data: bytes) -> int:
     """Return the 32-bit FNV-1a hash of a datagram's Call-ID, or 0 if it has none."""
-    found = find_call_id(data)
+    found = find_call_id_offsets(data)
     if found < 0:
         return 0
     return _fnv1a(data, found >> 16, found & 0xFFFF)
 
 
-def call_id_hash_at(p: bytes, start: int, end: int) -> int:
+def hash_call_id_in_header(p: bytes, start: int, end: int) -> int:
     """Return the FNV-1a hash of the Call-ID value that follows the colon before `start`."""
     if not cython.compiled:
         p += b"\0"

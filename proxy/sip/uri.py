@@ -317,13 +317,13 @@ def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None)
     return made
 
 
-def canonical_v6(host: bytes) -> bytes:
+def canonical_ipv6(host: bytes) -> bytes:
     """Return the canonical text form of an IPv6 address, without brackets."""
     return IPv6Address(host.decode("ascii")).compressed.encode("ascii")
 
 
 def _canonical_host(uri: Uri) -> bytes:
-    return b"[" + canonical_v6(uri.host) + b"]" if uri.host_is_v6 else uri.host
+    return b"[" + canonical_ipv6(uri.host) + b"]" if uri.host_is_v6 else uri.host
 
 
 def _is_canonical_aor(uri: Uri) -> bool:

@@ -48,7 +48,7 @@ DEFAULT_SHARED_TABLES: Final = (
 )
 
 
-class KnownRecord(NamedTuple):
+class ProvisionedRecordState(NamedTuple):
     """The version and checksums that a node stores for one provisioned record."""
 
     version: int  # when the writing node detected the change, and that node's id
@@ -77,7 +77,7 @@ def _hash_text(text: str) -> int:
     return int.from_bytes(digest, "little") >> 1 or 1
 
 
-def first_version(node: int) -> int:
+def initial_record_version(node: int) -> int:
     """Return the version for records that existed before replication started.
 
     Any later change wins over it. Between two initial versions, the lowest node id wins.
@@ -85,19 +85,19 @@ def first_version(node: int) -> int:
     return MAX_NODE_ID - node
 
 
-def next_version(now_ms: int, node: int, former: int) -> int:
+def next_record_version(now_ms: int, node: int, former: int) -> int:
     """Return the version for a change detected now, above `former` despite clock skew."""
     return max(now_ms, (former >> NODE_BITS) + 1) << NODE_BITS | node
 
 
-class KnownRecords:
+class ProvisionedRecordIndex:
     """All provisioned records known to a node, with the bucket checksums that peers compare."""
 
     def __init__(self, tables: Sequence[str]) -> None:
-        self.tables: dict[str, dict[int, KnownRecord]] = {table: {} for table in tables}
+        self.tables: dict[str, dict[int, ProvisionedRecordState]] = {table: {} for table in tables}
         self.bucket_checksums = array("Q", bytes(8 * BUCKETS))
 
-    def put(self, table: str, number: int, state: KnownRecord) -> None:
+    def set_record_state(self, table: str, number: int, state: ProvisionedRecordState) -> None:
         """Store the new state of a record and update its bucket's checksum."""
         former = self.tables[table].get(number)
         if former is not None:
@@ -147,7 +147,7 @@ def is_mass_deletion(gone: int, left: int) -> bool:
     return gone > MASS_DELETE_THRESHOLD and gone > left
 
 
-def bucket_of(number: int) -> int:
+def record_bucket_index(number: int) -> int:
     """Return the bucket number for a record id."""
     return number >> _BUCKET_SHIFT
 

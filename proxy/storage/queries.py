@@ -62,12 +62,12 @@ class StorageQuery(NamedTuple):
     """A query as the storage process receives it."""
 
     kind: int
-    sender: int
+    sender_worker: int
     query_id: int
     fields: Fields
 
 
-class ResultPart(NamedTuple):
+class QueryResultPart(NamedTuple):
     """One message of a storage query's result, which may span several messages."""
 
     query_id: int
@@ -92,13 +92,13 @@ def decode_storage_query(data: bytes) -> StorageQuery:
     return StorageQuery(kind, asker, number, fields)
 
 
-def encode_result_part(part: ResultPart) -> bytes:
+def encode_result_part(part: QueryResultPart) -> bytes:
     """Serialize one part of a query result."""
     head = _RESULT_HEADER.pack(part.query_id, part.status, part.has_more)
     return head + b"".join(map(_encode_fields, part.rows))
 
 
-def decode_result_part(data: bytes) -> ResultPart:
+def decode_result_part(data: bytes) -> QueryResultPart:
     """Parse one part of a query result. Raise ValueError if the message is truncated."""
     try:
         number, status, more = _RESULT_HEADER.unpack_from(data)
@@ -109,7 +109,7 @@ def decode_result_part(data: bytes) -> ResultPart:
             rows.append(fields)
     except struct.error:
         raise ValueError("truncated query result") from None
-    return ResultPart(number, status, bool(more), rows)
+    return QueryResultPart(number, status, bool(more), rows)
 
 
 def _encode_fields(fields: Fields) -> bytes:

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final
 
-from proxy.shm.page import SharedPage
+from proxy.shm.page import SharedByteString
 
 MAX_REJECTED_WRITES: Final = 3_000
 
@@ -30,15 +30,15 @@ def aor_change_hash(aor: bytes, version: int) -> int:
 class RejectedWrites:
     """A worker's cached view of the rejected registration writes."""
 
-    def __init__(self, page: SharedPage) -> None:
+    def __init__(self, page: SharedByteString) -> None:
         self.page = page
         self.uncertain_before = 0
         self.change_hashes: frozenset[int] = frozenset()
         self._serial = 0
 
-    def refresh(self) -> bool:
+    def reload_if_changed(self) -> bool:
         """Re-read the page if it has changed. Return True if it has ever been written."""
-        serial = self.page.serial
+        serial = self.page.change_serial
         if serial != self._serial:
             self._serial = serial
             self.uncertain_before, *marks = array("Q", self.page.read() or bytes(8))
@@ -52,7 +52,7 @@ class RejectedWriteLog:
     There is only one writer. After a restart it keeps the entries of the previous process.
     """
 
-    def __init__(self, page: SharedPage) -> None:
+    def __init__(self, page: SharedByteString) -> None:
         self.page = page
         self.uncertain_before, *marks = array("Q", page.read() or bytes(8))
         self.change_hashes = deque(marks, MAX_REJECTED_WRITES)

@@ -64,7 +64,7 @@ def table_names_hash(tables: Sequence[str]) -> int:
     return int.from_bytes(digest, "little")
 
 
-def encode_root(mark: int, root: int) -> bytes:
+def encode_root_announcement(mark: int, root: int) -> bytes:
     """Serialize a message that announces this node's root hash."""
     return _HEAD.pack(ROOT_ANNOUNCEMENT, mark) + _ROOT.pack(root)
 

@@ -77,7 +77,7 @@ ON_CONFLICT_INSERTS: Final[dict[str, Callable[[Table], sqlite.Insert | postgresq
 }
 
 
-def upsert(rows: VersionColumn, dialect: str) -> Insert:
+def upsert_unless_older(rows: VersionColumn, dialect: str) -> Insert:
     """Build an upsert that leaves the existing row unchanged if that row is newer."""
     table, column, begins = rows.table, rows.column, rows.marker_length
     (key,) = table.primary_key.columns
@@ -111,7 +111,7 @@ def upsert(rows: VersionColumn, dialect: str) -> Insert:
     )
 
 
-def refresh_contact(dialect: str) -> TextClause:
+def update_refreshed_contact(dialect: str) -> TextClause:
     """Build an update of four columns of a `location` row whose version is `known`.
 
     The parameters `known` and `now` are versions including the marker. The MySQL form updates

@@ -10,14 +10,15 @@ from dataclasses import dataclass
 class StreamLimits:
     """The connection limits and timeouts from the [streams] settings."""
 
-    connections: int
-    per_source: int
-    handshakes: int
-    is_exempt: Callable[[int], bool]  # True if a source is exempt from `per_source`
-    pending_request_bytes: int  # total size of requests awaiting a response
-    unsent_bytes: int  # send queue limit per connection
-    registered_idle_s: float  # idle timeout of a connection with a registration
-    ringing_idle_s: float  # idle timeout of a connection with a ringing call
+    max_connections: int
+    max_connections_per_source: int
+    max_pending_handshakes: int
+    # True if a source is exempt from `max_connections_per_source`
+    is_source_exempt: Callable[[int], bool]
+    max_pending_request_bytes: int  # total size of requests awaiting a response
+    max_unsent_bytes: int  # send queue limit per connection
+    registered_idle_timeout_s: float  # idle timeout of a connection with a registration
+    ringing_idle_timeout_s: float  # idle timeout of a connection with a ringing call
 
 
 class ConnectionAdmission:
@@ -33,25 +34,27 @@ class ConnectionAdmission:
     @property
     def is_full(self) -> bool:
         """True if the limit on open connections has been reached."""
-        return self.open_count >= self.limits.connections
+        return self.open_count >= self.limits.max_connections
 
     @property
     def is_at_handshake_limit(self) -> bool:
         """True if new connections must wait because too many handshakes are in progress."""
-        return self.handshakes >= self.limits.handshakes
+        return self.handshakes >= self.limits.max_pending_handshakes
 
     def try_admit(self, source: int) -> bool:
         """Count a new connection; return False if its source is banned or at its limit."""
         if source in self.banned:
             return False
         count = self.by_source.get(source, 0)
-        if count >= self.limits.per_source and not self.limits.is_exempt(source):
+        if count >= self.limits.max_connections_per_source and not self.limits.is_source_exempt(
+            source
+        ):
             return False
         self.by_source[source] = count + 1
         self.open_count += 1
         return True
 
-    def release(self, source: int) -> None:
+    def release_connection(self, source: int) -> None:
         """Count a connection from `source` as closed."""
         self.open_count -= 1
         count = self.by_source.pop(source) - 1

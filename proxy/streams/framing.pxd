@@ -8,14 +8,14 @@ cdef bytes HEADERS_END
 
 
 @cython.final
-cdef class Framer:
+cdef class SipStreamFramer:
     cdef readonly bytearray partial
     cdef Py_ssize_t expected_size
     cdef Py_ssize_t search_offset
     cdef int crlf_count
     cdef readonly object error
     @cython.locals(p=Bytes, end=int, size=int, message=bytes)
-    cpdef bytes complete_message_at(self, bytes data, int at)
+    cpdef bytes extract_complete_message(self, bytes data, int at)
     @cython.locals(rest=bytearray)
     cpdef list feed(self, bytes data)
     @cython.locals(at=Py_ssize_t)

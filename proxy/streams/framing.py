@@ -26,7 +26,7 @@ _TOO_LARGE = TOO_LARGE
 HEADERS_END = b"\r\n\r\n"
 
 
-class Framer:
+class SipStreamFramer:
     """A framer that splits the incoming bytes of one connection into SIP messages.
 
     `feed` returns the complete messages. After a framing error, `error` is set, nothing more can be
@@ -40,7 +40,7 @@ class Framer:
         self.crlf_count = 0  # consecutive CRLFs between messages
         self.error: BadMessage | None = None
 
-    def complete_message_at(self, data: bytes, at: int) -> bytes | None:
+    def extract_complete_message(self, data: bytes, at: int) -> bytes | None:
         """Fast path: return the message at offset `at` if it is complete.
 
         If the result is None, pass the data from `at` on to `feed`.

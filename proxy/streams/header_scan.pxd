@@ -11,7 +11,7 @@ from proxy.sip.grammar cimport (
     span_param,
     word_at,
 )
-from proxy.sip.scanner cimport call_id_hash_at
+from proxy.sip.scanner cimport hash_call_id_in_header
 
 cdef int _MAX_MESSAGE_BYTES, _MISSING, _UNREADABLE, _TOO_LARGE
 cdef unsigned long long _BRANCH_PREFIX, _CALL_ID_PREFIX, _CONTENT_PREFIX, _LENGTH_SUFFIX

@@ -23,7 +23,7 @@ if not cython.compiled:
         span_param,
         word_at,
     )
-    from proxy.sip.scanner import call_id_hash_at
+    from proxy.sip.scanner import hash_call_id_in_header
 
 MISSING: Final = -1  # error codes returned in place of a size
 UNREADABLE: Final = -2
@@ -92,7 +92,7 @@ class HeaderScan:
                         at = _after_name(p, i, end, b"content-length")
                 elif i + 8 <= end and word_at(p, i) == _CALL_ID_PREFIX:
                     if not knows_call:
-                        self.call_id_hash = call_id_hash_at(p, i + 8, end)
+                        self.call_id_hash = hash_call_id_in_header(p, i + 8, end)
                         knows_call = True
                 elif self.method_kind == 0 and self._read_cseq_method(p, i, end):
                     pass
@@ -101,7 +101,7 @@ class HeaderScan:
                 elif not knows_call and p[i + 1] | 32 == ord("a"):
                     value = _after_name(p, i, end, b"call-id")
                     if value >= 0:
-                        self.call_id_hash = call_id_hash_at(p, value, end)
+                        self.call_id_hash = hash_call_id_in_header(p, value, end)
                         knows_call = True
             elif first == ord("v"):
                 if self.branch_start == 0:
@@ -111,7 +111,7 @@ class HeaderScan:
             elif first == ord("i") and not knows_call:
                 value = _after_name(p, i, end, b"i")
                 if value >= 0:
-                    self.call_id_hash = call_id_hash_at(p, value, end)
+                    self.call_id_hash = hash_call_id_in_header(p, value, end)
                     knows_call = True
             i = find_byte(p, i, end, 10) + 1
         return 0

@@ -47,10 +47,10 @@ cdef class StreamRetransmitter:
         self, HeaderScan head, bytes data, unsigned long long mark
     )
     @cython.locals(at=Py_ssize_t, other=PendingStreamRequest)
-    cdef release(self, PendingStreamRequest held)
+    cdef stop_tracking_request(self, PendingStreamRequest held)
     cdef retransmit(self, PendingStreamRequest held, double now)
     @cython.locals(held=PendingStreamRequest)
-    cpdef bint has_pending(self, object way) except *
+    cpdef bint has_pending_request(self, object way) except *
     @cython.locals(found=list, held=PendingStreamRequest, beside=PendingStreamRequest)
     cpdef list drop_connection(self, object way)
 

@@ -78,7 +78,7 @@ class StreamRetransmitter:
     ) -> None:
         self.timers = timers
         self.first_s = first_s
-        self.first_timer_queue = timers.queue_for(first_s)
+        self.first_timer_queue = timers.get_queue_for_duration(first_s)
         self.max_bytes = max_bytes
         self.resend = resend
         # hash chains, keyed by branch
@@ -96,7 +96,7 @@ class StreamRetransmitter:
         if held is not None:
             if held.connection is way:
                 return
-            self.release(held)  # the sender has resent it on another connection
+            self.stop_tracking_request(held)  # the sender has resent it on another connection
         if self.pending_bytes + len(data) > self.max_bytes:
             return
         held = self.pool.pop() if self.pool else PendingStreamRequest.__new__(PendingStreamRequest)
@@ -114,7 +114,7 @@ class StreamRetransmitter:
             head, data, _hash_branch(data, head.branch_start, head.branch_end)
         )
         if held is not None and held.connection is way:
-            self.release(held)
+            self.stop_tracking_request(held)
 
     def _find_request(
         self, head: HeaderScan, data: bytes, mark: int
@@ -136,7 +136,7 @@ class StreamRetransmitter:
             held = held.next_in_bucket
         return None
 
-    def release(self, held: PendingStreamRequest) -> None:
+    def stop_tracking_request(self, held: PendingStreamRequest) -> None:
         """Remove a request that has had a response or has been abandoned."""
         at = held.branch_hash & _MASK
         other = self.buckets[at]
@@ -162,11 +162,11 @@ class StreamRetransmitter:
                 held.interval = min(2 * held.interval, MAX_INTERVAL_S)
                 self.timers.start(now, held.interval, held, 0)
                 return
-            self.release(held)
+            self.stop_tracking_request(held)
         if len(self.pool) < MAX_POOLED:
             self.pool.append(held)
 
-    def has_pending(self, way: Any) -> bool:
+    def has_pending_request(self, way: Any) -> bool:
         """Return True if a request from this connection awaits a response."""
         if self.count == 0:
             return False
@@ -187,7 +187,7 @@ class StreamRetransmitter:
                 beside = held.next_in_bucket
                 if held.connection is way:
                     found.append(held.data)
-                    self.release(held)
+                    self.stop_tracking_request(held)
                 held = beside
         return found
 

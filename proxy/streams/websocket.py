@@ -35,7 +35,7 @@ def build_frame(code: int, payload: bytes) -> bytes:
     return bytes((_FIN | code, 127)) + size.to_bytes(8, "big") + payload
 
 
-def opcode_for(message: bytes) -> int:
+def choose_frame_opcode(message: bytes) -> int:
     """Return TEXT if the message is valid UTF-8, which browser scripts prefer, else BINARY."""
     if not message.isascii():
         try:

@@ -16,7 +16,7 @@ from proxy.subscriptions.subscriptions import (
     PRESENCE_PACKAGE,
     WATCHED_URI_FIELD,
     WATCHER_URI_FIELD,
-    event_package_of,
+    subscription_event_package,
 )
 
 CONTENT_TYPES: Final = {
@@ -54,8 +54,8 @@ class Notification(NamedTuple):
     def routing(self, reached: bytes) -> DialogRouting:
         """Return the routing to the watcher; `reached` is its real address if behind a NAT."""
         watcher = self.watcher
-        side = Leg(contact=watcher.contact, routes=watcher.path, socket=watcher.socket)
-        side.reached = reached
+        side = Leg(contact=watcher.contact, route_set=watcher.path, socket=watcher.socket)
+        side.real_address = reached
         return routing_to_party(side)
 
     def build_request(self, way: DialogRouting, method: str, via: bytes, here: bytes) -> bytes:
@@ -77,7 +77,7 @@ class Notification(NamedTuple):
             b"Contact: <sip:%b@%b>\r\n" % (self.aor.partition(b"@")[0], here),
             b"Event: %b\r\nSubscription-State: %b\r\n" % (told[EVENT_FIELD], state),
             b"Content-Type: %b\r\nContent-Length: %d\r\n\r\n"
-            % (CONTENT_TYPES[event_package_of(watcher)], len(self.body)),
+            % (CONTENT_TYPES[subscription_event_package(watcher)], len(self.body)),
             self.body,
         )
         return b"".join(lines)

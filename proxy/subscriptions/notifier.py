@@ -16,7 +16,7 @@ from zlib import crc32
 
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding
-from proxy.registrar.expire import ExpiryHorizon
+from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.lookup import Target
 from proxy.subscriptions.documents import (
     dialog_element,
@@ -31,7 +31,7 @@ from proxy.subscriptions.subscriptions import (
     WATCHED_URI_FIELD,
     WATCHER_AOR_FIELD,
     Subscriptions,
-    event_package_of,
+    subscription_event_package,
 )
 from proxy.subscriptions.user_calls import UserCalls
 
@@ -49,7 +49,7 @@ class NotifiedState(NamedTuple):
     """The state last sent to a watcher."""
 
     sent_at: float
-    cseq: int  # CSeq of the SUBSCRIBE that it refers to
+    subscribe_cseq: int  # CSeq of the SUBSCRIBE that it refers to
     is_terminated: bool
     state: str | None  # the state sent; None if delivery is in doubt
 
@@ -90,7 +90,7 @@ class Notifier:
         is_responsible: Callable[[Binding], bool],
         send: Callable[[Notification], bool],
         probe_call: Callable[[bytes], bool],
-        horizon: Callable[[int], ExpiryHorizon],
+        horizon: Callable[[int], BindingExpiryCutoffs],
         shows_callers: bool = False,
         is_connected: Callable[[Target], bool] = lambda phone: True,
     ) -> None:
@@ -122,7 +122,7 @@ class Notifier:
         """
         is_new = any(
             each.modified >= wall - DELIVERY_WINDOW_S
-            for each in self._subscriptions.watchers_of(aor)
+            for each in self._subscriptions.list_subscriptions(aor)
         )
         spread = 0 if is_new or aor in self._watched else crc32(aor) % 1_000 / 1_000
         self.on_subscription_change(aor, now + spread * FULL_CHECK_INTERVAL_S)
@@ -158,7 +158,7 @@ class Notifier:
             if who and lamps >= bounds.MAX_WATCHED_USERS
         ]
 
-    def resend_recent(self, now: float, everything: bool) -> None:
+    def resend_recent_notifies(self, now: float, everything: bool) -> None:
         """Resend recent NOTIFYs, because they may have been lost.
 
         With `everything`, all other states are also resent at their next regular check.
@@ -209,14 +209,14 @@ class Notifier:
     def _notify_watchers(self, aor: bytes, now: float, wall_ms: int) -> None:
         """Send a NOTIFY to each of a user's watchers whose state is out of date."""
         wall = wall_ms // 1_000
-        watchers = self._subscriptions.watchers_of(aor)
+        watchers = self._subscriptions.list_subscriptions(aor)
         places = self.calls.registered_phones(aor, wall) if watchers else {}
         before = self._update_indexes(aor, watchers, frozenset(places), wall)
         self._connections.pop(aor, None)
         if not watchers:
             return
         self._schedule_check(aor, now + FULL_CHECK_INTERVAL_S)
-        packages = [event_package_of(watcher) for watcher in watchers]
+        packages = [subscription_event_package(watcher) for watcher in watchers]
         says = self._states(aor, places, PRESENCE_PACKAGE in packages)
         after = self._watched[aor].notified
         settled = True
@@ -238,7 +238,7 @@ class Notifier:
             if not wanted.is_terminated:
                 self._schedule_check(aor, now + watcher.expires - wall)
         if settled:
-            self._subscriptions.expire(aor, self._horizon(wall))
+            self._subscriptions.remove_expired(aor, self._horizon(wall))
 
     def _update_indexes(
         self, aor: bytes, watchers: list[Binding], phones: frozenset[bytes], wall: int
@@ -268,7 +268,7 @@ class Notifier:
         self, aor: bytes, places: dict[bytes, Target], with_presence: bool
     ) -> dict[bytes, str]:
         """Return a user's current state for each event package."""
-        calls = self.calls.calls_of(aor, places)
+        calls = self.calls.find_calls_of_user(aor, places)
         first = calls[0] if calls else None
         phones = [each for each in places.values() if with_presence and self._is_connected(each)]
         if with_presence and any(b";flow=" in each.received for each in places.values()):
@@ -287,7 +287,7 @@ class Notifier:
             return True
         number = max(wall_ms // 100 - 10 * watcher.methods, 0) + 1
         watched = watcher.extensions.get(WATCHED_URI_FIELD, b"")
-        if event_package_of(watcher) == PRESENCE_PACKAGE:
+        if subscription_event_package(watcher) == PRESENCE_PACKAGE:
             body = presence_document(watched, shown)
         else:
             body = dialog_info_document(watched, number, shown)

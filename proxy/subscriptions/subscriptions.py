@@ -21,8 +21,8 @@ from proxy.errors import CorruptRecord, LockTimeout
 from proxy.limits.bounds import MAX_WATCHERS, WATCHERS_PER_RECORD
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.expire import ExpiryHorizon, expire_bindings
-from proxy.registrar.record import binding_count, live_count
+from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings
+from proxy.registrar.record import binding_count, count_live_bindings
 from proxy.shm.table import SharedHashTable
 from proxy.versions.hlc import HybridClock
 
@@ -48,7 +48,7 @@ def subscription_id(call_id: bytes, tag: bytes) -> bytes:
     return call_id + b" " + tag
 
 
-def event_package_of(watcher: Binding) -> bytes:
+def subscription_event_package(watcher: Binding) -> bytes:
     """Return a subscription's event package: `DIALOG_PACKAGE` or `PRESENCE_PACKAGE`."""
     event = watcher.extensions.get(EVENT_FIELD, DIALOG_PACKAGE)
     return (
@@ -101,7 +101,7 @@ class Subscriptions:
         # watchers that have reached the subscription limit
         self.watchers_at_limit: frozenset[bytes] = frozenset()
 
-    def watchers_of(self, aor: bytes) -> list[Binding]:
+    def list_subscriptions(self, aor: bytes) -> list[Binding]:
         """Return all subscriptions to a user, including expired ones."""
         found: list[Binding] = []
         for key in subscription_keys(aor):
@@ -141,7 +141,9 @@ class Subscriptions:
             key, payload, stamp = place
             stored = decode_watchers(payload)
             others = [old for old in stored if old.instance != watcher.instance]
-            watcher.version = self.clock.tick(now_ms, max([w.version for w in stored], default=0))
+            watcher.version = self.clock.next_version(
+                now_ms, max([w.version for w in stored], default=0)
+            )
             if commit_bindings(self.table, key, stamp, [*others, watcher]):
                 return True
         raise LockTimeout(f"the watchers of {aor!r} are changing too fast")
@@ -158,7 +160,7 @@ class Subscriptions:
                 return key, payload, stamp
             count = 0 if payload is None else max(binding_count(payload), 0)
             if payload is not None:
-                watching += live_count(payload, count, now)
+                watching += count_live_bindings(payload, count, now)
             if found is None and count < WATCHERS_PER_RECORD and len(payload or b"") <= size:
                 found = key, payload, stamp
         return found if watching < MAX_WATCHERS else None
@@ -170,7 +172,7 @@ class Subscriptions:
             watcher.expires, watcher.is_unresponsive = now_ms // 1_000, True
             self.save_subscription(aor, watcher, now_ms)
 
-    def expire(self, aor: bytes, horizon: ExpiryHorizon) -> None:
+    def remove_expired(self, aor: bytes, horizon: BindingExpiryCutoffs) -> None:
         """Remove a user's expired subscriptions."""
         for key in subscription_keys(aor):
             if self.table.read(key) is not None:

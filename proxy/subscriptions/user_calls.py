@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from proxy.dialog import layout as at
 from proxy.dialog.bridge import is_party_present
 from proxy.dialog.decoded import DialogRecord, Leg, decode
-from proxy.dialog.record import dialog_string, is_well_formed, leg_string
+from proxy.dialog.record import is_record_well_formed, read_dialog_string, read_leg_string
 from proxy.dialog.states import DialogState
 from proxy.errors import BadMessage
 from proxy.registrar.domains import Domains
@@ -39,7 +39,7 @@ def normalize_contact(uri: bytes) -> bytes:
 def phone_id(phone: Target) -> bytes:
     """Return the phone ID of a registered contact: its normalized URI and real host."""
     place = normalize_contact(phone.uri)
-    return place + b" " + host_in(phone.received or _first_route_address(phone.path) or place)
+    return place + b" " + extract_host(phone.received or _first_route_address(phone.path) or place)
 
 
 def possible_phone_ids(contact: bytes, reached: bytes, routes: bytes, seen: bytes) -> set[bytes]:
@@ -49,15 +49,15 @@ def possible_phone_ids(contact: bytes, reached: bytes, routes: bytes, seen: byte
     """
     place = normalize_contact(contact)
     if reached:
-        return {place + b" " + host_in(reached)}
+        return {place + b" " + extract_host(reached)}
     return {
-        place + b" " + host_in(each)
+        place + b" " + extract_host(each)
         for each in (_first_route_address(routes) or place, seen)
         if each
     }
 
 
-def host_in(place: bytes) -> bytes:
+def extract_host(place: bytes) -> bytes:
     """Return the host of an address or of a URI without a scheme."""
     host = place.rpartition(b"@")[2].partition(b";")[0]
     if host.startswith(b"["):
@@ -99,7 +99,7 @@ class UserCalls:
 
     def update_call(self, key: bytes, payload: bytes | None) -> frozenset[bytes]:
         """Update the index from a call's current record and return the affected parties."""
-        is_known = payload is not None and is_well_formed(payload)
+        is_known = payload is not None and is_record_well_formed(payload)
         now = frozenset(self._parties_of(payload)) if is_known and payload else NO_PARTIES
         lives = is_known and payload is not None and payload[at.AT_STATE] != DialogState.DELETED
         before = self._parties.pop(key, NO_PARTIES)
@@ -121,7 +121,7 @@ class UserCalls:
         """Return a user's registered contacts by phone ID."""
         return {phone_id(phone): phone for phone in lookup(self._phones, aor, "", now)}
 
-    def calls_of(self, aor: bytes, places: dict[bytes, Target]) -> list[CallRole]:
+    def find_calls_of_user(self, aor: bytes, places: dict[bytes, Target]) -> list[CallRole]:
         """Return the calls in which a user takes part, ringing ones first and then oldest first.
 
         `places` holds the user's registered contacts by phone ID.
@@ -130,26 +130,28 @@ class UserCalls:
         found: list[CallRole] = []
         for key in keys:
             payload = self._table.read(key)
-            if payload is not None and is_well_formed(payload):
+            if payload is not None and is_record_well_formed(payload):
                 found += self._roles_in_call(decode(key, payload), aor, places)
         return sorted(
             found, key=lambda each: (not each.is_ringing, each.call.created_ms, each.call.key)
         )
 
     def _parties_of(self, payload: bytes) -> Iterator[bytes]:
-        yield self._aor(dialog_string(payload, at.FROM_URI))
-        yield self._aor(dialog_string(payload, at.TO_URI))
-        yield dict(decode_pairs(dialog_string(payload, at.EXTENSIONS))).get(b"account", b"")
-        yield from possible_phone_ids(*(dialog_string(payload, field) for field in CALLER_FIELDS))
+        yield self._aor(read_dialog_string(payload, at.FROM_URI))
+        yield self._aor(read_dialog_string(payload, at.TO_URI))
+        yield dict(decode_pairs(read_dialog_string(payload, at.EXTENSIONS))).get(b"account", b"")
+        yield from possible_phone_ids(
+            *(read_dialog_string(payload, field) for field in CALLER_FIELDS)
+        )
         for leg in range(payload[at.AT_LEGS]):
             place = at.HEADER_BYTES + leg * at.LEG_BYTES
             yield from possible_phone_ids(
-                *(leg_string(payload, place, field) for field in CALLEE_FIELDS)
+                *(read_leg_string(payload, place, field) for field in CALLEE_FIELDS)
             )
 
     def _aor(self, uri: bytes) -> bytes:
         try:
-            return self._domains.aor(parse_uri(uri))
+            return self._domains.aor_key_for_uri(parse_uri(uri))
         except BadMessage:  # a tombstone has empty URIs
             return b""
 
@@ -160,15 +162,19 @@ class UserCalls:
         if call.state == DialogState.DELETED:
             return
         caller = call.caller
-        phones = possible_phone_ids(caller.contact, caller.reached, caller.routes, call.source)
-        is_theirs = aor in (self._aor(call.from_uri), call.hidden_account)
+        phones = possible_phone_ids(
+            caller.contact, caller.real_address, caller.route_set, call.source
+        )
+        is_theirs = aor in (self._aor(call.from_uri), call.caller_account)
         if (is_theirs or not phones.isdisjoint(places)) and is_party_present(call, True):
             yield CallRole(call, None)
         if not is_party_present(call, False):
             return
         is_called, is_up = self._aor(call.to_uri) == aor, call.state >= DialogState.CONFIRMED_NA
         for leg in call.callees:
-            phones = possible_phone_ids(leg.contact, leg.reached, leg.routes, leg.destination)
+            phones = possible_phone_ids(
+                leg.contact, leg.real_address, leg.route_set, leg.destination
+            )
             is_theirs = not phones.isdisjoint(places) or (
                 is_called and is_leg_to_own_phone(leg, places)
             )

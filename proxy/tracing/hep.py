@@ -11,7 +11,7 @@ import struct
 from typing import Final
 
 from proxy.limits.bounds import CALL_ID_BYTES
-from proxy.sip.scanner import find_call_id
+from proxy.sip.scanner import find_call_id_offsets
 
 MAX_PACKET_BYTES: Final = 65_507  # maximum UDP payload
 _MAGIC: Final = b"HEP3"
@@ -68,7 +68,7 @@ def encode_hep(
         sides = (_IPV6, _SOURCE_V6, source[8:24], _TO_V6, to[8:24])
     else:
         sides = (_IPV4, _SOURCE_V4, source[4:8], _TO_V4, to[4:8])
-    found = find_call_id(message)
+    found = find_call_id_offsets(message)
     call_id = message[found >> 16 : found & 0xFFFF][:CALL_ID_BYTES] if found > 0 else b""
     chunks = b"".join(
         (

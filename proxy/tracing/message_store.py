@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Self
 
 from proxy.errors import BadMessage, ShmError
 from proxy.shm.event_file import EventFile, split_text_fields
-from proxy.shm.event_ring import bucket_for_name, search_key
+from proxy.shm.event_ring import bucket_for_name, normalize_search_name
 from proxy.sip.message import Message, parse
 
 RECORD_STRUCT: Final = Struct("<QBBHI")
@@ -21,9 +21,9 @@ MAX_SEARCH_DEPTH: Final = 10_000  # maximum entries searched per bucket
 class TracedMessage(NamedTuple):
     """A traced SIP message with its timestamp, source and destination."""
 
-    at_us: int
+    timestamp_us: int
     source: bytes  # host and port
-    to: bytes
+    destination: bytes
     call_id: bytes
     data: bytes
 
@@ -31,11 +31,11 @@ class TracedMessage(NamedTuple):
         """Serialize the message for storage."""
         texts = (
             self.source,
-            self.to,
+            self.destination,
             self.call_id[:MAX_CALL_ID_BYTES],
             self.data[:MAX_MESSAGE_BYTES],
         )
-        return b"".join((RECORD_STRUCT.pack(self.at_us, *map(len, texts)), *texts))
+        return b"".join((RECORD_STRUCT.pack(self.timestamp_us, *map(len, texts)), *texts))
 
     @classmethod
     def decode(cls, body: bytes) -> Self:
@@ -51,7 +51,7 @@ class TracedMessageStore(EventFile):
 
     def store(self, message: TracedMessage) -> None:
         """Store a traced message, overwriting the oldest ones if the file is full."""
-        bucket = bucket_for_name(search_key(message.call_id))
+        bucket = bucket_for_name(normalize_search_name(message.call_id))
         self.ring.append(message.encode(), bucket, bucket, bucket, bucket)
 
     def messages_for_call(self, call_id: bytes, most: int) -> list[TracedMessage]:
@@ -78,7 +78,7 @@ class TracedMessageStore(EventFile):
         return [*reversed(found.values())]
 
     def _bucket_messages(self, call_id: bytes) -> list[TracedMessage]:
-        bucket = bucket_for_name(search_key(call_id))
+        bucket = bucket_for_name(normalize_search_name(call_id))
         return [
             TracedMessage.decode(body)
             for _, body in islice(self.bucket_events(bucket), MAX_SEARCH_DEPTH)
@@ -86,4 +86,4 @@ class TracedMessageStore(EventFile):
 
     def delete_older_than(self, before_us: int, most: int) -> None:
         """Delete up to `most` messages that are older than `before_us`."""
-        self.drop_oldest(lambda body: TracedMessage.decode(body).at_us < before_us, most)
+        self.drop_oldest(lambda body: TracedMessage.decode(body).timestamp_us < before_us, most)

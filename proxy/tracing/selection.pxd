@@ -17,7 +17,7 @@ cdef class TraceParty:
     @cython.locals(found=Uri)
     cpdef bint matches_uri(self, bytes uri) except -1
     @cython.locals(named=bytes, given=Credentials)
-    cpdef bint is_caller_of(self, Message message) except -1
+    cpdef bint matches_caller(self, Message message) except -1
 
 @cython.final
 cdef class TraceFilter:
@@ -34,7 +34,7 @@ cdef class TraceSelector:
     cdef readonly list filters
     cdef readonly dict mask_by_call
     @cython.locals(found=int, known=int, message=Message, each=TraceFilter)
-    cpdef int matching_traces(self, bytes data, bytes sockaddr) except -1
+    cpdef int matching_trace_mask(self, bytes data, bytes sockaddr) except -1
     cpdef _follow_call(self, unsigned int call, int wanted)
     @cython.locals(each=TraceFilter, bits=int, wanted=int)
-    cpdef inherit_calls(self, TraceSelector before)
+    cpdef inherit_followed_calls(self, TraceSelector before)

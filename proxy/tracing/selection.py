@@ -46,7 +46,7 @@ class TraceParty:
             return False
         return found.user.removeprefix(b"+") == self.user
 
-    def is_caller_of(self, message: Message) -> bool:
+    def matches_caller(self, message: Message) -> bool:
         """Return True if this party is the message's caller, even with a withheld caller ID.
 
         From, P-Preferred-Identity and Proxy-Authorization are checked.
@@ -85,7 +85,7 @@ class TraceFilter:
 
     def matches(self, message: Message) -> bool:
         """Return True if the message's caller and callee match the filter."""
-        if self.caller is not None and not self.caller.is_caller_of(message):
+        if self.caller is not None and not self.caller.matches_caller(message):
             return False
         return (
             self.callee is None
@@ -107,7 +107,7 @@ class TraceSelector:
             else:
                 self.unfiltered_mask |= 1 << each.number
 
-    def matching_traces(self, data: bytes, sockaddr: bytes) -> int:
+    def matching_trace_mask(self, data: bytes, sockaddr: bytes) -> int:
         """Return the mask of the traces that match a message from or to `sockaddr`."""
         if not self.filters:
             return self.unfiltered_mask
@@ -134,7 +134,7 @@ class TraceSelector:
             del self.mask_by_call[next(iter(self.mask_by_call))]
         self.mask_by_call[call] = wanted
 
-    def inherit_calls(self, before: TraceSelector) -> None:
+    def inherit_followed_calls(self, before: TraceSelector) -> None:
         """Copy the followed calls from the previous selector, for the traces that still exist."""
         bits = 0
         for each in self.filters:

@@ -6,7 +6,7 @@ from proxy.transaction.matching cimport (
     TransactionEntry,
     TransactionTable,
     has_magic_cookie,
-    server_key,
+    server_transaction_key,
 )
 from proxy.transaction.timers cimport TimerQueue, TimerOwner, Timers
 
@@ -51,7 +51,7 @@ cdef class Transaction(TransactionEntry):
         int listener,
         unsigned int call)
     @cython.locals(stimulus=int)
-    cpdef bint respond(self, int status, bytes datagram, double now) except *
+    cpdef bint send_response(self, int status, bytes datagram, double now) except *
 
 @cython.final
 cdef class TransactionLayer:
@@ -71,19 +71,19 @@ cdef class TransactionLayer:
     cpdef bint is_full(self) except *
     cpdef bint is_nearly_full(self) except *
     @cython.locals(places=Py_ssize_t)
-    cdef reserve_slots(self, Transaction transaction, Py_ssize_t size)
+    cdef reserve_capacity(self, Transaction transaction, Py_ssize_t size)
     cpdef prefetch(self, Message message)
     @cython.locals(method=str, server=Transaction)
-    cpdef int receive(self, Message message, double now) except -1
+    cpdef int match_received_message(self, Message message, double now) except -1
     @cython.locals(server=Transaction)
     cpdef int _receive_ack(self, Message ack, double now) except -1
     @cython.locals(client=Transaction, stimulus=int)
     cpdef int _receive_response(self, Message response, double now) except -1
     cpdef Transaction find_cancelled_invite(self, Message cancel)
-    cdef Transaction find_server(self, Message request, str method)
-    cpdef Transaction find_client(self, bytes branch, str method)
+    cdef Transaction find_server_transaction(self, Message request, str method)
+    cpdef Transaction find_client_transaction(self, bytes branch, str method)
     @cython.locals(machine=int, method=str, server=Transaction, call="unsigned int")
-    cpdef Transaction create_server(
+    cpdef Transaction create_server_transaction(
         self, Message request, Address address, int listener, TransactionUser user
     )
     @cython.locals(machine=int, client=Transaction, action=int)
@@ -107,7 +107,7 @@ cdef class TransactionLayer:
     cdef _pass_to_user(self, Transaction transaction, Message message, double now)
     @cython.locals(user=TransactionUser)
     cdef _report_failure(self, Transaction transaction, int action, double now)
-    cpdef abandon(self, Transaction transaction)
+    cpdef abandon_transaction(self, Transaction transaction)
     @cython.locals(machine=int, matching=TransactionTable)
     cdef _clean_up(self, Transaction transaction)
     @cython.locals(user=TransactionUser)

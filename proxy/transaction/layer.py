@@ -1,8 +1,8 @@
 """The SIP transaction layer, sans-I/O: it takes messages and time, and queues datagrams.
 
-The caller parses a message, passes it to `TransactionLayer.receive`, fires the due timers, and
-sends the contents of `outbox`. The layer uses no socket, clock or randomness. Matching follows RFC
-3261 §17.1.3 and §17.2.3.
+The caller parses a message, passes it to `TransactionLayer.match_received_message`, fires the due
+timers, and sends the contents of `outbox`. The layer uses no socket, clock or randomness. Matching
+follows RFC 3261 §17.1.3 and §17.2.3.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from proxy.transaction.matching import (
     TransactionEntry,
     TransactionTable,
     has_magic_cookie,
-    server_key,
+    server_transaction_key,
 )
 from proxy.transaction.states import (
     INITIAL_TRANSITIONS,
@@ -32,7 +32,7 @@ from proxy.transaction.states import (
     TransactionMachine,
     TransactionStat,
     TransactionState,
-    flatten_table,
+    flatten_transition_table,
 )
 from proxy.transaction.timers import TimerConfig, TimerOwner, Timers
 
@@ -85,7 +85,7 @@ if not cython.compiled:
         [0] * (4 * STATES * STIMULI * MAX_ACTIONS_PER_STEP),
     )
 for row, entry in enumerate(
-    step for machine in TransactionMachine for step in flatten_table(machine)
+    step for machine in TransactionMachine for step in flatten_transition_table(machine)
 ):
     NEXT_STATE[row] = IGNORED if entry is None else entry[0]
     for column in range(MAX_ACTIONS_PER_STEP):
@@ -161,7 +161,7 @@ class Transaction(TransactionEntry):
             if driven and timer == RETRANSMIT and self.machine >= SERVER_INVITE:
                 self.layer.stats[REPEATED] += 1
 
-    def respond(self, status: int, datagram: bytes, now: float) -> bool:
+    def send_response(self, status: int, datagram: bytes, now: float) -> bool:
         """Send the transaction user's response; return False if the state does not allow it."""
         stimulus = SEND_FAILURE
         if status < 200:
@@ -171,7 +171,7 @@ class Transaction(TransactionEntry):
         if NEXT_STATE[(self.machine * STATES + self.state) * STIMULI + stimulus] == IGNORED:
             return False
         self.datagram = datagram
-        self.layer.reserve_slots(self, len(datagram))
+        self.layer.reserve_capacity(self, len(datagram))
         if 200 <= status < 700 and self.state < COMPLETED:
             self.layer.stats[ENDED + status // 100] += 1
         return self.layer.run_transition(self, stimulus, None, now)
@@ -193,9 +193,9 @@ class TransactionLayer:
         self.capacity = capacity
         self.slots_used = 0  # capacity slots in use
         self.timers = Timers()
-        self.t1_timers = self.timers.queue_for(self.t1)
-        self.t4_timers = self.timers.queue_for(self.t4)
-        self.timeout_timers = self.timers.queue_for(self.transaction_timeout)
+        self.t1_timers = self.timers.get_queue_for_duration(self.t1)
+        self.t4_timers = self.timers.get_queue_for_duration(self.t4)
+        self.timeout_timers = self.timers.get_queue_for_duration(self.transaction_timeout)
         self.servers = TransactionTable(capacity)
         self.clients = TransactionTable(capacity, has_own_branches=True)
         self.outbox: list[Outgoing] = []
@@ -216,7 +216,7 @@ class TransactionLayer:
         """Return True if a server transaction plus its first branch would exceed the capacity."""
         return self.slots_used + 1 >= self.capacity
 
-    def reserve_slots(self, transaction: Transaction, size: int) -> None:
+    def reserve_capacity(self, transaction: Transaction, size: int) -> None:
         """Count a stored message of `size` bytes against the transaction layer's capacity.
 
         A large message makes its transaction occupy several slots.
@@ -231,16 +231,16 @@ class TransactionLayer:
         if not message.is_request:
             self.clients.prefetch(message.branch)
         elif self.servers.count and has_magic_cookie(message.branch):
-            self.servers.prefetch(server_key(message))
+            self.servers.prefetch(server_transaction_key(message))
 
-    def receive(self, message: Message, now: float) -> int:
+    def match_received_message(self, message: Message, now: float) -> int:
         """Match a received message to a transaction and return a `MatchResult` value."""
         if not message.is_request:
             return self._receive_response(message, now)
         method = message.method
         if method == "ACK":
             return self._receive_ack(message, now)
-        server = self.find_server(message, method)
+        server = self.find_server_transaction(message, method)
         if server is None:
             return NEW_REQUEST
         self.run_transition(server, REQUEST, message, now)
@@ -248,7 +248,7 @@ class TransactionLayer:
 
     def _receive_ack(self, ack: Message, now: float) -> int:
         """Match an ACK: absorb it for a non-2xx response, and pass it on for a 2xx (RFC 6026)."""
-        server = self.find_server(ack, "INVITE")
+        server = self.find_server_transaction(ack, "INVITE")
         if server is None:
             return STRAY_ACK
         self.run_transition(server, ACK, ack, now)
@@ -256,10 +256,10 @@ class TransactionLayer:
 
     def _receive_response(self, response: Message, now: float) -> int:
         """Pass a response to its client transaction (§17.1.3) and return a `MatchResult` value."""
-        client = self.find_client(response.branch, response.cseq_method)
+        client = self.find_client_transaction(response.branch, response.cseq_method)
         if client is None:
             return STRAY_RESPONSE
-        self.reserve_slots(client, len(response.data))
+        self.reserve_capacity(client, len(response.data))
         stimulus = FAILURE
         if response.status < 200:
             stimulus = PROVISIONAL
@@ -271,21 +271,21 @@ class TransactionLayer:
 
     def find_cancelled_invite(self, cancel: Message) -> Transaction | None:
         """Return the INVITE server transaction that a CANCEL targets (§9.2), or None."""
-        return self.find_server(cancel, "INVITE")
+        return self.find_server_transaction(cancel, "INVITE")
 
-    def find_server(self, request: Message, method: str) -> Transaction | None:
+    def find_server_transaction(self, request: Message, method: str) -> Transaction | None:
         """Return the server transaction with this method and the request's key, or None."""
         if not self.servers.count:
             return None  # avoids computing the key
-        found: Transaction | None = self.servers.find(method, server_key(request))
+        found: Transaction | None = self.servers.find(method, server_transaction_key(request))
         return found
 
     def last_response(self, request: Message) -> bytes:
         """Return the response that a request's server transaction would retransmit, or b""."""
-        server = self.find_server(request, request.method)
+        server = self.find_server_transaction(request, request.method)
         return b"" if server is None else server.datagram
 
-    def find_client(self, branch: bytes, method: str) -> Transaction | None:
+    def find_client_transaction(self, branch: bytes, method: str) -> Transaction | None:
         """Return the client transaction with this branch and method, or None."""
         found: Transaction | None = self.clients.find(method, branch)
         return found
@@ -301,11 +301,11 @@ class TransactionLayer:
             for one in self.all_transactions()
         }
 
-    def count_pending(self) -> int:
+    def count_pending_transactions(self) -> int:
         """Return the number of transactions without a final response."""
         return sum(one.state < COMPLETED for one in self.all_transactions())
 
-    def create_server(
+    def create_server_transaction(
         self, request: Message, address: Address, listener: int, user: TransactionUser
     ) -> Transaction:
         """Create the server transaction for a request; its responses go to `address`."""
@@ -314,8 +314,8 @@ class TransactionLayer:
         call = hash_call_id(request.call_id)
         server = Transaction.__new__(Transaction)
         server.initialize(self, machine, user, address, listener, call)
-        self.servers.add(method, server_key(request), server)
-        self.reserve_slots(server, len(request.data))
+        self.servers.add(method, server_transaction_key(request), server)
+        self.reserve_capacity(server, len(request.data))
         return server
 
     def send_request(
@@ -335,7 +335,7 @@ class TransactionLayer:
         client.initialize(self, machine, user, address, listener, call)
         client.datagram = datagram
         self.clients.add(method, branch, client)
-        self.reserve_slots(client, len(datagram))
+        self.reserve_capacity(client, len(datagram))
         for action in INITIAL_ACTIONS[machine]:
             self._perform_action(client, action, None, now)
         return client
@@ -474,7 +474,7 @@ class TransactionLayer:
         else:
             user.on_transport_error(transaction, now)
 
-    def abandon(self, transaction: Transaction) -> None:
+    def abandon_transaction(self, transaction: Transaction) -> None:
         """Terminate a transaction that will get no response (RFC 4320 §4.2, RFC 3261 §9.1)."""
         transaction.state = TERMINATED
         self._clean_up(transaction)

@@ -49,8 +49,8 @@ cdef class TransactionTable:
     @cython.locals(one=TransactionEntry, found=list)
     cpdef list all_entries(self)
     @cython.locals(one=TransactionEntry)
-    cpdef list with_method(self, str method)
+    cpdef list list_by_method(self, str method)
 
-cpdef bytes server_key(Message request)
+cpdef bytes server_transaction_key(Message request)
 cpdef bint has_magic_cookie(bytes branch) except -1
 cdef bytes _server_key(Message request)

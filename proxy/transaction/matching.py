@@ -105,7 +105,7 @@ class TransactionTable:
                 one = one.next_in_bucket
         return found
 
-    def with_method(self, method: str) -> list[Any]:
+    def list_by_method(self, method: str) -> list[Any]:
         """Return a list of all transactions with this method."""
         return [one for one in self.all_entries() if one.method == method]
 
@@ -113,7 +113,7 @@ class TransactionTable:
         return self.count
 
 
-def server_key(request: Message) -> bytes:
+def server_transaction_key(request: Message) -> bytes:
     """Return the key that a request shares with its retransmissions, ACK and CANCEL (§17.2.3)."""
     if not request.transaction_key:
         request.transaction_key = _server_key(request)

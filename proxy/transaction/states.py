@@ -283,7 +283,9 @@ STIMULI: dict[TransactionMachine, tuple[Stimulus, ...]] = {
 }
 
 
-def flatten_table(machine: TransactionMachine) -> tuple[tuple[int, tuple[int, ...]] | None, ...]:
+def flatten_transition_table(
+    machine: TransactionMachine,
+) -> tuple[tuple[int, tuple[int, ...]] | None, ...]:
     """Flatten a state machine's table, indexed by state * len(Stimulus) + stimulus."""
     table = TRANSITION_TABLES[machine]
     flat: list[tuple[int, tuple[int, ...]] | None] = []

@@ -24,7 +24,7 @@ cdef class Timers:
     @cython.locals(queue=TimerQueue)
     cpdef start(self, double now, double duration, TimerOwner owner, int timer)
     @cython.locals(queue=TimerQueue)
-    cpdef TimerQueue queue_for(self, double duration)
+    cpdef TimerQueue get_queue_for_duration(self, double duration)
     @cython.locals(queue=TimerQueue, earliest=double)
     cpdef object next_deadline(self)
     @cython.locals(queue=TimerQueue, fired=int)

@@ -87,9 +87,9 @@ class Timers:
 
     def start(self, now: float, duration: float, owner: TimerOwner, timer: int) -> None:
         """Call `owner.on_timer(timer, …)` once `duration` seconds have passed."""
-        self.queue_for(duration).start(now + duration, owner, timer)
+        self.get_queue_for_duration(duration).start(now + duration, owner, timer)
 
-    def queue_for(self, duration: float) -> TimerQueue:
+    def get_queue_for_duration(self, duration: float) -> TimerQueue:
         """Return the queue for timers of this duration, creating it if needed."""
         queue = self._queues.get(duration)
         if queue is None:

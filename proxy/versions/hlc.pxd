@@ -12,10 +12,10 @@ cdef class HybridClock:
     cdef readonly unsigned long long last_version
 
     @cython.locals(wall="unsigned long long", last="unsigned long long")
-    cpdef unsigned long long tick(
+    cpdef unsigned long long next_version(
         self, unsigned long long now_ms, unsigned long long floor=*
     ) except? 0
-    cpdef bint observe(self, unsigned long long version, unsigned long long now_ms)
+    cpdef bint observe_peer_version(self, unsigned long long version, unsigned long long now_ms)
 
 
 cpdef unsigned long long version_milliseconds(unsigned long long version)

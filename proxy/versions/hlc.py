@@ -24,7 +24,7 @@ class HybridClock:
         self.max_lead_ms = max_lead_ms
         self.last_version = 0
 
-    def tick(self, now_ms: int, floor: int = 0) -> int:
+    def next_version(self, now_ms: int, floor: int = 0) -> int:
         """Return a new version that is higher than `floor` and all issued or observed so far."""
         wall = (now_ms & MILLISECONDS_MASK) << COUNTER_BITS
         last = self.last_version if self.last_version > floor else floor
@@ -37,7 +37,7 @@ class HybridClock:
             self.last_version = last + 1
         return self.last_version
 
-    def observe(self, version: int, now_ms: int) -> bool:
+    def observe_peer_version(self, version: int, now_ms: int) -> bool:
         """Advance the clock to a peer's version; return False if it is too far in the future."""
         if (version >> COUNTER_BITS) > (now_ms & MILLISECONDS_MASK) + self.max_lead_ms:
             return False

@@ -10,11 +10,11 @@ cdef class RecordCodec:
     cpdef unsigned long long highest_version(self, bytes body) except? 0
     cpdef int compute_fingerprints(self, bytes body) except -1
     cpdef tuple fingerprints(self, bytes body)
-    cpdef unsigned long long static_hash(self, bytes body) except? 0
-    cpdef bytes to_delta(self, bytes body, unsigned long long rest)
+    cpdef unsigned long long hash_static_part(self, bytes body) except? 0
+    cpdef bytes encode_delta(self, bytes body, unsigned long long rest)
     cpdef bytes expand_delta(self, bytes body, bytes ours)
     cpdef bytes merge(self, bytes ours, bytes theirs)
-    cpdef bytes prune(self, bytes body, unsigned int me, unsigned long long now_s,
+    cpdef bytes remove_expired_parts(self, bytes body, unsigned int me, unsigned long long now_s,
                       unsigned long long grace_s, unsigned long long before)
 
 

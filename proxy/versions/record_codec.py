@@ -38,14 +38,14 @@ class RecordCodec:
         self.compute_fingerprints(body)
         return self.live_fingerprint, self.dead_fingerprint
 
-    def static_hash(self, body: bytes) -> int:
+    def hash_static_part(self, body: bytes) -> int:
         """Return the hash of a record's static part, or 0 if the record is always sent in full.
 
         The static part is the data that most changes leave untouched.
         """
         return 0
 
-    def to_delta(self, body: bytes, rest: int) -> bytes:
+    def encode_delta(self, body: bytes, rest: int) -> bytes:
         """Return a short form of the record `body` for peers that already have its static part.
 
         The static part is the data that most changes leave untouched. Its hash `rest` takes its
@@ -68,7 +68,9 @@ class RecordCodec:
         """
         raise NotImplementedError
 
-    def prune(self, body: bytes, me: int, now_s: int, grace_s: int, before: int) -> bytes | None:
+    def remove_expired_parts(
+        self, body: bytes, me: int, now_s: int, grace_s: int, before: int
+    ) -> bytes | None:
         """Return a record without its expired parts, or None if nothing is left.
 
         Tombstones with versions below `before` are removed too.
@@ -90,7 +92,7 @@ def merge_peer_record(
     codec.was_combined = False
     if ours is None:
         me, now_s, grace_s, before = horizon
-        return codec.prune(whole, me, now_s, grace_s, before)
+        return codec.remove_expired_parts(whole, me, now_s, grace_s, before)
     merged = codec.merge(ours, whole)
     if merged is ours:
         return None

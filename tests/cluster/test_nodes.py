@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from loadtests.nodes.servers import json_line
+from loadtests.nodes.servers import parse_last_json_line
 
 
 @pytest.mark.parametrize("how", ["move", "return"])
@@ -32,7 +32,7 @@ def test_three_nodes_lose_nothing(perform):
     """The faults are packet loss, cut links, killed processes and frozen nodes."""
     words = ["everything", "--seconds", "5", "--seed", "1"]
     done = perform("loadtests.reliability.faults", *words)
-    found = json_line([line.partition(" ")[2] for line in done.stdout.splitlines()])
+    found = parse_last_json_line([line.partition(" ")[2] for line in done.stdout.splitlines()])
     assert found["acknowledged"] > 400
     assert (found["lost"], found["resurrected"], found["refused"]) == (0, 0, 0), found["tales"]
     assert found["equal_after_load_s"] is not None

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from loadtests.nodes.servers import Kamailio, Server, Sipherd
-from loadtests.nodes.warm_start import starter
-from loadtests.phones.party import Party, Switch
+from loadtests.nodes.warm_start import shared_fork_server
+from loadtests.phones.party import Party, SharedUdpTransport
 from loadtests.phones.phone import Phone
 from tests.e2e.baresip_runner import Baresip
 from tests.e2e.sipp_runner import Sipp
@@ -47,7 +47,7 @@ def _warm_starts() -> Iterator[None]:
     def spawn(server: Sipherd) -> None:
         program, *words = server.command()
         if program == sys.executable and network() == home:
-            server.process = starter().start(words, server.log_path)
+            server.process = shared_fork_server().start(words, server.log_path)
         else:
             usual(server)
 
@@ -110,7 +110,7 @@ def party(sipherd: Sipherd) -> Iterator[Callable[[str], Party]]:
     with ExitStack() as stack:
 
         def make(user: str) -> Party:
-            switch = Switch((sipherd.host, sipherd.port))
+            switch = SharedUdpTransport((sipherd.host, sipherd.port))
             stack.callback(switch.close)
             return Party(user, switch)
 

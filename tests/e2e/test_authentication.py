@@ -12,14 +12,14 @@ import pytest
 
 from loadtests.machine import processes
 from loadtests.nodes.servers import Server, Sipherd, wait_until
-from loadtests.reliability.guessing import Guesser
+from loadtests.reliability.guessing import PasswordGuesser
 from tests.e2e.baresip_runner import Baresip, call_and_check_audio
 from tests.e2e.sipp_runner import Sipp
 from tests.support.servers.subscribers import PASSWORD, SETTINGS, add_users
 
 pytestmark = pytest.mark.ours
 
-Line = Callable[[str], Guesser]
+Line = Callable[[str], PasswordGuesser]
 
 
 @pytest.fixture(scope="module")
@@ -36,8 +36,8 @@ def guesser(sipherd: Sipherd) -> Iterator[Line]:
     """A factory of password-guessing phones: `guesser("alice")`."""
     with ExitStack() as stack:
 
-        def make(user: str) -> Guesser:
-            return stack.enter_context(Guesser((sipherd.host, sipherd.port), user))
+        def make(user: str) -> PasswordGuesser:
+            return stack.enter_context(PasswordGuesser((sipherd.host, sipherd.port), user))
 
         yield make
 
@@ -114,7 +114,9 @@ def test_hung_database_serves_cached_users_and_gives_others_503(
     assert known.guess(PASSWORD, 0) == 200
     stranger.send_credentials()
     (storage,) = [
-        pid for pid in processes.children(sipherd.pid) if "storage" in processes.title(pid)
+        pid
+        for pid in processes.child_pids(sipherd.pid)
+        if "storage" in processes.process_title(pid)
     ]
     os.kill(storage, signal.SIGSTOP)
     try:

@@ -41,7 +41,7 @@ def talking(phones) -> Callable[[str], tuple[list[Party], Dialog]]:
 
     def make(mark: str) -> tuple[list[Party], Dialog]:
         made = phones(mark)
-        return made, made[0].talk_to(made[1])[0]
+        return made, made[0].establish_call_with_party(made[1])[0]
 
     return make
 

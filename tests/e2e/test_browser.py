@@ -66,8 +66,8 @@ def desk_calls(browser: Browser, desk: Phone) -> None:
     desk.expect(180)
     answer = desk.expect(200)
     assert "webrtc" in answer.body or "a=fingerprint" in answer.body
-    desk.send(desk.in_dialog("ACK", invite, answer, cseq=desk.cseq))
+    desk.send(desk.build_in_dialog_request("ACK", invite, answer, cseq=desk.cseq))
     browser.expect("talking")
-    desk.send(desk.in_dialog("BYE", invite, answer, cseq=desk.cseq + 1))
+    desk.send(desk.build_in_dialog_request("BYE", invite, answer, cseq=desk.cseq + 1))
     desk.expect(200, "BYE")
     browser.expect("ended by remote")

@@ -104,5 +104,5 @@ def test_unknown_method_prints_error_without_traceback(sipherd):
 
 def test_table_is_clean_while_in_use(sipherd, phone):
     phone("heidi").register()
-    done = sipherd.table_check()
+    done = sipherd.run_table_check()
     assert done.returncode == 0, done.stdout + done.stderr

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.machine.ports import free_port
-from workers.convert.conversion import convert
+from workers.convert.conversion import convert_script
 from workers.policy_kit import PolicyKit
 
 pytestmark = pytest.mark.skipif(not shutil.which("kamailio"), reason="kamailio is not installed")
@@ -172,7 +172,7 @@ def kamailio(tmp_path_factory) -> Iterator[tuple[Path, int, socket.socket]]:
 
 def test_converted_expressions_match_kamailio(kamailio):
     file, port, phone = kamailio
-    made = convert(file, {})
+    made = convert_script(file, {})
     for name, text in made.files.items():
         (file.parent / name).write_text(text)
     kit = PolicyKit(settings=file.parent / "sipherd.toml")

@@ -17,7 +17,7 @@ from urllib.parse import urlencode
 import pytest
 
 from loadtests.machine.ports import free_port
-from loadtests.nodes.pair import make_pair
+from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.servers import ROOT, wait_for
 from loadtests.phones.phone import SDP, Phone, hang_up
 from workers.storage.setup import create_tables
@@ -106,7 +106,7 @@ class MonitoredCluster:
             create_tables(database)
             text = SETTINGS.replace("SCRIPT", str(script)).replace("NORTH", self.carrier.address)
             settings.append(text.replace("METRICS", target).replace("DATABASE", database))
-        self.nodes = make_pair(folder, 1_000, settings, ("location", "dialogs", "profiles"))
+        self.nodes = make_cluster_pair(folder, 1_000, settings, ("location", "dialogs", "profiles"))
         for node in self.nodes:
             stack.enter_context(node)
         self.prometheus = Prometheus(folder, targets)

@@ -36,7 +36,7 @@ def test_call_is_record_routed_and_forwarded_faithfully(phone):
     answer = alice.expect(200, "INVITE")
     assert len(answer.all("Via")) == 1
     assert answer.body == SDP
-    alice.send(alice.in_dialog("ACK", invite, answer, 1))
+    alice.send(alice.build_in_dialog_request("ACK", invite, answer, 1))
     ack = bob.expect(method="ACK")
     assert not ack.all("Route")
     hang_up(alice, alice, bob, (invite, received, answer))
@@ -98,7 +98,7 @@ def test_2xx_retransmissions_are_forwarded(phone):
     for _ in range(3):
         bob.respond(received, 200, "OK", body=SDP)
         answer = alice.expect(200, "INVITE")
-    alice.send(alice.in_dialog("ACK", invite, answer, 1))
+    alice.send(alice.build_in_dialog_request("ACK", invite, answer, 1))
     bob.expect(method="ACK")
     hang_up(alice, alice, bob, (invite, received, answer))
 
@@ -136,7 +136,7 @@ def test_parallel_fork_cancels_unanswered_branch(phone):
     desk.respond(desk.expect(method="CANCEL"), 200, "OK")
     desk.respond(at_desk, 487, "Request Terminated", tag="desk")
     desk.expect(method="ACK")
-    alice.send(alice.in_dialog("ACK", invite, answer, 1))
+    alice.send(alice.build_in_dialog_request("ACK", invite, answer, 1))
     mobile.expect(method="ACK")
     hang_up(alice, alice, mobile, (invite, at_mobile, answer))
     mobile.register(0, call_id="the-mobile")

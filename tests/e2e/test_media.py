@@ -16,13 +16,20 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.namespaces import PHONES, PHONES_IP, VIRTUAL_IP, Network, NotPermitted, ip
+from loadtests.machine.namespaces import (
+    PHONES,
+    PHONES_IP,
+    VIRTUAL_IP,
+    NamespaceNetwork,
+    NamespacesNotPermitted,
+    run_ip_command,
+)
 from loadtests.machine.ports import free_port
 from loadtests.nodes.rtpengine import HOST, OTHER_HOST, Rtpengine
 from loadtests.nodes.servers import ROOT, Sipherd, wait_until
 from loadtests.phones.phone import SDP, Phone, establish_call, hang_up
 from loadtests.phones.wire import Dialog
-from loadtests.reliability.failover import Node
+from loadtests.reliability.failover import FailoverNode
 from tests.e2e.baresip_runner import Baresip
 from tests.e2e.browser_runner import Browser, is_browser_available
 from tests.support.servers.rtp import (
@@ -48,23 +55,23 @@ MASQUERADE = (
 )
 
 
-class Homes(Network):
+class Homes(NamespaceNetwork):
     """Two home networks with the same private addresses, each behind its own NAT."""
 
     def _build(self) -> None:
         if not shutil.which("nft"):
-            raise NotPermitted("nft is missing (nftables)")
+            raise NamespacesNotPermitted("nft is missing (nftables)")
         for who in (PHONES, *self.nodes):
-            ip("netns", "add", self.name(who))
-            self.ip(who, "link", "set", "lo", "up")
-        self.ip(PHONES, "addr", "add", f"{PUBLIC}/32", "dev", "lo")
+            run_ip_command("netns", "add", self.namespace_name(who))
+            self.run_ip_command(who, "link", "set", "lo", "up")
+        self.run_ip_command(PHONES, "addr", "add", f"{PUBLIC}/32", "dev", "lo")
         for node in self.nodes:
             router = f"router{node}"
-            ip("netns", "add", self.name(router))
+            run_ip_command("netns", "add", self.namespace_name(router))
             self.join(PHONES, f"home{node}", router, "wan", f"10.79.{node}")
             self.join(router, "lan", node, "eth0", "192.168.1")
-            self.ip(router, "route", "add", "default", "via", f"10.79.{node}.1")
-            self.ip(node, "route", "add", "default", "via", "192.168.1.1")
+            self.run_ip_command(router, "route", "add", "default", "via", f"10.79.{node}.1")
+            self.run_ip_command(node, "route", "add", "default", "via", "192.168.1.1")
             forward = ["sysctl", "-qw", "net.ipv4.ip_forward=1"]
             for command in (forward, ["nft", MASQUERADE]):
                 inside = self.command_in_namespace(router, command)
@@ -72,11 +79,11 @@ class Homes(Network):
 
     def join(self, one: int | str, device: str, other: int | str, its: str, net: str) -> None:
         """Connect two namespaces with a veth pair."""
-        peer = ["peer", "name", its, "netns", self.name(other)]
-        self.ip(one, "link", "add", device, "type", "veth", *peer)
+        peer = ["peer", "name", its, "netns", self.namespace_name(other)]
+        self.run_ip_command(one, "link", "add", device, "type", "veth", *peer)
         for who, end, port in ((one, 1, device), (other, 2, its)):
-            self.ip(who, "addr", "add", f"{net}.{end}/24", "dev", port)
-            self.ip(who, "link", "set", port, "up")
+            self.run_ip_command(who, "addr", "add", f"{net}.{end}/24", "dev", port)
+            self.run_ip_command(who, "link", "set", port, "up")
 
     def is_receiving_rtp(self, node: int) -> bool:
         """Return True if RTP (50 packets per second) is arriving at a home."""
@@ -91,7 +98,9 @@ class Homes(Network):
     def _remove(self) -> None:
         super()._remove()
         for node in self.nodes:
-            subprocess.run(["ip", "netns", "del", self.name(f"router{node}")], capture_output=True)
+            subprocess.run(
+                ["ip", "netns", "del", self.namespace_name(f"router{node}")], capture_output=True
+            )
 
 
 @pytest.fixture
@@ -99,7 +108,7 @@ def homes() -> Iterator[Homes]:
     try:
         with Homes() as made, made.in_namespace(PHONES):
             yield made
-    except NotPermitted as error:
+    except NamespacesNotPermitted as error:
         pytest.skip(str(error))
 
 
@@ -174,10 +183,10 @@ def test_phones_behind_different_nats_have_two_way_audio(homes, phones, engine):
         assert wait_until(lambda: not any(map(homes.is_receiving_rtp, homes.nodes)), 20), engine.log
         holder.command("resume")
         assert wait_until(lambda: all(map(homes.is_receiving_rtp, homes.nodes)), 20), engine.log
-    assert len(engine.calls()) == 1
+    assert len(engine.active_call_ids()) == 1
     alice.command("hangup")
     bob.wait_event("CALL_CLOSED")
-    assert wait_until(lambda: not engine.calls(), 20, 0.1)
+    assert wait_until(lambda: not engine.active_call_ids(), 20, 0.1)
 
 
 # -- packet by packet -----------------------------------------------------------------------------
@@ -226,7 +235,7 @@ def test_rejected_reinvite_keeps_old_media_address(near, ears, tmp_path):
         bob.register()
         invite, _, answer = establish_media_call(alice, bob, old, ear)
 
-        dialog = Dialog.of_caller(invite, answer)
+        dialog = Dialog.for_caller(invite, answer)
         again = dialog.request(alice, "INVITE", alice.cseq + 1, body=new.sdp, via=alice.via())
         alice.send(again)
         bob.respond(bob.expect(method="INVITE"), 488, "Not Acceptable Here")
@@ -234,7 +243,7 @@ def test_rejected_reinvite_keeps_old_media_address(near, ears, tmp_path):
         bob.expect(method="ACK")
         assert has_two_way_audio(old, ear)
 
-        alice.send(alice.in_dialog("BYE", invite, answer, cseq=alice.cseq + 2))
+        alice.send(alice.build_in_dialog_request("BYE", invite, answer, cseq=alice.cseq + 2))
         bob.respond(bob.expect(method="BYE"), 200, "OK")
         alice.expect(200, "BYE")
     assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
@@ -252,11 +261,11 @@ def test_reinvite_moves_media_to_a_working_relay(near, ears):
     with Phone("alice", at) as alice, Phone("bob", at) as bob:
         bob.register()
         invite, asked, answer = establish_media_call(alice, bob, one, other)
-        dead, alive = engines if engines[0].calls() else engines[::-1]
+        dead, alive = engines if engines[0].active_call_ids() else engines[::-1]
         dead.freeze()
         assert dead.process is not None
         try:
-            dialog = Dialog.of_callee(asked, answer.tag("To"))
+            dialog = Dialog.for_callee(asked, answer.tag("To"))
             bob.send(dialog.request(bob, "INVITE", body=other.sdp, via=bob.via()))
             again = alice.expect(method="INVITE")
             one.set_remote_from_sdp(again)
@@ -265,10 +274,10 @@ def test_reinvite_moves_media_to_a_working_relay(near, ears):
             bob.send(dialog.request(bob, "ACK", via=bob.via()))
             alice.expect(method="ACK")
             assert has_two_way_audio(one, other)
-            assert len(alive.calls()) == 1
+            assert len(alive.active_call_ids()) == 1
         finally:
             dead.process.send_signal(signal.SIGCONT)
-        assert wait_until(lambda: not dead.calls(), 20, 0.1)
+        assert wait_until(lambda: not dead.active_call_ids(), 20, 0.1)
         hang_up(alice, alice, bob, (invite, asked, answer))
     assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
 
@@ -296,7 +305,7 @@ def test_rejected_fax_reinvite_keeps_srtp_keys(near, ears):
             return safe.sock.recv(2000)
 
         before = first_packet()
-        dialog = Dialog.of_callee(asked, answer.tag("To"))
+        dialog = Dialog.for_callee(asked, answer.tag("To"))
         fax = re.sub(r"m=audio (\d+) .*", r"m=image \1 udptl t38", plain.sdp)
         bob.send(dialog.request(bob, "INVITE", body=fax, via=bob.via()))
         again = alice.expect(method="INVITE")
@@ -304,7 +313,9 @@ def test_rejected_fax_reinvite_keeps_srtp_keys(near, ears):
         alice.respond(again, 488, "Not Acceptable Here")
         bob.expect(488, "INVITE")
         alice.expect(method="ACK")
-        assert wait_until(lambda: sum(len(each.calls()) for each in engines) == 1, 20, 0.1)
+        assert wait_until(
+            lambda: sum(len(each.active_call_ids()) for each in engines) == 1, 20, 0.1
+        )
         assert first_packet() == before != b""
         hang_up(alice, alice, bob, (invite, asked, answer))
     assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
@@ -325,7 +336,7 @@ def test_early_media_from_other_branch_leaks_no_ports(near, ears):
         answer = alice.acknowledge(invite)
         bob.expect(method="ACK")
         alice.cseq += 1
-        dialog = Dialog.of_caller(invite, answer)
+        dialog = Dialog.for_caller(invite, answer)
         alice.send(dialog.request(alice, "INVITE", alice.cseq, body=one.sdp, via=alice.via()))
         bob.respond(bob.expect(method="INVITE"), 200, "OK", body=other.sdp)
         alice.expect(200, "INVITE")
@@ -354,7 +365,7 @@ def test_relay_transcodes_pcmu_to_pcma(ears, tmp_path):
         answer = alice.expect(200, "INVITE")
         assert re.search(r"m=audio \d+ RTP/AVP 0\r", answer.body)
         one.set_remote_from_sdp(answer)
-        alice.send(alice.in_dialog("ACK", invite, answer, cseq=alice.cseq))
+        alice.send(alice.build_in_dialog_request("ACK", invite, answer, cseq=alice.cseq))
         bob.expect(method="ACK")
 
         assert wait_until(lambda: one.send_rtp() or other.next_type() == 8, 20, 0)
@@ -376,7 +387,7 @@ def test_relay_bridges_ipv4_and_ipv6_media(ears, tmp_path):
         ):
             callee.register()
             hang_up(caller, caller, callee, establish_media_call(caller, callee, one, other))
-        assert wait_until(lambda: not engine.calls(), 20, 0.1)
+        assert wait_until(lambda: not engine.active_call_ids(), 20, 0.1)
 
 
 def test_frozen_relay_does_not_block_calls(near):
@@ -389,12 +400,12 @@ def test_frozen_relay_does_not_block_calls(near):
         calls = [establish_call(alice, bob) for _ in range(4)]
         frozen.freeze()
         try:
-            before = len(awake.calls())
+            before = len(awake.active_call_ids())
             calls += [establish_call(alice, bob) for _ in range(4)]
-            assert len(awake.calls()) == before + 4
+            assert len(awake.active_call_ids()) == before + 4
             for call in calls:
                 hang_up(alice, alice, bob, call)
-            assert wait_until(lambda: not awake.calls(), 20, 0.1)
+            assert wait_until(lambda: not awake.active_call_ids(), 20, 0.1)
         finally:
             frozen.process.send_signal(signal.SIGCONT)
     assert wait_until(lambda: are_relays_idle(engines), 30, 0.1)
@@ -410,7 +421,7 @@ def test_invite_waiting_for_relay_survives_worker_crash(near):
         invite = alice.invite("bob")
         alice.send(invite)
         alice.expect_nothing(0.4)
-        for worker in server.workers_alive():
+        for worker in server.worker_pids():
             os.kill(worker, signal.SIGKILL)
         for engine in engines:
             engine.process.send_signal(signal.SIGCONT)
@@ -443,7 +454,7 @@ def test_relays_are_loaded_from_database(tmp_path):
             with Phone("alice", at) as alice, Phone("bob", at) as bob:
                 bob.register()
                 first = establish_call(alice, bob)
-                assert len(one.calls()) == 1
+                assert len(one.active_call_ids()) == 1
                 say(f"UPDATE rtpengine SET socket = 'udp:{other.address}'")
                 assert server.ctl("rtpengine_reload") == "OK"
                 (shown,) = server.ctl("rtpengine_show")
@@ -454,7 +465,7 @@ def test_relays_are_loaded_from_database(tmp_path):
                     second.
                     """
                     hang_up(alice, alice, bob, establish_call(alice, bob))
-                    return bool(other.calls())
+                    return bool(other.active_call_ids())
 
                 assert wait_until(goes_there, 20)
                 hang_up(alice, alice, bob, first)
@@ -502,7 +513,7 @@ def test_relay_converts_between_srtp_and_rtp(between, tmp_path):
             assert_two_way_audio(phones)
             caller.command("hangup")
             callee.wait_event("CALL_CLOSED")
-            assert wait_until(lambda: not engine.calls(), 20, 0.1)
+            assert wait_until(lambda: not engine.active_call_ids(), 20, 0.1)
 
 
 def test_a_call_between_two_networks_is_recorded(between, ears, tmp_path):
@@ -524,16 +535,16 @@ def test_a_call_between_two_networks_is_recorded(between, ears, tmp_path):
 
 
 @pytest.fixture
-def pair(tmp_path: Path) -> Iterator[tuple[list[Node], Rtpengine]]:
+def pair(tmp_path: Path) -> Iterator[tuple[list[FailoverNode], Rtpengine]]:
     """Two nodes with separate tables; the first holds the virtual IP."""
     nodes = []
     try:
-        with Network() as network, network.in_namespace(PHONES), ExitStack() as stack:
+        with NamespaceNetwork() as network, network.in_namespace(PHONES), ExitStack() as stack:
             engine = stack.enter_context(Rtpengine(tmp_path, PHONES_IP))
             for number in network.nodes:
                 folder = tmp_path / f"node-{number}"
                 folder.mkdir()
-                node = Node(network, folder, number, calls=10, life=60)
+                node = FailoverNode(network, folder, number, calls=10, life=60)
                 (folder / "policy.py").write_text(POLICY)
                 with node.config_path.open("a") as settings:
                     settings.write(f'[media]\nrtpengine = ["{engine.address}"]\n')
@@ -543,7 +554,7 @@ def pair(tmp_path: Path) -> Iterator[tuple[list[Node], Rtpengine]]:
                 stack.enter_context(node)
             assert wait_until(lambda: all(node.is_synced() for node in nodes), 30, 0.1)
             yield nodes, engine
-    except NotPermitted as error:
+    except NamespacesNotPermitted as error:
         pytest.skip(str(error))
 
 
@@ -570,7 +581,7 @@ def test_media_survives_node_failover(pair, ears):
         bob.expect(method="ACK")
         assert has_two_way_audio(old, ear)
 
-        dialog = Dialog.of_callee(up[1], up[2].tag("To"))
+        dialog = Dialog.for_callee(up[1], up[2].tag("To"))
         bob.send(dialog.request(bob, "INVITE", body=new.sdp, via=bob.via()))
         again = alice.expect(method="INVITE")
         old.set_remote_from_sdp(again)
@@ -581,10 +592,10 @@ def test_media_survives_node_failover(pair, ears):
         alice.expect(method="ACK")
         assert has_two_way_audio(old, new)
 
-        assert len(engine.calls()) == 2
+        assert len(engine.active_call_ids()) == 2
         hang_up(alice, alice, bob, up)
         hang_up(bob, alice, bob, (ringing, asked, final))
-        assert wait_until(lambda: not engine.calls(), 20, 0.1)
+        assert wait_until(lambda: not engine.active_call_ids(), 20, 0.1)
 
 
 # -- a browser ------------------------------------------------------------------------------------
@@ -641,13 +652,13 @@ def test_browser_and_desk_phone_have_two_way_audio(ears, tmp_path):
 
         invite = desk.invite("browser", body=ear.sdp)
         desk.send(invite)
-        final = desk.final("INVITE")
+        final = desk.receive_final_response("INVITE")
         assert "fingerprint" not in final.body
         ear.set_remote_from_sdp(final)
-        desk.send(desk.in_dialog("ACK", invite, final, cseq=desk.cseq))
+        desk.send(desk.build_in_dialog_request("ACK", invite, final, cseq=desk.cseq))
         browser.expect("talking")
         converse(browser, ear)
-        desk.send(desk.in_dialog("BYE", invite, final, cseq=desk.cseq + 1))
+        desk.send(desk.build_in_dialog_request("BYE", invite, final, cseq=desk.cseq + 1))
         desk.expect(200, "BYE")
         browser.expect("ended by remote")
-        assert wait_until(lambda: not engine.calls(), 20, 0.1)
+        assert wait_until(lambda: not engine.active_call_ids(), 20, 0.1)

@@ -113,7 +113,7 @@ def test_relay_switches_transferee_to_music_and_back(tmp_path):
         for phone in phones[1:]:
             phone.register()
         _, asked, answer = establish_media_call(caller, bob, one, two)
-        his = Dialog.of_callee(asked, answer.tag("To"))
+        his = Dialog.for_callee(asked, answer.tag("To"))
         refer(bob, his, "carol@example.com")
         media.respond(media.expect(method="INVITE"), 200, "OK", body=three.sdp)
         answer_reinvite(caller, one)
@@ -157,7 +157,7 @@ def test_music_on_hold_survives_worker_crash_at_each_step(sipherd, party, who, m
     caller, bob, carol, media = parties.values()
     for phone in (bob, carol):
         phone.register()
-    ours, his = caller.talk_to(bob)
+    ours, his = caller.establish_call_with_party(bob)
     carol.before = lambda got: media.expect("INVITE")  # otherwise there is no time for music
     death = WorkerCrash(sipherd, parties[who], moment, what)
     target, music = f"{carol.user}@example.com", f"sip:{media.user}@{media.address}"

@@ -131,7 +131,7 @@ def test_park_and_retrieve_survive_worker_crash_at_each_step(
     caller, bob, carol = parties.values()
     for phone in (bob, carol):
         phone.register()
-    ours, his = caller.talk_to(bob)
+    ours, his = caller.establish_call_with_party(bob)
     if stage == "parked":
         death = WorkerCrash(sipherd, parties[who], moment, what)
     bob.refer(his, f"{place}@example.com")
@@ -154,7 +154,7 @@ def test_attended_transfer_to_slot_parks_caller(sipherd, party):
     caller, bob, carol = (party(f"{name}-first") for name in ("caller", "bob", "carol"))
     for phone in (bob, carol):
         phone.register()
-    ours, his = caller.talk_to(bob)
+    ours, his = caller.establish_call_with_party(bob)
     consulted = bob.call("sip:70a@example.com")
     bob.refer(his, "70a@example.com", instead=consulted)
     bob.expect("NOTIFY", "SIP/2.0 200 OK")
@@ -195,7 +195,7 @@ def test_slot_is_freed_when_parked_caller_hangs_up(sipherd, party):
 def test_parker_is_recalled_after_park_timeout(sipherd, party):
     caller, bob = party("caller-back"), party("bob-back")
     bob.register()
-    ours, his = caller.talk_to(bob)
+    ours, his = caller.establish_call_with_party(bob)
     bob.refer(his, "70c@example.com")
     bob.expect("BYE")
     assert "<sip:caller-back@" in bob.expect("INVITE", after=1).get("From")
@@ -209,7 +209,7 @@ def test_b2b_bridge_command_parks_a_call(sipherd, party):
     ann, bob, carol = (party(f"{name}-command") for name in ("ann", "bob", "carol"))
     for phone in (ann, bob, carol):
         phone.register()
-    ours, _ = ann.talk_to(bob)
+    ours, _ = ann.establish_call_with_party(bob)
     assert sipherd.ctl("b2b_bridge", dialog_id=ours.call_id, new_uri="sip:70d@example.com") == "OK"
     bob.expect("BYE")
     found = {each["place"]: each["parked_by"] for each in sipherd.ctl("parked_list")}

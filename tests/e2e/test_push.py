@@ -11,7 +11,7 @@ import pytest
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.phone import PATIENCE_S, Phone
-from loadtests.phones.push_service import PushService
+from loadtests.phones.push_service import FakePushService
 from tests.e2e.conftest import run_server
 from tests.support.servers.push_service import TOPIC, App
 from tests.support.servers.worker_restart import replace_workers
@@ -21,8 +21,8 @@ pytestmark = pytest.mark.ours
 
 
 @pytest.fixture(scope="module")
-def service() -> Iterator[PushService]:
-    with PushService() as service:
+def service() -> Iterator[FakePushService]:
+    with FakePushService() as service:
         yield service
 
 
@@ -33,7 +33,7 @@ def port() -> int:
 
 @pytest.fixture(scope="module")
 def server(
-    tmp_path_factory: pytest.TempPathFactory, service: PushService, port: int
+    tmp_path_factory: pytest.TempPathFactory, service: FakePushService, port: int
 ) -> Iterator[Sipherd]:
     folder = tmp_path_factory.mktemp("waking")
     path, key = certificate(folder, "sip.test")
@@ -61,7 +61,7 @@ def wake(app: App) -> None:
     assert 'Feature-Caps: *;+sip.pns="apns";+sip.pnsreg="130"' in answer
 
 
-def expect_push(app: App, service: PushService) -> None:
+def expect_push(app: App, service: FakePushService) -> None:
     """Assert that the next push notification announces a call to this app."""
     told = service.pushes.get(timeout=PATIENCE_S)
     assert (told["event"], told["provider"], told["param"]) == ("call", "apns", TOPIC)

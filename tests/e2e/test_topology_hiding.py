@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.nodes.servers import Sipherd, wait_until
-from loadtests.phones.party import Party, Switch
+from loadtests.phones.party import Party, SharedUdpTransport
 from tests.e2e.baresip_runner import Baresip, call_and_check_audio
 from tests.e2e.worker_crash import WorkerCrash
 from tests.support.servers.load_runs import run
@@ -86,12 +86,14 @@ def test_b2bua_call_setup_survives_worker_crash(tmp_path: Path, moment: str, met
     """All workers are killed while a call is being set up in B2BUA mode."""
     with ExitStack() as stack:
         server = stack.enter_context(hiding_server(*KINDS["between"], tmp_path))
-        ann, bob = (Party(name, Switch((server.host, server.port))) for name in ("ann", "bob"))
+        ann, bob = (
+            Party(name, SharedUdpTransport((server.host, server.port))) for name in ("ann", "bob")
+        )
         for each in (ann, bob):
             stack.callback(each.switch.close)
             each.register()
         death = WorkerCrash(server, bob, moment, method)
-        hers, his = ann.talk_to(bob)
+        hers, his = ann.establish_call_with_party(bob)
         death.wait()
         asked = bob.expect("INVITE")
         assert asked.get("CSeq") == "1 INVITE"

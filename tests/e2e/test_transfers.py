@@ -12,7 +12,7 @@ import pytest
 
 from loadtests.nodes.rtpengine import OTHER_HOST, Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
-from loadtests.phones.party import Party, Switch
+from loadtests.phones.party import Party, SharedUdpTransport
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog, Packet
 from tests.e2e.baresip_runner import Baresip, start_external_call, write_tone
@@ -91,7 +91,7 @@ def test_transfer_survives_worker_crash_at_each_step(sipherd, party, who, moment
     caller, bob, carol = parties.values()
     for phone in (bob, carol):
         phone.register()
-    ours, his = caller.talk_to(bob)
+    ours, his = caller.establish_call_with_party(bob)
     if what == MOVED:
         caller.sdp = re.sub(r"m=audio \d+ ", MOVED.partition(" ")[2], caller.sdp)
     death = WorkerCrash(sipherd, parties[who], moment, what)
@@ -114,7 +114,7 @@ def test_attended_transfer_bridges_transferee_and_target(sipherd, party, number)
     caller, bob, other, third = (party(f"{name}-{number}") for name in names)
     for phone in (bob, third):
         phone.register()
-    ours, his = caller.talk_to(bob)
+    ours, his = caller.establish_call_with_party(bob)
     consulted = bob.call(f"sip:{other.user}@{other.address}")
     hers = other.incoming_dialog()
     bob.refer(his, f"{other.user}@{other.address}", instead=consulted)
@@ -143,7 +143,7 @@ def test_transferor_must_authenticate_refer(tmp_path):
             stack.callback(made.stop)
             made.wait_registered()
             phones.append(made)
-        switch = Switch((server.host, server.port))
+        switch = SharedUdpTransport((server.host, server.port))
         stack.callback(switch.close)
         caller = Party("49301234567", switch, "carrier.example")
         caller.call("sip:alice@example.com")
@@ -215,7 +215,7 @@ def test_media_passes_through_relays_of_both_calls(anchored, ears) -> None:
         bob.register()
         carol.register()
         invite, asked, answer = establish_media_call(caller, bob, one, two)
-        ours, his = Dialog.of_caller(invite, answer), Dialog.of_callee(asked, answer.tag("To"))
+        ours, his = Dialog.for_caller(invite, answer), Dialog.for_callee(asked, answer.tag("To"))
 
         refer(bob, his, "carol@example.com")
         asked = carol.expect(method="INVITE")
@@ -237,7 +237,7 @@ def test_media_passes_through_relays_of_both_calls(anchored, ears) -> None:
         carol.expect(method="ACK")
         assert wait_until(lambda: has_two_way_audio(moved, three), 20)
 
-        hers = Dialog.of_callee(asked, "tcarol")
+        hers = Dialog.for_callee(asked, "tcarol")
         carol.send(hers.request(carol, "BYE", via=carol.via()))
         caller.respond(caller.expect(method="BYE"), 200, "OK")
         carol.expect(200, "BYE")
@@ -257,7 +257,7 @@ def test_attended_transfer_has_two_way_audio(anchored, ears) -> None:
         invite, _, consulted = establish_media_call(bob, carol, four, three)
         tags = f"to-tag%3D{consulted.tag('To')}%3Bfrom-tag%3D{Packet(invite.encode()).tag('From')}"
         named = f"carol@example.com?Replaces={consulted.get('call-id')}%3B{tags}"
-        his = Dialog.of_callee(asked, answer.tag("To"))
+        his = Dialog.for_callee(asked, answer.tag("To"))
         refer(bob, his, named)
         asked = carol.expect(method="INVITE")
         carol.respond(asked, 200, "OK", body=three.sdp)
@@ -282,7 +282,7 @@ def test_transferee_hears_music_after_transferor_hangs_up(anchored, ears) -> Non
         bob.register()
         carol.register()
         _, asked, answer = establish_media_call(caller, bob, one, two)
-        his = Dialog.of_callee(asked, answer.tag("To"))
+        his = Dialog.for_callee(asked, answer.tag("To"))
         refer(bob, his, "carol@example.com")
         bob.send(his.request(bob, "BYE", 100, via=bob.via()))
         bob.expect(200, "BYE")
@@ -313,7 +313,7 @@ def test_parties_connected_by_command_have_two_way_audio(anchored, ears) -> None
         answer_reinvite(ann, one)
         carol.expect(method="ACK")
         assert wait_until(lambda: has_two_way_audio(one, two), 20)
-        hers = Dialog.of_callee(asked, "tcarol")
+        hers = Dialog.for_callee(asked, "tcarol")
         carol.send(hers.request(carol, "BYE", via=carol.via()))
         ann.respond(ann.expect(method="BYE"), 200, "OK")
         carol.expect(200, "BYE")

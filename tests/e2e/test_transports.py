@@ -13,7 +13,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, wait_until
-from loadtests.phones.phone import Phone, talk
+from loadtests.phones.phone import Phone, make_two_calls
 from loadtests.phones.wire import Packet
 from tests.e2e.baresip_runner import Baresip, call_and_check_audio
 from tests.e2e.conftest import run_server
@@ -49,8 +49,8 @@ def test_calls_between_stream_transport_and_udp(server, ports, transport, scheme
         one.contact = one.contact.replace("sip:", f"{scheme}:")
         one.register()
         other.register()
-        talk(one, other)
-        talk(other, one)
+        make_two_calls(one, other)
+        make_two_calls(other, one)
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
@@ -123,7 +123,7 @@ class Killer:
 
     def run(self) -> None:
         while not self.over.wait(0.1):
-            for pid in self.server.workers_alive()[self.killed % 2 : self.killed % 2 + 1]:
+            for pid in self.server.worker_pids()[self.killed % 2 : self.killed % 2 + 1]:
                 os.kill(pid, signal.SIGKILL)
                 self.killed += 1
 

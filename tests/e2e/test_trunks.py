@@ -11,7 +11,7 @@ import pytest
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.party import Party, StreamSwitch, Switch
+from loadtests.phones.party import Party, SharedStreamTransport, SharedUdpTransport
 from loadtests.phones.phone import PATIENCE_S, SDP, Phone
 from loadtests.phones.wire import Dialog, Packet
 from tests.e2e.conftest import run_server
@@ -50,10 +50,10 @@ def trunks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Party
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*certificate(tmp_path_factory.mktemp("trunks"), "trunk.test"))
     switches = {
-        "UDP": Switch(host="127.0.0.2"),
-        "TCP": StreamSwitch("127.0.0.3"),
-        "TLS": StreamSwitch("127.0.0.4", context),
-        "NAMED": StreamSwitch("127.0.0.5", context),
+        "UDP": SharedUdpTransport(host="127.0.0.2"),
+        "TCP": SharedStreamTransport("127.0.0.3"),
+        "TLS": SharedStreamTransport("127.0.0.4", context),
+        "NAMED": SharedStreamTransport("127.0.0.5", context),
     }
     yield {
         name: Party("", switch, switch.host, login=Credentials("us", "secret"))
@@ -142,12 +142,12 @@ def test_either_party_can_hang_up(
     with Phone("caller", (server.host, server.port)) as phone:
         invite, asked, answer = call(phone, trunk)
         invites, byes = len(trunk.received_requests("INVITE")), len(trunk.received_requests("BYE"))
-        phone.send(phone.in_dialog("INVITE", invite, answer, cseq=phone.cseq + 1))
+        phone.send(phone.build_in_dialog_request("INVITE", invite, answer, cseq=phone.cseq + 1))
         assert phone.expect(200, "INVITE")
-        phone.send(phone.in_dialog("ACK", invite, answer, cseq=phone.cseq + 1))
+        phone.send(phone.build_in_dialog_request("ACK", invite, answer, cseq=phone.cseq + 1))
         again = trunk.expect("INVITE", after=invites).get("CSeq").split()[0]
         trunk.expect("ACK", f"CSeq: {again} ACK")
-        phone.send(phone.in_dialog("BYE", invite, answer, cseq=phone.cseq + 2))
+        phone.send(phone.build_in_dialog_request("BYE", invite, answer, cseq=phone.cseq + 2))
         assert phone.expect(200, "BYE")
         assert trunk.expect("BYE", after=byes).get("Call-ID") == asked.get("Call-ID")
 
@@ -203,7 +203,7 @@ def test_our_name_is_used_in_via_contact_and_record_route(
                 len(trunk.received_requests("BYE")),
                 len(trunk.received_requests("INVITE")),
             )
-            side, contact = Dialog.of_caller(invite, answer), f"Contact: {phone.contact}\r\n"
+            side, contact = Dialog.for_caller(invite, answer), f"Contact: {phone.contact}\r\n"
             phone.send(side.request(phone, "INVITE", side.cseq + 1, contact, SDP, phone.via()))
             phone.expect(200, "INVITE")
             phone.send(side.request(phone, "ACK", side.cseq + 1, via=phone.via()))
@@ -227,7 +227,7 @@ def test_our_name_is_used_in_via_contact_and_record_route(
             phone.respond(came, 200, "OK", body=SDP)
             answer = trunk.await_response(invite)
             assert answer.route[-1].startswith(f"<sip:{NAME};transport=tls;lr;")
-            dialog = Dialog.of_caller(invite, answer)
+            dialog = Dialog.for_caller(invite, answer)
             trunk.send_request("ACK", dialog)
             phone.expect(method="ACK")
             if ends == "trunk":
@@ -236,7 +236,7 @@ def test_our_name_is_used_in_via_contact_and_record_route(
                 assert trunk.await_response(bye).status == 200
             else:
                 byes = len(trunk.received_requests("BYE"))
-                theirs = Dialog.of_callee(came, answer.tag("To"))
+                theirs = Dialog.for_callee(came, answer.tag("To"))
                 phone.send(theirs.request(phone, "BYE", via=phone.via()))
                 assert phone.expect(200, "BYE")
                 trunk.expect("BYE", after=byes)
@@ -248,5 +248,5 @@ def test_trunk_is_pinged_during_calls(server: Sipherd, trunks: dict[str, Party])
     with Phone("busy-phone", (server.host, server.port)) as phone:
         while len(trunk.received_requests("OPTIONS")) < before + 3:
             invite, _, answer = call(phone, trunk, "named")
-            phone.send(phone.in_dialog("BYE", invite, answer, cseq=phone.cseq + 1))
+            phone.send(phone.build_in_dialog_request("BYE", invite, answer, cseq=phone.cseq + 1))
             assert phone.expect(200, "BYE")

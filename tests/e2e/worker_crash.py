@@ -22,7 +22,7 @@ class WorkerCrash:
     def on_request(self, got: Packet) -> None:
         """Kill the workers at the first matching request."""
         if got.method == self.method and self.text in got.body and not self.killed:
-            self.killed.extend(self.server.workers_alive())
+            self.killed.extend(self.server.worker_pids())
             for pid in self.killed:
                 os.kill(pid, signal.SIGKILL)
 

@@ -33,7 +33,7 @@ class Rules:
     """A stub for the dynamic routing tables that gives every number the same carriers."""
 
     def __init__(self, kit: PolicyKit) -> None:
-        self.members = kit.world.worker.features[Gateways].get_set("carriers").members
+        self.members = kit.world.worker.features[Gateways].get_gateway_set("carriers").members
 
     def group_of(self, user: str, host: str) -> int:
         return 0

@@ -10,7 +10,7 @@ import pytest
 from proxy.errors import ConfigError
 from workers.cli.command_line import check
 from workers.clusterer import keys
-from workers.settings.file import load
+from workers.settings.file import load_config
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "conf" / "examples" / "cluster"
@@ -39,7 +39,7 @@ def test_cluster_examples_pass_check(folder, name):
 
 @pytest.mark.parametrize("kind", PAIRS)
 def test_settings_of_paired_nodes_match(folder, kind):
-    one, two = (load(folder / f"{kind}-{number}.toml") for number in (1, 2))
+    one, two = (load_config(folder / f"{kind}-{number}.toml") for number in (1, 2))
     assert (one.node.id, two.node.id) == (1, 2)
     assert one.node.secret == two.node.secret
     assert one.cluster.peers == {2: two.cluster.bind}
@@ -51,7 +51,7 @@ def test_settings_of_paired_nodes_match(folder, kind):
 
 
 def test_sites_share_registrations_but_not_dialogs(folder):
-    config = load(folder / "site-a1.toml")
+    config = load_config(folder / "site-a1.toml")
     (further,) = config.cluster.further
     assert config.replicated_contents(further) == {"location", "profiles", "limits", "destinations"}
     assert sorted(further.peers) == [2, 3, 4]

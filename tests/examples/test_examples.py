@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.calls.flow import play
 from tests.support.calls.transcript import EXAMPLES, Transcript
-from workers.settings.file import load
+from workers.settings.file import load_config
 
 FILES = sorted(Path(__file__).parent.glob("*.txt"))
 RELEASED = Path(__file__).parents[1] / "released" / "policies"
@@ -35,5 +35,5 @@ def test_every_example_has_configuration_and_transcript(script, tmp_path):
     copy = tmp_path / "s.toml"
     copy.write_text(settings)
     (tmp_path / script.name).write_text(script.read_text())
-    assert load(copy).routing.script == tmp_path / script.name
+    assert load_config(copy).routing.script == tmp_path / script.name
     assert [path for path in FILES if path.name.startswith(script.stem)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.dialog.decoded import decode
 from proxy.dialog.ended_call import call_history_event
-from proxy.registrar.expire import expire_bindings, standalone_horizon
+from proxy.registrar.expire import expire_bindings, standalone_expiry_cutoffs
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import History
 from tests.support.calls.transcript import EXAMPLES
@@ -53,9 +53,11 @@ def registration_ran_out() -> str:
     kit.advance(90)
     world = kit.world
     world.log.history_events += expired_binding_events(
-        KEY, world.location.read(KEY), standalone_horizon(1, world.worker.wall)
+        KEY, world.location.read(KEY), standalone_expiry_cutoffs(1, world.worker.wall)
     )
-    assert expire_bindings(world.location, KEY, standalone_horizon(1, world.worker.wall)) == 1
+    assert (
+        expire_bindings(world.location, KEY, standalone_expiry_cutoffs(1, world.worker.wall)) == 1
+    )
     kit.request("INVITE", BOB, password="pw")
     call, ran_out, registered = history_texts(kit, KEY)
     assert ran_out == "registration expired, last at 203.0.113.8:9 (Snom)"

@@ -9,13 +9,13 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.deadlines import DialogIntervals, due_end_reason, next_check_time, pings_due
+from proxy.dialog.deadlines import DialogTimerSettings, due_end_reason, next_check_time, pings_due
 from proxy.dialog.decoded import decode, encode
 from proxy.dialog.local_requests import build_in_dialog_request, routing_to_party
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.states import EndReason
 from proxy.errors import BadFrame, BadMessage
-from proxy.features.uac.dialog_requests import plan_byes
+from proxy.features.uac.dialog_requests import mark_byes_pending
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
 from proxy.registrar.layout import DELTA_FORMAT
@@ -55,9 +55,9 @@ def location_records(data: bytes) -> None:
         assert form.highest_version(data) > 0
         assert form.expand_delta(data, KNOWN) is None
         return
-    assert form.expand_delta(form.to_delta(data, form.static_hash(data)), data) == data
+    assert form.expand_delta(form.encode_delta(data, form.hash_static_part(data)), data) == data
     assert form.merge(data, bytes(bytearray(data))) is data
-    pruned = form.prune(data, 1, 10**9, 5, 10**18)
+    pruned = form.remove_expired_parts(data, 1, 10**9, 5, 10**18)
     assert pruned is None or form.is_valid_body(pruned)
 
 
@@ -67,14 +67,14 @@ def dialog_records(data: bytes) -> None:
     if not form.is_valid_body(data):
         return
     assert form.merge(data, bytes(bytearray(data))) is data
-    assert form.prune(data, 1, 10**9, 5, 2**64 - 1) in (None, data)
+    assert form.remove_expired_parts(data, 1, 10**9, 5, 2**64 - 1) in (None, data)
     record = decode(b"call\0tag", data)
     json.dumps(build_cdr(record, record.variables))
     for now in (0, record.next_check_at, 2**32 - 1):
-        due_end_reason(record, now, DialogIntervals())
-        pings_due(record, now, DialogIntervals())
-        record.next_check_at = min(next_check_time(record, now, DialogIntervals()), 2**32 - 1)
-    plan_byes(record, EndReason.LIFETIME_TIMEOUT, 0)
+        due_end_reason(record, now, DialogTimerSettings())
+        pings_due(record, now, DialogTimerSettings())
+        record.next_check_at = min(next_check_time(record, now, DialogTimerSettings()), 2**32 - 1)
+    mark_byes_pending(record, EndReason.LIFETIME_TIMEOUT, 0)
     assert decode(record.key, encode(record)) == record
     for leg in record.callees:
         for to_caller in (False, True):

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from proxy.cluster.digests import Digests
+from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import Frame, encode, encode_records
-from proxy.cluster.merge import encode_live_record, tombstone
+from proxy.cluster.merge import encode_live_record, encode_tombstone
 from proxy.cluster.messages import (
     DATA_HEAD,
     SNAPSHOT_HEAD,
-    Ack,
     ClusterHeartbeat,
     CountsReport,
     FrameKind,
     Hello,
+    ReplicationAck,
     SnapshotEnd,
     SyncAck,
     SyncRequest,
@@ -47,7 +47,7 @@ def dialog() -> bytes:
             node=1,
             state=DialogState.CONFIRMED,
             version=WALL << 16,
-            owner=1,
+            owner_node=1,
             created_ms=WALL,
             answered_ms=WALL + 1,
             timeout_at=WALL // 1000 + 99,
@@ -73,14 +73,14 @@ def dialog() -> bytes:
 RECORDS = [
     (1, b"alice@example.com", location()),
     (3, b"1 192.0.2.1:5060", encode_live_record(WALL << 16, 1, b"payload", WALL // 1000 + 99)),
-    (3, b"1 192.0.2.2:5060", tombstone(WALL << 16, 1)),
+    (3, b"1 192.0.2.2:5060", encode_tombstone(WALL << 16, 1)),
 ]
 BODIES = {
     FrameKind.HELLO: Hello(1, 0, 0, WALL, (1, 2, 3)).encode(),
     FrameKind.WELCOME: Welcome(1, 0, False).encode(),
     FrameKind.DATA: encode_records(DATA_HEAD.pack(0), RECORDS),
-    FrameKind.ACK: Ack(1, 32, False, True).encode(),
-    FrameKind.SYNC_ASK: SyncRequest(1, Digests().checksums).encode(),
+    FrameKind.ACK: ReplicationAck(1, 32, False, True).encode(),
+    FrameKind.SYNC_ASK: SyncRequest(1, AntiEntropyDigests().bucket_checksums).encode(),
     FrameKind.SYNC_LATER: SNAPSHOT_HEAD.pack(1),
     FrameKind.SNAPSHOT: encode_records(SNAPSHOT_HEAD.pack(1), RECORDS),
     FrameKind.SNAPSHOT_END: SnapshotEnd(1, 3, 0).encode(),

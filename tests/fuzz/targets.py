@@ -41,7 +41,7 @@ def result_or_error(call: Callable[..., Any], *arguments: object) -> object:
 def scan(data: bytes) -> None:
     """Check that the scanner never fails and finds the same Call-ID as the parser."""
     assert scanner.classify_datagram(data) in (0, 1, 2)
-    packed = scanner.find_call_id(data)
+    packed = scanner.find_call_id_offsets(data)
     stun.stun_binding_response(data, SOURCE)
     try:
         parsed = message.parse(data)
@@ -91,7 +91,7 @@ def _others(parsed: message.Message) -> list[tuple[bytes, bytes]]:
     """Return the raw bytes of every header except Via and Max-Forwards."""
     found = []
     for index in range(parsed.header_count):
-        number, name, value, end, _ = parsed.span(index)
+        number, name, value, end, _ = parsed.header_line_offsets(index)
         if number not in (h.VIA, h.MAX_FORWARDS):
             found.append((parsed.data[name:value], parsed.data[value:end]))
     return found
@@ -248,7 +248,7 @@ def parse_results(modules: dict[str, ModuleType], data: bytes) -> list[object]:
     source = modules["address"].Address.parse(b"198.51.100.66", 40000)
     found: list[object] = [
         scan_.classify_datagram(data),
-        scan_.find_call_id(data),
+        scan_.find_call_id_offsets(data),
         scan_.datagram_call_id_hash(data),
     ]
     for call, names in (
@@ -271,7 +271,7 @@ def parse_results(modules: dict[str, ModuleType], data: bytes) -> list[object]:
     if isinstance(parsed, tuple):
         return [*found, parsed]
     found.append(_fields(parsed, FIELDS))
-    found.append([parsed.span(index) for index in range(parsed.header_count)])  # type: ignore[attr-defined]
+    found.append([parsed.header_line_offsets(index) for index in range(parsed.header_count)])  # type: ignore[attr-defined]
     found.append([result_or_error(parsed.values, number) for number in range(64)])  # type: ignore[attr-defined]
     found.append(result_or_error(patching_.top_via_with_received, parsed, source))
     found.append(result_or_error(patching_.build_forwarded_response, parsed))

@@ -60,6 +60,6 @@ def test_fuzzed_node_accepts_valid_changes():
         frames.make_frame(FrameKind.DATA, frames.BODIES[FrameKind.DATA]), 10, frames.WALL + 10
     )
     store = cluster.replication.store
-    assert [store.fetch(table, key) for table, key, _ in frames.RECORDS] == [
+    assert [store.read_record(table, key) for table, key, _ in frames.RECORDS] == [
         body for _, _, body in frames.RECORDS
     ]

@@ -13,7 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.phones.mutations import Mutator, corpus, message, numbered
+from loadtests.phones.mutations import (
+    SipMessageFuzzer,
+    build_request_template,
+    build_template_corpus,
+    instantiate_template,
+)
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.address import Address, parse_address
 from proxy.sip.credentials import parse_credentials
@@ -32,8 +37,8 @@ class Flood:
 
     def __init__(self, folder: Path) -> None:
         self.world = World(folder, listeners=("127.0.0.1:5060",))
-        self.mutator = Mutator(1)
-        self.templates = corpus(CALLER.hostport.decode(), "127.0.0.1:5060")
+        self.mutator = SipMessageFuzzer(1)
+        self.templates = build_template_corpus(CALLER.hostport.decode(), "127.0.0.1:5060")
         self.number = 0
 
     def send(self, data: bytes) -> None:
@@ -46,8 +51,12 @@ class Flood:
             self.number += 1
             if sent % (10 * BATCH) == 0:
                 here = CALLER.hostport.decode()
-                self.send(numbered(message("REGISTER", "callee", here, CONTACT), self.number))
-            good = numbered(chance.choice(self.templates), self.number)
+                self.send(
+                    instantiate_template(
+                        build_request_template("REGISTER", "callee", here, CONTACT), self.number
+                    )
+                )
+            good = instantiate_template(chance.choice(self.templates), self.number)
             mutant = self.mutator.mutate(good, chance.choice(self.templates))
             watch(mutant)
             self.send(mutant)

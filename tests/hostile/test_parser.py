@@ -10,7 +10,7 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.sip.parse_error_response import build_parse_error_response
 from proxy.sip.patching import build_forwarded_request, build_response, top_via_with_received
-from proxy.sip.scanner import classify_datagram, datagram_call_id_hash, find_call_id
+from proxy.sip.scanner import classify_datagram, datagram_call_id_hash, find_call_id_offsets
 from proxy.sip.stun import stun_binding_response
 from proxy.sip.uri import aor_key, parse_uri
 from tests.support.sip.hostile_messages import FIRST, HEADERS, INPUTS, Hostile
@@ -40,7 +40,7 @@ def test_input_is_accepted_or_rejected_as_expected(case):
 @pytest.mark.parametrize("case", INPUTS, ids=named)
 def test_scanner_and_error_response_survive_input(case):
     assert classify_datagram(case.data) in (0, 1, 2)
-    assert find_call_id(case.data) >= -1
+    assert find_call_id_offsets(case.data) >= -1
     assert datagram_call_id_hash(case.data) >= 0
     assert stun_binding_response(case.data, SOURCE) == b""
     answer = build_parse_error_response(case.data, BadMessage("No"), SOURCE)

@@ -74,7 +74,7 @@ def register(server: Server, user: str, cseq: int = 1, expires: int = 600) -> No
 
 def has_binding(server: Server, user: str) -> bool:
     """Return True if a user is registered, using a command that is cheap enough to poll."""
-    answer = send_command(server.runtime, "ul_show_contact", ["location", user])
+    answer = send_command(server.runtime_dir, "ul_show_contact", ["location", user])
     assert "result" in answer or answer["error"]["message"] == "AOR not found", answer
     return "result" in answer
 

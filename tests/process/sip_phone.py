@@ -41,7 +41,7 @@ class OptionsPhone(Phone):
             missing.discard(got.get("call-id"))
             return not missing
 
-        return self.find(was_last, within_s) is not None or len(missing) <= self.lost()
+        return self.receive_matching(was_last, within_s) is not None or len(missing) <= self.lost()
 
     def lost(self) -> int:
         """Return the number of datagrams dropped since the last call because of CPU starvation.

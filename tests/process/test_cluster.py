@@ -63,7 +63,7 @@ def test_killed_clusterer_loses_no_registration(two):
 
 
 def memory(server: Server) -> str:
-    return (server.runtime / "cluster.json").read_text()
+    return (server.runtime_dir / "cluster.json").read_text()
 
 
 def test_node_with_wrong_key_cannot_replicate(pair, tmp_path):
@@ -158,7 +158,7 @@ def replace_clusterer(server: Server) -> None:
 
 def test_full_disk_does_not_stop_clusterer(two):
     one, other = two
-    beside = one.runtime / "cluster.new"
+    beside = one.runtime_dir / "cluster.new"
     beside.mkdir()  # makes writing the file fail
     before = memory(one)
     replace_clusterer(one)

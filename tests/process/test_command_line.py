@@ -63,6 +63,6 @@ def test_broken_pipe_prints_no_error(server):
 
 def test_local_configuration_takes_precedence_over_installed(server):
     (server.folder / "conf").mkdir()
-    text = server.file.read_text().replace('"var"', f'"{server.runtime}"')
+    text = server.file.read_text().replace('"var"', f'"{server.runtime_dir}"')
     (server.folder / "conf/sipherd.toml").write_text(text)
     assert at_terminal("uptime", folder=server.folder).startswith("Now")

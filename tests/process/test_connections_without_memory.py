@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.call_faults import CallFaults, build_library
-from loadtests.nodes.warm_start import WarmProcess, WarmStarter
+from loadtests.machine.call_faults import SyscallFaultInjector, build_fault_injection_library
+from loadtests.nodes.warm_start import ForkServerClient, ForkServerProcess
 from tests.support.servers.process_harness import PATIENCE_S, wait_for
 
 LINE = b"hello\n"
 HIGHEST = 150  # about 120 mallocs occur between connection and reply
 SERVER = """
 import asyncio, os, socket, sys
-from workers.control.connections import ConnectionServer
+from workers.control.connections import LimitedConnectionServer
 
 class StdoutLog:
     def warning(self, event, **fields):
@@ -27,7 +27,7 @@ async def echo(stream):
         await stream.send(line)
 
 async def serve():
-    connections = ConnectionServer("test", 8, echo, StdoutLog())
+    connections = LimitedConnectionServer("test", 8, echo, StdoutLog())
 
     def callback_failed(loop, context):
         os.write(1, f"callback failed {context}\\n".encode())
@@ -50,17 +50,17 @@ class Echo:
     """An echo server in its own process, with system call fault injection."""
 
     def __init__(self, folder: Path) -> None:
-        self.faults = CallFaults(folder / "orders")
-        environment = self.faults.environment(build_library(folder))
-        self.starter = WarmStarter({**environment, "PYTHONMALLOC": "malloc"})
+        self.faults = SyscallFaultInjector(folder / "orders")
+        environment = self.faults.injection_environment(build_fault_injection_library(folder))
+        self.starter = ForkServerClient({**environment, "PYTHONMALLOC": "malloc"})
         self.path, self.script, self.log = (folder / name for name in ("sock", "echo.py", "log"))
         self.log.touch()  # the process may open it after the first read here
         self.script.write_text(SERVER)
-        self.process: WarmProcess | None = None
+        self.process: ForkServerProcess | None = None
         self.log_offset = 0  # log bytes already read
         self.is_broken = False  # a failed callback may have broken the listener
 
-    def ready(self) -> WarmProcess:
+    def ready(self) -> ForkServerProcess:
         """Return the server process, restarting it if it has exited or is broken."""
         if self.process is not None and not self.is_broken and self.answers():
             return self.process
@@ -104,7 +104,7 @@ class Echo:
         except ConnectionError:
             return b""
 
-    def conversation(self) -> tuple[WarmProcess, socket.socket]:
+    def conversation(self) -> tuple[ForkServerProcess, socket.socket]:
         """Return the server process and a client that has already received an echo."""
         for _ in range(2):
             process, client = self.ready(), self.client()

@@ -15,7 +15,7 @@ from tests.support.servers.process_harness import PATIENCE_S, Server, wait_for
 def connection(server: Server) -> socket.socket:
     client = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     client.settimeout(PATIENCE_S)
-    client.connect(str(server.runtime / "control.sock"))
+    client.connect(str(server.runtime_dir / "control.sock"))
     return client
 
 
@@ -62,12 +62,12 @@ def test_active_connection_outlives_idle_ones(server):
 def test_missing_runtime_dir_is_logged_and_not_fatal(server):
     control = server.children()["control"]
     workers = server.workers()
-    shutil.move(server.runtime, server.folder / "moved")
+    shutil.move(server.runtime_dir, server.folder / "moved")
     os.kill(control, signal.SIGKILL)
     wait_for(lambda: "cannot start" in server.log)
     assert "Traceback" not in server.log
     assert "unexpected error" not in server.log
-    shutil.move(server.folder / "moved", server.runtime)
+    shutil.move(server.folder / "moved", server.runtime_dir)
     wait_for(lambda: answers(server))
-    assert server.status() is None
+    assert server.poll_exit_status() is None
     assert server.workers() == workers

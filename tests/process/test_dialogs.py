@@ -49,7 +49,7 @@ class Gateway(Phone):
         """Wait for final responses to `count` INVITEs and return them by Call-ID."""
         found: dict[str, Packet] = {}
         while len(found) < count:
-            packet = self.caller.final("INVITE")
+            packet = self.caller.receive_final_response("INVITE")
             found[packet.get("call-id")] = packet
         return found
 
@@ -126,12 +126,12 @@ def test_profile_limit_holds_across_workers_and_crashes(make_server, gateway):
     assert gateway.finals(1)["call-99"].status == 486, "the trunk is still full"
     caller = gateway.caller
     for call, answer in answered.items():
-        caller.send(caller.in_dialog("ACK", gateway.sent[call], answer, 1))
+        caller.send(caller.build_in_dialog_request("ACK", gateway.sent[call], answer, 1))
     gateway.collect("ACK", CAP)
     for pid in server.workers():
         os.kill(pid, signal.SIGKILL)
     for call, answer in answered.items():
-        caller.send(caller.in_dialog("BYE", gateway.sent[call], answer, 99))
+        caller.send(caller.build_in_dialog_request("BYE", gateway.sent[call], answer, 99))
     gateway.collect("BYE", CAP)
     wait_for(lambda: statistics(server)["active_dialogs"] == 0)
     wait_for(lambda: size(server) == 0)
@@ -149,6 +149,6 @@ def test_dialogs_survive_server_restart(make_server, gateway):
     assert "dialog profiles rebuilt members=5" in server.log
     assert (statistics(server)["active_dialogs"], size(server)) == (CAP, CAP)
     gateway.call(99)
-    while (answer := gateway.caller.final()).get("call-id") != "call-99":
+    while (answer := gateway.caller.receive_final_response()).get("call-id") != "call-99":
         pass
     assert answer.status == 486

@@ -69,10 +69,10 @@ def provoke_failures(server: Server, http_port: int) -> list[str]:
     with Phone("mallory", ("127.0.0.1", server.port), "127.0.0.5") as phone:
         phone.aor = f"sip:source={VICTIM}@other.example"
         phone.send(phone.request("OPTIONS", "sip:1@127.0.0.6"))
-        assert phone.final().status == 403
+        assert phone.receive_final_response().status == 403
         # Any other 403 may be a customer's mistake and must not count.
         phone.send(phone.request("INFO", "sip:alice@example.com"))
-        assert phone.final().status == 403
+        assert phone.receive_final_response().status == 403
 
     with socket.create_connection(("127.0.0.1", http_port), 30, ("127.0.0.7", 0)) as client:
         name = f'\n"}}\n","source"="{VICTIM}"\r\n login refused source={VICTIM} user=y:wrong'

@@ -80,7 +80,7 @@ def test_start_monitor_and_stop_return_ocf_codes(agent, server):
     assert agent("validate-all") == SUCCESS
     assert agent("monitor") == NOT_RUNNING
     assert agent("start") == SUCCESS
-    assert check_health(server.runtime).status is HealthStatus.SERVING
+    assert check_health(server.runtime_dir).status is HealthStatus.SERVING
     assert agent("monitor") == agent("start") == SUCCESS
     assert agent("stop") == agent("stop") == SUCCESS
     assert "stopped clean=True" in server.log
@@ -92,7 +92,7 @@ def test_frozen_server_fails_monitor_and_can_be_stopped(agent, server):
     pids = [row["PID"] for row in server.ctl("ps")["Processes"]]
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
-    wait_for(lambda: check_health(server.runtime).status is HealthStatus.NOT_SERVING)
+    wait_for(lambda: check_health(server.runtime_dir).status is HealthStatus.NOT_SERVING)
     assert agent("monitor") == GENERIC
     assert agent("stop") == SUCCESS
     assert agent("monitor") == NOT_RUNNING

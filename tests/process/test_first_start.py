@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.nodes.servers import DOMAIN
-from loadtests.nodes.warm_start import WarmStarter
+from loadtests.nodes.warm_start import ForkServerClient
 from tests.process.exchange import Exchange
 from tests.process.sip_phone import options
 from tests.support.servers.process_harness import SETTINGS, SOURCES, START_S, Server, wait_for
@@ -98,7 +98,7 @@ def test_uncompiled_server_refuses_to_start_by_default(make_server, clone):
     server = make_server()
     put(clone, compiled()[:-1])
     (clone / "loadtests").symlink_to(SOURCES / "loadtests")
-    starter = WarmStarter({"PYTHONPATH": str(clone), "PYTHONSAFEPATH": "1"})
+    starter = ForkServerClient({"PYTHONPATH": str(clone), "PYTHONSAFEPATH": "1"})
     words = ["-m", "workers", "run", "-c", str(server.file)]
     server.process = starter.start(words, server.log_path)
     assert server.wait(PATIENCE_S) == 1

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from loadtests.phones.party import Party, Switch
+from loadtests.phones.party import Party, SharedUdpTransport
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Packet
 from tests.process.cluster_harness import Pair, start_both
@@ -41,7 +41,7 @@ def call(server: Server) -> Packet:
     """Send an INVITE and return its final response."""
     with Phone("a", ("127.0.0.1", server.port)) as phone:
         phone.send(phone.invite(f"sip:1@127.0.0.1:{server.port}"))
-        return phone.final()
+        return phone.receive_final_response()
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def carriers() -> Iterator[Callable[[str], Party]]:
     with ExitStack() as stack:
 
         def make(says: str = "200 OK") -> Party:
-            switch = Switch()
+            switch = SharedUdpTransport()
             stack.callback(switch.close)
             return Party("", switch, says=says)
 

@@ -10,7 +10,7 @@ import subprocess
 from collections import Counter
 
 from loadtests.machine.ports import free_port
-from loadtests.phones.generating import build
+from loadtests.phones.generating import compile_load_generator
 
 USERS = 10
 COPIED = re.compile(rb"^(Via|From|To|Call-ID|CSeq):.*\r\n", re.MULTILINE | re.IGNORECASE)
@@ -24,7 +24,16 @@ def test_no_new_register_while_previous_one_is_pending():
         server.bind(("127.0.0.1", 0))
         server.settimeout(0.05)
         to = f"127.0.0.1:{server.getsockname()[1]}"
-        words = [build(), "refresh", "-t", to, "-p", str(os.getpid()), "-D", "example.com"]
+        words = [
+            compile_load_generator(),
+            "refresh",
+            "-t",
+            to,
+            "-p",
+            str(os.getpid()),
+            "-D",
+            "example.com",
+        ]
         words += ["-f", str(free_port(2)), "-u", str(USERS), "-r", "200", "-d", "0.5"]
         unanswered: dict[bytes, bytes] = {}
         with subprocess.Popen(words, stdout=subprocess.PIPE) as generator:

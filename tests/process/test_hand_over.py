@@ -97,7 +97,7 @@ def test_new_workers_handle_requests_left_unread_by_old_ones(exchange, change):
         change(server)
         exchange.generation(2)
         for number, phone in enumerate(phones):
-            assert phone.final().get("call-id") == f"u{number}"
+            assert phone.receive_final_response().get("call-id") == f"u{number}"
 
 
 def test_reload_moves_to_new_listen_address(exchange):
@@ -149,7 +149,7 @@ def test_sigterm_finishes_call_setup_and_rejects_new_calls(exchange):
 
 def wait_for_worker_command(server: Server, *orders: WorkerCommand) -> None:
     """Wait until every worker has seen one of these commands, at its next heartbeat."""
-    places = WorkerTable(Arena.open_shared(str(server.runtime / "workers.table")))
+    places = WorkerTable(Arena.open_shared(str(server.runtime_dir / "workers.table")))
 
     def is_told(place: int) -> bool:
         return (

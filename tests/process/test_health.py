@@ -35,7 +35,7 @@ def wait_for_health(server: Server, status: HealthStatus, words: str) -> str:
     """Wait for a health status whose reason contains `words`, and return the reason."""
 
     def found() -> str:
-        seen = check_health(server.runtime)
+        seen = check_health(server.runtime_dir)
         return seen.reason if seen.status is status and words in seen.reason else ""
 
     return str(wait_for(found))
@@ -52,7 +52,7 @@ def test_any_frozen_process_makes_server_unhealthy(make_server, monkeypatch):
         wait_for_health(server, HealthStatus.NOT_SERVING, "no heartbeat from any process")
         began = time.monotonic()
         with pytest.raises(ServerNotResponding, match="the server is frozen") as refused:
-            send_command(server.runtime, "ps", {})
+            send_command(server.runtime_dir, "ps", {})
         assert refused.value.exit_status is ExitStatus.NO_ANSWER
         assert time.monotonic() - began < PATIENCE_S
     wait_for_health(server, HealthStatus.SERVING, "serving")
@@ -81,7 +81,7 @@ def test_unreachable_peer_reports_not_synced(pair):
     wait_for_health(first, HealthStatus.SERVING, "serving")
     other.stop()
     assert (
-        check_health(first.runtime).status is HealthStatus.SERVING
+        check_health(first.runtime_dir).status is HealthStatus.SERVING
     )  # the peer shut down cleanly and no data is missing
 
 

@@ -11,8 +11,8 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN, wait_until
-from loadtests.phones.phone import PATIENCE_S, Phone, talk
-from loadtests.phones.push_service import PushService
+from loadtests.phones.phone import PATIENCE_S, Phone, make_two_calls
+from loadtests.phones.push_service import FakePushService
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT
 from proxy.cluster.settings import ClusterTimers
 from tests.process.cluster_harness import Make, Pair, has_binding, start_both
@@ -80,12 +80,12 @@ def test_call_is_routed_via_home_node_of_callee(homes, ports):
         for phone in (natted, mobile):
             phone.register()
             wait_for(lambda phone=phone: has_binding(one, phone.user))
-            talk(caller, phone)
+            make_two_calls(caller, phone)
         assert calls(one) == 4
         assert calls(two) == 0
         natted.sock.connect(("127.0.0.1", two.port))  # its NAT admits only this address
-        talk(caller, natted)
-        talk(natted, caller)
+        make_two_calls(caller, natted)
+        make_two_calls(natted, caller)
 
 
 def test_cancel_after_worker_crash_reaches_home_node(homes, ports):
@@ -130,8 +130,8 @@ def test_unreachable_home_node_times_out_after_two_seconds(homes, ports):
 
 
 @pytest.fixture
-def service() -> Iterator[PushService]:
-    with PushService() as service:
+def service() -> Iterator[FakePushService]:
+    with FakePushService() as service:
         yield service
 
 
@@ -201,5 +201,5 @@ def test_calls_between_two_sites_with_a_pair_each(make_server):
             assert wait_until(partial(has_binding, server, user), REPAIRED_S), server.log
         natted.sock.connect(("127.0.0.1", nodes[3].port))  # its NAT admits only this address
         caller.sock.connect(("127.0.0.1", nodes[1].port))
-        talk(caller, natted)
-        talk(natted, caller)
+        make_two_calls(caller, natted)
+        make_two_calls(natted, caller)

@@ -25,7 +25,7 @@ from tests.support.servers.process_harness import (
 from workers.cli import quick_commands
 from workers.control.health import check_health
 from workers.supervisor.signals import SupervisorPoller
-from workers.supervisor.system import RealSystem
+from workers.supervisor.system import RealSystemCalls
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -44,7 +44,7 @@ def test_stop_command_ends_server_in_any_state(make_server):
     assert "stopped clean=True" in server.log
     assert quick_commands.stop(server.file) == 0, "there is none"
     server.start()
-    wait_for(lambda: check_health(server.runtime).is_serving)
+    wait_for(lambda: check_health(server.runtime_dir).is_serving)
     for pid in (server.pid, *server.children().values()):
         os.kill(pid, signal.SIGSTOP)
     assert quick_commands.stop(server.file) == 0
@@ -101,11 +101,11 @@ def test_second_server_on_same_address_fails(server, make_server):
     second = make_server(SETTINGS.replace("PORT", str(server.port))).launch()
     assert second.wait() == 1
     assert "is already in use" in second.log
-    assert server.status() is None
+    assert server.poll_exit_status() is None
 
 
 def test_second_server_in_same_runtime_dir_fails(server, make_server):
-    settings = SETTINGS.replace('"var"', f'"{server.runtime}"')
+    settings = SETTINGS.replace('"var"', f'"{server.runtime_dir}"')
     second = make_server(settings).launch()
     assert second.wait() == 1
     assert f"is in use by another sipherd (PID {server.pid})" in second.log
@@ -121,9 +121,9 @@ def test_unwritable_runtime_dir_gives_clear_error(make_server):
 @pytest.mark.parametrize("name", ["secret", "sipherd.lock", "shards.table", "inbox-1.ring"])
 def test_directory_in_place_of_file_gives_clear_error(make_server, name):
     server = make_server()
-    (server.runtime / name).mkdir(parents=True)
+    (server.runtime_dir / name).mkdir(parents=True)
     assert server.launch().wait() == 1
-    assert server.log == f"{server.runtime / name} cannot be used: Is a directory.\n"
+    assert server.log == f"{server.runtime_dir / name} cannot be used: Is a directory.\n"
 
 
 def test_unwritable_log_file_gives_clear_error(make_server):
@@ -171,7 +171,7 @@ def test_restart_after_sigkill_keeps_registrations(server):
 
 
 def test_secret_is_generated_only_once(server):
-    secret = server.runtime / "secret"
+    secret = server.runtime_dir / "secret"
     kept = secret.read_bytes()
     assert len(kept) == 32
     assert secret.stat().st_mode & 0o777 == 0o600
@@ -182,7 +182,7 @@ def test_secret_is_generated_only_once(server):
 
 def test_stop_leaves_only_expected_runtime_files(server):
     assert server.stop() == 0
-    names = {path.name for path in Path(server.runtime).iterdir()}
+    names = {path.name for path in Path(server.runtime_dir).iterdir()}
     assert names <= {
         "location.table",
         "processes.table",
@@ -245,7 +245,7 @@ def test_killed_worker_is_replaced_every_time(server):
     after = server.workers()
     assert not set(before) & set(after)  # each was killed at least once
     assert server.ctl("get_statistics", "sipherd:restarts") == {"sipherd:restarts": 20}
-    assert server.status() is None
+    assert server.poll_exit_status() is None
 
 
 def test_other_workers_are_not_restarted(server):
@@ -395,7 +395,7 @@ def ended(pid: int) -> int:
 
 def test_child_exits_if_its_pid_is_lost(monkeypatch):
     """The fork succeeds, but allocating the returned PID raises MemoryError."""
-    system, fork, made = RealSystem(SupervisorPoller()), os.fork, []
+    system, fork, made = RealSystemCalls(SupervisorPoller()), os.fork, []
 
     def lossy() -> int:
         if pid := fork():
@@ -422,7 +422,7 @@ def test_child_that_fails_early_exits(monkeypatch):
     def fails() -> int:
         raise ZeroDivisionError
 
-    system = RealSystem(SupervisorPoller())
+    system = RealSystemCalls(SupervisorPoller())
     made = [system.fork(fails)]
     monkeypatch.setattr(os, "read", no_memory)
     made.append(system.fork(lambda: 66))

@@ -8,7 +8,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
-from loadtests.phones.phone import Phone, talk
+from loadtests.phones.phone import Phone, make_two_calls
 from tests.support.servers.process_harness import SETTINGS
 from tests.support.servers.stream_phone import StreamPhone
 
@@ -56,11 +56,11 @@ def test_calls_reach_phones_via_their_path(make_server, dialogs):
     ):
         for phone in (desk, mobile, inside):
             phone.register()
-        talk(inside, desk)
-        talk(inside, mobile)
-        talk(mobile, desk)
-        talk(desk, mobile)
-        talk(desk, inside)
+        make_two_calls(inside, desk)
+        make_two_calls(inside, mobile)
+        make_two_calls(mobile, desk)
+        make_two_calls(desk, mobile)
+        make_two_calls(desk, inside)
         with socket.create_server(desk.sock.getsockname()) as listener:
             inside.send(inside.invite(f"sip:desk@{DOMAIN}", f"X-Long: {'y' * 1_300}\r\n"))
             desk.respond(desk.expect(method="INVITE"), 486, "Busy Here")

@@ -59,7 +59,7 @@ def test_looping_policy_hangs_only_one_worker(make_server: Make) -> None:
             assert phones[number % 8].is_answered(str(number), PATIENCE_S), number
     assert server.ctl("get_statistics", "hangs") == {"sipherd:hangs": 1}
     assert "in on_request" in server.log  # the stack dump shows where it hung
-    assert server.status() is None
+    assert server.poll_exit_status() is None
 
 
 def test_policy_with_unawaited_authorize_does_not_start(make_server: Make) -> None:

@@ -18,7 +18,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.party import Party, Switch
+from loadtests.phones.party import Party, SharedUdpTransport
 from loadtests.phones.phone import Phone
 from tests.support.servers.process_harness import wait_for
 from tests.support.servers.provider import (
@@ -39,7 +39,7 @@ def peer() -> Iterator[Callable[..., Party]]:
     with ExitStack() as stack:
 
         def make(address: str, port: int = 0, login: Credentials | None = None) -> Party:
-            switch = Switch(host=address, port=port)
+            switch = SharedUdpTransport(host=address, port=port)
             stack.callback(switch.close)
             return Party("", switch, login=login)
 
@@ -57,7 +57,7 @@ def call(machine: Machine, number: str) -> int:
     """Call the provider from a carrier and return the final status."""
     with Phone("+4940123456", (machine.address, machine.port), NORTH) as phone:
         phone.send(phone.invite(f"sip:{number}@{machine.address}:{machine.port}"))
-        return phone.final("INVITE").status
+        return phone.receive_final_response("INVITE").status
 
 
 @pytest.fixture

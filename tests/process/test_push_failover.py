@@ -7,7 +7,7 @@ import pytest
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
 from loadtests.phones.phone import PATIENCE_S, Phone
-from loadtests.phones.push_service import PushService
+from loadtests.phones.push_service import FakePushService
 from tests.process.cluster_harness import Make, Pair, has_binding, start_both, status
 from tests.support.servers.process_harness import wait_for
 from tests.support.servers.push_service import App
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.compiled
 
 def test_call_waiting_for_push_survives_failover(make_server: Make) -> None:
     pair, ports = Pair(make_server), {1: free_port(), 2: free_port()}
-    with PushService() as service:
+    with FakePushService() as service:
         more = f'insecure = true\n[push]\nurl = "{service.url}"\n'
         nodes = {number: pair.node(number, pair.url(3 - number), more) for number in ports}
         for number, node in nodes.items():
@@ -49,7 +49,8 @@ def test_call_waiting_for_push_survives_failover(make_server: Make) -> None:
             app.respond(asked, 200, "OK")
             answer = caller.expect(200, "INVITE")
             caller.send(
-                caller.in_dialog("ACK", invite, answer, cseq=caller.cseq), ("127.0.0.1", two.port)
+                caller.build_in_dialog_request("ACK", invite, answer, cseq=caller.cseq),
+                ("127.0.0.1", two.port),
             )
             app.expect(method="ACK")
             app.expect_nothing()

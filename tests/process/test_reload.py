@@ -82,7 +82,9 @@ def status_of(phone: OptionsPhone, call_id: str, user: str = "any") -> int:
 
     def answer() -> Packet | None:
         phone.send_options(user, call_id)
-        return phone.find(lambda got: got.get("call-id") == call_id and got.status >= 200, 1.0)
+        return phone.receive_matching(
+            lambda got: got.get("call-id") == call_id and got.status >= 200, 1.0
+        )
 
     return wait_for(answer).status
 
@@ -181,7 +183,7 @@ def test_pending_request_finishes_with_old_policy(make_server):
         reload(server)
         wait_for(lambda: revisions(server) == {2})
         assert status_of(other, "new") == 220
-        assert {phone.final().status for _ in range(10)} == {210}
+        assert {phone.receive_final_response().status for _ in range(10)} == {210}
 
 
 def test_reloads_under_load_lose_nothing(make_server):
@@ -217,7 +219,7 @@ def test_signals_during_reload_are_coalesced(make_server):
     wait_for(lambda: outcomes(server) > before)
     with OptionsPhone(server) as phone:
         wait_for(lambda: status_of(phone, "last") == 230)
-    assert server.status() is None
+    assert server.poll_exit_status() is None
 
 
 def test_sigusr1_reopens_the_log(make_server):

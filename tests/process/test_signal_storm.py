@@ -92,7 +92,7 @@ def test_server_survives_random_signals_without_losing_bindings(make_server, see
             user = f"u{step}"
             if any(phone.try_register(user, timeout=0.2, domain=HERE) == 200 for _ in range(5)):
                 promised.add(user)
-            assert server.status() is None, server.log
+            assert server.poll_exit_status() is None, server.log
         assert promised
         wait_for(lambda: is_healthy(server, phone, f"after{time.monotonic_ns()}"), 90)
         wait_for(lambda: promised <= registered(server), 30)
@@ -102,7 +102,7 @@ def test_server_survives_random_signals_without_losing_bindings(make_server, see
         for _ in range(3):
             strike_order(server, chance)
     assert server.wait(ENDS_WITHIN_S) == 0
-    assert not check_table_file(str(server.runtime / "location.table")).faults
+    assert not check_table_file(str(server.runtime_dir / "location.table")).errors
     server.start()
     assert promised <= registered(server)
 

@@ -80,7 +80,7 @@ class Node:
         """Acknowledge the final response to each INVITE, and return their reason phrases."""
         waiting, phrases = list(invites), []
         while waiting:
-            final = self.phone.final("INVITE")
+            final = self.phone.receive_final_response("INVITE")
             for invite in [each for each in waiting if f" {final.get('Call-ID')}\r" in each]:
                 waiting.remove(invite)
                 self.phone.ack_failure(invite, final)
@@ -92,7 +92,7 @@ class Node:
 
     def sign(self) -> str:
         invite = self.send_call()
-        signed = self.phone.find(lambda got: got.method == "INVITE" and not got.status)
+        signed = self.phone.receive_matching(lambda got: got.method == "INVITE" and not got.status)
         assert signed is not None
         self.phone.respond(signed, 486, "Busy Here")
         self.finish(invite)

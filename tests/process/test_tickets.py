@@ -8,10 +8,14 @@ from pathlib import Path
 
 from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.ports import free_port
-from loadtests.machine.processes import by_role
+from loadtests.machine.processes import child_pids_by_role
 from loadtests.nodes.servers import Sipherd, wait_for
 from loadtests.phones.streaming import StreamTelephone as Phone
-from loadtests.phones.streaming import insecure_tls_context, refresh, resume_tls_sessions
+from loadtests.phones.streaming import (
+    insecure_tls_context,
+    register_all_phones,
+    resume_tls_sessions,
+)
 
 SETTINGS = '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n'
 
@@ -23,10 +27,10 @@ def test_tls_session_ticket_survives_streams_crash(tmp_path: Path) -> None:
         phone = Phone(port, insecure_tls_context())
         resume_tls_sessions([phone])
         assert phone.sock.session_reused
-        before = by_role(server.pid)["streams"]
+        before = child_pids_by_role(server.pid)["streams"]
         os.kill(before[0], signal.SIGKILL)
-        wait_for(lambda: by_role(server.pid).get("streams", before) != before)
+        wait_for(lambda: child_pids_by_role(server.pid).get("streams", before) != before)
         resume_tls_sessions([phone])
         assert phone.sock.session_reused
-        assert refresh([phone]) == 1
+        assert register_all_phones([phone]) == 1
         phone.sock.close()

@@ -12,7 +12,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
-from loadtests.phones.phone import Phone, talk
+from loadtests.phones.phone import Phone, make_two_calls
 from tests.support.servers.process_harness import SETTINGS, Make, wait_for
 from tests.support.servers.stream_phone import StreamPhone
 from tests.support.sip.hep import CapturedMessage, Collector
@@ -76,7 +76,7 @@ def test_homer_gets_all_messages_without_credentials(make_server: Make, tmp_path
         with traced.phone("alice", "TLS") as alice, traced.phone("bob") as bob:
             alice.send(alice.request("OPTIONS", headers="Authorization: Digest x=secret\r\n"))
             alice.expect(200)
-            talk(alice, bob)
+            make_two_calls(alice, bob)
         with traced.phone("carol", contact="<sip:carol@192.168.1.5>") as carol:
             carol.respond(carol.expect(method="OPTIONS"), 200, "OK")
             copies = homer.wait_for_line("SIP/2.0 200 OK", 13)
@@ -106,8 +106,8 @@ def test_filtered_trace_ends_when_collector_disconnects(make_server: Make, tmp_p
         (shown,) = ctl("trace")["trace destinations"]
         assert (shown["state"], shown["filters"]) == ("dynamic", [{"caller": "alice"}])
         with traced.phone("bob") as bob, traced.phone("alice") as alice:
-            talk(bob, alice)
-            talk(alice, bob)
+            make_two_calls(bob, alice)
+            make_two_calls(alice, bob)
             copies = panel.wait_for_line("SIP/2.0 200 OK", 9)
         assert traced.ladder(copies, "INVITE") == 2 * CALL
     wait_for(lambda: ctl("trace")["trace destinations"] == [])
@@ -150,7 +150,7 @@ def test_opensips_cli_prints_a_call(make_server: Make, tmp_path: Path) -> None:
     try:
         wait_for(lambda: traced.server.ctl("trace")["trace destinations"])
         with traced.phone("alice", "TLS") as alice, traced.phone("bob") as bob:
-            talk(alice, bob)
+            make_two_calls(alice, bob)
             wait_for(lambda: said.read_text().count("SIP/2.0 200 OK") == 9)
     finally:
         tool.kill()
@@ -177,7 +177,7 @@ def test_sngrep_counts_calls(make_server: Make, tmp_path: Path) -> None:
         traced = Traced(make_server, tmp_path, hep)
         wait_for(lambda: traced.server.ctl("trace")["global"] == "on")
         with traced.phone("alice") as alice, traced.phone("bob", "TLS") as bob:
-            talk(alice, bob)
+            make_two_calls(alice, bob)
         wait_for(lambda: b"Dialog count: 2" in said.read_bytes())
     finally:
         tool.kill()

@@ -9,9 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.namespaces import PHONES, Network, NotPermitted, ip
+from loadtests.machine.namespaces import (
+    PHONES,
+    NamespaceNetwork,
+    NamespacesNotPermitted,
+    run_ip_command,
+)
 from loadtests.nodes.servers import NO_LOAD_SHEDDING
-from loadtests.phones.phone import Phone, talk
+from loadtests.phones.phone import Phone, make_two_calls
 from loadtests.phones.wire import Packet
 from tests.support.servers.process_harness import SOURCES, wait_for
 
@@ -30,19 +35,19 @@ members.north = { uri = "sip:10.78.2.2" }
 """
 
 
-class TwoNetworks(Network):
+class TwoNetworks(NamespaceNetwork):
     """The server's network namespace, plus one behind each of its interfaces."""
 
     def _build(self) -> None:
         for who in (PHONES, *self.nodes):
-            ip("netns", "add", self.name(who))
-            self.ip(who, "link", "set", "lo", "up")
+            run_ip_command("netns", "add", self.namespace_name(who))
+            self.run_ip_command(who, "link", "set", "lo", "up")
         for node in self.nodes:
-            peer = ["peer", "name", "eth0", "netns", self.name(node)]
-            self.ip(PHONES, "link", "add", f"eth{node}", "type", "veth", *peer)
+            peer = ["peer", "name", "eth0", "netns", self.namespace_name(node)]
+            self.run_ip_command(PHONES, "link", "add", f"eth{node}", "type", "veth", *peer)
             for who, device, end in ((PHONES, f"eth{node}", 1), (node, "eth0", 2)):
-                self.ip(who, "addr", "add", f"10.78.{node}.{end}/24", "dev", device)
-                self.ip(who, "link", "set", device, "up")
+                self.run_ip_command(who, "addr", "add", f"10.78.{node}.{end}/24", "dev", device)
+                self.run_ip_command(who, "link", "set", device, "up")
 
 
 def phone(network: TwoNetworks, node: int, user: str, port: int = 0) -> Phone:
@@ -70,7 +75,7 @@ def network(tmp_path: Path) -> Iterator[TwoNetworks]:
             finally:
                 server.terminate()
                 server.wait(20)
-    except NotPermitted as error:
+    except NamespacesNotPermitted as error:
         pytest.skip(str(error))
 
 
@@ -84,7 +89,7 @@ def test_gateway_is_pinged_from_address_in_its_network(network):
 def test_call_between_networks_uses_matching_via(network):
     with phone(network, 1, "alice") as alice, phone(network, 2, "bob") as bob:
         bob.register()
-        talk(alice, bob)
+        make_two_calls(alice, bob)
     for node, each in enumerate((alice, bob), 1):
         asked = [packet for packet in map(Packet, each.seen) if not packet.status]
         assert {packet.get("Via").partition(";")[0] for packet in asked} == {

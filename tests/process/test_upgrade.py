@@ -20,7 +20,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.programs import InstalledVersions
-from loadtests.reliability.guessing import Guesser
+from loadtests.reliability.guessing import PasswordGuesser
 from proxy.errors import SipherdError
 from tests.process.cluster_harness import Pair, are_equal, has_binding, register, start_both
 from tests.process.sip_phone import OptionsPhone
@@ -129,7 +129,7 @@ def test_reload_does_not_wait_for_old_streams_process(make_server, programs):
 
 BROKEN = {
     "no Python": (
-        {"control/process": ("class ControlEndpoint:", "class ControlEndpoint")},
+        {"control/process": ("class JsonRpcServer:", "class JsonRpcServer")},
         "SyntaxError",
     ),
     "other processes": (
@@ -137,7 +137,7 @@ BROKEN = {
         "uses a different inter-process protocol",
     ),
     "another layout": (
-        {"tables/shared_files": ('"shards.table", ShardTable', '"shards.table", SharedPage')},
+        {"tables/shared_files": ('"shards.table", ShardTable', '"shards.table", SharedByteString')},
         "is not a page",
     ),
     "other settings": (
@@ -189,7 +189,7 @@ def test_upgrade_to_version_with_more_roles_and_counters(running, programs):
     upgrade(running, " upgraded version=3 before=1")
     wait_for(lambda: versions(running) == {"3"}, PATIENCE_S)
     assert len(running.children()) == len(before) + 1
-    assert (running.runtime / "processes-2.table").exists()
+    assert (running.runtime_dir / "processes-2.table").exists()
     assert answers(running, "new")
     # A further upgrade inherits the additions.
     programs.install("4", with_more('"workers.timekeeper.process"'))
@@ -270,7 +270,7 @@ def rows(folder: Path) -> int:
 
 def test_auth_storage_and_replication_survive_upgrade(stored, programs, tmp_path):
     node, other = stored
-    with Guesser(("127.0.0.1", node.port), "alice") as phone:
+    with PasswordGuesser(("127.0.0.1", node.port), "alice") as phone:
         assert phone.guess("secret", 0) == 200
         wait_for(lambda: are_equal(node, other) and has_binding(other, "alice"))
         programs.install("2")

@@ -61,7 +61,7 @@ def run_db_command(server: Server, command: str, password: str = "") -> None:
 
 
 def is_cached(server: Server) -> bool:
-    answer = send_command(server.runtime, "auth_show", ["alice", "example.com"])
+    answer = send_command(server.runtime_dir, "auth_show", ["alice", "example.com"])
     return answer.get("result", {}).get("state") == "known"
 
 

@@ -441,7 +441,10 @@ def test_spiralled_call_is_hidden_twice(policy: str, tmp_path: Path) -> None:
     call = Call(tmp_path, f"policy={policy} dialogs=99")
     call.run("invite alice bob")
     came = call.flow.phones["bob"].last("INVITE")
-    names = f'call_id={came.call_id.decode()} from="{came.value(came.first_of(FROM)).decode()}"'
+    names = (
+        f"call_id={came.call_id.decode()} "
+        f'from="{came.value(came.first_header_index(FROM)).decode()}"'
+    )
     call.expect(
         (f"invite bob carol {names}", "carol <- INVITE"),
         ("reply carol 200", "bob <- 200"),

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from proxy.errors import ShmError
 from proxy.shm.change_reader import PUBLISH_TIMEOUT_MS, ChangeReader, TableChange, make_change
 from proxy.shm.changes import MAX_KEY_BYTES, OVERRUN, ChangeRing
-from proxy.shm.repair import scavenge
+from proxy.shm.repair import reclaim_leaked_slots
 from tests.support.shm.processes import child_processes, crash_points, killed_at, run, spawn
 
 TABLE = 1
@@ -29,7 +29,7 @@ def test_reader_skips_its_own_change_only_if_it_is_next():
     ring = ChangeRing.create()
     reader = ChangeReader(ring)
     for size, units in ((1, 1), (48, 1), (49, 2), (104, 2), (105, 3), (MAX_KEY_BYTES, 18)):
-        key, other, ends = b"k" * size, ChangeReader(ring), ring.head + units
+        key, other, ends = b"k" * size, ChangeReader(ring), ring.head_position + units
         assert reader.skip_own_change(key, ring.append_change(1, key))
         assert [(change.key, change.end_position) for change in other.read_changes(9, 0)] == [
             (key, ends)
@@ -56,7 +56,13 @@ def test_each_commit_is_logged_with_its_ring_position(make_table, ring):
     table.commit(b"alice", table.read_with_stamp(b"alice")[1], b"newer", 0, 1)
     table.commit(b"alice", table.read_with_stamp(b"alice")[1], None, 0, 0)
     assert everything(reader) == [make_change(TABLE, b"alice")] * 3
-    assert ring.units < inserted_at < table.last_change_position == reader.position == ring.head
+    assert (
+        ring.units
+        < inserted_at
+        < table.last_change_position
+        == reader.position
+        == ring.head_position
+    )
 
 
 @given(st.lists(st.binary(max_size=MAX_KEY_BYTES), max_size=30))
@@ -92,17 +98,17 @@ def test_overrun_reader_is_flagged_and_can_resume(ring):
         ring.append_change(TABLE, b"%d" % number)
     assert everything(reader) == []
     assert reader.overrun
-    reader.resume()
+    reader.skip_to_ring_head()
     ring.append_change(TABLE, b"next")
     assert everything(reader) == [make_change(TABLE, b"next")]
 
 
 def test_oversized_key_forces_readers_to_resynchronize(ring):
     reader = ChangeReader(ring)
-    assert ring.append_change(TABLE, bytes(MAX_KEY_BYTES + 1)) == ring.head
+    assert ring.append_change(TABLE, bytes(MAX_KEY_BYTES + 1)) == ring.head_position
     everything(reader)
     assert reader.overrun
-    reader.resume()
+    reader.skip_to_ring_head()
     assert not reader.overrun
     later = ChangeReader(ring)
     ring.append_change(TABLE, b"alice")
@@ -125,7 +131,7 @@ def test_an_unpublished_claim_is_waited_for_then_skipped(ring):
         ring.append_change(TABLE, b"after")
         assert everything(reader, now) == everything(reader, now + PUBLISH_TIMEOUT_MS - 1) == []
         if now == 1_000:
-            reader.resume()
+            reader.skip_to_ring_head()
         else:
             assert everything(reader, now + PUBLISH_TIMEOUT_MS) == [make_change(TABLE, b"after")]
     assert not reader.overrun
@@ -134,7 +140,11 @@ def test_an_unpublished_claim_is_waited_for_then_skipped(ring):
 def test_only_unpublished_claims_can_be_skipped(ring):
     first = ring.arena.fetch_add_u64(4096, 1)  # simulate a writer that stopped after its claim
     second = ring.append_change(TABLE, b"k") - 1
-    assert [ring.skip(each) for each in (first, first, second)] == [True, False, False]
+    assert [ring.skip_unpublished_entry(each) for each in (first, first, second)] == [
+        True,
+        False,
+        False,
+    ]
 
 
 def test_crash_at_any_store_of_a_commit_is_visible_to_readers(make_table):
@@ -154,7 +164,7 @@ def test_crash_at_any_store_of_a_commit_is_visible_to_readers(make_table):
             told = everything(reader)
             if told:  # a notified reader must find the change in the table
                 assert table.read_with_stamp(key)[0] == after
-            scavenge(table, 1)
+            reclaim_leaked_slots(table, 1)
             told += [*everything(reader), *everything(reader, PUBLISH_TIMEOUT_MS)]
             told += [
                 change
@@ -162,11 +172,11 @@ def test_crash_at_any_store_of_a_commit_is_visible_to_readers(make_table):
                 for change in reader.read_changes(9, now * PUBLISH_TIMEOUT_MS)
             ]
             assert not reader.overrun
-            stripe = table.hash_of(key) & table.stripe_mask
+            stripe = table.hash_key(key) & table.stripe_mask
             if table.read_with_stamp(key)[0] != known:
                 assert any(each.key == key or each.stripe == stripe for each in told)
             assert {change.key for change in told} <= {key, b""}
-            assert reader.position == ring.head
+            assert reader.position == ring.head_position
 
 
 def test_concurrent_writers_lose_no_changes():
@@ -204,22 +214,26 @@ def test_stopped_writers_and_fast_wraps_never_yield_corrupt_entries(ring):
             for _ in range(50):
                 assert all(change.key == b"x" * 90 for change in reader.read_changes(64, turn))
                 if reader.overrun:
-                    reader.resume()
+                    reader.skip_to_ring_head()
             os.kill(pids[turn % 2], signal.SIGCONT)
 
 
 def test_ring_tracks_which_readers_are_sleeping(ring):
     reader = ChangeReader(ring)
-    assert not ring.is_sleeping(0)
-    assert ring.announce_sleep(0, reader.position)
-    assert ring.is_sleeping(0)
-    assert not ring.is_sleeping(1)
-    ring.mark_awake(0)
+    assert not ring.is_reader_sleeping(0)
+    assert ring.request_reader_wakeup(0, reader.position)
+    assert ring.is_reader_sleeping(0)
+    assert not ring.is_reader_sleeping(1)
+    ring.cancel_reader_wakeup(0)
     assert run(lambda: ring.append_change(TABLE, b"k")) == 0
-    assert not ring.announce_sleep(0, reader.position)
-    assert not ring.is_sleeping(0)
-    ring.set_done_position(0, 77)
-    assert (ring.done_position(0), ring.done_position(1), ring.is_sleeping(1)) == (77, 0, False)
+    assert not ring.request_reader_wakeup(0, reader.position)
+    assert not ring.is_reader_sleeping(0)
+    ring.set_processed_position(0, 77)
+    assert (ring.processed_position(0), ring.processed_position(1), ring.is_reader_sleeping(1)) == (
+        77,
+        0,
+        False,
+    )
 
 
 def test_invalid_ring_size_reader_and_position_are_rejected(ring):
@@ -227,8 +241,8 @@ def test_invalid_ring_size_reader_and_position_are_rejected(ring):
         with pytest.raises(ShmError, match="power of two"):
             ChangeRing.create(units=units)
     with pytest.raises(ShmError, match="no reader 4"):
-        ring.done_position(4)
-    first = ring.head
+        ring.processed_position(4)
+    first = ring.head_position
     for _ in range(65):
         ring.append_change(TABLE, b"k")
-    assert ring.read(first) == OVERRUN
+    assert ring.read_entry(first) == OVERRUN

@@ -11,7 +11,7 @@ from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import check_table, check_table_file, scavenge
+from proxy.shm.repair import check_table, check_table_file, reclaim_leaked_slots
 from tests.support.shm.processes import colliding_keys, run
 
 CASES = int(os.environ.get("SIPHERD_SHM_CORRUPTIONS", "500"))
@@ -57,8 +57,8 @@ def use(table: LocationTable) -> None:
     for key in EXPECTED:
         assert table.commit(key, table.read_with_stamp(key)[1], b"renewed" * 40, 1, 1)
     report = check_table(table)
-    assert (report.faults, report.leaked, report.records) == ([], 0, len(EXPECTED))
-    assert report.free + report.records == report.slots
+    assert (report.errors, report.leaked_slots, report.records) == ([], 0, len(EXPECTED))
+    assert report.free_slots + report.records == report.total_slots
 
 
 def test_corrupt_files_load_only_valid_records_or_are_rejected(healthy, tmp_path):
@@ -77,7 +77,7 @@ def test_corrupt_files_load_only_valid_records_or_are_rejected(healthy, tmp_path
             path.write_bytes(data)
             try:
                 check_table_file(str(path))
-                table = LocationTable.attach(str(path))
+                table = LocationTable.open_and_recover(str(path))
             except ShmError as error:
                 if str(path) not in str(error):
                     raise
@@ -100,7 +100,7 @@ def test_a_flipped_bit_costs_one_record_at_most(healthy, tmp_path):
         first_page = used - used % 65_536 + 4096
         data[source.randrange(min(first_page, used), used)] ^= 1 << source.randrange(8)
         path.write_bytes(data)
-        table = LocationTable.attach(str(path))
+        table = LocationTable.open_and_recover(str(path))
         assert table.count >= len(EXPECTED) - 1
         table.close()
 
@@ -109,7 +109,7 @@ def test_a_flipped_bit_costs_one_record_at_most(healthy, tmp_path):
 def test_truncated_files_are_rejected(healthy, tmp_path, length):
     path = tmp_path / "location"
     path.write_bytes(healthy[0][:length])
-    for opening in (LocationTable.attach, check_table_file):
+    for opening in (LocationTable.open_and_recover, check_table_file):
         with pytest.raises(ShmError):
             opening(str(path))
 
@@ -122,7 +122,7 @@ def test_corruption_at_run_time_causes_no_crash(healthy, tmp_path):
         for seed in range(first, first + 10):
             path = tmp_path / f"live-{seed}"
             path.write_bytes(original)
-            table = LocationTable.attach(str(path))
+            table = LocationTable.open_and_recover(str(path))
             table.arena.lock_wait_ns = 1_000_000
             source = random.Random(seed)
             pages_at = table.slabs.pages_at
@@ -137,10 +137,10 @@ def test_corruption_at_run_time_causes_no_crash(healthy, tmp_path):
                     pass
             table.scan(0, 1000)
             table.scan_expired(5000, 0, 1000)
-            scavenge(table, 100_000)
+            reclaim_leaked_slots(table, 100_000)
             check_table(table)
             table.close()
-            again = LocationTable.attach(str(path))
+            again = LocationTable.open_and_recover(str(path))
             assert check_table(again).ok
             again.close()
             path.unlink()
@@ -155,7 +155,7 @@ def test_reader_unlinks_a_record_whose_length_exceeds_its_page(table, length):
     keys = colliding_keys(table, 2)
     for key in keys:
         assert table.commit(key, 0, b"payload", 1, 1)
-    second = table.slabs.follow_link(table.bucket_at(table.hash_of(keys[1])))
+    second = table.slabs.follow_link(table.bucket_head_offset(table.hash_key(keys[1])))
     table.arena.put_u32(second + layout.PAYLOAD_LENGTH, length)
     assert table.read_with_stamp(keys[1]) == (None, 0)
     assert table.commit(keys[1], 0, b"anew", 1, 1)

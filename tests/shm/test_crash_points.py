@@ -18,7 +18,7 @@ from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.inbox import Inbox
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import check_table, check_table_file, scavenge
+from proxy.shm.repair import check_table, check_table_file, reclaim_leaked_slots
 from proxy.shm.shards import ShardTable
 from tests.support.shm.processes import colliding_keys, crash_points, killed_at, run
 
@@ -68,23 +68,23 @@ def verify_after(
 
     # simulate all other processes being killed at the same moment
     shutil.copyfile(table.arena.path, copy)
-    assert check_table_file(str(copy)).faults == []
-    restarted = LocationTable.attach(str(copy))
+    assert check_table_file(str(copy)).errors == []
+    restarted = LocationTable.open_and_recover(str(copy))
     assert contents(restarted) == whole
     assert restarted.recovery_result is not None
-    assert (restarted.recovery_result.dropped, check_table(restarted).leaked) == (0, 0)
+    assert (restarted.recovery_result.dropped, check_table(restarted).leaked_slots) == (0, 0)
     assert check_table(restarted).ok
     restarted.close()
 
     report = check_table(table)
     units = expected_units(records) + (0 if now is None else now[1])
-    assert report.faults == []
-    assert (report.records, report.units) == (table.count, table.units) == (len(whole), units)
-    assert report.free + report.records + report.leaked == report.slots
-    assert report.leaked <= 2
-    assert scavenge(table, 1_000_000) == report.leaked
+    assert report.errors == []
+    assert (report.records, report.units) == (table.count, table.gauge_total) == (len(whole), units)
+    assert report.free_slots + report.records + report.leaked_slots == report.total_slots
+    assert report.leaked_slots <= 2
+    assert reclaim_leaked_slots(table, 1_000_000) == report.leaked_slots
     report = check_table(table)
-    assert (report.leaked, report.faults, contents(table)) == (0, [], whole)
+    assert (report.leaked_slots, report.errors, contents(table)) == (0, [], whole)
     return now == after
 
 
@@ -139,10 +139,10 @@ def test_crash_during_crash_repair_is_repaired_too(make_table):
             kill(put, table, key, (new, 2))
             assert contents(table) in (seen, {**seen, key: new})
             seen = contents(table)
-            assert check_table(table).faults == []
-            scavenge(table, 1_000_000)
+            assert check_table(table).errors == []
+            reclaim_leaked_slots(table, 1_000_000)
             report = check_table(table)
-            assert (report.leaked, report.records, table.count) == (0, 4, 4)
+            assert (report.leaked_slots, report.records, table.count) == (0, 4, 4)
             assert contents(table) == seen
 
 
@@ -158,16 +158,16 @@ def test_crash_while_releasing_empty_pages_is_repaired(make_table):
                 put(table, b"fat%d" % fat, (bytes(9_000), 1))
         for number in range(fat):
             put(table, b"fat%d" % number, None)
-        survived = not killed_at(store, table.slabs.release_pages)
+        survived = not killed_at(store, table.slabs.release_empty_pages)
         for number in range(50):  # another process writes before the next scavenger runs
             put(table, b"early%d" % number, (bytes(3_000), 1))
-        scavenge(table, 1_000_000)
+        reclaim_leaked_slots(table, 1_000_000)
         for number in range(800):
             if number % 100 == 0:
-                scavenge(table, 1_000_000)
+                reclaim_leaked_slots(table, 1_000_000)
             put(table, b"n%d" % number, (bytes(100), 1))
         report = check_table(table)
-        assert (report.faults, report.leaked, report.records) == ([], 0, 851)
+        assert (report.errors, report.leaked_slots, report.records) == ([], 0, 851)
         assert contents(table)[b"kept"] == b"kept"
     assert store > 7
 
@@ -183,11 +183,11 @@ def test_crash_while_attaching_leaves_an_attachable_file(make_table, tmp_path):
     copy = tmp_path / "copy"
     for store in range(1, 5000, 29):
         shutil.copyfile(table.arena.path, copy)
-        killed = killed_at(store, lambda: LocationTable.attach(str(copy)))
-        again = LocationTable.attach(str(copy))
+        killed = killed_at(store, lambda: LocationTable.open_and_recover(str(copy)))
+        again = LocationTable.open_and_recover(str(copy))
         assert contents(again) == whole
         report = check_table(again)
-        assert (report.faults, report.leaked) == ([], 0)
+        assert (report.errors, report.leaked_slots) == ([], 0)
         again.close()
         if not killed:
             break
@@ -202,7 +202,7 @@ def test_crash_while_creating_leaves_a_file_that_is_rejected(tmp_path):
         if not killed_at(store, lambda path=path: LocationTable.create(str(path), 64)):
             break
         try:
-            LocationTable.attach(str(path)).close()
+            LocationTable.open_and_recover(str(path)).close()
         except ShmError:
             refused += 1
         path.unlink()
@@ -230,7 +230,7 @@ def test_consumer_crash_leaves_remaining_messages_to_its_successor():
     for kill in crash_points(1):
         for number in range(4):
             assert inbox.push(number, b"a", number, b"x" * 50)
-        kill(lambda: (inbox.pop_batch(2), inbox.announce_sleep()))
+        kill(lambda: (inbox.pop_batch(2), inbox.request_wakeup()))
         left = [message[0] for message in inbox.pop_batch(10)]
         assert left in ([0, 1, 2, 3], [1, 2, 3], [2, 3])
 
@@ -240,13 +240,13 @@ def test_crash_while_claiming_a_gateway_row_blocks_no_other_gateway():
         table = GatewayTable.create(None, 2)
         kill(table.claim_row, b"north", 9)
         rows = [table.claim_row(name, 9) for name in (b"north", b"south")]
-        assert [table.name_of(row) for row in rows] == [b"north", b"south"]
+        assert [table.gateway_name(row) for row in rows] == [b"north", b"south"]
 
 
 def test_crash_while_spreading_shards_leaves_each_with_an_owner():
     shards = ShardTable.create(None, 4)
     for store in range(1, 300, 50):
-        killed_at(store, lambda: shards.distribute([0, 1, 2]))
-        assert {shards.owner(shard) for shard in range(1024)} <= {0, 1, 2, 3}
-    assert run(lambda: shards.distribute([0, 1, 2])) == 0
-    assert {shards.owner(shard) for shard in range(1024)} == {0, 1, 2}
+        killed_at(store, lambda: shards.distribute_shards([0, 1, 2]))
+        assert {shards.owning_worker(shard) for shard in range(1024)} <= {0, 1, 2, 3}
+    assert run(lambda: shards.distribute_shards([0, 1, 2])) == 0
+    assert {shards.owning_worker(shard) for shard in range(1024)} == {0, 1, 2}

@@ -28,8 +28,8 @@ def test_behaves_like_a_set(steps):
         else:
             kept.remove(call)
             expected.discard(call)
-        assert kept.has(call) == add
-    assert {call for call in range(5_000, 5_010) if kept.has(call)} == expected & set(
+        assert kept.contains_call(call) == add
+    assert {call for call in range(5_000, 5_010) if kept.contains_call(call)} == expected & set(
         range(5_000, 5_010)
     )
 
@@ -39,27 +39,32 @@ def test_many_calls_can_be_added_and_removed():
     numbers = random.Random(7)
     calls = [numbers.getrandbits(32) for _ in range(100_000)]
     assert all(kept.add(call) for call in calls)
-    assert all(kept.has(call) for call in calls)
+    assert all(kept.contains_call(call) for call in calls)
     others = [numbers.getrandbits(32) for _ in range(10_000)]
-    assert sum(kept.has(call) for call in others) <= 5
+    assert sum(kept.contains_call(call) for call in others) <= 5
     for call in calls[::2]:
         kept.remove(call)
-    assert all(kept.has(call) for call in {*calls[1::2]} - {*calls[::2]})
+    assert all(kept.contains_call(call) for call in {*calls[1::2]} - {*calls[::2]})
     for call in calls:
         kept.remove(call)
-    assert not any(kept.has(call) for call in calls)
+    assert not any(kept.contains_call(call) for call in calls)
     kept.clear()
-    assert (kept.used, kept.has(calls[0])) == (0, False)
+    assert (kept.used, kept.contains_call(calls[0])) == (0, False)
 
 
 def test_full_set_rejects_new_calls_and_lookups_terminate():
     kept = DrainingCalls.create()
-    assert [kept.add(1), kept.has(1), kept.remove(1), kept.has(1)] == [True, True, None, False]
+    assert [kept.add(1), kept.contains_call(1), kept.remove(1), kept.contains_call(1)] == [
+        True,
+        True,
+        None,
+        False,
+    ]
     kept.clear()
     added = sum(kept.add(call) for call in range(10, 10 + SLOTS))
     assert added == MAX_ENTRIES
-    assert kept.has(10)
-    assert not kept.has(10 + SLOTS)
+    assert kept.contains_call(10)
+    assert not kept.contains_call(10 + SLOTS)
     assert kept.add(10), "what is there already needs no room"
 
 
@@ -68,9 +73,9 @@ def test_set_is_joined_by_path_and_a_foreign_file_is_rejected(tmp_path):
     made = DrainingCalls.create(path)
     made.add(77)
     joined = DrainingCalls.open_shared(path)
-    assert joined.has(77)
+    assert joined.contains_call(77)
     made.add(78)
-    assert joined.has(78)
+    assert joined.contains_call(78)
     made.arena.put_u64(0, 5)
     with pytest.raises(ShmError):
         DrainingCalls.open_shared(path)
@@ -82,6 +87,6 @@ def test_crash_at_any_store_does_not_affect_other_calls():
         kept.add(call)
     for kill in crash_points(1):
         kill(lambda: (kept.add(200), kept.remove(105), kept.add(105)))
-        assert all(kept.has(call) for call in range(100, 110) if call != 105)
-    assert kept.has(200)
-    assert kept.has(105)
+        assert all(kept.contains_call(call) for call in range(100, 110) if call != 105)
+    assert kept.contains_call(200)
+    assert kept.contains_call(105)

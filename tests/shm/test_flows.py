@@ -11,26 +11,29 @@ def test_connection_lifecycle():
     table, slot = FlowTable.create(1, 0xFFFF_FFFF), 1 << 16
     flows = FlowTables([FlowTable.create(0, 0), table])
     table.reset()
-    number = table.open(slot, 2, 3, True, 1_000, SENDER)
+    number = table.add_connection(slot, 2, 3, True, 1_000, SENDER)
     assert (number & 0xFFFF_FFFF, table.is_open(0)) == (1, False), "0 is none"
-    assert table.open_flows() == [Flow(number, 1_000, False, 2, 3, True, SENDER)]
+    assert table.list_open_flows() == [Flow(number, 1_000, False, 2, 3, True, SENDER)]
     flows.mark_registered(number)
-    assert table.open_flows() == [Flow(number, 1_000, True, 2, 3, True, SENDER)]
+    assert table.list_open_flows() == [Flow(number, 1_000, True, 2, 3, True, SENDER)]
     table.mark_half_closed(slot)
-    assert (flows.is_open(number), flows.accepts_responses(number), table.open_flows()) == (
+    assert (flows.is_open(number), flows.accepts_responses(number), table.list_open_flows()) == (
         False,
         True,
         [],
     )
-    table.close(slot)
+    table.mark_connection_closed(slot)
     assert not flows.accepts_responses(number)
-    following = table.open(slot, 2, 3, False, 2_000, SENDER)
-    first = Flow(table.open(0, 1, 2, False, 3_000, b"x"), 3_000, False, 1, 2, False, b"x")
+    following = table.add_connection(slot, 2, 3, False, 2_000, SENDER)
+    first = Flow(table.add_connection(0, 1, 2, False, 3_000, b"x"), 3_000, False, 1, 2, False, b"x")
     for is_bound in (False, True):
         flows.mark_registered(following if is_bound else 0)
         flows.mark_registered(number)
         assert table.has_registration(following) == is_bound
-        assert table.open_flows() == [first, Flow(following, 2_000, is_bound, 2, 3, False, SENDER)]
+        assert table.list_open_flows() == [
+            first,
+            Flow(following, 2_000, is_bound, 2, 3, False, SENDER),
+        ]
     table.mark_half_closed(slot)
     assert [flows.accepts_responses(each) for each in (number, following)] == [False, True]
 
@@ -41,17 +44,17 @@ def test_restarted_process_has_no_connections():
     assert table.state == NO_PROCESS
     table.reset()
     assert table.state == OPEN
-    numbers = [table.open(slot, 0, 0, False, 0, SENDER) for slot in range(3)]
+    numbers = [table.add_connection(slot, 0, 0, False, 0, SENDER) for slot in range(3)]
     table.mark_half_closed(2)
     assert [flows.accepts_responses(number) for number in numbers] == [True] * 3
     for made_up in (0, 1 << 17 << 32 | 8, 1 << 56 | 8):  # slot or process index out of range
         assert (flows.is_open(made_up), flows.accepts_responses(made_up)) == (False, False)
     for begins in (False, True):
-        table.reset() if begins else table.set_state(NO_PROCESS)
+        table.reset() if begins else table.set_process_state(NO_PROCESS)
         assert [flows.is_open(number) for number in numbers] == [False] * 3
         assert [flows.accepts_responses(number) for number in numbers] == [False] * 3
-        assert table.open_flows() == []
-    assert table.open(0, 0, 0, False, 0, SENDER) not in numbers
+        assert table.list_open_flows() == []
+    assert table.add_connection(0, 0, 0, False, 0, SENDER) not in numbers
 
 
 def test_missing_process_has_no_connections():

@@ -9,7 +9,12 @@ import pytest
 from proxy.dialog import rejection_sources
 from proxy.errors import ShmError
 from proxy.shm.event_file import MIN_FILE_BYTES
-from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, bucket_for_name, search_key
+from proxy.shm.event_ring import (
+    EVENT_HEADER_BYTES,
+    EventRing,
+    bucket_for_name,
+    normalize_search_name,
+)
 from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
 from tests.support.shm.processes import crash_points
 
@@ -63,7 +68,7 @@ def test_name_lookup_ignores_case_and_notation():
     names = (b"az", b"aZ", b"AZ@example.com", b"4930222", b"+4930222", b"2001:db8::7")
     for name in names:
         assert history.search(name, 9) == [event]
-        assert bucket_for_name(name) == bucket_for_name(search_key(name))
+        assert bucket_for_name(name) == bucket_for_name(normalize_search_name(name))
 
 
 def test_newest_event_evicts_the_oldest():
@@ -167,7 +172,7 @@ def test_event_chains_find_events_by_category():
             history.add(event._replace(**fields))
     since = history.oldest_event_ms()
     for thread, fields in kinds.items():
-        found = list(history.latest_in_category(thread))
+        found = list(history.newest_events_in_category(thread))
         if thread == EventCategory.NONE:
             assert found == []
             continue
@@ -350,7 +355,7 @@ def test_repeated_failure_has_the_newest_call_id_and_earlier_calls_stay_findable
     merged = call(1, code=403, details=b"Reason: Q.850;cause=21")
     merged = merged._replace(call_id=b"call-3@x", times=3, until_s=2)
     assert history.search(ALICE, 9) == [*history.events()] == [merged]
-    assert [*history.latest_in_category(EventCategory.FAILURES)] == [merged]
+    assert [*history.newest_events_in_category(EventCategory.FAILURES)] == [merged]
     assert [each.call_id for each in history.search(b"call-1@x", 9)] == [b"call-1@x"]
 
 

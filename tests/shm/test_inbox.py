@@ -78,7 +78,7 @@ def test_message_that_is_never_resent_waits_for_a_preempted_producer(monkeypatch
 
     child = spawn(hold)
     os.read(held, 1)
-    assert inbox.push_waiting(1, b"a", 0, b"ACK") == QUEUED
+    assert inbox.push_with_long_timeout(1, b"a", 0, b"ACK") == QUEUED
     assert inbox.arena.lock_wait_ns == rings.SHORT_WAIT_NS
     assert wait(child) == 0
     os.close(held)
@@ -141,36 +141,36 @@ def test_corrupt_ring_is_emptied_and_counted():
 
 def test_consumer_is_woken_only_once_per_sleep():
     inbox = Inbox.create(size=4096)
-    assert (inbox.sleep_id(), inbox.arena.lock_wait_ns) == (0, rings.SHORT_WAIT_NS)
-    assert inbox.announce_sleep()
-    dead = inbox.sleep_id()
-    assert inbox.announce_sleep(), "as its successor does"
-    inbox.mark_woken(dead)
-    first = inbox.sleep_id()
+    assert (inbox.wakeup_request_id(), inbox.arena.lock_wait_ns) == (0, rings.SHORT_WAIT_NS)
+    assert inbox.request_wakeup()
+    dead = inbox.wakeup_request_id()
+    assert inbox.request_wakeup(), "as its successor does"
+    inbox.mark_wakeup_sent(dead)
+    first = inbox.wakeup_request_id()
     assert inbox.push(1, b"a", 1, b"x") == WAKE
-    inbox.mark_woken(first)
-    assert inbox.sleep_id() == 0
+    inbox.mark_wakeup_sent(first)
+    assert inbox.wakeup_request_id() == 0
     assert inbox.push(1, b"a", 2, b"x") == QUEUED  # the consumer will find both messages
-    inbox.mark_awake()
-    assert (inbox.announce_sleep(), inbox.sleep_id()) == (False, 0)
+    inbox.cancel_wakeup_request()
+    assert (inbox.request_wakeup(), inbox.wakeup_request_id()) == (False, 0)
     inbox.pop_batch(2)
-    assert inbox.announce_sleep()
-    assert inbox.sleep_id() not in (0, dead, first)
-    inbox.mark_woken(first)  # from a delayed producer; refers to an earlier sleep
+    assert inbox.request_wakeup()
+    assert inbox.wakeup_request_id() not in (0, dead, first)
+    inbox.mark_wakeup_sent(first)  # from a delayed producer; refers to an earlier sleep
     assert inbox.push(1, b"a", 3, b"x") == WAKE
 
 
 def test_sleep_sequence_number_wraps_around():
     inbox = Inbox.create(size=4096)
     inbox.arena.put_u32(4096 + 64 + 8, 0xFFFFFFFE)
-    assert inbox.announce_sleep()
-    assert inbox.sleep_id() == 0xFFFFFFFF
-    inbox.mark_woken(0xFFFFFFFF)
-    assert inbox.sleep_id() == 0
-    assert inbox.announce_sleep()
-    assert inbox.sleep_id() == 1
-    inbox.mark_awake()
-    assert inbox.sleep_id() == 0
+    assert inbox.request_wakeup()
+    assert inbox.wakeup_request_id() == 0xFFFFFFFF
+    inbox.mark_wakeup_sent(0xFFFFFFFF)
+    assert inbox.wakeup_request_id() == 0
+    assert inbox.request_wakeup()
+    assert inbox.wakeup_request_id() == 1
+    inbox.cancel_wakeup_request()
+    assert inbox.wakeup_request_id() == 0
 
 
 @pytest.mark.parametrize("size", [0, 1024, 5000, 4097])
@@ -202,10 +202,10 @@ def test_no_wake_up_is_lost_between_processes():
         for number in range(each):
             while not (result := inbox.push(who, b"address", number, b"x" * (number % 500))):
                 os.sched_yield()
-            sleep = inbox.sleep_id() if result == WAKE else 0
+            sleep = inbox.wakeup_request_id() if result == WAKE else 0
             if sleep:
                 os.eventfd_write(wake, 1)
-                inbox.mark_woken(sleep)
+                inbox.mark_wakeup_sent(sleep)
 
     pids = [spawn(lambda who=who: produce(who)) for who in range(producers)]
     poll = select.poll()
@@ -217,12 +217,12 @@ def test_no_wake_up_is_lost_between_processes():
             assert (number, address, len(data)) == (expected[who], b"address", number % 500)
             expected[who] += 1
             received += 1
-        if inbox.announce_sleep():
+        if inbox.request_wakeup():
             # The consumer polls with a timeout in case a producer dies before its eventfd_write. No
             # producer dies here, so reaching the timeout is a failure.
             if received < producers * each:
                 assert poll.poll(10_000), "a wake-up was lost"
                 os.eventfd_read(wake)
-            inbox.mark_awake()
+            inbox.cancel_wakeup_request()
     assert [wait(pid) for pid in pids] == [0] * producers
     os.close(wake)

@@ -13,18 +13,18 @@ from proxy.errors import LockTimeout, ShmError
 from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.arena import Arena
 from proxy.shm.changes import ChangeRing
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.destination_table import DestinationTable
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.inbox import Inbox
 from proxy.shm.location_table import LocationTable
-from proxy.shm.named_words import NamedWords
+from proxy.shm.named_words import NamedSharedIntegers
 from proxy.shm.nonce_table import NonceTable
-from proxy.shm.page import SharedPage
+from proxy.shm.page import SharedByteString
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipes import PipeTable
+from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.row_page import SharedRowLists
@@ -37,8 +37,8 @@ KINDS: dict[str, tuple[Callable[[str], Any], Callable[[Arena], Any]]] = {
     "answers": (lambda path: QueryCacheTable.create(path, 64), QueryCacheTable.from_arena),
     "changes": (lambda path: ChangeRing.create(path, 64), ChangeRing.from_arena),
     "cluster": (
-        lambda path: ClusterPage.create(path, 1, ("vip",)),
-        lambda arena: ClusterPage.from_arena(arena, 1, ("vip",)),
+        lambda path: SharedClusterState.create(path, 1, ("vip",)),
+        lambda arena: SharedClusterState.from_arena(arena, 1, ("vip",)),
     ),
     "destinations": (lambda path: DestinationTable.create(path, 64), DestinationTable.from_arena),
     "dialogs": (lambda path: DialogTable.create(path, 64), DialogTable.from_arena),
@@ -47,8 +47,11 @@ KINDS: dict[str, tuple[Callable[[str], Any], Callable[[Arena], Any]]] = {
     "kept": (DrainingCalls.create, DrainingCalls.from_arena),
     "location": (lambda path: LocationTable.create(path, 64), LocationTable.from_arena),
     "nonces": (lambda path: NonceTable.create(path, 100, 300_000, 1), NonceTable.from_arena),
-    "page": (SharedPage.create, SharedPage.from_arena),
-    "pipes": (lambda path: PipeTable.create(path, 16, TIMING, seed=7), PipeTable.from_arena),
+    "page": (SharedByteString.create, SharedByteString.from_arena),
+    "pipes": (
+        lambda path: RateLimitTable.create(path, 16, TIMING, seed=7),
+        RateLimitTable.from_arena,
+    ),
     "places": (WorkerTable.create, WorkerTable.from_arena),
     "profiles": (lambda path: ProfileTable.create(path, 16, 16), ProfileTable.from_arena),
     "rows": (lambda path: SharedRowLists.create(path, 2, 4_096), SharedRowLists.from_arena),
@@ -58,7 +61,7 @@ KINDS: dict[str, tuple[Callable[[str], Any], Callable[[Arena], Any]]] = {
         lambda path: FloodSourceTable.create(path, 64, unit=2_000, density=9),
         FloodSourceTable.from_arena,
     ),
-    "words": (lambda path: NamedWords.create(path, 8), NamedWords.from_arena),
+    "words": (lambda path: NamedSharedIntegers.create(path, 8), NamedSharedIntegers.from_arena),
 }
 
 
@@ -97,7 +100,7 @@ def test_inherited_table_keeps_its_records_and_held_locks(tmp_path):
     other = LocationTable.from_arena(arena)
     assert other.read_with_stamp(b"alice")[0] == b"payload"
     assert other.count == 1
-    stripe_at = table.stripe_at(table.hash_of(b"alice"))
+    stripe_at = table.stripe_lock_offset(table.hash_key(b"alice"))
     held = os.eventfd(0)
     if (pid := os.fork()) == 0:
         table.arena.lock(stripe_at)

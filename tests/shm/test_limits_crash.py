@@ -15,7 +15,7 @@ from proxy.limits.algorithms import FEEDBACK, RED, SBT, TAILDROP
 from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, PipeTable
+from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, RateLimitTable
 from proxy.shm.sources import ALLOWED, BANNED, OVER_LIMIT, FloodSourceTable
 from tests.support.shm.processes import crash_points, killed_at, spawn, sum_in_parallel, wait
 
@@ -25,19 +25,21 @@ TIMING = PipeTiming(
 NOW = 1_000_000
 
 
-def make(capacity: int = 4) -> PipeTable:
-    return PipeTable.create(None, capacity, TIMING, seed=7)
+def make(capacity: int = 4) -> RateLimitTable:
+    return RateLimitTable.create(None, capacity, TIMING, seed=7)
 
 
-def passing(pipes: PipeTable, name: bytes, limit: int, algorithm: int, now: int) -> int:
-    return sum(pipes.check(name, limit, algorithm, now) == ADMITTED for _ in range(limit + 5))
+def passing(pipes: RateLimitTable, name: bytes, limit: int, algorithm: int, now: int) -> int:
+    return sum(
+        pipes.check_request(name, limit, algorithm, now) == ADMITTED for _ in range(limit + 5)
+    )
 
 
-def is_sound(pipes: PipeTable) -> bool:
+def is_sound(pipes: RateLimitTable) -> bool:
     """Assert that names, entries and the count agree after the lock has been taken once."""
     names = [pipe.name for pipe in pipe_view.list_pipes(pipes, NOW)]
-    assert len(set(names)) == len(names) == pipes.count
-    assert all(pipes.find_entry(name) for name in names)
+    assert len(set(names)) == len(names) == pipes.pipe_count
+    assert all(pipes.find_pipe_offset(name) for name in names)
     return True
 
 
@@ -48,15 +50,15 @@ def test_crash_in_a_check_costs_at_most_one_count(algorithm, taken):
         pipes = make()
         pipe_view.store_load_sample(pipes, 0.5, 0, NOW)
         for _ in range(taken):
-            pipes.check(b"p", 5, algorithm, NOW)
-        kill(pipes.check, b"p", 5, algorithm, NOW + 1)
+            pipes.check_request(b"p", 5, algorithm, NOW)
+        kill(pipes.check_request, b"p", 5, algorithm, NOW + 1)
         left = passing(pipes, b"p", 5, algorithm, NOW + 1)
         if algorithm == FEEDBACK:
             assert left == 10
         else:
             assert 5 - taken - 1 <= left <= 5 - taken
         assert passing(pipes, b"p", 5, algorithm, NOW + 9_000) in (5, 10)
-        assert pipes.check(b"other", 5, algorithm, NOW + 9_000) == ADMITTED
+        assert pipes.check_request(b"other", 5, algorithm, NOW + 9_000) == ADMITTED
         assert is_sound(pipes)
 
 
@@ -64,11 +66,11 @@ def test_crash_while_replacing_a_pipe_leaves_a_consistent_table():
     for kill in crash_points(15):
         pipes = make()
         for number in range(4):
-            pipes.check(b"p%d" % number, 5, SBT, NOW)
+            pipes.check_request(b"p%d" % number, 5, SBT, NOW)
         later = NOW + 9_000
-        kill(pipes.check, b"new", 5, SBT, later)
+        kill(pipes.check_request, b"new", 5, SBT, later)
         fresh = [b"a", b"b", b"c", b"d", b"new"]
-        verdicts = [pipes.check(name, 5, SBT, later) for name in fresh]
+        verdicts = [pipes.check_request(name, 5, SBT, later) for name in fresh]
         assert verdicts.count(ADMITTED) == 4
         assert verdicts.count(PIPE_TABLE_FULL) == 1
         assert is_sound(pipes)
@@ -81,19 +83,19 @@ def test_crash_during_pipe_expiry_and_again_during_repair():
             second += 3
             pipes = make()
             for number in range(4):
-                pipes.check(b"p%d" % number, 5, SBT, NOW)
-            killed_at(first, pipes.expire_idle, NOW + 4_000_000)
-            survived = not killed_at(second, pipes.check, b"new", 5, SBT, NOW + 4_000_000)
-            pipes.expire_idle(NOW + 8_000_000)
-            assert pipes.check(b"last", 5, SBT, NOW + 8_000_000) == ADMITTED
+                pipes.check_request(b"p%d" % number, 5, SBT, NOW)
+            killed_at(first, pipes.remove_idle_pipes, NOW + 4_000_000)
+            survived = not killed_at(second, pipes.check_request, b"new", 5, SBT, NOW + 4_000_000)
+            pipes.remove_idle_pipes(NOW + 8_000_000)
+            assert pipes.check_request(b"last", 5, SBT, NOW + 8_000_000) == ADMITTED
             assert is_sound(pipes)
-            assert pipes.count == 1
+            assert pipes.pipe_count == 1
 
 
 def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
     for kill in crash_points(3):
         pipes = make()
-        pipes.find_or_create(b"p", 10, SBT, NOW)
+        pipes.find_or_create_pipe(b"p", 10, SBT, NOW)
         told: list[Callable[[], object]] = [
             lambda pipes=pipes: pipe_view.store_peer_count(pipes, b"p", 2, 1, 3, NOW),
             lambda pipes=pipes: pipe_view.store_peer_count(pipes, b"p", 2, 2, 7, NOW),
@@ -102,7 +104,7 @@ def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
         kill(told[1])
         dump = pipe_view.dump_pipe(pipes, b"p", NOW)
         assert dump is not None
-        assert dump.remote.get(2, 0) in (0, 3, 7)
+        assert dump.counts_by_peer.get(2, 0) in (0, 3, 7)
         told[1]()
         assert passing(pipes, b"p", 10, SBT, NOW) == 3
 
@@ -141,7 +143,7 @@ STEP_MS = 5
 
 
 def offer(
-    pipes: PipeTable, algorithm: int, load: int, file: Path, orders: int, answers: int
+    pipes: RateLimitTable, algorithm: int, load: int, file: Path, orders: int, answers: int
 ) -> None:
     """Offer one worker's share of `load` times the limit evenly; log the admission times."""
     with file.open("wb", buffering=0) as log:
@@ -151,7 +153,7 @@ def offer(
             due = now * LIMIT * load // (WORKERS * WINDOW_MS)
             while sent < due:
                 sent += 1
-                if pipes.check(b"trunk", LIMIT, algorithm, BEGIN + now) == ADMITTED:
+                if pipes.check_request(b"trunk", LIMIT, algorithm, BEGIN + now) == ADMITTED:
                     log.write(struct.pack("=Q", now))
             os.write(answers, file.name.encode())
 
@@ -163,7 +165,7 @@ def test_limit_applies_across_all_workers(algorithm, load, tmp_path):
 
     The clock is simulated, but the order of the workers within a time step is not fixed.
     """
-    pipes = PipeTable.create(None, 8, QUICK, seed=7)
+    pipes = RateLimitTable.create(None, 8, QUICK, seed=7)
     files = [tmp_path / str(number) for number in range(WORKERS)]
     orders, answers = [os.pipe() for _ in files], os.pipe()
     workers = [

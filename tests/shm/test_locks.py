@@ -12,7 +12,7 @@ from proxy.shm.arena import LOCKED, OWNER_DIED, Arena
 from proxy.shm.inbox import FULL, QUEUED, Inbox
 from proxy.shm.location_table import LocationTable
 from proxy.shm.nonce_table import NonceTable
-from proxy.shm.repair import check_table, recover_abandoned_locks, scavenge
+from proxy.shm.repair import check_table, reclaim_leaked_slots, recover_abandoned_locks
 from proxy.shm.row_page import SharedRowLists
 from tests.support.shm.processes import colliding_keys, end, run, spawn_stopped
 
@@ -58,7 +58,7 @@ def test_stopped_writer_blocks_only_writers_of_its_stripe(table):
     table.arena.lock_wait_ns = 2_000_000
     assert table.commit(b"alice", 0, b"one", 1, 1)
     stamp = table.read_with_stamp(b"alice")[1]
-    stripe = table.hash_of(b"alice") & table.stripe_mask
+    stripe = table.hash_key(b"alice") & table.stripe_mask
     pid = spawn_stopped(lambda: table.lock_stripe(stripe))
     try:
         with pytest.raises(LockTimeout, match="held for too long"):
@@ -67,13 +67,13 @@ def test_stopped_writer_blocks_only_writers_of_its_stripe(table):
         assert table.scan(0, 1000)[0] == [(b"alice", b"one")]
         for number in range(20):
             key = b"k%d" % number
-            if table.hash_of(key) & table.stripe_mask != stripe:
+            if table.hash_key(key) & table.stripe_mask != stripe:
                 assert table.commit(key, 0, b"v", 1, 1)
-        assert scavenge(table) == 0
+        assert reclaim_leaked_slots(table) == 0
     finally:
         end(pid)
     assert table.commit(b"alice", stamp, b"two", 1, 1)
-    assert table.repair_count == 1
+    assert table.recovered_lock_count == 1
     assert check_table(table).ok
 
 
@@ -82,13 +82,13 @@ def test_locks_of_dead_processes_are_recovered_and_counted(table):
     holds = (lambda: table.lock_stripe(3)), (lambda: table.slabs.lock_free_list(0, 1))
     for number, hold in enumerate(holds, 1):
         assert run(hold) == 0
-        scavenge(table, 1)
-        assert (table.repair_count, recover_abandoned_locks(table)) == (number, 0)
+        reclaim_leaked_slots(table, 1)
+        assert (table.recovered_lock_count, recover_abandoned_locks(table)) == (number, 0)
     (key,) = colliding_keys(table, 1)  # also recovered by a process that frees a slot
     assert table.commit(key, 0, b"v", 1, 1)
     assert run(holds[1]) == 0
     assert table.commit(key, table.last_commit_stamp, None, 0, 0)
-    assert (table.repair_count, check_table(table).leaked) == (3, 0)
+    assert (table.recovered_lock_count, check_table(table).leaked_slots) == (3, 0)
 
 
 def test_first_and_last_lock_are_repaired_while_others_are_held(table):
@@ -99,7 +99,8 @@ def test_first_and_last_lock_are_repaired_while_others_are_held(table):
             table.lock_stripe(stripe)
         for each in lists:
             slabs.lock_free_list(*each)
-            table.arena.put_u32(slabs.lock_offset(*each) + layout.AFTER_LOCK, 0)  # its first slot
+            # its first slot
+            table.arena.put_u32(slabs.free_list_lock_offset(*each) + layout.AFTER_LOCK, 0)
 
     assert table.commit(*colliding_keys(table, 1, 4), 0, b"v", 1, 1)  # gives list 0 a page
     assert run(lambda: hold([0, table.stripe_mask], [(0, 0), last])) == 0
@@ -109,7 +110,10 @@ def test_first_and_last_lock_are_repaired_while_others_are_held(table):
     finally:
         end(pid)
     report = check_table(table)
-    assert (report.free + report.records, table.repair_count) == (report.slots, 6)
+    assert (report.free_slots + report.records, table.recovered_lock_count) == (
+        report.total_slots,
+        6,
+    )
 
 
 @pytest.mark.parametrize(
@@ -120,7 +124,10 @@ def test_first_and_last_lock_are_repaired_while_others_are_held(table):
             lambda path: NonceTable.create(path, 1, 1, 0),
             lambda it: it.record_use(7, 1, 1, 1, 1) == 0,
         ),
-        (lambda path: SharedRowLists.create(path, 1, 99), lambda it: it.publish(0, []) is None),
+        (
+            lambda path: SharedRowLists.create(path, 1, 99),
+            lambda it: it.publish_rows(0, []) is None,
+        ),
     ],
     ids=["location", "nonces", "rows"],
 )
@@ -132,7 +139,7 @@ def test_locks_held_at_power_failure_are_free_after_attach(tmp_path, create, use
     left = shutil.copy(tmp_path / "table", tmp_path / "left")
     for at in locks:
         table.arena.unlock(at)
-    assert use(type(table).attach(str(left)))
+    assert use(type(table).open_and_recover(str(left)))
 
 
 def test_writer_stopped_in_the_allocator_blocks_no_other_writer(table):
@@ -148,14 +155,14 @@ def test_writer_stopped_in_the_allocator_blocks_no_other_writer(table):
             assert table.commit(
                 b"n%d" % number, table.read_with_stamp(b"n%d" % number)[1], None, 1, 1
             )
-        assert scavenge(table, 1_000_000) == 0
+        assert reclaim_leaked_slots(table, 1_000_000) == 0
     finally:
         end(pid)
-    leaked = check_table(table).leaked  # slots of the busy list could not be given back
+    leaked = check_table(table).leaked_slots  # slots of the busy list could not be given back
     assert 0 < leaked < 40
-    assert scavenge(table, 1_000_000) == leaked
-    assert check_table(table).leaked == 0
-    assert table.leaks_recovered == leaked
+    assert reclaim_leaked_slots(table, 1_000_000) == leaked
+    assert check_table(table).leaked_slots == 0
+    assert table.recovered_slot_count == leaked
 
 
 def test_stopped_producer_blocks_the_inbox_but_a_dead_one_does_not():

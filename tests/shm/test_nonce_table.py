@@ -72,14 +72,14 @@ def test_replay_detection_matches_a_set_model(counts):
 
 def test_oldest_nonce_is_evicted_and_cannot_be_reused():
     table = fresh(1)
-    assert (table.capacity, table.count) == (SLOTS_PER_SET, 0)
+    assert (table.capacity, table.occupied_slot_count) == (SLOTS_PER_SET, 0)
     assert fresh(SLOTS_PER_SET + 1).capacity == 2 * SLOTS_PER_SET
     for number in (9, 8, 1, 7, 0, 6, 2, 5, 3, 4):
         assert table.record_use(number + 1, NOW_MS + number, 1, 1, NOW) == ACCEPTED
     assert table.record_use(98, NOW_MS, 1, 1, NOW) == FORGOTTEN, "none is older"
-    assert (table.count, table.evicted) == (SLOTS_PER_SET, 0)
+    assert (table.occupied_slot_count, table.evicted_nonce_count) == (SLOTS_PER_SET, 0)
     assert table.record_use(99, NOW_MS + 50, 1, 1, NOW) == ACCEPTED_WITH_EVICTION
-    assert table.evicted == 1
+    assert table.evicted_nonce_count == 1
     assert table.record_use(1, NOW_MS, 1, 2, NOW) == FORGOTTEN  # it could be a replay
     assert table.record_use(1, NOW_MS, 2, 2, NOW) == FORGOTTEN
     assert table.record_use(2, NOW_MS + 1, 1, 2, NOW) == REPLAYED  # still known
@@ -87,7 +87,9 @@ def test_oldest_nonce_is_evicted_and_cannot_be_reused():
     table = fresh(2 * SLOTS_PER_SET)
     for number in range(1, 2 * SLOTS_PER_SET + 6):
         table.record_use(number, NOW_MS + number, 1, 1, NOW)
-    assert (table.count, table.evicted) == (2 * SLOTS_PER_SET, 5), "of all sets"
+    assert (table.occupied_slot_count, table.evicted_nonce_count) == (2 * SLOTS_PER_SET, 5), (
+        "of all sets"
+    )
     assert table.record_use(1, NOW_MS + 99, 1, 1, NOW) == ACCEPTED_WITH_EVICTION
     assert table.record_use(3, NOW_MS + 99, 1, 1, NOW) == ACCEPTED_WITH_EVICTION
     assert table.get_usage(1) is not None, "age counts, not the number"
@@ -101,7 +103,7 @@ def test_replacing_an_expired_nonce_is_not_an_eviction():
     later = NOW + LIFETIME_MS // 1000
     for nc in (3, 2, 1):  # the counts of the slot's previous nonce must not carry over
         assert table.record_use(99, later * 1000, nc, nc, later) == ACCEPTED
-    assert table.evicted == 0
+    assert table.evicted_nonce_count == 0
 
 
 def test_nonce_older_than_the_table_counts_as_used():
@@ -129,17 +131,22 @@ def test_used_nonces_survive_a_restart(tmp_path):
     table = NonceTable.create(path, 100, LIFETIME_MS, NOW_MS)
     assert table.record_use(7, NOW_MS, 3, 1, NOW) == ACCEPTED
     table.close()
-    again = NonceTable.attach(path)
+    again = NonceTable.open_and_recover(path)
     assert (again.lifetime_ms, again.created_ms) == (LIFETIME_MS, NOW_MS)
     assert again.record_use(7, NOW_MS, 3, 2, NOW) == REPLAYED
     uses = again.get_usage(7)
     assert uses is not None
-    assert (uses.serial, uses.issued_ms, uses.nc, uses.window) == (7, NOW_MS, 3, 0)
+    assert (uses.serial, uses.issued_ms, uses.highest_nonce_count, uses.used_nc_bitmap) == (
+        7,
+        NOW_MS,
+        3,
+        0,
+    )
     assert [again.get_usage(8), again.get_usage(8), again.get_usage(7)] == [None, None, uses]
     again.close()
     Path(path).write_bytes(Path(path).read_bytes()[:-512])
     with pytest.raises(ShmError, match="bytes instead"):
-        NonceTable.attach(path)
+        NonceTable.open_and_recover(path)
 
 
 def test_held_lock_times_out():

@@ -8,29 +8,29 @@ import pytest
 
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import bucket_for_name
-from proxy.shm.outbox import Outbox
+from proxy.shm.outbox import EventOutbox
 from tests.support.shm.processes import crash_points
 
 
-def add(outbox: Outbox, number: int, text: bytes = b"{}") -> bool:
+def add(outbox: EventOutbox, number: int, text: bytes = b"{}") -> bool:
     return outbox.add(b"%032x" % number, text)
 
 
-def numbers(outbox: Outbox, most: int = 100_000) -> list[int]:
-    return [event.number for event in outbox.pending_events(most)]
+def numbers(outbox: EventOutbox, most: int = 100_000) -> list[int]:
+    return [event.sequence_number for event in outbox.pending_events(most)]
 
 
 def test_events_stay_queued_in_order_until_accepted():
-    outbox = Outbox.create(None, MIN_FILE_BYTES)
+    outbox = EventOutbox.create(None, MIN_FILE_BYTES)
     assert [add(outbox, each) for each in (55, 68, 55, 9)] == [True, True, False, True]
     assert bucket_for_name(b"%032x" % 55) == bucket_for_name(b"%032x" % 68)
-    assert [(event.number, int(event.id, 16)) for event in outbox.pending_events(2)] == [
+    assert [(event.sequence_number, int(event.id, 16)) for event in outbox.pending_events(2)] == [
         (1, 55),
         (2, 68),
     ]
-    outbox.accepted_number = 2
+    outbox.last_accepted_sequence = 2
     assert numbers(outbox) == [3]
-    outbox.accepted_number = 3
+    outbox.last_accepted_sequence = 3
     assert numbers(outbox) == []
     add(outbox, 10, b'{"a":1}')
     assert outbox.pending_events(9)[0].text == b'{"a":1}'
@@ -38,49 +38,53 @@ def test_events_stay_queued_in_order_until_accepted():
 
 def test_unread_events_are_limited_by_the_file_size(tmp_path):
     path = str(tmp_path / "outbox")
-    Outbox.create(path, MIN_FILE_BYTES).close()
-    writer, reader = Outbox.open_exclusive(path), Outbox.open_shared(path)
+    EventOutbox.create(path, MIN_FILE_BYTES).close()
+    writer, reader = EventOutbox.open_exclusive(path), EventOutbox.open_shared(path)
     for number in range(9_000):
         add(writer, number, b"x" * (number % 300))
         if number == 50:
             assert numbers(reader) == list(range(1, 52))
-            reader.accepted_number = 51
+            reader.last_accepted_sequence = 51
             assert numbers(reader) == []
     kept = numbers(reader)
     assert kept == list(range(9_001 - len(kept), 9_001))
     assert 2_000 < len(kept) < 8_000
     assert kept == numbers(writer), "the reader's place has been overwritten"
     assert os.stat(path).st_size == MIN_FILE_BYTES
-    larger = Outbox.create(None, 2 * MIN_FILE_BYTES)
+    larger = EventOutbox.create(None, 2 * MIN_FILE_BYTES)
     larger.copy_from(writer)
-    assert (larger.newest_number, larger.accepted_number, numbers(larger)) == (9_000, 51, kept)
+    assert (larger.newest_number, larger.last_accepted_sequence, numbers(larger)) == (
+        9_000,
+        51,
+        kept,
+    )
 
 
 @pytest.mark.parametrize(("accepted", "is_found_again"), [(2, False), (3, False), (3, True)])
 def test_larger_outbox_continues_from_the_old_one(tmp_path, accepted, is_found_again):
-    before, path = Outbox.create(None, MIN_FILE_BYTES), str(tmp_path / "outbox")
+    before, path = EventOutbox.create(None, MIN_FILE_BYTES), str(tmp_path / "outbox")
     for number in range(1, 4):
         add(before, number)
-    before.accepted_number, before.processed_until_ms = accepted, 77
-    Outbox.create(path, 2 * MIN_FILE_BYTES).close()
-    larger = Outbox.open_exclusive(path)
+    before.last_accepted_sequence, before.processed_until_ms = accepted, 77
+    EventOutbox.create(path, 2 * MIN_FILE_BYTES).close()
+    larger = EventOutbox.open_exclusive(path)
     larger.copy_from(before)
     for number in range(4, 7):
         if is_found_again:
             larger.close()
-            larger = Outbox.open_exclusive(path)
-        assert (larger.accepted_number, larger.processed_until_ms) == (accepted, 77)
+            larger = EventOutbox.open_exclusive(path)
+        assert (larger.last_accepted_sequence, larger.processed_until_ms) == (accepted, 77)
         assert add(larger, number)
         assert numbers(larger) == [*range(accepted + 1, number + 1)]
-        assert larger.backlog == number - accepted
+        assert larger.pending_event_count == number - accepted
 
 
 def test_outbox_survives_a_crash_at_any_store(tmp_path):
     path = str(tmp_path / "outbox")
-    Outbox.create(path, MIN_FILE_BYTES).close()
+    EventOutbox.create(path, MIN_FILE_BYTES).close()
     for stores, kill in enumerate(crash_points(6), 1):
-        kill(lambda stores=stores: add(Outbox.open_exclusive(path), stores))
-        outbox = Outbox.open_exclusive(path)
+        kill(lambda stores=stores: add(EventOutbox.open_exclusive(path), stores))
+        outbox = EventOutbox.open_exclusive(path)
         known = [int(event.id, 16) for event in outbox.pending_events(999)]
         assert add(outbox, stores) == (stores not in known)
         assert [int(event.id, 16) for event in outbox.pending_events(999)] == list(

@@ -7,7 +7,7 @@ import pytest
 from proxy.limits.algorithms import SBT, SECOND, TAILDROP
 from proxy.shm import pipe_layout, pipe_view
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, REJECTED, PipeTable
+from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, REJECTED, RateLimitTable
 from tests.support.shm.processes import end, spawn_stopped
 
 TIMING = PipeTiming(
@@ -16,11 +16,11 @@ TIMING = PipeTiming(
 START = 1_000_000
 
 
-def make(capacity: int = 8, timing: PipeTiming = TIMING) -> PipeTable:
-    return PipeTable.create(None, capacity, timing, seed=7)
+def make(capacity: int = 8, timing: PipeTiming = TIMING) -> RateLimitTable:
+    return RateLimitTable.create(None, capacity, timing, seed=7)
 
 
-def unused_tags(pipes: PipeTable) -> int:
+def unused_tags(pipes: RateLimitTable) -> int:
     """Count the unused tags; a lookup of an unknown name ends at the first one."""
     return sum(pipes.arena.u64(pipe_layout.TAGS + 8 * tag) == 0 for tag in range(pipes.tags))
 
@@ -30,10 +30,12 @@ def test_lookups_stay_short_under_name_churn():
     pipes = make(32)
     for number in range(900):
         now = START + 100 * number  # a pipe can be evicted once 30 more have been created
-        assert pipes.check(b"%d" % number, 1, SBT, now) == ADMITTED
-        assert all(pipes.find_entry(b"%d" % each) for each in range(max(number - 31, 0), number))
+        assert pipes.check_request(b"%d" % number, 1, SBT, now) == ADMITTED
+        assert all(
+            pipes.find_pipe_offset(b"%d" % each) for each in range(max(number - 31, 0), number)
+        )
     assert unused_tags(pipes) > pipes.tags // 8
-    assert pipes.expire_idle(now + 4_000_000) == 32
+    assert pipes.remove_idle_pipes(now + 4_000_000) == 32
     assert unused_tags(pipes) == pipes.tags
 
 
@@ -42,9 +44,11 @@ def test_table_with_all_tags_used_by_an_earlier_version_recovers():
     for tag in range(pipes.tags):
         pipes.arena.put_u64(pipe_layout.TAGS + 8 * tag, pipe_layout.DELETED_TAG)
     for number in range(8):
-        pipes.check(b"%d" % number, 1, SBT, START + 4_000_000 * (number > 0))
-    assert pipes.expire_idle(START + 4_000_000) == 1
-    assert {pipes.check(b"%d" % n, 1, SBT, START + 4_000_000) for n in range(1, 8)} == {REJECTED}
+        pipes.check_request(b"%d" % number, 1, SBT, START + 4_000_000 * (number > 0))
+    assert pipes.remove_idle_pipes(START + 4_000_000) == 1
+    assert {pipes.check_request(b"%d" % n, 1, SBT, START + 4_000_000) for n in range(1, 8)} == {
+        REJECTED
+    }
     assert unused_tags(pipes) >= 8
 
 
@@ -53,7 +57,7 @@ def test_per_second_limit_is_independent_of_the_slot_period(slot_period):
     """A one-hour window needs 15 s slots, which must not affect a gateway's CPS limit."""
     pipes = make(timing=PipeTiming(window_size=200 * slot_period, slot_period=slot_period))
     passed = [
-        sum(pipes.check(b"p", 4, SECOND, 3_000_000 + ms) == ADMITTED for _ in range(9))
+        sum(pipes.check_request(b"p", 4, SECOND, 3_000_000 + ms) == ADMITTED for _ in range(9))
         for ms in (0, 999, 1_100, 1_200, 2_099, 2_400)
     ]
     assert passed == [4, 0, 2, 2, 0, 4]
@@ -64,7 +68,7 @@ def test_limit_applies_after_slot_numbers_wrap_around(algorithm):
     """With 10 ms slots, this happens after 497 days of uptime."""
     pipes, anew = make(timing=TIMING._replace(slot_period=10)), 10 << 32
     passed = [
-        sum(pipes.check(b"p", 2, algorithm, anew + ms) for _ in range(3))
+        sum(pipes.check_request(b"p", 2, algorithm, anew + ms) for _ in range(3))
         for ms in (100, 600, 1_200, 2_100, 2_300)
     ]
     assert passed == [2, 0, 2, 0, 2]
@@ -72,9 +76,12 @@ def test_limit_applies_after_slot_numbers_wrap_around(algorithm):
 
 def test_a_pipe_counts_beyond_sixteen_bits():
     pipes = make()
-    entry = pipes.find_or_create(b"p", 1, TAILDROP, START)
+    entry = pipes.find_or_create_pipe(b"p", 1, TAILDROP, START)
     pipes.arena.put_u64(entry + pipe_layout.ADMITTED, START // 1_000 << 32 | 69_999)
-    assert [pipes.check(b"p", 70_000, TAILDROP, START) for _ in range(2)] == [ADMITTED, REJECTED]
+    assert [pipes.check_request(b"p", 70_000, TAILDROP, START) for _ in range(2)] == [
+        ADMITTED,
+        REJECTED,
+    ]
 
 
 @pytest.mark.parametrize("algorithm", [SBT, SECOND, TAILDROP])
@@ -83,10 +90,13 @@ def test_pipe_is_kept_and_replicated_while_its_count_is_nonzero(algorithm, last_
     """This holds however short expire_time is."""
     pipes = make(1, TIMING._replace(expire_time=1))
     for ms in (500, *[last_ms] * 20):
-        assert pipes.check(b"p", 99, algorithm, START + ms) == ADMITTED
-    entry, now = pipes.find_entry(b"p"), START + last_ms
-    while count := pipes.recent_count(entry, algorithm, now):
-        assert (pipes.expire_idle(now), pipe_view.local_counts(pipes, now)) == (0, [(b"p", count)])
+        assert pipes.check_request(b"p", 99, algorithm, START + ms) == ADMITTED
+    entry, now = pipes.find_pipe_offset(b"p"), START + last_ms
+    while count := pipes.recently_admitted_count(entry, algorithm, now):
+        assert (pipes.remove_idle_pipes(now), pipe_view.local_pipe_counts(pipes, now)) == (
+            0,
+            [(b"p", count)],
+        )
         now += 50
     assert now > START + last_ms + 800
 
@@ -94,9 +104,9 @@ def test_pipe_is_kept_and_replicated_while_its_count_is_nonzero(algorithm, last_
 def test_pipe_is_created_with_its_parameters_in_any_free_slot():
     pipes, later = make(4), START + 4_000_000
     for name, now in ((b"a", later), (b"b", later), (b"c", later), (b"old", START)):
-        assert pipes.find_or_create(name, 5, SECOND, now)
-    assert pipes.expire_idle(later) == 1
-    assert pipes.find_or_create(b"new", 7, SBT, later)
+        assert pipes.find_or_create_pipe(name, 5, SECOND, now)
+    assert pipes.remove_idle_pipes(later) == 1
+    assert pipes.find_or_create_pipe(b"new", 7, SBT, later)
     assert pipe_view.list_pipes(pipes, later)[2:] == [
         (b"c", SECOND, 5, 0, 0, False),
         (b"new", SBT, 7, 0, 0, False),
@@ -109,23 +119,23 @@ def test_stopped_lock_holder_blocks_only_new_pipes_and_crash_is_repaired():
     while not pipes.arena.u64(last_tag):  # until the last tag is in use too
         pipes, used = make(4), [next(names) for _ in range(4)]
         for name in used:
-            pipes.find_or_create(name, 1, SBT, START)
+            pipes.find_or_create_pipe(name, 1, SBT, START)
     later = START + 4_000_000
     pid = spawn_stopped(lambda: pipes.arena.lock(pipe_layout.LOCK))
     try:
-        asked = [pipes.check(name, 1, SBT, later) for name in (used[0], b"new")]
-        assert (asked, pipes.expire_idle(later)) == ([ADMITTED, PIPE_TABLE_FULL], 0)
+        asked = [pipes.check_request(name, 1, SBT, later) for name in (used[0], b"new")]
+        assert (asked, pipes.remove_idle_pipes(later)) == ([ADMITTED, PIPE_TABLE_FULL], 0)
     finally:
         end(pid)
-    assert (pipes.expire_idle(START), pipes.count) == (0, 4)
-    assert (pipes.expire_idle(later), pipes.count) == (3, 1)
+    assert (pipes.remove_idle_pipes(START), pipes.pipe_count) == (0, 4)
+    assert (pipes.remove_idle_pipes(later), pipes.pipe_count) == (3, 1)
 
 
 def test_entry_without_a_tag_is_freed_by_repair():
     pipes = make(1)
-    pipes.find_or_create(b"p", 1, SBT, START)
+    pipes.find_or_create_pipe(b"p", 1, SBT, START)
     for at in range(pipe_layout.TAGS, pipes.entries_at, 8):
         if pipes.arena.u64(at):
             pipes.arena.put_u32(at, 999_999)  # no such entry
     end(spawn_stopped(lambda: pipes.arena.lock(pipe_layout.LOCK)))
-    assert [pipes.check(b"p", 1, SBT, START) for _ in range(2)] == [ADMITTED, REJECTED]
+    assert [pipes.check_request(b"p", 1, SBT, START) for _ in range(2)] == [ADMITTED, REJECTED]

@@ -11,12 +11,20 @@ from hypothesis import strategies as st
 
 from proxy.errors import ShmError
 from proxy.limits import bounds
-from proxy.limits.algorithms import FEEDBACK, NETWORK, RED, SBT, SECOND, TAILDROP, algorithm_id
-from proxy.limits.feedback import Gains
+from proxy.limits.algorithms import (
+    FEEDBACK,
+    NETWORK,
+    RED,
+    SBT,
+    SECOND,
+    TAILDROP,
+    rate_limit_algorithm_id,
+)
+from proxy.limits.feedback import PidGains
 from proxy.shm import layout, pipe_layout, pipe_view
 from proxy.shm.arena import Arena
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, REJECTED, PipeTable
+from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, REJECTED, RateLimitTable
 
 TIMING = PipeTiming(
     timer_interval=1_000, window_size=1_000, slot_period=100, limit_per_interval=True
@@ -25,8 +33,8 @@ START = 1_000_000
 STEPS = st.lists(st.integers(0, 400), min_size=1, max_size=150)  # ms between two checks
 
 
-def make(capacity: int = 8, timing: PipeTiming = TIMING) -> PipeTable:
-    return PipeTable.create(None, capacity, timing, seed=7)
+def make(capacity: int = 8, timing: PipeTiming = TIMING) -> RateLimitTable:
+    return RateLimitTable.create(None, capacity, timing, seed=7)
 
 
 def times(steps: list[int]) -> list[int]:
@@ -44,7 +52,7 @@ def test_sbt_matches_a_sliding_window_of_slots(steps, limit):
     for now in times(steps):
         slot = now // 100
         allowed = sum(slots[each] for each in range(slot - 9, slot + 1)) < limit
-        assert pipes.check(b"p", limit, SBT, now) == (ADMITTED if allowed else REJECTED)
+        assert pipes.check_request(b"p", limit, SBT, now) == (ADMITTED if allowed else REJECTED)
         slots[slot] += allowed
 
 
@@ -56,7 +64,9 @@ def test_taildrop_slides_from_one_interval_to_the_next(steps, limit):
         interval, passed = divmod(now, 1_000)
         left = -(-counts[interval - 1] * (1_000 - passed) // 1_000)  # rounded up
         allowed = counts[interval] + max(left - 1, 0) < limit
-        assert pipes.check(b"p", limit, TAILDROP, now) == (ADMITTED if allowed else REJECTED)
+        assert pipes.check_request(b"p", limit, TAILDROP, now) == (
+            ADMITTED if allowed else REJECTED
+        )
         counts[interval] += allowed
 
 
@@ -64,7 +74,9 @@ def test_taildrop_slides_from_one_interval_to_the_next(steps, limit):
 def test_no_burst_at_the_edge_of_an_interval(steps, limit, algorithm):
     """Any time span admits at most the limit, plus the allowance for its length, plus one."""
     pipes = make()
-    admitted = [now for now in times(steps) if pipes.check(b"p", limit, algorithm, now) == ADMITTED]
+    admitted = [
+        now for now in times(steps) if pipes.check_request(b"p", limit, algorithm, now) == ADMITTED
+    ]
     for first, begin in enumerate(admitted):
         for last in range(first, len(admitted)):
             stretch = (admitted[last] - begin) / 1_000
@@ -79,7 +91,7 @@ def test_rejected_requests_do_not_count_against_the_limit(algorithm, times_the_l
     limit, per_interval = 50, Counter()
     for number in range(60 * limit * times_the_limit):
         now = START + number * 1_000 // (limit * times_the_limit)
-        if pipes.check(b"p", limit, algorithm, now) == ADMITTED:
+        if pipes.check_request(b"p", limit, algorithm, now) == ADMITTED:
             per_interval[now // 1_000] += 1
     assert max(per_interval.values()) <= limit
     settled = [per_interval[START // 1_000 + interval] for interval in range(2, 60)]
@@ -94,12 +106,12 @@ def test_red_spreads_admitted_requests_evenly():
     admitted = []
     for number in range(8_000):
         now = START + number * 5 // 2
-        if pipes.check(b"p", 100, RED, now) == ADMITTED and number >= 1_000:
+        if pipes.check_request(b"p", 100, RED, now) == ADMITTED and number >= 1_000:
             admitted.append(number)
     gaps = [late - early for early, late in pairwise(admitted)]
     assert max(gaps) <= 10
     assert min(gaps) >= 2
-    burst = [pipes.check(b"p", 100, RED, now + 500) for _ in range(30)]
+    burst = [pipes.check_request(b"p", 100, RED, now + 500) for _ in range(30)]
     assert 10 <= sum(burst) <= 18, "also after a pause, when there would be room for all"
 
 
@@ -107,45 +119,52 @@ def test_limit_is_per_second_by_default():
     pipes = make(timing=PipeTiming())
     for algorithm, admitted in ((TAILDROP, 30), (RED, 30), (SBT, 3)):
         name = b"%d" % algorithm
-        assert sum(pipes.check(name, 3, algorithm, START) for _ in range(40)) == admitted
+        assert sum(pipes.check_request(name, 3, algorithm, START) for _ in range(40)) == admitted
     assert pipes.limit_for_interval(bounds.MAX_PIPE_LIMIT) == 2**32 - 1, "all that can be counted"
 
 
 @pytest.mark.parametrize("algorithm", [TAILDROP, RED, SBT])
 def test_limit_of_zero_admits_nothing(algorithm):
     pipes = make()
-    assert {pipes.check(b"p", 0, algorithm, START + n * 100) for n in range(50)} == {REJECTED}
+    assert {pipes.check_request(b"p", 0, algorithm, START + n * 100) for n in range(50)} == {
+        REJECTED
+    }
 
 
 def test_network_algorithm_limits_by_socket_queue_size():
     pipes = make()
-    assert pipes.check(b"p", 0, NETWORK, START) == ADMITTED  # no sample has been taken yet
+    assert pipes.check_request(b"p", 0, NETWORK, START) == ADMITTED  # no sample has been taken yet
     pipe_view.store_load_sample(pipes, 0.0, 4_096, START)
-    assert pipes.check(b"p", 4_096, NETWORK, START) == ADMITTED
-    assert pipes.check(b"p", 4_095, NETWORK, START) == REJECTED
+    assert pipes.check_request(b"p", 4_096, NETWORK, START) == ADMITTED
+    assert pipes.check_request(b"p", 4_095, NETWORK, START) == REJECTED
     assert pipe_view.list_pipes(pipes, START) == [(b"p", NETWORK, 4_095, 2, 0, False)]
-    assert pipes.check(b"p", 4_095, NETWORK, START + 5_000) == ADMITTED  # the sample is stale
+    # the sample is stale
+    assert pipes.check_request(b"p", 4_095, NETWORK, START + 5_000) == ADMITTED
 
 
 def test_feedback_algorithm_rejects_at_the_given_drop_rate():
     pipes = make()
     pipe_view.store_load_sample(pipes, 0.9, 0, START)
-    pipes.check(b"p", 50, FEEDBACK, START)
+    pipes.check_request(b"p", 50, FEEDBACK, START)
     pipe_view.set_drop_rate(pipes, b"p", 2_500)
-    passed = sum(pipes.check(b"p", 50, FEEDBACK, START + n // 2) for n in range(1_000))
+    passed = sum(pipes.check_request(b"p", 50, FEEDBACK, START + n // 2) for n in range(1_000))
     assert 740 <= passed <= 760
-    assert pipes.check(b"p", 50, FEEDBACK, START + 9_000) == ADMITTED
+    assert pipes.check_request(b"p", 50, FEEDBACK, START + 9_000) == ADMITTED
     pipe_view.set_drop_rate(pipes, b"unknown", 2_500)
-    assert pipes.count == 1
+    assert pipes.pipe_count == 1
 
 
 def test_limit_and_algorithm_may_change_between_two_checks():
     pipes = make()
-    assert [pipes.check(b"p", 2, SBT, START) for _ in range(3)] == [ADMITTED, ADMITTED, REJECTED]
-    assert pipes.check(b"p", 3, SBT, START) == ADMITTED
-    assert pipes.check(b"p", 3, TAILDROP, START) == ADMITTED
+    assert [pipes.check_request(b"p", 2, SBT, START) for _ in range(3)] == [
+        ADMITTED,
+        ADMITTED,
+        REJECTED,
+    ]
+    assert pipes.check_request(b"p", 3, SBT, START) == ADMITTED
+    assert pipes.check_request(b"p", 3, TAILDROP, START) == ADMITTED
     assert pipe_view.list_pipes(pipes, START) == [(b"p", TAILDROP, 3, 1, 0, False)]
-    assert pipes.check(b"p", 1, SBT, START) == REJECTED
+    assert pipes.check_request(b"p", 1, SBT, START) == REJECTED
     assert pipe_view.list_pipes(pipes, START) == [(b"p", SBT, 1, 3, 0, False)]
 
 
@@ -156,38 +175,38 @@ def test_idle_pipe_is_evicted_without_losing_counts():
     pipes = make(capacity=8)
     assert pipe_view.declare_pipe(pipes, b"declared", 5, SBT, 0)
     for number in range(7):
-        pipes.check(b"p%d" % number, 1, SBT, START)
+        pipes.check_request(b"p%d" % number, 1, SBT, START)
         pipe_view.set_drop_rate(pipes, b"p%d" % number, 2_500)
-    assert pipes.check(b"too early", 1, SBT, START + 2_900) == PIPE_TABLE_FULL
-    assert pipes.count == 8
+    assert pipes.check_request(b"too early", 1, SBT, START + 2_900) == PIPE_TABLE_FULL
+    assert pipes.pipe_count == 8
     later = START + 4_000
-    pipes.check(b"p3", 1, SBT, later)
+    pipes.check_request(b"p3", 1, SBT, later)
     for number in range(6):
-        assert pipes.check(b"new%d" % number, 1, SBT, later) == ADMITTED
-    assert pipes.check(b"one more", 1, SBT, later) == PIPE_TABLE_FULL
+        assert pipes.check_request(b"new%d" % number, 1, SBT, later) == ADMITTED
+    assert pipes.check_request(b"one more", 1, SBT, later) == PIPE_TABLE_FULL
     rates = {pipe.name: pipe.drop_rate for pipe in pipe_view.list_pipes(pipes, later)}
     kept = {b"declared": 0, b"p3": 2_500}
     assert rates == kept | {b"new%d" % number: 0 for number in range(6)}
     for number in range(1, 999):  # the tags of evicted pipes are reused as well
-        assert pipes.check(b"%d" % number, 1, SBT, later + 4_000 * number) == ADMITTED
+        assert pipes.check_request(b"%d" % number, 1, SBT, later + 4_000 * number) == ADMITTED
 
 
 def test_large_table_is_searched_for_a_free_slot_incrementally():
     pipes = make(capacity=129)
     for number in range(128):
         assert pipe_view.declare_pipe(pipes, b"%d" % number, 5, SBT, 0)
-    assert pipes.check(b"old", 1, SBT, START) == ADMITTED
-    asked = [pipes.check(b"new", 1, SBT, START + 9_000) for _ in range(3)]
+    assert pipes.check_request(b"old", 1, SBT, START) == ADMITTED
+    asked = [pipes.check_request(b"new", 1, SBT, START + 9_000) for _ in range(3)]
     assert asked == [PIPE_TABLE_FULL, PIPE_TABLE_FULL, ADMITTED]
     assert not pipe_view.declare_pipe(pipes, b"one more", 5, SBT, START + 9_000)
     pipe_view.set_drop_rate(pipes, b"one more", 2_500)
-    assert PipeTable.from_arena(pipes.arena).count == 129
+    assert RateLimitTable.from_arena(pipes.arena).pipe_count == 129
 
 
 @pytest.mark.parametrize(("algorithm", "later"), [(SBT, 300), (SECOND, 300), (TAILDROP, 2_000)])
 def test_admissions_with_a_later_timestamp_still_count(algorithm, later):
     pipes = make()
-    asked = [pipes.check(b"p", 2, algorithm, START + ms) for ms in (later, 0, 0, later)]
+    asked = [pipes.check_request(b"p", 2, algorithm, START + ms) for ms in (later, 0, 0, later)]
     assert asked == [ADMITTED, ADMITTED, REJECTED, REJECTED]
 
 
@@ -195,12 +214,12 @@ def test_unused_pipes_expire():
     pipes = make()
     pipe_view.declare_pipe(pipes, b"declared", 5, SBT, 0)
     for number in range(6):
-        pipes.check(b"p%d" % number, 1, SBT, START)
-    pipes.check(b"p0", 1, SBT, START + 3_000_000)
-    assert pipes.expire_idle(START + 3_600_000) == 0
-    assert pipes.expire_idle(START + 3_602_000) == 5
+        pipes.check_request(b"p%d" % number, 1, SBT, START)
+    pipes.check_request(b"p0", 1, SBT, START + 3_000_000)
+    assert pipes.remove_idle_pipes(START + 3_600_000) == 0
+    assert pipes.remove_idle_pipes(START + 3_602_000) == 5
     assert [pipe.name for pipe in pipe_view.list_pipes(pipes, START)] == [b"declared", b"p0"]
-    assert pipes.check(b"p5", 1, SBT, START + 3_602_000) == ADMITTED
+    assert pipes.check_request(b"p5", 1, SBT, START + 3_602_000) == ADMITTED
 
 
 @settings(max_examples=60)
@@ -211,26 +230,26 @@ def test_pipe_table_behaves_like_a_dict(steps):
     now, used = START, {}
     for name, wait in steps:
         now += wait
-        verdict = pipes.check(name, 2**31 - 1, SBT, now)
+        verdict = pipes.check_request(name, 2**31 - 1, SBT, now)
         fresh = sum(now - at < 2_000 for at in used.values())
         if name in used and now - used[name] < 2_000:
             assert verdict == ADMITTED
         assert verdict == ADMITTED or fresh >= 16
         if verdict == ADMITTED:
             used[name] = now
-        assert pipes.count == len(pipes.entries()) <= 16
+        assert pipes.pipe_count == len(pipes.all_pipe_offsets()) <= 16
         if wait > 8_000:
-            pipes.expire_idle(now + 4_000_000)
+            pipes.remove_idle_pipes(now + 4_000_000)
             used.clear()
-            assert pipes.count == 0
+            assert pipes.pipe_count == 0
 
 
 def test_long_name_is_stored_as_prefix_and_hash():
     pipes = make()
     longest = b"n" * bounds.PIPE_NAME_BYTES
     for name in (longest, longest + b"a", longest + b"b"):
-        assert pipes.check(name, 1, SBT, START) == ADMITTED
-        assert pipes.check(name, 1, SBT, START) == REJECTED
+        assert pipes.check_request(name, 1, SBT, START) == ADMITTED
+        assert pipes.check_request(name, 1, SBT, START) == REJECTED
     names = sorted(pipe.name for pipe in pipe_view.list_pipes(pipes, START))
     assert names[0] == longest
     assert [len(name) for name in names] == [bounds.PIPE_NAME_BYTES] * 3
@@ -240,51 +259,57 @@ def test_long_name_is_stored_as_prefix_and_hash():
 def test_counts_with_an_impossible_timestamp_are_ignored(algorithm):
     """Corrupt counts must not block a pipe."""
     pipes = make()
-    pipes.check(b"p", 1, algorithm, START)
-    entry = pipes.find_entry(b"p")
+    pipes.check_request(b"p", 1, algorithm, START)
+    entry = pipes.find_pipe_offset(b"p")
     for at in range(entry + pipe_layout.OFFERED, entry + pipes.stride, 8):
         pipes.arena.put_u64(at, 0x7FFFFFFF_FFFFFFFF)
-    assert pipes.check(b"p", 1, algorithm, START) == ADMITTED
-    assert pipes.check(b"p", 1, algorithm, START) == REJECTED
+    assert pipes.check_request(b"p", 1, algorithm, START) == ADMITTED
+    assert pipes.check_request(b"p", 1, algorithm, START) == REJECTED
 
 
 def test_corrupt_pipe_count_does_not_underflow():
     pipes = make(capacity=2)
     for name in (b"p", b"q"):
-        assert pipes.check(name, 1, SBT, START) == ADMITTED
+        assert pipes.check_request(name, 1, SBT, START) == ADMITTED
     pipes.arena.put_u32(pipe_layout.PIPE_COUNT, 0)
     later = START + 9_000_000
-    assert pipes.expire_idle(later) == 2
-    assert pipes.count == 0
-    assert [pipes.check(name, 1, SBT, later) for name in (b"r", b"s")] == [ADMITTED] * 2
+    assert pipes.remove_idle_pipes(later) == 2
+    assert pipes.pipe_count == 0
+    assert [pipes.check_request(name, 1, SBT, later) for name in (b"r", b"s")] == [ADMITTED] * 2
 
 
 def test_file_layout_matches_released_versions():
     """Otherwise an upgrade would reject the files and start with empty ones."""
     table = (100_000, 131_072, 1_024, 906, 4_096, 69_632, 603_392, 79_104, 610_304, 600)
-    assert layout.plan_table(100_000, 600) == ((*table, *(0,) * 6), 59_985_920)
-    assert pipe_layout.compute_geometry(1_000, PipeTiming()) == (1_000, 2_048, 20_544, 896, 916_544)
+    assert layout.compute_table_geometry(100_000, 600) == ((*table, *(0,) * 6), 59_985_920)
+    assert pipe_layout.compute_pipe_file_geometry(1_000, PipeTiming()) == (
+        1_000,
+        2_048,
+        20_544,
+        896,
+        916_544,
+    )
 
 
 def test_pipes_survive_reopening_the_file(tmp_path):
     path, timing = str(tmp_path / "limits.table"), PipeTiming(2_000, 1_000, 100, False, 90_000)
-    pipes = PipeTable.create(path, 8, timing, seed=7)
-    pipes.check(b"p", 1, SBT, START)
+    pipes = RateLimitTable.create(path, 8, timing, seed=7)
+    pipes.check_request(b"p", 1, SBT, START)
     pipes.arena.close()
-    again = PipeTable.from_arena(Arena.open_exclusive(path))
+    again = RateLimitTable.from_arena(Arena.open_exclusive(path))
     assert again.timing == timing
-    assert again.check(b"p", 1, SBT, START) == REJECTED
+    assert again.check_request(b"p", 1, SBT, START) == REJECTED
 
 
 def test_per_second_allowance_returns_gradually_within_a_slot():
     pipes = make()
     passed = [
-        sum(pipes.check(b"p", 5, SECOND, START + ms) == ADMITTED for _ in range(9))
+        sum(pipes.check_request(b"p", 5, SECOND, START + ms) == ADMITTED for _ in range(9))
         for ms in (0, 999, 1_000, 1_050, 1_099)
     ]
     assert passed == [5, 0, 0, 2, 2]
     odd = make(timing=PipeTiming(window_size=3_000, slot_period=150))
-    assert sum(odd.check(b"p", 9, SECOND, 3_000 + ms) for ms in [0] * 9 + [999]) == 9
+    assert sum(odd.check_request(b"p", 9, SECOND, 3_000 + ms) for ms in [0] * 9 + [999]) == 9
 
 
 def test_redeclared_pipe_uses_the_latest_parameters():
@@ -299,10 +324,10 @@ def test_dump_lists_the_window_slot_by_slot():
     pipes = make()
     for ago, count in ((2_900, 5), (1_000, 1), (900, 2), (100, 3), (0, 4)):
         for _ in range(count):
-            assert pipes.check(b"p", 99, SBT, START - ago) == ADMITTED
+            assert pipes.check_request(b"p", 99, SBT, START - ago) == ADMITTED
     dump = pipe_view.dump_pipe(pipes, b"p", START)
     assert dump is not None
-    assert dump.slots == [2, *[0] * 7, 3, 4]
+    assert dump.window_slot_counts == [2, *[0] * 7, 3, 4]
 
 
 def test_invalid_table_parameters_are_rejected():
@@ -318,30 +343,30 @@ def test_invalid_table_parameters_are_rejected():
 def test_reset_clears_the_count_of_a_pipe():
     pipes = make()
     for name, algorithm in ((b"p", SBT), (b"q", TAILDROP), (b"r", RED)):
-        assert pipes.check(name, 1, algorithm, START) == ADMITTED
-        assert pipes.check(name, 1, algorithm, START) == REJECTED
+        assert pipes.check_request(name, 1, algorithm, START) == ADMITTED
+        assert pipes.check_request(name, 1, algorithm, START) == REJECTED
         assert pipe_view.reset_pipe(pipes, name)
-        assert pipes.check(name, 1, algorithm, START) == ADMITTED
+        assert pipes.check_request(name, 1, algorithm, START) == ADMITTED
     assert not pipe_view.reset_pipe(pipes, b"unknown")
 
 
 def test_gains_keep_their_sign_and_fraction():
     pipes = make()
-    pipe_view.set_gains(pipes, Gains(-25.5, 0.000001, 4.1))
-    assert pipe_view.get_gains(pipes) == Gains(-25.5, 0.000001, 4.1)
+    pipe_view.set_pid_gains(pipes, PidGains(-25.5, 0.000001, 4.1))
+    assert pipe_view.get_pid_gains(pipes) == PidGains(-25.5, 0.000001, 4.1)
 
 
 def test_algorithms_are_looked_up_by_name():
-    assert algorithm_id("history") == algorithm_id("SBT") == SBT
+    assert rate_limit_algorithm_id("history") == rate_limit_algorithm_id("SBT") == SBT
     with pytest.raises(ValueError, match="unknown algorithm LEAKY"):
-        algorithm_id("LEAKY")
+        rate_limit_algorithm_id("LEAKY")
 
 
 # -- other nodes ----------------------------------------------------------------------------------
 
 
-def accept(pipes: PipeTable, node: int, count: int, now: int, incarnation: int = 1) -> bool:
-    pipes.find_or_create(b"p", 10, SBT, now)
+def accept(pipes: RateLimitTable, node: int, count: int, now: int, incarnation: int = 1) -> bool:
+    pipes.find_or_create_pipe(b"p", 10, SBT, now)
     return pipe_view.store_peer_count(pipes, b"p", node, incarnation, count, now)
 
 
@@ -350,26 +375,26 @@ def test_peer_counts_count_against_the_limit(algorithm):
     pipes = make()
     assert accept(pipes, 2, 4, START)
     assert accept(pipes, 3, 1, START)
-    assert sum(pipes.check(b"p", 10, algorithm, START) for _ in range(20)) == 5
+    assert sum(pipes.check_request(b"p", 10, algorithm, START) for _ in range(20)) == 5
     assert accept(pipes, 2, 5, START)  # counts are absolute, so this replaces the 4
-    assert pipes.check(b"p", 10, algorithm, START) == REJECTED
+    assert pipes.check_request(b"p", 10, algorithm, START) == REJECTED
     dump = pipe_view.dump_pipe(pipes, b"p", START)
     assert dump is not None
-    assert (dump.pipe.counter, dump.remote) == (5, {2: 5, 3: 1})
-    assert dump.slots == ([*[0] * 9, 5] if algorithm == SBT else [])
+    assert (dump.pipe.admitted_count, dump.counts_by_peer) == (5, {2: 5, 3: 1})
+    assert dump.window_slot_counts == ([*[0] * 9, 5] if algorithm == SBT else [])
     # above the total limit, and with a later timestamp
     assert accept(pipes, 2, 1 << 16, START + 300)
-    assert pipes.check(b"p", 60_000, algorithm, START) == REJECTED
+    assert pipes.check_request(b"p", 60_000, algorithm, START) == REJECTED
 
 
 def test_a_silent_node_is_forgotten_after_ten_seconds():
     pipes = make()
     accept(pipes, 2, 10, START)
-    assert pipes.check(b"p", 10, SBT, START + 10_000) == REJECTED
-    assert pipes.check(b"p", 10, SBT, START + 10_100) == ADMITTED
+    assert pipes.check_request(b"p", 10, SBT, START + 10_000) == REJECTED
+    assert pipes.check_request(b"p", 10, SBT, START + 10_100) == ADMITTED
     dump = pipe_view.dump_pipe(pipes, b"p", START + 10_100)
     assert dump is not None
-    assert dump.remote == {}
+    assert dump.counts_by_peer == {}
 
 
 def test_counts_from_before_a_peer_restart_are_ignored():
@@ -377,7 +402,7 @@ def test_counts_from_before_a_peer_restart_are_ignored():
     assert accept(pipes, 2, 9, START, incarnation=5)
     assert accept(pipes, 2, 1, START, incarnation=6)
     assert not accept(pipes, 2, 9, START, incarnation=5)
-    assert sum(pipes.check(b"p", 10, SBT, START) for _ in range(20)) == 9
+    assert sum(pipes.check_request(b"p", 10, SBT, START) for _ in range(20)) == 9
 
 
 def test_pipe_used_only_by_peers_does_not_expire():
@@ -385,11 +410,11 @@ def test_pipe_used_only_by_peers_does_not_expire():
     accept(pipes, 2, 5, START)
     for minutes in range(30, 150, 30):
         now = START + minutes * 60_000
-        assert pipes.expire_idle(now) == 0
+        assert pipes.remove_idle_pipes(now) == 0
         assert pipe_view.store_peer_count(pipes, b"p", 2, 1, 5, now)
     for minutes in (150, 180):
         assert pipe_view.store_peer_count(pipes, b"p", 2, 1, 0, START + minutes * 60_000)
-    assert pipes.expire_idle(START + 181 * 60_000) == 1
+    assert pipes.remove_idle_pipes(START + 181 * 60_000) == 1
 
 
 def test_ninth_peer_is_rejected_until_another_times_out():
@@ -400,43 +425,43 @@ def test_ninth_peer_is_rejected_until_another_times_out():
     assert accept(pipes, 99, 1 << 32, START + 10_400)  # node 2 has been silent for too long
     dump = pipe_view.dump_pipe(pipes, b"p", START + 10_400)
     assert dump is not None
-    assert dump.remote == dict.fromkeys(range(4, 10), 1) | {99: 0xFFFF_FFFF}
+    assert dump.counts_by_peer == dict.fromkeys(range(4, 10), 1) | {99: 0xFFFF_FFFF}
 
 
 def test_own_counts_are_absolute_and_exclude_peers():
     pipes = make()
     accept(pipes, 2, 4, START)
     for _ in range(3):
-        pipes.check(b"p", 10, SBT, START)
-        pipes.check(b"t", 10, TAILDROP, START)
-    assert sorted(pipe_view.local_counts(pipes, START)) == [(b"p", 3), (b"t", 3)]
-    assert pipe_view.local_counts(pipes, START + 2_500) == []
+        pipes.check_request(b"p", 10, SBT, START)
+        pipes.check_request(b"t", 10, TAILDROP, START)
+    assert sorted(pipe_view.local_pipe_counts(pipes, START)) == [(b"p", 3), (b"t", 3)]
+    assert pipe_view.local_pipe_counts(pipes, START + 2_500) == []
     pipes = make(timing=TIMING._replace(window_size=9_000))
-    pipes.check(b"p", 10, SBT, START)
-    assert pipe_view.local_counts(pipes, START + 8_900) == [(b"p", 1)], "the window is longer"
+    pipes.check_request(b"p", 10, SBT, START)
+    assert pipe_view.local_pipe_counts(pipes, START + 8_900) == [(b"p", 1)], "the window is longer"
 
 
 def test_idle_pipe_is_not_listed_as_busy():
     pipes = make()
     pipe_view.declare_pipe(pipes, b"quiet", 5, SBT, 0)
-    pipes.check(b"busy", 5, SBT, START)
-    assert pipes.recently_used_entries(START) == [pipes.find_entry(b"busy")]
-    assert pipes.recently_used_entries(START + 60_000) == []
+    pipes.check_request(b"busy", 5, SBT, START)
+    assert pipes.active_pipe_offsets(START) == [pipes.find_pipe_offset(b"busy")]
+    assert pipes.active_pipe_offsets(START + 60_000) == []
 
 
 def test_long_name_is_shortened_identically_on_every_node():
-    one, other = (PipeTable.create(None, 8, TIMING, seed=seed) for seed in (1, 2))
+    one, other = (RateLimitTable.create(None, 8, TIMING, seed=seed) for seed in (1, 2))
     name = b"caller:" + b"x" * 200
     for pipes in (one, other):
-        pipes.check(name, 5, SBT, START)
-    assert pipe_view.local_counts(one, START) == pipe_view.local_counts(other, START)
-    [(told, _)] = pipe_view.local_counts(one, START)
+        pipes.check_request(name, 5, SBT, START)
+    assert pipe_view.local_pipe_counts(one, START) == pipe_view.local_pipe_counts(other, START)
+    [(told, _)] = pipe_view.local_pipe_counts(one, START)
     assert told == name[:47] + b"~7a5f6d06de678ce3", "and by released versions"
     assert pipe_view.store_peer_count(other, told, 2, 1, 4, START)
-    assert other.check(name, 5, SBT, START) == REJECTED
+    assert other.check_request(name, 5, SBT, START) == REJECTED
 
 
 def test_peer_count_does_not_create_a_pipe():
     pipes = make()
     assert not pipe_view.store_peer_count(pipes, b"theirs", 2, 1, 1, START)
-    assert pipes.count == 0
+    assert pipes.pipe_count == 0

@@ -9,9 +9,9 @@ from proxy.errors import ShmError
 from proxy.limits.bounds import MAX_CLUSTERS, MAX_SHARING_TAGS
 from proxy.shm import layout
 from proxy.shm.arena import Arena
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.gateway_table import CALLS_ATTEMPTED, REGISTRATION_HASH, GatewayTable
-from proxy.shm.named_words import NamedWords
+from proxy.shm.named_words import NamedSharedIntegers
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shards import ShardTable
 from proxy.shm.timed_runs import PeriodicTaskRuns
@@ -27,14 +27,16 @@ def test_row_claim_heartbeat_and_release():
     assert slots.pids() == {2: 4242}
     assert slots.occupied_rows() == [ProcessRow(2, 4242, "udp worker", 100, 105, 1, "1.0")]
     slots.set_version(2, "1.1", "/" + "long/" * 10 + "opt/sipherd-1.1")
-    assert slots.row(2).version == "1.1"
-    assert slots.row(2).folder == "long/" * 5 + "opt/sipherd-1.1"
+    assert slots.read_row(2).version == "1.1"
+    assert slots.read_row(2).program_directory == "long/" * 5 + "opt/sipherd-1.1"
     slots.counters(2).add(0, 5)
     slots.release_row(2)
     slots.claim_row(2, 4243, "a role whose name is much too long", 200, "1.2" * 11)
     version = "1.2" * 10 + "1."
-    assert slots.row(2) == ProcessRow(2, 4243, "a role whose name is muc", 200, 200, 2, version)
-    assert slots.total(0) == 5, "its successor goes on from there"
+    assert slots.read_row(2) == ProcessRow(
+        2, 4243, "a role whose name is muc", 200, 200, 2, version
+    )
+    assert slots.counter_total(0) == 5, "its successor goes on from there"
 
 
 def test_first_and_last_row_work_and_truncation_may_split_a_character():
@@ -42,22 +44,24 @@ def test_first_and_last_row_work_and_truncation_may_split_a_character():
     for row in range(2):
         slots.claim_row(row, 7 + row, "worker", 100, "1.0", "/" + "ü" * 20 + "x")
     assert slots.pids() == {0: 7, 1: 8}
-    assert [row.folder for row in slots.occupied_rows()] == ["\ufffd" + "ü" * 19 + "x"] * 2
+    assert [row.program_directory for row in slots.occupied_rows()] == [
+        "\ufffd" + "ü" * 19 + "x"
+    ] * 2
     for value in (-5, 3 << 30, 1 << 40):
         slots.counters(1).set(0, value)
-        assert (slots.counters(1).get(0), slots.total(0)) == (value, value)
+        assert (slots.counters(1).get(0), slots.counter_total(0)) == (value, value)
 
 
 def test_socket_drop_baseline_is_stored_for_the_next_worker():
     """The baseline is negative when the kernel's counter has restarted."""
     workers = WorkerTable.create()
     workers.init_slot(3, 1, WorkerCommand.SERVE)
-    assert workers.drop_baseline(3) is None
+    assert workers.socket_drop_baseline(3) is None
     for before in (0, 7, 1 << 40, -7):
-        workers.set_drop_baseline(3, before)
-        assert workers.drop_baseline(3) == before
+        workers.set_socket_drop_baseline(3, before)
+        assert workers.socket_drop_baseline(3) == before
     workers.init_slot(3, 2, WorkerCommand.SERVE)
-    assert workers.drop_baseline(3) is None
+    assert workers.socket_drop_baseline(3) is None
 
 
 def test_reused_worker_slot_has_no_state_of_the_previous_worker():
@@ -104,7 +108,7 @@ def test_per_process_counters_are_summed():
         counters.add(0, -row)
 
     assert [run(lambda row=row: count(row)) for row in (0, 1, 3)] == [0, 0, 0]
-    assert slots.totals() == [-4, 3000, 4]
+    assert slots.counter_totals() == [-4, 3000, 4]
     assert [slots.counters(row).get(1) for row in range(4)] == [1000, 1000, 0, 1000]
     assert slots.counters(3).get(0) == -3
 
@@ -114,22 +118,22 @@ def test_a_total_is_reset_without_touching_the_rows():
     counters = slots.counters(1)
     counters.add(0, 5)
     counters.set(1, 9)
-    slots.reset(0)
-    assert slots.totals() == [0, 9]
+    slots.reset_counter(0)
+    assert slots.counter_totals() == [0, 9]
     for sent in (6, 7):  # more than once
         counters.add(0)
-        assert (slots.total(0), counters.get(0)) == (1, sent)
-        slots.reset(0)
+        assert (slots.counter_total(0), counters.get(0)) == (1, sent)
+        slots.reset_counter(0)
 
 
 def test_row_or_counter_out_of_range_raises():
     slots = ProcessTable.create(None, 2, 2)
     for access in (
         lambda: slots.counters(2),
-        lambda: slots.row(2),
+        lambda: slots.read_row(2),
         lambda: slots.record_heartbeat(2, 1),
         lambda: slots.claim_row(9, 1, "x", 1),
-        lambda: slots.total(2),
+        lambda: slots.counter_total(2),
         lambda: slots.counters(0).add(2),
         lambda: slots.counters(0).get(2),
         lambda: ProcessTable.create(None, 0, 1),
@@ -148,21 +152,21 @@ def test_counters_continue_in_an_extension_file():
         counters.add(column, column + 1)
     counters.set(4, 9)
     before.add(1)
-    assert slots.totals() == [1, 3, 3, 4, 9]
-    assert further.totals() == [3, 4, 9]
+    assert slots.counter_totals() == [1, 3, 3, 4, 9]
+    assert further.counter_totals() == [3, 4, 9]
     assert further.counters(2).get(0) == 3, "in the row of its process"
     assert [counters.get(column) for column in (1, 3)] == [2, 4]
     for column in (2, 3):
-        slots.reset(column)
-    assert (slots.totals(), slots.column_count) == ([1, 3, 0, 0, 9], 5)
+        slots.reset_counter(column)
+    assert (slots.counter_totals(), slots.column_count) == ([1, 3, 0, 0, 9], 5)
     with pytest.raises(ShmError):
         counters.add(5)
     further.extension = ProcessTable.create(None, 4, 1)  # after one more upgrade
-    assert slots.totals() == [1, 3, 0, 0, 9, 0]
+    assert slots.counter_totals() == [1, 3, 0, 0, 9, 0]
 
 
 def test_first_timed_run_is_due_regardless_of_uptime():
-    runs = PeriodicTaskRuns(NamedWords.create(None, 4), 3)
+    runs = PeriodicTaskRuns(NamedSharedIntegers.create(None, 4), 3)
     began = []
     for now_ms in (5_000, 64_999, 65_000):
         began.append(runs.try_begin_run(b"work", 60_000, now_ms, lambda row: True))
@@ -188,7 +192,7 @@ def test_crash_while_reassigning_a_gateway_row_leaves_no_stale_state():
         kill(table.claim_row, b"new", 9)
         assert [table.claim_row(b"new", 9), table.claim_row(b"new", 9)] == [0, 0]
         assert (
-            table.name_of(0),
+            table.gateway_name(0),
             table.failures_by_code(0),
             table.read_u64(0, REGISTRATION_HASH),
         ) == (b"new", {}, 0)
@@ -210,7 +214,7 @@ def test_process_table_survives_reattaching(tmp_path):
     with pytest.raises(ShmError, match="in use"):
         ProcessTable.attach(path)
     slots.arena.close()
-    assert ProcessTable.attach(path).totals() == [0] * 8 + [3]
+    assert ProcessTable.attach(path).counter_totals() == [0] * 8 + [3]
 
 
 def test_shards_are_spread_evenly_over_the_workers():
@@ -218,12 +222,12 @@ def test_shards_are_spread_evenly_over_the_workers():
     shards = ShardTable.create(None, 2)
     before = shards.copy()
     for workers in ([0], [0, 1, 2], [5, 9, 70], [*range(64)]):
-        shards.distribute(workers)
-        owners = Counter(shards.owner(hash32) for hash32 in range(1024))
+        shards.distribute_shards(workers)
+        owners = Counter(shards.owning_worker(hash32) for hash32 in range(1024))
         assert set(owners) == set(workers)
         assert max(owners.values()) - min(owners.values()) <= 1
-        assert shards.owner(0xFFFFFFFF) == shards.owner(1023)
-    assert [before.owner(shard) for shard in range(1024)] == [0, 1] * 512
+        assert shards.owning_worker(0xFFFFFFFF) == shards.owning_worker(1023)
+    assert [before.owning_worker(shard) for shard in range(1024)] == [0, 1] * 512
 
 
 def test_moved_shard_survives_reopening_the_file(tmp_path):
@@ -235,7 +239,7 @@ def test_moved_shard_survives_reopening_the_file(tmp_path):
             shards.assign_shard(shard, 0)
     shards.arena.close()
     again = ShardTable.from_arena(Arena.open_exclusive(path))
-    assert (again.owner(7), again.owner(1031), again.count) == (1000, 1000, 1024)
+    assert (again.owning_worker(7), again.owning_worker(1031), again.count) == (1000, 1000, 1024)
 
 
 # -- cluster page ------------------------------------------------------------
@@ -244,18 +248,26 @@ def test_moved_shard_survives_reopening_the_file(tmp_path):
 HIGHEST = 2**63 - 1
 
 
-def said(page: ClusterPage, tag: bytes) -> tuple[object, ...]:
+def said(page: SharedClusterState, tag: bytes) -> tuple[object, ...]:
     """Return the full state of a sharing tag, including whose contacts node 3 acts for."""
-    acts = page.is_active(tag), page.is_responsible_for(tag, 3), page.is_responsible_for(tag, 1)
-    return page.has_tag(tag), page.tag_epoch(tag), acts, page.expiry_horizon(tag)
+    acts = (
+        page.is_active_for_tag(tag),
+        page.is_responsible_for(tag, 3),
+        page.is_responsible_for(tag, 1),
+    )
+    return page.has_tag(tag), page.tag_epoch(tag), acts, page.expiry_cutoffs(tag)
 
 
 def test_sharing_tag_is_active_or_backup_per_epoch():
     """A record with no tag or an unconfigured tag is handled by the node that created it."""
-    page, changes, found = ClusterPage.create(None, 3, ("vip", "trunks"), grace_s=125), set(), []
+    page, changes, found = (
+        SharedClusterState.create(None, 3, ("vip", "trunks"), grace_s=125),
+        set(),
+        [],
+    )
     for epoch, active in ((0, False), (HIGHEST, True), (7, False)):
         if epoch:
-            page.set_tag(b"vip", epoch, active)
+            page.set_sharing_tag_state(b"vip", epoch, active)
         changes.add(page.tag_change_count())
         found.append(said(page, b"vip"))
         assert said(page, b"trunks") == found[0]
@@ -269,22 +281,22 @@ def test_sharing_tag_is_active_or_backup_per_epoch():
     assert len(changes) == 3, "each change can be noticed"
     for tag, epoch, mistake in ((b"gone", 1, "gone"), (b"vip", HIGHEST + 1, "epoch")):
         with pytest.raises(ShmError, match=mistake):
-            page.set_tag(tag, epoch, active=True)
+            page.set_sharing_tag_state(tag, epoch, active=True)
 
 
 def test_horizon_and_incarnation_round_trip():
-    page = ClusterPage.create(None, 3)
-    page.set_expiry_horizon(2**64 - 1, 2**63, 5)
-    assert page.expiry_horizon() == (3, 5, 2**64 - 1)
-    assert (page.settled_version(), page.incarnation()) == (2**63, 0)
-    page.set_incarnation(1_800_000_000_000)
-    assert page.incarnation() == 1_800_000_000_000
+    page = SharedClusterState.create(None, 3)
+    page.set_expiry_cutoffs(2**64 - 1, 2**63, 5)
+    assert page.expiry_cutoffs() == (3, 5, 2**64 - 1)
+    assert (page.fully_replicated_version(), page.clusterer_start_epoch()) == (2**63, 0)
+    page.set_clusterer_start_epoch(1_800_000_000_000)
+    assert page.clusterer_start_epoch() == 1_800_000_000_000
 
 
 def test_sync_state_is_per_cluster():
-    page = ClusterPage.create(None, 1, clusters=(1, 65_535))
+    page = SharedClusterState.create(None, 1, clusters=(1, 65_535))
     page.set_synced(65_535, True)
-    assert ClusterPage.from_arena(page.arena, 1, (), (1, 65_535)).is_synced(65_535)
+    assert SharedClusterState.from_arena(page.arena, 1, (), (1, 65_535)).is_synced(65_535)
     assert not page.is_synced(1)
     assert not page.is_synced(9)
     page.set_synced(65_535, False)
@@ -296,25 +308,27 @@ def test_sync_state_is_per_cluster():
 def test_number_of_tags_and_clusters_is_limited():
     tags = [f"tag{number}" for number in range(MAX_SHARING_TAGS)]
     clusters = range(1, MAX_CLUSTERS + 1)
-    page = ClusterPage.create(None, 1, tags, clusters)
+    page = SharedClusterState.create(None, 1, tags, clusters)
     for number, tag in enumerate(tags):
-        page.set_tag(tag.encode(), number + 1, active=number % 2 == 0)
+        page.set_sharing_tag_state(tag.encode(), number + 1, active=number % 2 == 0)
     for number in clusters:
         page.set_synced(number, number % 2 == 0)
     assert [page.tag_epoch(tag.encode()) for tag in tags] == list(range(1, MAX_SHARING_TAGS + 1))
-    assert [page.is_active(tag.encode()) for tag in tags] == [True, False] * (MAX_SHARING_TAGS // 2)
+    assert [page.is_active_for_tag(tag.encode()) for tag in tags] == [True, False] * (
+        MAX_SHARING_TAGS // 2
+    )
     assert [page.is_synced(number) for number in clusters] == [False, True] * (MAX_CLUSTERS // 2)
     with pytest.raises(ShmError, match="at most"):
-        ClusterPage.create(None, 1, [*tags, "more"])
+        SharedClusterState.create(None, 1, [*tags, "more"])
     with pytest.raises(ShmError, match="at most"):
-        ClusterPage.create(None, 1, (), range(MAX_CLUSTERS + 1))
+        SharedClusterState.create(None, 1, (), range(MAX_CLUSTERS + 1))
 
 
 def test_crash_in_set_tag_leaves_the_old_or_the_new_state():
-    page = ClusterPage.create(None, 1, ("vip",))
-    page.set_tag(b"vip", 5, active=True)
+    page = SharedClusterState.create(None, 1, ("vip",))
+    page.set_sharing_tag_state(b"vip", 5, active=True)
     for kill in crash_points(1):
-        page.set_tag(b"vip", 5, active=True)
-        kill(page.set_tag, b"vip", 6, False)
-        assert (page.tag_epoch(b"vip"), page.is_active(b"vip")) in {(5, True), (6, False)}
-    assert (page.tag_epoch(b"vip"), page.is_active(b"vip")) == (6, False)
+        page.set_sharing_tag_state(b"vip", 5, active=True)
+        kill(page.set_sharing_tag_state, b"vip", 6, False)
+        assert (page.tag_epoch(b"vip"), page.is_active_for_tag(b"vip")) in {(5, True), (6, False)}
+    assert (page.tag_epoch(b"vip"), page.is_active_for_tag(b"vip")) == (6, False)

@@ -75,9 +75,9 @@ def test_join_leave_size():
     assert table.member_count(b"caller\0bob", NOW) == 0
     assert sorted(table.list_members(KEY)) == [did(number) for number in range(5)]
     assert table.list_dialog_hashes(KEY) == [7] * 5
-    assert table.leave(KEY, did(0), NOW)
-    assert not table.leave(KEY, did(0), NOW)
-    assert not table.leave(b"caller\0bob", did(1), NOW)
+    assert table.remove_member(KEY, did(0), NOW)
+    assert not table.remove_member(KEY, did(0), NOW)
+    assert not table.remove_member(b"caller\0bob", did(1), NOW)
     assert table.join(KEY, did(5), 7, 5, NOW)
     parts = list(iter_batches(table.scan_members, 2))
     assert max(map(len, parts)) == 2
@@ -92,7 +92,7 @@ def test_corrupt_count_does_not_underflow():
     (at,) = [at for at in counts if table.arena.u32(at)]
     table.arena.put_u32(at, 0)
     for number in range(2):
-        table.leave(KEY, did(number), NOW)
+        table.remove_member(KEY, did(number), NOW)
     assert table.member_count(KEY, NOW) == 0
     assert table.join(KEY, did(2), 7, 2, NOW)
 
@@ -139,7 +139,7 @@ def test_counts_of_other_nodes():
     assert table.store_peer_count(KEY, 2, 6, 0, NOW + 10, NOW)
     assert not table.store_peer_count(KEY, 2, 5, 100, NOW + 10, NOW), "said before its last start"
     assert table.store_peer_count(KEY, 9, 1, 2, NOW + 10, NOW), "in the place of one that has none"
-    table.leave(KEY, did(1), NOW)
+    table.remove_member(KEY, did(1), NOW)
     assert table.member_count(KEY, NOW) == 2 + sum(range(3, 9))
     assert table.store_peer_count(KEY, 10, 1, 1, NOW + 11, NOW + 10), (
         "what others have said has run out"
@@ -153,7 +153,7 @@ def test_full_table_rejects_additions_and_keeps_its_contents():
     members = until_full(lambda number: table.join(b"all\0", did(number), 0, 0, NOW))
     assert table.member_count(b"all\0", NOW) == members == len(table.list_members(b"all\0"))
     for number in range(members):
-        table.leave(b"all\0", did(number), NOW)
+        table.remove_member(b"all\0", did(number), NOW)
     values = until_full(
         lambda number: table.store_peer_count(b"v\0%d" % number, 2, 1, 1, NOW + 10, NOW)
     )
@@ -164,13 +164,13 @@ def test_colliding_keys_are_distinct_and_keys_have_1_to_128_bytes():
     table = ProfileTable.create(None, 256, 128, seed=7)
     assert (table.groups, table.members) == (256, 128)
     keys = [b"p\x00026765", b"p\x00047747", b"x" * 128]
-    assert table.hash_of(keys[0]) == table.hash_of(keys[1])
+    assert table.hash_group_key(keys[0]) == table.hash_group_key(keys[1])
     for key in keys:
         assert table.join(key, did(1), 0, 1, NOW)
     taken_over = ProfileTable.from_arena(table.arena)
     assert sorted(groups(taken_over)) == [(key, 1, 0) for key in keys]
     assert taken_over.join(keys[0], did(2), 0, 0, NOW)
-    assert [table.leave(key, did(2), NOW) for key in keys[::-1]] == [False, False, True]
+    assert [table.remove_member(key, did(2), NOW) for key in keys[::-1]] == [False, False, True]
     for key, member in ((b"x" * 129, did(1)), (b"", did(1)), (KEY, b"short")):
         with pytest.raises(ShmError, match="bytes"):
             table.join(key, member, 0, 0, NOW)
@@ -186,7 +186,7 @@ def by_place(names: Iterable[bytes], hash_of: Callable[[bytes], int], places: in
 
 def test_every_group_slot_is_usable_and_swept():
     table = ProfileTable.create(None, 10, 512)
-    keys = by_place((b"p\0%d" % number for number in range(4_000)), table.hash_of, 256)
+    keys = by_place((b"p\0%d" % number for number in range(4_000)), table.hash_group_key, 256)
     for key in keys:
         assert table.join(key, did(1), 0, 0, NOW)
         assert table.store_peer_count(key, 2, 1, 2, NOW + 1, NOW)
@@ -197,7 +197,7 @@ def test_every_group_slot_is_usable_and_swept():
             3,
             [did(1)],
         )
-    assert all(table.leave(key, did(1), NOW) for key in keys)
+    assert all(table.remove_member(key, did(1), NOW) for key in keys)
     swept = [
         (table.free_empty_groups(at, 100, NOW + 1), len(groups(table))) for at in (0, 100, 200)
     ]
@@ -213,9 +213,9 @@ def test_every_member_slot_is_usable():
         (place, KEY, each, hash32, now) for place, each in enumerate(dids)
     ]
     assert not any(map(table.free_abandoned_slot, range(128))), "they are members"
-    assert table.leave(KEY, dids[0], now)
+    assert table.remove_member(KEY, dids[0], now)
     assert table.join(b"other", dids[0], 0, 0, now)  # in the same slot
-    assert [table.leave(KEY, each, now) for each in dids] == [False] + [True] * 127
+    assert [table.remove_member(KEY, each, now) for each in dids] == [False] + [True] * 127
 
 
 def test_group_is_removed_when_its_last_peer_count_drops_to_zero():
@@ -234,8 +234,8 @@ OPERATIONS: dict[str, tuple[int, Callable[[ProfileTable], object]]] = {
     "the first joins": (0, lambda table: table.join(KEY, did(9), 1, 3, NOW)),
     "one more joins": (2, lambda table: table.join(KEY, did(9), 1, 3, NOW)),
     "one too many": (3, lambda table: table.join(KEY, did(9), 1, 3, NOW)),
-    "one of two leaves": (2, lambda table: table.leave(KEY, did(0), NOW)),
-    "the last leaves": (1, lambda table: table.leave(KEY, did(0), NOW)),
+    "one of two leaves": (2, lambda table: table.remove_member(KEY, did(0), NOW)),
+    "the last leaves": (1, lambda table: table.remove_member(KEY, did(0), NOW)),
     "a peer speaks": (1, lambda table: table.store_peer_count(KEY, 3, 1, 4, NOW + 5, NOW)),
     "a peer speaks first": (0, lambda table: table.store_peer_count(KEY, 3, 1, 4, NOW + 5, NOW)),
     "a peer falls silent": (0, lambda table: table.store_peer_count(KEY, 2, 1, 0, NOW + 5, NOW)),
@@ -266,10 +266,10 @@ def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swep
         assert mend(table) == [KEY] * len(table.list_members(KEY))
         rows, _ = table.scan_members(0, 1_000)
         assert all(row[1] for row in rows), "a slot that nobody has stayed claimed"
-        table.leave(KEY, did(50), NOW)
+        table.remove_member(KEY, did(50), NOW)
         sizes.append(len(table.list_members(KEY)))
         for member in table.list_members(KEY):
-            assert table.leave(KEY, member, NOW)
+            assert table.remove_member(KEY, member, NOW)
         table.free_empty_groups(0, table.groups, NOW + 100)
         assert groups(table) == []
         owners = range(table.members_at, table.members_at + 32 * table.members, 32)
@@ -328,20 +328,20 @@ def test_only_changed_counts_are_reported():
     table.join(b"p\0b", numbered(3), 1, 0, BEGAN)
     assert counts.changed_counts() == {b"p\0a": 2, b"p\0b": 1}
     assert (counts.changed_counts(), counts.groups_in_use) == ({}, 3)
-    table.leave(b"p\0a", numbered(1), BEGAN)
-    table.leave(b"p\0b", numbered(3), BEGAN)
+    table.remove_member(b"p\0a", numbered(1), BEGAN)
+    table.remove_member(b"p\0b", numbered(3), BEGAN)
     assert counts.changed_counts() == {b"p\0a": 1, b"p\0b": 0}
     assert counts.groups_in_use == 2
-    place = table.hash_of(b"p\0a") & 255
-    alike = next(key for n in range(9_999) if table.hash_of(key := b"%d" % n) & 255 == place)
-    table.leave(b"p\0a", numbered(2), BEGAN)
+    place = table.hash_group_key(b"p\0a") & 255
+    alike = next(key for n in range(9_999) if table.hash_group_key(key := b"%d" % n) & 255 == place)
+    table.remove_member(b"p\0a", numbered(2), BEGAN)
     table.join(alike, numbered(2), 1, 0, BEGAN)
     assert counts.changed_counts() == {b"p\0a": 0, alike: 1}, "as many, but somebody else's"
 
 
 def test_changes_in_first_and_last_group_slot_are_reported():
     table, keys = ProfileTable.create(None, 16, 256), [b"p\0%d" % n for n in range(4_000)]
-    by_place = {table.hash_of(key) % table.groups: key for key in keys}
+    by_place = {table.hash_group_key(key) % table.groups: key for key in keys}
     for place in (0, table.groups - 1):
         assert table.join(by_place[place], numbered(place), 1, 0, BEGAN)
     assert ProfileCountTracker(table).changed_counts() == {
@@ -360,7 +360,7 @@ def test_reported_changes_match_a_model_under_random_operations():
         key = b"p\0%d" % rng.randrange(60)
         inside = members.setdefault(key, set())
         if inside and rng.random() < 0.55:
-            assert table.leave(key, numbered(inside.pop()), BEGAN)
+            assert table.remove_member(key, numbered(inside.pop()), BEGAN)
         elif sum(map(len, members.values())) < 400:
             assert table.join(key, numbered(number), 1, 0, BEGAN)
             inside.add(number)

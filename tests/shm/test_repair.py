@@ -13,7 +13,7 @@ from proxy.shm.attach import FileTable
 from proxy.shm.destination_table import DestinationTable
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import check_table, check_table_file, scavenge
+from proxy.shm.repair import check_table, check_table_file, reclaim_leaked_slots
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.shards import ShardTable
 from tests.support.shm.processes import colliding_keys, end, run, spawn_stopped
@@ -31,7 +31,7 @@ def test_every_kind_of_table_can_be_checked(tmp_path, kind):
     table = kind.create(str(tmp_path / "table"), 64)
     assert table.commit(b"key", 0, b"payload", 1, 1)
     report = check_table_file(table.arena.path)
-    assert (report.kind, report.records, report.faults) == (kind.KIND.decode(), 1, [])
+    assert (report.kind, report.records, report.errors) == (kind.KIND.decode(), 1, [])
     table.close()
 
 
@@ -45,8 +45,8 @@ def test_check_rejects_a_file_that_is_not_a_record_table(tmp_path):
 def test_check_of_a_live_table_reports_a_miscounted_stripe(table, word, value):
     (key,) = colliding_keys(table, 1, 63)
     put(table, key, b"record")
-    table.arena.put_u32(table.stripe_at(63) + layout.AFTER_LOCK + word, value)
-    assert check_table_file(table.arena.path).faults == ["stripe 63 has a wrong record count"]
+    table.arena.put_u32(table.stripe_lock_offset(63) + layout.AFTER_LOCK + word, value)
+    assert check_table_file(table.arena.path).errors == ["stripe 63 has a wrong record count"]
     put(table, key, None)
 
 
@@ -54,13 +54,15 @@ def test_free_list_pointing_to_a_smaller_slot_is_reported_and_rebuilt(table):
     small, large = colliding_keys(table, 2)
     put(table, small, b"small")
     free = slot_of(table, small) + 128
-    table.arena.put_u32(table.slabs.lock_offset(LARGEST, 1) + layout.AFTER_LOCK, free >> 5)
-    assert check_table(table).faults == [f"a free list of 65536 leads to {free}, which is not free"]
+    table.arena.put_u32(
+        table.slabs.free_list_lock_offset(LARGEST, 1) + layout.AFTER_LOCK, free >> 5
+    )
+    assert check_table(table).errors == [f"a free list of 65536 leads to {free}, which is not free"]
     assert check_table_file(shutil.copy(table.arena.path, table.arena.path + "2")).ok, (
         "a start renews lists"
     )
     put(table, large, b"x" * 65_000)
-    assert (check_table(table).faults, table.read(large)) == ([], b"x" * 65_000)
+    assert (check_table(table).errors, table.read(large)) == ([], b"x" * 65_000)
 
 
 def test_slots_exist_only_in_pages_with_a_valid_descriptor(table):
@@ -74,7 +76,7 @@ def test_slots_exist_only_in_pages_with_a_valid_descriptor(table):
     assert [slabs.slot_size(first + at) for at in places] == [160, 160, 0, 0, 0, 0, 0]
     for damaged in (word ^ 1 << 16, 0x5A_A3_04_02, 0x5A_82_01_26):  # check, list, size
         table.arena.put_u32(slabs.table_at, damaged)
-        assert (slabs.slot_size(first), slabs.page_class(0)) == (0, -1)
+        assert (slabs.slot_size(first), slabs.page_size_class(0)) == (0, -1)
 
 
 def test_slots_leaked_by_dead_writers_are_reclaimed_incrementally(table):
@@ -85,11 +87,13 @@ def test_slots_leaked_by_dead_writers_are_reclaimed_incrementally(table):
     pid = spawn_stopped(lambda: table.lock_stripe(3))
     try:
         copy = shutil.copy(table.arena.path, table.arena.path + "2")
-        assert check_table_file(copy).leaked == 4, "it waits for no lock of a server that is gone"
-        found = [scavenge(table, 1) for _ in range(9)]
+        assert check_table_file(copy).leaked_slots == 4, (
+            "it waits for no lock of a server that is gone"
+        )
+        found = [reclaim_leaked_slots(table, 1) for _ in range(9)]
     finally:
         end(pid)
-    assert (max(found), sum(found), check_table(table).leaked) == (1, 3, 1)
+    assert (max(found), sum(found), check_table(table).leaked_slots) == (1, 3, 1)
 
 
 @pytest.mark.parametrize("link", [None, 0xFFFF_FFF0], ids=["to itself", "out of the file"])
@@ -99,10 +103,10 @@ def test_scavenger_and_scan_survive_a_broken_chain(table, link):
     table.slabs.allocate_slot(100, 5, 0)
     at = slot_of(table, key)
     table.arena.put_u32(at + layout.NEXT, link or at >> 5)
-    table.arena.put_u32(table.bucket_at(9), 0xFFFF_FFF0)
-    assert scavenge(table, 1_000_000) == 1
+    table.arena.put_u32(table.bucket_head_offset(9), 0xFFFF_FFF0)
+    assert reclaim_leaked_slots(table, 1_000_000) == 1
     assert table.scan_expired(0, 0, 99) == ([], 0)
-    table.arena.put_u32(table.bucket_at(9), 0xFFFF_FFF0)
+    table.arena.put_u32(table.bucket_head_offset(9), 0xFFFF_FFF0)
     assert table.scan(0, 99)[0] == ([(key, b"record")] if link else [])
 
 
@@ -114,14 +118,14 @@ def test_scan_unlinks_a_record_longer_than_its_slot(make_table):
     assert check_table(table)[1:3] == (3, 3)
     table.arena.put_u32(slot_of(table, keys[1]) + layout.PAYLOAD_LENGTH, 128)
     assert table.scan_bucket(1_029) == [(keys[0], b"record")]
-    assert (table.count, check_table(table).faults) == (2, [])
+    assert (table.count, check_table(table).errors) == (2, [])
 
 
 def test_scavenger_corrects_a_cached_record_count_that_is_too_low(make_table):
     table = make_table(3)
     put(table, b"alice", b"record")
     table.arena.put_u64(layout.KIND_WORDS_AT + 8, 0)
-    scavenge(table, 1_000_000)
+    reclaim_leaked_slots(table, 1_000_000)
     assert fill(table, b"record") == 2
 
 
@@ -130,24 +134,24 @@ def test_empty_pages_are_released_only_when_exhausted_and_unlocked(make_table):
     slabs = table.slabs
     for payload in (bytes(65_000), None):
         put(table, b"0", payload)
-    assert slabs.release_pages() == 0
+    assert slabs.release_empty_pages() == 0
     for number in range(fill(table, bytes(65_000))):
         put(table, b"%d" % number, None)
     assert run(lambda: slabs.lock_free_list(LARGEST, 0)) == 0
     pid = spawn_stopped(lambda: slabs.lock_free_list(LARGEST, 1))
     try:
-        released = slabs.release_pages()
+        released = slabs.release_empty_pages()
     finally:
         end(pid)
     kept = (table.used_bytes - slabs.pages_at) // layout.PAGE_BYTES
     words = {table.arena.u32(slabs.table_at + 4 * page) for page in range(slabs.page_count)}
-    assert ({word >> 8 & 0xFF for word in words if word}, table.repair_count) == ({1}, 1)
+    assert ({word >> 8 & 0xFF for word in words if word}, table.recovered_lock_count) == ({1}, 1)
     assert released == slabs.page_count - kept
     # simulate a concurrent search for a free page
     table.arena.put_u32(slabs.hint_at, slabs.page_count)
-    assert slabs.release_pages() == kept
+    assert slabs.release_empty_pages() == kept
     table.arena.put_u32(slabs.hint_at, slabs.page_count)
-    assert slabs.release_pages() == 0
+    assert slabs.release_empty_pages() == 0
     put(table, b"alice", b"finds a page")
 
 
@@ -163,4 +167,4 @@ def test_growing_record_does_not_take_the_last_slot_of_a_larger_class(make_table
     for number in range(0, stored, 2):
         put(table, b"%d" % number, bytes(30_001))
     report = check_table(restarted(table))
-    assert report.free + report.records == report.slots
+    assert report.free_slots + report.records == report.total_slots

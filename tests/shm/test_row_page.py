@@ -22,56 +22,56 @@ def test_rows_round_trip_through_pack(rows):
 def test_a_list_is_read_as_published(tmp_path):
     path = str(tmp_path / "lists.page")
     page = SharedRowLists.create(path, 2, 1000)
-    assert page.read(0) == (0, [])
+    assert page.read_rows(0) == (0, [])
     for generation, rows in enumerate((OLD, NEW, OLD, []), 1):
-        page.publish(0, rows)
-        assert (page.generation(0), page.read(0)) == (generation, (generation, rows))
-    page.publish(1, NEW)
+        page.publish_rows(0, rows)
+        assert (page.generation(0), page.read_rows(0)) == (generation, (generation, rows))
+    page.publish_rows(1, NEW)
     with pytest.raises(ShmError, match="in use"):
-        SharedRowLists.attach(path)
+        SharedRowLists.open_and_recover(path)
     page.close()
-    again = SharedRowLists.attach(path)
-    assert again.read(0) == (4, [])
-    assert again.read(1) == (1, NEW)
+    again = SharedRowLists.open_and_recover(path)
+    assert again.read_rows(0) == (4, [])
+    assert again.read_rows(1) == (1, NEW)
     for number in (-1, 3):
         with pytest.raises(ShmError, match="no list"):
-            again.read(number)
+            again.read_rows(number)
     again.close()
 
 
 def test_oversized_list_is_rejected_and_the_old_one_kept():
     page = SharedRowLists.create(None, 1, 60)
-    page.publish(0, [[b"x" * 52]])
+    page.publish_rows(0, [[b"x" * 52]])
     with pytest.raises(ShmError, match="exceeds the limit of 64"):
-        page.publish(0, [[b"x" * 53]])
-    assert page.read(0) == (1, [[b"x" * 52]])
+        page.publish_rows(0, [[b"x" * 53]])
+    assert page.read_rows(0) == (1, [[b"x" * 52]])
 
 
 def test_generation_wraps_to_the_other_half_and_skips_zero():
     page = SharedRowLists.create(None, 1, 64)
     page.arena.put_u32(4096 + 48, 0xFFFF_FFFE)
-    page.publish(0, OLD)
-    assert page.read(0) == (1, OLD)
+    page.publish_rows(0, OLD)
+    assert page.read_rows(0) == (1, OLD)
 
 
 def test_corruption_is_detected():
     page = SharedRowLists.create(None, 1, 64)
-    page.publish(0, OLD)
+    page.publish_rows(0, OLD)
     at = 4096 + 64 + 80 + 16
     page.arena.put(at, bytes((page.arena.copy(at, 1)[0] ^ 1,)))
-    assert page.read(0) is None
+    assert page.read_rows(0) is None
     page.arena.put_u32(4096 + 64 + 80, 1 << 30)
-    assert page.read(0) is None
+    assert page.read_rows(0) is None
 
 
 def test_crash_while_publishing_leaves_the_old_or_the_new_list():
     for kill in crash_points(5):
         page = SharedRowLists.create(None, 1, 128)
-        page.publish(0, OLD)
-        kill(page.publish, 0, NEW)
-        assert page.read(0) in ((1, OLD), (2, NEW))
+        page.publish_rows(0, OLD)
+        kill(page.publish_rows, 0, NEW)
+        assert page.read_rows(0) in ((1, OLD), (2, NEW))
         for rows in (OLD, NEW):  # the lock has been repaired
-            page.publish(0, rows)
-            found = page.read(0)
+            page.publish_rows(0, rows)
+            found = page.read_rows(0)
             assert found is not None
             assert found[1] == rows

@@ -12,7 +12,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, rule
 
 from proxy.errors import TableFull
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import check_table, scavenge
+from proxy.shm.repair import check_table, reclaim_leaked_slots
 from tests.support.shm.processes import killed_at
 
 KEYS = st.sampled_from([b"k%d" % number for number in range(24)])
@@ -78,7 +78,7 @@ class TableModel(RuleBasedStateMachine):
 
     @rule(budget=st.integers(1, 5000))
     def sweep(self, budget: int) -> None:
-        scavenge(self.table, budget)
+        reclaim_leaked_slots(self.table, budget)
 
     @rule(now=st.integers(0, 100))
     def expire(self, now: int) -> None:
@@ -89,7 +89,7 @@ class TableModel(RuleBasedStateMachine):
     @rule(clean=st.booleans())
     def restart(self, clean: bool) -> None:
         self.table.close(clean)
-        self.table = LocationTable.attach(self.path)
+        self.table = LocationTable.open_and_recover(self.path)
         assert self.table.recovery_result is not None
         assert (self.table.recovery_result.records, self.table.recovery_result.dropped) == (
             len(self.model),
@@ -102,9 +102,9 @@ class TableModel(RuleBasedStateMachine):
         assert cursor == 0
         assert sorted(rows) == sorted((key, value[0]) for key, value in self.model.items())
         report = check_table(self.table)
-        assert report.faults == []
-        assert report.free + report.records + report.leaked == report.slots
-        assert self.table.units == sum(units for _, _, units in self.model.values())
+        assert report.errors == []
+        assert report.free_slots + report.records + report.leaked_slots == report.total_slots
+        assert self.table.gauge_total == sum(units for _, _, units in self.model.values())
 
 
 TestTableModel = TableModel.TestCase

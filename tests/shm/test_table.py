@@ -19,8 +19,8 @@ from proxy.shm.dialog_table import DialogTable
 from proxy.shm.earliest import earliest_expiry
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.location_table import LocationTable
-from proxy.shm.page import SharedPage
-from proxy.shm.repair import check_table, check_table_file, scavenge
+from proxy.shm.page import SharedByteString
+from proxy.shm.repair import check_table, check_table_file, reclaim_leaked_slots
 from tests.support.shm.processes import colliding_keys, crash_points
 from tests.support.shm.table_records import fill, put, restarted, slot_of
 
@@ -34,7 +34,7 @@ def test_record_insert_update_and_delete(table):
         assert table.commit(b"alice", stamp, payload, expires_at, units)
         found, stamp = table.read_with_stamp(b"alice")
         assert (found, table.expires_at(b"alice")) == (payload, expires_at)
-        assert (table.count, table.units) == (payload is not None, units)
+        assert (table.count, table.gauge_total) == (payload is not None, units)
         assert stamp == (table.last_commit_stamp if payload else 0)
         stamps.add(stamp)
     assert len(stamps) == 601
@@ -45,7 +45,7 @@ def test_record_insert_update_and_delete(table):
 
 def test_keys_with_the_same_hash_are_distinct(table):
     one, other = b"045212@example.com", b"057607@example.com"
-    assert table.hash_of(one) == table.hash_of(other)
+    assert table.hash_key(one) == table.hash_key(other)
     for key in (one, other):
         put(table, key, key)
     assert [table.read(one), table.read(other)] == [one, other]
@@ -57,14 +57,14 @@ def test_payloads_of_every_size_round_trip(table, size):
     put(table, b"alice", payload)
     assert table.read_with_stamp(b"alice")[0] == payload
     assert table.scan(0, 99) == ([(b"alice", payload)], 0)
-    assert check_table(table).faults == []
+    assert check_table(table).errors == []
     assert table.used_bytes == table.slabs.pages_at + layout.PAGE_BYTES * (1 + (size > 32_768))
 
 
 def test_record_too_large_for_any_slot_is_rejected(table):
     with pytest.raises(ShmError, match="exceeds 65536"):
         table.commit(b"alice", 0, bytes(65_536 - 40 - 4), 1, 1)
-    assert check_table(table).leaked == 0
+    assert check_table(table).leaked_slots == 0
 
 
 def test_full_table_keeps_its_records_and_accepts_updates(make_table):
@@ -77,14 +77,14 @@ def test_full_table_keeps_its_records_and_accepts_updates(make_table):
     assert [table.read_with_stamp(b"%d" % number)[0] for number in (2, 3)] == [b"x", b"changed"]
     for kill in crash_points(1):  # a count left by a crashed process is not trusted
         kill(put, table, b"3", None)
-        scavenge(table, 1)
+        reclaim_leaked_slots(table, 1)
         with nullcontext() if table.read_with_stamp(b"3")[0] is None else pytest.raises(TableFull):
             assert table.commit(b"eleventh", 0, b"x", 1, 1)
             put(table, b"eleventh", None)
         put(table, b"3", b"x")
-    scavenge(table, 1_000_000)
+    reclaim_leaked_slots(table, 1_000_000)
     report = check_table(table)
-    assert (table.count, report.ok, report.leaked) == (10, True, 0)
+    assert (table.count, report.ok, report.leaked_slots) == (10, True, 0)
 
 
 @pytest.mark.parametrize("size", [1_000, 9_000, 30_000])
@@ -96,7 +96,7 @@ def test_when_nothing_new_fits_every_record_can_still_be_replaced(make_table, si
             put(table, b"%d" % number, payload)
         assert table.count == stored
     report = check_table(table)
-    assert (report.ok, report.leaked) == (True, 0)
+    assert (report.ok, report.leaked_slots) == (True, 0)
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -107,14 +107,14 @@ def test_empty_pages_are_reused_for_other_slot_sizes(make_table, restarts):
     put(table, b"meanwhile", b"a larger slot rather than none")
     if restarts:
         table.close(clean=True)
-        table = LocationTable.attach(table.arena.path)
+        table = LocationTable.open_and_recover(table.arena.path)
     else:
-        scavenge(table)
+        reclaim_leaked_slots(table)
     for number in range(900):
         put(table, b"n%d" % number, bytes(100))
     assert table.read_with_stamp(b"meanwhile")[0] == b"a larger slot rather than none"
     report = check_table(table)
-    assert (report.ok, report.leaked, table.count) == (True, 0, 901)
+    assert (report.ok, report.leaked_slots, table.count) == (True, 0, 901)
 
 
 def test_slots_of_a_reassigned_page_do_not_reuse_stamps(make_table):
@@ -129,8 +129,8 @@ def test_slots_of_a_reassigned_page_do_not_reuse_stamps(make_table):
         assert len(fresh) == stored
         for number in range(stored):
             put(table, b"%d" % number, None)
-        scavenge(table)
-        assert table.slabs.page_class(0) < 0
+        reclaim_leaked_slots(table)
+        assert table.slabs.page_size_class(0) < 0
     assert len(stamps) == 5 * (stored + 20)
 
 
@@ -145,7 +145,11 @@ def test_running_out_of_pages_keeps_existing_records(make_table):
         put(table, name, None)
         put(table, b"for " + name, bytes(size))
     report = check_table(table)
-    assert (report.ok, report.leaked, report.free + report.records) == (True, 0, report.slots)
+    assert (report.ok, report.leaked_slots, report.free_slots + report.records) == (
+        True,
+        0,
+        report.total_slots,
+    )
 
 
 def test_a_small_table_has_room_for_records_of_every_size(make_table):
@@ -168,7 +172,7 @@ def test_every_kind_of_scan_visits_each_record_once(make_table, limit):
         *iter_batches(partial(table.scan_expired, 99), 9_000),
     ] == [[], []]
     names, last = (b"k%d" % number for number in range(30_000)), table.bucket_mask
-    keys = {table.hash_of(name) & last: name for name in names}  # one for each bucket
+    keys = {table.hash_key(name) & last: name for name in names}  # one for each bucket
     for bucket, key in keys.items():
         assert table.commit(key, 0, b"%d" % bucket, last - bucket, 1)
     expected = sorted((key, b"%d" % bucket) for bucket, key in keys.items())
@@ -210,7 +214,7 @@ def test_earliest_expiry_is_found_in_the_middle_of_a_chain(table):
     for key, expires_at in zip(colliding_keys(table, 3), (9, 7, 8), strict=True):
         assert table.commit(key, 0, b"v", expires_at, 1)
     assert earliest_expiry(table, 0, 999) == (7, 0)
-    table.arena.put_u32(table.bucket_at(9), 0xFFFFFFF0)
+    table.arena.put_u32(table.bucket_head_offset(9), 0xFFFFFFF0)
     assert earliest_expiry(table, 0, 999) == (0, 0), "what is damaged is swept at once"
 
 
@@ -227,41 +231,43 @@ def test_table_survives_close_and_attach(tmp_path):
         (b"boot-2", False, True),
         (BOOT, False, False),
     ):
-        again = LocationTable.attach(path, boot_id=boot)
+        again = LocationTable.open_and_recover(path, boot_id=boot)
         assert again.recovery_result == layout.RecoveryResult(
             500, 0, 0, was_clean=clean, same_boot=same
         )
-        assert (again.count, again.units) == (500, 1000)
+        assert (again.count, again.gauge_total) == (500, 1000)
         assert again.read_with_stamp(b"k77")[0] == b"v77"
         assert again.expires_at(b"k77") == 177
         header = layout.read_header(again.arena, again.KIND, layout.TABLE_LAYOUT)
         assert header[1:5] == (3, 5, boot, False)
         again.close()
-    assert header.epoch == 5, "how often it was opened"
+    assert header.open_count == 5, "how often it was opened"
 
 
 def test_attach_after_power_failure_frees_locks_and_recounts_stripes(make_table, tmp_path):
     table = make_table(2_048)
     names, last = (b"k%d" % number for number in range(30_000)), table.bucket_mask
-    keys = [key for key in names if table.hash_of(key) & last in (0, 1_023, last)][:9]
-    assert len({table.hash_of(key) & last for key in keys}) == 3
+    keys = [key for key in names if table.hash_key(key) & last in (0, 1_023, last)][:9]
+    assert len({table.hash_key(key) & last for key in keys}) == 3
     for key in keys:
         put(table, key, bytes(60_000), 300)
-    stripes = [table.stripe_at(0), table.stripe_at(last)]
+    stripes = [table.stripe_lock_offset(0), table.stripe_lock_offset(last)]
     for at in stripes:
         table.arena.zero(at + layout.AFTER_LOCK + 4, 12)
     locks = [
         *stripes,
-        table.slabs.lock_offset(len(layout.SLOT_SIZES) - 1, layout.FREE_LISTS_PER_CLASS - 1),
+        table.slabs.free_list_lock_offset(
+            len(layout.SLOT_SIZES) - 1, layout.FREE_LISTS_PER_CLASS - 1
+        ),
     ]
     for at in locks:
         table.arena.lock(at)
-    again = LocationTable.attach(str(shutil.copy(table.arena.path, tmp_path / "cut")))
+    again = LocationTable.open_and_recover(str(shutil.copy(table.arena.path, tmp_path / "cut")))
     for at in locks:
         table.arena.unlock(at)
         assert not again.arena.lock(at)
         again.arena.unlock(at)
-    assert (again.recovery_result[:3], again.gauges()) == ((9, 0, 0), (9, 2_700))
+    assert (again.recovery_result[:3], again.count_aors_and_bindings()) == ((9, 0, 0), (9, 2_700))
     assert check_table(again).ok
     again.close()
 
@@ -272,30 +278,34 @@ def test_attach_reclaims_slots_left_unlinked_by_a_dead_writer(make_table):
     for key in (b"alice", b"bob", b"carol"):
         put(table, key, bytes(65_000))
     for key in (b"alice", b"bob"):
-        table.arena.put_u32(table.bucket_at(table.hash_of(key)), 0)
+        table.arena.put_u32(table.bucket_head_offset(table.hash_key(key)), 0)
     table.arena.put_u64(layout.KIND_WORDS_AT + 8, 0)  # the cached record count
     again = restarted(table)
     assert again.recovery_result[:3] == (1, 0, 2)
-    assert (fill(again, b"x"), check_table(again).ok, check_table(again).leaked) == (2, True, 0)
+    assert (fill(again, b"x"), check_table(again).ok, check_table(again).leaked_slots) == (
+        2,
+        True,
+        0,
+    )
 
 
 def test_invalid_file_is_rejected_with_a_clear_error(tmp_path):
     with pytest.raises(ShmError, match="No such file"):
-        LocationTable.attach(str(tmp_path / "absent"))
+        LocationTable.open_and_recover(str(tmp_path / "absent"))
     with pytest.raises(ShmError, match="No such file"):
         LocationTable.create(str(tmp_path / "absent" / "file"), 10)
     (tmp_path / "short").write_bytes(b"x")
     with pytest.raises(ShmError, match="shorter than its header"):
-        LocationTable.attach(str(tmp_path / "short"))
+        LocationTable.open_and_recover(str(tmp_path / "short"))
     (tmp_path / "other").write_bytes(bytes(10_000))
     with pytest.raises(ShmError, match="not a sipherd shared file"):
-        LocationTable.attach(str(tmp_path / "other"))
+        LocationTable.open_and_recover(str(tmp_path / "other"))
     for capacity, each in ((0, 0), (1 << 20, 1 << 18)):  # a link can address 128 GiB
         with pytest.raises(ShmError, match="not possible"):
             LocationTable.create(str(tmp_path / "none"), capacity, bytes_per_record=each)
-    assert layout.plan_table(1 << 20, 1 << 17)[0][:2] == (1 << 20, 1 << 20)
+    assert layout.compute_table_geometry(1 << 20, 1 << 17)[0][:2] == (1 << 20, 1 << 20)
     with pytest.raises(ShmError):
-        LocationTable.attach(str(tmp_path))
+        LocationTable.open_and_recover(str(tmp_path))
 
 
 @pytest.mark.parametrize(
@@ -318,13 +328,13 @@ def test_corrupt_header_is_rejected(tmp_path, offset, sentence):
         file.seek(offset)
         file.write(bytes([byte ^ 4]))
     with pytest.raises(ShmError, match=sentence):
-        LocationTable.attach(str(path))
+        LocationTable.open_and_recover(str(path))
 
 
 def test_file_of_another_kind_or_layout_is_rejected(tmp_path):
-    sizes, size = layout.plan_table(64, 600)
-    odd = (*sizes[:3], 1, *sizes[4:])  # a geometry that `plan_table` never produces
-    larger, _ = layout.plan_table(64, 99_000)
+    sizes, size = layout.compute_table_geometry(64, 600)
+    odd = (*sizes[:3], 1, *sizes[4:])  # a geometry that `compute_table_geometry` never produces
+    larger, _ = layout.compute_table_geometry(64, 99_000)
     for name, kind, text, geometry, sentence in (
         ("size", b"location", layout.TABLE_LAYOUT, larger, "has an inconsistent header"),
         ("kind", b"dialog", layout.TABLE_LAYOUT, sizes, "is not a location"),
@@ -335,7 +345,7 @@ def test_file_of_another_kind_or_layout_is_rejected(tmp_path):
         layout.write_header(arena, kind, text, geometry)
         arena.close()
         with pytest.raises(ShmError, match=sentence):
-            LocationTable.attach(str(tmp_path / name))
+            LocationTable.open_and_recover(str(tmp_path / name))
 
 
 def test_truncated_or_grown_file_is_rejected(tmp_path):
@@ -344,7 +354,7 @@ def test_truncated_or_grown_file_is_rejected(tmp_path):
         LocationTable.create(str(path), 64).close()
         os.truncate(path, path.stat().st_size + change)
         with pytest.raises(ShmError, match="bytes instead of"):
-            LocationTable.attach(str(path))
+            LocationTable.open_and_recover(str(path))
 
 
 def test_check_works_on_live_and_closed_tables(table):
@@ -352,12 +362,12 @@ def test_check_works_on_live_and_closed_tables(table):
     for number in range(30):
         put(table, b"k%d" % number, b"v", units=2)
     live = check_table_file(path)
-    assert (live.in_use, live.records, live.units, live.faults) == (True, 30, 60, [])
+    assert (live.in_use, live.records, live.units, live.errors) == (True, 30, 60, [])
     table.close()
     before = Path(path).read_bytes()
     idle = check_table_file(path)
-    assert (idle.in_use, idle.records, idle.leaked, idle.ok) == (False, 30, 0, True)
-    assert idle.free + idle.records == idle.slots
+    assert (idle.in_use, idle.records, idle.leaked_slots, idle.ok) == (False, 30, 0, True)
+    assert idle.free_slots + idle.records == idle.total_slots
     assert Path(path).read_bytes() == before
 
 
@@ -365,36 +375,41 @@ def test_check_reports_a_duplicate_key(table):
     keys = colliding_keys(table, 2)
     for key in keys:
         put(table, key, b"payload")
-    newer = table.slabs.follow_link(table.bucket_at(table.hash_of(keys[0])))
+    newer = table.slabs.follow_link(table.bucket_head_offset(table.hash_key(keys[0])))
     older = table.slabs.follow_link(newer + layout.NEXT)
     record = table.arena.copy(older + layout.CHECKSUM, layout.SLOT_SIZES[0] - layout.CHECKSUM)
     table.arena.put(newer + layout.CHECKSUM, record)
-    assert check_table(table).faults == [f"bucket 5: two records have the key {keys[0]!r}"]
+    assert check_table(table).errors == [f"bucket 5: two records have the key {keys[0]!r}"]
 
 
 def test_check_terminates_on_a_cyclic_chain_or_free_list(table):
     (key,) = colliding_keys(table, 1)
     put(table, key, b"payload")
-    live = table.slabs.follow_link(table.bucket_at(table.hash_of(key)))
+    live = table.slabs.follow_link(table.bucket_head_offset(table.hash_key(key)))
     free = live + layout.SLOT_SIZES[0]
     for at in (live, free):
         table.arena.put_u32(at + layout.NEXT, at >> layout.REF_SHIFT)
     ends = {"bucket 5: its chain has a loop", f"the slot at {free} is free twice"}
-    assert ends <= {*check_table(table).faults}
+    assert ends <= {*check_table(table).errors}
 
 
 def test_free_list_pointing_to_a_live_record_does_not_reuse_its_slot(table):
     keys = colliding_keys(table, 2)
     put(table, keys[0], b"old")
-    slot = table.arena.u32(table.bucket_at(table.hash_of(keys[0])))
+    slot = table.arena.u32(table.bucket_head_offset(table.hash_key(keys[0])))
     table.arena.put_u32(
-        table.slabs.lock_offset(0, 5 % layout.FREE_LISTS_PER_CLASS) + layout.AFTER_LOCK, slot
+        table.slabs.free_list_lock_offset(0, 5 % layout.FREE_LISTS_PER_CLASS) + layout.AFTER_LOCK,
+        slot,
     )
-    assert "which is not free" in check_table(table).faults[0]
+    assert "which is not free" in check_table(table).errors[0]
     put(table, keys[1], b"new")
     assert [table.read(key) for key in keys] == [b"old", b"new"]
     report = check_table(table)
-    assert (report.ok, report.leaked, report.slots) == (True, 0, layout.PAGE_BYTES // 128)
+    assert (report.ok, report.leaked_slots, report.total_slots) == (
+        True,
+        0,
+        layout.PAGE_BYTES // 128,
+    )
 
 
 def test_attach_clears_garbage_in_an_unassigned_page(table):
@@ -421,11 +436,11 @@ def test_corruption_loses_only_the_corrupt_record(tmp_path, broken, loaded):
         data[data.index(values[hurt]) + 1] ^= 1
         values[hurt] = None
     else:
-        struct.pack_into("<I", data, table.bucket_at(table.hash_of(hurt)), 0xFFFFFFF0)
+        struct.pack_into("<I", data, table.bucket_head_offset(table.hash_key(hurt)), 0xFFFFFFF0)
     table.close()
     path.write_bytes(data)
-    assert "damaged" in check_table_file(str(path)).faults[0]
-    again = LocationTable.attach(str(path))
+    assert "damaged" in check_table_file(str(path)).errors[0]
+    again = LocationTable.open_and_recover(str(path))
     assert again.recovery_result == layout.RecoveryResult(*loaded, was_clean=False, same_boot=True)
     assert {key: again.read_with_stamp(key)[0] for key in values} == values
     assert check_table(again).ok
@@ -445,14 +460,14 @@ def test_every_damaged_record_is_counted(table, word):
 def test_link_into_another_bucket_does_not_duplicate_the_record(table):
     (key,) = colliding_keys(table, 1)
     put(table, key, b"record")
-    table.arena.put_u32(table.bucket_at(6), table.arena.u32(table.bucket_at(5)))
+    table.arena.put_u32(table.bucket_head_offset(6), table.arena.u32(table.bucket_head_offset(5)))
     assert restarted(table).scan(0, 99) == ([(key, b"record")], 0)
 
 
 def test_recovered_records_do_not_offset_the_count_of_lost_ones(table):
     for key in [*colliding_keys(table, 5), b"alice"]:
         put(table, key, b"record")
-    table.arena.put_u32(table.bucket_at(5), 0xFFFFFFF0)
+    table.arena.put_u32(table.bucket_head_offset(5), 0xFFFFFFF0)
     table.arena.put(slot_of(table, b"alice") + layout.CHECKSUM, b"junk")
     assert restarted(table).recovery_result[:3] == (5, 1, 1)
 
@@ -463,13 +478,13 @@ def test_only_one_version_of_a_record_is_recovered(tmp_path):
     table = LocationTable.create(str(path), 64, seed=7)
     alice, *others = colliding_keys(table, 4)
     put(table, alice, b"old")
-    bucket_at, old = table.bucket_at(5), slot_of(table, alice)
+    bucket_at, old = table.bucket_head_offset(5), slot_of(table, alice)
     for key in (*others, alice):
         put(table, key, b"new")
     table.arena.put_u32(old + layout.STATE, layout.LIVE)
     table.arena.put_u32(bucket_at, 0xFFFFFFF0)
     table.close()
-    again = LocationTable.attach(str(path))
+    again = LocationTable.open_and_recover(str(path))
     assert again.count == 4
     assert check_table(again).ok
     again.close()
@@ -481,7 +496,7 @@ def test_check_tolerates_wrong_counts_after_a_crash(tmp_path):
     for is_clean in (False, True):
         table = LocationTable.create(str(path), 64, seed=7)
         put(table, b"alice", b"payload")
-        at = table.stripe_at(table.hash_of(b"alice")) + layout.AFTER_LOCK + 4
+        at = table.stripe_lock_offset(table.hash_key(b"alice")) + layout.AFTER_LOCK + 4
         table.arena.put_u32(at, 0)
         table.close(clean=is_clean)
         assert check_table_file(str(path)).ok != is_clean
@@ -503,14 +518,14 @@ def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
     keys = colliding_keys(table, 3, 2_000)
     for key in keys:
         put(table, key, b"old")
-    last = table.slabs.follow_link(table.bucket_at(table.hash_of(keys[0])))
+    last = table.slabs.follow_link(table.bucket_head_offset(table.hash_key(keys[0])))
     table.arena.put_u32(last + layout.NEXT, (last + leads) >> layout.REF_SHIFT)
     ring = ChangeRing.create()
     table.enable_change_log(ring, 5)
     reader = ChangeReader(ring)
     assert not reads(table, keys[0])
     assert reader.read_changes(9, 0) == [
-        make_change(5, b"", table.hash_of(keys[0]) & table.stripe_mask)
+        make_change(5, b"", table.hash_key(keys[0]) & table.stripe_mask)
     ]
     assert [table.read_with_stamp(key)[0] for key in keys] == [None, None, left]
     assert check_table(table).ok
@@ -519,15 +534,15 @@ def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
 def test_gauges_and_report_count_users_and_contacts(table):
     for key, units in ((b"alice", 2), (b"bob", 1), (b"gone", layout.TOMBSTONE_UNITS)):
         put(table, key, b"record", units)
-    assert table.gauges() == (2, 3)
-    report = check_table(table)._replace(leaked=4)
+    assert table.count_aors_and_bindings() == (2, 3)
+    report = check_table(table)._replace(leaked_slots=4)
     assert report.labelled_counts() == {
         "users": 2,
         "contacts": 3,
         "removed users": 1,
-        "free": report.slots - 3,
+        "free": report.total_slots - 3,
         "leaked": 4,
-        "slots": report.slots,
+        "slots": report.total_slots,
         "used bytes": table.used_bytes,
         "capacity": table.capacity,
     }
@@ -539,7 +554,7 @@ def test_calls_are_counted_in_every_stripe(tmp_path):
         assert table.commit(
             *colliding_keys(table, 1, bucket), 0, b"calls", 0, 40_000 << 16 | 50_000
         )
-    assert table.gauges() == (100_000, 80_000)
+    assert table.count_early_and_active() == (100_000, 80_000)
     table.close()
 
 
@@ -557,14 +572,14 @@ def test_a_hundred_thousand_phones_cost_at_most_600_bytes_each(tmp_path):
 
 
 def test_page_returns_each_of_many_writes():
-    page = SharedPage.create()
+    page = SharedByteString.create()
     for number in range(1, 600):
         page.write(b"%d" % number)
-        assert (page.serial, page.read()) == (number, b"%d" % number)
+        assert (page.change_serial, page.read()) == (number, b"%d" % number)
 
 
 def test_page_returns_the_last_text_written():
-    page = SharedPage.create()
+    page = SharedByteString.create()
     assert page.read() == b""
     for text in (b"one", b"", b"x" * 28_656, b"three"):
         page.write(text)

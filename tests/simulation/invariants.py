@@ -20,7 +20,7 @@ The checks use only the tables and the acknowledged writes, never protocol inter
 
 from __future__ import annotations
 
-from proxy.cluster.tags import TagState
+from proxy.cluster.tags import SharingTagState
 from tests.simulation.node import EPOCH_WALL_MS, Node
 from tests.simulation.parts import Part, Rank, State, parts_of
 from tests.support.cluster.simulated_trunk import LIMITS
@@ -50,7 +50,7 @@ class Invariants:
         self.cuts: dict[tuple[int, int, int], Cut] = {}
         self.cseqs: dict[tuple[int, Part], tuple[int, int]] = {}
         self.tag_actors: dict[int, int] = {}
-        self.tags: dict[tuple[int, int, str], TagState] = {}
+        self.tags: dict[tuple[int, int, str], SharingTagState] = {}
         # highest epoch that a node has seen from a peer
         self.epochs: dict[tuple[int, int], int] = {}
         self.reached: dict[int, set[int]] = {}  # peers that a node has reached since it started
@@ -154,7 +154,7 @@ class Invariants:
 
     def on_change_logged(self, node: Node, table: int, key: bytes) -> None:
         """Record a change that has been given a position in a node's replication stream."""
-        state = parts_of(table, key, node.store.fetch(table, key))
+        state = parts_of(table, key, node.store.read_record(table, key))
         self.log[node.number, node.incarnation].append(state)
 
     def on_position_advanced(
@@ -177,7 +177,7 @@ class Invariants:
         if state.removed:
             # A tombstone too old to delete anything need not arrive.
             wall = node.wall(self.now)
-            return state.version >= node.cluster.replication.tombstone_cutoff(wall)
+            return state.version >= node.cluster.replication.tombstone_cutoff_version(wall)
         return self._outlives(state)
 
     def _outlives(self, state: State) -> bool:
@@ -225,12 +225,12 @@ class Invariants:
                 raise Violation("I11 more frames are under way than the window allows")
 
     def _tag_changed(
-        self, node: Node, place: tuple[int, int, str], tag: TagState, known: int
+        self, node: Node, place: tuple[int, int, str], tag: SharingTagState, known: int
     ) -> None:
         if tag.epoch < known:
             raise Violation(f"I10 node {node.number} went back to epoch {tag.epoch} of {place[2]}")
         self.tags[place] = tag
-        if tag.holder == node.number:
+        if tag.active_node == node.number:
             actor = self.tag_actors.setdefault(tag.epoch, node.number)
             if actor != node.number:
                 raise Violation(f"I10 nodes {actor} and {node.number} act under epoch {tag.epoch}")

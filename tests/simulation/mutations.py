@@ -33,7 +33,7 @@ def _forget_call(self: Node, key: bytes, body: bytes) -> None:
 
 
 def _forget_destination(self: Node, key: bytes, body: bytes) -> None:
-    gone = merge.payload_of(body) is None
+    gone = merge.extract_record_payload(body) is None
     self.store.commit(DESTINATIONS, key, None if gone else body, "edge")
 
 
@@ -57,7 +57,7 @@ def _last_arrival(
     form, ours = self.codecs[table], self.records.get((table, key))
     whole = form.expand_delta(body, ours)
     form.was_combined = False
-    self.previous_body = ours
+    self.body_before_merge = ours
     if whole is None:
         raise DeltaBaseMissing("a brief record")
     if ours == whole:
@@ -86,8 +86,8 @@ MUTATIONS: dict[str, list[Patch]] = {
     ],
     "sequence": [(LinkReceiver, "classify_batch", _any_order)],
     "epochs": [(Cluster, "_check_epoch", _any_epoch)],
-    "tag-epochs": [(SharingTags, "is_newer", _any_tag)],
-    "versions": [(MemoryStore, "apply", _last_arrival)],
+    "tag-epochs": [(SharingTags, "is_newer_epoch", _any_tag)],
+    "versions": [(MemoryStore, "merge_peer_record", _last_arrival)],
     "comparison": [(AntiEntropy, "_request_snapshot", _never_ask)],
 }
 

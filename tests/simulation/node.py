@@ -85,7 +85,7 @@ class Node:
         return self._bind(aor, ALL_CONTACTS, 0, 1, REMOVED, now)
 
     def _bindings(self, aor: bytes) -> list[Binding]:
-        body = self.store.fetch(LOCATION, aor)
+        body = self.store.read_record(LOCATION, aor)
         return decode(body) if body is not None else []
 
     def _bind(
@@ -94,7 +94,7 @@ class Node:
         stored = self._bindings(aor)
         floor = max((one.version for one in stored), default=0)
         fresh = Binding(contact, b"" if flags else b"call-" + contact, 0 if flags else cseq)
-        fresh.version = self.edge.tick(self.wall(now), floor)
+        fresh.version = self.edge.next_version(self.wall(now), floor)
         fresh.origin = self.number
         fresh.expires = expires
         fresh.flags = flags
@@ -108,7 +108,7 @@ class Node:
 
     def change_call(self, key: bytes, now: int) -> int:
         """Advance a dialog to its next state and return the new version."""
-        body = self.store.fetch(DIALOGS, key)
+        body = self.store.read_record(DIALOGS, key)
         version = self._next_version(DIALOGS, body, now)
         self.invites += 1
         did = DID.pack(self.invites, self.incarnation, self.number, 0)
@@ -122,10 +122,14 @@ class Node:
 
     def change_destination(self, key: bytes, now: int) -> int:
         """Change or remove a gateway's state and return the new version."""
-        body = self.store.fetch(DESTINATIONS, key)
+        body = self.store.read_record(DESTINATIONS, key)
         version = self._next_version(DESTINATIONS, body, now)
-        if body is not None and merge.payload_of(body) is not None and self.chance.random() < 0.3:
-            self.write_destination(key, merge.tombstone(version, self.number))
+        if (
+            body is not None
+            and merge.extract_record_payload(body) is not None
+            and self.chance.random() < 0.3
+        ):
+            self.write_destination(key, merge.encode_tombstone(version, self.number))
         else:
             payload = b"%d" % int(3 * self.chance.random())
             self.write_destination(key, merge.encode_live_record(version, self.number, payload))
@@ -137,14 +141,16 @@ class Node:
 
     def _next_version(self, table: int, body: bytes | None, now: int) -> int:
         floor = 0 if body is None else FORMS[table].highest_version(body)
-        return self.edge.tick(self.wall(now), floor)
+        return self.edge.next_version(self.wall(now), floor)
 
     def sweep(self, now: int) -> None:
         """Remove expired records and unneeded tombstones, as the timekeeper does."""
         replication = self.cluster.replication
-        horizon = replication.expiry_horizon(self.wall(now))
-        settled = horizon._replace(tombstone_cutoff=replication.stable_version())
+        horizon = replication.compute_expiry_cutoffs(self.wall(now))
+        settled = horizon._replace(tombstone_cutoff=replication.fully_replicated_version())
         for (table, key), body in list(self.store.records.items()):
-            kept = FORMS[table].prune(body, *(settled if table == DIALOGS else horizon))
+            kept = FORMS[table].remove_expired_parts(
+                body, *(settled if table == DIALOGS else horizon)
+            )
             if kept is not body:
                 self.store.commit(table, key, kept, "swept")

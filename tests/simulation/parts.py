@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from proxy.cluster.merge import HEAD, TOMBSTONE
 from proxy.dialog.layout import AT_CREATED, AT_OWNER, AT_VERSION
-from proxy.dialog.record import did_of
+from proxy.dialog.record import read_dialog_id
 from proxy.dialog.replica import is_dialog_tombstone, progress_rank
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.layout import ALL_CONTACTS, REMOVED
@@ -56,7 +56,7 @@ def _binding(one: Binding) -> State:
 
 def _dialog(body: bytes) -> State:
     version, owner = get_u64(body, AT_VERSION), get_u16(body, AT_OWNER)
-    rank = (get_u64(body, AT_CREATED), did_of(body), progress_rank(body), version, owner)
+    rank = (get_u64(body, AT_CREATED), read_dialog_id(body), progress_rank(body), version, owner)
     return State(rank, is_dialog_tombstone(body), 0, version, owner)
 
 

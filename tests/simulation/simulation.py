@@ -50,7 +50,7 @@ class Outcome:
 class Simulation:
     """A cluster simulated from one seed; `without` lists the indexes of faults to omit.
 
-    `given` supplies the shape and the faults instead of generating them.
+    `injection_count` supplies the shape and the faults instead of generating them.
     """
 
     def __init__(
@@ -140,7 +140,7 @@ class Simulation:
         cluster = node.cluster
         replication = cluster.replication
         extend = replication.backlog.extend
-        skip = replication.backlog.mark_gap
+        skip = replication.backlog.mark_changes_lost
         checks = self.invariants
 
         def noted(notes: bytes, count: int) -> None:
@@ -155,7 +155,7 @@ class Simulation:
             replication.backlog.extend = noted  # type: ignore[method-assign]
 
         replication.backlog.extend = noted  # type: ignore[method-assign]
-        replication.backlog.mark_gap = skipped  # type: ignore[method-assign]
+        replication.backlog.mark_changes_lost = skipped  # type: ignore[method-assign]
         for kind, handler in list(cluster._handlers.items()):
             cluster._handlers[kind] = self._checked(node, kind, handler)
 
@@ -183,7 +183,7 @@ class Simulation:
             taken = node.cluster.wire.counters["snapshots"]
             call(link, frame, now, wall)
             if node.cluster.wire.counters["snapshots"] > taken and pull is not None:
-                checks.on_snapshot_completed(node, pull.donor, pull.request_id)
+                checks.on_snapshot_completed(node, pull.source_node, pull.request_id)
 
         return {FrameKind.DATA: call_data, FrameKind.SNAPSHOT_END: call_end}.get(
             FrameKind(kind), call
@@ -215,7 +215,7 @@ class Simulation:
             self.invariants.on_snapshot_started(node, began.peer, began.request_id)
         for hop, _channel, data in node.cluster.drain_outbox():
             self.network.send(self.now, node.number, hop, data)
-        for event, detail in node.cluster.drain_events():
+        for event, detail in node.cluster.drain_log_events():
             self.log_event("node {}: {}: {}", node.number, event, detail)
         self.invariants.check_node(node)
         self.wake(node, max(again, self.now + 1))
@@ -400,7 +400,7 @@ class Simulation:
                 n.cluster.counts.local_counts.get((kind, name), 0) for n in self.nodes.values()
             )
             for node in self.nodes.values():
-                total = node.cluster.counts.total(kind, name, self.now)
+                total = node.cluster.counts.cluster_total(kind, name, self.now)
                 if total != due:
                     return f"I9 node {node.number} counts {total} of {name!r}, there are {due}"
         return ""

@@ -15,9 +15,9 @@ import pytest
 from proxy.api.request import Policy, Request
 from proxy.dialog.decoded import decode
 from proxy.dialog.layout import AT_DUE, AT_STATE
-from proxy.dialog.record import gauge_units
+from proxy.dialog.record import dialog_gauge_weight
 from proxy.dialog.replica import DialogCodec
-from proxy.dialog.rules import DialogRules
+from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.registrar.lookup import target_for
@@ -48,7 +48,7 @@ class Node:
         self.world.start_worker()
         assert self.world.worker.dialogs is not None
         self.store = self.world.worker.dialogs.store
-        self.store.rules = DialogRules(node=number, replicated=True, anycast=True)
+        self.store.rules = DialogTrackingSettings(node=number, replicated=True, anycast=True)
         self.table = self.world.dialog_table
         self.table.begin_id_epoch(number)
         self.table.set_hash_size(4_096)
@@ -69,7 +69,7 @@ class Node:
             ours, stamp = self.table.read_with_stamp(key)
             body = merge_peer_record(self.form, ours, theirs, (self.world.node, 0, 0, 0))
             if body is not None:
-                due, units = get_u32(body, AT_DUE), gauge_units(body[AT_STATE])
+                due, units = get_u32(body, AT_DUE), dialog_gauge_weight(body[AT_STATE])
                 assert self.table.commit(key, stamp, body, due, units)
 
 
@@ -148,7 +148,7 @@ class AnycastCalls:
 
     def pay(self) -> None:
         for node in self.nodes:
-            node.store.run_retries(node.world.now)
+            node.store.retry_failed_commits(node.world.now)
         self.later(0.25, self.pay)
 
     def run(self) -> None:

@@ -31,7 +31,7 @@ class TenNodes(Simulation):
         self.wake(first, self.now)
         self.run_until(self.now + REPLICATION_MS)
         self.nodes_with_binding = {
-            number for number, node in self.nodes.items() if node.store.fetch(LOCATION, PHONE)
+            number for number, node in self.nodes.items() if node.store.read_record(LOCATION, PHONE)
         }
         super().heal()
 
@@ -43,4 +43,4 @@ def test_slow_node_does_not_delay_replication_to_others(seed):
     assert not outcome.failure
     assert outcome.injected["slow"] == 1
     assert simulation.nodes_with_binding >= {*range(1, 10)}
-    assert simulation.nodes[SLOW].store.fetch(LOCATION, PHONE)
+    assert simulation.nodes[SLOW].store.read_record(LOCATION, PHONE)

@@ -131,7 +131,7 @@ class Workload:
     def _count(self, node: Node) -> None:
         kind = self.chance.choice((PROFILE, PIPE))
         count = self.chance.randint(0, 5)
-        node.cluster.counts.set_local(kind, self.chance.choice((b"trunk", b"alice")), count)
+        node.cluster.counts.set_local_count(kind, self.chance.choice((b"trunk", b"alice")), count)
 
     def _move_tag(self, node: Node) -> None:
         simulation = self.simulation

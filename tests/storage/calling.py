@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from loadtests.phones.phone import Phone, establish_call, hang_up
-from loadtests.phones.wire import request
+from loadtests.phones.wire import build_request
 
 POLICY = """
 from proxy.api.request import Request
@@ -43,7 +43,7 @@ class Call:
         self.call_id, caller.cseq = f"call-{number}-{caller.address}", 5
         names = (f"<sip:alice@example.com>;tag=c{number}", "<sip:bob@example.com>")
         uri, contact = f"sip:bob@{callee.address}", f"Contact: {caller.contact}\r\n"
-        invite = request(caller, "INVITE", uri, self.call_id, caller.cseq, *names, contact)
+        invite = build_request(caller, "INVITE", uri, self.call_id, caller.cseq, *names, contact)
         self.said = establish_call(*self.sides, invite)
 
     def hang_up(self, side: Phone) -> None:

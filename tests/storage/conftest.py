@@ -18,7 +18,7 @@ from loadtests.databases.postgresql import PostgreSql
 from loadtests.databases.redis_server import RedisServer
 from loadtests.databases.sql_server import SqlServer
 from loadtests.nodes.stored_node import Node
-from loadtests.nodes.warm_start import starter
+from loadtests.nodes.warm_start import shared_fork_server
 from loadtests.phones.phone import Phone
 from tests.storage.templates import Templates
 from tests.support.storage.redis_fixture import redis_server
@@ -55,24 +55,24 @@ def shared_mariadb() -> Iterator[SqlServer]:
 
 @pytest.fixture(scope="session")
 def shared_postgresql() -> Iterator[SqlServer]:
-    starter().load("workers.storage.postgresql")
+    shared_fork_server().preload_module("workers.storage.postgresql")
     yield from session_server(PostgreSql)
 
 
 @pytest.fixture
 def mariadb(shared_mariadb: MariaDb) -> Iterator[MariaDb]:
     """The shared MariaDB server. Tests may kill or freeze it; it is restored afterwards."""
-    shared_mariadb.revive()
+    shared_mariadb.resume_or_restart()
     yield shared_mariadb
-    shared_mariadb.revive()
+    shared_mariadb.resume_or_restart()
 
 
 @pytest.fixture
 def postgresql(shared_postgresql: PostgreSql) -> Iterator[PostgreSql]:
     """The shared PostgreSQL server. Tests may kill or freeze it; it is restored afterwards."""
-    shared_postgresql.revive()
+    shared_postgresql.resume_or_restart()
     yield shared_postgresql
-    shared_postgresql.revive()
+    shared_postgresql.resume_or_restart()
 
 
 @pytest.fixture(params=["mariadb", "postgresql"])
@@ -123,7 +123,7 @@ def new_url(
     yield make
     # it vacuums each database every minute and syncs all after a kill
     if isinstance(server, PostgreSql):
-        server.revive()
+        server.resume_or_restart()
         server.sql("".join(f"DROP DATABASE IF EXISTS {name} WITH (FORCE);" for name in names))
 
 

@@ -29,10 +29,10 @@ class Templates:
     def on_server(self, server: SqlServer, database: str) -> str:
         """Copy the template to a new database on a server and return its URL."""
         if server not in self.statements:
-            server.prepared(TEMPLATE)
+            server.prepare_empty_database(TEMPLATE)
             self.statements[server] = copying(server)
         server.sql(self.statements[server].format(database))
-        return server.address(database)
+        return server.database_url(database)
 
 
 def copying(server: SqlServer) -> str:

@@ -17,7 +17,7 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
 from loadtests.phones.phone import Phone
-from loadtests.reliability.guessing import Guesser
+from loadtests.reliability.guessing import PasswordGuesser
 from proxy.sip.digest import compute_all_ha1s
 from tests.storage.conftest import only_on
 from workers.control.client import send_command
@@ -25,7 +25,7 @@ from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
 MakeNode = Callable[..., Node]
-Line = Callable[[Node, str], Guesser]
+Line = Callable[[Node, str], PasswordGuesser]
 DOMAIN = "example.com"
 PASSWORD = "correct-horse"
 TRUNK = """
@@ -55,8 +55,8 @@ def authenticating(url: str, more: str = "") -> tuple[str, str]:
 def line() -> Iterator[Line]:
     with ExitStack() as stack:
 
-        def make(node: Node, user: str) -> Guesser:
-            return stack.enter_context(Guesser(("127.0.0.1", node.port), user))
+        def make(node: Node, user: str) -> PasswordGuesser:
+            return stack.enter_context(PasswordGuesser(("127.0.0.1", node.port), user))
 
         yield make
 
@@ -92,7 +92,7 @@ def test_collation_equal_or_injected_usernames_are_rejected(
     assert node.count("sipherd:internal_errors") == 0
 
 
-def refused(guesser: Guesser, username: str) -> int:
+def refused(guesser: PasswordGuesser, username: str) -> int:
     """Send Alice's digest response under another username and return the status."""
     guesser.send_credentials()
     guesser.guess(PASSWORD, 0)
@@ -176,7 +176,7 @@ def test_cached_users_authenticate_during_mariadb_outage(
         if number == signal.SIGSTOP:
             mariadb.signal(signal.SIGCONT)
         else:
-            mariadb.revive()
+            mariadb.resume_or_restart()
         wait_for(lambda: line(node, "bob").guess(PASSWORD, 0) == 200, 25)
         assert line(node, "alice").guess("wrong", 0) == 401
         wait_for(lambda: known.guess(PASSWORD, 0) == 200)
@@ -244,7 +244,7 @@ def trunking(url: str, make_node: MakeNode, tmp_path: Path) -> Node:
 def options_status_line(phone: Phone) -> str:
     """Send OPTIONS and return the response's status line."""
     phone.send(phone.request("OPTIONS", "sip:sales@example.net"))
-    return phone.final().first
+    return phone.receive_final_response().first
 
 
 def test_policy_sees_new_rows_after_reload(

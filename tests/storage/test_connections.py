@@ -13,16 +13,16 @@ import pytest
 from sqlalchemy import Connection, text
 from sqlalchemy.engine import make_url
 
-from loadtests.databases.database_proxy import DatabaseProxy, InjectedSqlError, running
+from loadtests.databases.database_proxy import DatabaseProxy, InjectedSqlError, run_proxy_in_thread
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.postgresql import PostgreSql
 from loadtests.databases.subscribers import insert_users
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import wait_for
-from loadtests.reliability.outage import OutageRun, server_on
+from loadtests.reliability.outage import OutageRun, run_server_and_check
 from proxy.storage import schema
 from workers.runtime.logs import Log
-from workers.storage.circuit_breaker import Unavailable
+from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, StatementTimeout
 from workers.storage.setup import check_database, create_tables
 from workers.storage.subscribers import add_user
@@ -36,7 +36,7 @@ SLOW = f"SELECT count(*) FROM {COLUMNS} a, {COLUMNS} b, {COLUMNS} c"
 
 @pytest.fixture
 def proxy(mariadb: MariaDb) -> Iterator[DatabaseProxy]:
-    with running(DatabaseProxy(mariadb.port)) as made:
+    with run_proxy_in_thread(DatabaseProxy(mariadb.port)) as made:
         yield made
 
 
@@ -71,7 +71,7 @@ def make_database(address: str, log: RecordingLog) -> Iterator[Callable[..., Dat
 def test_query_succeeds_after_connection_was_closed(make_database, proxy, log, reading):
     database = make_database(reading)
     for _ in range(3):
-        assert database.fetch(ONE) == [(1,)]
+        assert database.fetch_rows(ONE) == [(1,)]
         assert proxy.drop_connections() == 1
     assert log.events == []
 
@@ -80,17 +80,17 @@ def test_long_idle_connection_is_replaced(make_database, monkeypatch):
     """A firewall may have dropped it silently, which would make the query time out."""
     database = make_database()
     number = text("SELECT CONNECTION_ID()")
-    first = database.fetch(number)
-    assert database.fetch(number) == first
+    first = database.fetch_rows(number)
+    assert database.fetch_rows(number) == first
     monkeypatch.setattr("workers.storage.database.MAX_IDLE_S", 0.0)
-    assert database.fetch(number) != first
+    assert database.fetch_rows(number) != first
 
 
 def test_heartbeat_is_updated_for_each_statement(address, log):
     """Otherwise the supervisor would mistake many slow statements for a hang."""
     signs: list[None] = []
     database = Database(address, cast(Log, log), heartbeat=lambda: signs.append(None))
-    database.transaction(lambda connection: [connection.execute(ONE) for _ in range(3)])
+    database.run_in_transaction(lambda connection: [connection.execute(ONE) for _ in range(3)])
     assert len(signs) >= 4
     database.close()
 
@@ -99,8 +99,8 @@ def test_heartbeat_is_updated_for_each_statement(address, log):
 def test_temporary_errors_are_retried(make_database, proxy, log, code):
     """MySQL Cluster uses these codes for a transaction conflict and for a failed node."""
     database = make_database()
-    proxy.answers = [InjectedSqlError("^SELECT 1$", code, times=2)]
-    assert database.fetch(ONE) == [(1,)]
+    proxy.injected_errors = [InjectedSqlError("^SELECT 1$", code, max_injections=2)]
+    assert database.fetch_rows(ONE) == [(1,)]
     assert database.retry_count == 2
     assert log.events == []
 
@@ -109,10 +109,10 @@ def test_temporary_errors_are_retried(make_database, proxy, log, code):
 def test_unknown_error_marks_database_unavailable(make_database, proxy, log, code):
     """Examples are a MySQL group without quorum and ProxySQL without a backend."""
     database = make_database()
-    proxy.answers = [InjectedSqlError("^COMMIT$", code)]
+    proxy.injected_errors = [InjectedSqlError("^COMMIT$", code)]
     row = schema.uri.insert().values(username="a", domain="b", uri_user="c")
-    with pytest.raises(Unavailable):
-        database.transaction(lambda connection: connection.execute(row))
+    with pytest.raises(DatabaseUnavailable):
+        database.run_in_transaction(lambda connection: connection.execute(row))
     assert [event for _, event, _ in log.events] == ["database is down"]
 
 
@@ -122,9 +122,9 @@ def test_register_gets_503_after_unknown_commit_error(
     mode = 'mode = "single-instance-sql-write-through"\nwait_seconds = 1.0'
     phone = make_phone(make_node(f'urls = ["{address}"]\n{mode}').start())
     wait_for(lambda: phone.try_register("first") == 200)
-    proxy.answers = [InjectedSqlError("^COMMIT$", 54321)]
+    proxy.injected_errors = [InjectedSqlError("^COMMIT$", 54321)]
     assert phone.try_register("alice") == 503
-    proxy.answers = []
+    proxy.injected_errors = []
     wait_for(lambda: "alice" in mariadb.sql("SELECT username FROM location", "proxied"))
     wait_for(lambda: phone.try_register("alice", cseq=2) == 200)
 
@@ -137,9 +137,9 @@ def test_slow_policy_query_is_not_retried_or_treated_as_outage(make_database, pr
         connection.execute(text(SLOW))
 
     with pytest.raises(StatementTimeout):
-        database.transaction(slow, read_only=True)
+        database.run_in_transaction(slow, read_only=True)
     assert sum(each == SLOW for each in proxy.recent_statements) == 1
-    assert database.fetch(ONE) == [(1,)]
+    assert database.fetch_rows(ONE) == [(1,)]
     assert log.events == []
 
 
@@ -174,7 +174,7 @@ def test_session_limits_apply_and_trigger_clears_stale_hashes(sql_server, log):
         return connection.execute(hashes).one()
 
     for columns, left in (("ha1b = 'a'", (64, 64, "a")), ("ha1 = 'b', ha1b = 'c'", (0, 0, "c"))):
-        assert database.transaction(partial(change, columns=columns)) == left
+        assert database.run_in_transaction(partial(change, columns=columns)) == left
     database.close()
 
 
@@ -196,15 +196,15 @@ def test_registrations_and_calls_continue_during_database_outage(mariadb, tmp_pa
     create_tables(url)
     insert_users(mariadb, 30, "outage_run")
     run = OutageRun(tmp_path, mariadb, [url], 30, "outage_run")
-    with server_on(run):
-        run.load("before", 2)
+    with run_server_and_check(run):
+        run.measure_traffic_latency("before", 2)
         mariadb.signal(signal.SIGKILL)
-        run.load("dead", 2)
+        run.measure_traffic_latency("dead", 2)
         run.check_unknown_user("dead")
         mariadb.start()
         assert run.wait_for_drain()
         mariadb.signal(signal.SIGSTOP)
-        run.load("hung", 2)
+        run.measure_traffic_latency("hung", 2)
         mariadb.signal(signal.SIGCONT)
         assert run.wait_for_drain()
     assert run.failures == []
@@ -217,7 +217,7 @@ def test_registrations_and_calls_continue_during_database_outage(mariadb, tmp_pa
 @pytest.fixture
 def pgbouncer(postgresql: PostgreSql, tmp_path: Path) -> Iterator[str]:
     """The URL of a database with empty tables, through a pool of two sessions."""
-    url = make_url(postgresql.prepared("bounced"))
+    url = make_url(postgresql.prepare_empty_database("bounced"))
     port = free_port()
     for folder in (tmp_path, tmp_path.parent, tmp_path.parent.parent):
         folder.chmod(0o755)  # PgBouncer runs as another user
@@ -244,8 +244,8 @@ def test_write_through_works_behind_pgbouncer(pgbouncer, postgresql, make_node, 
         for number, phone in enumerate(phones):
             assert phone.try_register(f"user{number}", cseq=cseq) == 200
     expected = {"first": 1, "user0": 11, "user1": 11, "user2": 11}
-    assert postgresql.registered("bounced") == expected
+    assert postgresql.registered_cseq_by_user("bounced") == expected
     postgresql.signal(signal.SIGKILL)
     postgresql.start()
     wait_for(lambda: phones[0].try_register("last") == 200)
-    assert postgresql.registered("bounced").keys() == {*expected, "last"}
+    assert postgresql.registered_cseq_by_user("bounced").keys() == {*expected, "last"}

@@ -11,7 +11,7 @@ from sqlalchemy.engine import make_url
 
 from loadtests.databases.mariadb import USER
 from loadtests.nodes.servers import wait_for, wait_until
-from loadtests.phones.wire import Packet, register
+from loadtests.phones.wire import Packet, build_register
 from tests.support.storage.confirmed_users import confirmed_users
 from workers.storage.database import make_engine
 from workers.storage.setup import create_tables
@@ -38,9 +38,9 @@ def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(
     for death in range(DEATHS):
         phone = make_phone(node)
         for number in range(60):
-            phone.send(register(f"d{death}n{number}", phone.port))
+            phone.send(build_register(f"d{death}n{number}", phone.port))
         for _ in range(chance.randrange(5, 40)):  # kill in the middle of the burst
-            promised |= confirmed_users(phone.final())
+            promised |= confirmed_users(phone.receive_final_response())
         if death % 2:
             node.kill()
         else:
@@ -68,8 +68,8 @@ def test_hung_database_causes_only_503(sql_server, make_node, make_phone):
     assert phone.try_register("bob") == 503
     assert node.is_registered("bob"), "calls reach him"
     for number in range(20):
-        phone.send(register(f"u{number}", phone.port))
-    assert {phone.final().status for _ in range(20)} == {503}
+        phone.send(build_register(f"u{number}", phone.port))
+    assert {phone.receive_final_response().status for _ in range(20)} == {503}
     is_down = wait_until(lambda: node.ctl("db_status")["databases"][0]["state"] == "down", 60, 0.1)
     assert is_down, node.log
     sql_server.signal(signal.SIGCONT)
@@ -180,8 +180,11 @@ def test_rejected_row_does_not_block_other_writes(mode, mariadb, make_node, make
     users = ("alice", "poison", "carol", "barred", "bob")
     for user in users:
         agent = "\N{MUSHROOM}" if user == "carol" else "x"
-        phone.send(register(user, phone.port, agent=agent))
-    answers = {each.get("call-id"): each.status for each in (phone.final() for _ in range(5))}
+        phone.send(build_register(user, phone.port, agent=agent))
+    answers = {
+        each.get("call-id"): each.status
+        for each in (phone.receive_final_response() for _ in range(5))
+    }
     assert {user for user in users if answers[f"call-{user}"] == 200} == {"alice", "bob", "carol"}
     assert {answers["call-poison"], answers["call-barred"]} == {500}
     assert usernames(url) == {"alice", "bob", "carol"}

@@ -15,7 +15,7 @@ from sqlalchemy import Engine, text
 
 from loadtests.databases.mariadb import USER
 from loadtests.nodes.servers import wait_for
-from loadtests.phones.wire import register
+from loadtests.phones.wire import build_register
 from tests.storage.calling import POLICY, SETTINGS, Call
 from tests.support.storage.confirmed_users import confirmed_users
 from workers.control.client import send_command
@@ -116,9 +116,9 @@ def test_two_servers_share_one_location_table(url, rows, make_node, make_phone):
     phones = [make_phone(node) for node in nodes]
     for number in range(20):
         for name, phone in zip("ab", phones, strict=True):
-            phone.send(register(f"{name}{number}", phone.port))
+            phone.send(build_register(f"{name}{number}", phone.port))
     for phone in phones:
-        assert {phone.final().status for _ in range(20)} == {200}
+        assert {phone.receive_final_response().status for _ in range(20)} == {200}
     assert len(rows("SELECT * FROM location")) == 40
     assert phones[0].try_register("a1", cseq=2, expires=0) == 200
     assert len(rows("SELECT * FROM location")) == 39
@@ -169,9 +169,9 @@ def test_storage_process_can_be_killed_at_any_moment(url, rows, make_node, make_
     for number in range(5):
         calls.append(Call(one, other, number))
         for user in range(20):
-            phone.send(register(f"n{number}u{user}", phone.port))
+            phone.send(build_register(f"n{number}u{user}", phone.port))
         for _ in range(chance.randrange(20)):
-            promised |= confirmed_users(phone.final())
+            promised |= confirmed_users(phone.receive_final_response())
         if number % 2:
             calls.pop(0).hang_up(other)
         before = node.storage_pid()

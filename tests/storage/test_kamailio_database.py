@@ -26,8 +26,8 @@ from workers.storage.setup import (
     create_tables,
     describe_schema,
     list_record_checksums,
+    run_in_db_transaction,
     upgrade_tables,
-    with_database,
 )
 
 pytestmark = pytest.mark.compiled
@@ -116,7 +116,7 @@ def execute(url: str, script: str) -> None:
     if url.startswith("mysql"):
         script = script.replace("\\", "\\\\")
     statements = [each for each in script.split(";\n") if each.strip()]
-    with_database(url, lambda each: [str(each.exec_driver_sql(one)) for one in statements])
+    run_in_db_transaction(url, lambda each: [str(each.exec_driver_sql(one)) for one in statements])
 
 
 @pytest.fixture
@@ -181,7 +181,7 @@ def routing_results(port: int) -> dict[tuple[str, str], str]:
     for source, uri in requests:
         with Phone("caller", ("127.0.0.1", port), source) as phone:
             phone.send(phone.request("OPTIONS", f"sip:{uri}"))
-            results[source, uri] = phone.final().first.removeprefix("SIP/2.0 200 ")
+            results[source, uri] = phone.receive_final_response().first.removeprefix("SIP/2.0 200 ")
     return results
 
 
@@ -196,7 +196,7 @@ def snapshot(url: str) -> list[str]:
             for read in (inspector.get_columns, inspector.get_indexes)
         ] + [f"version {row}" for row in connection.exec_driver_sql("SELECT * FROM version")]
 
-    return with_database(url, describe)
+    return run_in_db_transaction(url, describe)
 
 
 def test_same_rows_give_same_routing_after_db_commands(
@@ -246,7 +246,9 @@ def test_write_through_mode_leaves_location_alone(kamailio_url, make_node, make_
     assert not node.is_registered("expired@example.com")
     assert "registrations are not written to Kamailio's table" in node.log
     query = "SELECT username FROM location ORDER BY id"
-    users = with_database(kamailio_url, lambda each: [*each.exec_driver_sql(query).scalars()])
+    users = run_in_db_transaction(
+        kamailio_url, lambda each: [*each.exec_driver_sql(query).scalars()]
+    )
     assert users == ["bob", "expired"]
     (problem,) = describe_invalid_rows(kamailio_url, Config(storage={"mode": mode}))
     assert problem.startswith("sipherd does not write Kamailio's table location")
@@ -324,7 +326,7 @@ def test_uacreg_rows_register_at_the_carrier(kamailio_url, make_node):
         )
         settings = '[gateways.trunks]\ntable = "registrant"\nprobe = 0'
         node = make_node(f'urls = ["{kamailio_url}"]', settings).start()
-        register = carrier.find(lambda got: got.method == "REGISTER", 20)
+        register = carrier.receive_matching(lambda got: got.method == "REGISTER", 20)
     assert (register.uri, register.get("to"), register.get("contact"), register.get("expires")) == (
         "sip:carrier.example",
         "<sip:4930@carrier.example>",

@@ -13,16 +13,16 @@ from sqlalchemy.engine import make_url
 from loadtests.databases.mariadb import MariaDb
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.phone import Phone
-from loadtests.phones.wire import request
-from proxy.dialog.opensips_fields import parse_typed_list
+from loadtests.phones.wire import build_request
+from proxy.dialog.opensips_fields import parse_opensips_typed_list
 from proxy.registrar.rows import LocationRowReader
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage import schema
 from tests.storage.calling import SETTINGS
-from workers.settings.file import load
+from workers.settings.file import load_config
 from workers.storage.database import make_engine
 from workers.storage.opensips_differences import find_opensips_differences
-from workers.storage.query_handlers import row_to_fields, select_domains
+from workers.storage.query_handlers import build_domains_query, row_to_fields
 from workers.storage.setup import check_database, create_tables, upgrade_tables
 
 RECORDED = Path(__file__).with_name("opensips-3.6.sql")
@@ -87,10 +87,12 @@ def test_opensips_dialog_continues_after_migration(database, make_node, sides):
         names = ends if sender is caller else ends[::-1]
         call = ("answered@example.com", cseq)
         route = f"Route: <sip:127.0.0.1:{node.port};lr;did={did}>\r\n"
-        sender.send(request(sender, method, f"sip:x@{receiver.address}", *call, *names, route))
+        sender.send(
+            build_request(sender, method, f"sip:x@{receiver.address}", *call, *names, route)
+        )
         if did == "ca7.b156abf5":
             receiver.respond(receiver.expect(method=method), 200, "OK")
-        return sender.final().status
+        return sender.receive_final_response().status
 
     did = "ca7.b156abf5"
     assert shown["ID"] == did
@@ -102,7 +104,9 @@ def test_opensips_dialog_continues_after_migration(database, make_node, sides):
     assert {name: after[name] for name in before if name != "vars"} == {
         name: value for name, value in expected.items() if name != "vars"
     }
-    kinds = {name: (kind, value) for name, kind, value in parse_typed_list(bytes(after["vars"]))}  # type: ignore[call-overload]
+    kinds = {
+        name: (kind, value) for name, kind, value in parse_opensips_typed_list(bytes(after["vars"]))
+    }  # type: ignore[call-overload]
     assert kinds[b"units"] == (b"2", b"42")
     assert kinds[b"customer"] == (b"1", b"gold|#1\\x")
     assert kinds[b"Cct"] == kinds[b"cct"] == (b"1", b"")
@@ -154,7 +158,7 @@ def test_check_reports_differences_from_opensips(database, tmp_path):
     file = tmp_path / "s.toml"
     head = f'[node]\ndomains = ["example.com"]\n[storage]\nurls = ["{database.url}"]\n'
     file.write_text(head)
-    assert find_opensips_differences(database.url, load(file)) == [
+    assert find_opensips_differences(database.url, load_config(file)) == [
         '7 contacts are not loaded with [storage] mode = "single-instance-no-db"',
         "7 contacts have no domain: set [storage] use_domain = false to omit it too",
         "7 phones register for less than 60 s and would get 423: "
@@ -170,7 +174,7 @@ def test_check_reports_differences_from_opensips(database, tmp_path):
         "[auth]\ncalculate_ha1 = true\n"
         '[dialog]\nenabled = true\ndb_mode = "realtime"\nprofiles = ["caller"]\nhash_size = 1024\n'
     )
-    assert find_opensips_differences(database.url, load(file)) == [
+    assert find_opensips_differences(database.url, load_config(file)) == [
         "OpenSIPS uses a different dialog hash size: set [dialog] hash_size = 4096",
         'calls are in the profile all: set [dialog] profiles_no_value = [..., "all"]',
     ]
@@ -343,7 +347,7 @@ def test_opensips_3_4_domain_table_is_not_upgraded(tmp_path, mariadb):
         assert upgrade_tables(url) == []
         with engine.begin() as connection:
             connection.execute(text("INSERT INTO domain (domain) VALUES ('example.org')"))
-            (row,) = connection.execute(select_domains([])).all()
+            (row,) = connection.execute(build_domains_query([])).all()
         assert row_to_fields(row) == [b"example.org", None, None]
         engine.dispose()
 

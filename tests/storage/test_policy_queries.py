@@ -10,10 +10,10 @@ from sqlalchemy import Engine, text
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
 from loadtests.phones.phone import Phone
-from loadtests.phones.wire import register
+from loadtests.phones.wire import build_register
 from workers.runtime.logs import Log
 from workers.settings.sections import Config
-from workers.storage.database import BadStatement, Database
+from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.gateway_tables import describe_invalid_rows
 from workers.storage.setup import create_tables
 from workers.testing.fake_worker import RecordingLog
@@ -76,7 +76,7 @@ def reason(phone: Phone, user: str) -> str:
 
 def next_reason(phone: Phone) -> str:
     """Return the reason phrase of the next final response."""
-    return phone.final().first.removeprefix("SIP/2.0 200 ")
+    return phone.receive_final_response().first.removeprefix("SIP/2.0 200 ")
 
 
 def test_sql_query_returns_rows_and_failures(url, engine, make_node, make_phone):
@@ -104,8 +104,8 @@ def test_sql_query_returns_rows_and_failures(url, engine, make_node, make_phone)
 def test_read_only_connection_rejects_writes(url, engine, rows):
     fill(engine)
     database = Database(url, cast(Log, RecordingLog()), reading=True)
-    with pytest.raises(BadStatement):  # affects only this policy, not the database's state
-        database.transaction(lambda each: each.execute(text("DELETE FROM routes")))
+    with pytest.raises(SqlStatementRejected):  # affects only this policy, not the database's state
+        database.run_in_transaction(lambda each: each.execute(text("DELETE FROM routes")))
     assert len(rows("SELECT * FROM routes")) == 200
     database.close()
 
@@ -120,7 +120,7 @@ def test_slow_queries_do_not_block_registrations(url, engine, make_node, make_ph
     storage_pid = node.storage_pid()
     for _ in range(12):
         slow.send(slow.request("OPTIONS", "sip:slow@example.com"))
-    phone.send(register("alice", phone.port))
+    phone.send(build_register("alice", phone.port))
     assert next_reason(phone) == "OK", "the 200 waits for the database, and not for those"
     answers = [next_reason(slow) for _ in range(12)]
     refused = {"no answer in time", "the database has refused the statement"}

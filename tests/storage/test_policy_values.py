@@ -10,11 +10,11 @@ from typing import cast
 import pytest
 from sqlalchemy import text
 
-from proxy.features.lookups.sql_query import decode_query, encode_query
+from proxy.features.lookups.sql_query import decode_sql_query, encode_sql_query
 from proxy.storage.queries import QueryStatus
 from workers.runtime.logs import Log
 from workers.storage import policy_sql
-from workers.storage.database import BadStatement, Database, StatementTimeout
+from workers.storage.database import Database, SqlStatementRejected, StatementTimeout
 from workers.storage.policy_sql import PolicySqlSession
 from workers.storage.setup import check_database, create_tables
 from workers.testing.fake_worker import RecordingLog
@@ -36,12 +36,12 @@ def open_session() -> Iterator[object]:
 
 
 def first_value(session: PolicySqlSession, statement: str, **values) -> bytes | None:
-    seconds, statement, decoded = decode_query(encode_query(statement, values, 3.0))
+    seconds, statement, decoded = decode_sql_query(encode_sql_query(statement, values, 3.0))
     return session.query(statement, decoded, seconds)[1][1][0]
 
 
 def test_postgresql_values_are_in_its_text_format(postgresql, open_session):
-    session = open_session(postgresql.address("postgres"))
+    session = open_session(postgresql.database_url("postgres"))
     for kind, given, expected in (
         ("boolean", "true", b"1"),
         ("boolean", "false", b"0"),
@@ -95,7 +95,7 @@ def test_sql_ascii_database_is_read_as_utf_8(postgresql, open_session):
     postgresql.sql(
         "CREATE DATABASE ascii OWNER sipherd ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0"
     )
-    url = postgresql.address("ascii")
+    url = postgresql.database_url("ascii")
     create_tables(url)
     assert check_database(url) == []
     insert = "INSERT INTO domain (domain) VALUES (:name::text)"
@@ -103,7 +103,7 @@ def test_sql_ascii_database_is_read_as_utf_8(postgresql, open_session):
     postgresql.sql(r"INSERT INTO domain (domain) VALUES (E'zo\xeb')", "ascii")
     query = "SELECT domain FROM domain ORDER BY id"
     database = Database(url, LOG)
-    assert database.fetch(text(query)) == [("zoë",), ("zo\ufffd",)]
+    assert database.fetch_rows(text(query)) == [("zoë",), ("zo\ufffd",)]
     database.close()
     assert first_value(open_session(url), query) == "zoë".encode()
 
@@ -112,6 +112,6 @@ def test_any_driver_exception_fails_only_the_statement(open_session, monkeypatch
     session = open_session("sqlite://")
     with monkeypatch.context() as patched:
         patched.setattr(policy_sql, "text", lambda _: int("not a number"))
-        with pytest.raises(BadStatement, match="ValueError"):
+        with pytest.raises(SqlStatementRejected, match="ValueError"):
             session.query("SELECT 1", {}, 3.0)
     assert first_value(session, "SELECT 1") == b"1"

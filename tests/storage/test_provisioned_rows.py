@@ -14,8 +14,8 @@ from tests.storage.conftest import only_on
 from tests.storage.templates import Templates
 from tests.support.storage.sharing import LOG
 from workers.storage.provisioned_table import ROWS_PER_PAGE
-from workers.storage.provisioning import ProvisionedRows
-from workers.storage.setup import with_database
+from workers.storage.provisioning import ProvisioningSyncState
+from workers.storage.setup import run_in_db_transaction
 from workers.storage.subscribers import add_user
 
 # The SQL is the same for all databases, and SQLite is much faster to set up.
@@ -35,8 +35,8 @@ class Node:
         self.start()
 
     def start(self) -> None:
-        self.rows = ProvisionedRows(self.url, self.number, self.tables, LOG)
-        self.rows.load_state(Node.clock)
+        self.rows = ProvisioningSyncState(self.url, self.number, self.tables, LOG)
+        self.rows.load_replication_state(Node.clock)
 
     def sql(self, statement: str) -> list[tuple[Any, ...]]:
         found: list[Any] = []
@@ -47,7 +47,7 @@ class Node:
                 found.extend(map(tuple, result))
             return []
 
-        with_database(self.url, work)
+        run_in_db_transaction(self.url, work)
         return found
 
     def scan_tables(self) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from loadtests.nodes.api_client import TOKEN, ApiClient, Reply, control_settings
 from loadtests.nodes.api_effects import Effects, routing_settings
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
-from loadtests.nodes.warm_start import starter
+from loadtests.nodes.warm_start import shared_fork_server
 from tests.storage.conftest import only_on
 from workers.storage.setup import create_tables
 
@@ -31,7 +31,7 @@ StartNode = Callable[..., tuple[ApiClient, Node]]
 
 
 def start_api_node(node: Node, urls: list[str], more: str = "") -> ApiClient:
-    starter().load("workers.control.api.endpoint")
+    shared_fork_server().preload_module("workers.control.api.endpoint")
     api = ApiClient(free_port())
     node.configure(f"urls = {urls!r}\nlist_bytes = 4096", control_settings(api.port) + more)
     node.start()
@@ -276,7 +276,7 @@ def test_database_error_does_not_reveal_the_row(start, engine):
 
 @only_on("sqlite")
 def test_every_database_is_written_or_none(start, rows, mariadb):
-    api, _ = start("", mariadb.prepared("second_api"))
+    api, _ = start("", mariadb.prepare_empty_database("second_api"))
     api.expect(201, "PUT", ALICE, {"password": SECRET})
     assert mariadb.sql("SELECT username FROM subscriber", "second_api") == "alice\n"
     mariadb.sql("DROP DATABASE second_api")

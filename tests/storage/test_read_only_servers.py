@@ -48,7 +48,7 @@ def pair() -> Iterator[tuple[PostgreSql, PostgreSql]]:
             return server
 
         first = start(None)
-        first.prepared("sip")
+        first.prepare_empty_database("sip")
         first.sql("SET ROLE sipherd; CREATE TABLE notes (note text)", "sip")
         yield first, start(first)
 
@@ -62,33 +62,33 @@ def start_node(make_node, *urls: str):
 
 def write_note(phone: Phone, note: str) -> str:
     phone.send(phone.request("OPTIONS", f"sip:{note}@example.com"))
-    return phone.final("OPTIONS").first.removeprefix("SIP/2.0 200 ")
+    return phone.receive_final_response("OPTIONS").first.removeprefix("SIP/2.0 200 ")
 
 
 def test_writes_follow_a_postgresql_switchover(pair, make_node, make_phone, tmp_path):
     first, second = pair
-    urls = [first.address("sip"), second.address("sip")]
+    urls = [first.database_url("sip"), second.database_url("sip")]
     both_hosts = parse_database_url(f"{urls[0][:-4]},127.0.0.1:{second.port}/sip", tmp_path)
     database = Database(both_hosts, cast(Log, RecordingLog()))
     node = start_node(make_node, *urls)
     phone = make_phone(node)
     assert (phone.try_register("before"), write_note(phone, "before")) == (200, "written")
-    assert database.fetch(text("SELECT inet_server_port()")) == [(first.port,)]
+    assert database.fetch_rows(text("SELECT inet_server_port()")) == [(first.port,)]
 
     first.switch_over(second)
     wait_for(lambda: "database is read-only" in node.log)
     for number in range(8):  # every query thread gets a turn
         assert phone.try_register(f"user{number}") == 200
         assert write_note(phone, "after") == "written"
-    assert len(second.registered("sip")) == 9
+    assert len(second.registered_cseq_by_user("sip")) == 9
     assert second.sql("SELECT count(*) FROM notes", "sip") == "9\n"
     assert node.log.count("rows loaded") == 2, "once from each primary"
-    assert database.fetch(text("SELECT inet_server_port()")) == [(second.port,)]
+    assert database.fetch_rows(text("SELECT inet_server_port()")) == [(second.port,)]
     assert list(writable_urls(urls)) == urls[1:]
     assert upgrade_tables(urls[0]) == ["skipped, because the server is read-only"]
 
     second.stop()
-    assert database.fetch(text("SELECT inet_server_port()")) == [(first.port,)]
+    assert database.fetch_rows(text("SELECT inet_server_port()")) == [(first.port,)]
     database.close()
     first.sql("SELECT pg_promote()")
     wait_for(lambda: phone.try_register("back") == 200)

@@ -39,7 +39,7 @@ def replica(redis_server: RedisServer, tmp_path: Path) -> Iterator[RedisServer]:
     server = RedisServer(tmp_path / "replica", "--replicaof", *source.split())
     try:
         server.start()
-        wait_for(lambda: server.do("ROLE")[3] == b"connected")
+        wait_for(lambda: server.run_admin_command("ROLE")[3] == b"connected")
         yield server
     finally:
         server.stop()
@@ -88,46 +88,46 @@ def know(nodes: list[Node], users: set[str]) -> bool:
 def test_promoted_replica_takes_over(
     promoted_by, request, redis_server, replica, make_nodes, make_phone
 ):
-    nodes = make_nodes(redis_server.address(), replica.address())
+    nodes = make_nodes(redis_server.database_url(), replica.database_url())
     phones = [make_phone(node) for node in nodes]
     assert [phone.try_register(f"before{at}") for at, phone in enumerate(phones)] == [200, 200]
     wait_for(lambda: know(nodes, {"before0", "before1"}))
-    wait_for(lambda: set(replica.registered()) == {"before0", "before1"})
+    wait_for(lambda: set(replica.registered_cseq_by_user()) == {"before0", "before1"})
     if promoted_by == "sentinel":
         request.getfixturevalue("sentinel")
     redis_server.signal(signal.SIGKILL)
     if promoted_by == "operator":
         wait_for(lambda: "read-only replica" in str(database(nodes[0], 1)["error"]))
         assert phones[0].try_register("before0", cseq=2) == 503
-        replica.do("REPLICAOF", "NO", "ONE")
+        replica.run_admin_command("REPLICAOF", "NO", "ONE")
     wait_for(lambda: all(database(node, 1)["in_use"] for node in nodes), PATIENCE_S)
     assert phones[1].try_register("after") == 200
     wait_for(lambda: know(nodes, {"before0", "before1", "after"}))
-    assert set(replica.registered()) == {"before0", "before1", "after"}
+    assert set(replica.registered_cseq_by_user()) == {"before0", "before1", "after"}
     if promoted_by == "operator":  # the operator has also restarted the old primary by mistake
         redis_server.start()
         nodes[0].stop()
         nodes[0].start()
         wait_for(lambda: [database(nodes[0], at)["in_use"] for at in (0, 1)] == [False, True])
         assert phones[0].try_register("later") == 200
-        assert "later" in replica.registered()
+        assert "later" in replica.registered_cseq_by_user()
         assert database(nodes[1], 1)["in_use"]
 
 
 def test_bindings_are_rewritten_after_redis_loses_data(redis_server, make_nodes, make_phone):
-    nodes = make_nodes(redis_server.address())
+    nodes = make_nodes(redis_server.database_url())
     for at, node in enumerate(nodes):
         assert make_phone(node).try_register(f"u{at}") == 200
-    redis_server.do("FLUSHALL")
+    redis_server.run_admin_command("FLUSHALL")
     redis_server.signal(signal.SIGKILL)
     redis_server.start()
-    wait_for(lambda: set(redis_server.registered()) == {"u0", "u1"})
+    wait_for(lambda: set(redis_server.registered_cseq_by_user()) == {"u0", "u1"})
 
 
 def test_redis_key_expires_with_the_binding(redis_server, make_nodes, make_phone):
-    phone = make_phone(make_nodes(redis_server.address())[0])
+    phone = make_phone(make_nodes(redis_server.database_url())[0])
     assert phone.try_register("alice", expires=600) == 200
-    assert 600 < redis_server.do("TTL", "sipherd:location:alice@example.com") <= 660
+    assert 600 < redis_server.run_admin_command("TTL", "sipherd:location:alice@example.com") <= 660
 
 
 def test_redis_and_sql_can_be_used_together(redis_server, make_nodes, make_phone, tmp_path):
@@ -135,7 +135,7 @@ def test_redis_and_sql_can_be_used_together(redis_server, make_nodes, make_phone
     url = f"sqlite:///{tmp_path}/users.db"
     create_tables(url)
     add_user(url, "alice", "example.com", "example.com", "secret")
-    nodes = make_nodes(redis_server.address(), url, more="[auth]\nenabled = true")
+    nodes = make_nodes(redis_server.database_url(), url, more="[auth]\nenabled = true")
     assert make_phone(nodes[0]).try_register("alice") == 401
     assert [database(nodes[0], at)["in_use"] for at in (0, 1)] == [True, True]
     redis_server.signal(signal.SIGKILL)
@@ -167,7 +167,7 @@ def test_redis_over_tls(certificate, make_nodes, make_phone, tmp_path):
     try:
         server.start()
         url = (
-            server.address()
+            server.database_url()
             .replace("redis://", "rediss://")
             .replace(f":{server.port}/", f":{port}/")
         )
@@ -175,37 +175,37 @@ def test_redis_over_tls(certificate, make_nodes, make_phone, tmp_path):
             check_database(url)
         nodes = make_nodes(f"{url}?ssl_ca_certs=../certificate.pem")
         assert make_phone(nodes[0]).try_register("alice") == 200
-        assert set(server.registered()) == {"alice"}
+        assert set(server.registered_cseq_by_user()) == {"alice"}
     finally:
         server.stop()
 
 
 def test_change_stream_reports_whether_it_is_complete(redis_server):
-    store = Store(redis_server.address(), LOG)
+    store = Store(redis_server.database_url(), LOG)
     assert (
         store.run_operation(store.last_write_time),
-        store.run_operation(store.read_feed, "0-0"),
+        store.run_operation(store.read_change_feed, "0-0"),
     ) == (0, ({}, "0-0", True))
     for place, aor in (("7-0", "a"), ("8-0", "b"), ("9-1", "c")):
-        redis_server.do("XADD", "sipherd:changes", place, aor, "version")
-    assert (store.last_write_time(), store.feed_position()) == (9, "9-1")
-    assert store.read_feed("7-0") == ({b"b": b"version", b"c": b"version"}, "9-1", True)
-    redis_server.do("XDEL", "sipherd:changes", "7-0")
-    assert not store.read_feed("7-0").is_complete, "others may have gone with it"
+        redis_server.run_admin_command("XADD", "sipherd:changes", place, aor, "version")
+    assert (store.last_write_time(), store.change_feed_end_position()) == (9, "9-1")
+    assert store.read_change_feed("7-0") == ({b"b": b"version", b"c": b"version"}, "9-1", True)
+    redis_server.run_admin_command("XDEL", "sipherd:changes", "7-0")
+    assert not store.read_change_feed("7-0").is_complete, "others may have gone with it"
     store.close()
 
 
 def test_unusable_redis_server_gives_clear_error(redis_server, replica):
-    url = redis_server.address()
+    url = redis_server.database_url()
     assert check_database(url) == []
-    redis_server.do("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+    redis_server.run_admin_command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
     (sentence,) = check_database(url)
     assert "maxmemory-policy is allkeys-lru" in sentence
     for wrong, words in (
-        (replica.address(), f"read-only replica of 127.0.0.1:{redis_server.port}"),
+        (replica.database_url(), f"read-only replica of 127.0.0.1:{redis_server.port}"),
         (f"redis://:wrong@127.0.0.1:{redis_server.port}/0", "invalid username-password pair"),
         (f"redis://127.0.0.1:{redis_server.port}/0", "Authentication required"),
-        (redis_server.address(99), "out of range"),
+        (redis_server.database_url(99), "out of range"),
         (f"redis://127.0.0.1:{free_port()}/0", "Connection refused"),
     ):
         with pytest.raises(SipherdError, match=words):

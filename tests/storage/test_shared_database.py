@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from loadtests.databases.database_proxy import running
+from loadtests.databases.database_proxy import run_proxy_in_thread
 from loadtests.nodes.servers import wait_for
 from loadtests.reliability.shared_database import run
 
@@ -13,12 +13,12 @@ def test_two_servers_keep_confirmed_bindings_under_faults(shared_store, tmp_path
 
 def test_reconnected_server_loads_bindings_written_by_other(shared_store, make_node, make_phone):
     """The server learns of the other's registrations without a restart."""
-    url = shared_store.prepared("cut")
+    url = shared_store.prepare_empty_database("cut")
     cable = shared_store.make_proxy()
     by_cable = (
         url.replace(f":{shared_store.port}/", f":{cable.port}/") + shared_store.short_timeout_query
     )
-    with running(cable):
+    with run_proxy_in_thread(cable):
         nodes = []
         for number, address in enumerate((by_cable, url), 1):
             node = make_node(f'urls = ["{address}"]\nmode = "single-instance-sql-write-through"')

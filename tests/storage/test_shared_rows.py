@@ -9,11 +9,11 @@ import pytest
 from sqlalchemy import Connection, text
 from sqlalchemy.sql.expression import Executable
 
-from loadtests.databases.database_proxy import DatabaseProxy, running
+from loadtests.databases.database_proxy import DatabaseProxy, run_proxy_in_thread
 from loadtests.nodes.servers import wait_for
 from tests.support.storage.shared_database import network_on, rows_in
 from tests.support.storage.sharing import LOG, Node
-from workers.storage.circuit_breaker import Unavailable
+from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database
 
 
@@ -72,15 +72,15 @@ def test_writer_cut_off_in_transaction_releases_its_locks(mariadb, monkeypatch):
         cable.is_cut = True
         connection.execute(change)
 
-    with running(cable):
-        with pytest.raises(Unavailable):
-            cut.transaction(pull_out)
+    with run_proxy_in_thread(cable):
+        with pytest.raises(DatabaseUnavailable):
+            cut.run_in_transaction(pull_out)
         wait_for(lambda: writes(well, change))
         assert mariadb.sql("SELECT cell FROM one", "locked") == "2\n"
 
 
 def writes(database: Database, statement: Executable) -> bool:
-    with suppress(Unavailable):
-        database.transaction(lambda connection: connection.execute(statement))
+    with suppress(DatabaseUnavailable):
+        database.run_in_transaction(lambda connection: connection.execute(statement))
         return True
     return False

@@ -12,9 +12,9 @@ from sqlalchemy import Engine, text
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
 from loadtests.phones.phone import PATIENCE_S, Phone
-from loadtests.phones.wire import Packet, register
+from loadtests.phones.wire import Packet, build_register
 from tests.storage.conftest import Rows, only_on
-from workers.storage.row_writer import REFRESH_PARAMETERS, ContactRefresher
+from workers.storage.row_writer import REFRESH_PARAMETERS, BulkContactRefresher
 
 THROUGH = "single-instance-sql-write-through"
 BACK = "single-instance-sql-write-back"
@@ -119,7 +119,9 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
         assert one.try_register(f"u{number}") == 200
         other.send(other.invite(f"u{number}"))
         called = f"INVITE sip:u{number}@{one.address} "
-        assert one.find(lambda got, called=called: got.first.startswith(called)), "at once"
+        assert one.receive_matching(lambda got, called=called: got.first.startswith(called)), (
+            "at once"
+        )
         other.discard_received()
     assert len(rows("SELECT * FROM location")) == 20
     change(engine, "UPDATE location SET expires = 1700000000 WHERE username = 'u0'")
@@ -131,7 +133,7 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
     assert phones[0].try_register("shared", cseq=3) == 500, "out of order, whoever took the last"
     assert phones[1].try_register("shared", cseq=30, expires=0) == 200
     phones[0].send(phones[0].invite("nobody"))
-    assert phones[0].final("INVITE").status in {404, 480}
+    assert phones[0].receive_final_response("INVITE").status in {404, 480}
     wait_for(lambda: rows("SELECT 1 FROM location WHERE username = 'u0'") == [])
 
     def told() -> set[str]:  # either node may be the one that finds the row expired
@@ -184,8 +186,8 @@ def of_bob(rows: Rows) -> dict[str, object]:
 def refresh_all(phone: Phone) -> None:
     """Refresh all three users at once, ideally in one batch, and expect three 200s."""
     for user in USERS:
-        phone.send(register(user, phone.port, 3, 1800))
-    assert [phone.final().status for _ in USERS] == [200, 200, 200]
+        phone.send(build_register(user, phone.port, 3, 1800))
+    assert [phone.receive_final_response().status for _ in USERS] == [200, 200, 200]
 
 
 def test_refresh_updates_only_four_columns(phone, engine, rows):
@@ -245,15 +247,17 @@ def test_one_missing_row_in_a_batch_is_detected(engine, rows):
     old, new = f"{MARK}{5:016x}", f"{MARK}{6:016x}"
     insert = "INSERT INTO location (contact_id, contact, expires, kv_store) VALUES "
     change(engine, insert + ",".join(f"({n}, 'sip:{n}', 1, '{old}\"}}')" for n in range(1, 1_001)))
-    refresher = ContactRefresher(engine.dialect)
+    refresher = BulkContactRefresher(engine.dialect)
     values = dict(zip(REFRESH_PARAMETERS, (0, old, 7, 8, "2026-01-02 03:04:05", new), strict=True))
     good = [(n, *list(values.values())[1:]) for n in range(1, 1_001)]
     with engine.connect() as connection:
-        assert not refresher.write(connection, [*good[:500], (1_001, *good[0][1:]), *good[501:]])
+        assert not refresher.refresh_rows(
+            connection, [*good[:500], (1_001, *good[0][1:]), *good[501:]]
+        )
         connection.rollback()
-        assert refresher.write(connection, good)
+        assert refresher.refresh_rows(connection, good)
         connection.commit()
-        assert not refresher.write(connection, good), "they carry the new version now"
+        assert not refresher.refresh_rows(connection, good), "they carry the new version now"
         connection.rollback()
     (found,) = rows("SELECT COUNT(*) AS n, MIN(expires) AS e, MAX(cseq) AS c FROM location")
     assert tuple(found.values()) == (1_000, 7, 8)
@@ -263,7 +267,7 @@ def test_one_missing_row_in_a_batch_is_detected(engine, rows):
 def test_refresh_statement_uses_only_bound_parameters(engine):
     with engine.connect() as connection:
         hostile = "'); DROP TABLE location; --"
-        ContactRefresher(engine.dialect).write(
+        BulkContactRefresher(engine.dialect).refresh_rows(
             connection, [(1, hostile, 1, 1, "2026-01-01 00:00:00", hostile)]
         )
         connection.rollback()

@@ -17,15 +17,15 @@ from tests.support.workers.changed_settings import IDLE
 from tests.support.workers.child_fixtures import child, lines, log  # noqa: F401 - fixtures
 from tests.support.workers.reload_supervisor import NEW, NEW_CODE
 from tests.support.workers.reload_supervisor import World as Supervisor
-from workers.runtime.child import Child
-from workers.runtime.gateways import GatewaySource, build_gateways
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.gateways import GatewayDefinitionSource, build_gateways
 from workers.runtime.revision import ConfigRevision
 from workers.settings.sections import Config
 from workers.storage.database import Database
 from workers.storage.gateway_tables import GatewayTableLoader
-from workers.storage.setup import create_tables, with_database
+from workers.storage.setup import create_tables, run_in_db_transaction
 from workers.testing.policy_kit import PolicyKit
-from workers.udp.revision import WorkerRevision
+from workers.udp.revision import WorkerConfigRevision
 
 ROOT = Path(__file__).resolve().parents[2]
 WAYS = (
@@ -50,14 +50,14 @@ def config(tmp_path: Path) -> Config:
     )
 
 
-def registers(child: Child) -> None:  # noqa: F811
+def registers(child: ChildProcessContext) -> None:  # noqa: F811
     kit = PolicyKit(ROOT / "conf/routing.py", users={"alice": "x"})
     contact = {"Contact": "<sip:alice@192.0.2.1>"}
     (answer,) = kit.request("REGISTER", ALICE, caller=ALICE, password="x", headers=contact)
     assert answer.line == "200 OK"
 
 
-def calls(child: Child) -> None:  # noqa: F811
+def calls(child: ChildProcessContext) -> None:  # noqa: F811
     kit = PolicyKit(ROOT / "conf/routing.py", profiles=[])
     kit.register(ALICE, "sip:alice@192.0.2.2:5060")
     *_, invite = kit.request("INVITE", ALICE, caller="sip:bob@example.com")
@@ -66,7 +66,7 @@ def calls(child: Child) -> None:  # noqa: F811
     assert bye.line.startswith("BYE")
 
 
-def reloads(child: Child) -> None:  # noqa: F811
+def reloads(child: ChildProcessContext) -> None:  # noqa: F811
     supervisor = Supervisor()
     supervisor.tried(ConfigRevision(NEW, NEW_CODE))
     for _ in range(2):
@@ -78,26 +78,26 @@ def reloads(child: Child) -> None:  # noqa: F811
     folder.mkdir()
     here = AuthWorld(folder)
     child.listeners = here.listeners
-    WorkerRevision(child, here.script).apply(here.worker, IDLE)
+    WorkerConfigRevision(child, here.script).apply(here.worker, IDLE)
 
 
-def reads_a_row(child: Child) -> None:  # noqa: F811
+def reads_a_row(child: ChildProcessContext) -> None:  # noqa: F811
     (url,) = child.config.storage.urls
     create_tables(url)
     row = "INSERT INTO dispatcher (setid, destination) VALUES (1, 'sip:192.0.2.50')"
-    with_database(url, lambda connection: [str(connection.exec_driver_sql(row).rowcount)])
+    run_in_db_transaction(url, lambda connection: [str(connection.exec_driver_sql(row).rowcount)])
     tables = GatewayTableLoader(child, [Database(url, child.log)])
     tables.request_load(None)  # type: ignore[arg-type]
     tables.start_load_if_due(0.0)
     assert tables._thread is not None
     tables._thread.join()
-    source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
-    assert source.refresh(child.config.gateways)
+    source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
+    assert source.reload_if_changed(child.config.gateways)
     assert "carriers:1" in build_gateways(source, child.tables.gateways).sets
 
 
 ALICE = "sip:alice@example.com"
-THINGS: dict[str, Callable[[Child], None]] = {
+THINGS: dict[str, Callable[[ChildProcessContext], None]] = {
     "A REGISTER with a password": registers,
     "A call from INVITE to BYE": calls,
     "A reload": reloads,

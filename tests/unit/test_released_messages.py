@@ -21,8 +21,8 @@ from proxy.shm import gateway_table
 from proxy.shm.history import EventKind
 from proxy.storage.queries import (
     QueryKind,
+    QueryResultPart,
     QueryStatus,
-    ResultPart,
     StorageQuery,
     encode_result_part,
     encode_storage_query,
@@ -66,7 +66,7 @@ SAID = {
     "Hello": "0100000000000000 0200000000000000 0300000000000000 0400000000000000 0200 01 02"
     "6d61726b206f66206120736563726574",
     "Welcome": "0900000000000000 0a00000000000000 01",
-    "Ack": "0700000000000000 2000 01 00",
+    "ReplicationAck": "0700000000000000 2000 01 00",
     "SyncRequest": "0400000000000000 0010 0001020304050607",
     "SnapshotEnd": "0100000000000000 0200000000000000 ffffffffffffffff",
     "SyncAck": "0100000000000000 01",
@@ -104,7 +104,7 @@ def test_frames_and_storage_queries_keep_their_encoding() -> None:
     )
     question = encode_storage_query(StorageQuery(10, 3, 7, [b"alice", None]))
     assert question == b"\x0a\3\0\7\0\0\0\2\0\5\0\0\0alice\xff\xff\xff\xff"
-    part = encode_result_part(ResultPart(7, 0, True, [[b"1"]]))
+    part = encode_result_part(QueryResultPart(7, 0, True, [[b"1"]]))
     assert part == b"\7\0\0\0\0\1\1\0\1\0\0\x001"
 
 

@@ -8,7 +8,7 @@ import sys
 from proxy.errors import ConfigError, ExitStatus, SipherdError
 from workers.cli.command_line import run_command
 from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
-from workers.system.pure_python import select_module_variant
+from workers.system.pure_python import select_compiled_or_source
 
 PANIC = "PanicException"  # raised by Rust extension modules when out of memory; not importable
 INTERRUPTED = 130  # shell convention for SIGINT
@@ -16,7 +16,7 @@ INTERRUPTED = 130  # shell convention for SIGINT
 
 def main() -> None:
     """Run the command line; report expected errors as a message and an exit status."""
-    select_module_variant()
+    select_compiled_or_source()
     try:
         try:
             raise SystemExit(run_command(sys.argv[1:]))

@@ -30,51 +30,51 @@ COLUMNS: Final = 78  # help width; querying the terminal needs a module that is 
 GROUPS: Final = {"table": "Inspect shared table files.", "db": "Manage databases and users."}
 
 
-class Argument(NamedTuple):
+class SubcommandArgument(NamedTuple):
     """Positional and keyword arguments for one `ArgumentParser.add_argument` call."""
 
     names: tuple[str, ...]
-    options: dict[str, Any]
+    argparse_options: dict[str, Any]
 
 
-class Command(NamedTuple):
+class Subcommand(NamedTuple):
     """A subcommand: its name (prefixed by its group), handler function and arguments."""
 
     name: str
     handler: Callable[..., int | None]
-    arguments: tuple[Argument, ...]
-    words: str  # usage text for free-form arguments, which may look like options
+    arguments: tuple[SubcommandArgument, ...]
+    free_args_usage: str  # usage text for free-form arguments, which may look like options
 
 
-COMMANDS: Final[list[Command]] = []
+COMMANDS: Final[list[Subcommand]] = []
 
 
-def command(name: str, *arguments: Argument, words: str = "") -> Callable[[Work], Work]:
+def command(name: str, *arguments: SubcommandArgument, words: str = "") -> Callable[[Work], Work]:
     """Register the decorated function as a subcommand; its docstring is the help text."""
 
     def taken(work: Work) -> Work:
-        COMMANDS.append(Command(name, work, arguments, words))
+        COMMANDS.append(Subcommand(name, work, arguments, words))
         return work
 
     return taken
 
 
-def argument(*names: str, **how: Any) -> Argument:
+def declare_argument(*names: str, **how: Any) -> SubcommandArgument:
     """Declare a subcommand argument, with the signature of `add_argument`."""
-    return Argument(names, how)
+    return SubcommandArgument(names, how)
 
 
-CONFIG: Final = argument(
+CONFIG: Final = declare_argument(
     *("-c", "--config"),
     type=Path,
     metavar="FILE",
     default=DEFAULT_FILE,
     help="configuration file (default: %(default)s)",
 )
-USER: Final = argument("user", help="USER@DOMAIN, or USER in the first domain")
+USER: Final = declare_argument("user", help="USER@DOMAIN, or USER in the first domain")
 
 
-class VersionAction(Action):
+class PrintVersionAction(Action):
     """The argparse action for `--version`; ignores any arguments that follow."""
 
     def __call__(self, parser: ArgumentParser, *_: Any) -> None:
@@ -108,11 +108,11 @@ def run_command(words: list[str]) -> int | None:
     return work(**values)
 
 
-def _parser(commands: list[Command]) -> ArgumentParser:
+def _parser(commands: list[Subcommand]) -> ArgumentParser:
     top = _make_parser(ArgumentParser, "A SIP registrar and stateful proxy.", prog="sipherd")
     top.add_argument(
         "--version",
-        action=VersionAction,
+        action=PrintVersionAction,
         nargs=0,
         default=SUPPRESS,
         help="print the version and exit",
@@ -130,8 +130,10 @@ def _parser(commands: list[Command]) -> ArgumentParser:
         parser.set_defaults(work=each.handler)
         for names, how in each.arguments:
             parser.add_argument(*names, **how)
-        if each.words:
-            parser.usage = f"{parser.format_usage().partition(': ')[2].strip()} {each.words}"
+        if each.free_args_usage:
+            parser.usage = (
+                f"{parser.format_usage().partition(': ')[2].strip()} {each.free_args_usage}"
+            )
             parser.set_defaults(words=[])
     return top
 
@@ -183,15 +185,15 @@ def check(config: Path) -> None:
 
         for sentence in TlsContexts(settings.tls).validity_warnings(time.time()):
             print(f"{config}: {sentence}.")
-    from workers.settings.cluster_rules import cluster_warnings
-    from workers.settings.file_access import missing_music_warnings, unreadable_file_warnings
+    from workers.settings.cluster_rules import find_cluster_config_warnings
+    from workers.settings.file_access import missing_hold_music_warnings, unreadable_file_warnings
     from workers.settings.stir import stir_warnings
     from workers.supervisor.sockets import is_local_address
 
     found = [
-        *cluster_warnings(settings),
+        *find_cluster_config_warnings(settings),
         *script_config_warnings(script, file, settings),
-        *missing_music_warnings(settings),
+        *missing_hold_music_warnings(settings),
         *stir_warnings(settings.stir, time.time()),
     ]
     for sentence in (*found, *unreadable_file_warnings(settings)):
@@ -203,14 +205,14 @@ def check(config: Path) -> None:
 
 @command(
     "keygen",
-    argument(
+    declare_argument(
         "file",
         nargs="?",
         type=Path,
         default="cluster.key",
         help="secret key file (default: %(default)s)",
     ),
-    argument(
+    declare_argument(
         "--node",
         metavar="ID",
         default="ID",
@@ -220,10 +222,10 @@ def check(config: Path) -> None:
 def keygen(file: Path, node: str) -> None:
     """Generate a key pair for [cluster]. If the file exists, only print its public key."""
     from workers.clusterer import keys
-    from workers.settings.cluster import read_secret_key
+    from workers.settings.cluster import read_cluster_secret_key
 
     if file.exists():
-        public = keys.public_key(read_secret_key(file))
+        public = keys.derive_public_key(read_cluster_secret_key(file))
         print(f"{file} already exists and was not changed.")
     else:
         public = keys.generate_key_pair(file)
@@ -235,8 +237,8 @@ def keygen(file: Path, node: str) -> None:
 
 @command(
     "convert",
-    argument("script", type=Path, help="opensips.cfg or kamailio.cfg"),
-    argument(
+    declare_argument("script", type=Path, help="opensips.cfg or kamailio.cfg"),
+    declare_argument(
         *("-o", "--output"),
         dest="folder",
         type=Path,
@@ -244,7 +246,7 @@ def keygen(file: Path, node: str) -> None:
         default="converted",
         help="output directory (default: %(default)s)",
     ),
-    argument(
+    declare_argument(
         *("-A", "--define"),
         dest="names",
         action="append",
@@ -252,7 +254,7 @@ def keygen(file: Path, node: str) -> None:
         default=[],
         help="define a preprocessor name, like Kamailio's -A",
     ),
-    argument(
+    declare_argument(
         "--compare",
         metavar="PROGRAM",
         help="write no files: run test calls through kamailio or opensips and through sipherd, "
@@ -283,7 +285,9 @@ def ctl(config: Path, words: list[str]) -> int:
 @command(
     "health",
     CONFIG,
-    argument("--watch", action="store_true", help="keep running and print a line for each change"),
+    declare_argument(
+        "--watch", action="store_true", help="keep running and print a line for each change"
+    ),
 )
 def health(config: Path, watch: bool) -> int:
     """Check the health of the server.
@@ -350,7 +354,7 @@ def db_add_user(user: str, config: Path) -> None:
     from workers.storage import subscribers
 
     settings = _load(config)
-    name, domain = subscribers.parse_user(user, subscribers.own_domains(settings))
+    name, domain = subscribers.parse_user_at_domain(user, subscribers.own_domains(settings))
     password = _read_password()
     realm = settings.auth.realm or domain
     _first_sql_url(settings)
@@ -371,7 +375,7 @@ def db_remove_user(user: str, config: Path) -> None:
     from workers.storage import subscribers
 
     settings = _load(config)
-    name, domain = subscribers.parse_user(user, subscribers.own_domains(settings))
+    name, domain = subscribers.parse_user_at_domain(user, subscribers.own_domains(settings))
     _first_sql_url(settings)
     is_found = False
     try:
@@ -397,8 +401,10 @@ def db_users(config: Path) -> None:
 
 @command(
     "db import",
-    argument("file", help="a CSV file, or - for standard input"),
-    argument("--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"),
+    declare_argument("file", help="a CSV file, or - for standard input"),
+    declare_argument(
+        "--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"
+    ),
     CONFIG,
 )
 def db_import(file: str, encoding: str | None, config: Path) -> None:
@@ -446,9 +452,9 @@ def db_export(config: Path) -> None:
 
 
 def _load(config: Path) -> Config:
-    from workers.settings.file import load
+    from workers.settings.file import load_config
 
-    return load(config)
+    return load_config(config)
 
 
 def _read_password() -> str:
@@ -482,9 +488,9 @@ def _notify_server(config: Path, method: str, params: dict[str, str]) -> None:
 
     It is not an error if the server does not know the entry.
     """
-    from workers.control.client import NotRunning, send_command
+    from workers.control.client import ServerNotRunning, send_command
 
-    with suppress(NotRunning):
+    with suppress(ServerNotRunning):
         send_command(runtime_dir(config), method, params)
 
 
@@ -497,7 +503,7 @@ def db_rows(config: Path) -> None:
 
 @command(
     "db diff",
-    argument(
+    declare_argument(
         "file",
         nargs="?",
         type=Path,
@@ -560,7 +566,7 @@ def _run_on_each_database(config: Path, work: Callable[[str], list[str]]) -> int
 
 @command(
     "table check",
-    argument("file", nargs="?", type=Path, help="table file (default: the location table)"),
+    declare_argument("file", nargs="?", type=Path, help="table file (default: the location table)"),
     CONFIG,
 )
 def table_check(file: Path | None, config: Path) -> None:
@@ -571,10 +577,10 @@ def table_check(file: Path | None, config: Path) -> None:
     if file is None:
         file = runtime_dir(config) / LOCATION_FILE
     report = check_file(str(file))
-    for fault in report.faults:
+    for fault in report.errors:
         print(f"{file}: {fault}")
     figures = ", ".join(f"{value} {name}" for name, value in report.labelled_counts().items())
-    verdict = "no errors" if report.ok else f"{len(report.faults)} errors"
+    verdict = "no errors" if report.ok else f"{len(report.errors)} errors"
     print(f"{file}: {verdict}; {figures}{'; in use' if report.in_use else ''}.")
     if not report.ok:
         raise SystemExit(1)

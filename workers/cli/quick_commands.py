@@ -46,7 +46,7 @@ def _check_toml_syntax(file: Path) -> None:
 
 def stop(config: Path) -> int:
     """Stop the server and wait until it has exited."""
-    from workers.control.stop import stop as stop_server
+    from workers.control.stop import stop_server
 
     stop_server(runtime_dir(config))
     return 0
@@ -54,7 +54,7 @@ def stop(config: Path) -> int:
 
 def reload(config: Path) -> int:
     """Reload the server's configuration and policy, and print the outcome."""
-    from workers.control.reload import reload as reload_server
+    from workers.control.reload import reload_server
 
     outcome = reload_server(runtime_dir(config))
     if outcome.refused:
@@ -118,7 +118,7 @@ def ctl(config: Path, method: str, params: list[str]) -> int:
         result = answer["result"]
         columns = os.get_terminal_size(1).columns or COLUMNS
         if method in DUMPS:
-            result = fit_rows_to_width(contact_rows(result), columns)
+            result = fit_rows_to_width(flatten_ul_dump(result), columns)
         elif method == "phone_list":
             result["Phones"] = fit_rows_to_width(result["Phones"], columns - len(INDENT))
         print(*format_result_lines(result), sep="\n")
@@ -213,7 +213,7 @@ ELLIPSIS: Final = ".."
 Rows = list[dict[str, Any]]
 
 
-def contact_rows(dump: dict[str, Any]) -> Rows:
+def flatten_ul_dump(dump: dict[str, Any]) -> Rows:
     """Flatten a `ul_dump` result into one row per contact; `ul_show_contact` has the details."""
     return [
         {

@@ -15,45 +15,52 @@ CLUSTERER_GRACE_S = 4.0  # the last changes must be replicated to other nodes
 LONGEST_COMMAND_S = 30.0  # ds_reload waits for a read that began after it
 
 
-def child_specs(config: Config) -> list[ChildSpec]:
+def build_child_specs(config: Config) -> list[ChildSpec]:
     """Return the specs of all child processes that the supervisor starts on this node.
 
     The SIP workers come last in the list, so that their number can grow.
     """
     grace_s = config.workers.grace_seconds
     optional = []
-    if config.uses_lookups:
-        optional.append(ChildSpec("lookups", "workers.lookups.process", grace_s=grace_s))
-    if config.uses_storage:
+    if config.needs_lookup_process:
+        optional.append(ChildSpec("lookups", "workers.lookups.process", shutdown_grace_s=grace_s))
+    if config.needs_storage_process:
         patience_s = grace_s + STORAGE_GRACE_S
         optional.append(
-            ChildSpec("storage", storage.run, grace_s=patience_s, starts_before_workers=True)
+            ChildSpec(
+                "storage", storage.run, shutdown_grace_s=patience_s, starts_before_workers=True
+            )
         )
     if config.dialog.enabled:
-        optional.append(ChildSpec("notifier", "workers.notifier.process", grace_s=grace_s))
-    if config.cluster.is_used:
-        optional.append(ChildSpec("clusterer", clusterer.run, grace_s=grace_s + CLUSTERER_GRACE_S))
+        optional.append(ChildSpec("notifier", "workers.notifier.process", shutdown_grace_s=grace_s))
+    if config.cluster.is_clustering_enabled:
+        optional.append(
+            ChildSpec("clusterer", clusterer.run, shutdown_grace_s=grace_s + CLUSTERER_GRACE_S)
+        )
     if stream_endpoints(config):
         optional.append(
             ChildSpec(
                 STREAMS_ROLE,
                 "workers.streams.process",
                 count=config.streams.processes,
-                grace_s=grace_s,
+                shutdown_grace_s=grace_s,
             )
         )
     return [
         *optional,
-        ChildSpec("timekeeper", "workers.timekeeper.process", grace_s=grace_s),
-        ChildSpec("tracer", "workers.tracer.process", grace_s=grace_s),
+        ChildSpec("timekeeper", "workers.timekeeper.process", shutdown_grace_s=grace_s),
+        ChildSpec("tracer", "workers.tracer.process", shutdown_grace_s=grace_s),
         ChildSpec(
-            "control", "workers.control.process", grace_s=grace_s, upgrade_grace_s=LONGEST_COMMAND_S
+            "control",
+            "workers.control.process",
+            shutdown_grace_s=grace_s,
+            upgrade_grace_s=LONGEST_COMMAND_S,
         ),
         ChildSpec(
             "udp worker",
             "workers.udp.process",
             count=config.workers.udp,
             reads_sockets=True,
-            grace_s=grace_s,
+            shutdown_grace_s=grace_s,
         ),
     ]

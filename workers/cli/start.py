@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import NoReturn
 
 from proxy.errors import ConfigError, ExitStatus, SipherdError
-from workers.cli.roles import child_specs
-from workers.runtime.child import ChildSpec, set_title
-from workers.settings.file import load
+from workers.cli.roles import build_child_specs
+from workers.runtime.child import ChildSpec, set_process_title
+from workers.settings.file import load_config
 from workers.settings.policy_script import run_script
 from workers.settings.sections import Config
 from workers.supervisor import signals, upgrade_state
@@ -22,12 +22,16 @@ from workers.supervisor.generations import create_initial_slots
 from workers.supervisor.process import Supervisor
 from workers.supervisor.resources import LogOutput, SupervisorResources
 from workers.supervisor.signals import SupervisorPoller
-from workers.supervisor.slots import Children
-from workers.supervisor.system import RealSystem
-from workers.supervisor.systemd import ServiceManager, take_systemd_fds
+from workers.supervisor.slots import ChildProcesses
+from workers.supervisor.system import RealSystemCalls
+from workers.supervisor.systemd import SystemdNotifier, take_systemd_fds
 from workers.supervisor.upgrade import report_dry_run_success
 from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
-from workers.supervisor.upgrade_restore import adopt_children, adopt_resources, saved_revision
+from workers.supervisor.upgrade_restore import (
+    adopt_inherited_children,
+    adopt_inherited_resources,
+    decode_saved_config_revision,
+)
 from workers.supervisor.upgrade_state import UpgradeState
 from workers.system import priority
 from workers.system.pure_python import PURE, is_compiled
@@ -37,34 +41,35 @@ from workers.system.version import FOLDER, VERSION
 def run(file: Path) -> int:
     """Implement `sipherd run`: load the configuration, run the server, return the exit status."""
     try:
-        config = _config_before_rollback() or load(file)
+        config = _config_before_rollback() or load_config(file)
     except ConfigError as error:
         error.exit_status = ExitStatus.BAD_CONFIGURATION
         raise
-    return start(config)
+    return start_server(config)
 
 
-def start(config: Config) -> int:
+def start_server(config: Config) -> int:
     """Run the server with `config` and return the exit status."""
     require_compiled_modules(config)
-    return serve(config, child_specs(config))
+    return serve(config, build_child_specs(config))
 
 
 def serve(config: Config, specs: list[ChildSpec]) -> int:
     """Run the supervisor with the given child process specs and return the exit status."""
-    set_title("supervisor", config.path)
+    set_process_title("supervisor", config.path)
     signals.block_signals()
-    manager = ServiceManager.from_environment(os.environ)
+    manager = SystemdNotifier.from_environment(os.environ)
     if HANDOVER_ENV_VAR not in os.environ:
         return _supervise(_open(config, manager), create_initial_slots(specs, config.listen.udp))
     for spec in specs:
-        spec.load()  # import now, while a failure can still roll back to the previous version
+        # import now, while a failure can still roll back to the previous version
+        spec.import_target()
     state = upgrade_state.read_upgrade_state(os.environ)
     if DRY_RUN_ENV_VAR in os.environ:
         return _dry_run_upgrade(config, specs, state)
     try:
-        resources = adopt_resources(config, state, manager, config.node.runtime_dir)
-        family = adopt_children(state, specs)
+        resources = adopt_inherited_resources(config, state, manager, config.node.runtime_dir)
+        family = adopt_inherited_children(state, specs)
     except Exception as error:  # noqa: BLE001 - after any error, the previous version must resume
         reason = str(error) if isinstance(error, SipherdError) else repr(error)
         roll_back_upgrade(reason, manager.environment)
@@ -76,7 +81,7 @@ def serve(config: Config, specs: list[ChildSpec]) -> int:
     return _supervise(resources, family)
 
 
-def _open(config: Config, manager: ServiceManager) -> SupervisorResources:
+def _open(config: Config, manager: SystemdNotifier) -> SupervisorResources:
     try:
         log_output = LogOutput.open(config)
         return SupervisorResources.open(config, log_output, manager, take_systemd_fds(os.environ))
@@ -89,17 +94,17 @@ def _describe_os_error(error: OSError) -> SipherdError:
     return SipherdError(f"{what}: {error.strerror}.")
 
 
-def _supervise(resources: SupervisorResources, children: Children) -> int:
+def _supervise(resources: SupervisorResources, children: ChildProcesses) -> int:
     try:
         waiter = SupervisorPoller()
     except OSError as error:
         raise _describe_os_error(error) from None
-    waiter.watch(resources.log_output.pipe.reader, resources.log_output.forward_child_lines)
-    waiter.watch(resources.ready[0])
+    waiter.watch_fd(resources.log_output.pipe.reader, resources.log_output.forward_child_lines)
+    waiter.watch_fd(resources.readiness_pipe[0])
     gc.freeze()  # exclude existing objects from GC, so children keep sharing their pages
     gc.enable()
     priority.raise_priority()
-    return Supervisor(children, resources, RealSystem(waiter)).run()
+    return Supervisor(children, resources, RealSystemCalls(waiter)).run()
 
 
 def _dry_run_upgrade(config: Config, specs: list[ChildSpec], state: UpgradeState) -> int:
@@ -113,12 +118,12 @@ def _dry_run_upgrade(config: Config, specs: list[ChildSpec], state: UpgradeState
     shutil.rmtree(folder, ignore_errors=True)  # left over from a dry run that was killed
     folder.mkdir(mode=0o700)
     try:
-        resources = adopt_resources(config, state, ServiceManager(), folder)
+        resources = adopt_inherited_resources(config, state, SystemdNotifier(), folder)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
-    adopt_children(state, specs)
-    script = run_script(resources.script, config.routing.script)
-    reject_missing_awaits(resources.script, script, config.routing.script)
+    adopt_inherited_children(state, specs)
+    script = run_script(resources.policy_bytecode, config.routing.script)
+    reject_missing_awaits(resources.policy_bytecode, script, config.routing.script)
     script.run_self_test()
     report_dry_run_success()
     return 0
@@ -129,7 +134,7 @@ def _config_before_rollback() -> Config | None:
     if HANDOVER_ENV_VAR not in os.environ:
         return None
     own = upgrade_state.read_upgrade_state(os.environ).own
-    return None if own is None else saved_revision(own).config
+    return None if own is None else decode_saved_config_revision(own).config
 
 
 def roll_back_upgrade(reason: str, environment: Mapping[str, str] = {}) -> NoReturn:

@@ -5,9 +5,9 @@ ZeroMQ is imported only in that process, after the fork, so that no other proces
 
 from __future__ import annotations
 
-from workers.runtime.child import Child, import_entry_point
+from workers.runtime.child import ChildProcessContext, import_entry_point
 
 
-def run(child: Child) -> int:
+def run(child: ChildProcessContext) -> int:
     """Run the clusterer process until it is asked to stop."""
     return import_entry_point("workers.clusterer.process", "serve")(child)

@@ -6,7 +6,7 @@ from proxy.shm.table import SharedHashTable
 from proxy.versions.record_codec import RecordCodec
 
 
-class TableAdapter:
+class ReplicationAdapter:
     """Base adapter for a table whose records are replicated exactly as they are stored."""
 
     def __init__(self, table_id: int, table: SharedHashTable, codec: RecordCodec) -> None:
@@ -14,7 +14,7 @@ class TableAdapter:
         self.table = table
         self.codec = codec
 
-    def table_of(self, key: bytes) -> SharedHashTable | None:
+    def table_for_key(self, key: bytes) -> SharedHashTable | None:
         """Return the table that stores a key, or None if this node has no such table."""
         return self.table
 
@@ -22,7 +22,7 @@ class TableAdapter:
         """Scan all records of the adapter, like `SharedHashTable.scan`."""
         return self.table.scan(cursor, limit)
 
-    def replicated_body(self, key: bytes, payload: bytes) -> bytes | None:
+    def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
         """Return the replicated form of a stored record, or None if it is not replicated."""
         return payload
 

@@ -11,28 +11,28 @@ from proxy.shm.inbox import FULL, WAKE
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.clusterer.nodes import reachable_links
 from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM, AnycastDatagram
-from workers.runtime.internal_messages import find_call_owner, inbox_of
+from workers.runtime.internal_messages import find_call_owner, get_worker_inbox
 from workers.system.wakeups import signal_eventfd
 
 if TYPE_CHECKING:
     from proxy.cluster.cluster import Cluster
     from proxy.cluster.frames import Frame
     from proxy.cluster.link import PeerLink
-    from workers.runtime.child import Child
+    from workers.runtime.child import ChildProcessContext
 
 
-class AnycastMessenger:
+class AnycastRelay:
     """Relays SIP messages between this node's workers and peers with the same anycast address."""
 
-    def __init__(self, child: Child, clusters: dict[int, Cluster]) -> None:
+    def __init__(self, child: ChildProcessContext, clusters: dict[int, Cluster]) -> None:
         self._child = child
         self._clusters = clusters
         self._counters = child.tables.slots.counters(child.slot)
 
-    def register_handlers(self, cluster: Cluster) -> None:
+    def register_frame_handlers(self, cluster: Cluster) -> None:
         """Register the handlers for the SIP messages that a cluster's peers relay."""
-        cluster.register_handler(FrameKind.STRAY, self._on_relayed_frame)
-        cluster.register_handler(FrameKind.COPY, self._on_copy_frame)
+        cluster.register_frame_handler(FrameKind.STRAY, self._on_relayed_frame)
+        cluster.register_frame_handler(FrameKind.COPY, self._on_copy_frame)
 
     def _on_relayed_frame(self, _link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         self._deliver(AnycastDatagram.decode(frame.body))
@@ -51,7 +51,7 @@ class AnycastMessenger:
         """Relay a worker's message to a peer, or deliver it locally if that peer is unreachable."""
         if message[0] == ANYCAST_COPY:
             for cluster, link in reachable_links(self._clusters.values()):
-                cluster.wire.send(link, FrameKind.COPY, 0, message[1:])
+                cluster.wire.send_frame(link, FrameKind.COPY, 0, message[1:])
         elif message[0] == ANYCAST_DATAGRAM:
             self._send_to(int.from_bytes(message[1:3], "little"), message[3:])
 
@@ -59,7 +59,7 @@ class AnycastMessenger:
         for cluster in self._clusters.values():
             link = cluster.links.get(node)
             if link is not None and link.next_hop:
-                cluster.wire.send(link, FrameKind.STRAY, 0, body)
+                cluster.wire.send_frame(link, FrameKind.STRAY, 0, body)
                 return
         self._deliver(AnycastDatagram.decode(body))
 
@@ -73,7 +73,7 @@ class AnycastMessenger:
 
     def _push_to_worker(self, place: int, listener: int, sockaddr: bytes, data: bytes) -> None:
         """Put a message into a worker's inbox; if that is full, drop it as a full socket would."""
-        outcome = inbox_of(self._child, place).push(listener, sockaddr, 0, data)
+        outcome = get_worker_inbox(self._child, place).push(listener, sockaddr, 0, data)
         if outcome == FULL:
             self._counters.add(INBOX_FULL)
         elif outcome == WAKE:

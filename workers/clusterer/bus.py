@@ -18,8 +18,8 @@ from proxy.cluster.frames import HEADER_BYTES
 from proxy.cluster.wire import DATA_CHANNEL, HEARTBEAT_CHANNEL
 from proxy.errors import SipherdError
 from proxy.limits import bounds
-from workers.clusterer.keys import public_key
-from workers.clusterer.poller import Poller, has_message
+from workers.clusterer.keys import derive_public_key
+from workers.clusterer.poller import ZmqEpollPoller, has_message
 from workers.settings.value_types import Endpoint
 
 CHANNELS: Final = (HEARTBEAT_CHANNEL, DATA_CHANNEL)  # in the order in which they are read
@@ -58,28 +58,28 @@ ZAP_REJECTION: Final = [b"400", b"not on the list"]
 _NO_NODES: Final[frozenset[int]] = frozenset()
 
 
-class AllowedPeers:
+class ZapAuthenticator:
     """ZAP authenticator: the list of allowed peers and the user IDs that their messages carry.
 
     With CURVE, a peer is identified by its public key. Without keys it is identified by its source
     address, which is why every node connects from its own address.
     """
 
-    def __init__(self, secure: bool) -> None:
-        self.secure = secure
+    def __init__(self, uses_curve: bool) -> None:
+        self.uses_curve = uses_curve
         self._nodes: dict[bytes, frozenset[int]] = {}
 
     def set_peers(self, peers: Mapping[int, Endpoint], keys: Mapping[int, str]) -> None:
         """Replace the allowed peers. Messages on connections of removed peers are then rejected."""
         found: dict[bytes, set[int]] = {}
         for node, url in peers.items():
-            if not self.secure:
+            if not self.uses_curve:
                 found.setdefault(url.host.encode(), set()).add(node)
             elif node in keys:
                 found.setdefault(keys[node].encode(), set()).add(node)
         self._nodes = {name: frozenset(nodes) for name, nodes in found.items()}
 
-    def nodes_of(self, user: bytes) -> frozenset[int]:
+    def node_ids_for_user(self, user: bytes) -> frozenset[int]:
         """Return the node IDs that a connection with this ZAP user ID may send as."""
         return self._nodes.get(user, _NO_NODES)
 
@@ -96,12 +96,19 @@ class AllowedPeers:
         number, _domain, address, _identity, mechanism = fields[1:6]
         address = address.removeprefix(b"::ffff:")
         user = self._user(mechanism, address, fields[6:])
-        status = [b"200", b"OK"] if self.nodes_of(user) else ZAP_REJECTION
-        reply = [*envelope, _VERSION, number, *status, user if self.nodes_of(user) else b"", b""]
-        return reply, "" if self.nodes_of(user) else address.decode("ascii", "replace")
+        status = [b"200", b"OK"] if self.node_ids_for_user(user) else ZAP_REJECTION
+        reply = [
+            *envelope,
+            _VERSION,
+            number,
+            *status,
+            user if self.node_ids_for_user(user) else b"",
+            b"",
+        ]
+        return reply, "" if self.node_ids_for_user(user) else address.decode("ascii", "replace")
 
     def _user(self, mechanism: bytes, address: bytes, credentials: list[bytes]) -> bytes:
-        if self.secure:
+        if self.uses_curve:
             if mechanism == CURVE and len(credentials) == 1 and len(credentials[0]) == 32:
                 return z85.encode(credentials[0])
             return b""
@@ -113,7 +120,7 @@ class PeerAddress(NamedTuple):
 
     node: int
     url: Endpoint
-    key: str | None
+    public_key: str | None
 
 
 def channel_url(endpoint: Endpoint, channel: int) -> str:
@@ -130,13 +137,13 @@ class ClusterBus:
         self.counters: Counter[str] = Counter()
         self._refused: list[str] = []
         self._secret = secret_key
-        self._public = public_key(secret_key) if secret_key is not None else ""
+        self._public = derive_public_key(secret_key) if secret_key is not None else ""
         self._peers: dict[int, PeerAddress] = {}
         self._dealers: dict[tuple[int, int], Socket] = {}
-        # time at which `ClusterBus.reopen_failed` first saw the failure
+        # time at which `ClusterBus.reopen_failed_connections` first saw the failure
         self._failing: dict[tuple[int, int], int] = {}
-        self._admission = AllowedPeers(secret_key is not None)
-        self.poller = Poller()
+        self._admission = ZapAuthenticator(secret_key is not None)
+        self.poller = ZmqEpollPoller()
         self._context = zmq.Context(io_threads=1)
         self._zap = self._context.socket(zmq.ROUTER)
         self._zap.linger = 0
@@ -184,8 +191,8 @@ class ClusterBus:
         socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, MAX_RECONNECT_MS)
         socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
-        if self._secret is not None and peer.key is not None:
-            socket.curve_serverkey = peer.key.encode()
+        if self._secret is not None and peer.public_key is not None:
+            socket.curve_serverkey = peer.public_key.encode()
             socket.curve_publickey = self._public.encode()
             socket.curve_secretkey = self._secret.encode()
         self._opened += 1  # a unique name, because that of a just closed monitor is still in use
@@ -224,11 +231,11 @@ class ClusterBus:
         self._peers = wanted
 
     @property
-    def is_failing(self) -> bool:
+    def has_failed_send(self) -> bool:
         """True if the last send on any connection failed."""
         return len(self._failing) > 0
 
-    def reopen_failed(self, now: int) -> None:
+    def reopen_failed_connections(self, now: int) -> None:
         """Reopen the connections on which sending has failed for a while.
 
         ZeroMQ abandons a connection permanently after an authentication or protocol failure, such
@@ -304,7 +311,7 @@ class ClusterBus:
         if len(parts) != 2 or len(frame) < HEADER_BYTES:
             self.counters["bad_frames"] += 1
             return
-        speaks_for = self._admission.nodes_of(_zap_user_id(parts[-1]))
+        speaks_for = self._admission.node_ids_for_user(_zap_user_id(parts[-1]))
         sender, hops = frame[8] | frame[9] << 8, frame[12]
         # A relayed frame keeps its original sender, which the relaying node has verified.
         if not speaks_for or (not hops and sender not in speaks_for):

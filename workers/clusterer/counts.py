@@ -14,17 +14,17 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import PIPE, PROFILE
 from proxy.dialog.layout import AT_OWNER, SHARING_TAG
 from proxy.dialog.profiles import BUILTIN_PROFILES, QUOTA_KEY_PREFIX
-from proxy.dialog.record import dialog_string, did_of, is_well_formed
+from proxy.dialog.record import is_record_well_formed, read_dialog_id, read_dialog_string
 from proxy.errors import ShmError
 from proxy.limits.counters import CLUSTER_COUNTS_REFUSED
 from proxy.shm import pipe_view
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.group_counts import ProfileCountTracker
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.words import get_u16
-from workers.runtime.child import Child
-from workers.settings.cluster_rules import profile_count_clusters
+from workers.runtime.child import ChildProcessContext
+from workers.settings.cluster_rules import clusters_sharing_profile_counts
 from workers.settings.contents import DIALOGS, LIMITS
 
 UPDATE_BATCH_SIZE: Final = 500  # peer counts applied per iteration, about 2 ms of work
@@ -34,14 +34,14 @@ PEER_GROUP_FRACTION: Final = 0.7
 TABLE_EPOCH: Final = 1  # constant epoch for the tables; the cluster handles peer restarts
 
 
-class ClusterCounts:
+class ClusterCountExchange:
     """Shares dialog profile counts and rate-limit counts with the other nodes.
 
     Local counts are read from the shared tables and passed to each cluster. The counts of peers are
     written to the shared tables, where workers use them to enforce cluster-wide limits.
     """
 
-    def __init__(self, child: Child, clusters: Mapping[int, Cluster]) -> None:
+    def __init__(self, child: ChildProcessContext, clusters: Mapping[int, Cluster]) -> None:
         tables, config = child.tables, child.config
         contents = {each.id: config.replicated_contents(each) for each in config.cluster.clusters}
         self._clusters = clusters
@@ -49,7 +49,7 @@ class ClusterCounts:
         self._counters = tables.slots.counters(child.slot)
         self._pipe_clusters = [number for number, each in contents.items() if LIMITS in each]
         self._dialog_clusters = [number for number, each in contents.items() if DIALOGS in each]
-        self._profile_clusters = profile_count_clusters(config)
+        self._profile_clusters = clusters_sharing_profile_counts(config)
         self._busy: set[bytes] = set()  # pipes that had a nonzero count
         self._published_to: dict[int, tuple[Cluster, bool]] = {}
         self._members: LocalProfileCounts | None = None
@@ -92,17 +92,17 @@ class ClusterCounts:
                 self._store_profile_count(self._members, name, node, count, until, wall // 1000)
 
     def _publish_pipes(self, now: int) -> None:
-        counts = dict(pipe_view.local_counts(self._pipes, now))
+        counts = dict(pipe_view.local_pipe_counts(self._pipes, now))
         for number in self._pipe_clusters:
             cluster = self._clusters.get(number)
             if cluster is None:
                 continue
             for name, count in counts.items():
-                cluster.counts.set_local(PIPE, name, count)
+                cluster.counts.set_local_count(PIPE, name, count)
                 if name not in self._busy:
                     self._catch_up(cluster, name, now)
             for name in self._busy - counts.keys():
-                cluster.counts.set_local(PIPE, name, 0)
+                cluster.counts.set_local_count(PIPE, name, 0)
         self._busy = set(counts)
 
     def _catch_up(self, cluster: Cluster, name: bytes, now: int) -> None:
@@ -112,7 +112,7 @@ class ClusterCounts:
                 pipe_view.store_peer_count(self._pipes, name, node, TABLE_EPOCH, told, now)
 
     def _publish_profiles(self, members: LocalProfileCounts) -> None:
-        changed = members.poll_changes()
+        changed = members.poll_changed_counts()
         for number in self._profile_clusters:
             cluster = self._clusters.get(number)
             if cluster is None:
@@ -120,8 +120,8 @@ class ClusterCounts:
             listener = (cluster, PROFILE in cluster.counts.disabled)
             knows = self._published_to.get(number) == listener
             self._published_to[number] = listener
-            for key, count in (changed if knows else members.published).items():
-                cluster.counts.set_local(PROFILE, key, count)
+            for key, count in (changed if knows else members.published_counts).items():
+                cluster.counts.set_local_count(PROFILE, key, count)
 
     def _dialog_peers(self) -> set[int]:
         """Return the peers that replicate dialogs to this node, whose calls are already counted."""
@@ -138,7 +138,7 @@ class ClusterCounts:
         if key.partition(b"\0")[0] not in self._names:
             return
         try:
-            taken = members.has_room(key) and members.table.store_peer_count(
+            taken = members.can_store_peer_count(key) and members.table.store_peer_count(
                 key, node, TABLE_EPOCH, count, until, now_s
             )
         except ShmError:  # the peer sends the count again
@@ -152,14 +152,14 @@ class LocalProfileCounts:
 
     def __init__(self, table: ProfileTable, acting: ActiveCallCounter | None) -> None:
         self.table = table
-        self.published: dict[bytes, int] = {}
+        self.published_counts: dict[bytes, int] = {}
         self._acting = acting  # None if all calls in the table are local
         self._groups = ProfileCountTracker(table)
         self._here: dict[bytes, int] = {}
         self._made = 0  # groups created for peers since the last count
         self._knows_all = acting is None  # the published counts covered all calls at the last poll
 
-    def has_room(self, key: bytes) -> bool:
+    def can_store_peer_count(self, key: bytes) -> bool:
         """Return True if the profile table has room for a peer's count of this profile value.
 
         Part of the table is reserved for local calls.
@@ -171,7 +171,7 @@ class LocalProfileCounts:
         self._made += 1
         return True
 
-    def poll_changes(self) -> dict[bytes, int]:
+    def poll_changed_counts(self) -> dict[bytes, int]:
         """Return the dialog profile counts that have changed since the previous poll."""
         changed = self._groups.changed_counts()
         news = {
@@ -179,9 +179,9 @@ class LocalProfileCounts:
         }
         self._made = 0
         _apply_count_changes(self._here, news)
-        for_all = True if self._acting is None else self._acting.is_active_for_all()
+        for_all = True if self._acting is None else self._acting.is_active_for_all_calls()
         if for_all and self._knows_all:
-            _apply_count_changes(self.published, news)
+            _apply_count_changes(self.published_counts, news)
             return news
         self._knows_all = bool(for_all)
         if for_all is None and self._acting is not None:
@@ -190,9 +190,11 @@ class LocalProfileCounts:
         return self._replace_counts(dict(self._here) if for_all else {})
 
     def _replace_counts(self, counts: dict[bytes, int]) -> dict[bytes, int]:
-        news = {key: count for key, count in counts.items() if self.published.get(key) != count}
-        news.update(dict.fromkeys(self.published.keys() - counts.keys(), 0))
-        self.published = counts
+        news = {
+            key: count for key, count in counts.items() if self.published_counts.get(key) != count
+        }
+        news.update(dict.fromkeys(self.published_counts.keys() - counts.keys(), 0))
+        self.published_counts = counts
         return news
 
 
@@ -202,18 +204,18 @@ class ActiveCallCounter:
     The sharing tag of a call decides which node is active for it.
     """
 
-    def __init__(self, page: ClusterPage, dialogs: DialogTable, all_have_tags: bool) -> None:
+    def __init__(self, page: SharedClusterState, dialogs: DialogTable, all_have_tags: bool) -> None:
         self._page = page
         self._dialogs = dialogs
         self._all_have_tags = all_have_tags
         self._cursor = 0
         self._counted: Counter[bytes] = Counter()
 
-    def is_active_for_all(self) -> bool | None:
+    def is_active_for_all_calls(self) -> bool | None:
         """Return True if this node is active for all calls, False for none, None if it varies."""
         if not self._all_have_tags:
             return None
-        acts = {self._page.is_active(tag.encode()) for tag in self._page.tags}
+        acts = {self._page.is_active_for_tag(tag.encode()) for tag in self._page.tags}
         return acts.pop() if len(acts) == 1 else None
 
     def count_next_batch(self, table: ProfileTable) -> dict[bytes, int] | None:
@@ -229,8 +231,8 @@ class ActiveCallCounter:
 
     def _is_ours(self, did: bytes, dialog_hash: int) -> bool:
         for _, payload, _ in self._dialogs.bucket_records(dialog_hash):
-            if is_well_formed(payload) and did_of(payload) == did:
-                tag = dialog_string(payload, SHARING_TAG)
+            if is_record_well_formed(payload) and read_dialog_id(payload) == did:
+                tag = read_dialog_string(payload, SHARING_TAG)
                 return self._page.is_responsible_for(tag, get_u16(payload, AT_OWNER))
         return False
 

@@ -1,7 +1,7 @@
 """Delivers the `auth_drop` command to all other nodes of the cluster.
 
 A removed user or an old password then stops working on every node. The body of an AUTH_DROP frame
-is a `CacheDrop` as a JSON array; later versions may append fields.
+is a `CredentialInvalidation` as a JSON array; later versions may append fields.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from proxy.cluster.messages import FrameKind
 from proxy.errors import BadFrame
 from proxy.limits.bounds import AOR_BYTES
 from workers.clusterer.nodes import reachable_links
-from workers.clusterer.topology import Topology
+from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.user_cache import CacheDrop, apply_drop
+from workers.runtime.user_cache import CredentialInvalidation, apply_credential_invalidation
 from workers.system.clocks import monotonic_ms
 
 _MESSAGE: Final = bytes((InternalMessage.AUTH_DROP,))
@@ -35,22 +35,22 @@ class _Pending(NamedTuple):
     expires_ms: int
 
 
-class CredentialSync:
+class CredentialCacheInvalidator:
     """Exchanges credential cache invalidations (`auth_drop`) with the other nodes.
 
     Each invalidation is retransmitted to a peer until the peer acknowledges it. Retransmission
     stops after `[auth] cache_ttl`, because the peer's cache entry has expired by then.
     """
 
-    def __init__(self, topology: Topology) -> None:
+    def __init__(self, topology: ClusterTopology) -> None:
         self._topology = topology
         self._pending: dict[bytes, _Pending] = {}
         self._applied: deque[bytes] = deque(maxlen=_BATCH)  # to recognise retransmissions
         topology.listeners.append(self._register_handlers)
 
     def _register_handlers(self, cluster: Cluster) -> None:
-        cluster.register_handler(FrameKind.AUTH_DROP, self._on_drop)
-        cluster.register_handler(FrameKind.AUTH_DROP_ACK, self._on_ack)
+        cluster.register_frame_handler(FrameKind.AUTH_DROP, self._on_drop)
+        cluster.register_frame_handler(FrameKind.AUTH_DROP_ACK, self._on_ack)
 
     def send(self, message: bytes) -> bool:
         """Send a cache invalidation from the control process to all peers.
@@ -68,7 +68,7 @@ class CredentialSync:
         self._transmit(FrameKind.AUTH_DROP, body, peers)
         return True
 
-    def retransmit(self, now_ms: int) -> None:
+    def retransmit_unacknowledged(self, now_ms: int) -> None:
         """Retransmit the oldest unacknowledged cache invalidations to the reachable peers."""
         sent = 0
         for body, pending in list(self._pending.items()):
@@ -85,12 +85,12 @@ class CredentialSync:
             if each[1].peer in peers
         ]
         for cluster, link in routes:
-            cluster.wire.send(link, kind, 0, body)
+            cluster.wire.send_frame(link, kind, 0, body)
         return len(routes)
 
     def _on_drop(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         if frame.body not in self._applied:
-            apply_drop(self._topology.child, _decode(frame.body))
+            apply_credential_invalidation(self._topology.child, _decode(frame.body))
             self._applied.append(frame.body)
         self._transmit(FrameKind.AUTH_DROP_ACK, frame.body, {link.peer})
 
@@ -99,7 +99,7 @@ class CredentialSync:
             pending.peers.discard(link.peer)
 
 
-def _decode(body: bytes) -> CacheDrop:
+def _decode(body: bytes) -> CredentialInvalidation:
     """Parse the body of an AUTH_DROP frame; raise BadFrame if it is malformed."""
     try:
         fields = orjson.loads(body)
@@ -110,5 +110,5 @@ def _decode(body: bytes) -> CacheDrop:
             0 <= issued_ms < 1_000 << 31 and len(user) + len(realm) <= AOR_BYTES
         ):
             table = rest[0] if rest and isinstance(rest[0], str) else ""
-            return CacheDrop(user, realm, is_removed, issued_ms, table)
+            return CredentialInvalidation(user, realm, is_removed, issued_ms, table)
     raise BadFrame("malformed AUTH_DROP frame")

@@ -12,9 +12,9 @@ from proxy.storage.queries import (
     decode_result_part,
     encode_storage_query,
 )
-from workers.clusterer.nodes import nodes_from_rows
-from workers.clusterer.operator_commands import OperatorCommands
-from workers.clusterer.topology import Topology
+from workers.clusterer.nodes import parse_node_rows
+from workers.clusterer.operator_commands import ClusterCommandExecutor
+from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import CLUSTERER, InternalMessage
 from workers.runtime.storage_client import storage_mailbox
 
@@ -23,10 +23,10 @@ POLL_INTERVAL_MS: Final = 10_000  # interval between reads of the table
 QUERY_ID_MASK: Final = 0xFFFF_FFFF
 
 
-class DatabaseNodes:
+class NodeListLoader:
     """Loads the cluster nodes from the database at startup, periodically and on reload."""
 
-    def __init__(self, topology: Topology, commands: OperatorCommands) -> None:
+    def __init__(self, topology: ClusterTopology, commands: ClusterCommandExecutor) -> None:
         self._topology = topology
         self._commands = commands
         self._in_database = topology.child.config.cluster.from_database
@@ -46,9 +46,9 @@ class DatabaseNodes:
             return
         if not self._began:
             self._began = True
-            remembered = self._topology.saved_state.nodes
+            remembered = self._topology.saved_state.node_rows
             if remembered is not None:
-                self._topology.set_nodes(nodes_from_rows(remembered)[0])
+                self._topology.set_nodes(parse_node_rows(remembered)[0])
                 self._commands.replay_saved_commands()
         if now >= self._poll_at:
             self._poll_at = now + POLL_INTERVAL_MS
@@ -64,7 +64,7 @@ class DatabaseNodes:
         """Handle `clusterer_reload`; the command completes when the query result arrives."""
         if not self._in_database:
             words = "The nodes are defined in the configuration file: use `sipherd reload`"
-            self._commands.set_result(order, words)
+            self._commands.publish_command_result(order, words)
             return
         self._waiting.append(order)
         self._needs_query = True
@@ -72,7 +72,7 @@ class DatabaseNodes:
         self._query_id = self._query_id + 1 & QUERY_ID_MASK
         self._asked_at = -QUERY_TIMEOUT_MS
 
-    def receive(self, message: bytes) -> bool:
+    def on_query_result(self, message: bytes) -> bool:
         """Handle part of a query result; return False if the message is of another kind."""
         if message[:1] != bytes((InternalMessage.STORAGE_RESULT,)):
             return False
@@ -97,15 +97,15 @@ class DatabaseNodes:
         ]
         self._needs_query = False
         if not self._waiting and (
-            rows == self._applied_rows or (not rows and topology.saved_state.nodes)
+            rows == self._applied_rows or (not rows and topology.saved_state.node_rows)
         ):
             return  # unchanged, or empty because the table may be in the middle of a reload
         self._applied_rows = rows
-        nodes, wrong = nodes_from_rows(rows)
+        nodes, wrong = parse_node_rows(rows)
         for sentence in wrong:
             topology.child.log.error("invalid node row", reason=sentence)
-        if topology.saved_state.nodes != rows:
-            topology.saved_state.nodes = rows
+        if topology.saved_state.node_rows != rows:
+            topology.saved_state.node_rows = rows
             topology.saved_state.write()
         if self._waiting:  # an operator's reload, not the startup
             self._commands.clear_node_removals()
@@ -121,7 +121,7 @@ class DatabaseNodes:
 
     def _finish(self, failure: str) -> None:
         for order in self._waiting:
-            self._commands.set_result(order, failure)
+            self._commands.publish_command_result(order, failure)
         if self._waiting and failure:
-            self._needs_query = self._topology.saved_state.nodes is None
+            self._needs_query = self._topology.saved_state.node_rows is None
         self._waiting = []

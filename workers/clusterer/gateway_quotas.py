@@ -18,8 +18,8 @@ from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, OVER_CALL_LIMIT, GatewayTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.words import get_u16
-from workers.runtime.child import Child
-from workers.runtime.gateways import GatewaySource, unique_gateway_entries
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
 
 OTHER_NODES_ID: Final = 1  # pseudo node ID that holds all channels outside our quota
 NEVER_EXPIRES: Final = 0xFFFF_FFFF
@@ -31,11 +31,11 @@ DID_NODE_OFFSET: Final = 12
 class SharedChannelCounters:
     """Implementation of `ChannelCounters` on the shared profile and gateway tables."""
 
-    def __init__(self, child: Child, members: ProfileTable) -> None:
+    def __init__(self, child: ChildProcessContext, members: ProfileTable) -> None:
         self._child = child
         self._members = members
         self._gateways: GatewayTable = child.tables.gateways
-        self._source = GatewaySource(child.config.node.runtime_dir, self._gateways)
+        self._source = GatewayDefinitionSource(child.config.node.runtime_dir, self._gateways)
         self._configured_limits: dict[bytes, int] = {}  # call limit of each gateway; 0 = unlimited
         self._refused: dict[bytes, int] = {}
         self._quotas: dict[bytes, int] = {}  # quotas as stored for the workers
@@ -44,7 +44,7 @@ class SharedChannelCounters:
 
     def gateway_usage(self, gone: frozenset[int]) -> dict[bytes, GatewayUsage] | None:
         """Return the usage of each gateway with a call limit, or None while it is unknown."""
-        if self._source.refresh(self._child.config.gateways):
+        if self._source.reload_if_changed(self._child.config.gateways):
             found = list(unique_gateway_entries(self._source.groups))
             self._configured_limits = {each.name.encode(): each.calls for each in found}
             for each in found:
@@ -116,7 +116,7 @@ class GatewayCallScan:
     upgrade.
     """
 
-    ROWS: Final = 20_000  # members per batch, a few milliseconds of work
+    MEMBERS_PER_BATCH: Final = 20_000  # members per batch, a few milliseconds of work
     RESCAN_INTERVAL_S: Final = 5.0
     UPGRADE_WINDOW_S: Final = 60.0
 
@@ -145,7 +145,7 @@ class GatewayCallScan:
             return True
         if self._cursor == 0 and now < self._next_at:
             return self._is_known
-        rows, self._cursor = self._members.scan_members(self._cursor, self.ROWS)
+        rows, self._cursor = self._members.scan_members(self._cursor, self.MEMBERS_PER_BATCH)
         for _, key, did, dialog_hash, _ in rows:
             if key.startswith(GATEWAY_KEY_PREFIX) and key[len(GATEWAY_KEY_PREFIX) :] in names:
                 self._check_call(key, did, dialog_hash)

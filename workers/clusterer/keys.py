@@ -10,7 +10,7 @@ import zmq
 from proxy.errors import SipherdError
 
 
-def public_key(secret: str) -> str:
+def derive_public_key(secret: str) -> str:
     """Return the CURVE public key for a secret key."""
     return zmq.curve_public(secret.encode()).decode()
 

@@ -12,7 +12,7 @@ from proxy.cluster.messages import FrameKind
 from proxy.limits.counters import EVENTS_LOST
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.clusterer.nodes import reachable_links
-from workers.clusterer.topology import Topology
+from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import CLUSTERER, InternalMessage
 from workers.runtime.storage_client import storage_mailbox
 
@@ -23,20 +23,20 @@ MAX_QUEUED_EVENTS: Final = 10_000
 EVENT_BATCH_SIZE: Final = 100  # events sent per call, because a socket drops what exceeds its queue
 
 
-class RowMessenger:
+class ProvisioningSyncRelay:
     """Relays provisioning replication messages between the storage processes of the nodes.
 
     The messages concern provisioned database rows, such as users, domains and gateways.
     """
 
-    def __init__(self, topology: Topology) -> None:
+    def __init__(self, topology: ClusterTopology) -> None:
         self._topology = topology
         self._shares = bool(topology.child.config.cluster.provisioned)
         topology.listeners.append(self._register_handler)
 
     def _register_handler(self, cluster: Cluster) -> None:
         if self._shares:
-            cluster.register_handler(FrameKind.ROWS, self._on_rows_frame)
+            cluster.register_frame_handler(FrameKind.ROWS, self._on_rows_frame)
 
     def _on_rows_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         """Pass a ROWS frame to the storage process; if it is dropped, it is requested again."""
@@ -53,18 +53,18 @@ class RowMessenger:
         node, body = int.from_bytes(message[1:3], "little"), message[3:]
         for cluster, link in reachable_links(self._topology.clusters.values()):
             if node in (ALL_NODES, link.peer):
-                cluster.wire.send(link, FrameKind.ROWS, 0, body)
+                cluster.wire.send_frame(link, FrameKind.ROWS, 0, body)
         return True
 
 
-class EventMessenger:
+class HistoryEventRelay:
     """Relays history events between the nodes, so that the history survives a failover.
 
     Events wait in a bounded queue while no peer is reachable. A node that was down misses the
     events of that time.
     """
 
-    def __init__(self, topology: Topology) -> None:
+    def __init__(self, topology: ClusterTopology) -> None:
         self._topology = topology
         self._waiting: deque[bytes] = deque(maxlen=MAX_QUEUED_EVENTS)
         self.has_backlog = False  # more events are ready than were sent
@@ -72,7 +72,7 @@ class EventMessenger:
         topology.listeners.append(self._register_handler)
 
     def _register_handler(self, cluster: Cluster) -> None:
-        cluster.register_handler(FrameKind.EVENT, self._on_event_frame)
+        cluster.register_frame_handler(FrameKind.EVENT, self._on_event_frame)
 
     def _on_event_frame(self, _link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         events = self._topology.child.tables.events
@@ -96,4 +96,4 @@ class EventMessenger:
         for _ in range(min(most, len(self._waiting)) if others else 0):
             body = self._waiting.popleft()
             for cluster, link in others:
-                cluster.wire.send(link, FrameKind.EVENT, 0, body)
+                cluster.wire.send_frame(link, FrameKind.EVENT, 0, body)

@@ -22,14 +22,14 @@ COLUMNS: Final = 10
 class ClusterNode(NamedTuple):
     """One member of a cluster, which may be this node."""
 
-    cluster: int
-    node: int
+    cluster_id: int
+    node_id: int
     url: Endpoint
     enabled: bool = True
     no_ping_retries: int = NO_PING_RETRIES
     priority: int = DEFAULT_NODE_PRIORITY
     sip_addr: str = ""
-    seed: bool = False
+    is_seed_node: bool = False
     description: str = ""
     db_id: int = NOT_STORED
 
@@ -39,12 +39,14 @@ def configured_nodes(config: Config) -> list[ClusterNode]:
     found = []
     for member in config.cluster.clusters:
         assert config.cluster.bind is not None
-        found.append(ClusterNode(member.id, config.node.id, config.cluster.bind, seed=member.seed))
+        found.append(
+            ClusterNode(member.id, config.node.id, config.cluster.bind, is_seed_node=member.seed)
+        )
         found += [ClusterNode(member.id, node, url) for node, url in member.peers.items()]
     return found
 
 
-def nodes_from_rows(rows: Iterable[list[str | None]]) -> tuple[list[ClusterNode], list[str]]:
+def parse_node_rows(rows: Iterable[list[str | None]]) -> tuple[list[ClusterNode], list[str]]:
     """Return the nodes in `clusterer` rows, and an error message for each invalid row."""
     found: dict[tuple[int, int], ClusterNode] = {}
     wrong = []
@@ -54,7 +56,7 @@ def nodes_from_rows(rows: Iterable[list[str | None]]) -> tuple[list[ClusterNode]
         except ValueError as error:
             wrong.append(f"row {row[0] if row else '?'}: {error}")
         else:
-            found[node.cluster, node.node] = node
+            found[node.cluster_id, node.node_id] = node
     return list(found.values()), wrong
 
 
@@ -86,7 +88,7 @@ def _from_row(row: list[str | None]) -> ClusterNode:
         no_ping_retries=retries,
         priority=priority,
         sip_addr=row[7] or "",
-        seed=SEED in (row[8] or "").replace(",", " ").split(),
+        is_seed_node=SEED in (row[8] or "").replace(",", " ").split(),
         description=row[9] or "",
         db_id=db_id,
     )

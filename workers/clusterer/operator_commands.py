@@ -9,7 +9,7 @@ from typing import Any, Final
 import orjson
 
 from proxy.cluster.cluster import Cluster
-from workers.clusterer.topology import Topology
+from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.contents import COUNTER_CAPABILITIES, TABLE_CAPABILITIES
 
@@ -26,7 +26,7 @@ class ClusterCommandError(Exception):
     """Raised with the reason why a control command cannot be executed."""
 
 
-class OperatorCommands:
+class ClusterCommandExecutor:
     """Executes the cluster commands of `sipherd ctl` inside the clusterer process.
 
     Each command arrives as a message with a request number, a name and arguments.
@@ -34,7 +34,7 @@ class OperatorCommands:
 
     def __init__(
         self,
-        topology: Topology,
+        topology: ClusterTopology,
         activate: Callable[[Cluster, str], None],
         report_soon: Callable[[], None],
     ) -> None:
@@ -42,7 +42,7 @@ class OperatorCommands:
         self._activate_tag = activate
         self._report_soon = report_soon
         # reloads the nodes; takes the request number
-        self.reload: Callable[[int], None] = self.set_result
+        self.reload: Callable[[int], None] = self.publish_command_result
         self.results: dict[str, str] = {}  # the latest results; "" means success
         self._handlers: dict[str, Callable[..., None]] = {
             "set_status": self._set_status,
@@ -52,7 +52,7 @@ class OperatorCommands:
             "synchronize": self._synchronize,
         }
 
-    def receive(self, message: bytes) -> None:
+    def on_message(self, message: bytes) -> None:
         """Execute a control command, or pass any other message on to the anycast relay."""
         if message[:1] != bytes((InternalMessage.CLUSTER_COMMAND,)):
             self._topology.anycast_messenger.send(message)
@@ -65,10 +65,10 @@ class OperatorCommands:
         try:
             self._handlers[order["name"]](**order["arguments"])
         except ClusterCommandError as refusal:
-            self.set_result(number, str(refusal))
+            self.publish_command_result(number, str(refusal))
         else:
             self._save_if_persistent(order["name"], order["arguments"])
-            self.set_result(number)
+            self.publish_command_result(number)
 
     def _save_if_persistent(self, name: str, arguments: dict[str, Any]) -> None:
         if name not in PERSISTENT_COMMANDS:
@@ -97,7 +97,7 @@ class OperatorCommands:
             memory.persistent_commands = left
             memory.write()
 
-    def set_result(self, number: int, failure: str = DONE) -> None:
+    def publish_command_result(self, number: int, failure: str = DONE) -> None:
         """Publish a command's result: success, or the reason for its failure."""
         self.results[str(number)] = failure
         while len(self.results) > MAX_RESULTS:
@@ -125,9 +125,9 @@ class OperatorCommands:
         found = self._get_cluster(cluster)
         for table in found.settings.all_tables:
             if TABLE_CAPABILITIES[table] == capability:
-                found.set_capability(table, status, self._topology.ticked_at)
+                found.set_table_replication(table, status, self._topology.ticked_at)
                 return
-        for kind in self._topology.count_kinds(cluster):
+        for kind in self._topology.shared_count_kinds(cluster):
             if COUNTER_CAPABILITIES[kind] == capability:
                 found.counts.set_enabled(kind, status)
                 return
@@ -140,7 +140,9 @@ class OperatorCommands:
             raise ClusterCommandError("This node cannot remove itself")
         if topology.find_node(cluster, node) is None:
             raise ClusterCommandError("Node not found")
-        left = [each for each in topology.nodes if (each.cluster, each.node) != (cluster, node)]
+        left = [
+            each for each in topology.nodes if (each.cluster_id, each.node_id) != (cluster, node)
+        ]
         topology.set_nodes(left)
 
     def _activate(self, tag: str) -> None:

@@ -12,7 +12,7 @@ MAX_EVENTS: Final = 16  # maximum events per epoll call
 POLLIN: Final = int(zmq.POLLIN)  # a plain int, because enum operators are slow
 
 
-class Poller:
+class ZmqEpollPoller:
     """A faster replacement for zmq.Poller, which queries each socket twice per wait."""
 
     def __init__(self) -> None:

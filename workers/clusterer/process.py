@@ -15,18 +15,18 @@ from proxy.cluster.cluster import Cluster
 from proxy.shm.table_ids import READER_CLUSTER
 from workers.clusterer import saved_state
 from workers.clusterer.bus import ClusterBus
-from workers.clusterer.counts import ClusterCounts
-from workers.clusterer.credential_sync import CredentialSync
-from workers.clusterer.database_nodes import DatabaseNodes
-from workers.clusterer.messengers import EventMessenger, RowMessenger
+from workers.clusterer.counts import ClusterCountExchange
+from workers.clusterer.credential_sync import CredentialCacheInvalidator
+from workers.clusterer.database_nodes import NodeListLoader
+from workers.clusterer.messengers import HistoryEventRelay, ProvisioningSyncRelay
 from workers.clusterer.nodes import configured_nodes
-from workers.clusterer.operator_commands import OperatorCommands
-from workers.clusterer.poller import Poller
-from workers.clusterer.report import ClusterReport
+from workers.clusterer.operator_commands import ClusterCommandExecutor
+from workers.clusterer.poller import ZmqEpollPoller
+from workers.clusterer.report import ClusterStatusReporter
 from workers.clusterer.tag_watch import SharingTagManager
-from workers.clusterer.topology import Topology
-from workers.runtime.child import Child, Commit
-from workers.settings.cluster import DEFAULT_TIMING, read_secret_key
+from workers.clusterer.topology import ClusterTopology
+from workers.runtime.child import ChildProcessContext, Commit
+from workers.settings.cluster import DEFAULT_TIMING, read_cluster_secret_key
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.system.priority import yield_cpu
 
@@ -88,29 +88,31 @@ class TickPacer:
 class ClustererProcess:
     """The clusterer process: this node's clusters, their table stores and the bus."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         config = child.config
         assert config.cluster.bind is not None
-        assert child.clusterer is not None
+        assert child.clusterer_mailbox is not None
         self.child = child
-        self.mailbox = child.clusterer
+        self.mailbox = child.clusterer_mailbox
         self.ring = child.tables.changes
         self.wake_fd = child.reader_eventfds[READER_CLUSTER]
         self.saved_state = saved_state.load_saved_state(child, wall_ms())
         key = config.cluster.key_file
-        secret = None if config.cluster.insecure or key is None else read_secret_key(key)
+        secret = None if config.cluster.insecure or key is None else read_cluster_secret_key(key)
         self.bus = ClusterBus(config.node.id, config.cluster.bind, secret)
-        self.topology = Topology(child, self.bus, self.saved_state, self.wake)
-        self.rows = RowMessenger(self.topology)
-        self.events = EventMessenger(self.topology)
-        self.credentials = CredentialSync(self.topology)
+        self.topology = ClusterTopology(
+            child, self.bus, self.saved_state, self.request_immediate_tick
+        )
+        self.rows = ProvisioningSyncRelay(self.topology)
+        self.events = HistoryEventRelay(self.topology)
+        self.credentials = CredentialCacheInvalidator(self.topology)
         self.clusters, self.stores = self.topology.clusters, self.topology.stores
-        self.commands = OperatorCommands(self.topology, self.activate_tag, self._report_soon)
-        self.database_nodes = DatabaseNodes(self.topology, self.commands)
+        self.commands = ClusterCommandExecutor(self.topology, self.activate_tag, self._report_soon)
+        self.database_nodes = NodeListLoader(self.topology, self.commands)
         self.commands.reload = self.database_nodes.reload
-        self.report = ClusterReport(self.topology, self.commands.results)
+        self.report = ClusterStatusReporter(self.topology, self.commands.results)
         self.tags = SharingTagManager(child, self.clusters)
-        self.counts = ClusterCounts(child, self.clusters)
+        self.counts = ClusterCountExchange(child, self.clusters)
         self.pacing = TickPacer()
         self.should_yield = False  # busy enough that the CPU should be yielded
         self.next_tick_at = self.report_at = self.tags_at = self.counts_at = 0
@@ -119,15 +121,15 @@ class ClustererProcess:
         self.slack = 0  # how long a report or tag check may be delayed to share a wake-up
         # records sent and applied: now, and at the last report
         self.record_count = self.reported_record_count = 0
-        self.stop_poller = Poller()  # the events that interrupt a batching sleep
+        self.stop_poller = ZmqEpollPoller()  # the events that interrupt a batching sleep
         for fd in (child.stop_fd, child.parent_fd):
             self.stop_poller.register(fd)
             self.bus.poller.register(fd)
         for fd in (self.wake_fd, self.mailbox.eventfd, child.wakeup_fd):
             # edge-triggered, because they are never read
             self.bus.poller.register(fd, select.EPOLLIN | select.EPOLLET)
-        if self.tags.fd >= 0:
-            self.bus.poller.register(self.tags.fd)
+        if self.tags.address_watch_fd >= 0:
+            self.bus.poller.register(self.tags.address_watch_fd)
         if secret is None:
             child.log.warning("nodes are not authenticated", bind=config.cluster.bind)
         if not config.cluster.from_database:
@@ -135,7 +137,7 @@ class ClustererProcess:
             self.commands.replay_saved_commands()
         child.prepare = self.prepare
 
-    def prepare(self, child: Child) -> Commit:
+    def prepare(self, child: ChildProcessContext) -> Commit:
         """Prepare a reload of the nodes and keys; the returned `Commit` applies it."""
         cluster = child.config.cluster
         nodes = None if cluster.from_database else configured_nodes(child.config)
@@ -168,7 +170,7 @@ class ClustererProcess:
         if nap:
             self.next_tick_at = 0
             return self.stop_poller.poll(nap) or self.bus.poller.poll(0)
-        poll_timeout = self.poll_timeout()
+        poll_timeout = self.prepare_poll_timeout_ms()
         if poll_timeout == 0 and self.should_yield:
             yield_cpu()
         return self.bus.poller.poll(poll_timeout)
@@ -180,14 +182,14 @@ class ClustererProcess:
         taken = sum(cluster.wire.counters["applied"] for cluster in clusters)
         self.record_count = told + taken
         nap = self.pacing.batch_sleep_ms(told, taken, time.thread_time_ns())
-        waited_for = any(cluster.anti_entropy.is_transferring for cluster in clusters)
+        waited_for = any(cluster.anti_entropy.is_transferring_snapshot for cluster in clusters)
         self.should_yield = waited_for or self.pacing.was_long
         return 0 if waited_for else nap  # the peer is waiting for snapshot frames
 
-    def poll_timeout(self) -> int:
+    def prepare_poll_timeout_ms(self) -> int:
         """Return the poll timeout in milliseconds, and request wake-ups if the loop will sleep."""
         now = monotonic_ms()
-        if not self.mailbox.may_sleep():
+        if not self.mailbox.prepare_to_sleep():
             return 0
         others = min(self.report_at, self.tags_at) + self.slack
         wait = max(0, min(self.next_tick_at, others, now + IDLE_CHECK_MS) - now)
@@ -201,16 +203,16 @@ class ClustererProcess:
             return True
         if not all(store.at_end for store in self.stores):
             return False
-        return self.ring.announce_sleep(READER_CLUSTER, self.stores[0].position)
+        return self.ring.request_reader_wakeup(READER_CLUSTER, self.stores[0].change_ring_position)
 
     def run_iteration(self, ready: Container[object]) -> None:
         """Run one loop iteration: handle messages and frames, run the timers, and send."""
         self.child.heartbeat()
-        self.ring.mark_awake(READER_CLUSTER)
+        self.ring.cancel_reader_wakeup(READER_CLUSTER)
         now = monotonic_ms()
         if self.wake_fd in ready:
             self.next_tick_at = min(self.next_tick_at, max(now, self.pacing.next_tick_at))
-        if self.tags.fd in ready or now >= self.tags_at:
+        if self.tags.address_watch_fd in ready or now >= self.tags_at:
             self._check_tags(now)
         for message in self.mailbox.pop_messages(MESSAGE_BATCH_SIZE):
             self._on_message(message)
@@ -218,8 +220,8 @@ class ClustererProcess:
         if self.receive_frames(now, ready):
             wanted = min(cluster.next_deadline() for cluster in self.clusters.values())
             self.next_tick_at = min(self.next_tick_at, max(wanted, self.pacing.next_tick_at))
-            self.tags.publish()
-            self.are_tags_settled = self.tags.are_settled
+            self.tags.publish_tag_states()
+            self.are_tags_settled = self.tags.are_tags_settled
             if not self.are_tags_settled:
                 self.tags_at = min(self.tags_at, now + TAG_CHECK_MS)
         now = monotonic_ms()
@@ -236,8 +238,8 @@ class ClustererProcess:
             self.reported_record_count = self.record_count
             self.database_nodes.tick(now)
             self.events.tick()
-            self.credentials.retransmit(now)
-            self.bus.reopen_failed(now)
+            self.credentials.retransmit_unacknowledged(now)
+            self.bus.reopen_failed_connections(now)
             self.report.tick(now, wall_ms())
 
     @property
@@ -246,7 +248,7 @@ class ClustererProcess:
         return (
             self.record_count == self.reported_record_count
             and not self.child.config.cluster.from_database
-            and not self.bus.is_failing
+            and not self.bus.has_failed_send
             and not self.events.has_backlog
             and all(each.is_idle and not each.wire.events for each in self.clusters.values())
         )
@@ -291,7 +293,7 @@ class ClustererProcess:
             for node, channel, frame in cluster.drain_outbox():
                 self.bus.send(node, channel, frame)
 
-    def wake(self) -> None:
+    def request_immediate_tick(self) -> None:
         """Schedule an immediate timer tick and sharing tag check.
 
         A newly created cluster then has its sharing tags before the first frame.
@@ -307,14 +309,14 @@ class ClustererProcess:
     def activate_tag(self, cluster: Cluster, tag: str) -> None:
         """Make this node active for a sharing tag."""
         cluster.activate_tag(tag, monotonic_ms(), wall_ms())
-        self.tags.publish()
+        self.tags.publish_tag_states()
         self.next_tick_at = 0
 
     def _check_tags(self, now: int) -> None:
         """Update the sharing tags from the virtual IP addresses, before any other work."""
         if self.tags.tick(now, wall_ms()):
             self.next_tick_at = 0
-        self.are_tags_settled = self.tags.are_settled
+        self.are_tags_settled = self.tags.are_tags_settled
         self.tags_at = now + (IDLE_CHECK_MS if self.are_tags_settled else TAG_CHECK_MS)
 
     def _on_message(self, message: bytes) -> None:
@@ -323,10 +325,10 @@ class ClustererProcess:
             self.rows.send,
             self.events.send,
             self.credentials.send,
-            self.database_nodes.receive,
+            self.database_nodes.on_query_result,
         )
         if not any(take(message) for take in takers):
-            self.commands.receive(message)
+            self.commands.on_message(message)
 
     # -- shutdown ----------------------------------------------------------------------------------
 
@@ -343,7 +345,7 @@ class ClustererProcess:
         while time.monotonic() < until and any(map(_has_unacked_changes, self.clusters.values())):
             self._shutdown_iteration()
         for cluster in self.clusters.values():
-            cluster.leave(idle=not self._has_workers())
+            cluster.announce_shutdown(idle=not self._has_workers())
         self.send_frames()
         self.report.tick(monotonic_ms(), wall_ms())
         self.bus.close()
@@ -365,6 +367,6 @@ def _has_unacked_changes(cluster: Cluster) -> bool:
     return any(link.next_hop and link.sender.started and link.sender.acked < head for link in links)
 
 
-def serve(child: Child) -> int:
+def serve(child: ChildProcessContext) -> int:
     """Run the clusterer process until it is asked to stop."""
     return ClustererProcess(child).serve()

@@ -9,14 +9,19 @@ from typing import Final
 from proxy.cluster.destinations import commit_state_record
 from proxy.cluster.merge import WholeRecordCodec
 from proxy.dialog.layout import AT_DUE, AT_PROFILES, AT_STATE, PROFILES
-from proxy.dialog.profiles import Profiles
-from proxy.dialog.record import dialog_string, did_of, gauge_units, is_well_formed
+from proxy.dialog.profiles import DialogProfiles
+from proxy.dialog.record import (
+    dialog_gauge_weight,
+    is_record_well_formed,
+    read_dialog_id,
+    read_dialog_string,
+)
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.states import DialogState
 from proxy.errors import LockTimeout, ShmError, TableFull
 from proxy.limits.counters import CORRUPT_RECORDS, LOCK_TIMEOUTS, PROFILES_FULL
 from proxy.limits.source import TrustedNetworks
-from proxy.registrar.commit import commit_record
+from proxy.registrar.commit import commit_location_record
 from proxy.registrar.replica import BindingsCodec
 from proxy.script_tables.bans import apply_ban_record
 from proxy.script_tables.codec import ScriptRecordCodec
@@ -30,23 +35,23 @@ from proxy.shm.process_table import Counters
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import DESTINATIONS, DIALOGS, LOCATION
 from proxy.shm.words import get_u32
-from workers.clusterer.adapter import TableAdapter
+from workers.clusterer.adapter import ReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
-from workers.runtime.child import Child
-from workers.settings.cluster_rules import gateway_quota_cluster
+from workers.runtime.child import ChildProcessContext
+from workers.settings.cluster_rules import gateway_quota_cluster_id
 from workers.settings.contents import CONTENTS
 
 # above any table's bucket count, so that a cursor can also encode the table
 CURSOR_TABLE_STRIDE: Final = 1 << 32
 
 
-class LocationAdapter(TableAdapter):
+class LocationAdapter(ReplicationAdapter):
     """Replication adapter for the location table and other tables that store bindings."""
 
     def __init__(self, table: LocationTable, table_id: int = LOCATION) -> None:
         super().__init__(table_id, table, BindingsCodec())
 
-    def replicated_body(self, key: bytes, payload: bytes) -> bytes | None:
+    def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
         """Return the location record to send to peers, or None if the record is invalid.
 
         An invalid record would make a peer reject the whole frame.
@@ -55,10 +60,10 @@ class LocationAdapter(TableAdapter):
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
         """Commit a location record with its next expiry time and binding count."""
-        return commit_record(self.table, key, stamp, body)
+        return commit_location_record(self.table, key, stamp, body)
 
 
-class GatewayStateAdapter(TableAdapter):
+class GatewayStateAdapter(ReplicationAdapter):
     """Replication adapter for the gateway state table."""
 
     def __init__(self, table: DestinationTable) -> None:
@@ -73,7 +78,7 @@ class GatewayStateAdapter(TableAdapter):
 ProfileMembership = tuple[bytes, bytes]  # dialog ID, profile key
 
 
-class DialogAdapter(TableAdapter):
+class DialogAdapter(ReplicationAdapter):
     """Replication adapter for the dialog table, which also maintains profile membership.
 
     The profile table is local to each node. Calls of other nodes are added to it like local ones,
@@ -81,12 +86,12 @@ class DialogAdapter(TableAdapter):
     already exist, and leave when their end is replicated.
     """
 
-    def __init__(self, table: DialogTable, profiles: Profiles, counters: Counters) -> None:
+    def __init__(self, table: DialogTable, profiles: DialogProfiles, counters: Counters) -> None:
         super().__init__(DIALOGS, table, DialogCodec())
         self._profiles = profiles
         self._counters = counters
 
-    def replicated_body(self, key: bytes, payload: bytes) -> bytes | None:
+    def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
         """Return the dialog record to send to peers, or None if the record is invalid.
 
         An invalid record would make a peer reject the whole frame.
@@ -104,11 +109,11 @@ class DialogAdapter(TableAdapter):
         one.
         """
         before, after = self._memberships(payload), self._memberships(body)
-        hash32 = self.table.hash_of(key)
+        hash32 = self.table.hash_key(key)
         now = int(time.time())
         for each in after - before:
             self._join(each, hash32, now)
-        units = gauge_units(body[AT_STATE])
+        units = dialog_gauge_weight(body[AT_STATE])
         done = self.table.commit(key, stamp, body, get_u32(body, AT_DUE), units)
         for each in before - after if done else after - before:
             self._leave(each, now)
@@ -116,14 +121,14 @@ class DialogAdapter(TableAdapter):
 
     def _memberships(self, payload: bytes | None) -> set[ProfileMembership]:
         """Return a live dialog's memberships in the profiles that this node declares."""
-        if payload is None or not is_well_formed(payload):
+        if payload is None or not is_record_well_formed(payload):
             return set()
         if payload[AT_STATE] == DialogState.DELETED or not payload[AT_PROFILES]:
             return set()
-        did, names = did_of(payload), self._profiles.names
+        did, names = read_dialog_id(payload), self._profiles.names
         return {
             (did, name + b"\0" + value)
-            for name, value in decode_pairs(dialog_string(payload, PROFILES))
+            for name, value in decode_pairs(read_dialog_string(payload, PROFILES))
             if names.get(name) == (len(value) > 0)
         }
 
@@ -144,10 +149,10 @@ class DialogAdapter(TableAdapter):
             self._counters.add(LOCK_TIMEOUTS, 1)
 
 
-class ScriptAdapter(TableAdapter):
+class ScriptTableAdapter(ReplicationAdapter):
     """Replication adapter for the policy's script tables and for flood bans."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         tables = child.tables.scripts
         super().__init__(table_ids.SCRIPTS, next(iter(tables.values())), ScriptRecordCodec())
         self._child = child
@@ -155,7 +160,7 @@ class ScriptAdapter(TableAdapter):
         self._by_name = {name.encode(): table for name, table in tables.items()}
         self._counters = child.tables.slots.counters(child.slot)
 
-    def table_of(self, key: bytes) -> ScriptRecordStore | None:
+    def table_for_key(self, key: bytes) -> ScriptRecordStore | None:
         """Return the script table that stores a key, or None if only other nodes have it."""
         return self._by_name.get(key.partition(b"\0")[0])
 
@@ -167,7 +172,7 @@ class ScriptAdapter(TableAdapter):
             return rows, number * CURSOR_TABLE_STRIDE + following
         return rows, (number + 1) % len(self._tables) * CURSOR_TABLE_STRIDE
 
-    def replicated_body(self, key: bytes, payload: bytes) -> bytes | None:
+    def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
         """Return the script table record to send to peers, or None if the record is invalid.
 
         An invalid record would make a peer reject the whole frame.
@@ -176,7 +181,7 @@ class ScriptAdapter(TableAdapter):
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
         """Commit a script table record, and apply it at once if it is a flood ban."""
-        table = self.table_of(key)
+        table = self.table_for_key(key)
         done = table is not None and commit_script(table, key, stamp, body, self._counters)
         sources = self._child.tables.sources
         if done and sources is not None and key.startswith(b"\0"):
@@ -186,41 +191,43 @@ class ScriptAdapter(TableAdapter):
         return done
 
 
-def script_adapter(child: Child) -> ScriptAdapter | None:
+def create_script_table_adapter(child: ChildProcessContext) -> ScriptTableAdapter | None:
     """Return the adapter for the script tables, or None if there are none."""
-    return ScriptAdapter(child) if child.tables.scripts else None
+    return ScriptTableAdapter(child) if child.tables.scripts else None
 
 
-def _subscription_adapter(child: Child) -> LocationAdapter | None:
+def _subscription_adapter(child: ChildProcessContext) -> LocationAdapter | None:
     """Return the adapter for subscriptions, or None if there is no subscription table."""
     table = child.tables.subscriptions
     return None if table is None else LocationAdapter(table, table_ids.SUBSCRIPTIONS)
 
 
-def dialog_adapter(child: Child) -> DialogAdapter | None:
+def create_dialog_adapter(child: ChildProcessContext) -> DialogAdapter | None:
     """Return the adapter for dialogs, or None if dialogs are not tracked."""
     table, members = child.tables.dialogs, child.tables.profiles
     if table is None or members is None:
         return None
     settings = child.config.dialog
-    divided = gateway_quota_cluster(child.config) > 0
-    profiles = Profiles(members, settings.profiles, settings.profiles_no_value, divided)
+    divided = gateway_quota_cluster_id(child.config) > 0
+    profiles = DialogProfiles(members, settings.profiles, settings.profiles_no_value, divided)
     return DialogAdapter(table, profiles, child.tables.slots.counters(child.slot))
 
 
-ADAPTERS: Final[dict[int, Callable[[Child], TableAdapter | None]]] = {
+ADAPTERS: Final[dict[int, Callable[[ChildProcessContext], ReplicationAdapter | None]]] = {
     table_ids.LOCATION: lambda child: LocationAdapter(child.tables.location),
-    table_ids.DIALOGS: dialog_adapter,
+    table_ids.DIALOGS: create_dialog_adapter,
     table_ids.SUBSCRIPTIONS: _subscription_adapter,
     table_ids.WAKING: lambda child: LocationAdapter(child.tables.waking, table_ids.WAKING),
-    table_ids.SCRIPTS: script_adapter,
+    table_ids.SCRIPTS: create_script_table_adapter,
     table_ids.DESTINATIONS: lambda child: GatewayStateAdapter(child.tables.destinations),
 }
 
 
-def open_store(child: Child, contents: Collection[str]) -> ReplicatedTableStore:
+def open_replicated_table_store(
+    child: ChildProcessContext, contents: Collection[str]
+) -> ReplicatedTableStore:
     """Return a `ReplicatedTableStore` for the tables named in `contents`."""
-    wanted = [each.table for each in CONTENTS if each.table and each.name in contents]
+    wanted = [each.table_id for each in CONTENTS if each.table_id and each.name in contents]
     adapters = [ADAPTERS[table](child) for table in wanted]
     return ReplicatedTableStore(
         child.tables.changes, [each for each in adapters if each is not None]

@@ -13,7 +13,7 @@ from proxy.errors import ShmError
 from proxy.limits import counters as ids
 from proxy.shm.history import EventKind, HistoryEvent
 from workers.clusterer.saved_state import WRITE_RETRY_MS
-from workers.clusterer.topology import Topology
+from workers.clusterer.topology import ClusterTopology
 from workers.settings.contents import COUNTER_CAPABILITIES
 
 # Mapping from the bus's and the clusters' counter names to statistics counters.
@@ -54,10 +54,10 @@ WARNING_INTERVAL_MS: Final = 60_000
 STARTUP_GRACE_MS: Final = 5_000  # time after startup for peers to be seen
 
 
-class ClusterReport:
+class ClusterStatusReporter:
     """Publishes the clusterer's state to the status page, the counters and the log."""
 
-    def __init__(self, topology: Topology, command_results: dict[str, str]) -> None:
+    def __init__(self, topology: ClusterTopology, command_results: dict[str, str]) -> None:
         self._topology = topology
         self._command_results = command_results  # results of control commands
         self._counters = topology.child.tables.slots.counters(topology.child.slot)
@@ -100,7 +100,7 @@ class ClusterReport:
 
     def _log(self, number: int, cluster: Cluster) -> None:
         log = self._topology.child.log
-        for event, detail in cluster.drain_events():
+        for event, detail in cluster.drain_log_events():
             if event in ERROR_EVENTS:
                 log.error(event, cluster=number, what=detail)
             elif event in WARNING_EVENTS:
@@ -180,17 +180,17 @@ class ClusterReport:
         shown: dict[str, Any] = status.clusterer_list(cluster, now)
         rows = {row["node_id"]: row for row in shown["Nodes"]}
         nodes = []
-        for node in sorted(topology.nodes, key=lambda each: each.node):
-            if node.cluster != number or node.node == cluster.settings.node:
+        for node in sorted(topology.nodes, key=lambda each: each.node_id):
+            if node.cluster_id != number or node.node_id == cluster.settings.node:
                 continue
             off = {"link_state": "Down", "state": "disabled", "next_hop": "none"}
             nodes.append(
                 {
-                    "node_id": node.node,
+                    "node_id": node.node_id,
                     "db_id": node.db_id,
                     "url": f"tcp://{node.url}",
                     **off,
-                    **rows.get(node.node, {}),
+                    **rows.get(node.node_id, {}),
                     "description": node.description or "none",
                     "sip_addr": node.sip_addr or "none",
                 }
@@ -199,7 +199,7 @@ class ClusterReport:
 
     def _capabilities(self, cluster: Cluster) -> dict[str, Any]:
         shown: dict[str, Any] = status.clusterer_list_cap(cluster)
-        for kind in self._topology.count_kinds(cluster.settings.cluster):
+        for kind in self._topology.shared_count_kinds(cluster.settings.cluster):
             off = kind in cluster.counts.disabled
             # Counts are refreshed continuously, so they never need a sync.
             shown["Capabilities"].append(

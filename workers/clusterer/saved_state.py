@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import orjson
 
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.settings.contents import CONTENTS, TABLES
 
 STATE_FILE_NAME: Final = "cluster.json"
@@ -31,13 +31,13 @@ SavedCommand = tuple[str, dict[str, Any]]  # command name and arguments
 class ClustererSavedState:
     """The clusterer's saved state: epoch, table identities, synced clusters and node list."""
 
-    child: Child
+    child: ChildProcessContext
     file: Path
     epoch: int
-    table_seeds: list[int] = field(default_factory=list)
+    table_hash_seeds: list[int] = field(default_factory=list)
     synced_clusters: list[int] = field(default_factory=list)
     reachable_peers: list[int] | None = None  # the peers that were reachable
-    nodes: Rows | None = None  # the node rows last read from the database
+    node_rows: Rows | None = None  # the node rows last read from the database
     # commands that persist until the server stops
     persistent_commands: list[SavedCommand] = field(default_factory=list)
     write_error: str = ""  # error message of the last failed write
@@ -59,10 +59,10 @@ class ClustererSavedState:
         beside = self.file.with_suffix(".new")
         data = {
             "epoch": self.epoch,
-            "tables": self.table_seeds,
+            "tables": self.table_hash_seeds,
             "synced": self.synced_clusters,
             "reached": self.reachable_peers,
-            "nodes": self.nodes,
+            "nodes": self.node_rows,
             "standing": self.persistent_commands,
         }
         fd = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
@@ -73,34 +73,38 @@ class ClustererSavedState:
         beside.rename(self.file)
 
 
-def load_saved_state(child: Child, wall: int) -> ClustererSavedState:
+def load_saved_state(child: ChildProcessContext, wall: int) -> ClustererSavedState:
     """Load the saved state that is still valid, and save it with a new, higher epoch."""
     file = child.config.node.runtime_dir / STATE_FILE_NAME
     before = _read(file)
     epoch, page = before.get("epoch"), child.tables.cluster
     known = epoch if isinstance(epoch, int) and epoch < MAX_EPOCH else 0
-    last = 0 if page is None else page.incarnation()
+    last = 0 if page is None else page.clusterer_start_epoch()
     memory = ClustererSavedState(child, file, max(known + 1, last + 1, wall))
     if last:  # only the clusterer has restarted, not the server
         memory.persistent_commands = _parse_commands(before.get("standing"))
     reached = before.get("reached")
     if isinstance(reached, list):
         memory.reachable_peers = [each for each in reached if isinstance(each, int)]
-    memory.table_seeds = current_table_seeds(child)
+    memory.table_hash_seeds = read_table_hash_seeds(child)
     # Tables that were recreated since are empty, whatever was synced before.
-    if before.get("tables") == memory.table_seeds:
+    if before.get("tables") == memory.table_hash_seeds:
         synced = before.get("synced")
         memory.synced_clusters = [each for each in _as_list(synced) if isinstance(each, int)]
     nodes = before.get("nodes")
     if isinstance(nodes, list) and all(map(_is_row, nodes)):
-        memory.nodes = nodes
+        memory.node_rows = nodes
     memory.write()
     return memory
 
 
-def current_table_seeds(child: Child) -> list[int]:
+def read_table_hash_seeds(child: ChildProcessContext) -> list[int]:
     """Return the hash seed of each replicated table, which changes when it is recreated."""
-    shared = [each.name for each in CONTENTS if each.table and child.config.replicates(each.name)]
+    shared = [
+        each.name
+        for each in CONTENTS
+        if each.table_id and child.config.is_content_replicated(each.name)
+    ]
     scripts = child.tables.scripts.values() if TABLES in shared else ()
     kept = [*(getattr(child.tables, name) for name in shared if name != TABLES), *scripts]
     return [0 if table is None else table.seed for table in kept]

@@ -6,7 +6,7 @@ from proxy.cluster.change_encoder cimport ChangeEncoder
 from proxy.shm.change_reader cimport ChangeReader
 from proxy.shm.changes cimport ChangeRing
 from proxy.shm.table cimport SharedHashTable
-from workers.clusterer.adapter cimport TableAdapter
+from workers.clusterer.adapter cimport ReplicationAdapter
 
 cdef int MAX_COMMIT_ATTEMPTS, PREFETCH_BATCH_SIZE, CURSOR_BITS, _LOST, _OVERRUN, _STRIPE, _WAITING
 cdef long long CURSOR_MASK
@@ -17,26 +17,29 @@ cdef class ReplicatedTableStore:
     cdef readonly dict adapters, codecs
     cdef readonly tuple tables
     cdef list _all
-    cdef readonly bytes previous_body
+    cdef readonly bytes body_before_merge
     cdef ChangeReader _reader
     cdef set _own_changes
 
     @cython.locals(reader=ChangeReader, ring=ChangeRing, keys=list, state=int, table=int,
-                   adapter=TableAdapter, taken=Py_ssize_t)
+                   adapter=ReplicationAdapter, taken=Py_ssize_t)
     cpdef Py_ssize_t read_changes(
         self, Py_ssize_t limit, long long now, ChangeEncoder encoder
     ) except -2
     @cython.locals(table=SharedHashTable, key=bytes, payload=bytes, body=bytes)
-    cdef int _encode_records(self, TableAdapter adapter, list keys, ChangeEncoder encoder) except -1
+    cdef int _encode_records(
+        self, ReplicationAdapter adapter, list keys, ChangeEncoder encoder
+    ) except -1
     cdef _resume(self)
-    @cython.locals(adapter=TableAdapter, records=SharedHashTable, payload=bytes)
-    cpdef bytes fetch(self, int table, bytes key)
-    @cython.locals(keys=list, adapter=TableAdapter, table=int, key=bytes)
+    @cython.locals(adapter=ReplicationAdapter, records=SharedHashTable, payload=bytes)
+    cpdef bytes read_record(self, int table, bytes key)
+    @cython.locals(keys=list, adapter=ReplicationAdapter, table=int, key=bytes)
     cpdef int prefetch(self, list records) except -1
-    @cython.locals(adapter=TableAdapter, records=SharedHashTable, payload=bytes, stamp=uint64_t,
+    @cython.locals(adapter=ReplicationAdapter, records=SharedHashTable, payload=bytes,
+                   stamp=uint64_t,
                    ours=bytes,
                    merged=bytes, _=int)
-    cpdef bytes apply(self, int table, bytes key, bytes body, horizon)
-    @cython.locals(adapter=TableAdapter, number="long long", following="long long", key=bytes,
+    cpdef bytes merge_peer_record(self, int table, bytes key, bytes body, horizon)
+    @cython.locals(adapter=ReplicationAdapter, number="long long", following="long long", key=bytes,
                    payload=bytes, body=bytes, found=list)
-    cpdef tuple scan(self, long long cursor, Py_ssize_t limit)
+    cpdef tuple scan_records(self, long long cursor, Py_ssize_t limit)

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.frames import Record
-from proxy.cluster.store import CHANGES_LOST, ReplicationHorizon
+from proxy.cluster.store import CHANGES_LOST, ExpiryCutoffs
 from proxy.errors import LockTimeout
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import OVERRUN, STRIPE, WAITING, ChangeRing
 from proxy.versions.record_codec import RecordCodec, merge_peer_record
-from workers.clusterer.adapter import TableAdapter
+from workers.clusterer.adapter import ReplicationAdapter
 
 MAX_COMMIT_ATTEMPTS = 64  # high, so that a peer's change wins against a busy phone
 PREFETCH_BATCH_SIZE = 32  # records prefetched together
@@ -27,12 +27,12 @@ _WAITING = WAITING
 class ReplicatedTableStore:
     """One cluster's access to the replicated tables, with its own change ring position."""
 
-    def __init__(self, changes: ChangeRing, adapters: list[TableAdapter]) -> None:
+    def __init__(self, changes: ChangeRing, adapters: list[ReplicationAdapter]) -> None:
         self._all = adapters
         self.exclude_tables(set())
         self.codecs: dict[int, RecordCodec] = {each.table_id: each.codec for each in adapters}
-        # the record body before the last `ReplicatedTableStore.apply`
-        self.previous_body: bytes | None = None
+        # the record body before the last `ReplicatedTableStore.merge_peer_record`
+        self.body_before_merge: bytes | None = None
         self._reader = ChangeReader(changes)
         # end positions of the ring entries for changes applied here
         self._own_changes: set[int] = set()
@@ -47,14 +47,14 @@ class ReplicatedTableStore:
         self.tables = tuple(sorted(self.adapters))
 
     @property
-    def position(self) -> int:
+    def change_ring_position(self) -> int:
         """The read position in the change ring."""
         return self._reader.position
 
     @property
     def at_end(self) -> bool:
         """True if the change ring has no unread entries."""
-        return self._reader.position == self._reader.ring.head
+        return self._reader.position == self._reader.ring.head_position
 
     def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
         """Pass the records that other processes have changed to `encoder`; return their number.
@@ -65,10 +65,10 @@ class ReplicatedTableStore:
         reader = self._reader
         ring = reader.ring
         keys: list[bytes] = []
-        adapter: TableAdapter | None = None
+        adapter: ReplicationAdapter | None = None
         taken = 0
         while taken < limit:
-            state = reader.advance(now)
+            state = reader.read_next_entry(now)
             if state == _WAITING:
                 break
             table = ring.table
@@ -87,7 +87,7 @@ class ReplicatedTableStore:
         return taken
 
     def _encode_records(
-        self, adapter: TableAdapter | None, keys: list[bytes], encoder: ChangeEncoder
+        self, adapter: ReplicationAdapter | None, keys: list[bytes], encoder: ChangeEncoder
     ) -> int:
         """Pass the current state of the records with these keys to the encoder."""
         if adapter is None:
@@ -95,29 +95,29 @@ class ReplicatedTableStore:
         adapter.table.prefetch(keys)
         for key in keys:
             encoder.select_record(adapter.table_id, key)
-            table = adapter.table_of(key)
+            table = adapter.table_for_key(key)
             payload = None if table is None else table.read(key)
             encoder.add_record_state(
-                None if payload is None else adapter.replicated_body(key, payload)
+                None if payload is None else adapter.body_to_replicate(key, payload)
             )
         keys.clear()
         return 0
 
     def _resume(self) -> None:
-        self._reader.resume()
+        self._reader.skip_to_ring_head()
         self._own_changes.clear()
 
-    def fetch(self, table: int, key: bytes) -> bytes | None:
+    def read_record(self, table: int, key: bytes) -> bytes | None:
         """Return a record's current body, or None if it does not exist."""
         adapter = self.adapters[table]
-        records = adapter.table_of(key)
+        records = adapter.table_for_key(key)
         payload = None if records is None else records.read(key)
-        return None if payload is None else adapter.replicated_body(key, payload)
+        return None if payload is None else adapter.body_to_replicate(key, payload)
 
     def prefetch(self, records: list[Record]) -> int:
         """Prefetch the table memory for records that are about to be applied."""
         keys: list[bytes] = []
-        adapter: TableAdapter | None = None
+        adapter: ReplicationAdapter | None = None
         for table, key, _ in records:
             if adapter is None or adapter.table_id != table:
                 if adapter is not None:
@@ -129,19 +129,19 @@ class ReplicatedTableStore:
             adapter.table.prefetch(keys)
         return 0
 
-    def apply(
-        self, table: int, key: bytes, body: bytes, horizon: ReplicationHorizon
+    def merge_peer_record(
+        self, table: int, key: bytes, body: bytes, horizon: ExpiryCutoffs
     ) -> bytes | None:
         """Merge a peer's `body` into the local record; return the result, or None if unchanged."""
         adapter = self.adapters[table]
-        records = adapter.table_of(key)
+        records = adapter.table_for_key(key)
         if records is None:
             return None
         for _ in range(MAX_COMMIT_ATTEMPTS):
             payload = records.read(key)
             stamp = records.last_read_stamp
-            ours = None if payload is None else adapter.replicated_body(key, payload)
-            self.previous_body = ours
+            ours = None if payload is None else adapter.body_to_replicate(key, payload)
+            self.body_before_merge = ours
             merged = merge_peer_record(adapter.codec, ours, body, horizon)
             if merged is None:
                 return None
@@ -153,7 +153,7 @@ class ReplicatedTableStore:
             f"too many concurrent changes to the record of {key!r} to merge a peer's update"
         )
 
-    def scan(self, cursor: int, limit: int) -> tuple[list[Record], int]:
+    def scan_records(self, cursor: int, limit: int) -> tuple[list[Record], int]:
         """Return about `limit` records from `cursor` on, and the next cursor.
 
         Cursor 0 marks both the start and the end. The bits above `CURSOR_BITS` select the table.
@@ -165,7 +165,7 @@ class ReplicatedTableStore:
         rows, following = adapter.scan(cursor & CURSOR_MASK, limit)
         found: list[Record] = []
         for key, payload in rows:
-            body = adapter.replicated_body(key, payload)
+            body = adapter.body_to_replicate(key, payload)
             if body is not None:
                 found.append((adapter.table_id, key, body))
         if following == 0:

@@ -13,11 +13,11 @@ from typing import Final
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.membership import NEVER
-from proxy.cluster.tags import NODE_MASK, TagState
+from proxy.cluster.tags import NODE_MASK, SharingTagState
 from proxy.registrar.tombstone_collection import has_excess_tombstones
-from proxy.shm.cluster_page import ClusterPage
-from workers.runtime.child import Child
-from workers.system.kernel_addresses import Address, AddressWatch
+from proxy.shm.cluster_page import SharedClusterState
+from workers.runtime.child import ChildProcessContext
+from workers.system.kernel_addresses import Address, NetlinkAddressWatcher
 from workers.tables.dialogs import opensips_hash_size
 
 HORIZON_INTERVAL_MS: Final = 1_000  # interval for publishing the expiry cutoffs
@@ -29,11 +29,11 @@ class SharingTagManager:
     A sharing tag determines which node of a cluster is active and which is backup.
     """
 
-    def __init__(self, child: Child, clusters: Mapping[int, Cluster]) -> None:
+    def __init__(self, child: ChildProcessContext, clusters: Mapping[int, Cluster]) -> None:
         page = child.tables.cluster
         assert page is not None
         self._log = child.log
-        self._page: ClusterPage = page
+        self._page: SharedClusterState = page
         self._location = child.tables.location
         self._dialogs, self._config = child.tables.dialogs, child.config
         self._clusters = clusters
@@ -52,16 +52,16 @@ class SharingTagManager:
         self._horizon_at = 0
         self._watch = self._open() if self._addresses else None
 
-    def _open(self) -> AddressWatch | None:
+    def _open(self) -> NetlinkAddressWatcher | None:
         try:
-            return AddressWatch()
+            return NetlinkAddressWatcher()
         except OSError as error:
             # Neither activate nor exit: tags without an address can still be set by command.
             self._log.error("cannot monitor local addresses", reason=error)
             return None
 
     @property
-    def fd(self) -> int:
+    def address_watch_fd(self) -> int:
         """A descriptor that is readable when addresses change, or -1 if none are watched."""
         return -1 if self._watch is None else self._watch.fd
 
@@ -75,18 +75,18 @@ class SharingTagManager:
                 self._restored_clusters.add(number)
                 self._restore(cluster)
         if self._watch is not None:
-            self._watch.read()
+            self._watch.read_pending_messages()
             if self._watch.table.is_complete:
                 self._follow_addresses(self._watch, now, wall)
         self._take_over_tags(now, wall)
-        changed = self.publish()
+        changed = self.publish_tag_states()
         if now >= self._horizon_at:
             self._horizon_at = now + HORIZON_INTERVAL_MS
             self._publish_horizon(wall)
         return changed
 
     @property
-    def are_settled(self) -> bool:
+    def are_tags_settled(self) -> bool:
         """True if no sharing tag may have to be taken over from an unreachable or absent node."""
         if self._clusters.keys() - self._restored_clusters:
             return False
@@ -98,7 +98,7 @@ class SharingTagManager:
                 if link.next_hop and heard[node].last_seen_at != NEVER
             }
             for name in cluster.tags.names:
-                holder = cluster.tags.get(name).holder
+                holder = cluster.tags.get(name).active_node
                 if holder not in {0, cluster.settings.node, *there}:
                     return False
                 if holder == 0 and self._is_address_local.get(name):
@@ -111,12 +111,12 @@ class SharingTagManager:
             tag = name.encode()
             epoch = self._page.tag_epoch(tag)
             if epoch:
-                cluster.tags.restore(name, epoch, _former_holder(self._page, tag))
-        self._page.set_incarnation(cluster.wire.epoch)
+                cluster.tags.restore_saved_state(name, epoch, _former_holder(self._page, tag))
+        self._page.set_clusterer_start_epoch(cluster.wire.epoch)
 
-    def _follow_addresses(self, watch: AddressWatch, now: int, wall: int) -> None:
+    def _follow_addresses(self, watch: NetlinkAddressWatcher, now: int, wall: int) -> None:
         for name, address in self._addresses.items():
-            here, was_here = watch.table.has(address), self._is_address_local.get(name)
+            here, was_here = watch.table.has_address(address), self._is_address_local.get(name)
             cluster = next((b for b in self._clusters.values() if name in b.tags.names), None)
             if cluster is None:  # the cluster's nodes have not been loaded from the database yet
                 self._release_if_address_left(name, here)
@@ -125,7 +125,7 @@ class SharingTagManager:
             tag = cluster.tags.get(name)
             acts = decide_tag_state(tag, cluster.settings.node, here, was_here)
             self._warn_on_split_brain(
-                name, address, tag.holder if here and acts is None else 0, cluster
+                name, address, tag.active_node if here and acts is None else 0, cluster
             )
             if acts:
                 self._log.notice("virtual IP acquired", address=address, tag=name)
@@ -147,26 +147,26 @@ class SharingTagManager:
         """Take over the address-less sharing tags of a node that has shut down cleanly."""
         for cluster in self._clusters.values():
             for name in cluster.tags.names:
-                holder = cluster.tags.get(name).holder
-                if name not in self._addresses and is_successor(cluster, holder, now):
+                holder = cluster.tags.get(name).active_node
+                if name not in self._addresses and is_successor_node(cluster, holder, now):
                     self._log.notice("sharing tag taken over", tag=name, node=holder)
                     cluster.activate_tag(name, now, wall)
 
     def _release_if_address_left(self, name: str, here: bool) -> None:
         tag = name.encode()
-        if not here and self._page.is_active(tag):
+        if not here and self._page.is_active_for_tag(tag):
             self._log.warning("virtual IP lost", address=self._addresses[name], tag=name)
-            self._page.set_tag(tag, self._page.tag_epoch(tag), False)
+            self._page.set_sharing_tag_state(tag, self._page.tag_epoch(tag), False)
 
-    def publish(self) -> bool:
+    def publish_tag_states(self) -> bool:
         """Write tag and sync states to the shared page; return True if a tag has changed."""
         page, changed = self._page, False
         for number, cluster in self._clusters.items():
             for name in cluster.tags.names:
                 tag, known = name.encode(), cluster.tags.get(name)
                 acts = cluster.tags.is_active(name)
-                if (page.tag_epoch(tag), page.is_active(tag)) != (known.epoch, acts):
-                    page.set_tag(tag, known.epoch, acts)
+                if (page.tag_epoch(tag), page.is_active_for_tag(tag)) != (known.epoch, acts):
+                    page.set_sharing_tag_state(tag, known.epoch, acts)
                     changed = True
             synced = cluster.anti_entropy.is_synced()
             if page.is_synced(number) != synced:
@@ -186,30 +186,32 @@ class SharingTagManager:
             crowded = has_excess_tombstones(self._location)
             for cluster in of_tables:
                 cluster.replication.is_low_on_space = crowded
-            horizons = [cluster.replication.expiry_horizon(wall) for cluster in of_tables]
-            self._page.set_expiry_horizon(
+            horizons = [cluster.replication.compute_expiry_cutoffs(wall) for cluster in of_tables]
+            self._page.set_expiry_cutoffs(
                 min(each.tombstone_cutoff for each in horizons),
-                min(cluster.replication.stable_version() for cluster in of_tables),
-                max(each.grace_s for each in horizons),
+                min(cluster.replication.fully_replicated_version() for cluster in of_tables),
+                max(each.replica_expiry_grace_s for each in horizons),
             )
 
 
-def decide_tag_state(tag: TagState, node: int, here: bool, was_here: bool | None) -> bool | None:
+def decide_tag_state(
+    tag: SharingTagState, node: int, here: bool, was_here: bool | None
+) -> bool | None:
     """Decide whether this node activates a sharing tag that follows a virtual IP address.
 
     Return True to activate the tag, False to release it and None for no change. The tag is
     activated when its address appears, is present at startup, or is present while no node holds the
     tag. A node that took the tag meanwhile, by its own address or by command, keeps it.
     """
-    acts = tag.holder == node
+    acts = tag.active_node == node
     if not here:
         return False if acts else None
-    if not acts and (not was_here or tag.holder == 0):
+    if not acts and (not was_here or tag.active_node == 0):
         return True
     return None
 
 
-def is_successor(cluster: Cluster, leaver: int, now: int) -> bool:
+def is_successor_node(cluster: Cluster, leaver: int, now: int) -> bool:
     """Return True if this node takes over the sharing tags of the departed node `leaver`.
 
     That is the case if `leaver` shut down cleanly and this node has the lowest remaining node ID.
@@ -217,20 +219,20 @@ def is_successor(cluster: Cluster, leaver: int, now: int) -> bool:
     known = cluster.membership.peers.get(leaver)
     if (
         known is None
-        or known.heartbeat is None
+        or known.last_heartbeat is None
         or known.last_seen_at != NEVER
         or not cluster.enabled
     ):
         return False
-    others = [node for node, mutual in cluster.membership.neighbours(now) if mutual]
+    others = [node for node, mutual in cluster.membership.list_live_peers(now) if mutual]
     return all(
-        cluster.settings.node < each for each in others if cluster.membership.is_enabled(each)
+        cluster.settings.node < each for each in others if cluster.membership.is_peer_enabled(each)
     )
 
 
-def _former_holder(page: ClusterPage, tag: bytes) -> int:
+def _former_holder(page: SharedClusterState, tag: bytes) -> int:
     """Return the node that held a tag according to the shared page, or 0 if none."""
-    if page.is_active(tag):
+    if page.is_active_for_tag(tag):
         return page.node
     claimed_by = page.tag_epoch(tag) & NODE_MASK
     return 0 if claimed_by == page.node else claimed_by

@@ -8,26 +8,26 @@ from dataclasses import replace
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.settings import make_secret_fingerprint
 from proxy.versions.hlc import HybridClock
-from workers.clusterer.anycast_relay import AnycastMessenger
+from workers.clusterer.anycast_relay import AnycastRelay
 from workers.clusterer.bus import ClusterBus
 from workers.clusterer.gateway_quotas import SharedChannelCounters
 from workers.clusterer.nodes import ClusterNode, node_failure_timeout_ms
-from workers.clusterer.replicated import open_store
+from workers.clusterer.replicated import open_replicated_table_store
 from workers.clusterer.saved_state import ClustererSavedState
 from workers.clusterer.store import ReplicatedTableStore
-from workers.runtime.child import Child
-from workers.settings.cluster import MemberSettings
-from workers.settings.cluster_rules import cluster_settings, gateway_quota_cluster
+from workers.runtime.child import ChildProcessContext
+from workers.settings.cluster import ClusterMembershipSettings
+from workers.settings.cluster_rules import build_cluster_protocol_settings, gateway_quota_cluster_id
 from workers.settings.contents import CONTENTS, TABLE_CAPABILITIES, TABLES_ADDED_AFTER_0_1
 from workers.settings.value_types import Endpoint
 
 
-class Topology:
+class ClusterTopology:
     """The nodes of all configured clusters, and this node's `Cluster` object for each."""
 
     def __init__(
         self,
-        child: Child,
+        child: ChildProcessContext,
         bus: ClusterBus,
         saved_state: ClustererSavedState,
         wake: Callable[[], None],
@@ -44,9 +44,9 @@ class Topology:
         self.keys = dict(child.config.cluster.peer_keys)
         # (cluster, node) pairs disabled by an operator
         self.disabled_nodes: set[tuple[int, int]] = set()
-        self.anycast_messenger = AnycastMessenger(child, self.clusters)
+        self.anycast_messenger = AnycastRelay(child, self.clusters)
         if child.config.cluster.anycast:
-            self.listeners.append(self.anycast_messenger.register_handlers)
+            self.listeners.append(self.anycast_messenger.register_frame_handlers)
         self.ticked_at = 0  # time of the clusters' last tick
 
     def set_nodes(self, nodes: list[ClusterNode]) -> None:
@@ -56,15 +56,16 @@ class Topology:
         urls: dict[int, Endpoint] = {}
         for member in self.child.config.cluster.clusters:
             own = self.find_node(member.id, me)
-            peers = self.peers(member.id)
-            urls |= {each.node: each.url for each in peers}
-            cluster = self._get_or_create_cluster(member, tuple(each.node for each in peers))
-            cluster.set_seed(own is not None and own.seed)
+            peers = self.enabled_peers(member.id)
+            urls |= {each.node_id: each.url for each in peers}
+            cluster = self._get_or_create_cluster(member, tuple(each.node_id for each in peers))
+            cluster.set_seed(own is not None and own.is_seed_node)
             cluster.membership.failure_timeout_ms = (
                 node_failure_timeout_ms(self.child.config, own) if own else 0
             )
             cluster.set_peers(
-                tuple(each.node for each in peers), {each.node: each.priority for each in peers}
+                tuple(each.node_id for each in peers),
+                {each.node_id: each.priority for each in peers},
             )
             off = (member.id, me) in self.disabled_nodes
             takes_part = own is not None and own.enabled and not off
@@ -76,23 +77,23 @@ class Topology:
                 self.child.log.error("no public key for node", node=node)
         self.wake()
 
-    def peers(self, cluster: int) -> list[ClusterNode]:
+    def enabled_peers(self, cluster: int) -> list[ClusterNode]:
         """Return the enabled peers of a cluster."""
         return [
             each
             for each in self.nodes
-            if each.cluster == cluster
-            and each.node != self.child.config.node.id
+            if each.cluster_id == cluster
+            and each.node_id != self.child.config.node.id
             and each.enabled
-            and (cluster, each.node) not in self.disabled_nodes
+            and (cluster, each.node_id) not in self.disabled_nodes
         ]
 
     def find_node(self, cluster: int, node: int) -> ClusterNode | None:
         """Return a node's definition in a cluster, or None if it is not a member."""
-        same = (each for each in self.nodes if (each.cluster, each.node) == (cluster, node))
+        same = (each for each in self.nodes if (each.cluster_id, each.node_id) == (cluster, node))
         return next(same, None)
 
-    def count_kinds(self, cluster: int) -> list[int]:
+    def shared_count_kinds(self, cluster: int) -> list[int]:
         """Return the kinds of counts (dialog profiles, rate limits) that a cluster's nodes
         share.
         """
@@ -103,13 +104,15 @@ class Topology:
             each.counter_type for each in CONTENTS if each.counter_type and each.name in contents
         ]
 
-    def _get_or_create_cluster(self, member: MemberSettings, peers: tuple[int, ...]) -> Cluster:
+    def _get_or_create_cluster(
+        self, member: ClusterMembershipSettings, peers: tuple[int, ...]
+    ) -> Cluster:
         if member.id in self.clusters:
             return self.clusters[member.id]
         config = self.child.config
-        store = open_store(self.child, sorted(config.replicated_contents(member)))
+        store = open_replicated_table_store(self.child, sorted(config.replicated_contents(member)))
         settings = replace(
-            cluster_settings(config, member, peers),
+            build_cluster_protocol_settings(config, member, peers),
             tables=tuple(sorted(store.codecs.keys() - TABLES_ADDED_AFTER_0_1)),
             optional_tables=tuple(sorted(store.codecs.keys() & TABLES_ADDED_AFTER_0_1)),
             secret_fingerprint=make_secret_fingerprint(self.child.secret, member.id),
@@ -118,7 +121,7 @@ class Topology:
         synced = member.id in self.saved_state.synced_clusters
         members = self.child.tables.profiles
         places = None
-        if members is not None and member.id == gateway_quota_cluster(config):
+        if members is not None and member.id == gateway_quota_cluster_id(config):
             places = SharedChannelCounters(self.child, members)
         cluster = Cluster(settings, store, self.clock, self.saved_state.epoch, synced, places)
         for listen in self.listeners:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from proxy.errors import ExitStatus, SipherdError
-from workers.tables.runtime_dir import CONTROL_SOCKET, is_in_use
+from workers.tables.runtime_dir import CONTROL_SOCKET, is_runtime_dir_in_use
 
 TIMEOUT_S: Final = 60.0
 LIVENESS_CHECK_S: Final = 0.5  # interval between liveness checks while waiting for a response
@@ -23,13 +23,13 @@ CONNECT_RETRY_S: Final = 0.02
 READ_BYTES: Final = 1 << 20
 
 
-class NotRunning(SipherdError):
+class ServerNotRunning(SipherdError):
     """No server is listening on the control socket."""
 
     exit_status = ExitStatus.NOT_RUNNING
 
 
-class NotAllowed(SipherdError):
+class ControlAccessDenied(SipherdError):
     """Access to the control socket was denied because the server runs as another user."""
 
     exit_status = ExitStatus.NOT_ALLOWED
@@ -60,11 +60,11 @@ def send_command(
     except (TimeoutError, BlockingIOError):
         raise ServerNotResponding(_timeout_message(folder, timeout_s)) from None
     except PermissionError:
-        raise NotAllowed(
+        raise ControlAccessDenied(
             f"{path} belongs to another user: run this command as root or as that user."
         ) from None
     except OSError as error:
-        raise NotRunning(
+        raise ServerNotRunning(
             f"cannot connect to the server at {path}: {error.strerror}. Start it, or specify its "
             "configuration with -c."
         ) from None
@@ -108,9 +108,9 @@ def _read_line(server: socket.socket, folder: Path, deadline: float) -> bytes:
 
 
 def _is_frozen(folder: Path) -> bool:
-    from workers.control.health import is_frozen  # imported lazily to keep startup fast
+    from workers.control.health import is_server_frozen  # imported lazily to keep startup fast
 
-    return is_frozen(folder)
+    return is_server_frozen(folder)
 
 
 def _timeout_message(folder: Path, timeout_s: float) -> str:
@@ -128,7 +128,7 @@ def _connect(folder: Path, until: float) -> socket.socket:
         try:
             return _connect_once(folder)
         except (FileNotFoundError, ConnectionRefusedError):
-            if time.monotonic() >= until or not is_in_use(folder):
+            if time.monotonic() >= until or not is_runtime_dir_in_use(folder):
                 raise
         time.sleep(CONNECT_RETRY_S)
 

@@ -23,7 +23,7 @@ class ReadLimitExceeded(Exception):
     """Raised when a stream read exceeds its size limit before the delimiter arrives."""
 
 
-class BufferedStream:
+class BufferedSocketStream:
     """An accepted stream socket with a read buffer."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -93,7 +93,7 @@ def _peer_host(connection: socket.socket) -> str:
     return ""
 
 
-class ConnectionServer:
+class LimitedConnectionServer:
     """A limited set of accepted connections, each served by its own task.
 
     At the limit, the least recently used connection is closed, so that idle clients or clients that
@@ -104,14 +104,14 @@ class ConnectionServer:
         self,
         name: str,
         max_connections: int,
-        handler: Callable[[BufferedStream], Coroutine[Any, Any, None]],
+        handler: Callable[[BufferedSocketStream], Coroutine[Any, Any, None]],
         log: Log,
     ) -> None:
         self._name = name
         self._max_connections = max_connections
         self._handler = handler
         self._log = log
-        self._open: dict[BufferedStream, asyncio.Task[None]] = {}  # least recently used first
+        self._open: dict[BufferedSocketStream, asyncio.Task[None]] = {}  # least recently used first
         self._listener: socket.socket | None = None
 
     def listen(self, listener: socket.socket) -> None:
@@ -137,12 +137,12 @@ class ConnectionServer:
         for each in (*others, *(stream.connection for stream in self._open)):
             each.close()
 
-    def mark_recently_used(self, stream: BufferedStream) -> None:
+    def mark_recently_used(self, stream: BufferedSocketStream) -> None:
         """Mark a connection as the most recently used, so that it is evicted last."""
         if task := self._open.pop(stream, None):
             self._open[stream] = task
 
-    def mark_for_eviction(self, stream: BufferedStream) -> None:
+    def mark_for_eviction(self, stream: BufferedSocketStream) -> None:
         """Mark a connection as the first to be closed when the connection limit is reached.
 
         This is used for connections whose response is being delayed on purpose.
@@ -160,7 +160,7 @@ class ConnectionServer:
     def _accept(self, listener: socket.socket) -> bool:
         """Accept one pending connection. Return False if none was accepted."""
         try:
-            connection = accept(listener)
+            connection = accept_without_fd_leak(listener)
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
             return False  # nothing is pending, or the client has already disconnected
         except (OSError, MemoryError) as error:  # an immediate retry would fail again
@@ -177,10 +177,10 @@ class ConnectionServer:
     def _start_task(self, connection: socket.socket) -> None:
         if len(self._open) >= self._max_connections:
             self._open.pop(next(iter(self._open))).cancel()
-        stream = BufferedStream(connection)
+        stream = BufferedSocketStream(connection)
         self._open[stream] = asyncio.get_running_loop().create_task(self._serve_connection(stream))
 
-    async def _serve_connection(self, stream: BufferedStream) -> None:
+    async def _serve_connection(self, stream: BufferedSocketStream) -> None:
         try:
             await self._handler(stream)
         except (ConnectionError, TimeoutError):
@@ -192,7 +192,7 @@ class ConnectionServer:
             stream.close()
 
 
-def accept(listener: socket.socket) -> socket.socket:
+def accept_without_fd_leak(listener: socket.socket) -> socket.socket:
     """Accept a connection without leaking its descriptor if Python runs out of memory.
 
     This is safe only in a single-threaded process, because another thread could take the descriptor

@@ -29,9 +29,9 @@ from proxy.dialog.rejection_sources import (
     REQUEST,
     SERVER,
 )
-from proxy.shm.event_ring import search_key
+from proxy.shm.event_ring import normalize_search_name
 from proxy.shm.history import EventKind, HistoryEvent
-from workers.control.commands.command import text
+from workers.control.commands.command import decode_for_json
 
 CANCELLED: Final = 487
 # prefix of the commands that originate calls; a user would have a domain
@@ -72,12 +72,12 @@ EVENT_TEXTS: Final = {
 }
 
 
-class EventFormatter:
+class HistoryEventFormatter:
     """A plain-text formatter for the values in an event description. Subclasses add markup."""
 
     def format_text(self, words: bytes) -> str:
         """Format text from a SIP message, such as a reason phrase or User-Agent."""
-        return text(words)
+        return decode_for_json(words)
 
     def format_name(self, who: bytes) -> str:
         """Format a searchable name: a phone, gateway or Call-ID."""
@@ -88,18 +88,18 @@ class EventFormatter:
         return self.format_text(source)
 
 
-PLAIN_FORMATTER: Final = EventFormatter()
+PLAIN_FORMATTER: Final = HistoryEventFormatter()
 
 
-def describe_event(
-    event: HistoryEvent, about: bytes, words: EventFormatter = PLAIN_FORMATTER
+def format_event_sentence(
+    event: HistoryEvent, about: bytes, words: HistoryEventFormatter = PLAIN_FORMATTER
 ) -> str:
     """Describe an event as seen from `about`, the phone, address or Call-ID searched for."""
     source = words.format_address(event.source) if event.source else "here"
     if event.kind == EventKind.CALL:
         told = _describe_call(event, about, words)
     elif event.kind == EventKind.REFUSED:
-        told = f"registration {describe_rejection(event, words)}, from {source}"
+        told = f"registration {format_rejection_sentence(event, words)}, from {source}"
     elif event.kind in EVENT_TEXTS:
         agent = f" ({words.format_text(event.phrase)})" if event.phrase else ""
         told = EVENT_TEXTS[EventKind(event.kind)].format(
@@ -109,19 +109,23 @@ def describe_event(
         told = f"event {event.kind}"
     if event.times > 1:
         told += f", {event.times} times since {format_clock_time(event.at_ms // 1_000)}"
-    if event.kind != EventKind.CALL and search_key(about) != search_key(event.who):
+    if event.kind != EventKind.CALL and normalize_search_name(about) != normalize_search_name(
+        event.who
+    ):
         return f"{words.format_name(event.who)}: {told}"
     return told
 
 
-def _describe_call(event: HistoryEvent, about: bytes, words: EventFormatter) -> str:
+def _describe_call(event: HistoryEvent, about: bytes, words: HistoryEventFormatter) -> str:
     who, other = words.format_name(event.who), words.format_name(event.other)
-    is_by = b"@" in event.transferred_by and search_key(about) == search_key(event.transferred_by)
+    is_by = b"@" in event.transferred_by and normalize_search_name(about) == normalize_search_name(
+        event.transferred_by
+    )
     if is_by:
         told = f"transferred {who} to {other}"
-    elif about and search_key(about) == search_key(event.other):
+    elif about and normalize_search_name(about) == normalize_search_name(event.other):
         told = f"{who} called"
-    elif about and search_key(about) == search_key(event.who):
+    elif about and normalize_search_name(about) == normalize_search_name(event.who):
         told = f"called {other}"
     else:
         told = f"{who} called {other}"
@@ -130,12 +134,14 @@ def _describe_call(event: HistoryEvent, about: bytes, words: EventFormatter) -> 
     elif event.transferred_by and not is_by:
         told += f", transferred by {words.format_name(event.transferred_by)}"
     if event.code != 200:
-        return f"{told}: {describe_rejection(event, words)}"
+        return f"{told}: {format_rejection_sentence(event, words)}"
     by = f", via {words.format_name(event.gateways.rpartition(b' ')[2])}" if event.gateways else ""
     return f"{told}, talked for {format_duration(event.seconds)}{by}"
 
 
-def describe_rejection(event: HistoryEvent, words: EventFormatter = PLAIN_FORMATTER) -> str:
+def format_rejection_sentence(
+    event: HistoryEvent, words: HistoryEventFormatter = PLAIN_FORMATTER
+) -> str:
     """Describe which party or check rejected a request, and with what response."""
     said = f'{event.code} "{words.format_text(event.phrase)}"' if event.phrase else str(event.code)
     if event.details:

@@ -10,8 +10,8 @@ from mmap import PROT_READ, mmap
 from traceback import format_tb
 from typing import Final, NoReturn
 
-from workers.control.connections import ConnectionServer
-from workers.runtime.child import Child
+from workers.control.connections import LimitedConnectionServer
+from workers.runtime.child import ChildProcessContext
 
 MAX_FORKS: Final = 4  # further commands wait for a free slot
 FORK_TIMEOUT_S: Final = 60.0
@@ -23,10 +23,10 @@ ResponseBody = bytes | mmap  # an mmap lets a large result be paged in as it is 
 class ForkRunner:
     """Runs functions in forked processes, each with a snapshot of this process's memory."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         # the parent's connections, which each fork closes
-        self.inherited_servers: list[ConnectionServer] = []
+        self.inherited_servers: list[LimitedConnectionServer] = []
         self._slots = asyncio.Semaphore(MAX_FORKS)
 
     async def run_in_fork(self, work: Callable[[], bytes]) -> ResponseBody:

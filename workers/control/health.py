@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from proxy.errors import ShmError
 from proxy.shm.arena import Arena
-from proxy.shm.page import SharedPage
+from proxy.shm.page import SharedByteString
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
 from workers.system.clocks import monotonic_ms, wall_ms
-from workers.tables.runtime_dir import is_in_use
+from workers.tables.runtime_dir import is_runtime_dir_in_use
 
 if TYPE_CHECKING:
     from workers.tables.shared_files import SharedTables
@@ -52,7 +52,7 @@ class HealthStatus(enum.IntEnum):
     UNKNOWN = 3  # invalid usage, or this user may not read the server's state
 
 
-class Health(NamedTuple):
+class HealthCheckResult(NamedTuple):
     """The result of a health check: a status and a one-line reason."""
 
     status: HealthStatus
@@ -67,37 +67,37 @@ class Health(NamedTuple):
 class HealthSources(NamedTuple):
     """The shared memory areas that the health check reads."""
 
-    slots: ProcessTable
-    workers: WorkerTable
-    storage: SharedPage
-    cluster_status: SharedPage | None  # None if the node is not in a cluster
+    process_table: ProcessTable
+    worker_table: WorkerTable
+    storage_status: SharedByteString
+    cluster_status: SharedByteString | None  # None if the node is not in a cluster
 
 
-def health_sources(tables: SharedTables) -> HealthSources:
+def get_health_sources(tables: SharedTables) -> HealthSources:
     """Return the shared memory areas for a health check from inside a server process."""
     return HealthSources(tables.slots, tables.places, tables.storage, tables.cluster_status)
 
 
-def evaluate_health(pages: HealthSources, now_ms: int, wall_ms: int) -> Health:
+def evaluate_health(pages: HealthSources, now_ms: int, wall_ms: int) -> HealthCheckResult:
     """Evaluate a server's health from its shared memory. `now_ms` is monotonic time."""
     if why := _not_serving_reason(pages, now_ms):
-        return Health(HealthStatus.NOT_SERVING, f"not serving: {why}")
+        return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: {why}")
     if why := _not_synced_reason(pages, wall_ms):
-        return Health(HealthStatus.NOT_SYNCED, f"serving, but not synchronised: {why}")
-    return Health(HealthStatus.SERVING, "serving")
+        return HealthCheckResult(HealthStatus.NOT_SYNCED, f"serving, but not synchronised: {why}")
+    return HealthCheckResult(HealthStatus.SERVING, "serving")
 
 
-def current_health(pages: HealthSources) -> Health:
+def current_health(pages: HealthSources) -> HealthCheckResult:
     """Evaluate a server's health from its shared memory at the current time."""
     return evaluate_health(pages, monotonic_ms(), wall_ms())
 
 
-def check_health(folder: Path) -> Health:
+def check_health(folder: Path) -> HealthCheckResult:
     """Check the health of the server in a runtime directory, retrying briefly on failure."""
     until = time.monotonic() + CHECK_TIMEOUT_S
     try:
-        if not is_in_use(folder):
-            return Health(
+        if not is_runtime_dir_in_use(folder):
+            return HealthCheckResult(
                 HealthStatus.NOT_SERVING, f"not serving: no server is running in {folder}"
             )
         for _ in range(MAX_CHECK_ATTEMPTS):
@@ -108,10 +108,10 @@ def check_health(folder: Path) -> Health:
         return found
     except PermissionError:
         why = f"{folder} belongs to another user: run this command as root or as the server's user"
-        return Health(HealthStatus.UNKNOWN, why)
+        return HealthCheckResult(HealthStatus.UNKNOWN, why)
 
 
-def watch_health(folder: Path) -> Iterator[Health]:
+def watch_health(folder: Path) -> Iterator[HealthCheckResult]:
     """Yield the server's current health, and then again each time its status changes."""
     known = None
     while True:
@@ -122,16 +122,16 @@ def watch_health(folder: Path) -> Iterator[Health]:
         time.sleep(WATCH_INTERVAL_S if found.is_serving else CHECK_RETRY_S)
 
 
-def _check_once(folder: Path) -> Health:
+def _check_once(folder: Path) -> HealthCheckResult:
     try:
         return current_health(_open_health_sources(folder))
     except PermissionError:
         raise
     except (ShmError, OSError):  # the shared files do not exist yet
-        return Health(HealthStatus.NOT_SERVING, f"not serving: {STARTING_REASON}")
+        return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: {STARTING_REASON}")
 
 
-def is_frozen(folder: Path) -> bool:
+def is_server_frozen(folder: Path) -> bool:
     """Return True if the server is frozen, including the supervisor that would recover it.
 
     Missing heartbeats alone prove nothing: workers may have just crashed or be running a slow
@@ -141,11 +141,13 @@ def is_frozen(folder: Path) -> bool:
         pages = _open_health_sources(folder)
     except (ShmError, OSError):
         return False
-    now_ms, supervisor = monotonic_ms(), pages.slots.row(0)
+    now_ms, supervisor = monotonic_ms(), pages.process_table.read_row(0)
     if not _frozen_ms(pages, now_ms):
         return False
     state = _process_state(supervisor.pid)
-    is_alone = _has_heartbeat(supervisor) and now_ms - supervisor.heartbeat >= SUPERVISOR_HUNG_MS
+    is_alone = (
+        _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_MS
+    )
     return state == STOPPED or (is_alone and state != RUNNABLE)
 
 
@@ -157,10 +159,10 @@ def _process_state(pid: int) -> bytes:
         return b""
 
 
-def is_stopping(folder: Path) -> bool:
+def is_server_stopping(folder: Path) -> bool:
     """Return True if the server in a runtime directory has been told to stop."""
     try:
-        return _open_health_sources(folder).workers.is_stopping
+        return _open_health_sources(folder).worker_table.is_stopping
     except (ShmError, OSError):
         return False
 
@@ -173,8 +175,8 @@ def _open_health_sources(folder: Path) -> HealthSources:
     return HealthSources(
         ProcessTable.from_arena(of("processes.table")),
         WorkerTable.from_arena(of("workers.table")),
-        SharedPage.from_arena(of("storage.state")),
-        SharedPage.from_arena(of("cluster.status")) if has_cluster else None,
+        SharedByteString.from_arena(of("storage.state")),
+        SharedByteString.from_arena(of("cluster.status")) if has_cluster else None,
     )
 
 
@@ -183,7 +185,7 @@ def _open_health_sources(folder: Path) -> HealthSources:
 
 def _not_serving_reason(pages: HealthSources, now_ms: int) -> str:
     """Return the reason why the node cannot serve SIP traffic, or "" if it can."""
-    if pages.workers.is_stopping:
+    if pages.worker_table.is_stopping:
         return "the server is stopping"
     silences = _heartbeat_ages_ms(pages, now_ms)
     if not silences:
@@ -192,19 +194,19 @@ def _not_serving_reason(pages: HealthSources, now_ms: int) -> str:
         return f"no heartbeat from any process for {frozen_ms / 1_000:.1f} s"
     place, longest = max(silences.items(), key=lambda each: each[1])
     if longest >= WORKER_HUNG_MS:
-        role = pages.slots.row(FIRST_WORKER_ROW + place).role
+        role = pages.process_table.read_row(FIRST_WORKER_ROW + place).role
         return f"no heartbeat from {role} for {longest / 1_000:.1f} s"
-    supervisor = pages.slots.row(0)
-    if _has_heartbeat(supervisor) and now_ms - supervisor.heartbeat >= SUPERVISOR_HUNG_MS:
+    supervisor = pages.process_table.read_row(0)
+    if _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_MS:
         return "the supervisor is frozen, so crashed processes are not restarted"
-    return not_loaded_reason(pages)
+    return database_not_loaded_reason(pages)
 
 
-def not_loaded_reason(pages: HealthSources) -> str:
+def database_not_loaded_reason(pages: HealthSources) -> str:
     """Return a reason if a reachable database is not loaded yet, otherwise ""."""
     if not _has_process(pages, "storage"):
         return ""
-    storage = _read_json_page(pages.storage)
+    storage = _read_json_page(pages.storage_status)
     away = storage and all(each["state"] == "down" for each in storage["databases"])
     return (
         ""
@@ -220,20 +222,20 @@ def _frozen_ms(pages: HealthSources, now_ms: int) -> int:
     policy at once.
     """
     workers_ms = min(_heartbeat_ages_ms(pages, now_ms).values(), default=0)
-    supervisor = pages.slots.row(0)
-    is_quiet = _has_heartbeat(supervisor) and now_ms - supervisor.heartbeat >= ALL_FROZEN_MS
+    supervisor = pages.process_table.read_row(0)
+    is_quiet = _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= ALL_FROZEN_MS
     return workers_ms if workers_ms >= (ALL_FROZEN_MS if is_quiet else WORKERS_FROZEN_MS) else 0
 
 
 def _heartbeat_ages_ms(pages: HealthSources, now_ms: int) -> dict[int, int]:
     """Return the heartbeat age in milliseconds of each serving worker, by worker slot."""
-    places, found = pages.workers, {}
+    places, found = pages.worker_table, {}
     for place in range(MAX_WORKER_SLOTS):
         if places.get_command(place) is not WorkerCommand.SERVE:
             continue
-        row = pages.slots.row(FIRST_WORKER_ROW + place)
+        row = pages.process_table.read_row(FIRST_WORKER_ROW + place)
         if places.phase(place) is WorkerPhase.SERVING and _has_heartbeat(row):
-            found[place] = max(0, now_ms - row.heartbeat)
+            found[place] = max(0, now_ms - row.last_heartbeat_at)
     return found
 
 
@@ -242,7 +244,7 @@ def _has_heartbeat(row: ProcessRow) -> bool:
 
     Until then the heartbeat field holds the start time, which uses a different clock.
     """
-    return row.pid != 0 and row.heartbeat != row.started_at
+    return row.pid != 0 and row.last_heartbeat_at != row.started_at
 
 
 # -- Synchronization checks ------------------------------------------------------------------------
@@ -250,7 +252,7 @@ def _has_heartbeat(row: ProcessRow) -> bool:
 
 def _not_synced_reason(pages: HealthSources, wall_ms: int) -> str:
     """Return the reason why this node may be missing data, or "" if it is in sync."""
-    if _has_process(pages, "storage") and _read_json_page(pages.storage).get("away"):
+    if _has_process(pages, "storage") and _read_json_page(pages.storage_status).get("away"):
         return "no database is reachable"
     if pages.cluster_status is None:
         return ""
@@ -281,9 +283,9 @@ def _cluster_unsynced_reason(cluster: dict[str, Any], tags: Iterable[dict[str, A
 
 
 def _has_process(pages: HealthSources, role: str) -> bool:
-    return any(pages.slots.row(row).role == role for row in range(1, FIRST_WORKER_ROW))
+    return any(pages.process_table.read_row(row).role == role for row in range(1, FIRST_WORKER_ROW))
 
 
-def _read_json_page(page: SharedPage) -> dict[str, Any]:
+def _read_json_page(page: SharedByteString) -> dict[str, Any]:
     found: dict[str, Any] = json.loads(page.read() or b"{}")
     return found

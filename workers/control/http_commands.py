@@ -19,23 +19,23 @@ from urllib.parse import parse_qsl
 
 import h11
 
-from workers.control.commands import Commands
+from workers.control.commands import CommandRegistry
 from workers.control.forks import ForkRunner, ResponseBody
-from workers.control.health import current_health, health_sources
+from workers.control.health import current_health, get_health_sources
 from workers.control.http_endpoint import (
     CHALLENGE,
     READ_METHODS,
     HttpEndpoint,
     HttpRejection,
-    HttpReply,
-    WrongPassword,
-    check_host,
+    HttpResponse,
+    HttpWrongPassword,
+    check_host_header,
     own_host_names,
     request_path,
 )
 from workers.control.markup import STYLE
 from workers.control.status_page import StatusPage, run_button_action
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.settings.value_types import Endpoint
 
 # the request handler that also serves `sipherd ctl`
@@ -63,16 +63,16 @@ MAX_FORM_FIELDS: Final = 20
 class HttpCommandEndpoint(HttpEndpoint):
     """The HTTP endpoint for management commands and the status page."""
 
-    log_messages = ("management interface listening", "management interface cannot listen")
+    listen_log_messages = ("management interface listening", "management interface cannot listen")
     max_connections = 64
     response_timeout_s = 60.0
 
     def __init__(
         self,
-        child: Child,
+        child: ChildProcessContext,
         address: Endpoint,
         run: RpcHandler,
-        commands: Commands,
+        commands: CommandRegistry,
         forks: ForkRunner,
     ) -> None:
         super().__init__(address, child.log)
@@ -101,11 +101,11 @@ class HttpCommandEndpoint(HttpEndpoint):
         if self._expected_authorization and not hmac.compare_digest(
             given, self._expected_authorization
         ):
-            raise WrongPassword(_basic_auth_username(given))
+            raise HttpWrongPassword(_basic_auth_username(given))
 
     def _check_browser(self, method: bytes, headers: dict[bytes, bytes]) -> None:
         host = headers.get(b"host", b"")
-        check_host(host, own_host_names(self._child.config))
+        check_host_header(host, own_host_names(self._child.config))
         if method in READ_METHODS:
             return
         changes = self._child.config.control.changes
@@ -117,7 +117,9 @@ class HttpCommandEndpoint(HttpEndpoint):
                 "Changes are accepted only from this server's own status page.",
             )
 
-    async def handle_request(self, path: bytes, body: bytes, method: bytes = b"POST") -> HttpReply:
+    async def handle_request(
+        self, path: bytes, body: bytes, method: bytes = b"POST"
+    ) -> HttpResponse:
         """Return the status page or a command's result. A JSON-RPC notification gets 202."""
         if path == STATUS_PAGE_PATH:
             try:
@@ -134,22 +136,22 @@ class HttpCommandEndpoint(HttpEndpoint):
         if not body.strip():
             raise HttpRejection(HTTPStatus.BAD_REQUEST)
         if answer := await self._run(body):
-            return HttpReply(HTTPStatus.OK, answer, JSON)
-        return HttpReply(HTTPStatus.ACCEPTED, b"")
+            return HttpResponse(HTTPStatus.OK, answer, JSON)
+        return HttpResponse(HTTPStatus.ACCEPTED, b"")
 
-    async def _serve_status_page(self, fields: dict[str, str], is_post: bool) -> HttpReply:
+    async def _serve_status_page(self, fields: dict[str, str], is_post: bool) -> HttpResponse:
         commands, ask = self._commands, self._forks.run_in_fork
         if is_post:
             way = bytes(await ask(partial(run_button_action, commands, fields)))
             if not way.startswith(STATUS_PAGE_PATH):
                 raise HttpRejection(HTTPStatus.CONFLICT, way.decode())
-            return HttpReply(HTTPStatus.SEE_OTHER, b"", headers=(("Location", way.decode()),))
-        health = current_health(health_sources(self._child.tables))
+            return HttpResponse(HTTPStatus.SEE_OTHER, b"", headers=(("Location", way.decode()),))
+        health = current_health(get_health_sources(self._child.tables))
 
         def rendered() -> bytes:
             return StatusPage(self._child, commands, health).render(fields)
 
-        return HttpReply(HTTPStatus.OK, await ask(rendered), HTML, SECURITY_HEADERS)
+        return HttpResponse(HTTPStatus.OK, await ask(rendered), HTML, SECURITY_HEADERS)
 
 
 def _basic_auth_username(login: bytes) -> str:

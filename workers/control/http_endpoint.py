@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 import h11
 
 from proxy.limits.source import parse_source_key
-from workers.control.connections import BufferedStream, ConnectionServer
+from workers.control.connections import BufferedSocketStream, LimitedConnectionServer
 from workers.control.forks import ResponseBody
 from workers.runtime.logs import Log
 from workers.settings.sections import Config
@@ -47,7 +47,7 @@ BACKLOG: Final = 128
 
 
 async def _keep_listening(
-    address: Endpoint, connections: ConnectionServer, events: tuple[str, str], log: Log
+    address: Endpoint, connections: LimitedConnectionServer, events: tuple[str, str], log: Log
 ) -> None:
     """Listen on `address` until cancelled, retrying while it is in use or unavailable.
 
@@ -76,7 +76,7 @@ def _listen(address: Endpoint) -> socket.socket:
     return listener
 
 
-class HttpReply(NamedTuple):
+class HttpResponse(NamedTuple):
     """An HTTP response: status, body, content type and extra headers."""
 
     status: HTTPStatus
@@ -92,10 +92,10 @@ class HttpRejection(Exception):
     def __init__(self, status: HTTPStatus, reason: str = "", **headers: str) -> None:
         super().__init__(reason or status.phrase)
         named = tuple((name.replace("_", "-"), value) for name, value in headers.items())
-        self.response = HttpReply(status, f"{self}\n".encode(), headers=named)
+        self.response = HttpResponse(status, f"{self}\n".encode(), headers=named)
 
 
-class WrongPassword(HttpRejection):
+class HttpWrongPassword(HttpRejection):
     """A 401 response to an HTTP request with wrong credentials."""
 
     def __init__(self, user: str, challenge: str = CHALLENGE) -> None:
@@ -108,7 +108,7 @@ def own_host_names(config: Config) -> tuple[str, ...]:
     return socket.gethostname().lower(), *config.node.domains
 
 
-def check_host(host: bytes, own: Iterable[str]) -> None:
+def check_host_header(host: bytes, own: Iterable[str]) -> None:
     """Reject a Host header that could be used for DNS rebinding.
 
     IP addresses, names without a dot and names within the server's own domains are accepted,
@@ -129,13 +129,14 @@ def check_host(host: bytes, own: Iterable[str]) -> None:
 class HttpEndpoint(ABC):
     """Base class for the control process's HTTP listeners. Subclasses handle the requests."""
 
-    log_messages: ClassVar[tuple[str, str]]  # log messages for listening and for failing to listen
+    # log messages for listening and for failing to listen
+    listen_log_messages: ClassVar[tuple[str, str]]
     max_connections: ClassVar[int]
     response_timeout_s: ClassVar[float]  # time allowed for the client to read the response
 
     def __init__(self, address: Endpoint, log: Log) -> None:
         self._address, self._log = address, log
-        self.connections = ConnectionServer(
+        self.connections = LimitedConnectionServer(
             str(address), self.max_connections, self.handle_connection, log
         )
         self._auth_delays: Counter[int] = Counter()  # active wrong-password delays, by source
@@ -145,24 +146,24 @@ class HttpEndpoint(ABC):
         """Raise `HttpRejection` if this endpoint does not accept the request."""
 
     @abstractmethod
-    async def handle_request(self, path: bytes, body: bytes, method: bytes) -> HttpReply:
+    async def handle_request(self, path: bytes, body: bytes, method: bytes) -> HttpResponse:
         """Return the response to a complete request. For a GET, `body` is the query string."""
 
-    async def respond(self, request: h11.Request, body: bytes) -> HttpReply:
+    async def respond(self, request: h11.Request, body: bytes) -> HttpResponse:
         """Pass a complete request to `handle_request`. Override this to read its headers."""
         if request.method in READ_METHODS:
             body = request.target.partition(b"?")[2]
         return await self.handle_request(request_path(request), body, request.method)
 
-    def rejection_response(self, request: h11.Request, rejection: HttpRejection) -> HttpReply:
+    def rejection_response(self, request: h11.Request, rejection: HttpRejection) -> HttpResponse:
         """Return the response to a rejected request. Override this for another format."""
         return rejection.response
 
     async def serve(self) -> None:
         """Accept connections for the lifetime of the process."""
-        await _keep_listening(self._address, self.connections, self.log_messages, self._log)
+        await _keep_listening(self._address, self.connections, self.listen_log_messages, self._log)
 
-    async def handle_connection(self, stream: BufferedStream) -> None:
+    async def handle_connection(self, stream: BufferedSocketStream) -> None:
         """Read one HTTP request from a connection and send the response."""
         http = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEADER_BYTES)
         has_body, request = True, None
@@ -176,24 +177,24 @@ class HttpEndpoint(ABC):
             answer = await self.respond(request, body)
         except HttpRejection as error:
             answer = error.response if request is None else self.rejection_response(request, error)
-            if isinstance(error, WrongPassword):
+            if isinstance(error, HttpWrongPassword):
                 await self._delay_failed_auth(stream, error.user)
         except h11.RemoteProtocolError as error:
-            answer = HttpReply(HTTPStatus(error.error_status_hint), f"{error}\n".encode())
+            answer = HttpResponse(HTTPStatus(error.error_status_hint), f"{error}\n".encode())
         async with asyncio.timeout(self.response_timeout_s):
             for part in _serialize_response(http, answer, has_body):
                 await stream.send(part)
         if answer.drains_request and http.their_state is h11.SEND_BODY:
             await _drain(stream)
 
-    def _throttle_and_check(self, request: h11.Request, stream: BufferedStream) -> None:
+    def _throttle_and_check(self, request: h11.Request, stream: BufferedSocketStream) -> None:
         """Validate a request, replying 429 to a source with too many recent wrong passwords."""
         is_login = any(name == b"authorization" for name, _ in request.headers)
         if is_login and self._auth_delays[_source_key(stream)] >= MAX_AUTH_DELAYS:
             raise HttpRejection(HTTPStatus.TOO_MANY_REQUESTS, Retry_After="1")
         self.check_request(request)
 
-    async def _delay_failed_auth(self, stream: BufferedStream, user: str) -> None:
+    async def _delay_failed_auth(self, stream: BufferedSocketStream, user: str) -> None:
         """Log a wrong password, delay the response and mark the connection for eviction."""
         self._log.warning("login refused", source=stream.source, user=user, reason="wrong password")
         source = _source_key(stream)
@@ -210,7 +211,7 @@ class HttpEndpoint(ABC):
             del self._auth_delays[source]
 
 
-def _source_key(stream: BufferedStream) -> int:
+def _source_key(stream: BufferedSocketStream) -> int:
     """Return the key under which wrong passwords from this connection's source are counted."""
     return parse_source_key(stream.source) if stream.source else 0
 
@@ -223,7 +224,7 @@ def request_path(request: h11.Request) -> bytes:
     return path
 
 
-async def _read_request(stream: BufferedStream, http: h11.Connection) -> h11.Request:
+async def _read_request(stream: BufferedSocketStream, http: h11.Connection) -> h11.Request:
     """Read and parse a request's head, adding an empty Host header if it has none."""
     head = bytearray()
     while not (end := END_OF_HEADERS.search(head)) and len(head) <= MAX_HEADER_BYTES:
@@ -246,7 +247,7 @@ async def _read_request(stream: BufferedStream, http: h11.Connection) -> h11.Req
     return request
 
 
-async def _read_body(stream: BufferedStream, http: h11.Connection) -> bytes:
+async def _read_body(stream: BufferedSocketStream, http: h11.Connection) -> bytes:
     body, pieces = bytearray(), 0
     while not isinstance(event := http.next_event(), h11.EndOfMessage):
         if isinstance(event, h11.Data):
@@ -266,7 +267,7 @@ async def _read_body(stream: BufferedStream, http: h11.Connection) -> bytes:
     return bytes(body)
 
 
-async def _drain(stream: BufferedStream) -> None:
+async def _drain(stream: BufferedSocketStream) -> None:
     """Discard input until the client closes, as a TCP reset could destroy the response.
 
     See RFC 9112 §9.6.
@@ -279,7 +280,7 @@ async def _drain(stream: BufferedStream) -> None:
 
 
 def _serialize_response(
-    http: h11.Connection, answer: HttpReply, has_body: bool
+    http: h11.Connection, answer: HttpResponse, has_body: bool
 ) -> Iterator[ResponseBody]:
     """Serialize an HTTP response into the byte chunks to send."""
     headers = [

@@ -8,10 +8,10 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 from urllib.parse import urlencode
 
-from proxy.shm.event_ring import without_port
+from proxy.shm.event_ring import strip_port
 from proxy.tracing.message_store import TracedMessage
-from workers.control.commands.command import text
-from workers.control.event_text import EventFormatter
+from workers.control.commands.command import decode_for_json
+from workers.control.event_text import HistoryEventFormatter
 from workers.runtime.day_samples import DAY_S, STEP_S, Sample
 
 STYLE: Final = """
@@ -70,33 +70,33 @@ def escape_html(value: object) -> str:
     return html.escape("".join(plain))
 
 
-def search_link(query: str, label: str = "") -> str:
+def render_search_link(query: str, label: str = "") -> str:
     """Return a link to the search results for a phone, gateway, address or call."""
     title = f' title="{escape_html(query)}"' if label else ""
     way = html.escape(urlencode({"q": query}))
     return f'<a{title} href="/?{way}">{escape_html(label or query)}</a>'
 
 
-class HtmlEventFormatter(EventFormatter):
+class HtmlEventFormatter(HistoryEventFormatter):
     """An HTML formatter for event sentences that links each name and address."""
 
     def format_text(self, words: bytes) -> str:
         """Return plain text, escaped for HTML."""
-        return escape_html(text(words))
+        return escape_html(decode_for_json(words))
 
     def format_name(self, who: bytes) -> str:
         """Return a link for a phone, gateway or call, or "?" if the name is empty."""
-        return search_link(text(who)) if who else "?"
+        return render_search_link(decode_for_json(who)) if who else "?"
 
     def format_address(self, source: bytes) -> str:
         """Return a link for an address. The search omits the port, which changes often."""
-        return search_link(text(without_port(source)), text(source))
+        return render_search_link(decode_for_json(strip_port(source)), decode_for_json(source))
 
 
 HTML_FORMATTER: Final = HtmlEventFormatter()
 
 
-def render_state(state: str, is_good: object) -> str:
+def render_colored_state(state: str, is_good: object) -> str:
     """Render a state as green text if it is good and red text otherwise."""
     return f"<span class={'good' if is_good else 'bad'}>{escape_html(state)}</span>"
 
@@ -143,7 +143,7 @@ def render_charts(samples: Sequence[Sample], now: int) -> str:
         most, last = max(values), values[-1]
         number, told = (sum(values), "in 24 hours") if kind else (last, f"now, peak {most:,}")
         told = f"<figcaption>{name} <b>{number:,}</b> {told}</figcaption>"
-        path = svg_path([(each[0] - now + DAY_S, each[at]) for each in fresh], most)
+        path = render_svg_path([(each[0] - now + DAY_S, each[at]) for each in fresh], most)
         drawn.append(
             f"<figure>{told}<svg{kind} viewBox='0 0 {WIDTH} {HEIGHT}' preserveAspectRatio=none "
             f"aria-hidden=true><path d='{path}' fill=none stroke=currentColor stroke-width=1.5 "
@@ -152,7 +152,7 @@ def render_charts(samples: Sequence[Sample], now: int) -> str:
     return f"<div class=curves>{''.join(drawn)}</div>"
 
 
-def svg_path(points: list[tuple[int, int]], maximum: int) -> str:
+def render_svg_path(points: list[tuple[int, int]], maximum: int) -> str:
     """Return an SVG path through (second, value) points, with gaps for missing samples."""
     steps, before = [], -DAY_S
     for second, value in points:
@@ -165,13 +165,17 @@ def svg_path(points: list[tuple[int, int]], maximum: int) -> str:
     return "".join(steps)
 
 
-def render_ladder(messages: Sequence[TracedMessage]) -> str:
+def render_ladder_diagram(messages: Sequence[TracedMessage]) -> str:
     """Render a call's SIP messages as a ladder diagram, or "" if there are none."""
     if not messages:
         return ""
-    sides = list(dict.fromkeys(side for each in messages for side in (each.source, each.to)))
-    head = "".join(f"<th scope=col colspan=2>{escape_html(text(side))}" for side in sides)
-    rows = "".join(_render_ladder_row(each, sides, messages[0].at_us) for each in messages)
+    sides = list(
+        dict.fromkeys(side for each in messages for side in (each.source, each.destination))
+    )
+    head = "".join(
+        f"<th scope=col colspan=2>{escape_html(decode_for_json(side))}" for side in sides
+    )
+    rows = "".join(_render_ladder_row(each, sides, messages[0].timestamp_us) for each in messages)
     return (
         "<h2>Messages</h2><div class=wide><table class=ladder>"
         f"<thead><tr><th>{head}</thead><tbody>{rows}</table></div>"
@@ -180,18 +184,18 @@ def render_ladder(messages: Sequence[TracedMessage]) -> str:
 
 def _render_ladder_row(message: TracedMessage, sides: list[bytes], first_us: int) -> str:
     """Render one message of a ladder diagram as an arrow between two columns."""
-    source, to = sides.index(message.source), sides.index(message.to)
+    source, to = sides.index(message.source), sides.index(message.destination)
     left, right = min(source, to), max(source, to)
     line = message.data.partition(b"\r\n")[0]
     is_answer = line.startswith(b"SIP/2.0 ")
     words = line[8:] if is_answer else line.partition(b" ")[0]
-    arrow = f"{text(words)} →" if source <= to else f"← {text(words)}"
+    arrow = f"{decode_for_json(words)} →" if source <= to else f"← {decode_for_json(words)}"
     kind = " bad" if is_answer and line[8:9] in FAILURE_CLASSES else ""
-    raw = "\n".join(escape_html(each) for each in text(message.data).splitlines())
+    raw = "\n".join(escape_html(each) for each in decode_for_json(message.data).splitlines())
     before = f"<td colspan={2 * left + 1}>"
     after = f"<td colspan={2 * (len(sides) - right) - 1}>"
     return (
-        f"<tr><td>{format_message_time(message.at_us, first_us)}{before}"
+        f"<tr><td>{format_message_time(message.timestamp_us, first_us)}{before}"
         f"<td class='way{kind}' colspan={max(1, 2 * (right - left))}>"
         f"<details><summary>{escape_html(arrow)}</summary><pre>{raw}</pre></details>{after}"
     )

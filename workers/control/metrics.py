@@ -42,25 +42,25 @@ from proxy.shm.gateway_table import (
 )
 from proxy.shm.process_table import ProcessTable
 from workers.control.forks import ForkRunner
-from workers.control.health import HealthStatus, current_health, health_sources
+from workers.control.health import HealthStatus, current_health, get_health_sources
 from workers.control.http_endpoint import (
     HttpEndpoint,
     HttpRejection,
-    HttpReply,
-    check_host,
+    HttpResponse,
+    check_host_header,
     own_host_names,
     request_path,
 )
 from workers.control.statistics import (
-    Statistics,
-    is_monotonic,
-    private_memory,
+    NodeStatistics,
+    is_monotonic_counter,
+    read_private_memory_stats,
     statistic_descriptions,
 )
-from workers.runtime.child import Child
-from workers.runtime.gateways import GatewaySource, unique_gateway_entries
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
 from workers.settings.value_types import Endpoint
-from workers.system.kernel_sockets import QUEUES, proc_net_address, read_proc_file
+from workers.system.kernel_sockets import QUEUES, format_proc_net_address, read_proc_file
 from workers.system.version import VERSION
 
 Value = float | bool | None  # None: no sample at the moment
@@ -137,17 +137,17 @@ GATEWAY_COUNTERS: Final = {
 }
 
 
-class GatewayMetrics:
+class GatewayMetricsCollector:
     """A collector of per-gateway metrics from the shared gateway state table."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         self._table = child.tables.gateways
-        self._source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
+        self._source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
 
     def collect(self) -> Iterator[Metric]:
         """Yield the gateway metric families, each with one sample per gateway."""
-        self._source.refresh(self._child.config.gateways)
+        self._source.reload_if_changed(self._child.config.gateways)
         rows = {
             entry.name: row
             for entry in unique_gateway_entries(self._source.groups)
@@ -245,7 +245,7 @@ def _message_counters(slots: ProcessTable) -> Iterator[Metric]:
             labels=["method"],
         )
         for place, method in enumerate(measures.METHODS):
-            requests.add_metric([method], slots.total(by_method + place))
+            requests.add_metric([method], slots.counter_total(by_method + place))
         yield requests
         responses = CounterMetricFamily(
             f"sipherd_responses_{way}",
@@ -253,7 +253,7 @@ def _message_counters(slots: ProcessTable) -> Iterator[Metric]:
             labels=["code"],
         )
         for place in range(measures.STATUS_CODE_COUNT):
-            count = slots.total(by_code + place)
+            count = slots.counter_total(by_code + place)
             if count:
                 responses.add_metric([str(measures.FIRST_CODE + place)], count)
         yield responses
@@ -287,17 +287,17 @@ def _histogram(slots: ProcessTable, at: int) -> tuple[list[tuple[str, float]], f
     buckets: list[tuple[str, float]] = []
     total = 0
     for step, end in enumerate((*(us / SECOND_US for us in measures.BUCKET_BOUNDS_US), "+Inf")):
-        total += slots.total(at + step)
+        total += slots.counter_total(at + step)
         buckets.append((str(end), total))
-    return buckets, slots.total(at + measures.BUCKET_COUNT) / SECOND_US
+    return buckets, slots.counter_total(at + measures.BUCKET_COUNT) / SECOND_US
 
 
-def kernel_drop_counter(listeners: Iterable[Endpoint]) -> Metric:
+def collect_kernel_drops(listeners: Iterable[Endpoint]) -> Metric:
     """Return the number of datagrams that the kernel dropped, per listener.
 
     This covers full receive buffers and drops that a worker requested.
     """
-    names = {proc_net_address(listener): str(listener) for listener in listeners}
+    names = {format_proc_net_address(listener): str(listener) for listener in listeners}
     dropped = dict.fromkeys(names.values(), 0)
     for path in QUEUES:
         for name, count in _parse_udp_drops(read_proc_file(path)):
@@ -319,20 +319,20 @@ def _parse_udp_drops(text: str) -> list[tuple[str, int]]:
     return [(fields[1], int(fields[-1])) for fields in rows if len(fields) > 12]
 
 
-def metric_name(statistic: str) -> str:
+def to_prometheus_name(statistic: str) -> str:
     """Convert a statistic's name to a Prometheus metric name, without the `_total` suffix."""
     group, _, name = statistic.partition(":")
     words = (PREFIX, name) if group == PREFIX else (PREFIX, group, name)
     return INVALID_NAME_CHARS.sub("_", "_".join(words))
 
 
-class NodeMetrics(Collector):
+class NodePrometheusCollector(Collector):
     """The Prometheus collector for all of this node's metrics."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
-        self._statistics = Statistics(child)
-        self._gateways = GatewayMetrics(child)
+        self._statistics = NodeStatistics(child)
+        self._gateways = GatewayMetricsCollector(child)
         self._registry = CollectorRegistry()
         self._registry.register(self)
 
@@ -345,7 +345,7 @@ class NodeMetrics(Collector):
         yield from self._statistic_metrics()
         yield from _message_counters(self._child.tables.slots)
         yield from _latency_histograms(self._child.tables.slots)
-        yield kernel_drop_counter(self._child.config.listen.udp)
+        yield collect_kernel_drops(self._child.config.listen.udp)
         yield from self._health_metrics()
         yield from self._process_metrics()
         yield from self._worker_metrics()
@@ -364,14 +364,14 @@ class NodeMetrics(Collector):
         return []
 
     def _statistic_metrics(self) -> Iterator[Metric]:
-        for name, value in self._statistics.node_values().items():
-            family = CounterMetricFamily if is_monotonic(name) else GaugeMetricFamily
+        for name, value in self._statistics.read_node_wide_values().items():
+            family = CounterMetricFamily if is_monotonic_counter(name) else GaugeMetricFamily
             about = statistic_descriptions().get(name, f"The statistic {name}.")
-            yield family(metric_name(name), about, value=value)
+            yield family(to_prometheus_name(name), about, value=value)
 
     def _health_metrics(self) -> Iterator[Metric]:
         """Yield the result of `sipherd health` as gauges."""
-        status = current_health(health_sources(self._child.tables)).status
+        status = current_health(get_health_sources(self._child.tables)).status
         serves = status is not HealthStatus.NOT_SERVING
         yield _gauge("serving", "1 if this node is ready for SIP traffic.", [({}, serves)])
         synced = status is HealthStatus.SERVING
@@ -387,14 +387,14 @@ class NodeMetrics(Collector):
         yield _gauge(
             "process_starts",
             "Number of starts of the process; above 1, it has been restarted.",
-            [(label, row.starts) for label, row in rows],
+            [(label, row.start_count) for label, row in rows],
         )
         yield _gauge(
             "process_started_at_seconds",
             "Start time of the process, in Unix time.",
             [(label, row.started_at) for label, row in rows],
         )
-        memory = [(label, private_memory(row.pid)) for label, row in rows]
+        memory = [(label, read_private_memory_stats(row.pid)) for label, row in rows]
         for name, what, size in (
             ("memory_bytes", "Private memory of the process.", "real_used_size"),
             ("memory_capacity_bytes", "Private memory limit of the process.", "total_size"),
@@ -404,9 +404,9 @@ class NodeMetrics(Collector):
         yield _gauge(
             "process_edition",
             "Configuration revision that the process is using.",
-            [(label, board.active(row.row)) for label, row in rows],
+            [(label, board.get_active_revision(row.row)) for label, row in rows],
         )
-        holds = board.committed
+        holds = board.committed_revision_number
         yield _gauge("configuration_edition", "Current configuration revision.", [({}, holds)])
 
     def _worker_metrics(self) -> Iterator[Metric]:
@@ -442,7 +442,7 @@ class NodeMetrics(Collector):
 
     def _database_metrics(self) -> Iterator[Metric]:
         text = self._child.tables.storage.read()
-        if not self._child.config.uses_storage or not text:
+        if not self._child.config.needs_storage_process or not text:
             return
         rows = [({"database": row["url"]}, row) for row in orjson.loads(text)["databases"]]
         yield from _gauge_families("database", DATABASE_METRICS, rows)
@@ -509,13 +509,13 @@ class MetricsEndpoint(HttpEndpoint):
     metrics are cached for one second, measured by `clock`, so frequent scrapes are cheap.
     """
 
-    log_messages = ("metrics endpoint listening", "metrics endpoint cannot listen")
+    listen_log_messages = ("metrics endpoint listening", "metrics endpoint cannot listen")
     max_connections = 16
     response_timeout_s = 5.0
 
     def __init__(
         self,
-        child: Child,
+        child: ChildProcessContext,
         address: Endpoint,
         forks: ForkRunner,
         clock: Callable[[], float] = time.monotonic,
@@ -523,8 +523,8 @@ class MetricsEndpoint(HttpEndpoint):
         super().__init__(address, child.log)
         self._child = child
         self._run_in_fork = forks.run_in_fork
-        self._metrics = NodeMetrics(child)
-        self._pages = health_sources(child.tables)
+        self._metrics = NodePrometheusCollector(child)
+        self._pages = get_health_sources(child.tables)
         self._clock = clock
         self._rendered = b""
         self._rendered_at = float("-inf")
@@ -537,24 +537,24 @@ class MetricsEndpoint(HttpEndpoint):
             )
         if request_path(request) == METRICS_PATH:
             host = dict(request.headers).get(b"host", b"")
-            check_host(host, own_host_names(self._child.config))
+            check_host_header(host, own_host_names(self._child.config))
 
     async def handle_request(
         self, path: bytes, body: bytes = b"", method: bytes = b"GET"
-    ) -> HttpReply:
+    ) -> HttpResponse:
         """Return the metrics for `/metrics`, and the health status for the other paths."""
         if path != METRICS_PATH:
             health = current_health(self._pages)
             status = HTTPStatus.OK if health.is_serving else HTTPStatus.SERVICE_UNAVAILABLE
-            return HttpReply(status, f"{health.reason}\n".encode())
+            return HttpResponse(status, f"{health.reason}\n".encode())
         now = self._clock()
         if now - self._rendered_at >= METRICS_CACHE_S:
             try:
                 self._rendered = bytes(await self._run_in_fork(self._metrics.render_text))
             except (OSError, TimeoutError) as error:
                 self._log.error("metrics failed", error=repr(error))
-                return HttpReply(
+                return HttpResponse(
                     HTTPStatus.INTERNAL_SERVER_ERROR, b"Internal error: see the log.\n"
                 )
             self._rendered_at = self._clock()
-        return HttpReply(HTTPStatus.OK, self._rendered, CONTENT_TYPE)
+        return HttpResponse(HTTPStatus.OK, self._rendered, CONTENT_TYPE)

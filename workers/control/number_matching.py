@@ -6,7 +6,7 @@ import re
 from ipaddress import ip_address
 from typing import Final
 
-from proxy.shm.event_ring import search_key
+from proxy.shm.event_ring import normalize_search_name
 
 PHONE_NUMBER_PATTERN: Final = re.compile(r"\+?[\d\s()/.\-]+")
 MIN_SEARCH_DIGITS: Final = 3  # minimum digits in a search term
@@ -14,7 +14,7 @@ MIN_SEARCH_DIGITS: Final = 3  # minimum digits in a search term
 MIN_SUFFIX_DIGITS: Final = 6
 
 
-def normalize_number(written: str) -> str:
+def normalize_phone_number(written: str) -> str:
     """Return a phone number's digits without leading zeros, or "" if it is not a number."""
     if not PHONE_NUMBER_PATTERN.fullmatch(written):
         return ""
@@ -26,9 +26,9 @@ def normalize_number(written: str) -> str:
     return ""
 
 
-def matches_number(name: bytes, digits: str) -> bool:
+def matches_phone_number(name: bytes, digits: str) -> bool:
     """Return True if the user part of user@domain matches the digits searched for."""
-    user = search_key(name)
+    user = normalize_search_name(name)
     if not user.isdigit():
         return False
     own = user.decode().lstrip("0")

@@ -18,11 +18,15 @@ import orjson
 
 from proxy.errors import SipherdError, TableFull
 from proxy.limits import counters
-from workers.control.commands import Commands
+from workers.control.commands import CommandRegistry
 from workers.control.commands.command import SERVER_ERROR, CommandError
-from workers.control.connections import BufferedStream, ConnectionServer, ReadLimitExceeded
+from workers.control.connections import (
+    BufferedSocketStream,
+    LimitedConnectionServer,
+    ReadLimitExceeded,
+)
 from workers.control.forks import ForkRunner, ResponseBody
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.system.wakeups import WakeupListener
 from workers.tables.runtime_dir import CONTROL_SOCKET
 
@@ -43,16 +47,16 @@ INVALID_REQUEST: Final = -32_600
 INTERNAL_ERROR: Final = -32_603
 
 
-def run(child: Child) -> int:
+def run(child: ChildProcessContext) -> int:
     """Run the control process until it is told to stop, and return the exit status."""
     asyncio.run(_serve(child))
     return 0
 
 
-async def _serve(child: Child) -> None:
+async def _serve(child: ChildProcessContext) -> None:
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    endpoint = ControlEndpoint(child)
+    endpoint = JsonRpcServer(child)
     loop.set_exception_handler(endpoint.on_callback_error)
     loop.add_reader(child.stop_fd, stop.set)
     loop.add_reader(child.parent_fd, stop.set)
@@ -75,8 +79,8 @@ async def _serve(child: Child) -> None:
             for _, task in serving:
                 if task.done():
                     task.result()  # re-raise, so that the restarted process listens again
-        # From here on only connections that `ConnectionServer.shutdown_gracefully` accepts are
-        # served; `sipherd ctl` retries.
+        # From here on only connections that `LimitedConnectionServer.shutdown_gracefully` accepts
+        # are served; `sipherd ctl` retries.
         child.config.node.runtime_dir.joinpath(CONTROL_SOCKET).unlink(missing_ok=True)
         for _, task in serving:
             task.cancel()
@@ -85,7 +89,7 @@ async def _serve(child: Child) -> None:
 
 
 def _serve_http(
-    child: Child, endpoint: ControlEndpoint
+    child: ChildProcessContext, endpoint: JsonRpcServer
 ) -> list[tuple[HttpEndpoint, asyncio.Task[None]]]:
     """Start the configured HTTP endpoints for metrics and management commands."""
     found: list[HttpEndpoint] = []
@@ -103,7 +107,9 @@ def _serve_http(
             from workers.control.api.endpoint import ApiEndpoint  # imports SQLAlchemy
 
             kind = ApiEndpoint
-        found.append(kind(child, commands, endpoint.handle_line, endpoint.commands, endpoint.forks))
+        found.append(
+            kind(child, commands, endpoint.handle_request_line, endpoint.commands, endpoint.forks)
+        )
     endpoint.forks.inherited_servers += [each.connections for each in found]
     loop = asyncio.get_running_loop()
     return [(each, loop.create_task(each.serve())) for each in found]
@@ -130,15 +136,15 @@ def _listen(folder: Path) -> socket.socket:
     return listener
 
 
-class ControlEndpoint:
+class JsonRpcServer:
     """The JSON-RPC server that runs management commands for all connections."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         self._log = child.log
         self._counters = child.tables.slots.counters(child.slot)
-        self.commands = Commands(child)
-        self.connections = ConnectionServer(
+        self.commands = CommandRegistry(child)
+        self.connections = LimitedConnectionServer(
             CONTROL_SOCKET, MAX_CONNECTIONS, self._handle_connection, child.log
         )
         self.forks = ForkRunner(child)
@@ -147,10 +153,10 @@ class ControlEndpoint:
 
     def on_callback_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Log a failed event loop callback and close all connections, which might hang."""
-        self._log.callback_failed(loop, context)
+        self._log.on_asyncio_exception(loop, context)
         self.connections.close_all()
 
-    async def _handle_connection(self, stream: BufferedStream) -> None:
+    async def _handle_connection(self, stream: BufferedSocketStream) -> None:
         """Respond to request lines until the client disconnects or times out."""
         line = b"\n"
         while line.endswith(b"\n"):  # a final line without a newline is handled too
@@ -164,11 +170,11 @@ class ControlEndpoint:
                 )
                 return
             self.connections.mark_recently_used(stream)
-            if answer := await self.handle_line(line):
+            if answer := await self.handle_request_line(line):
                 async with asyncio.timeout(IDLE_TIMEOUT_S):
                     await stream.send(answer)
 
-    async def handle_line(self, line: bytes) -> ResponseBody:
+    async def handle_request_line(self, line: bytes) -> ResponseBody:
         """Return the response to a request line, or b"" for a notification or blank line."""
         if self._is_quick(line):
             return self._execute_line(line)
@@ -191,7 +197,7 @@ class ControlEndpoint:
             return True
         if not _is_request(request):
             return not isinstance(request, list)
-        return self.commands.is_quick(request["method"])
+        return self.commands.can_run_without_fork(request["method"])
 
     def _execute_line(self, line: bytes) -> bytes:
         if not line.strip():

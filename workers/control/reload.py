@@ -10,26 +10,26 @@ from typing import Final
 
 from proxy.errors import ShmError, SipherdError
 from proxy.shm.arena import Arena
-from proxy.shm.page import SharedPage
-from workers.control.client import NotAllowed, NotRunning, ServerNotResponding
+from proxy.shm.page import SharedByteString
+from workers.control.client import ControlAccessDenied, ServerNotResponding, ServerNotRunning
 from workers.runtime.reload_outcome import RELOADS, ReloadOutcome
-from workers.tables.runtime_dir import is_in_use, supervisor_pid
+from workers.tables.runtime_dir import is_runtime_dir_in_use, supervisor_pid
 
 RELOAD_TIMEOUT_S: Final = 60.0  # the trial run may take 30 s, and starting new workers another 10 s
 POLL_INTERVAL_S: Final = 0.02
 
 
-def reload(folder: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> ReloadOutcome:
+def reload_server(folder: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> ReloadOutcome:
     """Send SIGHUP to the server and return the outcome. Raise an error if none arrives."""
     try:
         pid = supervisor_pid(folder)
         if not pid:
-            raise NotRunning(f"no server is running in {folder}")
-        page = SharedPage.from_arena(Arena.open_shared(str(folder / RELOADS)))
+            raise ServerNotRunning(f"no server is running in {folder}")
+        page = SharedByteString.from_arena(Arena.open_shared(str(folder / RELOADS)))
         before = ReloadOutcome.read(page)
         os.kill(pid, signal.SIGHUP)
     except PermissionError:
-        raise NotAllowed(
+        raise ControlAccessDenied(
             f"{folder} belongs to another user: run this command as root or as that user"
         ) from None
     except ShmError:  # the server is an older version without this page
@@ -39,8 +39,8 @@ def reload(folder: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> ReloadOutcome:
         ) from None
     until = time.monotonic() + timeout_s
     while (outcome := ReloadOutcome.read(page)).ended <= before.begun:
-        if not is_in_use(folder):
-            raise NotRunning("the server has exited")
+        if not is_runtime_dir_in_use(folder):
+            raise ServerNotRunning("the server has exited")
         if time.monotonic() >= until:
             raise ServerNotResponding(
                 f"the server has not responded for {timeout_s:.0f} s: check its log"

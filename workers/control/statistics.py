@@ -16,8 +16,8 @@ import orjson
 
 from proxy.limits import counters, measures
 from proxy.shm.figures import PolicyCounters
-from workers.runtime.child import Child
-from workers.runtime.internal_messages import inbox_of
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.internal_messages import get_worker_inbox
 from workers.system.kernel_sockets import read_proc_file
 
 INCREMENTAL: Final = "incremental"
@@ -80,23 +80,23 @@ def _counter_descriptions() -> Iterator[tuple[str, str]]:
                 yield ast.literal_eval(call.args[0]), " ".join(text.split())
 
 
-class Statistics:
+class NodeStatistics:
     """Reads, lists and resets the node's statistics."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         self._slots = child.tables.slots
 
-    def values(self, wanted: list[str]) -> dict[str, int]:
+    def select_values(self, wanted: list[str]) -> dict[str, int]:
         """Return the statistics that match `wanted`: "all", "group:", "group:name" or "name"."""
-        every = {**self.node_values(), **self._private_memory(wanted)}
+        every = {**self.read_node_wide_values(), **self._private_memory(wanted)}
         return {name: value for name, value in every.items() if _matches_selector(name, wanted)}
 
-    def kinds(self, wanted: list[str]) -> dict[str, str]:
+    def select_statistic_types(self, wanted: list[str]) -> dict[str, str]:
         """Return "incremental" or "non-incremental" for each matching statistic."""
         return {
-            name: INCREMENTAL if is_monotonic(name) else NON_INCREMENTAL
-            for name in self.values(wanted)
+            name: INCREMENTAL if is_monotonic_counter(name) else NON_INCREMENTAL
+            for name in self.select_values(wanted)
         }
 
     def reset(self, wanted: list[str]) -> bool:
@@ -106,16 +106,16 @@ class Statistics:
         ]
         for column in found:
             if column not in counters.GAUGES:
-                self._slots.reset(column)
+                self._slots.reset_counter(column)
         figures = self._policy_counters()
         for name in figures.values():
             if _matches_selector(f"{POLICY_PREFIX}{name}", wanted):
                 figures.reset(name)
-        return bool(found or self.values(wanted))
+        return bool(found or self.select_values(wanted))
 
-    def node_values(self) -> dict[str, int]:
+    def read_node_wide_values(self) -> dict[str, int]:
         """Return all node-wide statistics, which excludes per-process memory."""
-        counted = {name: self._slots.total(at) for name, at in counters.BY_NAME.items()}
+        counted = {name: self._slots.counter_total(at) for name, at in counters.BY_NAME.items()}
         own = {
             f"{POLICY_PREFIX}{name}": value
             for name, value in self._policy_counters().values().items()
@@ -130,11 +130,11 @@ class Statistics:
 
     def _derived_values(self) -> dict[str, int]:
         location, registrar = self._child.tables.location, self._child.config.registrar
-        users, contacts = location.gauges()
+        users, contacts = location.count_aors_and_bindings()
         return {
-            "core:timestamp": int(time.time()) - self._slots.row(0).started_at,
+            "core:timestamp": int(time.time()) - self._slots.read_row(0).started_at,
             "core:slow_messages": self._slow_messages(),
-            "dns:dns_total_queries": self._slots.total(counters.DNS_QUERIES),
+            "dns:dns_total_queries": self._slots.counter_total(counters.DNS_QUERIES),
             "usrloc:registered_users": users,
             "usrloc:location-users": users,
             "usrloc:location-contacts": contacts,
@@ -156,7 +156,7 @@ class Statistics:
         """Count the messages in the latency histogram buckets above the slow threshold."""
         first = measures.BUCKET_BOUNDS_US.index(measures.SLOW_US) + 1
         return sum(
-            self._slots.total(
+            self._slots.counter_total(
                 measures.PROCESSING_TIME_COLUMN + kind * measures.HISTOGRAM_COLUMNS + step
             )
             for kind in range(measures.CLASS_COUNT)
@@ -171,26 +171,26 @@ class Statistics:
         return {
             f"{PRIVATE_MEMORY}{row.row}-{name}": value
             for row in self._slots.occupied_rows()
-            for name, value in private_memory(row.pid).items()
+            for name, value in read_private_memory_stats(row.pid).items()
         }
 
     def _inbox_bytes(self) -> int:
         """Return the total bytes queued in the inboxes of all workers."""
         child = self._child
         at_work = child.tables.places.active_slots()
-        return sum(inbox_of(child, place).used_bytes for place in at_work)
+        return sum(get_worker_inbox(child, place).used_bytes for place in at_work)
 
     def _dialog_gauges(self) -> dict[str, int]:
         """Return dialog gauges, read from the table itself so that a crash cannot skew them."""
         table, watchers = self._child.tables.dialogs, self._child.tables.subscriptions
         if table is None or watchers is None:
             return {}
-        early, active = table.gauges()
+        early, active = table.count_early_and_active()
         return {
             "dialog:active_dialogs": active,
             "dialog:early_dialogs": early,
             "sipherd:dialog_capacity": table.capacity,
-            "sipherd:subscriptions": watchers.gauges()[1],
+            "sipherd:subscriptions": watchers.count_aors_and_bindings()[1],
         }
 
     def _peer_counts(self) -> dict[str, int]:
@@ -213,7 +213,7 @@ def _matches_selector(name: str, wanted: list[str]) -> bool:
     return any(each in {ALL, f"{group}:", name, rest} for each in wanted)
 
 
-def is_monotonic(name: str) -> bool:
+def is_monotonic_counter(name: str) -> bool:
     """Return True if a statistic is a monotonic counter rather than a gauge."""
     column = counters.BY_NAME.get(name)
     if column is None:
@@ -221,7 +221,7 @@ def is_monotonic(name: str) -> bool:
     return column not in counters.GAUGES
 
 
-def private_memory(pid: int) -> dict[str, int]:
+def read_private_memory_stats(pid: int) -> dict[str, int]:
     """Return a process's memory use under the OpenSIPS pkmem names, or {} if it has exited."""
     lines = (
         line.partition(":") for line in read_proc_file(Path(f"/proc/{pid}/status")).splitlines()

@@ -21,8 +21,8 @@ from proxy.errors import ShmError
 from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
 from proxy.tracing.message_store import TracedMessage, TracedMessageStore
 from workers.control import markup
-from workers.control.commands import Commands
-from workers.control.commands.command import CommandError, text
+from workers.control.commands import CommandRegistry
+from workers.control.commands.command import CommandError, decode_for_json
 from workers.control.commands.history import (
     STATE_GONE,
     STATE_PUSH_ONLY,
@@ -32,17 +32,17 @@ from workers.control.commands.history import (
     describe_history_event,
 )
 from workers.control.event_text import format_clock_time, format_duration
-from workers.control.health import Health
+from workers.control.health import HealthCheckResult
 from workers.control.markup import (
     HTML_FORMATTER,
     Row,
     escape_html,
-    render_state,
+    render_colored_state,
+    render_search_link,
     render_table,
-    search_link,
 )
-from workers.runtime.child import Child
-from workers.runtime.day_samples import DAY_S, load_samples
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.day_samples import DAY_S, load_metric_samples
 from workers.system.version import VERSION
 from workers.tables.runtime_dir import DAILY_STATS_FILE, TRACED_MESSAGES_FILE
 
@@ -68,13 +68,15 @@ LABELS: Final = {
 class StatusPage:
     """One rendering of the status page, showing the state at the time of the request."""
 
-    def __init__(self, child: Child, commands: Commands, health: Health) -> None:
+    def __init__(
+        self, child: ChildProcessContext, commands: CommandRegistry, health: HealthCheckResult
+    ) -> None:
         self._child = child
         self._commands = commands
         self._health = health
         self._allows_changes = child.config.control.changes  # whether action buttons are shown
         self._history_commands = HistoryCommands(child)
-        self._history = self._history_commands.history_or_empty()
+        self._history = self._history_commands.open_history_or_empty()
         self._now = int(time.time())
         self._rejecting_gateways = _find_rejecting_gateways(self._history, self._now * 1_000)
 
@@ -113,7 +115,7 @@ class StatusPage:
         return {}
 
     def _render_navigation(self) -> str:
-        since = self._child.tables.slots.row(0).started_at
+        since = self._child.tables.slots.read_row(0).started_at
         return (
             "<nav><a href=/>Overview</a> <a href='/?phones='>Phones</a> "
             f"<span>node {self._child.config.node.id}</span> "
@@ -140,7 +142,7 @@ class StatusPage:
     # -- Overview ---------------------------------------------------------------------------------
 
     def _render_overview(self, gateways: list[dict[str, Any]]) -> str:
-        samples = load_samples(self._child.config.node.runtime_dir / DAILY_STATS_FILE)
+        samples = load_metric_samples(self._child.config.node.runtime_dir / DAILY_STATS_FILE)
         return "\n".join(
             (
                 markup.render_events("Recent failures", self._recent_failure_rows()),
@@ -156,7 +158,9 @@ class StatusPage:
     def _recent_failure_rows(self) -> Iterator[tuple[str, str, bool]]:
         """Yield the latest failure for each cause, with the number of similar failures."""
         found = list(
-            islice(self._history.latest_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED)
+            islice(
+                self._history.newest_events_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED
+            )
         )
         found = [each for each in found if each.last_ms > (self._now - DAY_S) * 1_000]
         causes: dict[object, list[HistoryEvent]] = {}
@@ -173,7 +177,7 @@ class StatusPage:
         """Return an event's (time, description, is_failure). A call's time links to the call."""
         moment = format_clock_time(event.last_ms // 1_000)
         if event.call_id and event.call_id != about:
-            moment = search_link(text(event.call_id), moment)
+            moment = render_search_link(decode_for_json(event.call_id), moment)
         said = describe_history_event(self._history, event, about, HTML_FORMATTER)
         return moment, said, event.category == EventCategory.FAILURES
 
@@ -192,7 +196,13 @@ class StatusPage:
                 method = "get" if each["enabled"] else "post"
                 button = markup.render_button_form(label, method, gateway=name, to=to)
             rows.append(
-                (search_link(name), render_state(state, state == "up"), calls, ratio, button)
+                (
+                    render_search_link(name),
+                    render_colored_state(state, state == "up"),
+                    calls,
+                    ratio,
+                    button,
+                )
             )
         more = len(gateways) - len(rows)
         told = f"<p class=dim>{more} more.</p>" if more > 0 else ""
@@ -214,7 +224,7 @@ class StatusPage:
             rows += [
                 (
                     escape_html(name),
-                    search_link(each["value"]) if each["value"] else "",
+                    render_search_link(each["value"]) if each["value"] else "",
                     str(each["count"]),
                 )
                 for each in most
@@ -223,7 +233,7 @@ class StatusPage:
 
     def _render_nodes(self) -> str:
         rows = [
-            (escape_html(name), render_state(state, state == UP_TO_DATE_TEXT))
+            (escape_html(name), render_colored_state(state, state == UP_TO_DATE_TEXT))
             for cluster in self._run_command("cluster_status").get("Clusters", [])
             # an older clusterer does not report this
             for name, state in cluster.get("nodes", {}).items()
@@ -232,7 +242,7 @@ class StatusPage:
 
     def _render_databases(self) -> str:
         rows = [
-            (str(number), render_state(each["state"], each["state"] == "up"))
+            (str(number), render_colored_state(each["state"], each["state"] == "up"))
             for number, each in enumerate(self._run_command("db_status").get("databases", []))
         ]
         return render_table("Databases", ("Number", "State"), rows)
@@ -250,7 +260,7 @@ class StatusPage:
             (
                 f"<span class={STATE_CSS_CLASSES.get(each['state'], 'bad')}>"
                 f"● {LABELS.get(each['state'], each['state'])}</span>",
-                search_link(each["phone"]),
+                render_search_link(each["phone"]),
                 escape_html(each["since"]),
                 escape_html(each["from"]),
                 escape_html(each["agent"]),
@@ -271,19 +281,23 @@ class StatusPage:
     def _render_search_results(self, query: str, gateways: list[dict[str, Any]]) -> str:
         names = self._history_commands.resolve_search_term(query)
         if len(names) > 1:
-            rows = [(search_link(text(name)),) for name in names[:MAX_EVENTS_SHOWN]]
+            rows = [
+                (render_search_link(decode_for_json(name)),) for name in names[:MAX_EVENTS_SHOWN]
+            ]
             return render_table("Multiple matches", ("Number",), rows)
-        who = text(names[0]) if names else query
+        who = decode_for_json(names[0]) if names else query
         found = self._run_command("dlg_find", who).get("Dialogs", [])
         calls = [self._call_row(each, query) for each in found]
         past = self._history.search(who.encode(), MAX_EVENTS_SHOWN)
         gateway = [each for each in gateways if each["name"] == who]
         if gateway:
             past = self._gateway_events(who.encode(), past)
-        ladder = markup.render_ladder(self._traced_messages(who.encode()))
+        ladder = markup.render_ladder_diagram(self._traced_messages(who.encode()))
         phone = self._run_command("ul_show_contact", "location", who)
         contacts = [self._render_contact(each) for each in phone.get("Contacts", [])]
-        is_phone = not (gateway or ladder or any(text(each.call_id) == who for each in past))
+        is_phone = not (
+            gateway or ladder or any(decode_for_json(each.call_id) == who for each in past)
+        )
         nobody = "<p>No phone is registered under this name.</p>" if is_phone else ""
         since = self._history.oldest_event_ms()
         happened = [self._event_row(each, who.encode()) for each in past]
@@ -322,9 +336,11 @@ class StatusPage:
             caller, callee = user_at_host(invite.from_uri), user_at_host(invite.to_uri)
             call = HistoryEvent(EventKind.CALL, 0, caller, callee, traced.source, traced.call_id)
             if len(rows) < MAX_TRACED_CALLS_SHOWN and (not about or call.matches_search(about)):
-                moment = format_clock_time(traced.at_us // 1_000_000)
-                parties = " → ".join(search_link(text(each)) for each in (caller, callee))
-                rows.append((search_link(text(traced.call_id), moment), parties))
+                moment = format_clock_time(traced.timestamp_us // 1_000_000)
+                parties = " → ".join(
+                    render_search_link(decode_for_json(each)) for each in (caller, callee)
+                )
+                rows.append((render_search_link(decode_for_json(traced.call_id), moment), parties))
         return render_table("Traced calls", ("Time", "Call"), rows)
 
     def _gateway_events(self, name: bytes, states: list[HistoryEvent]) -> list[HistoryEvent]:
@@ -333,7 +349,7 @@ class StatusPage:
         calls = [
             each
             for thread in threads
-            for each in islice(self._history.latest_in_category(thread), MAX_EVENTS_SCANNED)
+            for each in islice(self._history.newest_events_in_category(thread), MAX_EVENTS_SCANNED)
             if each.kind == EventKind.CALL and name in each.gateways.split()
         ]
         # remove duplicates but keep the order of simultaneous events
@@ -365,12 +381,18 @@ class StatusPage:
             if self._allows_changes
             else ""
         )
-        return search_link(call["callid"], since), " → ".join(map(search_link, sides)), button
+        return (
+            render_search_link(call["callid"], since),
+            " → ".join(map(render_search_link, sides)),
+            button,
+        )
 
 
 def _find_rejecting_gateways(history: History, now_ms: int) -> dict[str, str]:
     """Return the gateways that have rejected all their recent calls, each with a description."""
-    carried = list(islice(history.latest_in_category(EventCategory.CARRIED), MAX_EVENTS_SCANNED))
+    carried = list(
+        islice(history.newest_events_in_category(EventCategory.CARRIED), MAX_EVENTS_SCANNED)
+    )
     since = now_ms - HOUR_MS
     if len(carried) == MAX_EVENTS_SCANNED:  # the scan does not reach older successful calls
         since = max(since, carried[-1].at_ms)
@@ -381,7 +403,7 @@ def _find_rejecting_gateways(history: History, now_ms: int) -> dict[str, str]:
     last: dict[bytes, HistoryEvent] = {}
     for event in (
         *carried,
-        *islice(history.latest_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED),
+        *islice(history.newest_events_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED),
     ):
         for name in _gateways_that_rejected(event):
             if event.last_ms > max(since, worked.get(name, 0)):
@@ -421,14 +443,14 @@ def _render_confirmation(fields: Mapping[str, str]) -> str:
         name = fields["gateway"]
         asked = f"Disable {name}? Its active calls continue; new calls go to other gateways."
         label, given = "Disable", {"gateway": name, "to": fields.get("to", "0")}
-    back = search_link(fields["q"], "No") if "q" in fields else "<a href=/>No</a>"
+    back = render_search_link(fields["q"], "No") if "q" in fields else "<a href=/>No</a>"
     return (
         f"<h2>{escape_html(asked)}</h2>{markup.render_button_form(label, 'post', **given)}<p>"
         f"{back}</p>"
     )
 
 
-def run_button_action(commands: Commands, fields: dict[str, str]) -> bytes:
+def run_button_action(commands: CommandRegistry, fields: dict[str, str]) -> bytes:
     """Run the action of a status page button. Return the redirect path or an error text."""
     try:
         if "end" in fields:

@@ -9,19 +9,19 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from workers.control.health import is_frozen, is_stopping
-from workers.tables.runtime_dir import is_in_use, supervisor_pid
+from workers.control.health import is_server_frozen, is_server_stopping
+from workers.tables.runtime_dir import is_runtime_dir_in_use, supervisor_pid
 
 STOP_TIMEOUT_S: Final = 15.0  # slightly less than Pacemaker's timeout
 POLL_INTERVAL_S: Final = 0.01
 
 
-def stop(folder: Path, timeout_s: float = STOP_TIMEOUT_S) -> None:
+def stop_server(folder: Path, timeout_s: float = STOP_TIMEOUT_S) -> None:
     """Stop the server with SIGTERM, or with SIGKILL if it is frozen or exceeds the timeout."""
     until = time.monotonic() + timeout_s
-    told = supervisor_pid(folder) if is_stopping(folder) else 0
-    while is_in_use(folder):
-        is_deaf = is_frozen(folder) or time.monotonic() >= until
+    told = supervisor_pid(folder) if is_server_stopping(folder) else 0
+    while is_runtime_dir_in_use(folder):
+        is_deaf = is_server_frozen(folder) or time.monotonic() >= until
         pid = supervisor_pid(folder)
         if pid and (is_deaf or pid != told):  # a second SIGTERM would abort the graceful shutdown
             # the supervisor has exited and its children will follow

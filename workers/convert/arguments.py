@@ -4,29 +4,39 @@ from __future__ import annotations
 
 import re
 
-from workers.convert.code import Code
-from workers.convert.grammar import Binary, Call, Expression, Literal, Variable, format_expression
+from workers.convert.code import PythonExpression
+from workers.convert.grammar import (
+    BinaryOperation,
+    Call,
+    Expression,
+    Literal,
+    Variable,
+    format_expression,
+)
 from workers.convert.scope import REPLY, TranslationScope
-from workers.convert.tokens import NUMBER, unquoted
+from workers.convert.tokens import NUMBER, unquote_string_literal
 from workers.convert.tokens import TEXT as QUOTED
 from workers.convert.variables import translate_format_string
 
 
-def translate_argument(scope: TranslationScope, value: Expression) -> Code:
+def translate_argument(scope: TranslationScope, value: Expression) -> PythonExpression:
     """Translate a call argument into Python, expanding variables in quoted strings."""
     if isinstance(value, Literal) and value.kind == QUOTED:
         return translate_format_string(scope, literal_text(scope, value))
-    return scope.value(value)
+    return scope.translate_as_value(value)
 
 
 def literal_text(scope: TranslationScope, value: Expression) -> str:
     """Return a literal argument as unquoted text, with defined names substituted."""
-    if isinstance(value, Binary) and (text := _flatten_concatenation(scope, value)) is not None:
+    if (
+        isinstance(value, BinaryOperation)
+        and (text := _flatten_concatenation(scope, value)) is not None
+    ):
         return text
     if not isinstance(value, Literal):
         return value.text if isinstance(value, Variable) else format_expression(value)
     text = scope.defined.get(value.text, value.text) if value.kind != QUOTED else value.text
-    return unquoted(text.strip())
+    return unquote_string_literal(text.strip())
 
 
 def _flatten_concatenation(scope: TranslationScope, value: Expression) -> str | None:
@@ -35,7 +45,7 @@ def _flatten_concatenation(scope: TranslationScope, value: Expression) -> str | 
         return re.sub(r"^\$([\w.]+)$", r"$(\1)", value.text)
     if isinstance(value, Literal):
         return None if value.kind == NUMBER else literal_text(scope, value)
-    if not isinstance(value, Binary) or value.sign != "+":
+    if not isinstance(value, BinaryOperation) or value.operator != "+":
         return None
     left, right = (
         _flatten_concatenation(scope, value.left),

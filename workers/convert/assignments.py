@@ -18,18 +18,25 @@ from workers.convert.code import (
     NOTHING,
     OR,
     TRUE,
-    Code,
+    PythonExpression,
     argument_as_bytes,
     as_bytes,
     as_int,
-    as_text_argument,
     bytes_literal,
     constant_value,
-    quoted,
-    split_top_level,
+    format_text_argument,
+    quote_python_string,
+    split_outside_brackets,
 )
-from workers.convert.gateway_selection import note_gateway_result_use
-from workers.convert.grammar import Assign, Binary, Call, Variable, format_expression, has_call
+from workers.convert.gateway_selection import report_unsupported_result_use
+from workers.convert.grammar import (
+    AssignStatement,
+    BinaryOperation,
+    Call,
+    Variable,
+    format_expression,
+    has_call,
+)
 from workers.convert.layout import CodeNode, IfNode, LineNode, Nodes
 from workers.convert.mappings import CALLS, COMFORT
 from workers.convert.scope import KAMAILIO, LOOKUP_FAILED, TranslationScope
@@ -39,17 +46,17 @@ from workers.convert.variables import (
     REQUEST_URI_PARTS,
     SCRIPT_VARIABLE_CLASSES,
     ParsedVariable,
-    may_be_absent,
     parse_variable,
-    variable_name,
+    reads_optional_part,
+    resolved_variable_name,
 )
 
 
-def translate_assignment(scope: TranslationScope, statement: Assign) -> None:
+def translate_assignment(scope: TranslationScope, statement: AssignStatement) -> None:
     """Translate the assignment `$x = value`."""
     if not isinstance(statement.target, Variable):
         scope.emit_side_effects(
-            scope.unsupported(
+            scope.report_unsupported(
                 format_expression(statement.target),
                 "the target of the assignment is not a variable",
             )
@@ -59,60 +66,52 @@ def translate_assignment(scope: TranslationScope, statement: Assign) -> None:
     if _is_indirect_name(scope, named):
         what = f"{statement.target.text} = {format_expression(statement.value)}"
         scope.emit_side_effects(
-            scope.unsupported(what, "variable names computed at run time are not supported")
+            scope.report_unsupported(what, "variable names computed at run time are not supported")
         )
         return
+    name = resolved_variable_name(scope, named)
+    is_script_variable = named.base in SCRIPT_VARIABLE_CLASSES
     rc = scope.rc if format_expression(statement.value) in ("$rc", "$retcode") else None
-    if (
-        named.base in SCRIPT_VARIABLE_CLASSES
-        and rc
-        and (rc == LOOKUP_FAILURE_CODE or re.fullmatch(r"-?\d+", rc.text))
-    ):
-        _assign_return_code(scope, variable_name(scope, named), rc)
+    if is_script_variable and rc and (rc == LOOKUP_FAILURE_CODE or re.fullmatch(r"-?\d+", rc.text)):
+        _assign_return_code(scope, name, rc)
         return
-    scope.results.pop(variable_name(scope, named), None)
+    scope.results.pop(name, None)
     value = statement.value
-    proven = scope.auth_return_code(value)
-    if proven and named.base in SCRIPT_VARIABLE_CLASSES:
-        _assign_return_code(scope, variable_name(scope, named), proven)
+    proven = scope.translate_auth_return_code(value)
+    if proven and is_script_variable:
+        _assign_return_code(scope, name, proven)
         return
-    if named.base in SCRIPT_VARIABLE_CLASSES and not scope.is_read(variable_name(scope, named)):
-        scope.usage_of(variable_name(scope, named))
+    if is_script_variable and not scope.is_variable_read(name):
+        scope.get_variable_usage(name)
         # evaluated only for its side effects
         if has_call(value) or _COUNTS.search(format_expression(value)):
-            scope.emit_side_effects(scope.value(value))
+            scope.emit_side_effects(scope.translate_as_value(value))
         return
-    note_gateway_result_use(scope, value)
-    if statement.sign not in ("=", ":="):
-        value = Binary(statement.sign[0], statement.target, value)
-    if named.base in _ASSIGNERS or named.base in SCRIPT_VARIABLE_CLASSES:
-        scope.unneeded = (
-            {variable_name(scope, named)} if named.base in SCRIPT_VARIABLE_CLASSES else set()
-        )
-        code = proven or scope.value(value)
+    report_unsupported_result_use(scope, value)
+    if statement.operator not in ("=", ":="):
+        value = BinaryOperation(statement.operator[0], statement.target, value)
+    if named.base in _ASSIGNERS or is_script_variable:
+        scope.unneeded = {name} if is_script_variable else set()
+        code = proven or scope.translate_as_value(value)
         scope.unneeded = set()
         if isinstance(value, Call) and code.kind in (BOOL, "list"):
-            code = as_return_code(code)
-        if (
-            isinstance(value, Variable)
-            and named.base in SCRIPT_VARIABLE_CLASSES
-            and may_be_unset(scope, value)
-        ):
+            code = condition_to_return_code(code)
+        if isinstance(value, Variable) and is_script_variable and may_be_unset(scope, value):
             code = _copy_maybe_unset(scope, named, parse_variable(value.text), code)
-        assign_variable(scope, statement.target.text, code)
+        emit_variable_assignment(scope, statement.target.text, code)
     else:
         what = f"{statement.target.text} = {format_expression(value)}"
         scope.emit_side_effects(
-            scope.unsupported(what, "this variable cannot be assigned in sipherd")
+            scope.report_unsupported(what, "this variable cannot be assigned in sipherd")
         )
 
 
-def _assign_return_code(scope: TranslationScope, name: str, result: Code) -> None:
+def _assign_return_code(scope: TranslationScope, name: str, result: PythonExpression) -> None:
     """Assign a call's return code to a variable, and track it as a known value if it is local."""
     scope.write_variable(name, result)
     if not scope.pass_number:  # first pass: it is not yet known whether another route changes it
-        scope.usage_of(name).readers.add(scope.function.name)
-    if scope.is_shared(name):
+        scope.get_variable_usage(name).reading_routes.add(scope.function.name)
+    if scope.is_variable_shared(name):
         scope.results.pop(name, None)
     else:
         scope.results[name] = result
@@ -121,29 +120,29 @@ def _assign_return_code(scope: TranslationScope, name: str, result: Code) -> Non
 def _is_indirect_name(scope: TranslationScope, named: ParsedVariable) -> bool:
     """Return True for an indirectly named variable, like `$avp($var(x))`, that the script reads."""
     is_said = named.base in SCRIPT_VARIABLE_CLASSES and "$" in named.argument
-    return is_said and scope.is_read(variable_name(scope, named))
+    return is_said and scope.is_variable_read(resolved_variable_name(scope, named))
 
 
 _COUNTS: Final = re.compile(r"\$\(?sht(?:inc|dec)\b")
 
 
-def as_return_code(code: Code) -> Code:
+def condition_to_return_code(code: PythonExpression) -> PythonExpression:
     """Convert a condition into a script return code: 1 for true, -1 for false."""
     if code in (TRUE, FALSE):
-        return Code("1" if code == TRUE else "-1", INT)
-    return Code(f"1 if {code.text} else -1", INT, CONDITIONAL)
+        return PythonExpression("1" if code == TRUE else "-1", INT)
+    return PythonExpression(f"1 if {code.text} else -1", INT, CONDITIONAL)
 
 
-def assign_variable(scope: TranslationScope, target: str, code: Code) -> None:
+def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonExpression) -> None:
     """Emit an assignment of `code` to the script variable named by `target`."""
     named = parse_variable(target)
     if named.base in SCRIPT_VARIABLE_CLASSES and not _is_indirect_name(scope, named):
-        name = variable_name(scope, named)
+        name = resolved_variable_name(scope, named)
         scope.results.pop(name, None)
         if named.base == "var" and KAMAILIO in scope.constants:
             code = _never_null(scope, name, code)
-        elif may_be_absent(code):
-            scope.usage_of(name).kinds.add(NONE)
+        elif reads_optional_part(code):
+            scope.get_variable_usage(name).value_types.add(NONE)
             if scope.is_null_tested(name):
                 code = _with_default(code, "None")
         scope.write_variable(name, code)
@@ -151,51 +150,57 @@ def assign_variable(scope: TranslationScope, target: str, code: Code) -> None:
         _ASSIGNERS[named.base](scope, named, code)
     else:
         scope.emit_side_effects(
-            scope.unsupported(target, "this variable cannot be assigned in sipherd")
+            scope.report_unsupported(target, "this variable cannot be assigned in sipherd")
         )
 
 
-def emit_lookup(scope: TranslationScope, lookup_code: str, given: dict[str, Code]) -> Code:
+def emit_lookup_with_outputs(
+    scope: TranslationScope, lookup_code: str, given: dict[str, PythonExpression]
+) -> PythonExpression:
     """Emit `found = <lookup>` and, on success, assignments to the call's output variables."""
     scope.emit_line(f"found = {lookup_code}")
-    assign_variables_if(scope, "found", given)
-    return Code("found", BOOL)
+    emit_conditional_assignments(scope, "found", given)
+    return PythonExpression("found", BOOL)
 
 
-def assign_variables_if(scope: TranslationScope, test: str, given: dict[str, Code]) -> None:
+def emit_conditional_assignments(
+    scope: TranslationScope, test: str, given: dict[str, PythonExpression]
+) -> None:
     """Emit assignments that only run if `test` is true; otherwise the variables keep their
     values.
     """
     outer, scope.nodes = scope.nodes, []
-    assigned = set(scope.function.assigned)
+    assigned = set(scope.function.assigned_variables)
     for target, code in given.items():
-        assign_variable(scope, target, code)
-    made, scope.nodes, scope.function.assigned = scope.nodes, outer, assigned
+        emit_variable_assignment(scope, target, code)
+    made, scope.nodes, scope.function.assigned_variables = scope.nodes, outer, assigned
     if made:
-        scope.nodes.append(IfNode(Code(test), made, []))
+        scope.nodes.append(IfNode(PythonExpression(test), made, []))
 
 
 def _copy_maybe_unset(
-    scope: TranslationScope, named: ParsedVariable, source: ParsedVariable, code: Code
-) -> Code:
+    scope: TranslationScope, named: ParsedVariable, source: ParsedVariable, code: PythonExpression
+) -> PythonExpression:
     """Return the code that copies a variable which may be unset.
 
     The target variable is recorded as possibly unset too.
     """
     if source.transformations[-1:] == ("s.int",) and KAMAILIO not in scope.constants:
-        scope.add_note("an unset value is NULL in the original, but 0 here", CALLS)
+        scope.add_report_note("an unset value is NULL in the original, but 0 here", CALLS)
     if source.base not in SCRIPT_VARIABLE_CLASSES or source.transformations:
         return code
-    target, origin = variable_name(scope, named), variable_name(scope, source)
-    scope.usage_of(target).kinds.add(NONE)
+    target, origin = resolved_variable_name(scope, named), resolved_variable_name(scope, source)
+    scope.get_variable_usage(target).value_types.add(NONE)
     if named.base == "var" and KAMAILIO in scope.constants:
         return _with_default(code, 'b"0"') if source.base != "var" and code.kind == BYTES else code
-    if scope.is_null_tested(target) or (scope.is_text(target) and not scope.is_text(origin)):
-        scope.usage_of(origin).may_be_none = True
+    if scope.is_null_tested(target) or (
+        scope.variable_may_be_string(target) and not scope.variable_may_be_string(origin)
+    ):
+        scope.get_variable_usage(origin).may_be_none = True
     return code
 
 
-def _with_default(code: Code, default: str) -> Code:
+def _with_default(code: PythonExpression, default: str) -> PythonExpression:
     """Return code that evaluates to `default` when `code` has no value."""
     found = _WITH_DEFAULT.fullmatch(code.text)
     if found and default != "None":
@@ -210,43 +215,52 @@ _WITH_DEFAULT: Final = re.compile(
 )
 
 
-def _never_null(scope: TranslationScope, name: str, code: Code) -> Code:
+def _never_null(scope: TranslationScope, name: str, code: PythonExpression) -> PythonExpression:
     """Return code that yields 0 instead of null, as Kamailio's `$var()` does."""
-    if code.kind == NONE or may_be_absent(code):
-        scope.usage_of(name).kinds.add(NONE)
+    if code.kind == NONE or reads_optional_part(code):
+        scope.get_variable_usage(name).value_types.add(NONE)
     if code.kind == NONE:
-        return bytes_literal("0") if scope.kind_of(name) == BYTES else Code("0", NONE)
+        return (
+            bytes_literal("0")
+            if scope.variable_value_type(name) == BYTES
+            else PythonExpression("0", NONE)
+        )
     if _ENTRY.fullmatch(code.text):
         return code._replace(text=f"{code.text[:-1]}, 0)")
-    return _with_default(code, 'b"0"') if may_be_absent(code) else code
+    return _with_default(code, 'b"0"') if reads_optional_part(code) else code
 
 
 _ENTRY: Final = re.compile(r'request\.table\("\w+"\)\.get\((?!.*, \d+\)$).*\)')
 
 
-def _is_null(code: Code) -> bool:
+def _is_null(code: PythonExpression) -> bool:
     return code.kind == NONE or constant_value(code) == ""
 
 
-def _assign_uri_part(scope: TranslationScope, named: ParsedVariable, code: Code) -> None:
+def _assign_uri_part(
+    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+) -> None:
     part = REQUEST_URI_PARTS[named.base][1:]
     if part == "host" and (found := re.fullmatch(r"([^:]+):([0-9]+)", constant_value(code) or "")):
-        change_uri(scope, {"host": quoted(found[1]), "port": str(int(found[2]))})
+        change_uri(scope, {"host": quote_python_string(found[1]), "port": str(int(found[2]))})
         return
-    text = as_int(code).text if part == "port" else as_text_argument(as_bytes(code))
+    text = as_int(code).text if part == "port" else format_text_argument(as_bytes(code))
     change_uri(scope, {part: text}, ", port=request.uri.port" if part == "host" else "")
 
 
 def change_uri(scope: TranslationScope, given: dict[str, str], more: str = "") -> None:
     """Emit a change of Request-URI parts, merged into a directly preceding `change_uri` call."""
-    if "targets" in scope.path.uris:
-        change_target(scope, given, bool(more))
+    if "targets" in scope.path.uri_variables:
+        emit_target_uri_change(scope, given, bool(more))
         return
-    found = re.fullmatch(r"request\.change_uri\((.*)\)", getattr(last_node(scope), "text", ""))
+    found = re.fullmatch(
+        r"request\.change_uri\((.*)\)", getattr(last_emitted_node(scope), "text", "")
+    )
     if found and "request.uri" not in "".join(given.values()):
         old = found[1].removesuffix(", port=request.uri.port")
         changed = {
-            each.removeprefix(", ").partition("=")[0] for each in split_top_level(old, (", ",))
+            each.removeprefix(", ").partition("=")[0]
+            for each in split_outside_brackets(old, (", ",))
         }
         takes_port = {"port"} if "host" in given and not more else set()
         if changed.isdisjoint({*given, *takes_port}):
@@ -259,34 +273,42 @@ def change_uri(scope: TranslationScope, given: dict[str, str], more: str = "") -
     scope.emit_line(f"request.change_uri({said}{more})")
 
 
-def change_target(scope: TranslationScope, given: dict[str, str], keeps_port: bool) -> None:
+def emit_target_uri_change(
+    scope: TranslationScope, given: dict[str, str], keeps_port: bool
+) -> None:
     """Emit a change of URI parts for the targets set by `$ru =` or lookup()."""
     if "host" in given and not keeps_port:
         given = {"port": "0"} | given
     said = ", ".join(f"{name}={argument_as_bytes(value)}" for name, value in given.items())
-    code = Code(f"changed(request, {scope.read_variable('targets').text}, {said})", "list")
+    code = PythonExpression(
+        f"changed(request, {scope.read_variable('targets').text}, {said})", "list"
+    )
     scope.write_variable("targets", code)
     scope.path.map_facts(lambda fact: [fact._replace(where=fact.where or "targets", uri="targets")])
 
 
-def last_node(scope: TranslationScope) -> object:
+def last_emitted_node(scope: TranslationScope) -> object:
     """Return the last emitted node, or None if there is none."""
     return scope.nodes[-1] if scope.nodes else None
 
 
-def _assign_request_uri(scope: TranslationScope, named: ParsedVariable, code: Code) -> None:
-    set_uri(scope, code)
+def _assign_request_uri(
+    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+) -> None:
+    emit_set_request_uri(scope, code)
 
 
-def set_uri(scope: TranslationScope, code: Code) -> None:
+def emit_set_request_uri(scope: TranslationScope, code: PythonExpression) -> None:
     """Emit a replacement of the Request-URI, keeping any chosen next hop or gateway."""
-    if "gateways" in scope.path.where:
+    if "gateways" in scope.path.destination_variables:
         scope.emit_line(f"take_uri(request, {as_bytes(code).text})")
         scope.path.map_facts(
             lambda fact: [fact._replace(uri="", where=_explicit_destination(fact.where))]
         )
         return
-    scope.write_variable("targets", Code(f"[target_for({as_bytes(code).text})]", "list"))
+    scope.write_variable(
+        "targets", PythonExpression(f"[target_for({as_bytes(code).text})]", "list")
+    )
     scope.path.map_facts(
         lambda fact: [
             fact._replace(uri="targets", where=_explicit_destination(fact.where) or "targets")
@@ -302,63 +324,82 @@ def _explicit_destination(where: str) -> str:
     return where if where in ("next_hop", "gateways") else ""
 
 
-def clear_next_hop(scope: TranslationScope) -> None:
+def emit_clear_next_hop(scope: TranslationScope) -> None:
     """Emit code that clears the destination URI, so the request goes to its Request-URI."""
     _clear_gateways(scope)
-    scope.usage_of("next_hop").kinds.add(BYTES)  # a later pass may find a caller that has set it
-    if "next_hop" in scope.path.where and scope.is_read("next_hop"):
+    # a later pass may find a caller that has set it
+    scope.get_variable_usage("next_hop").value_types.add(BYTES)
+    if "next_hop" in scope.path.destination_variables and scope.is_variable_read("next_hop"):
         scope.write_variable("next_hop", bytes_literal(""))
-    own = LOOKUP_FAILED if {LOOKUP_FAILED, "targets"} & (scope.path.where | scope.path.uris) else ""
+    own = (
+        LOOKUP_FAILED
+        if {LOOKUP_FAILED, "targets"}
+        & (scope.path.destination_variables | scope.path.uri_variables)
+        else ""
+    )
     scope.path.map_facts(lambda fact: [fact._replace(where=fact.uri or own)])
 
 
-def set_next_hop(scope: TranslationScope, code: Code) -> None:
+def emit_set_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
     """Emit code that sets the next hop (`$du`), which overrides the Request-URI."""
     _clear_gateways(scope)
     scope.write_variable("next_hop", as_bytes(code))
-    scope.path.set_fields(where="next_hop")
+    scope.path.set_fact_fields(where="next_hop")
 
 
 def _clear_gateways(scope: TranslationScope) -> None:
     """Emit code that clears any previously selected gateways."""
-    if "gateways" in scope.path.where and scope.is_read("gateways"):
+    if "gateways" in scope.path.destination_variables and scope.is_variable_read("gateways"):
         scope.write_variable("gateways", NOTHING)
 
 
-def _assign_next_hop(scope: TranslationScope, named: ParsedVariable, code: Code) -> None:
+def _assign_next_hop(
+    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+) -> None:
     if _is_null(code):
-        clear_next_hop(scope)
+        emit_clear_next_hop(scope)
         return
-    set_next_hop(scope, code)
+    emit_set_next_hop(scope, code)
 
 
-def _assign_dialog_value(scope: TranslationScope, named: ParsedVariable, code: Code) -> None:
+def _assign_dialog_value(
+    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+) -> None:
     if named.base == "dlg_ctx" and named.argument == "timeout":
-        set_dialog_timeout(scope, named, code)
+        translate_dialog_timeout(scope, named, code)
         return
-    scope.emit_line(f"note(request, {quoted(named.argument)}, {as_text_argument(as_bytes(code))})")
+    scope.emit_line(
+        f"note(request, {quote_python_string(named.argument)}, "
+        f"{format_text_argument(as_bytes(code))})"
+    )
 
 
-def _assign_from_or_to(scope: TranslationScope, named: ParsedVariable, code: Code) -> None:
+def _assign_from_or_to(
+    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+) -> None:
     name = {"f": "from", "t": "to"}[named.base[0]]
     part = {"n": "display", "u": "uri", "U": "user", "d": "host"}[named.base[1]]
-    change_from_or_to(scope, name, {part: as_text_argument(as_bytes(code))})
+    emit_from_or_to_change(scope, name, {part: format_text_argument(as_bytes(code))})
 
 
-def change_from_or_to(scope: TranslationScope, name: str, given: dict[str, str]) -> None:
+def emit_from_or_to_change(scope: TranslationScope, name: str, given: dict[str, str]) -> None:
     """Emit a `change_from()` or `change_to()` call with the given header parts."""
     said = ", ".join(f"{part}={value}" for part, value in given.items())
     scope.emit_line(f"request.change_{name}({said})")
 
 
-def _assign_invite_timeout(scope: TranslationScope, named: ParsedVariable, code: Code) -> None:
+def _assign_invite_timeout(
+    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+) -> None:
     number = as_int(code).text
     if number.isdigit():
         number = f"{int(number) / (1000 if int(number) >= 1000 else 1):g}"
-    scope.add_note(f"request.relay(timeout={number}) must be used for later relays", CALLS)
+    scope.add_report_note(f"request.relay(timeout={number}) must be used for later relays", CALLS)
 
 
-def set_dialog_timeout(scope: TranslationScope, named: ParsedVariable, code: Code) -> None:
+def translate_dialog_timeout(
+    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+) -> None:
     """Translate a dialog timeout by adding `timeout=` to the preceding `create_dialog()` call."""
     seconds, is_told = as_int(code).text, False
     for node in _walk_nodes(scope.nodes) if seconds.isdigit() else ():
@@ -375,7 +416,7 @@ def set_dialog_timeout(scope: TranslationScope, named: ParsedVariable, code: Cod
         is_told = True
     if not is_told:
         scope.emit_side_effects(
-            scope.unsupported(f"${named.base}", "request.create_dialog(timeout=)", CALLS)
+            scope.report_unsupported(f"${named.base}", "request.create_dialog(timeout=)", CALLS)
         )
 
 
@@ -387,25 +428,29 @@ def _walk_nodes(nodes: Nodes) -> Iterator[CodeNode]:
         yield node
 
 
-def _ignore_assignment(scope: TranslationScope, named: ParsedVariable, code: Code) -> None:
+def _ignore_assignment(
+    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+) -> None:
     """Ignore an assignment to an accounting or timer variable; these become settings."""
 
 
-def _assign_send_socket(scope: TranslationScope, named: ParsedVariable, code: Code) -> None:
-    scope.add_note("the send socket is ignored: sipherd picks it by destination", COMFORT)
+def _assign_send_socket(
+    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+) -> None:
+    scope.add_report_note("the send socket is ignored: sipherd picks it by destination", COMFORT)
 
 
-_Assigner = Callable[[TranslationScope, ParsedVariable, Code], None]
+_Assigner = Callable[[TranslationScope, ParsedVariable, PythonExpression], None]
 _ASSIGNERS: Final[dict[str, _Assigner]] = {
-    "sht": lambda scope, named, code: scope.write_entry(named.argument, code),
-    "shv": lambda scope, named, code: scope.write_entry(f"shared=>{named.argument}", code),
+    "sht": lambda scope, named, code: scope.translate_sht_write(named.argument, code),
+    "shv": lambda scope, named, code: scope.translate_sht_write(f"shared=>{named.argument}", code),
     **dict.fromkeys(("rU", "rd", "rp"), _assign_uri_part),
     **dict.fromkeys(("ru", "ruri"), _assign_request_uri),
     **dict.fromkeys(("du",), _assign_next_hop),
     **dict.fromkeys(DIALOG_VARIABLE_CLASSES, _assign_dialog_value),
     **dict.fromkeys(("fu", "fn", "fU", "fd", "tu", "tn", "tU", "td"), _assign_from_or_to),
     **dict.fromkeys(("acc_extra", "acc_leg", "T_fr_timeout"), _ignore_assignment),
-    "DLG_timeout": set_dialog_timeout,
+    "DLG_timeout": translate_dialog_timeout,
     **dict.fromkeys(("fs", "socket_out", "fsn"), _assign_send_socket),
     "T_fr_inv_timeout": _assign_invite_timeout,
 }

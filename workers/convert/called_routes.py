@@ -15,10 +15,10 @@ from workers.convert.code import (
     INT,
     NEGATED,
     TRUE,
-    Code,
+    PythonExpression,
     logical_and,
     logical_or,
-    quoted,
+    quote_python_string,
 )
 from workers.convert.flow_state import FlowFact, FlowState, RequestKind
 from workers.convert.grammar import Call, format_expression
@@ -27,8 +27,8 @@ from workers.convert.layout import (
     JumpNode,
     LineNode,
     Nodes,
-    jump_kinds,
-    lines_in,
+    collect_jump_kinds,
+    iter_statement_texts,
     simplify_nodes,
 )
 from workers.convert.mappings import CALLS
@@ -42,8 +42,10 @@ NEW_CALL: Final = ("INVITE", False)
 def emit_failure_routes(scope: TranslationScope, name: str, unplaced: Nodes | None) -> None:
     """Emit the code that runs the armed failure_route if the preceding relay has failed."""
     if unplaced:
-        scope.nodes.append(IfNode(Code(f"not {name}.tried", BOOL, NEGATED), unplaced, []))
-    failed = Code(f"{name}.status >= 300", BOOL, COMPARED)
+        scope.nodes.append(
+            IfNode(PythonExpression(f"not {name}.tried", BOOL, NEGATED), unplaced, [])
+        )
+    failed = PythonExpression(f"{name}.status >= 300", BOOL, COMPARED)
     armed: dict[str, set[RequestKind]] = {}
     for key, facts in scope.path.facts.items():
         routes = {_effective_failure_route(scope, fact.failure) for fact in facts}
@@ -55,8 +57,8 @@ def emit_failure_routes(scope: TranslationScope, name: str, unplaced: Nodes | No
             continue
         test = logical_and(_condition_for_keys(scope, keys), failed)
         if route == "?":
-            called = consume_relay_value(scope, "on_failure")
-            test = logical_and(test, Code(called))
+            called = consume_next_relay_setting(scope, "on_failure")
+            test = logical_and(test, PythonExpression(called))
             text = f"{called}(request, {name})"
         else:
             _record_failure_uri(scope, f"failure_route[{route}]", keys)
@@ -68,20 +70,20 @@ def _record_failure_uri(scope: TranslationScope, key: str, keys: set[RequestKind
     """Record that a failure_route still sees the Request-URI that lookup() set."""
     seen = FlowState({each: scope.path.facts[each] for each in keys})
     seen.map_facts(lambda fact: [FlowFact(where=fact.uri, uri=fact.uri, acted=True)])
-    calls = scope.function.calls
+    calls = scope.function.flow_state_by_called_route
     calls[key] = calls[key].merged_with(seen) if key in calls else seen
 
 
-def consume_relay_value(scope: TranslationScope, name: str) -> str:
+def consume_next_relay_setting(scope: TranslationScope, name: str) -> str:
     """Return the code that reads a value which the script has set for the next relay.
 
     If the value is shared, the generated code also consumes it.
     """
     code = scope.read_variable(name)
-    if not scope.is_shared(name):
+    if not scope.is_variable_shared(name):
         return code.text
     default = code.text.rpartition(", ")[2].rstrip(")") if ", " in code.text else "None"
-    scope.emit_line(f"{name} = request.values.pop({quoted(name)}, {default})")
+    scope.emit_line(f"{name} = request.values.pop({quote_python_string(name)}, {default})")
     return name
 
 
@@ -96,7 +98,10 @@ def emit_branch_routes(scope: TranslationScope) -> None:
         if not name or not scope.route_has_effect("branch_route", name):
             continue
         outer, scope.nodes = scope.nodes, []
-        route, calls = scope.mark_reachable("branch_route", name), scope.function.calls
+        route, calls = (
+            scope.mark_route_reachable("branch_route", name),
+            scope.function.flow_state_by_called_route,
+        )
         moves = (scope.previous_routes.get(route) or RouteSummary()).changes_destination
         if moves or not _inline_if_short(scope, route, "branch_route", name):
             before = calls.get(route)
@@ -111,34 +116,36 @@ def emit_branch_routes(scope: TranslationScope) -> None:
                     _route_call_text(scope, route, "branch_route", name), "for each branch"
                 )
         made, scope.nodes = scope.nodes, outer
-        if set(lines_in(made)) == {ANCHOR}:  # media anchoring only applies to new calls
+        if set(iter_statement_texts(made)) == {ANCHOR}:  # media anchoring only applies to new calls
             if NEW_CALL in keys and any(not fact.branch for fact in coming[NEW_CALL]):
-                scope.add_note(f"media is anchored even without branch_route[{name}]", CALLS)
-            scope.nodes += [each for each in made if ANCHOR not in lines_in(scope.nodes)]
+                scope.add_report_note(f"media is anchored even without branch_route[{name}]", CALLS)
+            scope.nodes += [
+                each for each in made if ANCHOR not in iter_statement_texts(scope.nodes)
+            ]
             continue
         if any(fact.branch != name for key in keys for fact in coming[key]):
-            scope.add_note(f"branch_route[{name}] is not always armed here", CALLS)
+            scope.add_report_note(f"branch_route[{name}] is not always armed here", CALLS)
         test = _condition_for_keys(scope, keys)
         scope.nodes += made if test == TRUE else [IfNode(test, made, [])]
 
 
 def _inline_branch_route(scope: TranslationScope, name: str, keys: set[RequestKind]) -> None:
     """Inline a branch_route that changes the destination, so that the relay uses it."""
-    key, assigned = f"branch_route[{name}]", set(scope.function.assigned)
-    others = scope.path.filter_kinds(lambda each: each not in keys)
-    scope.path = scope.path.filter_kinds(lambda each: each in keys)
-    if "targets" in scope.path.where:
-        scope.add_note(f"{key} changes the destination: runs once, not per branch", CALLS)
-    if key in scope.function.inlined or not _inline_route(scope, key, "branch_route", name):
+    key, assigned = f"branch_route[{name}]", set(scope.function.assigned_variables)
+    others = scope.path.filter_request_kinds(lambda each: each not in keys)
+    scope.path = scope.path.filter_request_kinds(lambda each: each in keys)
+    if "targets" in scope.path.destination_variables:
+        scope.add_report_note(f"{key} changes the destination: runs once, not per branch", CALLS)
+    if key in scope.function.inlined_routes or not _inline_route(scope, key, "branch_route", name):
         scope.emit_side_effects(
-            scope.unsupported(key, "it changes a branch's destination but may exit first")
+            scope.report_unsupported(key, "it changes a branch's destination but may exit first")
         )
     scope.path = scope.path.merged_with(others)
     if others:
-        scope.function.assigned = assigned
+        scope.function.assigned_variables = assigned
 
 
-def _condition_for_keys(scope: TranslationScope, keys: set[RequestKind]) -> Code:
+def _condition_for_keys(scope: TranslationScope, keys: set[RequestKind]) -> PythonExpression:
     """Build a condition that is true for exactly the request kinds in `keys`."""
     if keys == set(scope.path.facts):
         return TRUE
@@ -148,9 +155,9 @@ def _condition_for_keys(scope: TranslationScope, keys: set[RequestKind]) -> Code
         return logical_or(_condition_for_keys(scope, new), _condition_for_keys(scope, in_dialog))
     test = build_method_test(scope, methods)
     if len(ups) == 1 and scope.path.in_dialog is None:
-        is_up = Code("request.in_dialog", BOOL)
+        is_up = PythonExpression("request.in_dialog", BOOL)
         test = logical_and(
-            test, is_up if True in ups else Code("not request.in_dialog", BOOL, NEGATED)
+            test, is_up if True in ups else PythonExpression("not request.in_dialog", BOOL, NEGATED)
         )
     return test
 
@@ -160,19 +167,19 @@ def _effective_failure_route(scope: TranslationScope, route: str) -> str:
     return route if scope.route_has_effect("failure_route", route) else ""
 
 
-def call_route(scope: TranslationScope, call: Call, asked: str = "") -> Code:
+def translate_route_call(scope: TranslationScope, call: Call, asked: str = "") -> PythonExpression:
     """Translate `route(X)` into a function call, or inline the route if it is short."""
     name = re.sub(r"[\"'\s]", "", format_expression(call.arguments[0])) if call.arguments else ""
     kind = REPLY_SUBROUTE if scope.function.context == REPLY else "route"
     if (kind, name) not in scope.blocks:
-        code = scope.unsupported(f"route({name})", "there is no such route")
+        code = scope.report_unsupported(f"route({name})", "there is no such route")
         if not asked:
             scope.emit_side_effects(code)
         return code
     for at, each in enumerate(call.arguments[1:], 1):
         scope.write_variable(f"param_{at}", translate_argument(scope, each))
-    key = scope.mark_reachable(kind, name)
-    calls, asks = scope.function.calls, scope.function.return_kinds
+    key = scope.mark_route_reachable(kind, name)
+    calls, asks = scope.function.flow_state_by_called_route, scope.function.return_kinds
     calls[key] = calls[key].merged_with(scope.path) if key in calls else scope.path.copy()
     if asked:
         scope.rc = None  # the previous call's return code no longer applies
@@ -186,7 +193,7 @@ def call_route(scope: TranslationScope, call: Call, asked: str = "") -> Code:
 def _inline_if_short(scope: TranslationScope, key: str, kind: str, name: str) -> bool:
     """Inline a short route at its call site; return False if it must be a function."""
     known = scope.previous_routes.get(key)
-    if known is None or not known.is_short or key in scope.function.inlined:
+    if known is None or not known.can_be_inlined or key in scope.function.inlined_routes:
         return False
     if key in scope.settled:
         if (
@@ -203,19 +210,19 @@ def _inline_route(scope: TranslationScope, key: str, kind: str, name: str) -> bo
     """Emit a route's body inline; return False, emitting nothing, if it may return early."""
     start, rows = scope.path.copy(), (scope.row, scope.last_row)
     outer, scope.returning = scope.returning, FlowState({})
-    scope.function.inlined.append(key)
+    scope.function.inlined_routes.append(key)
     made = simplify_nodes(scope.translate_block(scope.blocks[kind, name].body))
-    scope.function.inlined.pop()
+    scope.function.inlined_routes.pop()
     after, scope.returning = scope.path.merged_with(scope.returning), outer
     scope.row, scope.last_row = rows
     if made and isinstance(made[-1], JumpNode) and made[-1].kind == "return":
         made.pop()
-    if "return" in jump_kinds(made):
+    if "return" in collect_jump_kinds(made):
         scope.path = start
         return False
     scope.path = after
-    if made and isinstance(made[0], LineNode) and not made[0].note:
-        made[0].note = f"{kind}[{name}]"
+    if made and isinstance(made[0], LineNode) and not made[0].trailing_comment:
+        made[0].trailing_comment = f"{kind}[{name}]"
     for node in made:
         node.comments = []
     scope.nodes += made
@@ -231,13 +238,15 @@ def _route_call_text(
     given = {}
     for each in takes:
         if each == "on_failure":
-            routes = {_effective_failure_route(scope, route) for route in scope.path.failures}
+            routes = {
+                _effective_failure_route(scope, route) for route in scope.path.armed_failure_routes
+            }
             if len(routes) == 1:
                 (route,) = routes
                 if route:
                     given[each] = scope.names["failure_route", route]
                 continue
-        elif each not in scope.path.where | scope.path.uris:
+        elif each not in scope.path.destination_variables | scope.path.uri_variables:
             continue
         given[each] = scope.read_variable(each).text
     first = (
@@ -250,16 +259,16 @@ def _route_call_text(
 def _emit_call(scope: TranslationScope, key: str, kind: str, name: str) -> None:
     """Emit a route call whose result is unused, followed by an exit if the route exits."""
     known, start = scope.previous_routes.get(key) or RouteSummary(), scope.path
-    if known.nodes or not known.entered:
+    if known.nodes or not known.translated_entry_state:
         text = _route_call_text(scope, key, kind, name)
-        if "exit" not in known.leaves:
+        if "exit" not in known.jump_kinds:
             scope.emit_line(text)
-        elif "return" in known.leaves:
+        elif "return" in known.jump_kinds:
             # If other callers use the route's return value, None means that it exited the script.
             ended = (
-                Code(f"{text} is None", BOOL, COMPARED)
+                PythonExpression(f"{text} is None", BOOL, COMPARED)
                 if key in scope.return_kinds
-                else Code(text, BOOL)
+                else PythonExpression(text, BOOL)
             )
             scope.nodes.append(IfNode(ended, [JumpNode("exit")], []))
         else:
@@ -272,20 +281,22 @@ def _emit_call(scope: TranslationScope, key: str, kind: str, name: str) -> None:
 
 def _emit_call_with_result(
     scope: TranslationScope, key: str, kind: str, name: str, asked: str
-) -> Code:
+) -> PythonExpression:
     """Emit a route call whose result is used, and return the code for that result.
 
     At run time, a None result means that the route exited the script.
     """
     known, start = scope.previous_routes.get(key) or RouteSummary(), scope.path
-    code = Code(_route_call_text(scope, key, kind, name), asked)
-    if "exit" in known.leaves:
+    code = PythonExpression(_route_call_text(scope, key, kind, name), asked)
+    if "exit" in known.jump_kinds:
         scope.emit_line(f"result = {code.text}")
-        scope.nodes.append(IfNode(Code("result is None", BOOL, COMPARED), [JumpNode("exit")], []))
-        code = Code("result", asked)
+        scope.nodes.append(
+            IfNode(PythonExpression("result is None", BOOL, COMPARED), [JumpNode("exit")], [])
+        )
+        code = PythonExpression("result", asked)
     _update_facts_after_call(scope, start, known)
     if asked == BOOL and scope.return_kinds.get(key) == INT:
-        return Code(f"{code.text} > 0", BOOL, COMPARED)
+        return PythonExpression(f"{code.text} > 0", BOOL, COMPARED)
     return code
 
 
@@ -293,7 +304,7 @@ def _update_facts_after_call(
     scope: TranslationScope, start: FlowState, known: RouteSummary
 ) -> None:
     """Update the flow facts after a route call, keeping the request kinds for which it returns."""
-    after, entered = known.after, known.entered
+    after, entered = known.exit_state, known.translated_entry_state
     if after is None or entered is None:
         return
     scope.path = FlowState(

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from proxy.errors import SipherdError
-from workers.convert.conversion import ConversionResult, convert
+from workers.convert.conversion import ConversionResult, convert_script
 from workers.convert.generated_tests import generate_policy_tests
 from workers.convert.reading import read_script_text
 from workers.convert.report import DECIDE
@@ -24,11 +24,11 @@ def run(script: Path, folder: Path, names: list[str], program: str | None = None
         from workers.convert.comparison import compare_servers
 
         return 0 if compare_servers(script, defined, program) else 1
-    made = convert(script, defined)
+    made = convert_script(script, defined)
     if not made.has_routes:
         raise SipherdError(_explain_missing_routes(script))
     _write_converted_files(made, folder)
-    print("\n".join([f"{made.summary}.", *made.remarks]))
+    print("\n".join([f"{made.summary}.", *made.general_notes]))
     decisions = [each for each in made.line_reports if each.entry.verdict == DECIDE]
     if decisions:
         print(f"{folder / 'convert.txt'} lists the lines that need your decision first.")
@@ -58,7 +58,7 @@ def _write_converted_files(made: ConversionResult, folder: Path) -> None:
         if path.exists():
             raise SipherdError(f"{path} already exists: choose another directory with -o")
     for name, text in made.files.items():
-        files[name].touch(made.mode)
+        files[name].touch(made.file_mode)
         files[name].write_text(text, encoding="utf-8")
     tests = generate_policy_tests(folder, made.domain, made.files["routing.py"])
     files["test_routing.py"].write_text(tests, encoding="utf-8")

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from proxy.errors import SipherdError
-from workers.convert.conversion import ConversionResult, convert
+from workers.convert.conversion import ConversionResult, convert_script
 from workers.convert.preprocessor import Preprocessor
 from workers.convert.reading import SourceLine
 from workers.convert.scenarios import PASSWORD, PORT
@@ -58,7 +58,7 @@ def compare_servers(script: Path, defined: dict[str, str], program: str) -> bool
         raise SipherdError(f"{program} is not one of {', '.join(PROGRAMS)}")
     if not shutil.which(program) or not shutil.which("unshare"):
         raise SipherdError(f"{program} and unshare have to be installed: apt install {program}")
-    made = convert(script, defined)
+    made = convert_script(script, defined)
     read = Preprocessor(script, defined)
     with tempfile.TemporaryDirectory(prefix="sipherd-compare-") as name:
         folder = Path(name)

@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from workers.convert.grammar import ParsedScript
-from workers.convert.idioms import unconverted_actions
-from workers.convert.mappings import RECORDS, SEVERITIES, words
+from workers.convert.idioms import find_unconverted_actions
+from workers.convert.mappings import RECORDS, SEVERITIES, split_words
 from workers.convert.passes import translate_routes
 from workers.convert.policy import PolicyBuilder
-from workers.convert.preprocessor import Preprocessor, unmet_conditions
+from workers.convert.preprocessor import Preprocessor, unmet_ifdef_conditions
 from workers.convert.reading import SourceLine
 from workers.convert.report import (
     CARRIED,
@@ -35,29 +35,39 @@ class ConversionResult(NamedTuple):
     files: dict[str, str]
     line_reports: list[LineReport]
     summary: str
-    remarks: list[str]  # general notes that belong to no line
+    general_notes: list[str]  # general notes that belong to no line
     domain: str
     has_routes: bool
-    mode: int  # file mode, so a database password stays as protected as it was
+    file_mode: int  # file mode, so a database password stays as protected as it was
 
 
-def convert(script: Path, defined: dict[str, str]) -> ConversionResult:
+def _report_unconverted_lines(parsed: ParsedScript, account: ReportCollector) -> None:
+    """Report unparsed lines, and give each route a default verdict that translation replaces."""
+    for first, last in parsed.unparsed_lines:
+        account.record_verdict(first, last, DECIDE, "unrecognised syntax")
+    for block in parsed.blocks:
+        account.record_verdict(
+            block.first_line,
+            block.last_line,
+            NOTHING_TO_DO,
+            _unused_route_reason(block.route_type, block.name),
+        )
+        if block.route_type in INTERNAL_ROUTE_TYPES:
+            for row, text in find_unconverted_actions(block.body):
+                account.record_verdict(
+                    row, row, DECIDE, f"{block.route_type}[{block.name}]: {text}", RECORDS
+                )
+
+
+def convert_script(script: Path, defined: dict[str, str]) -> ConversionResult:
     """Convert a script, including the files it includes, and return the result."""
     read = Preprocessor(script, defined)
     source = TokenizedSource(read.lines, read.defined)
     parsed = ParsedScript(source)
     account = ReportCollector(read.lines)
     settings = SettingsBuilder(account, read.lines, read.defined, script.parent)
-    settings.read(parsed.settings)
-    for first, last in parsed.unparsed_lines:
-        account.mark(first, last, DECIDE, "unrecognised syntax")
-    for block in parsed.blocks:
-        account.mark(
-            block.first, block.last, NOTHING_TO_DO, _unused_route_reason(block.kind, block.name)
-        )
-        if block.kind in INTERNAL_ROUTE_TYPES:
-            for row, text in unconverted_actions(block.body):
-                account.mark(row, row, DECIDE, f"{block.kind}[{block.name}]: {text}", RECORDS)
+    settings.convert_global_settings(parsed.settings)
+    _report_unconverted_lines(parsed, account)
     for table, seconds in settings.tables.items():
         settings.constants[f"seconds of {table}"] = str(seconds) if seconds else ""
     if settings.listed_gateways:
@@ -71,7 +81,7 @@ def convert(script: Path, defined: dict[str, str]) -> ConversionResult:
         found, parsed.blocks, read.lines, read.defined, translator, account
     )
     made = PolicyBuilder(translator, title, clock)
-    policy = made.text()
+    policy = made.build_source_text()
     remarks = [ROUTE_REFUSED] if made.refuses_route else []
     if "listen" not in settings.sections:
         remarks.append(NO_ADDRESS)
@@ -83,21 +93,21 @@ def convert(script: Path, defined: dict[str, str]) -> ConversionResult:
     if settings.pending_tls_listeners:
         kinds = " and ".join(settings.pending_tls_listeners)
         remarks.append(f"Uncomment {kinds} in [listen] once [tls] has a certificate.")
-    if "anchor_media(" in policy and not settings.value("media", "rtpengine"):
+    if "anchor_media(" in policy and not settings.get_setting("media", "rtpengine"):
         remarks.append(NOTE_NO_MEDIA_RELAY)
     if read.ran_m4:
         remarks.append(f"{script.name} was preprocessed with m4.")
-    if names := unmet_conditions(read.remarks):
+    if names := unmet_ifdef_conditions(read.remarks):
         reasons = ", ".join(names)
         remarks.append(f"Blocks were skipped because {reasons}. Define names with -A NAME.")
     files = {
-        "sipherd.toml": settings.text(title),
+        "sipherd.toml": settings.render_toml(title),
         "routing.py": policy,
         "convert.txt": format_report(told, blank, remarks),
     }
-    address = settings.list_value("listen", "udp")[0].partition("=")[0]
-    domain = (settings.list_value("node", "domains") or [address.rpartition(":")[0]])[0]
-    has_routes = any(block.kind == "route" and not block.name for block in parsed.blocks)
+    address = settings.get_list_setting("listen", "udp")[0].partition("=")[0]
+    domain = (settings.get_list_setting("node", "domains") or [address.rpartition(":")[0]])[0]
+    has_routes = any(block.route_type == "route" and not block.name for block in parsed.blocks)
     return ConversionResult(
         files, told, summarize_verdicts(told), remarks, domain, has_routes, read.mode | 0o600
     )
@@ -121,7 +131,9 @@ NOTE_NO_MEDIA_RELAY: Final = (
 )
 
 # Route types that are not triggered by an incoming request.
-INTERNAL_ROUTE_TYPES: Final = words("event_route timer_route startup_route local_route error_route")
+INTERNAL_ROUTE_TYPES: Final = split_words(
+    "event_route timer_route startup_route local_route error_route"
+)
 
 
 def _unused_route_reason(kind: str, name: str) -> str:
@@ -136,10 +148,10 @@ def _collect_line_reports(
     read: Preprocessor, account: ReportCollector, source: TokenizedSource
 ) -> tuple[list[LineReport], int]:
     """Return each significant script line with its verdict, and the number of other lines."""
-    said = {row for token in source.tokens for row in range(token.row, token.last + 1)}
+    said = {row for token in source.tokens for row in range(token.first_line, token.last_line + 1)}
     # a line may be included twice or come from an m4 macro
     verdicts: dict[str, list[ReportEntry]] = {}
-    for row, entries in enumerate(account.entries()):
+    for row, entries in enumerate(account.verdicts_per_line()):
         if row in said and read.lines[row].text.strip():
             found = entries or [ReportEntry(CARRIED, "part of the enclosing block")]
             verdicts.setdefault(read.lines[row].location, []).extend(found)
@@ -164,8 +176,10 @@ def _merge_verdicts(entries: list[ReportEntry]) -> ReportEntry:
     decisions = [each for each in entries if each.verdict == DECIDE]
     if not decisions:
         return min(entries, key=lambda each: each.verdict != CARRIED)
-    text = "; ".join(dict.fromkeys(each.text for each in decisions))
-    return ReportEntry(DECIDE, text, min((each.cost for each in decisions), key=SEVERITIES.index))
+    text = "; ".join(dict.fromkeys(each.explanation for each in decisions))
+    return ReportEntry(
+        DECIDE, text, min((each.severity for each in decisions), key=SEVERITIES.index)
+    )
 
 
 def _unique_lines(lines: list[SourceLine]) -> list[SourceLine]:

@@ -7,94 +7,99 @@ from keyword import iskeyword
 from typing import Final
 
 from workers.convert.arguments import argument_text, literal_text, translate_argument
-from workers.convert.assignments import assign_variable, assign_variables_if
+from workers.convert.assignments import emit_conditional_assignments, emit_variable_assignment
 from workers.convert.code import (
     ANY,
     BOOL,
     BYTES,
     INT,
     SQL_RETURN_CODE_PREFIX,
-    Code,
+    PythonExpression,
     as_bytes,
-    as_text_argument,
-    quoted,
+    format_text_argument,
+    quote_python_string,
 )
 from workers.convert.grammar import Call, format_expression
 from workers.convert.mappings import CALLS, RECORDS, SAFETY
 from workers.convert.scope import TranslationScope
 from workers.convert.variables import (
     SCRIPT_VARIABLE_CLASSES,
+    build_uri_part_code,
     parse_variable,
+    resolved_variable_name,
     sql_result_name,
     translate_format_string,
     translate_variable,
-    uri_part_code,
-    variable_name,
 )
 
 
-def convert_sql_query(scope: TranslationScope, call: Call) -> Code:
+def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate an SQL call, turning values interpolated into the statement into parameters."""
     at = 0 if _VERB.match(argument_text(scope, call)) or len(call.arguments) < 2 else 1
     statement = argument_text(scope, call, at)
     statement = _TRUNCATE.sub("DELETE FROM ", statement)
     if "::" in _INTERPOLATED_VALUE.sub("", statement):
-        return scope.unsupported(
+        return scope.report_unsupported(
             format_expression(call), "PostgreSQL's :: casts are not supported: use CAST()", RECORDS
         )
     if not _VERB.match(statement):
-        return scope.unsupported(
+        return scope.report_unsupported(
             format_expression(call), "the SQL statement is built at run time", SAFETY
         )
     reads = _READS.match(statement)
     if not reads and not _CHANGES.match(statement):
-        return scope.unsupported(
+        return scope.report_unsupported(
             format_expression(call), "the statement neither reads nor changes rows", RECORDS
         )
     values: dict[str, str] = {}
     made = _parameterize(scope, statement, values)
     if made is None:
         hole = "SQL injection risk: an identifier comes from a variable"
-        return scope.unsupported(format_expression(call), hole, SAFETY)
+        return scope.report_unsupported(format_expression(call), hole, SAFETY)
     given = "".join(f", {name}={value}" for name, value in values.items())
-    asked = f"await request.{'sql_query' if reads else 'sql_execute'}({quoted(made)}{given})"
+    asked = (
+        "await "
+        f"request.{'sql_query' if reads else 'sql_execute'}({quote_python_string(made)}{given})"
+    )
     results, columns = argument_text(scope, call, at + 1), _columns(made) or []
     if len(set(columns)) < len(columns):  # result rows are keyed by column name
-        return scope.unsupported(
+        return scope.report_unsupported(
             format_expression(call), "duplicate column name: rename one with AS", CALLS
         )
     # with no rows, Kamailio's sqlops succeeds and the other modules fail
     if reads and (results or not at):
-        scope.rc = Code(f"{SQL_RETURN_CODE_PREFIX}({2 if at else -2} if answer.ok else -1))", INT)
+        scope.rc = PythonExpression(
+            f"{SQL_RETURN_CODE_PREFIX}({2 if at else -2} if answer.ok else -1))", INT
+        )
     if results and not results.startswith(("$", "(")):  # a named result set, as in Kamailio
         scope.emit_line(f"answer = {asked}")
-        scope.write_variable(sql_result_name(results), Code("answer", ANY))
+        scope.write_variable(sql_result_name(results), PythonExpression("answer", ANY))
         key, names = f"columns of {results}", " ".join(columns)
         scope.constants[key] = names if scope.constants.get(key, names) == names else ""
-        return Code("answer.ok", BOOL)
+        return PythonExpression("answer.ok", BOOL)
     scope.emit_line(f"answer = {asked}")
     cells = {}
     for number, target in enumerate(re.findall(r"\$\w+(?:\([^)]*\))?", results)):
         text = f"cell_of(answer, 0, {number})"
         if number < len(columns):
-            text = f'(answer.first.get({quoted(columns[number])}) or b"")'
-        cells[target] = Code(text, BYTES)
+            text = f'(answer.first.get({quote_python_string(columns[number])}) or b"")'
+        cells[target] = PythonExpression(text, BYTES)
     if any(_may_have_value(scope, target) for target in cells):
-        assign_variables_if(scope, "answer.rows", cells)
+        emit_conditional_assignments(scope, "answer.rows", cells)
     else:
         for target, cell in cells.items():
-            assign_variable(scope, target, cell)
-    return Code("answer.ok" if at else "answer.rows", BOOL)
+            emit_variable_assignment(scope, target, cell)
+    return PythonExpression("answer.ok" if at else "answer.rows", BOOL)
 
 
 def _may_have_value(scope: TranslationScope, target: str) -> bool:
     """Return True if a variable may already have a value that an empty result must preserve."""
     named = parse_variable(target)
-    name = variable_name(scope, named)
-    if named.base not in SCRIPT_VARIABLE_CLASSES or scope.usage_of(name).writers:
+    name = resolved_variable_name(scope, named)
+    if named.base not in SCRIPT_VARIABLE_CLASSES or scope.get_variable_usage(name).writing_routes:
         return True
     kept = scope.previous_variables.get(name)
-    return bool(kept and kept.writers - {scope.function.name})
+    return bool(kept and kept.writing_routes - {scope.function.name})
 
 
 _READS: Final = re.compile(r"\s*(?:select|with)\b", re.IGNORECASE)
@@ -168,24 +173,24 @@ def _columns(statement: str) -> list[str] | None:
     return names
 
 
-def convert_does_uri_exist(scope: TranslationScope, call: Call) -> Code:
+def convert_does_uri_exist(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `db_does_uri_exist()` and `is_subscriber()` into a subscriber table query."""
     scope.emit_line(
         'answer = await request.sql_query("SELECT username FROM subscriber WHERE username = :name",'
         f" name={_user_of(scope, argument_text(scope, call))})"
     )
-    return Code("answer.rows", BOOL)
+    return PythonExpression("answer.rows", BOOL)
 
 
-def convert_is_user_in(scope: TranslationScope, call: Call) -> Code:
+def convert_is_user_in(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `db_is_user_in("From", "int")` into a query of the `grp` table."""
-    group = as_text_argument(as_bytes(translate_argument(scope, call.arguments[1])))
+    group = format_text_argument(as_bytes(translate_argument(scope, call.arguments[1])))
     scope.emit_line(
         "answer = await request.sql_query("
         '"SELECT username FROM grp WHERE username = :name AND grp = :wanted",'
         f" name={_user_of(scope, argument_text(scope, call))}, wanted={group})"
     )
-    return Code("answer.rows", BOOL)
+    return PythonExpression("answer.rows", BOOL)
 
 
 def _user_of(scope: TranslationScope, which: str) -> str:
@@ -194,16 +199,16 @@ def _user_of(scope: TranslationScope, which: str) -> str:
     known |= {"$ru": "$rU", "$fu": "$fU", "$tu": "$tU"}
     if which.lower() in known:
         return translate_variable(scope, known[which.lower()]).text
-    return uri_part_code(as_bytes(translate_format_string(scope, which)).text, "user").text
+    return build_uri_part_code(as_bytes(translate_format_string(scope, which)).text, "user").text
 
 
-def convert_http_request(scope: TranslationScope, call: Call) -> Code:
+def convert_http_request(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `rest_get()`, `rest_post()` and `http_client_query()` into HTTP lookups."""
     if call.name == "http_async_query":
-        return scope.unsupported(
+        return scope.report_unsupported(
             format_expression(call), "use await request.http_get(url) and continue after it", CALLS
         )
-    url = as_text_argument(as_bytes(translate_argument(scope, call.arguments[0])))
+    url = format_text_argument(as_bytes(translate_argument(scope, call.arguments[0])))
     rest = call.arguments[1:]
     sent, kind = [], ""
     if call.name == "rest_post":
@@ -213,26 +218,28 @@ def convert_http_request(scope: TranslationScope, call: Call) -> Code:
         if found := re.fullmatch(r"content-type:\s*([^\s\\]+)(?:\\r\\n|\s)*", lines, re.I):
             kind = found[1]
         elif lines:
-            scope.add_note(f"{format_expression(call)}: custom HTTP headers are not sent", CALLS)
+            scope.add_report_note(
+                f"{format_expression(call)}: custom HTTP headers are not sent", CALLS
+            )
         sent, rest = rest[:-1][:1], rest[-1:]
         if "post" not in call.name and not argument_text(scope, call, 1):
             sent = []
     if sent:
-        given = [url, as_text_argument(as_bytes(translate_argument(scope, sent[0])))]
+        given = [url, format_text_argument(as_bytes(translate_argument(scope, sent[0])))]
         if kind != "application/json":
             said = translate_format_string(scope, kind or "application/x-www-form-urlencoded")
-            given.append(f"content_type={as_text_argument(as_bytes(said))}")
+            given.append(f"content_type={format_text_argument(as_bytes(said))}")
         scope.emit_line(f"answer = await request.http_post({', '.join(given)})")
     else:
         scope.emit_line(f"answer = await request.http_get({url})")
     targets = [literal_text(scope, each) for each in rest]
     if targets and targets[0].startswith("$"):
-        assign_variable(scope, targets[0], Code("answer.body", BYTES))
+        emit_variable_assignment(scope, targets[0], PythonExpression("answer.body", BYTES))
     if call.name.startswith("rest") and len(targets) > 2:
-        assign_variable(scope, targets[2], Code("answer.status", INT))
+        emit_variable_assignment(scope, targets[2], PythonExpression("answer.status", INT))
     scope.rc = (
-        Code("answer.status", INT)
+        PythonExpression("answer.status", INT)
         if not call.name.startswith("rest")
-        else Code("(1 if answer.status else -1)", INT)
+        else PythonExpression("(1 if answer.status else -1)", INT)
     )
-    return Code("answer.status", BOOL)
+    return PythonExpression("answer.status", BOOL)

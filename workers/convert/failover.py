@@ -10,28 +10,28 @@ from typing import Final
 
 from workers.convert.arguments import argument_text, literal_text
 from workers.convert.grammar import (
-    Binary,
+    BinaryOperation,
     Call,
     Expression,
-    If,
-    Jump,
+    IfStatement,
+    JumpStatement,
     Statement,
-    Switch,
-    Unary,
-    While,
+    SwitchStatement,
+    UnaryOperation,
+    WhileStatement,
     format_expression,
     walk_expression,
 )
-from workers.convert.mappings import words
+from workers.convert.mappings import split_words
 from workers.convert.scope import TranslationScope
-from workers.convert.switches import switch_to_conditions
+from workers.convert.switches import switch_to_if_chain
 from workers.convert.variables import posix_to_python_regex
 
 DEFAULT_FAILOVER_STATUSES: Final = {408, 500, 502, 503, 504}  # the default of relay_to()
 
 
 @cache
-def matching_statuses(pattern: str) -> tuple[int, ...] | None:
+def statuses_matching_regex(pattern: str) -> tuple[int, ...] | None:
     """Return the status codes that a regular expression matches; None if dynamic or invalid."""
     if re.search(r"\$\(?[A-Za-z]", pattern):
         return None
@@ -43,7 +43,7 @@ def matching_statuses(pattern: str) -> tuple[int, ...] | None:
 
 
 NEXT_GATEWAY_CALLS: Final = frozenset(
-    words("ds_next_dst ds_next_domain lb_next use_next_gw next_gw next_routing")
+    split_words("ds_next_dst ds_next_domain lb_next use_next_gw next_gw next_routing")
 )
 MAX_ROUTE_DEPTH: Final = 8
 _OPERATORS: Final[dict[str, Callable[[int, int], bool]]] = {
@@ -58,29 +58,29 @@ _OPERATORS: Final[dict[str, Callable[[int, int], bool]]] = {
 
 def _evaluate_for_status(scope: TranslationScope, test: Expression, status: int) -> bool | None:
     """Evaluate a condition for a response status; None if it depends on anything else."""
-    if isinstance(test, Unary) and test.sign == "!":
-        inner = _evaluate_for_status(scope, test.value, status)
+    if isinstance(test, UnaryOperation) and test.operator == "!":
+        inner = _evaluate_for_status(scope, test.operand, status)
         return None if inner is None else not inner
-    if isinstance(test, Binary) and test.sign in ("&&", "||"):
+    if isinstance(test, BinaryOperation) and test.operator in ("&&", "||"):
         one, other = (
             _evaluate_for_status(scope, test.left, status),
             _evaluate_for_status(scope, test.right, status),
         )
-        decides = test.sign == "||"
+        decides = test.operator == "||"
         if decides in (one, other):
             return decides
         return None if None in (one, other) else not decides
     if (
-        isinstance(test, Binary)
-        and test.sign in _OPERATORS
+        isinstance(test, BinaryOperation)
+        and test.operator in _OPERATORS
         and format_expression(test.left) == "$T_reply_code"
     ):
         said = literal_text(scope, test.right)
-        return _OPERATORS[test.sign](status, int(said)) if said.isdecimal() else None
+        return _OPERATORS[test.operator](status, int(said)) if said.isdecimal() else None
     if not isinstance(test, Call):
         return None
     if test.name == "t_check_status":
-        meant = matching_statuses(argument_text(scope, test))
+        meant = statuses_matching_regex(argument_text(scope, test))
         return None if meant is None else status in meant
     if test.name in ("t_branch_timeout", "t_any_timeout"):
         return status == 408
@@ -97,11 +97,15 @@ def _tries_next_gateway(
     False means that they exit without doing so; None means that execution may continue after them.
     """
     for each in statements:
-        asked = each.test if isinstance(each, If | While) else getattr(each, "value", None)
+        asked = (
+            each.test
+            if isinstance(each, IfStatement | WhileStatement)
+            else getattr(each, "value", None)
+        )
         holding = _evaluate_for_status(scope, asked, status) if asked else False
         if asked and holding is not False and _selects_next_gateway(scope, asked, status, depth):
             return True
-        if isinstance(each, Jump):
+        if isinstance(each, JumpStatement):
             return False
         found = [
             _tries_next_gateway(scope, way, status, depth)
@@ -116,11 +120,11 @@ def _tries_next_gateway(
 
 def _possible_branches(statement: Statement, holding: bool | None) -> list[list[Statement]]:
     """Return the branches of a statement that may run, given its condition's value or None."""
-    if isinstance(statement, Switch):
-        return [switch_to_conditions(statement, statement.value)]
-    if isinstance(statement, While) and holding is not False:
+    if isinstance(statement, SwitchStatement):
+        return [switch_to_if_chain(statement, statement.value)]
+    if isinstance(statement, WhileStatement) and holding is not False:
         return [statement.body, []]
-    if not isinstance(statement, If):
+    if not isinstance(statement, IfStatement):
         return [[]]
     if holding is None:
         return [statement.then, statement.other]
@@ -140,7 +144,7 @@ def _is_next_gateway_call(scope: TranslationScope, call: Call) -> bool:
 def _load_balancer_groups(scope: TranslationScope) -> set[str]:
     """Return the load_balancer groups that the script routes requests to."""
     kept = scope.previous_variables.get(LOAD_BALANCER_GROUPS)
-    return kept.kinds if kept else set()
+    return kept.value_types if kept else set()
 
 
 LOAD_BALANCER_GROUPS: Final = "groups of load_balancer"
@@ -179,7 +183,7 @@ def format_status_set(statuses: set[int]) -> str:
     return "{" + ", ".join(parts) + "}"
 
 
-def failover_argument(scope: TranslationScope, armed: list[str]) -> str:
+def format_failover_statuses_arg(scope: TranslationScope, armed: list[str]) -> str:
     """Return the argument for `relay_to()` that lists the status codes that cause failover.
 
     The codes are those for which the armed failure_routes try the next gateway.

@@ -10,10 +10,17 @@ from collections.abc import Callable, Iterable, Mapping
 from itertools import product
 from typing import Final, NamedTuple
 
-from workers.convert.grammar import Binary, Call, Expression, Literal, Unary, Variable
-from workers.convert.mappings import words
+from workers.convert.grammar import (
+    BinaryOperation,
+    Call,
+    Expression,
+    Literal,
+    UnaryOperation,
+    Variable,
+)
+from workers.convert.mappings import split_words
 
-METHODS: Final = words(
+METHODS: Final = split_words(
     "INVITE REGISTER OPTIONS MESSAGE SUBSCRIBE NOTIFY PUBLISH BYE UPDATE INFO REFER PRACK other"
 )
 RequestKind = tuple[str, bool]  # a request kind: its method and whether it is in-dialog
@@ -74,7 +81,7 @@ class FlowState:
                 made[key] = facts
         return FlowState(made)
 
-    def widened(self, ever: Iterable[set[str | bool]] = ()) -> FlowState:
+    def with_all_combinations(self, ever: Iterable[set[str | bool]] = ()) -> FlowState:
         """Return a flow state that allows every combination of the possible field values.
 
         The values are those in this state's facts and those given in `ever`.
@@ -88,7 +95,7 @@ class FlowState:
                 known[facts] = frozenset(map(FlowFact._make, product(*values)))
         return FlowState({key: known[facts] for key, facts in self.facts.items()})
 
-    def filter_kinds(self, holds: Callable[[RequestKind], bool]) -> FlowState:
+    def filter_request_kinds(self, holds: Callable[[RequestKind], bool]) -> FlowState:
         """Return the state restricted to the request kinds that satisfy a predicate."""
         return FlowState({key: facts for key, facts in self.facts.items() if holds(key)})
 
@@ -109,7 +116,7 @@ class FlowState:
                 known[facts] = frozenset(new for fact in facts for new in change(fact))
             self.facts[key] = known[facts]
 
-    def set_fields(self, **fields: str | bool) -> None:
+    def set_fact_fields(self, **fields: str | bool) -> None:
         """Set the given fields in every fact, in place."""
         self.map_facts(lambda fact: [fact._replace(**fields)])  # type: ignore[arg-type]
 
@@ -125,27 +132,27 @@ class FlowState:
         return found.pop() if len(found) == 1 else None
 
     @property
-    def where(self) -> set[str]:
+    def destination_variables(self) -> set[str]:
         """The variables that may hold the relay destination; "" means the Request-URI."""
         return {fact.where for facts in set(self.facts.values()) for fact in facts}
 
     @property
-    def uris(self) -> set[str]:
+    def uri_variables(self) -> set[str]:
         """The variables that may hold the Request-URI; "" means the received one."""
         return {fact.uri for facts in set(self.facts.values()) for fact in facts}
 
     @property
-    def failures(self) -> set[str]:
+    def armed_failure_routes(self) -> set[str]:
         """The failure_routes that may be armed; "" if there may be none."""
         return {fact.failure for facts in set(self.facts.values()) for fact in facts}
 
     @property
-    def branches(self) -> set[str]:
+    def armed_branch_routes(self) -> set[str]:
         """The branch_routes that may be armed; "" if there may be none."""
         return {fact.branch for facts in set(self.facts.values()) for fact in facts}
 
     @property
-    def acted(self) -> set[bool]:
+    def replied_or_relayed_values(self) -> set[bool]:
         """The set of possible answers to whether the request was already replied to or relayed."""
         return {fact.acted for facts in set(self.facts.values()) for fact in facts}
 
@@ -155,12 +162,12 @@ class FlowState:
         return any(fact.failed for facts in set(self.facts.values()) for fact in facts)
 
     @property
-    def extended(self) -> set[bool]:
+    def has_reply_headers_values(self) -> set[bool]:
         """The set of possible answers to whether append_to_reply() has added response headers."""
         return {fact.extended for facts in set(self.facts.values()) for fact in facts}
 
 
-def field_values_in(paths: Iterable[FlowState | None]) -> list[set[str | bool]]:
+def collect_fact_field_values(paths: Iterable[FlowState | None]) -> list[set[str | bool]]:
     """Return the set of values that each `FlowFact` field has in any of the given states."""
     sets = {facts for path in paths if path for facts in path.facts.values()}
     facts = {fact for each in sets for fact in each}
@@ -173,15 +180,15 @@ def initial_flow_state(acted: bool = False) -> FlowState:
     return FlowState({(method, up): facts for method in METHODS for up in (False, True)})
 
 
-def tested_methods(value: Expression, defined: Mapping[str, str]) -> set[str] | None:
+def methods_tested_by_condition(value: Expression, defined: Mapping[str, str]) -> set[str] | None:
     """Return the methods that a condition tests for, or None if it is not a method test."""
     if isinstance(value, Call) and value.name == "is_method" and value.arguments:
         return _methods_in(value.arguments[0], defined)
-    if isinstance(value, Binary) and value.sign in ("==", "=~"):
+    if isinstance(value, BinaryOperation) and value.operator in ("==", "=~"):
         left = value.left.text if isinstance(value.left, Literal | Variable) else ""
         if left in ("method", "$rm"):
             named = _methods_in(value.right, defined)
-            return named if value.sign == "==" or named is None else _methods_matching(named)
+            return named if value.operator == "==" or named is None else _methods_matching(named)
     return None
 
 
@@ -199,32 +206,37 @@ def _methods_matching(words: set[str]) -> set[str]:
     return {each for methods in found.values() for each in methods}
 
 
-def assume_condition(
+def narrow_state_by_condition(
     path: FlowState, test: Expression, holds: bool, defined: Mapping[str, str]
 ) -> FlowState:
     """Return the state narrowed to the requests for which `test` can evaluate to `holds`."""
-    asked = tested_methods(test, defined)
+    asked = methods_tested_by_condition(test, defined)
     if asked is not None:
         named = asked & set(METHODS)
         if asked == named or holds:
-            return path.filter_kinds(
+            return path.filter_request_kinds(
                 lambda key: (key[0] in named or _matches_other_method(asked, key)) == holds
             )
-        return path.filter_kinds(lambda key: key[0] not in named)
+        return path.filter_request_kinds(lambda key: key[0] not in named)
     if isinstance(test, Call) and test.name == "has_totag":
-        return path.filter_kinds(lambda key: key[1] == holds)
-    if isinstance(test, Unary) and test.sign == "!":
-        return assume_condition(path, test.value, not holds, defined)
-    if isinstance(test, Binary) and test.sign == "!=":
-        return assume_condition(path, Binary("==", test.left, test.right), not holds, defined)
-    if isinstance(test, Binary) and test.sign in ("&&", "||"):
-        if holds == (test.sign == "&&"):
-            return assume_condition(
-                assume_condition(path, test.left, holds, defined), test.right, holds, defined
+        return path.filter_request_kinds(lambda key: key[1] == holds)
+    if isinstance(test, UnaryOperation) and test.operator == "!":
+        return narrow_state_by_condition(path, test.operand, not holds, defined)
+    if isinstance(test, BinaryOperation) and test.operator == "!=":
+        return narrow_state_by_condition(
+            path, BinaryOperation("==", test.left, test.right), not holds, defined
+        )
+    if isinstance(test, BinaryOperation) and test.operator in ("&&", "||"):
+        if holds == (test.operator == "&&"):
+            return narrow_state_by_condition(
+                narrow_state_by_condition(path, test.left, holds, defined),
+                test.right,
+                holds,
+                defined,
             )
-        one = assume_condition(path, test.left, holds, defined)
-        left = assume_condition(path, test.left, not holds, defined)
-        return one.merged_with(assume_condition(left, test.right, holds, defined))
+        one = narrow_state_by_condition(path, test.left, holds, defined)
+        left = narrow_state_by_condition(path, test.left, not holds, defined)
+        return one.merged_with(narrow_state_by_condition(left, test.right, holds, defined))
     return path.copy()
 
 

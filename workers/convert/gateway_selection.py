@@ -8,16 +8,16 @@ from dataclasses import replace
 from itertools import pairwise, takewhile
 from typing import Final, NamedTuple
 
-from workers.convert.code import BOOL, Code
+from workers.convert.code import BOOL, PythonExpression
 from workers.convert.grammar import (
-    Action,
-    Assign,
-    Binary,
+    AssignStatement,
+    BinaryOperation,
     Call,
     Expression,
-    If,
+    ExpressionStatement,
+    IfStatement,
     Statement,
-    Unary,
+    UnaryOperation,
     format_expression,
     walk_expression,
 )
@@ -25,13 +25,13 @@ from workers.convert.layout import (
     IfNode,
     LineNode,
     Nodes,
-    always_jumps,
-    always_reaches,
+    all_paths_reach_text,
+    always_ends_in_jump,
+    collect_jump_kinds,
     flatten_code,
     has_side_effect_condition,
     is_log_line,
-    jump_kinds,
-    lines_in,
+    iter_statement_texts,
 )
 from workers.convert.mappings import CALLS, COMFORT
 from workers.convert.report import DECIDE
@@ -53,41 +53,49 @@ _CHOSEN: Final = re.compile(
 _SET: Final = re.compile(r'(?:request\.values\[")?(\w+)(?:"\])? = ')
 
 
-class GatewayChoice(NamedTuple):
+class GatewaySelectionSite(NamedTuple):
     """A condition that selects a gateway, with the positions of its nodes in the block."""
 
-    row: int
-    first: int
-    behind: int
-    none_free: Nodes
+    source_line: int
+    first_node_index: int
+    end_node_index: int
+    no_gateway_nodes: Nodes
     falls_through: bool  # the following nodes also run when no gateway is free
 
 
 def merge_gateway_checks(statements: list[Statement]) -> list[Statement]:
     """Rewrite `ds_select_dst(1, 4); if ($retcode < 0) ...` as `if (!ds_select_dst(1, 4)) ...`."""
-    statements = [_split_condition(each) if isinstance(each, If) else each for each in statements]
+    statements = [
+        _split_condition(each) if isinstance(each, IfStatement) else each for each in statements
+    ]
     joined = dict(_merged_checks(statements))
     return [joined.get(at, each) for at, each in enumerate(statements) if at + 1 not in joined]
 
 
-def _split_condition(asked: If) -> If:
+def _split_condition(asked: IfStatement) -> IfStatement:
     """Split `if (a && ds_select_dst(1, 4))` into nested ifs, so the selection has its own."""
     test = asked.test
-    call = test.left if isinstance(test, Binary) else None
+    call = test.left if isinstance(test, BinaryOperation) else None
     if isinstance(call, Call) and call.name in GATEWAY_SELECTION_CALLS:
         found = _tests_for_free_gateway(test, (format_expression(call),))
         if found is not None:
-            return replace(asked, test=call if found else Unary("!", call))
+            return replace(asked, test=call if found else UnaryOperation("!", call))
     if not any(
         isinstance(each, Call) and _needs_own_statement(each) for each in walk_expression(test)
     ):
         return asked
-    if isinstance(test, Unary) and test.sign == "!" and isinstance(test.value, Binary):
-        return _split_condition(replace(asked, test=test.value, then=asked.other, other=asked.then))
-    if not isinstance(test, Binary) or test.sign not in ("&&", "||"):
+    if (
+        isinstance(test, UnaryOperation)
+        and test.operator == "!"
+        and isinstance(test.operand, BinaryOperation)
+    ):
+        return _split_condition(
+            replace(asked, test=test.operand, then=asked.other, other=asked.then)
+        )
+    if not isinstance(test, BinaryOperation) or test.operator not in ("&&", "||"):
         return asked
     inner: list[Statement] = [replace(asked, test=test.right, comments=[])]
-    if test.sign == "&&":
+    if test.operator == "&&":
         return _split_condition(replace(asked, test=test.left, then=inner))
     return _split_condition(replace(asked, test=test.left, other=inner))
 
@@ -100,32 +108,34 @@ def _needs_own_statement(call: Call) -> bool:
     return call.name in ("check_source_address", "check_address") and bool(given)
 
 
-def _merged_checks(statements: list[Statement]) -> Iterator[tuple[int, If]]:
+def _merged_checks(statements: list[Statement]) -> Iterator[tuple[int, IfStatement]]:
     """Yield (index, merged `If`) for each test of the preceding gateway selection's result."""
     for at, (choice, asked) in enumerate(pairwise(statements), 1):
-        if not isinstance(asked, If) or not isinstance(choice, Action | Assign):
+        if not isinstance(asked, IfStatement) or not isinstance(
+            choice, ExpressionStatement | AssignStatement
+        ):
             continue
         call = choice.value
         if not isinstance(call, Call) or call.name not in GATEWAY_SELECTION_CALLS:
             continue
         names = (
             RETURN_CODE_NAMES
-            if isinstance(choice, Action)
+            if isinstance(choice, ExpressionStatement)
             else (*RETURN_CODE_NAMES, format_expression(choice.target))
         )
         found = _tests_for_free_gateway(asked.test, names)
         if found is not None:
-            test = call if found else Unary("!", call)
-            made = If(choice.first, asked.last, test, asked.then, asked.other)
+            test = call if found else UnaryOperation("!", call)
+            made = IfStatement(choice.first_line, asked.last_line, test, asked.then, asked.other)
             made.comments = choice.comments + asked.comments
             yield at, made
 
 
 def _tests_for_free_gateway(test: Expression, names: tuple[str, ...]) -> bool | None:
     """Return True if `test` checks for a free gateway, False if for none, None otherwise."""
-    if not isinstance(test, Binary) or format_expression(test.left) not in names:
+    if not isinstance(test, BinaryOperation) or format_expression(test.left) not in names:
         return None
-    asked = re.sub(r"[\"'()]|(?<=-)\s", "", f"{test.sign} {format_expression(test.right)}")
+    asked = re.sub(r"[\"'()]|(?<=-)\s", "", f"{test.operator} {format_expression(test.right)}")
     if re.fullmatch(r"== -\d", asked):  # any error code
         return False
     if asked in ("> 0", ">= 0", ">= 1", "== 1", "!= -1"):
@@ -133,52 +143,64 @@ def _tests_for_free_gateway(test: Expression, names: tuple[str, ...]) -> bool | 
     return False if asked in ("< 0", "<= 0", "<= -1", "< 1", "!= 1") else None
 
 
-def note_gateway_result_use(scope: TranslationScope, value: Expression) -> None:
+def report_unsupported_result_use(scope: TranslationScope, value: Expression) -> None:
     """Add a report note if a gateway selection's result is used in an unsupported way."""
     if isinstance(value, Call) and value.name in GATEWAY_SELECTION_CALLS:
-        scope.add_note(f"{format_expression(value)}: {NOTE_503}", CALLS)
+        scope.add_report_note(f"{format_expression(value)}: {NOTE_503}", CALLS)
 
 
-def with_fallback(nodes: Nodes, none_free: Nodes) -> Nodes:
+def insert_no_gateway_fallback(nodes: Nodes, none_free: Nodes) -> Nodes:
     """Insert `none_free` after each relay that finds no gateway; return [] if there is no relay."""
     for at, node in enumerate(nodes):
         rest = nodes[at + 1 :]
         if isinstance(node, LineNode) and node.text.startswith(_RELAY):
-            return [*nodes[: at + 1], IfNode(Code("way.tried", BOOL), rest, none_free)]
+            return [*nodes[: at + 1], IfNode(PythonExpression("way.tried", BOOL), rest, none_free)]
         if isinstance(node, LineNode) and _CHOSEN.match(node.text):
             break  # the rest of the block is for other gateways
         if isinstance(node, IfNode) and _RELAY in flatten_code([node]):
-            ways = [way if always_jumps(way) else [*way, *rest] for way in (node.then, node.other)]
-            then, other = (with_fallback(way, none_free) for way in ways)
+            ways = [
+                way if always_ends_in_jump(way) else [*way, *rest]
+                for way in (node.then, node.other)
+            ]
+            then, other = (insert_no_gateway_fallback(way, none_free) for way in ways)
             if then or other:
                 return [*nodes[:at], replace(node, then=then or ways[0], other=other or ways[1])]
     return []
 
 
-def note_gateway_check_order(scope: TranslationScope, choice: GatewayChoice, is_left: bool) -> None:
+def warn_if_gateway_check_moved(
+    scope: TranslationScope, choice: GatewaySelectionSite, is_left: bool
+) -> None:
     """Warn if code before the relay now also runs when no gateway is free.
 
     `is_left` is True if the script may continue after this block.
     """
-    nodes = scope.nodes[choice.first :]
+    nodes = scope.nodes[choice.first_node_index :]
     if "relay_to(" not in flatten_code(nodes):
         return
-    before = takewhile(lambda line: "relay_to(" not in line, lines_in(nodes))
+    before = takewhile(lambda line: "relay_to(" not in line, iter_statement_texts(nodes))
     done = [line for line in before if not is_log_line(line) and not _is_for_relay(line)]
-    fallback = [*choice.none_free, *(scope.nodes[choice.behind :] if choice.falls_through else [])]
+    fallback = [
+        *choice.no_gateway_nodes,
+        *(scope.nodes[choice.end_node_index :] if choice.falls_through else []),
+    ]
     names = {found[1] for line in done if (found := _SET.match(line))}
     only_refuses = (
         not (choice.falls_through and is_left)
-        and "return" not in jump_kinds(fallback)
+        and "return" not in collect_jump_kinds(fallback)
         and not has_side_effect_condition(fallback)
-        and all(map(_only_replies_or_logs, lines_in(fallback)))
+        and all(map(_only_replies_or_logs, iter_statement_texts(fallback)))
         and names.isdisjoint(re.findall(r"\w+", flatten_code(fallback)))
     )
     if done and not only_refuses:
-        scope.report.mark(choice.row, choice.row, DECIDE, NOTE_RUNS_TOO_EARLY, CALLS)
-    elif not always_reaches(nodes, "relay_to(", choice.none_free):
+        scope.report.record_verdict(
+            choice.source_line, choice.source_line, DECIDE, NOTE_RUNS_TOO_EARLY, CALLS
+        )
+    elif not all_paths_reach_text(nodes, "relay_to(", choice.no_gateway_nodes):
         cost = COMFORT if only_refuses else CALLS
-        scope.report.mark(choice.row, choice.row, DECIDE, NOTE_NOT_CHECKED, cost)
+        scope.report.record_verdict(
+            choice.source_line, choice.source_line, DECIDE, NOTE_NOT_CHECKED, cost
+        )
 
 
 def _only_replies_or_logs(line: str) -> bool:

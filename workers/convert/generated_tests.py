@@ -9,7 +9,7 @@ from io import StringIO
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from workers.convert.code import quoted
+from workers.convert.code import quote_python_string
 from workers.convert.layout import wrap_statement
 
 PASSWORD: Final = "secret"
@@ -19,10 +19,10 @@ PHONE: Final = "192.0.2.2:5060"
 class SampleRequest(NamedTuple):
     """A sample request and the name of the test generated for it."""
 
-    name: str
+    test_name: str
     method: str
     uri: str
-    more: dict[str, Any]
+    extra_arguments: dict[str, Any]
 
 
 def _sample_requests(domain: str) -> list[SampleRequest]:
@@ -74,7 +74,7 @@ def told(kit: PolicyKit, method: str, uri: str, **more: object) -> list[str]:
 '''
 
 
-def placeholder_gateways(policy: str, settings: dict[str, Any]) -> dict[str, dict[str, Any]]:
+def make_placeholder_gateways(policy: str, settings: dict[str, Any]) -> dict[str, dict[str, Any]]:
     """Return a placeholder gateway for each database gateway set that the policy uses."""
     names = sorted(set(re.findall(r'b?"((?:dispatcher|load_balancer):[\w.-]+)"', policy)))
     tables = settings.get("gateways", {})
@@ -91,7 +91,7 @@ def generate_policy_tests(folder: Path, domain: str, policy: str) -> str:
     from workers.policy_kit import PolicyKit  # imports all of the routing code
 
     users = {"alice": PASSWORD, "bob": PASSWORD}
-    gateways = placeholder_gateways(
+    gateways = make_placeholder_gateways(
         policy, tomllib.loads((folder / "sipherd.toml").read_text("utf-8"))
     )
     options = "settings=SETTINGS"
@@ -103,13 +103,15 @@ def generate_policy_tests(folder: Path, domain: str, policy: str) -> str:
         options += f", gateways={gateways!r}".replace("'", '"')
         given["gateways"] = gateways
     phone, contact = f"sip:bob@{domain}", f"sip:bob@{PHONE}"
-    text = TEST_FILE_HEADER.replace("{options}", options).replace("{phone}", quoted(phone))
-    out = [text.replace("{contact}", quoted(contact))]
+    text = TEST_FILE_HEADER.replace("{options}", options).replace(
+        "{phone}", quote_python_string(phone)
+    )
+    out = [text.replace("{contact}", quote_python_string(contact))]
     for case in _sample_requests(domain):
         with redirect_stderr(StringIO()):  # hide the errors logged for unconverted statements
             kit = PolicyKit(**given)
             kit.register(phone, contact)
-            sent = kit.request(case.method, case.uri, **case.more)
+            sent = kit.request(case.method, case.uri, **case.extra_arguments)
         lines = [str(each) for each in sent if "100 Trying" not in each.line]
         out.append(_format_test(case, lines, _unconverted_location(kit.log)))
     return "\n\n".join(out)
@@ -122,11 +124,16 @@ def _unconverted_location(log: list[str]) -> str:
 
 
 def _format_test(case: SampleRequest, lines: list[str], left_open: str) -> str:
-    more = "".join(f", {name}={value!r}" for name, value in case.more.items()).replace("'", '"')
-    expected = "".join(f"        {quoted(line)},\n" for line in lines)
+    more = "".join(f", {name}={value!r}" for name, value in case.extra_arguments.items()).replace(
+        "'", '"'
+    )
+    expected = "".join(f"        {quote_python_string(line)},\n" for line in lines)
     note = f"    # {left_open} is not converted: see convert.txt\n" if left_open else ""
-    asked = f"sent = told(kit(), {quoted(case.method)}, {quoted(case.uri)}{more})"
+    asked = (
+        f"sent = told(kit(), {quote_python_string(case.method)}, "
+        f"{quote_python_string(case.uri)}{more})"
+    )
     return (
-        f"def test_{case.name}() -> None:\n{note}" + "\n".join(wrap_statement(asked, 1)) + "\n"
+        f"def test_{case.test_name}() -> None:\n{note}" + "\n".join(wrap_statement(asked, 1)) + "\n"
         f"    assert sent == [{chr(10) + expected + '    ' if expected else ''}]\n"
     )

@@ -9,35 +9,37 @@ from typing import Final
 from workers.convert.calls import is_nat_flag
 from workers.convert.gateway_selection import RETURN_CODE_NAMES
 from workers.convert.grammar import (
-    Action,
-    Assign,
-    Binary,
+    AssignStatement,
+    BinaryOperation,
     Call,
     Expression,
-    If,
-    Jump,
+    ExpressionStatement,
+    IfStatement,
+    JumpStatement,
     Statement,
-    Switch,
-    Unary,
-    While,
+    SwitchStatement,
+    UnaryOperation,
+    WhileStatement,
     format_expression,
     walk_expression,
 )
-from workers.convert.mappings import FUNCTION_MAP, words
+from workers.convert.mappings import FUNCTION_MAP, split_words
 from workers.convert.scope import EXTERNAL_LOOKUP_CALLS, GATEWAY_SELECTION_CALLS
 
 
-def always_succeeds(name: str) -> bool:
+def function_always_succeeds(name: str) -> bool:
     """Return True if a function always succeeds in sipherd or only logs."""
     word = FUNCTION_MAP.get(name)
-    return word is not None and (word.mode == "done" or word.equivalent.startswith("request.log("))
+    return word is not None and (
+        word.conversion_mode == "done" or word.sipherd_equivalent.startswith("request.log(")
+    )
 
 
 def is_nat_test(test: Expression) -> bool:
     """Return True if a condition only tests whether a user agent is behind NAT."""
-    if isinstance(test, Unary) and test.sign == "!":
-        return is_nat_test(test.value)
-    if isinstance(test, Binary) and test.sign == "||":
+    if isinstance(test, UnaryOperation) and test.operator == "!":
+        return is_nat_test(test.operand)
+    if isinstance(test, BinaryOperation) and test.operator == "||":
         return is_nat_test(test.left) and is_nat_test(test.right)
     if not isinstance(test, Call):
         return False
@@ -51,49 +53,51 @@ def uses_media_relay(statements: list[Statement]) -> bool:
     """Return True if any of the statements calls a media relay function."""
     for each in statements:
         if (
-            isinstance(each, Action)
+            isinstance(each, ExpressionStatement)
             and isinstance(each.value, Call)
             and each.value.name in MEDIA_RELAY_CALLS
         ):
             return True
-        if isinstance(each, If) and (
+        if isinstance(each, IfStatement) and (
             uses_media_relay([*each.then, *each.other]) or _tests_media(each.test)
         ):
             return True
     return False
 
 
-def media_branch(choice: If) -> list[Statement]:
+def select_media_relay_branch(choice: IfStatement) -> list[Statement]:
     """Return the branch of a NAT test to keep when all calls use the media relay.
 
     That is the branch that calls the media relay, or else the behind-NAT branch.
     """
     sides = [choice.then, choice.other]
-    if isinstance(choice.test, Unary):
+    if isinstance(choice.test, UnaryOperation):
         sides.reverse()
     return sides[0] if uses_media_relay(sides[0]) or not uses_media_relay(sides[1]) else sides[1]
 
 
-def is_other_branch_redundant(choice: If, jumps: tuple[str, ...]) -> bool:
+def is_other_branch_redundant(choice: IfStatement, jumps: tuple[str, ...]) -> bool:
     """Return True if nothing is lost by dropping one branch of a NAT test.
 
     The branch is the one that `media_branch()` does not keep. It may contain only media relay
     calls, no-ops and the statements named in `jumps`.
     """
-    side = media_branch(choice)
+    side = select_media_relay_branch(choice)
     return _has_only_media_calls(choice.other if side is choice.then else choice.then, jumps)
 
 
 def _has_only_media_calls(statements: list[Statement], jumps: tuple[str, ...]) -> bool:
     for each in statements:
-        call = each.value if isinstance(each, Action) else None
+        call = each.value if isinstance(each, ExpressionStatement) else None
         if isinstance(call, Call) and (
-            call.name in MEDIA_RELAY_CALLS or always_succeeds(call.name)
+            call.name in MEDIA_RELAY_CALLS or function_always_succeeds(call.name)
         ):
             continue
-        if isinstance(each, If) and _has_only_media_calls([*each.then, *each.other], jumps):
+        if isinstance(each, IfStatement) and _has_only_media_calls(
+            [*each.then, *each.other], jumps
+        ):
             continue
-        if not isinstance(each, Jump) or each.kind not in jumps:
+        if not isinstance(each, JumpStatement) or each.kind not in jumps:
             return False
     return True
 
@@ -105,7 +109,7 @@ def _tests_media(test: Expression) -> bool:
 
 
 MEDIA_RELAY_CALLS: Final = frozenset(
-    words(
+    split_words(
         "rtpengine_manage rtpengine_offer rtpengine_answer rtpproxy_offer rtpproxy_answer"
         " rtpproxy_manage engage_rtp_proxy force_rtp_proxy unforce_rtp_proxy rtpengine_delete"
         " rtpproxy_unforce rtp_relay_engage"
@@ -136,40 +140,41 @@ def has_external_lookup(value: Expression) -> bool:
 def reads_return_code(following: list[Statement]) -> bool:
     """Return True if the next statement reads the previous call's return code."""
     each = following[0] if following else None
-    asked = each.test if isinstance(each, If) else getattr(each, "value", None)
+    asked = each.test if isinstance(each, IfStatement) else getattr(each, "value", None)
     if not isinstance(asked, Expression):
         return False
     return any(format_expression(part) in RETURN_CODE_NAMES for part in walk_expression(asked))
 
 
-def unconverted_actions(statements: list[Statement]) -> Iterator[tuple[int, str]]:
+def find_unconverted_actions(statements: list[Statement]) -> Iterator[tuple[int, str]]:
     """Yield (line, text) for each action of an internal route that sipherd does not do itself."""
     for each in statements:
-        if isinstance(each, If):
+        if isinstance(each, IfStatement):
             asked = [each.test]
-            yield from unconverted_actions([*each.then, *each.other])
-        elif isinstance(each, Switch):
+            yield from find_unconverted_actions([*each.then, *each.other])
+        elif isinstance(each, SwitchStatement):
             asked = [each.value]
-            yield from unconverted_actions([inner for _, body in each.cases for inner in body])
-        elif isinstance(each, While):
+            yield from find_unconverted_actions([inner for _, body in each.cases for inner in body])
+        elif isinstance(each, WhileStatement):
             asked = [each.test]
-            yield from unconverted_actions(each.body)
-        elif isinstance(each, Assign):
+            yield from find_unconverted_actions(each.body)
+        elif isinstance(each, AssignStatement):
             asked = [each.value]
             if format_expression(each.target).startswith(("$sht", "$shv")):
                 yield (
-                    each.first,
+                    each.first_line,
                     f"{format_expression(each.target)} = {format_expression(each.value)}",
                 )
         else:
-            asked = [each.value] if isinstance(each, Action) else []
+            asked = [each.value] if isinstance(each, ExpressionStatement) else []
         for part in (part for value in asked for part in walk_expression(value)):
             word = FUNCTION_MAP.get(part.name) if isinstance(part, Call) else None
             usual = word and (
-                word.mode in ("done", "never") or word.equivalent.startswith(_HANDLED_BY_CORE)
+                word.conversion_mode in ("done", "never")
+                or word.sipherd_equivalent.startswith(_HANDLED_BY_CORE)
             )
             if isinstance(part, Call) and not usual:
-                yield each.first, format_expression(part)
+                yield each.first_line, format_expression(part)
 
 
 # Tests, replies and logging, which the core already does for its own messages.
@@ -179,26 +184,28 @@ _HANDLED_BY_CORE: Final = (
 )
 
 
-def only_rejects(statements: list[Statement], status: str = "") -> bool:
+def only_rejects_request(statements: list[Statement], status: str = "") -> bool:
     """Return True if the statements only reply (with `status`, if given), log and exit."""
     for each in statements:
-        if isinstance(each, If):
+        if isinstance(each, IfStatement):
             names = {part.name for part in walk_expression(each.test) if isinstance(part, Call)}
-            if names & GATEWAY_SELECTION_CALLS or not only_rejects(
+            if names & GATEWAY_SELECTION_CALLS or not only_rejects_request(
                 [*each.then, *each.other], status
             ):
                 return False
-        elif isinstance(each, Action) and isinstance(each.value, Call):
+        elif isinstance(each, ExpressionStatement) and isinstance(each.value, Call):
             word = FUNCTION_MAP.get(each.value.name)
-            if not word or not word.equivalent.startswith(("request.reply(", "request.log(")):
+            if not word or not word.sipherd_equivalent.startswith(
+                ("request.reply(", "request.log(")
+            ):
                 return False
             said = (
                 format_expression(each.value.arguments[0]).strip("\"'")
                 if each.value.arguments
                 else ""
             )
-            if word.equivalent.startswith("request.reply(") and status not in ("", said):
+            if word.sipherd_equivalent.startswith("request.reply(") and status not in ("", said):
                 return False
-        elif not isinstance(each, Jump):
+        elif not isinstance(each, JumpStatement):
             return False
     return True

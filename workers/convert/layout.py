@@ -11,7 +11,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from workers.convert.code import Code, is_side_effect_free, logical_and, negate, split_top_level
+from workers.convert.code import (
+    PythonExpression,
+    is_side_effect_free,
+    logical_and,
+    negate_expression,
+    split_outside_brackets,
+)
 
 COLUMNS: Final = 100
 MAX_CONDITION_LENGTH: Final = 84
@@ -32,7 +38,7 @@ class LineNode(CodeNode):
     """A generated simple statement; `note` becomes its trailing comment."""
 
     text: str
-    note: str = ""
+    trailing_comment: str = ""
 
 
 @dataclass(slots=True)
@@ -42,17 +48,19 @@ class IfNode(CodeNode):
     `acted` says for each branch whether the request may have been replied to or relayed.
     """
 
-    test: Code
+    test: PythonExpression
     then: list[CodeNode]
     other: list[CodeNode]
-    acted: tuple[set[bool], set[bool]] = field(default=(set(), set()), compare=False)
+    replied_or_relayed_by_branch: tuple[set[bool], set[bool]] = field(
+        default=(set(), set()), compare=False
+    )
 
 
 @dataclass(slots=True)
 class LoopNode(CodeNode):
     """A generated `while` loop."""
 
-    test: Code
+    test: PythonExpression
     body: list[CodeNode]
 
 
@@ -67,41 +75,41 @@ class JumpNode(CodeNode):
 Nodes = list[CodeNode]
 
 
-def always_jumps(nodes: Nodes) -> bool:
+def always_ends_in_jump(nodes: Nodes) -> bool:
     """Return True if every path through `nodes` ends in a jump, so later code is unreachable."""
     if not nodes:
         return False
     last = nodes[-1]
     if isinstance(last, IfNode):
-        return always_jumps(last.then) and always_jumps(last.other)
+        return always_ends_in_jump(last.then) and always_ends_in_jump(last.other)
     return isinstance(last, JumpNode)
 
 
-def jump_kinds(nodes: Nodes) -> set[str]:
+def collect_jump_kinds(nodes: Nodes) -> set[str]:
     """Return the kinds of jump ("exit", "return", ...) that occur anywhere in `nodes`."""
     found: set[str] = set()
     for node in nodes:
         if isinstance(node, JumpNode):
             found.add(node.kind)
         elif isinstance(node, IfNode):
-            found |= jump_kinds(node.then) | jump_kinds(node.other)
+            found |= collect_jump_kinds(node.then) | collect_jump_kinds(node.other)
         elif isinstance(node, LoopNode):
-            found |= jump_kinds(node.body)
+            found |= collect_jump_kinds(node.body)
     return found
 
 
-def code_before_return(nodes: Nodes, returns: bool = True) -> tuple[str, bool]:
+def code_on_returning_paths(nodes: Nodes, returns: bool = True) -> tuple[str, bool]:
     """Return the code on the paths that return to the caller, and whether such a path exists."""
     text = ""
     for node in reversed(nodes):
         if isinstance(node, JumpNode):
             returns = node.kind != "exit"
         elif isinstance(node, IfNode):
-            then, other = (code_before_return(way, returns) for way in (node.then, node.other))
+            then, other = (code_on_returning_paths(way, returns) for way in (node.then, node.other))
             returns = then[1] or other[1]
             text += f"{node.test.text}\n{then[0]}{other[0]}" if returns else ""
         else:
-            returns = returns or "return" in jump_kinds([node])
+            returns = returns or "return" in collect_jump_kinds([node])
             text += flatten_code([node]) if returns else ""
     return text, returns
 
@@ -119,7 +127,7 @@ def clean_comments(comments: list[str]) -> list[str]:
     return lines
 
 
-class FunctionWriter:
+class PythonFunctionWriter:
     """Formats the node tree of one generated function as lines of Python."""
 
     def __init__(self, return_values: dict[str, str]) -> None:
@@ -132,7 +140,7 @@ class FunctionWriter:
             self._comments(node.comments, depth)
             is_last = is_tail and at == len(nodes) - 1
             if isinstance(node, LineNode):
-                self._line(node.text, depth, node.note)
+                self._line(node.text, depth, node.trailing_comment)
             elif isinstance(node, JumpNode):
                 self._leave(node, depth, is_last)
             elif isinstance(node, IfNode):
@@ -169,10 +177,10 @@ class FunctionWriter:
         self._line("else:", depth)
         self._block(node.other, depth + 1, is_last)
 
-    def _test(self, word: str, test: Code, depth: int) -> None:
+    def _test(self, word: str, test: PythonExpression, depth: int) -> None:
         lead = "    " * depth
         line = f"{lead}{word}{test.text}:"
-        parts = split_top_level(test.text, (" and ", " or "))
+        parts = split_outside_brackets(test.text, (" and ", " or "))
         lines = wrap_statement(test.text, depth) if len(parts) == 1 else []
         if len(line) <= COLUMNS or len(lines) == 1:
             self.out.append(line)
@@ -213,9 +221,9 @@ def wrap_statement(text: str, depth: int) -> list[str]:
     ):
         return [lead + text]
     inside = text[opened.end() : -1]
-    parts = [part.lstrip(", ") for part in split_top_level(inside, (",",))]
+    parts = [part.lstrip(", ") for part in split_outside_brackets(inside, (",",))]
     if len(parts) == 1:
-        chain = [part.strip() for part in split_top_level(inside, (" and ", " or "))]
+        chain = [part.strip() for part in split_outside_brackets(inside, (" and ", " or "))]
         if len(chain) > 1:
             return [lead + opened[0], *(f"{lead}    {each}" for each in chain), lead + ")"]
         if len(lead) + len(inside) + 4 > COLUMNS:
@@ -269,7 +277,7 @@ def drop_trailing_returns(nodes: Nodes, exits: bool) -> Nodes:
         inside = [*last.then, *last.other]
         if not all(isinstance(each, JumpNode) and not each.value for each in inside):
             break
-        if not exits and "exit" in jump_kinds(inside):
+        if not exits and "exit" in collect_jump_kinds(inside):
             break
         nodes.pop()
         if _CALL.fullmatch(last.test.text):
@@ -289,8 +297,11 @@ def _merge_nested_ifs(fork: IfNode) -> IfNode:
     test = logical_and(fork.test, inner.test)
     if len(test.text) > MAX_CONDITION_LENGTH:
         return fork
-    within = fork.acted[0]  # fallback if the inner condition has no value
-    acted = inner.acted[0] or within, fork.acted[1] | (inner.acted[1] or within)
+    within = fork.replied_or_relayed_by_branch[0]  # fallback if the inner condition has no value
+    acted = (
+        inner.replied_or_relayed_by_branch[0] or within,
+        fork.replied_or_relayed_by_branch[1] | (inner.replied_or_relayed_by_branch[1] or within),
+    )
     return IfNode(test, inner.then, [], acted, comments=fork.comments + inner.comments)
 
 
@@ -307,7 +318,11 @@ def _invert_last_guard(made: Nodes) -> Nodes:
         or not isinstance(step, LineNode)
     ):
         return made
-    return [*made[:-3], IfNode(negate(fork.test), [step], [], comments=fork.comments), end]
+    return [
+        *made[:-3],
+        IfNode(negate_expression(fork.test), [step], [], comments=fork.comments),
+        end,
+    ]
 
 
 def flatten_code(nodes: Nodes) -> str:
@@ -359,31 +374,40 @@ def simplify_nodes(nodes: Nodes) -> Nodes:
     for node in nodes:
         if isinstance(node, IfNode):
             then, other = simplify_nodes(node.then), simplify_nodes(node.other)
-            test, acted = node.test, node.acted
+            test, acted = node.test, node.replied_or_relayed_by_branch
             if not then and other:
-                then, other, test, acted = other, [], negate(test), acted[::-1]
+                then, other, test, acted = other, [], negate_expression(test), acted[::-1]
             if not then:
                 continue
             if _repeats_previous_test(made, test):
                 then = [*made.pop().then, *then]  # type: ignore[attr-defined]
             whole = IfNode(
-                test, then, [] if always_jumps(then) else other, acted, comments=node.comments
+                test,
+                then,
+                [] if always_ends_in_jump(then) else other,
+                acted,
+                comments=node.comments,
             )
             made.append(_merge_nested_ifs(whole))
-            if always_jumps(then):
+            if always_ends_in_jump(then):
                 made += other
         else:
             _drop_early_end(made, node)
             made.append(node)
-        if always_jumps(made):
+        if always_ends_in_jump(made):
             break
     return _invert_last_guard(made)
 
 
-def _repeats_previous_test(made: Nodes, test: Code) -> bool:
+def _repeats_previous_test(made: Nodes, test: PythonExpression) -> bool:
     """Return True if the previous node tests the same, unchanged variable and can be merged."""
     last = made[-1] if made else None
-    if not isinstance(last, IfNode) or last.other or last.test != test or always_jumps(last.then):
+    if (
+        not isinstance(last, IfNode)
+        or last.other
+        or last.test != test
+        or always_ends_in_jump(last.then)
+    ):
         return False
     return re.fullmatch(r"\w+", test.text) is not None and f"{test.text} = " not in flatten_code(
         last.then
@@ -403,31 +427,33 @@ def _drop_early_end(made: Nodes, end: CodeNode) -> None:
 _CALL: Final = re.compile(r"\w+\(request[^()]*\)")  # a route call, which may have side effects
 
 
-def lines_in(nodes: Nodes) -> Iterator[str]:
+def iter_statement_texts(nodes: Nodes) -> Iterator[str]:
     """Yield the text of each simple statement in a node tree."""
     for node in nodes:
         if isinstance(node, LineNode):
             yield node.text
         elif isinstance(node, IfNode):
-            yield from lines_in([*node.then, *node.other])
+            yield from iter_statement_texts([*node.then, *node.other])
         elif isinstance(node, LoopNode):
-            yield from lines_in(node.body)
+            yield from iter_statement_texts(node.body)
 
 
-def always_reaches(nodes: Nodes, text: str, instead: Nodes | None = None) -> bool:
+def all_paths_reach_text(nodes: Nodes, text: str, instead: Nodes | None = None) -> bool:
     """Return True if every path through the generated code reaches a line containing `text`.
 
     A path that ends with the nodes `instead` also counts.
     """
-    if instead and always_jumps(instead) and nodes[: len(instead)] == instead:
+    if instead and always_ends_in_jump(instead) and nodes[: len(instead)] == instead:
         return True
     for at, node in enumerate(nodes):
         if isinstance(node, LineNode) and text in node.text:
             return True
-        if isinstance(node, IfNode) and (jump_kinds([node]) or text in flatten_code([node])):
+        if isinstance(node, IfNode) and (
+            collect_jump_kinds([node]) or text in flatten_code([node])
+        ):
             ways = ([*way, *nodes[at + 1 :]] for way in (node.then, node.other))
-            return all(always_reaches(way, text, instead) for way in ways)
-        if jump_kinds([node]):
+            return all(all_paths_reach_text(way, text, instead) for way in ways)
+        if collect_jump_kinds([node]):
             break
     return False
 
@@ -437,14 +463,14 @@ def is_log_line(line: str) -> bool:
     return line.startswith("request.log(")
 
 
-def only_logs(nodes: Nodes) -> bool:
+def has_only_log_statements(nodes: Nodes) -> bool:
     """Return True if the nodes do nothing but log."""
-    return all(map(is_log_line, lines_in(nodes))) and always_falls_through(nodes)
+    return all(map(is_log_line, iter_statement_texts(nodes))) and always_falls_through(nodes)
 
 
 def always_falls_through(nodes: Nodes) -> bool:
     """Return True if the nodes contain no jumps and no conditions with side effects."""
-    return not jump_kinds(nodes) and not has_side_effect_condition(nodes)
+    return not collect_jump_kinds(nodes) and not has_side_effect_condition(nodes)
 
 
 def has_side_effect_condition(nodes: Nodes) -> bool:
@@ -457,7 +483,7 @@ def has_side_effect_condition(nodes: Nodes) -> bool:
     return False
 
 
-def is_short(nodes: Nodes) -> bool:
+def is_short_enough_to_inline(nodes: Nodes) -> bool:
     """Return True if a route is short enough to inline: no branches and at most two lines."""
     plain = [node for node in nodes if isinstance(node, LineNode)]
     return len(plain) <= 2 and all(isinstance(node, LineNode | JumpNode) for node in nodes)

@@ -6,13 +6,13 @@ import keyword
 import re
 from typing import Final
 
-from workers.convert.code import BYTES, Code, constant_value, quoted
+from workers.convert.code import BYTES, PythonExpression, constant_value, quote_python_string
 from workers.convert.scope import TranslationScope
 from workers.convert.variables import (
     SCRIPT_VARIABLE_CLASSES,
     parse_variable,
+    resolved_variable_name,
     translate_variable,
-    variable_name,
 )
 
 _BY_NAME: Final = {"xdbg": "debug", "xwarn": "warning"} | dict.fromkeys(
@@ -82,7 +82,7 @@ def build_log_call(scope: TranslationScope, function: str, texts: list[str]) -> 
     if not phrase and not fields:
         return ""
     phrase = phrase or next(iter(fields))
-    said = [quoted(phrase), *([] if level == "info" else [f'level="{level}"'])]
+    said = [quote_python_string(phrase), *([] if level == "info" else [f'level="{level}"'])]
     return (
         f"request.log({', '.join([*said, *(f'{name}={value}' for name, value in fields.items())])})"
     )
@@ -108,20 +108,20 @@ def _parts(scope: TranslationScope, text: str) -> tuple[str, dict[str, str]]:
         while _LABEL.search(words):
             words = _LABEL.sub("", words)
         words += " "
-        if piece.strip("$()") in ("rU", "rd", "rp") and "targets" in scope.path.uris:
+        if piece.strip("$()") in ("rU", "rd", "rp") and "targets" in scope.path.uri_variables:
             piece = "$ru"  # the script replaced the URI, so log all of it
         own = (
-            variable_name(scope, parse_variable(piece))
+            resolved_variable_name(scope, parse_variable(piece))
             if parse_variable(piece).base in SCRIPT_VARIABLE_CLASSES
             else ""
         )
-        if own and not scope.is_read(own):
+        if own and not scope.is_variable_read(own):
             continue  # the variable is only used for logging
         scope.unneeded = {own}
         marks, code = len(scope.report.marks), translate_variable(scope, piece)
         scope.unneeded = set()
         if piece == "$su" and "missing(" not in code.text:
-            code = Code("request.source.hostport", BYTES)
+            code = PythonExpression("request.source.hostport", BYTES)
         del scope.report.marks[marks:]  # logged values need no entry in the report
         says_nothing = "missing(" in code.text or constant_value(code) is not None
         if name := "" if says_nothing else _field(piece):

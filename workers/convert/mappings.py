@@ -26,7 +26,7 @@ SAFETY, CALLS, RECORDS, COMFORT = "safety", "calls", "records", "comfort"
 SEVERITIES: Final = (SAFETY, CALLS, RECORDS, COMFORT)  # most severe first
 
 
-def words(text: str) -> tuple[str, ...]:
+def split_words(text: str) -> tuple[str, ...]:
     """Split a whitespace-separated string into a tuple of words."""
     return tuple(text.split())
 
@@ -35,9 +35,9 @@ class NameMapping(NamedTuple):
     """Table entry that maps an OpenSIPS or Kamailio name to its sipherd equivalent."""
 
     name: str
-    equivalent: str
-    mode: str
-    cost: str = CALLS
+    sipherd_equivalent: str
+    conversion_mode: str
+    severity: str = CALLS
 
 
 # Planned `Request` methods; until they exist, calls that map to them are unsupported.
@@ -630,7 +630,7 @@ def _parse_table(table: str) -> dict[str, NameMapping]:
     return found
 
 
-def is_planned(ours: str) -> bool:
+def is_equivalent_planned(ours: str) -> bool:
     """Return True if an entry's sipherd equivalent is planned but not implemented yet."""
     return any(f"request.{name}(" in ours for name in PLANNED_METHODS)
 

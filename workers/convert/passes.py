@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Final
 
 from workers.convert.code import INT
-from workers.convert.flow_state import FlowState, field_values_in
+from workers.convert.flow_state import FlowState, collect_fact_field_values
 from workers.convert.grammar import RouteBlock
 from workers.convert.passwords import CALCULATE_HA1, PASSWORD_SPEC
 from workers.convert.reading import SourceLine
@@ -30,7 +30,7 @@ from workers.convert.scope import (
     VariableUsage,
 )
 from workers.convert.shared_tables import tables_with_used_values
-from workers.convert.translator import ROUTE_CONTEXTS, Translator
+from workers.convert.translator import ROUTE_CONTEXTS, RouteTranslator
 from workers.convert.variables import parse_variable, python_variable_name, resolve_name_collisions
 
 MAX_PASSES: Final = 20
@@ -44,12 +44,12 @@ def translate_routes(
     lines: list[SourceLine],
     defined: dict[str, str],
     constants: dict[str, str],
-) -> tuple[Translator, ReportCollector]:
+) -> tuple[RouteTranslator, ReportCollector]:
     """Translate all routes of a script, repeating until a pass changes nothing.
 
     Return the translator of the last pass and its conversion report.
     """
-    by_name = {(block.kind, block.name): block for block in reversed(blocks)}
+    by_name = {(block.route_type, block.name): block for block in reversed(blocks)}
     by_name |= {
         (REPLY_SUBROUTE, name): block for (kind, name), block in by_name.items() if kind == "route"
     }
@@ -101,9 +101,11 @@ def _repeatable_routes(blocks: list[RouteBlock], lines: list[SourceLine]) -> set
     """Return the routes that may run more than once for a request."""
     calls = []
     for block in blocks:
-        text = " ".join(each.text.partition("#")[0] for each in lines[block.first : block.last + 1])
+        text = " ".join(
+            each.text.partition("#")[0] for each in lines[block.first_line : block.last_line + 1]
+        )
         named = [f"route[{name}]" for name in _ROUTE.findall(text)] * (1 + ("while" in text))
-        calls += [(f"{block.kind}[{block.name}]", each) for each in named]
+        calls += [(f"{block.route_type}[{block.name}]", each) for each in named]
     found = {key for key, times in Counter(key for _, key in calls).items() if times > 1}
     while more := {key for caller, key in calls if caller in found} - found:
         found |= more
@@ -141,7 +143,7 @@ _CHECKS: Final = re.compile(
 )
 
 
-class TranslationPass(Translator):
+class TranslationPass(RouteTranslator):
     """One translation pass over all reachable routes; its results feed the next pass."""
 
     seen_values: list[set[str | bool]]  # all values seen in the previous pass, per `FlowFact` field
@@ -150,7 +152,9 @@ class TranslationPass(Translator):
         """Translate the main route and every route reachable from it."""
         reached = dict.fromkeys(["route[]", DEFAULT_REPLY_ROUTE])
         self.seen_values = (
-            field_values_in(each.before for each in last.route_summaries.values()) if last else []
+            collect_fact_field_values(each.before for each in last.route_summaries.values())
+            if last
+            else []
         )
         if last:
             order = _callees_first(last.translations)
@@ -163,7 +167,7 @@ class TranslationPass(Translator):
                     self.translations[key] = self._translate_if_changed(
                         key, self.blocks[kind, name], last
                     )
-                    self._publish_result(key, self.translations[key].known)
+                    self._publish_result(key, self.translations[key].summary)
                     reached |= self.translations[key].function.reached_routes
                 else:
                     del reached[key]
@@ -184,11 +188,11 @@ class TranslationPass(Translator):
         if self.pass_number < WIDEN_AFTER or before is None:
             return before
         old = known.before if known and known.before else before
-        path = before.merged_with(old).widened()
+        path = before.merged_with(old).with_all_combinations()
         return (
             path
             if self.pass_number < FULL_WIDEN_AFTER or path == old
-            else path.widened(self.seen_values)
+            else path.with_all_combinations(self.seen_values)
         )
 
     def _current_entry_facts(self, key: str, last: TranslationScope) -> FlowState | None:
@@ -207,8 +211,8 @@ class TranslationPass(Translator):
         """Translate a route, or reuse the previous result if its inputs are unchanged."""
         path = self._current_entry_facts(key, last) if last else None
         old = last.translations.get(key) if last and self.pass_number > FULL_PASSES else None
-        if old and last and old.before == path and self._inputs_unchanged(last, old):
-            self.report.marks += old.marks
+        if old and last and old.entry_state == path and self._inputs_unchanged(last, old):
+            self.report.marks += old.report_verdicts
             return old
         self.previous_routes.dependencies, self.previous_variables.dependencies, marks = (
             {},
@@ -235,35 +239,37 @@ class TranslationPass(Translator):
         ):
             return False
         return not (
-            self.previous_routes.has_changed(work.routes)
-            or self.previous_variables.has_changed(work.variables)
+            self.previous_routes.have_dependencies_changed(work.route_dependencies)
+            or self.previous_variables.have_dependencies_changed(work.variable_dependencies)
         )
 
     def _merge_result(self, key: str, work: RouteTranslation) -> None:
         """Merge one route's results into the state for the next pass."""
-        self.route_summaries[key] = replace(work.known)
+        self.route_summaries[key] = replace(work.summary)
         for name, kept in work.function.variable_usage.items():
             all_kept = self.variable_usage.setdefault(name, VariableUsage())
-            all_kept.readers |= kept.readers
-            all_kept.writers |= kept.writers
-            all_kept.kinds |= kept.kinds
+            all_kept.reading_routes |= kept.reading_routes
+            all_kept.writing_routes |= kept.writing_routes
+            all_kept.value_types |= kept.value_types
             all_kept.may_be_none |= kept.may_be_none
-            all_kept.persists |= kept.persists
+            all_kept.persists_across_runs |= kept.persists_across_runs
         for route, kind in work.function.return_kinds.items():
             self.next_return_kinds[route] = (
                 INT if INT in (kind, self.next_return_kinds.get(route)) else kind
             )
         kind, _, name = key[:-1].partition("[")
-        is_open = any(entry.verdict == DECIDE for _, _, entry in work.marks)
-        if kind != "route" and not work.known.has_effect and not is_open:
+        is_open = any(entry.verdict == DECIDE for _, _, entry in work.report_verdicts)
+        if kind != "route" and not work.summary.has_effect and not is_open:
             block = self.blocks[kind, name]
-            self.report.override(block.first, block.last, "only writes to the log")
+            self.report.override_verdict(
+                block.first_line, block.last_line, "only writes to the log"
+            )
 
     def _incoming_facts(self, key: str, works: dict[str, RouteTranslation]) -> FlowState | None:
         """Return the union of the facts at all calls of a route, or None if it is never called."""
         found: FlowState | None = None
         for work in works.values():
-            path = work.function.calls.get(key)
+            path = work.function.flow_state_by_called_route.get(key)
             if path is not None:
                 found = found.merged_with(path) if found else path
         return found

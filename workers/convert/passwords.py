@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from workers.convert.arguments import argument_text
-from workers.convert.code import Code, quoted
+from workers.convert.code import PythonExpression, quote_python_string
 from workers.convert.grammar import Call, Literal, format_expression
 from workers.convert.identity import SUBSCRIBERS, emit_authorize
 from workers.convert.layout import COLUMNS, IfNode, LineNode, Nodes, flatten_code
@@ -32,18 +32,18 @@ async def find_password(server: Server, name: bytes, realm: bytes) -> str | byte
 '''
 
 
-class ValueOrigin(NamedTuple):
+class SqlValueOrigin(NamedTuple):
     """The SQL query whose result a variable holds, and optionally the column."""
 
     query: re.Match[str]
     column: str = ""
 
 
-def convert_pv_auth_check(scope: TranslationScope, call: Call) -> Code:
+def convert_pv_auth_check(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `pv_auth_check()` after an SQL query into `authorize()` plus `find_password`."""
     if scope.pass_number >= SOURCE_KNOWN_AFTER and scope.row not in scope.passwords:
         # also keeps the password out of the log
-        return scope.unsupported(format_expression(call), NOTE_UNKNOWN_SOURCE, SAFETY)
+        return scope.report_unsupported(format_expression(call), NOTE_UNKNOWN_SOURCE, SAFETY)
     is_spec = call.name in ("pv_www_authorize", "pv_proxy_authorize")
     password = scope.constants.get(PASSWORD_SPEC, "") if is_spec else argument_text(scope, call, 1)
     is_hashed = (
@@ -58,9 +58,9 @@ def convert_pv_auth_check(scope: TranslationScope, call: Call) -> Code:
     if found and "=realm" in found and not re.fullmatch(r"\$[ft]d|", argument_text(scope, call)):
         found = None  # the realm is not the domain
     others = {text for row, text in scope.passwords.items() if row != scope.row}
-    if found is None or others - {found} or scope.is_assigned(SUBSCRIBERS):
+    if found is None or others - {found} or scope.is_variable_assigned(SUBSCRIBERS):
         scope.passwords.pop(scope.row, None)
-        return scope.unsupported(format_expression(call), NOTE_UNKNOWN_SOURCE, SAFETY)
+        return scope.report_unsupported(format_expression(call), NOTE_UNKNOWN_SOURCE, SAFETY)
     scope.passwords[scope.row] = found
     return emit_authorize(
         scope, Call("auth_check", [*call.arguments[:1], Literal(TEXT, '""'), CHECK_IDENTITY_FLAG])
@@ -82,12 +82,12 @@ def _build_find_password(
 
     The query must depend only on the user name, the realm and constants.
     """
-    held: dict[str, ValueOrigin | None] = {}
+    held: dict[str, SqlValueOrigin | None] = {}
     for node in scope.nodes:
         if isinstance(node, LineNode):
             name, _, value = node.text.partition(" = ")
             asks = _SQL_QUERY.fullmatch(node.text)
-            held[_variable_name(name)] = ValueOrigin(asks) if asks else _origin(value, held)
+            held[_variable_name(name)] = SqlValueOrigin(asks) if asks else _origin(value, held)
         elif " = " in flatten_code([node]):  # the password variable may have been reassigned
             held = {}
     origin = _origin(password, held)
@@ -102,18 +102,18 @@ def _build_find_password(
         given.append(f"{name}={ours}")
     if len(given) != question[1].count(":") or not any(each.endswith("=name") for each in given):
         return None
-    secret = f"answer.first[{quoted(column)}]"
+    secret = f"answer.first[{quote_python_string(column)}]"
     said = ", ".join([question[1], *given])
     if len(said) > COLUMNS - 36:
         said = "".join(f"\n        {each}," for each in [question[1], *given]) + "\n    "
     return FIND_PASSWORD_TEMPLATE.format(said, f'b"0x%b" % {secret}' if is_hashed else secret)
 
 
-def _origin(value: str, held: dict[str, ValueOrigin | None]) -> ValueOrigin | None:
+def _origin(value: str, held: dict[str, SqlValueOrigin | None]) -> SqlValueOrigin | None:
     """Return the query and column that a value comes from, or None if unknown."""
     found = re.fullmatch(r'\(?(.+)\.first\.get\("(\w+)"\) or b""\)?', value)
     origin = held.get(_variable_name(found[1] if found else value))
-    return ValueOrigin(origin.query, found[2]) if origin and found else origin
+    return SqlValueOrigin(origin.query, found[2]) if origin and found else origin
 
 
 def _variable_name(text: str) -> str:

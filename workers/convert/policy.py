@@ -17,13 +17,13 @@ from workers.convert.code import INT, TRUE
 from workers.convert.grammar import RouteBlock
 from workers.convert.layout import (
     COLUMNS,
-    FunctionWriter,
     IfNode,
     JumpNode,
     LineNode,
     LoopNode,
     Nodes,
-    always_jumps,
+    PythonFunctionWriter,
+    always_ends_in_jump,
     clean_comments,
     flatten_code,
 )
@@ -37,7 +37,7 @@ from workers.convert.scope import (
     REQUEST,
     RouteSummary,
 )
-from workers.convert.translator import ROUTE_CONTEXTS, Translator
+from workers.convert.translator import ROUTE_CONTEXTS, RouteTranslator
 
 # Helper functions that are added to the generated policy if it uses them.
 HELPERS: Final = {
@@ -219,14 +219,14 @@ IMPORTS: Final = {
 class PolicyBuilder:
     """Assembles the translated routes into the source text of the policy module."""
 
-    def __init__(self, translator: Translator, title: str, timers: Iterable[str] = ()) -> None:
+    def __init__(self, translator: RouteTranslator, title: str, timers: Iterable[str] = ()) -> None:
         self.translator = translator
         self.timers = timers  # source of the periodic task functions
         self.title = title
         self.async_functions: set[str] = set()
         self.refuses_route = False
 
-    def text(self) -> str:
+    def build_source_text(self) -> str:
         """Return the complete source text of routing.py."""
         functions = []
         self._add_route_checks()
@@ -275,7 +275,7 @@ class PolicyBuilder:
         if known and refusal in known.nodes:  # the main route checks it, so other routes need not
             for key, each in self.translator.route_summaries.items():
                 if key != "route[]":
-                    each.nodes = remove_node(each.nodes, refusal)
+                    each.nodes = remove_if_node(each.nodes, refusal)
 
     def main_function_body(self) -> str | None:
         """Return the body of the main route's function, or None if it calls other routes."""
@@ -303,13 +303,13 @@ class PolicyBuilder:
                 continue
             is_first = key == "route[]" or (key == DEFAULT_REPLY_ROUTE and known.has_effect)
             if is_first or self.translator.names[kind, name] in said:
-                names.append((key != "route[]", block.first, key))
+                names.append((key != "route[]", block.first_line, key))
         return [key for _, _, key in sorted(names)]
 
     def _function(self, key: str, block: RouteBlock, known: RouteSummary) -> str:
         context = ROUTE_CONTEXTS[key.partition("[")[0]]
         name = "on_request" if key == "route[]" else self._name(key)
-        exits, returns = "exit" in known.leaves, "return" in known.leaves
+        exits, returns = "exit" in known.jump_kinds, "return" in known.jump_kinds
         both = (
             exits
             and returns
@@ -323,12 +323,12 @@ class PolicyBuilder:
             words = {"exit": "None", "return": "1" if known.return_kind == INT else "True"}
             gives += " | None" if exits else ""
         shortened = _extract_repeated_uris(known.nodes)
-        writer = FunctionWriter({**words, "break": "", "continue": ""})
+        writer = PythonFunctionWriter({**words, "break": "", "continue": ""})
         nodes = drop_password_queries(list(known.nodes), self.translator.passwords.values())
         while gives == "None" and nodes and isinstance(nodes[-1], JumpNode):
             nodes.pop()  # the function ends here anyway
         writer.write_body(nodes, 1, is_tail=gives == "None")
-        if gives != "None" and not always_jumps(nodes):
+        if gives != "None" and not always_ends_in_jump(nodes):
             writer.out.append(f"    return {words['return']}")
         body = self._insert_awaits("\n".join(writer.out or ["    return"])).split("\n")
         given = {REQUEST: "", REPLY: ", reply: Reply", FAILURE: ", outcome: Any"}[context]
@@ -342,7 +342,7 @@ class PolicyBuilder:
         text = re.sub(r'"(?:\\.|[^"\\\n])*"', "", "\n".join(body))
         initial = [
             f"    {each} = {value}"
-            for each, value in known.initial.items()
+            for each, value in known.initial_values.items()
             if re.search(rf"\b{each}\b", text)
         ]
         lines = [head, f'    """{_route_docstring(block, key)}"""', *initial, *shortened, *body]
@@ -451,11 +451,13 @@ def _extract_repeated_uris(nodes: Nodes) -> list[str]:
     return made
 
 
-def remove_node(nodes: Nodes, left_out: IfNode) -> Nodes:
+def remove_if_node(nodes: Nodes, left_out: IfNode) -> Nodes:
     """Return the node tree with every occurrence of the `if` node `left_out` removed."""
     for each in nodes:
         if isinstance(each, IfNode):
-            each.then, each.other = (remove_node(way, left_out) for way in (each.then, each.other))
+            each.then, each.other = (
+                remove_if_node(way, left_out) for way in (each.then, each.other)
+            )
     return [each for each in nodes if each != left_out]
 
 

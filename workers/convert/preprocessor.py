@@ -8,7 +8,7 @@ from operator import eq, ge, gt, le, lt, ne
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from workers.convert.code import split_top_level
+from workers.convert.code import split_outside_brackets
 from workers.convert.reading import SourceLine, read_source_lines, uses_m4
 
 MAX_INCLUDE_DEPTH: Final = 16  # maximum include depth
@@ -44,19 +44,19 @@ _KAMAILIO: Final = re.compile(
 )
 
 
-class Substitution(NamedTuple):
+class SubstdefRule(NamedTuple):
     """A `#!substdef` replacement, which also applies inside strings."""
 
     pattern: re.Pattern[str]
-    text: str
-    quoted: str = ""  # replacement outside strings, if it differs
+    replacement: str
+    replacement_outside_strings: str = ""  # replacement outside strings, if it differs
 
     def apply(self, line: str) -> str:
         """Return `line` with this substitution applied."""
-        if not self.quoted:
-            return self.pattern.sub(lambda _: self.text, line)
+        if not self.replacement_outside_strings:
+            return self.pattern.sub(lambda _: self.replacement, line)
         pieces = re.split(r"""("(?:\\.|[^"\\])*"|'[^']*')""", line)  # odd indexes are the strings
-        said = (self.quoted, self.text)
+        said = (self.replacement_outside_strings, self.replacement)
         return "".join(
             self.pattern.sub(lambda _, new=said[at % 2]: new, each)
             for at, each in enumerate(pieces)
@@ -84,7 +84,7 @@ class Preprocessor:
         self.remarks: list[PreprocessorNote] = []
         self.all_lines: list[SourceLine] = []
         self.conditions: list[tuple[str, bool]] = []
-        self.substitutions: list[Substitution] = []
+        self.substitutions: list[SubstdefRule] = []
         self.names = set(defined)
         self.is_opensips = False
         self.replaced: set[str] = set()  # names already substituted in all lines
@@ -227,7 +227,7 @@ class Preprocessor:
         """Evaluate an `#!ifexp` expression: names, comparisons, `!`, `||`, `&&` and parentheses."""
         plain = text.strip()
         for sign, joined in (("||", any), ("&&", all)):
-            if len(ways := split_top_level(plain, (sign,))) > 1:
+            if len(ways := split_outside_brackets(plain, (sign,))) > 1:
                 return joined(self._evaluate_ifexp(way.removeprefix(sign)) for way in ways)
         if plain.startswith("("):
             return self._evaluate_ifexp(plain[1:].removesuffix(")"))
@@ -270,9 +270,9 @@ class Preprocessor:
             quoted = f'"{new}"' if word == "substdefs" else ""
             self.defined[old] = quoted or new
         try:
-            self.substitutions.append(Substitution(re.compile(old), new, quoted))
+            self.substitutions.append(SubstdefRule(re.compile(old), new, quoted))
         except re.error:
-            self.substitutions.append(Substitution(re.compile(re.escape(old)), new, quoted))
+            self.substitutions.append(SubstdefRule(re.compile(re.escape(old)), new, quoted))
 
 
 def _without_comments(text: str) -> str:
@@ -288,7 +288,7 @@ def _opposite(name: str) -> str:
     return name.replace("is not", "is") if "is not" in name else name.replace(" is ", " is not ")
 
 
-def unmet_conditions(remarks: list[PreprocessorNote]) -> dict[str, None]:
+def unmet_ifdef_conditions(remarks: list[PreprocessorNote]) -> dict[str, None]:
     """Return the distinct preprocessor conditions, such as `#!ifdef`, that excluded script lines.
 
     Only conditions that could be met by defining a name are included.

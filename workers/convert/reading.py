@@ -32,7 +32,7 @@ class SourceLine(NamedTuple):
         return f"{self.file}:{self.number}"
 
 
-def decode(data: bytes) -> str:
+def decode_script_bytes(data: bytes) -> str:
     """Decode UTF-8 or UTF-16 text, falling back to Latin-1, and normalize line endings to LF."""
     if data.startswith((b"\xff\xfe", b"\xfe\xff")):
         text = data.decode("utf-16", "replace")
@@ -48,7 +48,7 @@ def read_script_text(path: Path) -> str:
     """Return a script file's decoded text; raise OSError if it is missing."""
     if path.stat().st_size > MAX_SCRIPT_BYTES:
         raise ConfigError([f"{path}: a script may not exceed {MAX_SCRIPT_BYTES >> 20} MiB."])
-    return decode(path.read_bytes())
+    return decode_script_bytes(path.read_bytes())
 
 
 def read_source_lines(path: Path, root: Path) -> list[SourceLine]:
@@ -80,9 +80,9 @@ def _run_m4(path: Path, name: str) -> list[SourceLine]:
     except subprocess.TimeoutExpired:
         raise ConfigError([f"{path}: m4 timed out."]) from None
     if ran.returncode:
-        raise ConfigError([f"{path}: {decode(ran.stderr).strip()}"])
+        raise ConfigError([f"{path}: {decode_script_bytes(ran.stderr).strip()}"])
     lines, file, number = [], name, 0
-    for text in decode(ran.stdout).split("\n"):
+    for text in decode_script_bytes(ran.stdout).split("\n"):
         if sync := _SYNC.fullmatch(text):
             number = int(sync[1]) - 1
             if sync[2]:  # m4 only names the file when it changes

@@ -18,8 +18,8 @@ class ReportEntry(NamedTuple):
     """A verdict on source lines, with an explanation and a severity (`cost`)."""
 
     verdict: str
-    text: str
-    cost: str = CALLS
+    explanation: str
+    severity: str = CALLS
 
 
 class ReportCollector:
@@ -34,15 +34,19 @@ class ReportCollector:
         self.marks: list[tuple[int, int, ReportEntry]] = []
         self.overrides: list[tuple[int, int, ReportEntry]] = []
 
-    def mark(self, first: int, last: int, verdict: str, text: str, cost: str = CALLS) -> None:
+    def record_verdict(
+        self, first: int, last: int, verdict: str, text: str, cost: str = CALLS
+    ) -> None:
         """Record a verdict for the lines with indexes `first` to `last`."""
         self.marks.append((first, last, ReportEntry(verdict, text, cost)))
 
-    def override(self, first: int, last: int, text: str, verdict: str = NOTHING_TO_DO) -> None:
+    def override_verdict(
+        self, first: int, last: int, text: str, verdict: str = NOTHING_TO_DO
+    ) -> None:
         """Record a verdict for a line range that overrides all other verdicts on it."""
         self.overrides.append((first, last, ReportEntry(verdict, text)))
 
-    def entries(self) -> list[list[ReportEntry]]:
+    def verdicts_per_line(self) -> list[list[ReportEntry]]:
         """Return the verdicts for each line: a single one, or all of its open decisions."""
         found: list[list[ReportEntry]] = [[] for _ in self.lines]
         for first, last, entry in sorted(self.marks, key=lambda mark: mark[0] - mark[1]):
@@ -97,16 +101,18 @@ def format_report(told: list[LineReport], blank: int, remarks: list[str]) -> str
     out = list(remarks)
     seen: set[tuple[SourceLine, ReportEntry]] = set()
     for cost in SEVERITIES:
-        found = [each for each in told if each.entry.verdict == DECIDE and each.entry.cost == cost]
+        found = [
+            each for each in told if each.entry.verdict == DECIDE and each.entry.severity == cost
+        ]
         if found:
             out += ["", f"For you to decide: {SEVERITY_HEADINGS[cost]}", ""]
-            out += [f"  {line.location}  {entry.text}" for line, entry in found]
+            out += [f"  {line.location}  {entry.explanation}" for line, entry in found]
             seen.update(found)
     for verdict, title in ((CARRIED, "Carried over"), (NOTHING_TO_DO, "Nothing to do")):
         rows = [each for each in _group_line_reports(told) if each[2].verdict == verdict]
         out += ["", f"{title}:", ""] if rows else []
         for first, last, entry in rows:
             upto = f"-{last.number}" if last.number != first.number else ""
-            out.append(f"  {first.location}{upto}  {entry.text}")
+            out.append(f"  {first.location}{upto}  {entry.explanation}")
     out += ["", f"{summarize_verdicts(told)}. Another {blank} are blank or comments.", ""]
     return _SECRET.sub(r"\1***", "\n".join(out).lstrip("\n"))

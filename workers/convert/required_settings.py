@@ -16,15 +16,15 @@ def add_required_settings(
     made: SettingsBuilder, policy: str, notes: Container[str] = ()
 ) -> list[str]:
     """Add the settings without which the policy cannot run. Return remarks for the report."""
-    if not made.value("listen", "udp"):
-        others = [*made.list_value("listen", "tcp"), *made.list_value("listen", "ws")]
+    if not made.get_setting("listen", "udp"):
+        others = [*made.get_list_setting("listen", "tcp"), *made.get_list_setting("listen", "ws")]
         host = others[0].partition("=")[0].rpartition(":")[0] if others else LOCAL
-        made.add("listen", "udp", f"{host}:{made.default_port('udp')}")
+        made.append_to_list_setting("listen", "udp", f"{host}:{made.default_port('udp')}")
     _advertise(made)
     _defer_tls_listeners(made)
-    made.put("[routing] script", "routing.py")
+    made.set_setting("[routing] script", "routing.py")
     _order_expires(made)
-    made.put("[registrar] short_expires", "raise", "same as the original server")
+    made.set_setting("[registrar] short_expires", "raise", "same as the original server")
     _gateways(made, policy, REWRITES_URI in notes)
     _add_dispatcher_list_sets(made, notes)
     _add_sql_beside_redis(made)
@@ -37,39 +37,41 @@ def add_required_settings(
     }
     for section, pattern in uses.items():
         if re.search(pattern, policy):
-            made.put(f"[{section}] enabled", True)
+            made.set_setting(f"[{section}] enabled", True)
     for name in dict.fromkeys(re.findall(r'\.count\("([^"]+)"', policy)):
-        made.add("metrics", "counters", name)
+        made.append_to_list_setting("metrics", "counters", name)
     tracked = r"anchor_media|_dialog\(|_between|_profile\(|\bnoted?\(|request\.dialog|profile_size"
     if re.search(tracked, policy) or "dialog" in made.sections:
-        made.put("[dialog] enabled", True)
+        made.set_setting("[dialog] enabled", True)
     for name, value in re.findall(r"\.(?:join|leave)_profile\(\"([\w.-]+)\"(, )?", policy):
         key = "profiles" if value else "profiles_no_value"
         known = [
-            *made.list_value("dialog", "profiles"),
-            *made.list_value("dialog", "profiles_no_value"),
+            *made.get_list_setting("dialog", "profiles"),
+            *made.get_list_setting("dialog", "profiles_no_value"),
         ]
         if name not in known:
-            made.add("dialog", key, name)
+            made.append_to_list_setting("dialog", key, name)
     return _avoid_kamailio_tables(made) if KAMAILIO in notes else []
 
 
 def _order_expires(made: SettingsBuilder) -> None:
     """Adjust the registrar's expiry settings so that min <= default <= max."""
-    given = {name: made.value("registrar", f"{name}_expires") for name in ("min", "default", "max")}
+    given = {
+        name: made.get_setting("registrar", f"{name}_expires") for name in ("min", "default", "max")
+    }
     least = 60 if given["min"] is None else int(str(given["min"]))
     most = max(int(str(given["max"] or 7200)), least)
     usual = min(max(int(str(given["default"] or 3600)), least), most)
     for name, value, default in (("default", usual, 3600), ("max", most, 7200)):
         if value != (given[name] or default):
-            made.put(f"[registrar] {name}_expires", value)
+            made.set_setting(f"[registrar] {name}_expires", value)
 
 
 def _advertise(made: SettingsBuilder) -> None:
     """Apply `advertised_address` to each listener of its family that has none of its own."""
     for host in made.advertised_hosts:
         for kind in TRANSPORTS:
-            listed = made.list_value("listen", kind)
+            listed = made.get_list_setting("listen", kind)
             for at, each in enumerate(listed):
                 if "=" not in each and ("[" in each) == ("[" in host):
                     port = made.ports.get("outside", each.rpartition(":")[2])
@@ -78,7 +80,7 @@ def _advertise(made: SettingsBuilder) -> None:
 
 def _defer_tls_listeners(made: SettingsBuilder) -> None:
     """Comment out the TLS and WSS listeners if no certificate was found."""
-    if made.value("tls", "certificate"):
+    if made.get_setting("tls", "certificate"):
         return
     made.sections.pop("tls", None)
     for kind in ("tls", "wss"):
@@ -103,16 +105,16 @@ def _gateways(made: SettingsBuilder, policy: str, rewrites_uri: bool) -> None:
             made.gateways[table]["keep_uri"] = True
         if table == "load_balancer":
             made.gateways[table]["order"] = "free"
-            made.put("[dialog] enabled", True)
+            made.set_setting("[dialog] enabled", True)
         probe = made.constants.get(f"probe {table.replace('dr_gateways', 'drouting')}")
         if probe:
             made.gateways[table]["probe"] = int(probe)
     if (
         made.gateways
         and any("table" in each for each in made.gateways.values())
-        and not made.value("storage", "urls")
+        and not made.get_setting("storage", "urls")
     ):
-        made.add(
+        made.append_to_list_setting(
             "storage", "urls", "sqlite:///sipherd.db", "create its tables with `sipherd db create`"
         )
 
@@ -140,14 +142,14 @@ def _add_dispatcher_list_sets(made: SettingsBuilder, notes: Container[str]) -> N
 
 def _avoid_kamailio_tables(made: SettingsBuilder) -> list[str]:
     """Turn off the modes that would write to Kamailio's tables. Return a remark for each."""
-    uses_redis = any(url.startswith("redis") for url in made.list_value("storage", "urls"))
+    uses_redis = any(url.startswith("redis") for url in made.get_list_setting("storage", "urls"))
     remarks = []
     for section, key, off, table in (
         ("storage", "mode", NO_DB, "location"),
         ("dialog", "db_mode", NONE, "dialog"),
     ):
-        if made.value(section, key) not in (None, off) and not (uses_redis and key == "mode"):
-            made.put(f"[{section}] {key}", off, f"Kamailio's table {table} is not written")
+        if made.get_setting(section, key) not in (None, off) and not (uses_redis and key == "mode"):
+            made.set_setting(f"[{section}] {key}", off, f"Kamailio's table {table} is not written")
             remarks.append(
                 f"Kamailio's table {table} is not written, so [{section}] {key} is {off}: "
                 "see docs/migrate.md#kamailios-database."
@@ -157,9 +159,9 @@ def _avoid_kamailio_tables(made: SettingsBuilder) -> list[str]:
 
 def _add_sql_beside_redis(made: SettingsBuilder) -> None:
     """Add an SQLite database if only Redis is configured, which only stores registrations."""
-    urls = made.list_value("storage", "urls")
+    urls = made.get_list_setting("storage", "urls")
     if urls and all(each.startswith("redis") for each in urls):
-        made.add("storage", "urls", "sqlite:///sipherd.db")
+        made.append_to_list_setting("storage", "urls", "sqlite:///sipherd.db")
 
 
 def add_listeners_constant(policy: str, made: SettingsBuilder) -> str:
@@ -167,7 +169,7 @@ def add_listeners_constant(policy: str, made: SettingsBuilder) -> str:
     if "LISTENERS" not in policy:
         return policy
     rows = []
-    for each in made.list_value("listen", "udp"):
+    for each in made.get_list_setting("listen", "udp"):
         host, _, port = each.partition("=")[0].rpartition(":")
         name = made.names.get(each.partition("=")[0], "")
         rows.append(f'(b"{host}", {port}, b"{name}")')

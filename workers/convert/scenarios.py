@@ -26,7 +26,7 @@ NAMES: Final = {ALICE: "alice", BOB: "bob", EVE: "eve"}
 PORT: Final = 5060
 
 
-class Datagram(NamedTuple):
+class CapturedDatagram(NamedTuple):
     """A datagram sent by the server under test, with its destination."""
 
     to: str
@@ -34,27 +34,27 @@ class Datagram(NamedTuple):
     data: bytes
 
 
-class Network(Protocol):
+class ScenarioNetwork(Protocol):
     """Interface to the simulated network around the server under test."""
 
     def send(self, source: str, data: bytes) -> None:
         """Send a datagram to the server from the address `source`."""
 
-    def received(self) -> list[Datagram]:
+    def collect_datagrams(self) -> list[CapturedDatagram]:
         """Return the datagrams received from the server, after waiting until no more arrive."""
 
 
 class StepResult(NamedTuple):
     """Result of one scenario step: the start lines sent, each with its recipient."""
 
-    step: str
-    lines: list[str]
+    step_name: str
+    start_lines: list[str]
 
 
 class ScenarioPlayer:
     """Simulated user agents that play the scenario steps; `results` collects the results."""
 
-    def __init__(self, network: Network, domain: str) -> None:
+    def __init__(self, network: ScenarioNetwork, domain: str) -> None:
         self.network = network
         self.domain = domain
         self.number = 0
@@ -82,10 +82,12 @@ class ScenarioPlayer:
         ]
         return parse(("\r\n".join(head) + "\r\n\r\n").encode())
 
-    def play(self, step: str, message: Message, caller: str = ALICE) -> list[Datagram]:
+    def play_request_step(
+        self, step: str, message: Message, caller: str = ALICE
+    ) -> list[CapturedDatagram]:
         """Send a request, retrying with credentials if challenged, and record the result."""
         self.network.send(caller, message.data)
-        found = self.network.received()
+        found = self.network.collect_datagrams()
         for each in found:
             answer = parse(each.data)
             if not answer.is_request and (
@@ -96,7 +98,7 @@ class ScenarioPlayer:
                 said = credentials(answer, message.method, uri, NAMES[caller], PASSWORD)
                 again = self._with_credentials(message, said)
                 self.network.send(caller, again.data)
-                found = self.network.received()
+                found = self.network.collect_datagrams()
                 message = again
                 break
         self.record_step(step, found)
@@ -117,19 +119,19 @@ class ScenarioPlayer:
         if request.method == "INVITE":
             self.network.send(caller, build_ack(request, answer))
 
-    def record_step(self, step: str, found: list[Datagram]) -> None:
+    def record_step(self, step: str, found: list[CapturedDatagram]) -> None:
         """Record each recipient and start line of a step, ignoring 100 Trying and
         retransmissions.
         """
         lines = {
-            f"{NAMES.get(each.to, f'{each.to}:{each.port}')} < {first_line(each.data)}"
+            f"{NAMES.get(each.to, f'{each.to}:{each.port}')} < {summarize_start_line(each.data)}"
             for each in found
         }
         self.results.append(StepResult(step, sorted(line for line in lines if " 100 " not in line)))
 
-    def respond(
+    def play_response_step(
         self, step: str, request: Message, status: str, callee: str = BOB
-    ) -> list[Datagram]:
+    ) -> list[CapturedDatagram]:
         """Send the callee's response to `request` and record the result."""
         lines = [f"SIP/2.0 {status}"]
         lines += [f"Via: {value.decode()}" for value in request.headers(VIA)]
@@ -139,11 +141,11 @@ class ScenarioPlayer:
         lines += [f"Call-ID: {request.call_id.decode()}", f"CSeq: {_text(request, CSEQ)}"]
         lines += [f"Contact: <sip:{NAMES[callee]}@{callee}:{PORT}>", "Content-Length: 0"]
         self.network.send(callee, ("\r\n".join(lines) + "\r\n\r\n").encode())
-        found = self.network.received()
+        found = self.network.collect_datagrams()
         self.record_step(step, found)
         return found
 
-    def send_in_dialog(self, step: str, method: str, up: Message) -> list[Datagram]:
+    def send_in_dialog(self, step: str, method: str, up: Message) -> list[CapturedDatagram]:
         """Send the caller's in-dialog request in the dialog established by the 200 `up`."""
         self.number += 1
         routes = [value.decode() for value in up.values(RECORD_ROUTE)][::-1]
@@ -161,26 +163,26 @@ class ScenarioPlayer:
             "Content-Length: 0",
         ]
         self.network.send(ALICE, ("\r\n".join(lines) + "\r\n\r\n").encode())
-        found = self.network.received()
+        found = self.network.collect_datagrams()
         self.record_step(step, found)
         return found
 
-    def cancel(self, step: str) -> None:
+    def play_cancel_step(self, step: str) -> None:
         """Send a CANCEL for the last INVITE, and the callee's 200 for it."""
         self.network.send(ALICE, build_cancel(self.last))
-        found = self.network.received()
+        found = self.network.collect_datagrams()
         self.record_step(step, found)
         for each in found:
             message = parse(each.data)
             if message.is_request and message.method == "CANCEL":
-                self.respond(f"{step}, answered", message, "200 OK")
+                self.play_response_step(f"{step}, answered", message, "200 OK")
 
 
 def _text(message: Message, header: int) -> str:
     return (message.header(header) or b"").decode()
 
 
-def first_line(data: bytes) -> str:
+def summarize_start_line(data: bytes) -> str:
     """Return a start line without the SIP version, or only the code for a CANCEL's response."""
     message = parse(data)
     if not message.is_request and message.cseq_method == "CANCEL":
@@ -189,7 +191,7 @@ def first_line(data: bytes) -> str:
     return line.replace("SIP/2.0", "").strip()
 
 
-def invites(found: list[Datagram]) -> Iterator[Message]:
+def iter_invites(found: list[CapturedDatagram]) -> Iterator[Message]:
     """Yield the INVITE requests among the datagrams."""
     for each in found:
         message = parse(each.data)
@@ -202,7 +204,7 @@ def play_scenarios(
 ) -> list[StepResult]:
     """Play all scenarios: registrations, calls, rejections and the script's numbers and methods."""
     host = phones.domain
-    make, play = phones.build_request, phones.play
+    make, play = phones.build_request, phones.play_request_step
     play("OPTIONS to the server", make("OPTIONS", f"sip:{host}"))
     play("OPTIONS to a user", make("OPTIONS", f"sip:bob@{host}"))
     play("INVITE to an unregistered user", make("INVITE", f"sip:bob@{host}"))
@@ -228,27 +230,27 @@ def play_scenarios(
 
 def _play_calls(
     phones: ScenarioPlayer,
-    play: Callable[[str, Message], list[Datagram]],
+    play: Callable[[str, Message], list[CapturedDatagram]],
     make: Callable[[str, str], Message],
 ) -> None:
     """Play an answered call, a busy call, a cancelled call and a MESSAGE."""
     uri = f"sip:bob@{phones.domain}"
-    for invite in invites(play("first call", make("INVITE", uri))):
-        phones.respond("180 to the first call", invite, "180 Ringing")
-        answered = phones.respond("200 to the first call", invite, "200 OK")
+    for invite in iter_invites(play("first call", make("INVITE", uri))):
+        phones.play_response_step("180 to the first call", invite, "180 Ringing")
+        answered = phones.play_response_step("200 to the first call", invite, "200 OK")
         for up in (parse(each.data) for each in answered if b" 200 " in each.data[:12]):
             phones.send_in_dialog("ACK", "ACK", up)
             for each in phones.send_in_dialog("BYE", "BYE", up):
                 message = parse(each.data)
                 if message.is_request:
-                    phones.respond("200 to the BYE", message, "200 OK")
+                    phones.play_response_step("200 to the BYE", message, "200 OK")
         break
-    for invite in invites(play("second call", make("INVITE", uri))):
-        phones.respond("486 to the second call", invite, "486 Busy Here")
+    for invite in iter_invites(play("second call", make("INVITE", uri))):
+        phones.play_response_step("486 to the second call", invite, "486 Busy Here")
         break
-    for invite in invites(play("third call", make("INVITE", uri))):
-        phones.respond("180 to the third call", invite, "180 Ringing")
-        phones.cancel("CANCEL")
-        phones.respond("487 to the third call", invite, "487 Request Terminated")
+    for invite in iter_invites(play("third call", make("INVITE", uri))):
+        phones.play_response_step("180 to the third call", invite, "180 Ringing")
+        phones.play_cancel_step("CANCEL")
+        phones.play_response_step("487 to the third call", invite, "487 Request Terminated")
         break
     play("MESSAGE to a user", make("MESSAGE", uri))

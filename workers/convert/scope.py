@@ -20,18 +20,18 @@ from workers.convert.code import (
     NEGATED,
     TEXT,
     TRUE,
-    Code,
+    PythonExpression,
     as_bytes,
     as_int,
     is_side_effect_free,
     logical_and,
-    negate,
-    quoted,
-    split_top_level,
+    negate_expression,
+    quote_python_string,
+    split_outside_brackets,
 )
-from workers.convert.flow_state import FlowState, assume_condition, initial_flow_state
+from workers.convert.flow_state import FlowState, initial_flow_state, narrow_state_by_condition
 from workers.convert.grammar import (
-    Assign,
+    AssignStatement,
     Call,
     Expression,
     Literal,
@@ -40,11 +40,11 @@ from workers.convert.grammar import (
     format_expression,
     walk_expression,
 )
-from workers.convert.layout import IfNode, LineNode, Nodes, code_before_return
-from workers.convert.mappings import CALLS, words
+from workers.convert.layout import IfNode, LineNode, Nodes, code_on_returning_paths
+from workers.convert.mappings import CALLS, split_words
 from workers.convert.report import DECIDE, ReportCollector, ReportEntry
 from workers.convert.tokens import TEXT as QUOTED
-from workers.convert.tokens import unquoted
+from workers.convert.tokens import unquote_string_literal
 
 REQUEST, REPLY, FAILURE = "request", "reply", "failure"
 # Keys in `TranslationScope.constants` for facts about the script as a whole.
@@ -80,15 +80,15 @@ class RouteSummary:
     """Results of translating a route, used by its callers and by the next pass."""
 
     nodes: Nodes = field(default_factory=list)
-    leaves: set[str] = field(default_factory=lambda: {"exit", "return"})
-    entered: FlowState | None = None  # the entry facts it was translated with
+    jump_kinds: set[str] = field(default_factory=lambda: {"exit", "return"})
+    translated_entry_state: FlowState | None = None  # the entry facts it was translated with
     before: FlowState | None = None  # the entry facts found since then
-    after: FlowState | None = None
+    exit_state: FlowState | None = None
     return_kind: str = ""  # BOOL or INT if a caller uses its return value
-    is_short: bool = False
+    can_be_inlined: bool = False
     has_effect: bool = True
     changes_destination: bool = False  # it may change the Request-URI or the next hop
-    initial: dict[str, str] = field(default_factory=dict)
+    initial_values: dict[str, str] = field(default_factory=dict)
     parameters: dict[str, str] = field(default_factory=dict)
 
 
@@ -96,17 +96,17 @@ class RouteSummary:
 class VariableUsage:
     """Usage of a script variable: the routes that read and write it, and its value types."""
 
-    readers: set[str] = field(default_factory=set)
-    writers: set[str] = field(default_factory=set)
-    kinds: set[str] = field(default_factory=set)
+    reading_routes: set[str] = field(default_factory=set)
+    writing_routes: set[str] = field(default_factory=set)
+    value_types: set[str] = field(default_factory=set)
     may_be_none: bool = False  # the script tests it for null
-    persists: bool = False  # a route may read the value from its own previous run
+    persists_across_runs: bool = False  # a route may read the value from its own previous run
 
 
 ResultT = TypeVar("ResultT")
 
 
-class TrackedResults(dict[str, ResultT]):
+class PreviousPassResults(dict[str, ResultT]):
     """The results of the previous translation pass, by key.
 
     Every lookup is recorded, so that a route is only translated again if a result it depends on has
@@ -123,9 +123,11 @@ class TrackedResults(dict[str, ResultT]):
         self.dependencies[key] = found
         return default if found is None else found
 
-    def has_changed(self, asked: dict[str, ResultT | None]) -> bool:
+    def have_dependencies_changed(self, asked: dict[str, ResultT | None]) -> bool:
         """Return True if any recorded lookup would now give a different value."""
-        return any(super(TrackedResults, self).get(key) != found for key, found in asked.items())
+        return any(
+            super(PreviousPassResults, self).get(key) != found for key, found in asked.items()
+        )
 
 
 @dataclass(slots=True)
@@ -134,18 +136,18 @@ class RouteFunction:
 
     name: str
     context: str
-    initial: dict[str, str] = field(default_factory=dict)
+    initial_values: dict[str, str] = field(default_factory=dict)
     parameters: dict[str, str] = field(default_factory=dict)
-    assigned: set[str] = field(default_factory=set)
+    assigned_variables: set[str] = field(default_factory=set)
     no_gateway_nodes: Nodes | None = None  # code to run if no gateway is free
     # its source statements, until a relay uses them
     no_gateway_statements: list[Statement] = field(default_factory=list)
     continues_without_gateway: bool = False  # the script continues if relay_to() finds no gateway
-    inlined: list[str] = field(default_factory=list)
+    inlined_routes: list[str] = field(default_factory=list)
     # Results for the next pass.
     variable_usage: dict[str, VariableUsage] = field(default_factory=dict)
     reached_routes: dict[str, None] = field(default_factory=dict)
-    calls: dict[str, FlowState] = field(default_factory=dict)
+    flow_state_by_called_route: dict[str, FlowState] = field(default_factory=dict)
     return_kinds: dict[str, str] = field(default_factory=dict)
 
 
@@ -154,11 +156,11 @@ class RouteTranslation:
     """A translated route with the inputs it depended on, for reuse in the next pass."""
 
     function: RouteFunction
-    known: RouteSummary
-    before: FlowState | None
-    routes: dict[str, RouteSummary | None]
-    variables: dict[str, VariableUsage | None]
-    marks: list[tuple[int, int, ReportEntry]]
+    summary: RouteSummary
+    entry_state: FlowState | None
+    route_dependencies: dict[str, RouteSummary | None]
+    variable_dependencies: dict[str, VariableUsage | None]
+    report_verdicts: list[tuple[int, int, ReportEntry]]
 
 
 class TranslationScope:
@@ -179,10 +181,10 @@ class TranslationScope:
         self.defined = defined
         self.locations = locations
         self.report = report
-        self.previous_routes: TrackedResults[RouteSummary] = TrackedResults(
+        self.previous_routes: PreviousPassResults[RouteSummary] = PreviousPassResults(
             last.route_summaries if last else {}
         )
-        self.previous_variables: TrackedResults[VariableUsage] = TrackedResults(
+        self.previous_variables: PreviousPassResults[VariableUsage] = PreviousPassResults(
             last.variable_usage if last else {}
         )
         self.return_kinds: dict[str, str] = last.next_return_kinds if last else {}
@@ -198,7 +200,7 @@ class TranslationScope:
         self.rest: list[Statement] = []  # later statements of the current block
         self.row = 0
         self.last_row = 0
-        self.rc: Code | None = None
+        self.rc: PythonExpression | None = None
         self.failover_statuses: dict[str, set[int]] = last.failover_statuses if last else {}
         # variables whose reads do not count: self-updates and logging
         self.unneeded: set[str] = set()
@@ -208,7 +210,7 @@ class TranslationScope:
         self.twins: dict[tuple[str, str], str] = last.twins if last else {}
         # routes that may run more than once
         self.repeated: set[str] = last.repeated if last else set()
-        self.results: dict[str, Code] = {}  # return codes saved by `$var(rc) = $rc`
+        self.results: dict[str, PythonExpression] = {}  # return codes saved by `$var(rc) = $rc`
         self.escaping = last._escaping_destinations() if last else frozenset()
         self.calling = ""  # the function whose arguments are being translated
         # depth inside right operands of `and`/`or`, where no line can be emitted
@@ -222,23 +224,29 @@ class TranslationScope:
         """Return the destination variables that a called route sets for its caller."""
         found: set[str] = set()
         for key, known in self.route_summaries.items():
-            if known.after is not None and key != "route[]":
+            if known.exit_state is not None and key != "route[]":
                 before = known.before or FlowState({})
-                found |= (known.after.where | known.after.uris) - (before.where | before.uris)
-                if known.after.failures - before.failures - {""}:
+                found |= (
+                    known.exit_state.destination_variables | known.exit_state.uri_variables
+                ) - (before.destination_variables | before.uri_variables)
+                if known.exit_state.armed_failure_routes - before.armed_failure_routes - {""}:
                     found.add("on_failure")
                 if key.startswith("route["):
-                    found |= _destinations_in(before) & self._destinations_set_by(key, known.after)
+                    found |= _destinations_in(before) & self._destinations_set_by(
+                        key, known.exit_state
+                    )
         return frozenset(found)
 
     def _destinations_set_by(self, key: str, after: FlowState) -> set[str]:
         """Return the destination variables that a route may have set when it returns."""
-        found = set(_SETS.findall(code_before_return(self.route_summaries[key].nodes)[0])) - {
+        found = set(_SETS.findall(code_on_returning_paths(self.route_summaries[key].nodes)[0])) - {
             "on_failure"
         }
         # arming a failure_route may emit no line
         arms = (
-            self.translations[key].function.variable_usage.get("on_failure", VariableUsage()).kinds
+            self.translations[key]
+            .function.variable_usage.get("on_failure", VariableUsage())
+            .value_types
         )
         return found | (_destinations_in(after) & {"on_failure"} if arms else set())
 
@@ -249,69 +257,69 @@ class TranslationScope:
         """Translate a list of statements, up to the first unreachable one."""
 
     @abstractmethod
-    def translate_test(self, value: Expression) -> Code:
+    def translate_as_condition(self, value: Expression) -> PythonExpression:
         """Translate an expression used as a condition."""
 
     @abstractmethod
-    def value(self, value: Expression) -> Code:
+    def translate_as_value(self, value: Expression) -> PythonExpression:
         """Translate an expression used as a value."""
 
     @abstractmethod
-    def auth_return_code(self, value: Expression) -> Code | None:
+    def translate_auth_return_code(self, value: Expression) -> PythonExpression | None:
         """Translate an authentication call into its return code; None for other expressions."""
 
     def route_has_effect(self, kind: str, name: str) -> bool:
         """Return True if an armed route exists and does more than log."""
         if (kind, name) not in self.blocks:
             return False
-        known = self.previous_routes.get(self.mark_reachable(kind, name))
+        known = self.previous_routes.get(self.mark_route_reachable(kind, name))
         return known is None or known.has_effect
 
-    def is_assigned(self, name: str) -> bool:
+    def is_variable_assigned(self, name: str) -> bool:
         """Return True if any statement assigns the variable."""
         kept = self.previous_variables.get(name) or self.function.variable_usage.get(name)
-        return kept is not None and bool(kept.kinds)
+        return kept is not None and bool(kept.value_types)
 
-    def is_never_written(self, name: str) -> bool:
+    def is_variable_never_written(self, name: str) -> bool:
         """Return True if no statement assigns the variable, so that a module must provide it."""
         kept = self.previous_variables.get(name)
-        return self.pass_number > 0 and kept is not None and not kept.kinds
+        return self.pass_number > 0 and kept is not None and not kept.value_types
 
-    def is_read_here(self, name: str) -> bool:
+    def is_variable_read_in_route(self, name: str) -> bool:
         """Return True if this route reads the variable, or any route does if it is shared."""
         kept = self.previous_variables.get(name)
-        readers = kept.readers if kept else set()
-        return bool(readers) if self.is_shared(name) else self.function.name in readers
+        readers = kept.reading_routes if kept else set()
+        return bool(readers) if self.is_variable_shared(name) else self.function.name in readers
 
     @abstractmethod
-    def read_entry(self, base: str, argument: str) -> Code:
+    def translate_sht_read(self, base: str, argument: str) -> PythonExpression:
         """Translate a read of the hash table entry `$sht(name=>key)`."""
 
     @abstractmethod
-    def write_entry(self, argument: str, code: Code) -> None:
+    def translate_sht_write(self, argument: str, code: PythonExpression) -> None:
         """Translate the hash table assignment `$sht(name=>key) = value`."""
 
-    def mark_reachable(self, kind: str, name: str) -> str:
+    def mark_route_reachable(self, kind: str, name: str) -> str:
         """Mark a called or armed route for translation and return its key."""
         key = f"{kind}[{name}]"
         self.function.reached_routes.setdefault(key)
         return key
 
-    def emit_side_effects(self, code: Code) -> None:
+    def emit_side_effects(self, code: PythonExpression) -> None:
         """Emit an expression as a statement if it has side effects."""
         text = code.text if code.level < NEGATED else code.text.removeprefix("not ")
         missing = re.fullmatch(r"missing\((.*)\)", text)
         if missing:
             self.emit_line(f"raise NotImplementedError({missing[1]})")
         elif not is_side_effect_free(code):
-            *before, last = split_top_level(text, (" or ",))
+            *before, last = split_outside_brackets(text, (" or ",))
             line = LineNode(re.sub(r"^\((\w+) := (.*)\)$", r"\1 = \2", last.removeprefix(" or ")))
             if not before:
                 self.emit_line(line.text)
                 return
             test = TRUE
             for each in before:
-                test = logical_and(test, negate(_alternative(each.removeprefix(" or "))))
+                test = logical_and(test, negate_expression(_alternative(each.removeprefix(" or "))))
             self.nodes.append(IfNode(test, [line], []))
 
     def emit_line(self, text: str, note: str = "") -> None:
@@ -322,62 +330,67 @@ class TranslationScope:
             raise StatementNeededError
         self.nodes.append(LineNode(text, note))
 
-    def assume(self, path: FlowState, test: Expression, holds: bool) -> FlowState:
+    def narrow_flow_state(self, path: FlowState, test: Expression, holds: bool) -> FlowState:
         """Return `path` narrowed to the requests for which `test` can evaluate to `holds`."""
         if self.function.context == REPLY and any(
             isinstance(each, Call) and each.name == "has_totag" for each in walk_expression(test)
         ):
             return path.copy()  # here it tests the response's To tag
-        return assume_condition(path, test, holds, self.defined)
+        return narrow_state_by_condition(path, test, holds, self.defined)
 
     @abstractmethod
-    def emit_if(self, test: Code, then: Nodes, other: Nodes) -> None:
+    def emit_if(self, test: PythonExpression, then: Nodes, other: Nodes) -> None:
         """Emit an `if` statement with the given branches."""
 
     # -- unsupported constructs -------------------------------------------------------------------
 
-    def unsupported_statement(self, what: str) -> str:
+    def build_not_implemented_raise(self, what: str) -> str:
         """Return a `raise NotImplementedError` statement, which results in a 500 response."""
-        return f"raise NotImplementedError({quoted(f'{self.locations[self.row]} {what}')})"
+        return (
+            "raise "
+            f"NotImplementedError({quote_python_string(f'{self.locations[self.row]} {what}')})"
+        )
 
-    def unsupported(self, what: str, why: str, cost: str = CALLS) -> Code:
+    def report_unsupported(self, what: str, why: str, cost: str = CALLS) -> PythonExpression:
         """Report an unsupported construct and return code that fails the request with 500."""
         short = what if len(what) < 58 else what[:54] + "..."
-        self.report.mark(self.row, self.last_row, DECIDE, f"{short}: {why}", cost)
-        return Code(f"missing({quoted(f'{self.locations[self.row]} {short}')})", ANY)
+        self.report.record_verdict(self.row, self.last_row, DECIDE, f"{short}: {why}", cost)
+        return PythonExpression(
+            f"missing({quote_python_string(f'{self.locations[self.row]} {short}')})", ANY
+        )
 
-    def add_note(self, text: str, cost: str) -> None:
+    def add_report_note(self, text: str, cost: str) -> None:
         """Add a report note on the current statement about a difference that needs a decision."""
-        self.report.mark(self.row, self.last_row, DECIDE, text, cost)
+        self.report.record_verdict(self.row, self.last_row, DECIDE, text, cost)
 
-    def preceding_literal(self, variable: str) -> str | None:
+    def last_assigned_literal(self, variable: str) -> str | None:
         """Return the string literal that the directly preceding assignments gave a variable, or
         None.
         """
         for each in reversed(self.above):
-            if not isinstance(each, Assign):
+            if not isinstance(each, AssignStatement):
                 return None
             said = each.value
             if format_expression(each.target) == variable:
                 is_text = isinstance(said, Literal) and said.kind == QUOTED
-                return unquoted(format_expression(said)) if is_text else None
+                return unquote_string_literal(format_expression(said)) if is_text else None
         return None
 
     # -- variables --------------------------------------------------------------------------------
 
-    def usage_of(self, name: str) -> VariableUsage:
+    def get_variable_usage(self, name: str) -> VariableUsage:
         """Return the current route's usage record for a variable, creating it if needed."""
         return self.function.variable_usage.setdefault(name, VariableUsage())
 
-    def is_read(self, name: str) -> bool:
+    def is_variable_read(self, name: str) -> bool:
         """Return True if any route read this script variable in the previous translation pass.
 
         Also return True if that is not known yet.
         """
         kept = self.previous_variables.get(name)
-        return not self.previous_variables or (kept is not None and bool(kept.readers))
+        return not self.previous_variables or (kept is not None and bool(kept.reading_routes))
 
-    def is_shared(self, name: str) -> bool:
+    def is_variable_shared(self, name: str) -> bool:
         """Return True if a script variable must be stored in `request.values`.
 
         That is needed when its value must outlive one call of the generated function.
@@ -389,75 +402,83 @@ class TranslationScope:
         kept = self.previous_variables.get(name)
         if kept is None:
             return False
-        return len(kept.readers | kept.writers) > 1 or (kept.persists and bool(kept.writers))
+        return len(kept.reading_routes | kept.writing_routes) > 1 or (
+            kept.persists_across_runs and bool(kept.writing_routes)
+        )
 
-    def kind_of(self, name: str) -> str:
+    def variable_value_type(self, name: str) -> str:
         """Return a variable's value type, or `ANY` if it has several or may be null."""
         kept = self.previous_variables.get(name)
-        kinds = {BYTES if each == "text" else each for each in (kept.kinds if kept else ())}
+        kinds = {BYTES if each == "text" else each for each in (kept.value_types if kept else ())}
         kinds -= {"none"}
         return kinds.pop() if len(kinds) == 1 and kept and not kept.may_be_none else ANY
 
-    def has_value(self, name: str) -> bool:
+    def is_variable_initialized(self, name: str) -> bool:
         """Return True if a variable has certainly been given a value before this point."""
-        kinds = (self.previous_variables.get(name) or self.usage_of(name)).kinds
-        return name in self.function.assigned and "none" not in kinds
+        kinds = (self.previous_variables.get(name) or self.get_variable_usage(name)).value_types
+        return name in self.function.assigned_variables and "none" not in kinds
 
-    def is_text(self, name: str) -> bool:
+    def variable_may_be_string(self, name: str) -> bool:
         """Return True if a variable may hold a string."""
         kept = self.previous_variables.get(name)
-        return kept is None or bool(kept.kinds & {BYTES, TEXT})
+        return kept is None or bool(kept.value_types & {BYTES, TEXT})
 
-    def is_number(self, name: str) -> bool:
+    def is_integer_variable(self, name: str) -> bool:
         """Return True if a variable only ever holds integers."""
         kept = self.previous_variables.get(name)
-        return kept is not None and kept.kinds - {"none"} == {INT}
+        return kept is not None and kept.value_types - {"none"} == {INT}
 
     def is_null_tested(self, name: str) -> bool:
         """Return True if the script tests the variable for null."""
         kept = self.previous_variables.get(name)
         return kept is not None and kept.may_be_none
 
-    def read_variable(self, name: str, is_zero: bool = False) -> Code:
+    def read_variable(self, name: str, is_zero: bool = False) -> PythonExpression:
         """Return the Python code that reads a script variable.
 
         An unassigned variable reads as empty, or as 0 if `is_zero` is set.
         """
         if name not in self.unneeded:
-            self.usage_of(name).readers.add(self.function.name)
-        if name not in self.function.assigned and self.function.name in self.repeated:
-            self.usage_of(name).persists = True
-        kind = self.kind_of(name)
+            self.get_variable_usage(name).reading_routes.add(self.function.name)
+        if name not in self.function.assigned_variables and self.function.name in self.repeated:
+            self.get_variable_usage(name).persists_across_runs = True
+        kind = self.variable_value_type(name)
         empty = {BYTES: 'b""', INT: "0", BOOL: "False"}.get(kind, "None")
         if is_zero and kind != BOOL:
             empty = 'b"0"' if kind == BYTES else "0"
-        if self.is_shared(name):
+        if self.is_variable_shared(name):
             default = "" if empty == "None" else f", {empty}"
-            return Code(f"request.values.get({quoted(name)}{default})", kind)
-        if name not in self.function.assigned:
+            return PythonExpression(
+                f"request.values.get({quote_python_string(name)}{default})", kind
+            )
+        if name not in self.function.assigned_variables:
             if name in DESTINATIONS and name in self._inherited_destinations():
                 self.function.parameters[name] = empty
             else:
-                self.function.initial.setdefault(name, empty)
-        return Code(name, kind)
+                self.function.initial_values.setdefault(name, empty)
+        return PythonExpression(name, kind)
 
-    def write_variable(self, name: str, value: Code) -> None:
+    def write_variable(self, name: str, value: PythonExpression) -> None:
         """Emit an assignment to a variable, or only its side effects if it is never read."""
-        kept = self.usage_of(name)
-        kept.kinds.add("none" if value.text.startswith("missing(") else value.kind)
-        if not self.is_read(name):
+        kept = self.get_variable_usage(name)
+        kept.value_types.add("none" if value.text.startswith("missing(") else value.kind)
+        if not self.is_variable_read(name):
             if not is_side_effect_free(value):
                 self.emit_side_effects(value)
             return
-        kept.writers.add(self.function.name)
-        kind = self.kind_of(name)
+        kept.writing_routes.add(self.function.name)
+        kind = self.variable_value_type(name)
         if kind == BYTES or value.kind == TEXT:
             value = as_bytes(value)
         elif kind == INT:
             value = as_int(value)
-        self.function.assigned.add(name)
+        self.function.assigned_variables.add(name)
         found = re.fullmatch(r"\((\w+\.first\.get\(.*)\)", value.text)
-        place = f"request.values[{quoted(name)}]" if self.is_shared(name) else name
+        place = (
+            f"request.values[{quote_python_string(name)}]"
+            if self.is_variable_shared(name)
+            else name
+        )
         self.emit_line(f"{place} = {found[1] if found else value.text}")
 
     def _inherited_destinations(self) -> set[str]:
@@ -465,34 +486,40 @@ class TranslationScope:
         known = self.previous_routes.get(self.function.name)
         return _destinations_in(known.before) if known and known.before else set()
 
-    def capture_value(self, name: str, value: Code) -> Code:
+    def capture_in_variable(self, name: str, value: PythonExpression) -> PythonExpression:
         """Return code that evaluates `value` and also stores it in `name` if that is read later."""
-        if not self.is_read(name):
-            self.usage_of(name).kinds.add(value.kind)
+        if not self.is_variable_read(name):
+            self.get_variable_usage(name).value_types.add(value.kind)
             return value
-        kept = self.usage_of(name)
-        kept.kinds.add(value.kind)
-        kept.writers.add(self.function.name)
-        if not self.is_shared(name):
-            self.function.assigned.add(name)
-            return Code(f"({name} := {value.text})", value.kind)
+        kept = self.get_variable_usage(name)
+        kept.value_types.add(value.kind)
+        kept.writing_routes.add(self.function.name)
+        if not self.is_variable_shared(name):
+            self.function.assigned_variables.add(name)
+            return PythonExpression(f"({name} := {value.text})", value.kind)
         if self.conditional:
-            return Code(f"keep(request, {quoted(name)}, {value.text})", value.kind)
+            return PythonExpression(
+                f"keep(request, {quote_python_string(name)}, {value.text})", value.kind
+            )
         self.emit_line(f"{name} = {value.text}")
-        self.emit_line(f"request.values[{quoted(name)}] = {name}")
-        return Code(name, value.kind)
+        self.emit_line(f"request.values[{quote_python_string(name)}] = {name}")
+        return PythonExpression(name, value.kind)
 
 
 def _destinations_in(path: FlowState) -> set[str]:
     """Return the destination variables that may be set in a flow state."""
-    return path.where | path.uris | ({"on_failure"} if path.failures - {""} else set())
+    return (
+        path.destination_variables
+        | path.uri_variables
+        | ({"on_failure"} if path.armed_failure_routes - {""} else set())
+    )
 
 
-def _alternative(text: str) -> Code:
+def _alternative(text: str) -> PythonExpression:
     """Wrap the text of one `or` operand in a `Code` with the right precedence."""
-    if len(split_top_level(text, (" and ",))) > 1:
-        return Code(text, BOOL, AND)
-    return Code(
+    if len(split_outside_brackets(text, (" and ",))) > 1:
+        return PythonExpression(text, BOOL, AND)
+    return PythonExpression(
         text, BOOL, NEGATED if text.startswith("not ") else COMPARED if "=" in text else ATOM
     )
 
@@ -504,13 +531,13 @@ DESTINATIONS: Final = ("targets", "next_hop", "gateways", "on_failure")
 LOOKUP_FAILED: Final = "missed"
 _SETS: Final = re.compile(rf'\b({"|".join(DESTINATIONS)})(?:"\])? :?= (?!request\.values\.pop)')
 GATEWAY_SELECTION_CALLS: Final = frozenset(
-    words(
+    split_words(
         "ds_select_dst ds_select_domain ds_select ds_select_routes load_balance lb_start"
         " do_routing route_to_carrier route_to_gw"
     )
 )
 EXTERNAL_LOOKUP_CALLS: Final = frozenset(
-    words(
+    split_words(
         "avp_db_query sql_query sql_xquery sql_pvquery sql_query_one sql_select rest_get"
         " rest_post http_client_query http_query http_client_get http_async_query"
         " http_client_post http_post db_is_user_in is_user_in db_does_uri_exist does_uri_exist"
@@ -541,7 +568,7 @@ def _route_function_names(
 
 # Names that the generated policy uses itself, so no route or variable may have them.
 RESERVED_NAMES: Final = frozenset(
-    words(
+    split_words(
         "request reply outcome way targets next_hop gateways on_failure on_reply on_request"
         " needed reply_headers answer result found phones user server every find_password re"
         " json time ipaddress hashlib base64 os quote unquote parse_uri parse_contacts"

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from workers.convert.code import bytes_literal
-from workers.convert.grammar import Setting
+from workers.convert.grammar import GlobalSetting
 from workers.convert.mappings import (
     CALLS,
     COMFORT,
@@ -21,7 +21,7 @@ from workers.convert.mappings import (
     SAFETY,
     SETTING_MAP,
     NameMapping,
-    words,
+    split_words,
 )
 from workers.convert.reading import SourceLine, read_script_text
 from workers.convert.report import CARRIED, DECIDE, NOTHING_TO_DO, ReportCollector
@@ -31,12 +31,12 @@ from workers.settings.gateways import validate_sip_uri
 from workers.settings.sections import Config
 
 Value = str | int | float | bool | list[str]
-SECTIONS: Final = words(
+SECTIONS: Final = split_words(
     "node listen workers routing storage registrar nat auth dialog media flood lookups"
     " resolver tls trace metrics"
 )
 LOCAL: Final = "127.0.0.1"
-TRANSPORTS: Final = words("udp tcp tls ws wss")
+TRANSPORTS: Final = split_words("udp tcp tls ws wss")
 _KIND: Final = f"(?:{'|'.join(TRANSPORTS)}):"
 _ADVERTISED: Final = re.compile(
     rf"\s(?:as|advertise)\s+[\"']?(?:{_KIND})?(\[[^\]]+\]|[\w.-]+)(?::(\w+))?", re.IGNORECASE
@@ -48,7 +48,7 @@ class SettingValue(NamedTuple):
     """A setting's value and the trailing comment written after it."""
 
     value: Value
-    note: str
+    trailing_comment: str
 
 
 class DispatcherEntry(NamedTuple):
@@ -79,7 +79,7 @@ class SettingsBuilder:
         self.members: dict[str, dict[str, dict[str, Value]]] = {}
         self.listed_gateways: dict[str, list[DispatcherEntry]] = {}  # by set
         self.constants: dict[str, str] = {}
-        self.setting = Setting("", [], 0, 0)
+        self.setting = GlobalSetting("", [], 0, 0)
         self.advertised_hosts: list[str] = []
         self.tables: dict[str, int] = {}  # entry lifetime in seconds, by table
         self.names: dict[str, str] = {}  # listener names, by address
@@ -89,7 +89,7 @@ class SettingsBuilder:
 
     # -- reading ------------------------------------------------------------------------------
 
-    def read(self, settings: list[Setting]) -> None:
+    def convert_global_settings(self, settings: list[GlobalSetting]) -> None:
         """Convert each line outside the route blocks and record its verdict."""
         for each in settings:
             name = ".".join(each.values[:2]) if each.name == "modparam" else each.name
@@ -104,7 +104,7 @@ class SettingsBuilder:
                         f"{module}.{each.values[1]}", self._resolve_defines(value)
                     )
             elif each.name.startswith("loadmodule") or each.name in ("mpath", "loadpath"):
-                self.mark(NOTHING_TO_DO, "no modules need to be loaded")
+                self.record_verdict(NOTHING_TO_DO, "no modules need to be loaded")
             elif "." in each.name:
                 self._custom(each)
             else:
@@ -130,17 +130,21 @@ class SettingsBuilder:
             or SETTING_MAP.get(f"*.{parameter}")
             or SETTING_MAP.get(f"{module}.*")
         )
-        if word is None or word.mode == "nothing":
-            self.mark(NOTHING_TO_DO, word.equivalent if word else "not needed in sipherd")
-        elif word.mode == "missing" and re.fullmatch(r"(?:\[.*\])?(?:0|no|off|false)", value, re.I):
-            self.mark(NOTHING_TO_DO, "disabled in the original")
-        elif word.mode == "missing":
-            self.mark(DECIDE, f"{name}: {word.equivalent}", word.cost)
+        if word is None or word.conversion_mode == "nothing":
+            self.record_verdict(
+                NOTHING_TO_DO, word.sipherd_equivalent if word else "not needed in sipherd"
+            )
+        elif word.conversion_mode == "missing" and re.fullmatch(
+            r"(?:\[.*\])?(?:0|no|off|false)", value, re.I
+        ):
+            self.record_verdict(NOTHING_TO_DO, "disabled in the original")
+        elif word.conversion_mode == "missing":
+            self.record_verdict(DECIDE, f"{name}: {word.sipherd_equivalent}", word.severity)
         else:
-            self.mark(CARRIED, f"sipherd.toml, {word.equivalent}")
-            _CONVERTERS[word.mode](self, word, name, value)
+            self.record_verdict(CARRIED, f"sipherd.toml, {word.sipherd_equivalent}")
+            _CONVERTERS[word.conversion_mode](self, word, name, value)
 
-    def _custom(self, setting: Setting) -> None:
+    def _custom(self, setting: GlobalSetting) -> None:
         """Convert a custom parameter, `pstn.gw_ip = "10.0.0.1" desc "..."`, into a policy
         constant.
         """
@@ -148,30 +152,32 @@ class SettingsBuilder:
         found = re.match(r"[\"']?([^\"']*)[\"']?", self._resolve_defines(value))
         name = setting.name.replace(".", "_").upper()
         self.constants[name] = bytes_literal(found[1] if found else "").text
-        self.mark(CARRIED, f"routing.py, {name}")
+        self.record_verdict(CARRIED, f"routing.py, {name}")
 
-    def mark(self, verdict: str, text: str, cost: str = CALLS) -> None:
+    def record_verdict(self, verdict: str, text: str, cost: str = CALLS) -> None:
         """Record a report verdict for the setting that is being converted."""
-        self.account.mark(self.setting.first, self.setting.last, verdict, text, cost)
+        self.account.record_verdict(
+            self.setting.first_line, self.setting.last_line, verdict, text, cost
+        )
 
-    def put(self, word: NameMapping | str, value: Value, note: str = "") -> None:
+    def set_setting(self, word: NameMapping | str, value: Value, note: str = "") -> None:
         """Set the sipherd setting that `word` names as `[section] key`."""
-        text = word if isinstance(word, str) else word.equivalent
+        text = word if isinstance(word, str) else word.sipherd_equivalent
         found = re.match(r"\[(\w+)\] (\w+)", text)
         assert found is not None
         self.sections.setdefault(found[1], {})[found[2]] = SettingValue(value, note)
 
-    def value(self, section: str, key: str) -> Value | None:
+    def get_setting(self, section: str, key: str) -> Value | None:
         """Return the current value of a setting, or None if it is not set."""
         kept = self.sections.get(section, {}).get(key)
         return None if kept is None else kept.value
 
-    def list_value(self, section: str, key: str) -> list[str]:
+    def get_list_setting(self, section: str, key: str) -> list[str]:
         """Return the current value of a list setting, or [] if it is not set."""
-        value = self.value(section, key)
+        value = self.get_setting(section, key)
         return value if isinstance(value, list) else []
 
-    def add(self, section: str, key: str, value: str, note: str = "") -> None:
+    def append_to_list_setting(self, section: str, key: str, value: str, note: str = "") -> None:
         """Append a value to a list setting, unless it is already there."""
         kept = self.sections.setdefault(section, {}).setdefault(key, SettingValue([], note))
         if isinstance(kept.value, list) and value not in kept.value:
@@ -190,7 +196,7 @@ class SettingsBuilder:
 
     # -- writing ------------------------------------------------------------------------------
 
-    def text(self, title: str) -> str:
+    def render_toml(self, title: str) -> str:
         """Return the complete text of sipherd.toml."""
         out = [f"# {title}"]
         for section in SECTIONS:
@@ -200,7 +206,9 @@ class SettingsBuilder:
             out += ["", f"[{section}]"]
             for key, kept in keys.items():
                 line = f"{key} = {_toml(kept.value)}"
-                out.append(f"{line:<38} # {kept.note}" if kept.note else line)
+                out.append(
+                    f"{line:<38} # {kept.trailing_comment}" if kept.trailing_comment else line
+                )
             if section == "listen":
                 out += [
                     f"# {kind} = {_toml(value)}"
@@ -248,7 +256,7 @@ def _number(value: str) -> int | None:
 
 def _clamp_to_setting(word: NameMapping, number: float) -> float:
     """Clamp a number to the range that the sipherd setting allows."""
-    section, key = word.equivalent[1:].split("] ")
+    section, key = word.sipherd_equivalent[1:].split("] ")
     model: Any = Config.model_fields[section].annotation
     for note in model.model_fields[key].metadata:
         number = min(max(number, getattr(note, "ge", 0)), getattr(note, "le", math.inf))
@@ -267,7 +275,7 @@ def _listener(made: SettingsBuilder, word: NameMapping, name: str, value: str) -
     kind, host, port = (found[1] or "udp").lower(), found[2], found[3] or ""
     if kind in ("hep_udp", "hep_tcp", "bin", "sctp", "smpp", "msrp"):
         is_missed = kind in ("sctp", "msrp")
-        made.mark(
+        made.record_verdict(
             DECIDE if is_missed else NOTHING_TO_DO, f"{kind} is not a supported transport", CALLS
         )
         return
@@ -275,20 +283,22 @@ def _listener(made: SettingsBuilder, word: NameMapping, name: str, value: str) -
         kind, host, port = "udp", found[1] or host, host if found[1] and host.isdigit() else port
     outside = _ADVERTISED.search(value)
     if not _is_address(host):
-        made.mark(DECIDE, f"replace {host or '*'} with an IP address", CALLS)
+        made.record_verdict(DECIDE, f"replace {host or '*'} with an IP address", CALLS)
         host = LOCAL
     port = port if port.isdigit() and 0 < int(port) < 65_536 else made.default_port(kind)
     address = f"{host}:{port}"
     if outside and _is_address(outside[1]) and (":" in host) != (":" in outside[1]):
-        made.mark(DECIDE, f"{outside[1]} and {host} are addresses of different families", CALLS)
+        made.record_verdict(
+            DECIDE, f"{outside[1]} and {host} are addresses of different families", CALLS
+        )
     elif outside and _is_address(outside[1]):
         address += f"={outside[1]}:{outside[2] if (outside[2] or '').isdigit() else port}"
     elif outside:
         _domain(made, word, name, outside[1])
-    same = made.value("listen", kind)
+    same = made.get_setting("listen", kind)
     if isinstance(same, list) and any(each.partition("=")[0] == f"{host}:{port}" for each in same):
         return
-    made.add("listen", kind, address)
+    made.append_to_list_setting("listen", kind, address)
     if named := re.search(r"\sname\s+[\"']?([\w.-]+)", value):
         made.names[f"{host}:{port}"] = named[1]
 
@@ -306,19 +316,21 @@ def _domain(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> 
         host = re.sub(r"^(?:udp|tcp|tls|ws|wss|sctp):", "", each.strip("\"'"))
         host = re.sub(r":\w+$", "", host).lower()
         if re.fullmatch(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", host):
-            made.add("node", "domains", host)
+            made.append_to_list_setting("node", "domains", host)
         elif host:
-            made.mark(DECIDE, f"{host} is not a valid domain", CALLS)
+            made.record_verdict(DECIDE, f"{host} is not a valid domain", CALLS)
 
 
 def _port(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
-    """Ignore a port setting, which `SettingsBuilder.read` has already applied to the listeners."""
+    """Ignore a port setting, which `SettingsBuilder.convert_global_settings` has already applied to
+    the listeners.
+    """
 
 
 def _workers(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     number = _number(value)
     if number:
-        made.put(word, _clamp_to_setting(word, number), name)
+        made.set_setting(word, _clamp_to_setting(word, number), name)
 
 
 def _advertised(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
@@ -327,7 +339,7 @@ def _advertised(made: SettingsBuilder, word: NameMapping, name: str, value: str)
     elif _is_address(value):
         made.advertised_hosts.append(f"[{value.strip('[]')}]" if ":" in value else value)
     else:
-        made.mark(DECIDE, f"replace {value} with an IP address", CALLS)
+        made.record_verdict(DECIDE, f"replace {value} with an IP address", CALLS)
 
 
 def _database(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
@@ -335,26 +347,30 @@ def _database(made: SettingsBuilder, word: NameMapping, name: str, value: str) -
     url = re.sub(r"^\s*(?:\w+=>|\d+\s+)", "", value).strip()  # strip the connection name or number
     scheme, _, path = url.partition("://")
     if path and scheme not in DATABASES:
-        made.mark(DECIDE, f"{name}: {scheme} databases are not supported", CALLS)
+        made.record_verdict(DECIDE, f"{name}: {scheme} databases are not supported", CALLS)
         return
     url = f"sqlite:///{path}" if scheme == "sqlite" else url
     place = _database_location(url) if path else ""
     if not place:
-        made.mark(DECIDE, f"{name}: invalid host: set the database in [storage] urls", CALLS)
+        made.record_verdict(
+            DECIDE, f"{name}: invalid host: set the database in [storage] urls", CALLS
+        )
         return
     # Redis stores registrations in addition to an SQL database
     is_redis = scheme.startswith("redis")
     listed = [
-        each for each in made.list_value("storage", "urls") if each.startswith("redis") == is_redis
+        each
+        for each in made.get_list_setting("storage", "urls")
+        if each.startswith("redis") == is_redis
     ]
     if not listed:
-        made.add("storage", "urls", url)
+        made.append_to_list_setting("storage", "urls", url)
     elif _database_location(listed[0]) != place:
         text = (
             f"{name}: differs from {_database_location(listed[0])}, but sipherd reads only one "
             "database"
         )
-        made.mark(DECIDE, text, CALLS)
+        made.record_verdict(DECIDE, text, CALLS)
 
 
 DATABASES: Final = {  # URL schemes and their default ports
@@ -384,58 +400,64 @@ def _storage_mode(made: SettingsBuilder, word: NameMapping, name: str, value: st
     value = names.get(value, value)
     known = {*names.values(), "full-sharing-cachedb-cluster"}
     if value in known:
-        made.put(word, value, f"usrloc {name.partition('.')[2]}")
+        made.set_setting(word, value, f"usrloc {name.partition('.')[2]}")
     else:
-        made.mark(DECIDE, f"{value}: see docs/cluster.md", CALLS)
+        made.record_verdict(DECIDE, f"{value}: see docs/cluster.md", CALLS)
 
 
 def _seconds(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     number = _number(value)
-    if number or (number == 0 and word.equivalent in ("[nat] ping", "[registrar] min_expires")):
-        made.put(word, _clamp_to_setting(word, number), name.replace(".", " "))
+    if number or (
+        number == 0 and word.sipherd_equivalent in ("[nat] ping", "[registrar] min_expires")
+    ):
+        made.set_setting(word, _clamp_to_setting(word, number), name.replace(".", " "))
 
 
 def _boolean(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
-    made.put(word, value.lower() in ("1", "yes", "on", "true"), name.replace(".", " "))
+    made.set_setting(word, value.lower() in ("1", "yes", "on", "true"), name.replace(".", " "))
 
 
 def _match_call_id(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     if value == "1":
-        made.put(word, True, "usrloc matching_mode 1")
+        made.set_setting(word, True, "usrloc matching_mode 1")
 
 
 def _contacts(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
-    made.put(word, _clamp_to_setting(word, _number(value) or math.inf), "registrar max_contacts")
+    made.set_setting(
+        word, _clamp_to_setting(word, _number(value) or math.inf), "registrar max_contacts"
+    )
 
 
 def _answer_seconds(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     number = _number(value)
     if number:
         seconds = number // 1000 if number >= 1000 and name.endswith("timer") else number
-        made.put(word, _clamp_to_setting(word, seconds), name.replace(".", " "))
+        made.set_setting(word, _clamp_to_setting(word, seconds), name.replace(".", " "))
 
 
 def _failover_seconds(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     number = _number(value)
     if number:
         seconds = number / 1000 if number >= 500 else number
-        made.put(word, float(_clamp_to_setting(word, seconds)), name.replace(".", " "))
+        made.set_setting(word, float(_clamp_to_setting(word, seconds)), name.replace(".", " "))
 
 
 def _dialog_mode(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     modes = {"0": "none", "1": "realtime", "2": "delayed", "3": "shutdown"}
     if value in modes:
-        made.put(word, modes[value], f"dialog db_mode {value}")
+        made.set_setting(word, modes[value], f"dialog db_mode {value}")
 
 
 def _profiles(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     """Add dialog profiles; a profile declared both with and without values keeps the last kind."""
-    key = word.equivalent.partition(" ")[2]
-    others = made.list_value("dialog", "profiles_no_value" if key == "profiles" else "profiles")
+    key = word.sipherd_equivalent.partition(" ")[2]
+    others = made.get_list_setting(
+        "dialog", "profiles_no_value" if key == "profiles" else "profiles"
+    )
     names = [re.sub(r"/\w+$", "", each.strip()) for each in re.split("[;,]", value)]
     others[:] = [each for each in others if each not in names]
     for each in filter(None, names):
-        made.add("dialog", key, each, name.replace(".", " "))
+        made.append_to_list_setting("dialog", key, each, name.replace(".", " "))
 
 
 def _media_relays(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
@@ -445,13 +467,15 @@ def _media_relays(made: SettingsBuilder, word: NameMapping, name: str, value: st
             continue
         host, _, port = found[1].replace("localhost:", f"{LOCAL}:").rpartition(":")
         if _is_address(host):
-            made.add("media", "rtpengine", f"{host}:{port}{found[2] or ''}")
+            made.append_to_list_setting("media", "rtpengine", f"{host}:{port}{found[2] or ''}")
         else:
-            made.mark(DECIDE, f"replace {host} with an IP address", CALLS)
+            made.record_verdict(DECIDE, f"replace {host} with an IP address", CALLS)
 
 
 def _rtpproxy(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
-    made.mark(DECIDE, "rtpproxy is not supported: install rtpengine and configure it", CALLS)
+    made.record_verdict(
+        DECIDE, "rtpproxy is not supported: install rtpengine and configure it", CALLS
+    )
 
 
 def _gateway_list(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
@@ -459,7 +483,7 @@ def _gateway_list(made: SettingsBuilder, word: NameMapping, name: str, value: st
     path = made.find_file(value)
     if path is None:
         why = "was not found: put it next to the script and convert again"
-        made.mark(DECIDE, f"{Path(value).name} {why}", CALLS)
+        made.record_verdict(DECIDE, f"{Path(value).name} {why}", CALLS)
         return
     for row in read_script_text(path).split("\n"):
         words = row.split("#")[0].split()
@@ -468,7 +492,7 @@ def _gateway_list(made: SettingsBuilder, word: NameMapping, name: str, value: st
         try:
             validate_sip_uri(words[1])
         except ValueError:
-            made.mark(DECIDE, f"{path.name}: {words[1]} is not a valid address", CALLS)
+            made.record_verdict(DECIDE, f"{path.name}: {words[1]} is not a valid address", CALLS)
             continue
         flags, priority, attributes, *_ = [*words[2:], "", "", ""]
         numbers = [int(each) if re.fullmatch(r"-?\d+", each) else 0 for each in (flags, priority)]
@@ -484,9 +508,12 @@ def _registrant(made: SettingsBuilder, word: NameMapping, name: str, value: str)
 
 def _table_name(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     """Report a non-default table name, because sipherd only reads the standard names."""
-    if value != word.equivalent.rpartition(" ")[2]:
-        text = f"{name}: sipherd reads {word.equivalent}, not {value}: create a view with that name"
-        made.mark(DECIDE, text, CALLS)
+    if value != word.sipherd_equivalent.rpartition(" ")[2]:
+        text = (
+            f"{name}: sipherd reads {word.sipherd_equivalent}, not {value}: create a view with "
+            "that name"
+        )
+        made.record_verdict(DECIDE, text, CALLS)
 
 
 def _dialog_flag(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
@@ -498,38 +525,38 @@ def _probe(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> N
 
 
 def _flood(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
-    made.put("[flood] enabled", True, "pike")
+    made.set_setting("[flood] enabled", True, "pike")
     number = _number(value)
     if number:
-        made.put(word, _clamp_to_setting(word, number), name.replace(".", " "))
+        made.set_setting(word, _clamp_to_setting(word, number), name.replace(".", " "))
 
 
 def _cdr_output(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     if "db_flag" in name or "cdrs_table" in name:
-        made.put("[dialog] cdr_tables", True, name.replace(".", " "))
-    made.put("[dialog] cdr_file", "calls.jsonl", name.replace(".", " "))
+        made.set_setting("[dialog] cdr_tables", True, name.replace(".", " "))
+    made.set_setting("[dialog] cdr_file", "calls.jsonl", name.replace(".", " "))
 
 
 def _cdr_fields(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     """Add the dialog variables of an extra accounting field list to `cdr_variables`."""
     for each in re.findall(r"\$dlg_var\((\w+)\)", value):
-        made.add("dialog", "cdr_variables", each, name.replace(".", " "))
+        made.append_to_list_setting("dialog", "cdr_variables", each, name.replace(".", " "))
 
 
 def _tracing(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     found = re.search(r"([\w.-]+):(\d+)", value.replace("sip:", ""))
     if found and _is_address(found[1]):
-        made.put(word, f"{'tcp' if 'tcp' in value else 'udp'}:{found[1]}:{found[2]}", name)
+        made.set_setting(word, f"{'tcp' if 'tcp' in value else 'udp'}:{found[1]}:{found[2]}", name)
     else:
-        made.mark(DECIDE, "the HEP collector must be given as an IP address", RECORDS)
+        made.record_verdict(DECIDE, "the HEP collector must be given as an IP address", RECORDS)
 
 
 def _certificate(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     path = re.sub(r"^\[[^\]]*\]", "", value)
     if found := made.find_file(path):
-        made.put(word, str(found), name.replace(".", " "))
+        made.set_setting(word, str(found), name.replace(".", " "))
     else:
-        made.mark(DECIDE, f"{path} was not found: set it in [tls]", CALLS)
+        made.record_verdict(DECIDE, f"{path} was not found: set it in [tls]", CALLS)
 
 
 def _tls_file(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
@@ -537,7 +564,7 @@ def _tls_file(made: SettingsBuilder, word: NameMapping, name: str, value: str) -
     path = made.find_file(value)
     if path is None:
         why = "was not found: set the certificate in [tls]"
-        made.mark(DECIDE, f"{Path(value).name} {why}", CALLS)
+        made.record_verdict(DECIDE, f"{Path(value).name} {why}", CALLS)
         return
     servers = re.findall(r"(?ms)^\s*\[(?:server|srv|s):(.*?)(?=^\s*\[|\Z)", read_script_text(path))
     text = "\n".join(sorted(servers, key=lambda each: not each.startswith("default")))
@@ -547,7 +574,11 @@ def _tls_file(made: SettingsBuilder, word: NameMapping, name: str, value: str) -
             _certificate(made, SETTING_MAP[f"tls.{key}"], f"{path.name} {ours}", found[1])
     if re.search(r"(?im)^\s*require_certificate\s*=\s*(?:yes|on|true|1)", text):
         needs = SETTING_MAP["tls.require_certificate"]
-        made.mark(DECIDE, f"require_certificate of {path.name}: {needs.equivalent}", needs.cost)
+        made.record_verdict(
+            DECIDE,
+            f"require_certificate of {path.name}: {needs.sipherd_equivalent}",
+            needs.severity,
+        )
 
 
 def _tables(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
@@ -558,7 +589,7 @@ def _tables(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> 
     if first := re.search(r"\binitval=(\d+)", rest):
         made.constants[f"{table.strip()} begins with"] = str(int(first[1]))
     if "dbtable=" in rest:
-        made.mark(
+        made.record_verdict(
             DECIDE, f"{table} was loaded from a database: fill it with sipherd ctl table_set", CALLS
         )
 

@@ -6,7 +6,7 @@ import re
 
 from workers.convert.arguments import argument_text
 from workers.convert.arguments import translate_argument as said_by
-from workers.convert.assignments import assign_variable
+from workers.convert.assignments import emit_variable_assignment
 from workers.convert.code import (
     ANY,
     ATOM,
@@ -16,27 +16,27 @@ from workers.convert.code import (
     NONE,
     NOTHING,
     TRUE,
-    Code,
+    PythonExpression,
     as_bytes,
     as_int,
-    as_text_argument,
-    quoted,
+    format_text_argument,
+    quote_python_string,
 )
 from workers.convert.grammar import Call, format_expression
-from workers.convert.mappings import CALLS, words
+from workers.convert.mappings import CALLS, split_words
 from workers.convert.scope import TranslationScope
 from workers.convert.variables import translate_format_string
 
 # Tables of banned sources. They become [flood] bans, which drop traffic before the policy sees it.
-BAN_TABLES = frozenset(words("ipban dlgban banned"))
+BAN_TABLES = frozenset(split_words("ipban dlgban banned"))
 
 
 def _table(scope: TranslationScope, text: str) -> tuple[str, str]:
     """Return the code for the table and the key in `name=>key`."""
     name, _, key = text.partition("=>")
-    code = as_text_argument(as_bytes(translate_format_string(scope, key.strip().strip("\"'"))))
+    code = format_text_argument(as_bytes(translate_format_string(scope, key.strip().strip("\"'"))))
     plain = re.sub(r"\W+", "_", name.strip().strip("\"'"))
-    return f"request.table({quoted(plain)})", code
+    return f"request.table({quote_python_string(plain)})", code
 
 
 def _is_ban(scope: TranslationScope, name: str) -> bool:
@@ -54,16 +54,16 @@ def tables_with_used_values(text: str) -> list[str]:
     return re.findall(entry + r"\s*(?!\s|:?=[^=]|[!=]=\s*\$null)", text, re.IGNORECASE)
 
 
-def read_table_entry(scope: TranslationScope, base: str, argument: str) -> Code:
+def translate_table_read(scope: TranslationScope, base: str, argument: str) -> PythonExpression:
     """Translate a read of `$sht(name=>key)`, `$shtinc(...)` or `$shtdec(...)`."""
     name, arrow, _ = argument.partition("=>")
     name = name.strip()
     if not arrow:
-        return scope.unsupported(
+        return scope.report_unsupported(
             f"${base}({argument})", "the table or key could not be determined", CALLS
         )
     if base == "shtcn":
-        return scope.unsupported(
+        return scope.report_unsupported(
             f"$shtcn({argument})", "a policy cannot count the records of a table", CALLS
         )
     if _is_ban(scope, name):
@@ -72,13 +72,15 @@ def read_table_entry(scope: TranslationScope, base: str, argument: str) -> Code:
     if base in ("shtinc", "shtdec"):
         if scope.constants.get(f"{name} begins with") != "0":
             text = f"${base}({name}=>...): a missing key starts at 0 instead of staying null"
-            scope.add_note(text, CALLS)
-        return Code(f"{table}.increment({key}{'' if base == 'shtinc' else ', -1'})", INT)
+            scope.add_report_note(text, CALLS)
+        return PythonExpression(
+            f"{table}.increment({key}{'' if base == 'shtinc' else ', -1'})", INT
+        )
     first = scope.constants.get(f"{name} begins with", "")
-    return Code(f"{table}.get({key}{first and f', {first}'})", ANY)
+    return PythonExpression(f"{table}.get({key}{first and f', {first}'})", ANY)
 
 
-def write_table_entry(scope: TranslationScope, argument: str, code: Code) -> None:
+def translate_table_write(scope: TranslationScope, argument: str, code: PythonExpression) -> None:
     """Translate `$sht(name=>key) = value`; adding to the old value becomes one increment."""
     name = argument.partition("=>")[0].strip()
     table, key = _table(scope, argument)
@@ -94,11 +96,11 @@ def write_table_entry(scope: TranslationScope, argument: str, code: Code) -> Non
         by = added[3] if added[2] == "+" else f"-{added[3]}"
         scope.emit_line(f"{table}.increment({key}{'' if by == '1' else f', {by}'})")
     else:
-        value = code.text if code.kind == INT else as_text_argument(as_bytes(code))
+        value = code.text if code.kind == INT else format_text_argument(as_bytes(code))
         scope.emit_line(f"{table}.set({key}, {value})")
 
 
-def convert_sht_rm(scope: TranslationScope, call: Call) -> Code:
+def convert_sht_rm(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `sht_rm("name", "key")` into the removal of a table entry."""
     text = "=>".join(argument_text(scope, call, at) for at in range(len(call.arguments)))
     table, key = _table(scope, text)
@@ -106,34 +108,38 @@ def convert_sht_rm(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_cache_call(scope: TranslationScope, call: Call) -> Code:
+def convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `cache_store("local", "key", "value", 60)` and the other cache functions."""
     engine = argument_text(scope, call)
     if not engine.startswith("local"):
-        return scope.unsupported(
+        return scope.report_unsupported(
             format_expression(call), "an external cache that other programs may share", CALLS
         )
-    table = f"request.table({quoted(re.sub(r'[^a-zA-Z0-9]+', '_', engine))})"
-    key = as_text_argument(as_bytes(said_by(scope, call.arguments[1])))
+    table = f"request.table({quote_python_string(re.sub(r'[^a-zA-Z0-9]+', '_', engine))})"
+    key = format_text_argument(as_bytes(said_by(scope, call.arguments[1])))
     if call.name == "cache_remove":
         scope.emit_line(f"{table}.remove({key})")
     elif call.name in ("cache_fetch", "cache_counter_fetch"):
-        assign_variable(scope, argument_text(scope, call, 2), Code(f"{table}.get({key})", ANY))
-        return Code(f"{table}.get({key}) is not None", BOOL, COMPARED)
+        emit_variable_assignment(
+            scope, argument_text(scope, call, 2), PythonExpression(f"{table}.get({key})", ANY)
+        )
+        return PythonExpression(f"{table}.get({key}) is not None", BOOL, COMPARED)
     elif call.name in ("cache_add", "cache_sub"):
         by = as_int(said_by(scope, call.arguments[2]))
         step = f"-{by.as_operand(ATOM)}" if call.name == "cache_sub" else by.text
         counted = f"{table}.increment({key}, {step})"
         if (life := argument_text(scope, call, 3)) not in ("", "0"):
             told = f"the counter expires after its table's `seconds`, not after {life} s"
-            scope.add_note(f"{call.name}(): {told}", CALLS)
+            scope.add_report_note(f"{call.name}(): {told}", CALLS)
         if len(call.arguments) > 4:
-            assign_variable(scope, argument_text(scope, call, 4), Code(counted, INT))
+            emit_variable_assignment(
+                scope, argument_text(scope, call, 4), PythonExpression(counted, INT)
+            )
         else:
             scope.emit_line(counted)
     else:
         value = said_by(scope, call.arguments[2])
-        said = value.text if value.kind == INT else as_text_argument(as_bytes(value))
+        said = value.text if value.kind == INT else format_text_argument(as_bytes(value))
         if argument_text(scope, call, 3):
             said += f", seconds={as_int(said_by(scope, call.arguments[3])).text}"
         scope.emit_line(f"{table}.set({key}, {said})")

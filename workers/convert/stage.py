@@ -26,7 +26,7 @@ from workers.convert.scenarios import (
     EVE,
     NAMES,
     PORT,
-    Datagram,
+    CapturedDatagram,
     ScenarioPlayer,
     StepResult,
     play_scenarios,
@@ -55,11 +55,11 @@ class SimulatedNetwork:
         """Send a datagram to the server from the phone at `source`."""
         self.sockets[source, PORT].sendto(data, self.server)
 
-    def received(self) -> list[Datagram]:
+    def collect_datagrams(self) -> list[CapturedDatagram]:
         """Return the SIP messages sent by the server since the last call, without
         retransmissions.
         """
-        found: list[Datagram] = []
+        found: list[CapturedDatagram] = []
         last = time.monotonic() + QUIET_S + MAX_RECEIVE_S
         while time.monotonic() < last:
             ready, _, _ = select.select(self.sockets.values(), [], [], QUIET_S)
@@ -72,7 +72,7 @@ class SimulatedNetwork:
                     data = each.recv(BUFFER)
                     if data not in self.seen and is_sip_message(data):
                         self.seen.add(data)
-                        found.append(Datagram(host, port, data))
+                        found.append(CapturedDatagram(host, port, data))
         return found
 
     def close(self) -> None:
@@ -125,7 +125,7 @@ def _is_up(world: SimulatedNetwork, domain: str, process: subprocess.Popen[bytes
     deadline = time.monotonic() + START_TIMEOUT_S
     while time.monotonic() < deadline and process.poll() is None:
         world.send(EVE, hello.build_request("OPTIONS", f"sip:{domain}", EVE).data)
-        if world.received():
+        if world.collect_datagrams():
             return True
     return process.poll() is None
 

@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from workers.convert.grammar import Binary, Expression, If, Jump, Statement, Switch
+from workers.convert.grammar import (
+    BinaryOperation,
+    Expression,
+    IfStatement,
+    JumpStatement,
+    Statement,
+    SwitchStatement,
+)
 
 
-def switch_to_conditions(statement: Switch, value: Expression) -> list[Statement]:
+def switch_to_if_chain(statement: SwitchStatement, value: Expression) -> list[Statement]:
     """Return a switch's cases as an if/else chain that tests `value`."""
     cases = _expand_fallthrough(statement)
     # the default case, wherever it is
@@ -18,17 +25,19 @@ def switch_to_conditions(statement: Switch, value: Expression) -> list[Statement
         test: Expression | None = None
         for label in labels:
             assert label is not None
-            is_asked = isinstance(label, Binary) and label.sign == "=~"
-            one = label if is_asked else Binary("==", value, label)
-            test = one if test is None else Binary("||", test, one)
+            is_asked = isinstance(label, BinaryOperation) and label.operator == "=~"
+            one = label if is_asked else BinaryOperation("==", value, label)
+            test = one if test is None else BinaryOperation("||", test, one)
         assert test is not None
-        first = body[0].first if body else statement.first
-        last = body[-1].last if body else statement.last
-        chain = [If(first, last, test, body, chain)]
+        first = body[0].first_line if body else statement.first_line
+        last = body[-1].last_line if body else statement.last_line
+        chain = [IfStatement(first, last, test, body, chain)]
     return chain
 
 
-def _expand_fallthrough(statement: Switch) -> list[tuple[list[Expression | None], list[Statement]]]:
+def _expand_fallthrough(
+    statement: SwitchStatement,
+) -> list[tuple[list[Expression | None], list[Statement]]]:
     """Return the cases with fall-through code appended and `break` removed."""
     made: list[tuple[list[Expression | None], list[Statement]]] = []
     following: list[Statement] = []
@@ -41,9 +50,9 @@ def _expand_fallthrough(statement: Switch) -> list[tuple[list[Expression | None]
 def _remove_breaks(statements: list[Statement], following: list[Statement]) -> list[Statement]:
     """Append `following` to a case body, restructuring it to remove each `break`."""
     for at, each in enumerate(statements):
-        if isinstance(each, Jump):
+        if isinstance(each, JumpStatement):
             return statements[:at] if each.kind == "break" else statements
-        if isinstance(each, If) and _may_break(each):
+        if isinstance(each, IfStatement) and _may_break(each):
             rest = _remove_breaks(statements[at + 1 :], following)
             then, other = (_remove_breaks(way, rest) for way in (each.then, each.other))
             return [*statements[:at], replace(each, then=then, other=other)]
@@ -52,6 +61,6 @@ def _remove_breaks(statements: list[Statement], following: list[Statement]) -> l
 
 def _may_break(statement: Statement) -> bool:
     """Return True if a statement may `break` out of its switch case."""
-    if isinstance(statement, If):
+    if isinstance(statement, IfStatement):
         return any(map(_may_break, [*statement.then, *statement.other]))
-    return isinstance(statement, Jump) and statement.kind == "break"
+    return isinstance(statement, JumpStatement) and statement.kind == "break"

@@ -7,34 +7,34 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from workers.convert.grammar import RouteBlock, Setting
-from workers.convert.mappings import words
+from workers.convert.grammar import GlobalSetting, RouteBlock
+from workers.convert.mappings import split_words
 from workers.convert.passes import translate_routes
 from workers.convert.policy import PolicyBuilder
 from workers.convert.reading import SourceLine
 from workers.convert.report import CARRIED, DECIDE, ReportCollector
 from workers.convert.scope import RESERVED_NAMES
-from workers.convert.translator import Translator
+from workers.convert.translator import RouteTranslator
 
 
 class PeriodicRoute(NamedTuple):
     """A periodic route, its interval and the modparam lines that define it."""
 
     block: RouteBlock
-    seconds: int
-    settings: list[Setting]
+    interval_seconds: int
+    modparam_lines: list[GlobalSetting]
 
 
 def find_periodic_routes(
-    blocks: list[RouteBlock], settings: list[Setting]
+    blocks: list[RouteBlock], settings: list[GlobalSetting]
 ) -> Iterator[PeriodicRoute]:
     """Yield all routes that the script runs periodically."""
     for block in blocks:
         name, _, seconds = block.name.partition(",")
-        if block.kind == "timer_route" and seconds.strip().isdigit():
+        if block.route_type == "timer_route" and seconds.strip().isdigit():
             yield PeriodicRoute(replace(block, name=name.strip()), int(seconds), [])
     lines = [(each, _fields(each)) for each in settings if each.values[:1] == ["rtimer"]]
-    routes = {block.name: block for block in blocks if block.kind == "route"}
+    routes = {block.name: block for block in blocks if block.route_type == "route"}
     clocks = {fields["name"]: (line, fields) for line, fields in lines if "name" in fields}
     for line, fields in lines:
         clock, called = clocks.get(fields.get("timer", "")), routes.get(fields.get("route", ""))
@@ -42,7 +42,7 @@ def find_periodic_routes(
             yield PeriodicRoute(called, int(clock[1]["interval"]), [clock[0], line])
 
 
-def _fields(setting: Setting) -> dict[str, str]:
+def _fields(setting: GlobalSetting) -> dict[str, str]:
     """Parse a modparam value such as `name=ta;interval=60` into a dict."""
     text = setting.values[2].strip("\"'") if len(setting.values) > 2 else ""
     pairs = (each.partition("=") for each in text.split(";"))
@@ -54,26 +54,26 @@ def build_periodic_functions(
     blocks: list[RouteBlock],
     lines: list[SourceLine],
     defined: dict[str, str],
-    main: Translator,
+    main: RouteTranslator,
     account: ReportCollector,
 ) -> Iterator[str]:
     """Yield an `@every(N)` function for each periodic route that needs no SIP message.
 
     The other periodic routes remain open decisions in the report.
     """
-    others = [each for each in blocks if (each.kind, each.name) != ("route", "")]
+    others = [each for each in blocks if (each.route_type, each.name) != ("route", "")]
     taken = {
         each for key, each in main.names.items() if "{}[{}]".format(*key) in main.route_summaries
     }
     for block, seconds, settings in found:
-        alone = replace(block, kind="route", name="")
+        alone = replace(block, route_type="route", name="")
         own, said = translate_routes([alone, *others], lines, defined, dict(main.constants))
         if seconds < 1 or any(entry.verdict == DECIDE for _, _, entry in said.marks):
             continue
         body = _rewrite_for_server(PolicyBuilder(own, "").main_function_body() or "request")
         if not _needs_no_message(body):
             continue
-        body = body.replace('"""The main route."""', f'"""{block.kind}[{block.name}]."""')
+        body = body.replace('"""The main route."""', f'"""{block.route_type}[{block.name}]."""')
         name = re.sub(r"\W+", "_", block.name).strip("_").lower()
         name = (
             f"timer_{name}" if name in RESERVED_NAMES | taken or not name.isidentifier() else name
@@ -83,9 +83,13 @@ def build_periodic_functions(
         taken.add(name)
         main.constants |= own.constants
         for each in settings:
-            account.override(each.first, each.last, f"routing.py, {name}", CARRIED)
+            account.override_verdict(
+                each.first_line, each.last_line, f"routing.py, {name}", CARRIED
+            )
         if f"route[{block.name}]" not in main.route_summaries:
-            account.override(block.first, block.last, f"routing.py, {name}", CARRIED)
+            account.override_verdict(
+                block.first_line, block.last_line, f"routing.py, {name}", CARRIED
+            )
         yield f"\n@every({seconds})\nasync def {name}(server: Server) -> None:\n{body}"
 
 
@@ -94,7 +98,9 @@ _REQUEST_NAME: Final = re.compile(
 )
 _USED: Final = re.compile(r"\bserver\b(?:\.(\w+))?")
 SERVER_METHODS: Final = frozenset(
-    words("log sql_query sql_execute http_get http_post table ban send_request translate count")
+    split_words(
+        "log sql_query sql_execute http_get http_post table ban send_request translate count"
+    )
 )
 
 

@@ -20,19 +20,19 @@ class Token(NamedTuple):
 
     kind: str
     text: str
-    row: int
-    last: int
-    start: int
-    end: int  # tokens expanded from a defined name keep the name's position
+    first_line: int
+    last_line: int
+    start_offset: int
+    end_offset: int  # tokens expanded from a defined name keep the name's position
 
 
-class Comment(NamedTuple):
+class ScriptComment(NamedTuple):
     """A script comment; `alone` is True if no code precedes it on its line."""
 
     text: str
-    row: int
-    last: int
-    alone: bool
+    first_line: int
+    last_line: int
+    is_on_own_line: bool
 
 
 class ScriptSyntaxError(Exception):
@@ -79,7 +79,7 @@ class TokenizedSource:
         self.lines = lines
         self.text = "\n".join(line.text for line in lines)
         self.defined = defined
-        self.comments: list[Comment] = []
+        self.comments: list[ScriptComment] = []
         self.tokens = list(self._tokens())
         row, size = len(lines) - 1, len(self.text)
         self.tokens.append(Token(END, "", row, row, size, size))
@@ -90,7 +90,7 @@ class TokenizedSource:
         for kind, value, at in _scan(self.text):
             last = row + value.count("\n")
             if kind == "comment":
-                self.comments.append(Comment(value, row, last, begins))
+                self.comments.append(ScriptComment(value, row, last, begins))
             elif kind != "blank":
                 begins = False
                 token = Token(kind, value, row, last, at, at + len(value))
@@ -165,7 +165,7 @@ def parse_script_number(text: str) -> int:
     return int(text, 8) if is_octal else int(text, 16 if text.startswith("0x") else 10)
 
 
-def unquoted(text: str) -> str:
+def unquote_string_literal(text: str) -> str:
     """Remove a string literal's quotes and resolve its escape sequences."""
     if text[:1] in "\"'" and len(text) > 1:
         text = text[1:-1]

@@ -18,33 +18,40 @@ from workers.convert.code import (
     FALSE,
     INT,
     TRUE,
-    Code,
+    PythonExpression,
     logical_and,
 )
-from workers.convert.grammar import Binary, Expression, Literal, Unary, Variable, format_expression
+from workers.convert.grammar import (
+    BinaryOperation,
+    Expression,
+    Literal,
+    UnaryOperation,
+    Variable,
+    format_expression,
+)
 from workers.convert.mappings import CALLS, COMFORT, VARIABLE_MAP
 from workers.convert.scope import KAMAILIO, TranslationScope
-from workers.convert.tokens import NUMBER, parse_script_number, unquoted
+from workers.convert.tokens import NUMBER, parse_script_number, unquote_string_literal
 from workers.convert.tokens import TEXT as QUOTED
 from workers.convert.variables import (
     SCRIPT_VARIABLE_CLASSES,
-    may_be_absent,
     parse_variable,
     posix_to_python_regex,
+    reads_optional_part,
+    resolved_variable_name,
     translate_base_variable,
-    variable_name,
 )
 
 _HEADER: Final = re.compile(r'header\((request|reply), ("[^"]*")\)')
 _ONE_HEADER: Final = re.compile(r'\((\w+\.message\.named\("[^"]*"\)\[[\d:-]+\]) or \[b""\]\)\[0\]')
 
 
-def header_presence_test(code: Code) -> Code | None:
+def build_header_presence_test(code: PythonExpression) -> PythonExpression | None:
     """Return a test for the presence of the header that `code` reads; None if it reads none."""
     if found := _HEADER.fullmatch(code.text):
-        return Code(f"{found[1]}.message.named({found[2]})")
+        return PythonExpression(f"{found[1]}.message.named({found[2]})")
     found = _ONE_HEADER.fullmatch(code.text)
-    return Code(found[1]) if found else None
+    return PythonExpression(found[1]) if found else None
 
 
 def may_be_unset(scope: TranslationScope, value: Expression) -> bool:
@@ -53,23 +60,23 @@ def may_be_unset(scope: TranslationScope, value: Expression) -> bool:
         return False
     named = parse_variable(value.text)
     if named.base in SCRIPT_VARIABLE_CLASSES:
-        name = variable_name(scope, named)
-        return name not in scope.results and not scope.has_value(name)
+        name = resolved_variable_name(scope, named)
+        return name not in scope.results and not scope.is_variable_initialized(name)
     marks = len(scope.report.marks)
     code = translate_base_variable(scope, value.text)
     del scope.report.marks[marks:]
-    return may_be_absent(code)
+    return reads_optional_part(code)
 
 
-def _is_set_test(scope: TranslationScope, variable: Variable) -> Code:
+def _is_set_test(scope: TranslationScope, variable: Variable) -> PythonExpression:
     """Return code that tests whether a variable is set."""
     named = parse_variable(variable.text)
     if named.base in SCRIPT_VARIABLE_CLASSES:
-        name = variable_name(scope, named)
-        scope.usage_of(name).may_be_none = True  # so that it starts as None
-        return Code(f"{scope.read_variable(name).text} is not None", BOOL, COMPARED)
+        name = resolved_variable_name(scope, named)
+        scope.get_variable_usage(name).may_be_none = True  # so that it starts as None
+        return PythonExpression(f"{scope.read_variable(name).text} is not None", BOOL, COMPARED)
     code = translate_base_variable(scope, variable.text)
-    return header_presence_test(code) or code
+    return build_header_presence_test(code) or code
 
 
 def is_optional_integer(scope: TranslationScope, value: Expression) -> bool:
@@ -78,16 +85,18 @@ def is_optional_integer(scope: TranslationScope, value: Expression) -> bool:
         return False
     named = parse_variable(value.text)
     name = (
-        variable_name(scope, named)
+        resolved_variable_name(scope, named)
         if named.base in SCRIPT_VARIABLE_CLASSES and not named.transformations
         else ""
     )
-    return bool(name) and scope.is_null_tested(name) and scope.is_number(name)
+    return bool(name) and scope.is_null_tested(name) and scope.is_integer_variable(name)
 
 
-def adjust_for_unset(scope: TranslationScope, value: Binary, code: Code) -> Code:
+def adjust_comparison_for_unset(
+    scope: TranslationScope, value: BinaryOperation, code: PythonExpression
+) -> PythonExpression:
     """Adjust a translated comparison for a left operand that may be unset."""
-    left, said = value.left, script_constant(scope, value.right)
+    left, said = value.left, script_constant_value(scope, value.right)
     if "missing(" in code.text or not isinstance(left, Variable):
         return code
     if KAMAILIO in scope.constants:
@@ -96,74 +105,78 @@ def adjust_for_unset(scope: TranslationScope, value: Binary, code: Code) -> Code
         return code
     if isinstance(said, int) and _is_text(scope, left):
         told = "is a string in the original, so comparing it with a number was never true"
-        scope.add_note(f"{left.text} {told}", CALLS)
+        scope.add_report_note(f"{left.text} {told}", CALLS)
     if code in (TRUE, FALSE) or not may_be_unset(scope, left):
         return code
-    if not _is_true_when_empty(value.sign, said):
+    if not _is_true_when_empty(value.operator, said):
         return code
-    if value.sign == "==" and said == 0 and is_optional_integer(scope, left):
+    if value.operator == "==" and said == 0 and is_optional_integer(scope, left):
         return code
     there = _is_set_test(scope, left)
-    if value.sign != "==" or said != "" or parse_variable(left.text).transformations:
+    if value.operator != "==" or said != "" or parse_variable(left.text).transformations:
         return logical_and(there, code)
     if there.text.endswith(" is not None"):
-        return Code(f'{there.text.removesuffix(" is not None")} == b""', BOOL, COMPARED)
+        return PythonExpression(f'{there.text.removesuffix(" is not None")} == b""', BOOL, COMPARED)
     if ".named(" in there.text:
         one = there.text if there.text.endswith("]") else f"{there.text}[:1]"
-        return Code(f'{one} == [b""]', BOOL, COMPARED)
-    scope.add_note(
+        return PythonExpression(f'{one} == [b""]', BOOL, COMPARED)
+    scope.add_report_note(
         f"{format_expression(value)} was never true: a missing value is NULL there", CALLS
     )
     return FALSE
 
 
-def kamailio_not_empty_test(scope: TranslationScope, value: Binary) -> Code | None:
+def translate_kamailio_not_empty(
+    scope: TranslationScope, value: BinaryOperation
+) -> PythonExpression | None:
     """Translate Kamailio's `$var(x) != ""`, where 0 equals an empty string; else return None."""
-    if KAMAILIO not in scope.constants or script_constant(scope, value.right) != "":
+    if KAMAILIO not in scope.constants or script_constant_value(scope, value.right) != "":
         return None
     if not isinstance(value.left, Variable) or parse_variable(value.left.text).base != "var":
         return None
-    code = scope.value(value.left)
+    code = scope.translate_as_value(value.left)
     if not may_be_unset(scope, value.left):
         return None
     if code.kind == INT:
-        return Code(f"{code.text} != 0", BOOL, COMPARED)
-    return Code(f'{code.as_operand(ADDED)} not in (b"", b"0")', BOOL, COMPARED)
+        return PythonExpression(f"{code.text} != 0", BOOL, COMPARED)
+    return PythonExpression(f'{code.as_operand(ADDED)} not in (b"", b"0")', BOOL, COMPARED)
 
 
-def note_unset_operand(scope: TranslationScope, value: Binary) -> None:
+def warn_if_operand_unset(scope: TranslationScope, value: BinaryOperation) -> None:
     """Add a report note if an OpenSIPS calculation starts with a variable that may be unset."""
     first: Expression = value
-    while isinstance(first, Binary):
+    while isinstance(first, BinaryOperation):
         first = first.left
     if KAMAILIO in scope.constants or not may_be_unset(scope, first):
         return
     assert isinstance(first, Variable)
     named = parse_variable(first.text)
-    if named.base not in SCRIPT_VARIABLE_CLASSES or not scope.is_shared(
-        variable_name(scope, named)
+    if named.base not in SCRIPT_VARIABLE_CLASSES or not scope.is_variable_shared(
+        resolved_variable_name(scope, named)
     ):
         text = f"if {first.text} is unset, the original skips this line; here it counts as 0"
-        scope.add_note(text, COMFORT)
+        scope.add_report_note(text, COMFORT)
 
 
-def note_unset_as_zero(scope: TranslationScope, value: Binary, first: Expression) -> None:
+def warn_if_unset_reads_as_zero(
+    scope: TranslationScope, value: BinaryOperation, first: Expression
+) -> None:
     """Add a report note if a Kamailio `$var()` used as a string may be unset and so be 0."""
     named = parse_variable(first.text) if isinstance(first, Variable) else None
     if not named or named.base != "var" or named.transformations or not may_be_unset(scope, first):
         return
-    if not scope.is_shared(variable_name(scope, named)):
+    if not scope.is_variable_shared(resolved_variable_name(scope, named)):
         told = (
             f"if unset, {format_expression(first)} is 0 in the original and the comparison "
             "is numeric"
         )
-        scope.add_note(f"{format_expression(value)}: {told}", CALLS)
+        scope.add_report_note(f"{format_expression(value)}: {told}", CALLS)
 
 
-def script_constant(scope: TranslationScope, value: Expression) -> str | int | None:
+def script_constant_value(scope: TranslationScope, value: Expression) -> str | int | None:
     """Return the value of a string or number constant, or None for any other expression."""
-    if isinstance(value, Unary) and value.sign == "-":
-        number = script_constant(scope, value.value)
+    if isinstance(value, UnaryOperation) and value.operator == "-":
+        number = script_constant_value(scope, value.operand)
         return -number if isinstance(number, int) else None
     if not isinstance(value, Literal):
         return None
@@ -172,7 +185,7 @@ def script_constant(scope: TranslationScope, value: Expression) -> str | int | N
     text = scope.defined.get(value.text, value.text).strip()
     if value.kind != QUOTED and text.isdigit():
         return int(text)
-    return unquoted(text) if text[:1] in ("'", '"') else None
+    return unquote_string_literal(text) if text[:1] in ("'", '"') else None
 
 
 def _is_true_when_empty(sign: str, operand: str | int) -> bool:
@@ -200,7 +213,7 @@ def _is_text(scope: TranslationScope, variable: Variable) -> bool:
         and not named.transformations
         and (
             named.base == "hdr"
-            or (named.base in VARIABLE_MAP and VARIABLE_MAP[named.base].mode == BYTES)
+            or (named.base in VARIABLE_MAP and VARIABLE_MAP[named.base].conversion_mode == BYTES)
         )
     )
 
@@ -213,17 +226,17 @@ def _is_number(scope: TranslationScope, value: Expression) -> bool:
     return (
         named.base in SCRIPT_VARIABLE_CLASSES
         and not named.transformations
-        and scope.kind_of(variable_name(scope, named)) == INT
+        and scope.variable_value_type(resolved_variable_name(scope, named)) == INT
     )
 
 
 def _compared_with_zero(
-    scope: TranslationScope, value: Binary, said: str | int | None, code: Code
-) -> Code:
+    scope: TranslationScope, value: BinaryOperation, said: str | int | None, code: PythonExpression
+) -> PythonExpression:
     """Adjust a Kamailio `==` for an unset `$var()`, which is 0 and forces a numeric comparison."""
     assert isinstance(value.left, Variable)
     named = parse_variable(value.left.text)
-    if value.sign != "==" or re.fullmatch(r"\s*[+-]?\d+\s*", str(said)):
+    if value.operator != "==" or re.fullmatch(r"\s*[+-]?\d+\s*", str(said)):
         return code
     if named.base != "var" or named.transformations or not may_be_unset(scope, value.left):
         return code
@@ -231,5 +244,5 @@ def _compared_with_zero(
         return FALSE if _is_number(scope, value.left) else code
     if said is None and (_is_number(scope, value.left) or _is_number(scope, value.right)):
         return code
-    note_unset_as_zero(scope, value, value.left)
+    warn_if_unset_reads_as_zero(scope, value, value.left)
     return code

@@ -16,12 +16,12 @@ from workers.convert.code import (
     INT,
     NOTHING,
     OR,
-    Code,
+    PythonExpression,
     as_bytes,
     as_int,
     bytes_literal,
-    concatenate,
-    quoted,
+    concatenate_as_bytes,
+    quote_python_string,
     regex_literal,
 )
 from workers.convert.mappings import CALLS, COMFORT, VARIABLE_MAP
@@ -97,7 +97,7 @@ def python_variable_name(named: ParsedVariable) -> str:
     return f"{name}_" if name in RESERVED_NAMES else name
 
 
-def flag_name(text: str) -> str:
+def python_flag_name(text: str) -> str:
     """Return the Python identifier for a script flag."""
     name = re.sub(r"\W+", "_", text).strip("_").lower()
     return f"flag_{name}" if not name or name[0].isdigit() or name in RESERVED_NAMES else name
@@ -118,7 +118,7 @@ def resolve_name_collisions(text: str, routes: Iterable[str]) -> dict[tuple[str,
         named = parse_variable(f"${each}")
         found.setdefault(python_variable_name(named), {})[_identity(named)] = None
     for kind, flag in sorted(set(_FLAG.findall(text))):
-        found.setdefault(flag_name(flag), {})[f"{kind}flag", flag_name(flag)] = None
+        found.setdefault(python_flag_name(flag), {})[f"{kind}flag", python_flag_name(flag)] = None
     made: dict[tuple[str, str], str] = {}
     for name, identities in found.items():
         for identity in list(identities)[1:]:
@@ -133,7 +133,7 @@ _OWN_ONE: Final = re.compile(r"\$\(?((?:var|x?avp|xav[ui])\([^()$]*\))")
 _FLAG: Final = re.compile(r"(?:set|is)([bs]?)flag(?:set)?\(\s*[\"']?(\w+)")
 
 
-def variable_name(scope: TranslationScope, named: ParsedVariable) -> str:
+def resolved_variable_name(scope: TranslationScope, named: ParsedVariable) -> str:
     """Return a variable's Python name in this conversion, with collisions resolved."""
     return scope.twins.get(_identity(named)) or python_variable_name(named)
 
@@ -141,86 +141,105 @@ def variable_name(scope: TranslationScope, named: ParsedVariable) -> str:
 # -- reading --------------------------------------------------------------------------------------
 
 
-def translate_variable(scope: TranslationScope, text: str) -> Code:
+def translate_variable(scope: TranslationScope, text: str) -> PythonExpression:
     """Translate a read of a variable, including its transformations."""
     named = parse_variable(text)
     code = _read(scope, text, named)
     for change in named.transformations:
         name, _, given = change.partition(",")
         rule = (
-            scope.preceding_literal(given) if name == "re.subst" and given.startswith("$") else None
+            scope.last_assigned_literal(given)
+            if name == "re.subst" and given.startswith("$")
+            else None
         )
         try:
             made = _apply_transformation(code, change if rule is None else f"{name},{rule}")
         except (IndexError, ValueError):  # such as {s.substr,a,1}
             made = None
         if made is None:
-            return scope.unsupported(text, f"unsupported transformation {{{change}}}")
+            return scope.report_unsupported(text, f"unsupported transformation {{{change}}}")
         code = made
     return code
 
 
-def translate_base_variable(scope: TranslationScope, text: str) -> Code:
+def translate_base_variable(scope: TranslationScope, text: str) -> PythonExpression:
     """Translate a read of a variable, ignoring transformations such as `{s.len}`."""
     return _read(scope, text, parse_variable(text))
 
 
-def _read(scope: TranslationScope, text: str, named: ParsedVariable) -> Code:
+def _read_script_variable(
+    scope: TranslationScope, text: str, named: ParsedVariable
+) -> PythonExpression:
+    """Translate a read of a variable that the script itself sets, such as `$var` or `$avp`."""
+    base = named.base
+    if "$" in named.argument:
+        scope.read_variable(resolved_variable_name(scope, named))
+        return scope.report_unsupported(
+            text, "variable names computed at run time are not supported"
+        )
+    if (
+        named.subscript
+        and not named.subscript.startswith("=>")
+        and named.subscript not in ("0", "*")
+    ):
+        return scope.report_unsupported(text, "indexed (stacked) values are not supported")
+    name = resolved_variable_name(scope, named)
+    if base == "uac_req":  # so its assignment is not inlined into send_request()
+        scope.get_variable_usage(f"asked {name}").value_types.add(base)
+    row = re.fullmatch(r"(\w+)(?:\[0\])?=>(\w+)", named.argument)
+    if row and scope.is_variable_assigned(sql_result_name(row[1])):
+        found = scope.read_variable(sql_result_name(row[1])).text
+        return PythonExpression(f'({found}.first.get("{row[2]}") or b"")', BYTES)
+    if name in scope.results:
+        return scope.results[name]
+    if scope.is_variable_never_written(name):
+        scope.read_variable(name)
+        if base != "var" or f"given {name}" in scope.constants:
+            return scope.report_unsupported(text, "it is never set in this script", CALLS)
+        scope.function.initial_values[name] = "0"  # the initial value of every $var()
+        return PythonExpression(name, INT)
+    return scope.read_variable(name, is_zero=base == "var" and KAMAILIO in scope.constants)
+
+
+def _read(scope: TranslationScope, text: str, named: ParsedVariable) -> PythonExpression:
     base = named.base
     if base in SCRIPT_VARIABLE_CLASSES:
-        if "$" in named.argument:
-            scope.read_variable(variable_name(scope, named))
-            return scope.unsupported(text, "variable names computed at run time are not supported")
-        if (
-            named.subscript
-            and not named.subscript.startswith("=>")
-            and named.subscript not in ("0", "*")
-        ):
-            return scope.unsupported(text, "indexed (stacked) values are not supported")
-        name = variable_name(scope, named)
-        if base == "uac_req":  # so its assignment is not inlined into send_request()
-            scope.usage_of(f"asked {name}").kinds.add(base)
-        row = re.fullmatch(r"(\w+)(?:\[0\])?=>(\w+)", named.argument)
-        if row and scope.is_assigned(sql_result_name(row[1])):
-            found = scope.read_variable(sql_result_name(row[1])).text
-            return Code(f'({found}.first.get("{row[2]}") or b"")', BYTES)
-        if name in scope.results:
-            return scope.results[name]
-        if scope.is_never_written(name):
-            scope.read_variable(name)
-            if base != "var" or f"given {name}" in scope.constants:
-                return scope.unsupported(text, "it is never set in this script", CALLS)
-            scope.function.initial[name] = "0"  # the initial value of every $var()
-            return Code(name, INT)
-        return scope.read_variable(name, is_zero=base == "var" and KAMAILIO in scope.constants)
+        return _read_script_variable(scope, text, named)
     if base in PRESENCE_ONLY_VARIABLES:
-        scope.add_note(f"{text}: only its presence is converted, not its value", CALLS)
+        scope.add_report_note(f"{text}: only its presence is converted, not its value", CALLS)
     if base in _READERS:
         return _READERS[base](scope, named)
     word = VARIABLE_MAP.get(base)
-    if word is None or word.mode == "-":
-        return scope.unsupported(text, "unknown variable")
-    if "outcome." in word.equivalent and scope.function.context == REQUEST:
-        return scope.unsupported(text, "no response exists at this point")
+    if word is None or word.conversion_mode == "-":
+        return scope.report_unsupported(text, "unknown variable")
+    if "outcome." in word.sipherd_equivalent and scope.function.context == REQUEST:
+        return scope.report_unsupported(text, "no response exists at this point")
     is_changed_later = scope.constants.keys() & {CHANGES_URI, REWRITES_URI}
     if (
         base in REQUEST_URI_PARTS
         and base != "rU"
         and is_changed_later
-        and "gateways" in scope.path.where
+        and "gateways" in scope.path.destination_variables
     ):
-        scope.add_note(f"{text} lacks the gateway's address, which relay_to() sets later", CALLS)
-    if base in REQUEST_URI_PARTS and "targets" in scope.path.uris:
-        part, now = REQUEST_URI_PARTS[base], current_uri_code(scope)
-        text = f"parse_uri({now}){part}" if part else now
-        return Code(
-            _with_default_transport(scope, _URI_DEFAULTS.get(base, "{}").format(text)), word.mode
+        scope.add_report_note(
+            f"{text} lacks the gateway's address, which relay_to() sets later", CALLS
         )
-    if scope.function.context == REPLY and word.equivalent in _SENDER_EXPRESSIONS:
-        return scope.unsupported(text, "use reply.target for the response's source")
+    if base in REQUEST_URI_PARTS and "targets" in scope.path.uri_variables:
+        part, now = REQUEST_URI_PARTS[base], build_request_uri_code(scope)
+        text = f"parse_uri({now}){part}" if part else now
+        return PythonExpression(
+            _with_default_transport(scope, _URI_DEFAULTS.get(base, "{}").format(text)),
+            word.conversion_mode,
+        )
+    if scope.function.context == REPLY and word.sipherd_equivalent in _SENDER_EXPRESSIONS:
+        return scope.report_unsupported(text, "use reply.target for the response's source")
     return _in_context(
         scope,
-        Code(_with_default_transport(scope, word.equivalent), word.mode, _level(word.equivalent)),
+        PythonExpression(
+            _with_default_transport(scope, word.sipherd_equivalent),
+            word.conversion_mode,
+            _level(word.sipherd_equivalent),
+        ),
     )
 
 
@@ -229,18 +248,20 @@ def _with_default_transport(scope: TranslationScope, text: str) -> str:
     return text.replace('b"udp"', 'b"UDP"') if KAMAILIO in scope.constants else text
 
 
-def current_uri_code(scope: TranslationScope) -> str:
+def build_request_uri_code(scope: TranslationScope) -> str:
     """Return code for the current Request-URI, which `$ru =` or lookup() may have replaced."""
-    if "targets" not in scope.path.uris:
+    if "targets" not in scope.path.uri_variables:
         return "request.uri.raw"
     return f"uri_of(request, {scope.read_variable('targets').text})"
 
 
-def local_uri_test(scope: TranslationScope) -> Code:
+def build_local_uri_test(scope: TranslationScope) -> PythonExpression:
     """Return code that tests whether the current Request-URI is a local domain or listener."""
-    if "targets" not in scope.path.uris:
-        return Code("request.is_for_us", BOOL)
-    return Code(f"request.worker.identity.is_ours(parse_uri({current_uri_code(scope)}))", BOOL)
+    if "targets" not in scope.path.uri_variables:
+        return PythonExpression("request.is_for_us", BOOL)
+    return PythonExpression(
+        f"request.worker.identity.is_ours(parse_uri({build_request_uri_code(scope)}))", BOOL
+    )
 
 
 REQUEST_URI_PARTS: Final = {
@@ -265,37 +286,43 @@ _SENDER_EXPRESSIONS: Final = frozenset(
         "request.source.port",
         "request.transport",
         'b"sip:" + request.source.hostport',
-        VARIABLE_MAP["sut"].equivalent,
+        VARIABLE_MAP["sut"].sipherd_equivalent,
     }
 )
 
 
-def _in_context(scope: TranslationScope, code: Code) -> Code:
+def _in_context(scope: TranslationScope, code: PythonExpression) -> PythonExpression:
     """In a reply route, rewrite code to read from the response instead of the request."""
     if scope.function.context != REPLY:
         return code
     text = code.text.replace("request.message.", "reply.message.")
     text = text.replace("header(request,", "header(reply,").replace("(request)", "(reply)")
     text = text.replace("outcome.status", "reply.status")
-    return Code("reply.reason" if "outcome.response" in text else text, code.kind, code.level)
+    return PythonExpression(
+        "reply.reason" if "outcome.response" in text else text, code.kind, code.level
+    )
 
 
-def _header(scope: TranslationScope, named: ParsedVariable) -> Code:
+def _header(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     name = named.argument.strip("\"'")
     if "$" in name:
-        return scope.unsupported(f"$hdr({name})", "the header name must be a constant")
+        return scope.report_unsupported(f"$hdr({name})", "the header name must be a constant")
     if named.base != "hdr":
-        return _in_context(scope, Code(f"len(request.message.named({quoted(name)}))", INT))
+        return _in_context(
+            scope, PythonExpression(f"len(request.message.named({quote_python_string(name)}))", INT)
+        )
     if named.subscript in ("", "0"):
-        return _in_context(scope, Code(f"header(request, {quoted(name)})", BYTES))
+        return _in_context(
+            scope, PythonExpression(f"header(request, {quote_python_string(name)})", BYTES)
+        )
     if not re.fullmatch(r"-?\d+", named.subscript):
-        return scope.unsupported(
+        return scope.report_unsupported(
             f"$hdr({name})[{named.subscript}]", "request.message.named(name)", CALLS
         )
     at = int(named.subscript)
     one = f"{at}:{at + 1 or ''}"
-    text = f'(request.message.named({quoted(name)})[{one}] or [b""])[0]'
-    return _in_context(scope, Code(text, BYTES))
+    text = f'(request.message.named({quote_python_string(name)})[{one}] or [b""])[0]'
+    return _in_context(scope, PythonExpression(text, BYTES))
 
 
 def sql_result_name(result: str) -> str:
@@ -303,39 +330,43 @@ def sql_result_name(result: str) -> str:
     return f"found_{re.sub(r'[^a-z0-9]+', '_', result.lower())}"
 
 
-def _sql_result(scope: TranslationScope, named: ParsedVariable) -> Code:
+def _sql_result(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     """Translate a read of an SQL result: `$dbr(ra=>rows)` or `$dbr(ra=>[0,1])`."""
     result, _, what = named.argument.partition("=>")
     found = scope.read_variable(sql_result_name(result)).text
     if what == "rows":
-        return Code(f"len({found}.rows)", INT)
+        return PythonExpression(f"len({found}.rows)", INT)
     cell = re.fullmatch(r"\[(\d+|\$var\(\w+\)),\s*(\d+)\]", what)
     if not cell:
-        return scope.unsupported(f"$dbr({named.argument})", "use answer.rows, a dict for each row")
+        return scope.report_unsupported(
+            f"$dbr({named.argument})", "use answer.rows, a dict for each row"
+        )
     names = scope.constants.get(f"columns of {result}", "").split()
     if cell[1] == "0" and int(cell[2]) < len(names):
-        return Code(f'({found}.first.get({quoted(names[int(cell[2])])}) or b"")', BYTES)
+        return PythonExpression(
+            f'({found}.first.get({quote_python_string(names[int(cell[2])])}) or b"")', BYTES
+        )
     row = cell[1] if cell[1].isdigit() else as_int(translate_variable(scope, cell[1])).text
-    return Code(f"cell_of({found}, {row}, {cell[2]})", BYTES)
+    return PythonExpression(f"cell_of({found}, {row}, {cell[2]})", BYTES)
 
 
-def _environment(scope: TranslationScope, named: ParsedVariable) -> Code:
+def _environment(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     name = re.sub(r"\W", "_", named.argument)
     scope.constants[name] = f'os.environ.get("{name}", "").encode()'
-    return Code(name, BYTES)
+    return PythonExpression(name, BYTES)
 
 
-def _time(scope: TranslationScope, named: ParsedVariable) -> Code:
+def _time(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     """Translate Kamailio's `$time(hour)` or OpenSIPS' `$time(%H)`."""
     form = _CLOCK.get(named.argument, named.argument)
     if "%" not in form:
-        return scope.unsupported(f"$time({named.argument})", "time.strftime(format)", CALLS)
-    said = f"time.strftime({quoted(form)})"
+        return scope.report_unsupported(f"$time({named.argument})", "time.strftime(format)", CALLS)
+    said = f"time.strftime({quote_python_string(form)})"
     if named.argument == "wday":  # Kamailio counts Sunday as 1
-        return Code(f"int({said}) + 1", INT, ADDED)
+        return PythonExpression(f"int({said}) + 1", INT, ADDED)
     if named.argument in _CLOCK:
-        return Code(f"int({said})", INT)
-    return Code(f"{said}.encode()", BYTES)
+        return PythonExpression(f"int({said})", INT)
+    return PythonExpression(f"{said}.encode()", BYTES)
 
 
 _CLOCK: Final = {
@@ -350,112 +381,116 @@ _CLOCK: Final = {
 }
 
 
-def _parameter(scope: TranslationScope, named: ParsedVariable) -> Code:
+def _parameter(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     """Translate `$param(1)`, an argument passed by `route(name, value)`."""
     return scope.read_variable(f"param_{named.argument}")
 
 
-def _socket_in(scope: TranslationScope, named: ParsedVariable) -> Code:
+def _socket_in(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     if named.argument == "proto":
         return translate_variable(scope, "$proto")
     if named.argument not in ("ip", "port"):
-        return scope.unsupported(
+        return scope.report_unsupported(
             f"$socket_in({named.argument})", "LISTENERS only has the address and port"
         )
     return _listener(scope, named._replace(base={"port": "Rp"}.get(named.argument, "Ri")))
 
 
-def _rc(scope: TranslationScope, named: ParsedVariable) -> Code:
+def _rc(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     if scope.rc is None and scope.nodes and "raise Not" in getattr(scope.nodes[-1], "text", ""):
-        return Code('missing("the result of the previous, unconverted function")', ANY)
+        return PythonExpression('missing("the result of the previous, unconverted function")', ANY)
     if scope.rc is None:
-        return scope.unsupported("$rc", "the previous function's return code is not available")
+        return scope.report_unsupported(
+            "$rc", "the previous function's return code is not available"
+        )
     return scope.rc
 
 
-def _user(scope: TranslationScope, named: ParsedVariable) -> Code:
-    scope.usage_of("user").readers.add(scope.function.name)
+def _user(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+    scope.get_variable_usage("user").reading_routes.add(scope.function.name)
     name = "realm" if named.base in ("ar", "ad") else "name"
-    if "user" in scope.function.assigned:
-        return Code(f"user.{name}", BYTES)
+    if "user" in scope.function.assigned_variables:
+        return PythonExpression(f"user.{name}", BYTES)
     if name == "name":
-        return Code("claimed_user(request)", BYTES)
-    scope.add_note(f"${named.base} is empty here: use user.realm after authorize()", CALLS)
+        return PythonExpression("claimed_user(request)", BYTES)
+    scope.add_report_note(f"${named.base} is empty here: use user.realm after authorize()", CALLS)
     return bytes_literal("")
 
 
-def _accounted(scope: TranslationScope, named: ParsedVariable) -> Code:
+def _accounted(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     """Translate `$Au`: the authenticated user, else the From user; with the domain in Kamailio."""
     name, caller = _user(scope, named), "parse_uri(request.message.from_uri)"
     if name.text != "user.name":
-        name = Code(f"{name.text} or {caller}.user", BYTES, OR)
+        name = PythonExpression(f"{name.text} or {caller}.user", BYTES, OR)
     if named.base == "AU" or KAMAILIO not in scope.constants:
         return name
     realm = "user.realm" if name.text == "user.name" else f"{caller}.host"
-    return concatenate([name, bytes_literal("@"), Code(realm, BYTES)])
+    return concatenate_as_bytes([name, bytes_literal("@"), PythonExpression(realm, BYTES)])
 
 
-def _digest_uri(scope: TranslationScope, named: ParsedVariable) -> Code:
+def _digest_uri(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     """Translate `$adu`, which scripts use to test for the presence of credentials."""
     given = 'header(request, "Authorization") or header(request, "Proxy-Authorization")'
-    return Code(given, BYTES, OR)
+    return PythonExpression(given, BYTES, OR)
 
 
-def _dialog(scope: TranslationScope, named: ParsedVariable) -> Code:
-    return Code(f"noted(request, {quoted(named.argument)})", BYTES)
+def _dialog(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+    return PythonExpression(f"noted(request, {quote_python_string(named.argument)})", BYTES)
 
 
-def _dialog_state(scope: TranslationScope, named: ParsedVariable) -> Code:
-    return Code("request.dialog is not None", BOOL, COMPARED)
+def _dialog_state(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+    return PythonExpression("request.dialog is not None", BOOL, COMPARED)
 
 
-def _listener(scope: TranslationScope, named: ParsedVariable) -> Code:
+def _listener(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     if scope.function.context == REPLY:
-        return scope.unsupported(
+        return scope.report_unsupported(
             f"${named.base}", "the receiving socket of a response is not available"
         )
     place = {"Rp": 1, "RAp": 1, "Rn": 2}.get(named.base, 0)
-    return Code(f"LISTENERS[request.listener][{place}]", INT if place == 1 else BYTES)
+    return PythonExpression(f"LISTENERS[request.listener][{place}]", INT if place == 1 else BYTES)
 
 
-def _setting(scope: TranslationScope, named: ParsedVariable) -> Code:
+def _setting(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     """Translate `$sel(cfg_get.pstn.gw_ip)`, a custom parameter, into a policy constant."""
     name = named.argument.removeprefix("cfg_get.").replace(".", "_").upper()
     if not named.argument.startswith("cfg_get."):
-        return scope.unsupported(f"$sel({named.argument})", "unknown select")
-    return Code(name, BYTES) if name in scope.constants else bytes_literal("")
+        return scope.report_unsupported(f"$sel({named.argument})", "unknown select")
+    return PythonExpression(name, BYTES) if name in scope.constants else bytes_literal("")
 
 
-def _definition(scope: TranslationScope, named: ParsedVariable) -> Code:
+def _definition(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     found = scope.defined.get(named.argument)
     if found is None:
-        return scope.unsupported(f"$def({named.argument})", "it is not defined")
+        return scope.report_unsupported(f"$def({named.argument})", "it is not defined")
     return bytes_literal(found.strip("\"'"))
 
 
-def _formatted(scope: TranslationScope, named: ParsedVariable) -> Code:
+def _formatted(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     return translate_format_string(scope, named.argument)
 
 
-def _next_hop(scope: TranslationScope, named: ParsedVariable) -> Code:
-    if scope.path.where != {"next_hop"}:
-        return scope.unsupported(f"${named.base}", "the destination is resolved later, by relay()")
+def _next_hop(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+    if scope.path.destination_variables != {"next_hop"}:
+        return scope.report_unsupported(
+            f"${named.base}", "the destination is resolved later, by relay()"
+        )
     code = scope.read_variable("next_hop")
     part = {"dd": "host", "dp": "port"}.get(named.base)
     if part is None:
         return code
-    return uri_part_code(code.text, part)
+    return build_uri_part_code(code.text, part)
 
 
-def _contact(scope: TranslationScope, named: ParsedVariable) -> Code:
+def _contact(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     if named.argument != "uri":
-        return scope.unsupported(
+        return scope.report_unsupported(
             f"$ct.fields({named.argument})", "use parse_contacts() for this field"
         )
-    return _in_context(scope, Code("contact(request)", BYTES))
+    return _in_context(scope, PythonExpression("contact(request)", BYTES))
 
 
-_Reader = Callable[[TranslationScope, ParsedVariable], Code]
+_Reader = Callable[[TranslationScope, ParsedVariable], PythonExpression]
 _READERS: Final[dict[str, _Reader]] = {
     "dbr": _sql_result,
     "env": _environment,
@@ -464,9 +499,9 @@ _READERS: Final[dict[str, _Reader]] = {
     "socket_in": _socket_in,
     **dict.fromkeys(
         ("sht", "shtinc", "shtdec", "shtcn"),
-        lambda scope, named: scope.read_entry(named.base, named.argument),
+        lambda scope, named: scope.translate_sht_read(named.base, named.argument),
     ),
-    "shv": lambda scope, named: scope.read_entry("sht", f"shared=>{named.argument}"),
+    "shv": lambda scope, named: scope.translate_sht_read("sht", f"shared=>{named.argument}"),
     **dict.fromkeys(("hdr", "hdrc", "hdrcnt"), _header),
     **dict.fromkeys(("rc", "retcode", "?"), _rc),
     **dict.fromkeys(("au", "aU", "ar", "ad"), _user),
@@ -484,7 +519,7 @@ _READERS: Final[dict[str, _Reader]] = {
 }
 
 
-def may_be_absent(code: Code) -> bool:
+def reads_optional_part(code: PythonExpression) -> bool:
     """Return True if generated code reads a part of a SIP message or dialog that may be missing."""
     return bool(_OPTIONAL.fullmatch(code.text))
 
@@ -501,22 +536,22 @@ _OPTIONAL: Final = re.compile(
 def interpolate_unset_as_empty(scope: TranslationScope, text: str) -> None:
     """Make an unset numeric variable interpolate as an empty string rather than as 0."""
     named = parse_variable(text)
-    if named.transformations[-1:] == ("s.int",) and may_be_absent(_read(scope, text, named)):
-        scope.add_note(
+    if named.transformations[-1:] == ("s.int",) and reads_optional_part(_read(scope, text, named)):
+        scope.add_report_note(
             f"if unset, {text} expands to nothing in the original, but to 0 here", COMFORT
         )
     if named.base not in SCRIPT_VARIABLE_CLASSES or (
         named.base == "var" and KAMAILIO in scope.constants
     ):
         return
-    name = variable_name(scope, named)
-    if not scope.is_text(name) and not scope.has_value(name):
-        scope.usage_of(name).may_be_none = True
+    name = resolved_variable_name(scope, named)
+    if not scope.variable_may_be_string(name) and not scope.is_variable_initialized(name):
+        scope.get_variable_usage(name).may_be_none = True
 
 
-def translate_format_string(scope: TranslationScope, text: str) -> Code:
+def translate_format_string(scope: TranslationScope, text: str) -> PythonExpression:
     """Translate a string with embedded variables into a bytes expression."""
-    found: list[Code] = []
+    found: list[PythonExpression] = []
     start = at = 0
     while (at := text.find("$", at)) >= 0:
         end = _end_of_variable(text, at)
@@ -530,13 +565,13 @@ def translate_format_string(scope: TranslationScope, text: str) -> Code:
         start = at = end
     if start < len(text) or not found:
         found.append(bytes_literal(text[start:]))
-    return found[0] if len(found) == 1 else concatenate(found)
+    return found[0] if len(found) == 1 else concatenate_as_bytes(found)
 
 
 # -- transformations ------------------------------------------------------------------------------
 
 
-def _apply_transformation(code: Code, change: str) -> Code | None:
+def _apply_transformation(code: PythonExpression, change: str) -> PythonExpression | None:
     """Apply a transformation such as `{s.len}` to code; return None if it is unsupported."""
     name, *given = change.split(",")
     value = as_bytes(code)
@@ -546,50 +581,54 @@ def _apply_transformation(code: Code, change: str) -> Code | None:
     if name == "s.substr" and len(given) == 2:
         first, size = int(given[0] or 0), int(given[1] or 0)
         end = "" if not size else str(first + size) if first >= 0 or first + size < 0 else ""
-        return Code(f"{text}[{first or ''}:{end}]", BYTES)
+        return PythonExpression(f"{text}[{first or ''}:{end}]", BYTES)
     if name == "s.select" and ",".join(given[1:]):
-        fields = f"{text}.split({quoted(','.join(given[1:]).encode())})"
+        fields = f"{text}.split({quote_python_string(','.join(given[1:]).encode())})"
         at = int(given[0])
         if at in (0, -1):
-            return Code(f"{fields}[{at}]", BYTES)
-        return Code(f'({fields}[{at}:{at + 1 or ""}] or [b""])[0]', BYTES)
+            return PythonExpression(f"{fields}[{at}]", BYTES)
+        return PythonExpression(f'({fields}[{at}:{at + 1 or ""}] or [b""])[0]', BYTES)
     if name == "s.int":
         return as_int(value)
     if name in _URI_TRANSFORMATIONS:
-        return uri_part_code(value.text, _URI_TRANSFORMATIONS[name])
+        return build_uri_part_code(value.text, _URI_TRANSFORMATIONS[name])
     if name in _SIMPLE_TRANSFORMATIONS:
         form, kind = _SIMPLE_TRANSFORMATIONS[name]
-        return Code(form.format(value.text if "({})" in form else text), kind)
+        return PythonExpression(form.format(value.text if "({})" in form else text), kind)
     if name == "re.subst" and given:
         return _substituted(value, ",".join(given))
     if name in ("s.before", "s.after") and given and given[0]:
-        part = f"partition({quoted(given[0].encode())})[{0 if name == 's.before' else 2}]"
-        return Code(f"{text}.{part}", BYTES)
+        part = (
+            f"partition({quote_python_string(given[0].encode())})[{0 if name == 's.before' else 2}]"
+        )
+        return PythonExpression(f"{text}.{part}", BYTES)
     if name in ("s.replace", "s.rm") and given:
         new = given[1] if name == "s.replace" and len(given) > 1 else ""
-        return Code(
+        return PythonExpression(
             f"{text}.replace({bytes_literal(given[0]).text}, {bytes_literal(new).text})", BYTES
         )
     if name in ("s.strip", "s.striptail") and given and given[0].isdigit():
         part = f"[{int(given[0])}:]" if name == "s.strip" else f"[:{-int(given[0]) or ''}]"
-        return Code(text + part, BYTES)
+        return PythonExpression(text + part, BYTES)
     if name == "param.value" and given:
-        mark = f", {quoted(given[1])}" if len(given) > 1 else ""
-        return Code(f"param_of({value.text}, {quoted(given[0])}{mark})", BYTES)
+        mark = f", {quote_python_string(given[1])}" if len(given) > 1 else ""
+        return PythonExpression(
+            f"param_of({value.text}, {quote_python_string(given[0])}{mark})", BYTES
+        )
     if name == "uri.param" and given:
-        return Code(f"param_of({value.text}, {quoted(given[0])})", BYTES)
+        return PythonExpression(f"param_of({value.text}, {quote_python_string(given[0])})", BYTES)
     return None
 
 
-def uri_part_code(uri: str, name: str) -> Code:
+def build_uri_part_code(uri: str, name: str) -> PythonExpression:
     """Return the Python code that extracts one component, such as the user, from a URI.
 
     The generated code tolerates an invalid URI, unless the URI is known to be validated already.
     """
     kind = INT if name == "port" else BYTES
     if _VALIDATED_URI.fullmatch(uri):
-        return Code(f"parse_uri({uri}).{name}", kind)
-    return Code(f'part_of({uri}, "{name}")', kind)
+        return PythonExpression(f"parse_uri({uri}).{name}", kind)
+    return PythonExpression(f'part_of({uri}, "{name}")', kind)
 
 
 _VALIDATED_URI: Final = re.compile(
@@ -630,7 +669,7 @@ _SIMPLE_TRANSFORMATIONS: Final = {
 }
 
 
-def _substituted(value: Code, rule: str) -> Code | None:
+def _substituted(value: PythonExpression, rule: str) -> PythonExpression | None:
     """Translate a sed-style `/pattern/text/flags` rule into `re.sub()`; None if malformed."""
     found = rule.strip().split(rule.strip()[0])
     if len(found) != 4:
@@ -639,7 +678,7 @@ def _substituted(value: Code, rule: str) -> Code | None:
     text = re.sub(r"\\(0|\d(?=\d))", r"\\g<\1>", found[2])
     flags = ", flags=re.I" if "i" in found[3] else ""
     count = "" if "g" in found[3] else ", count=1"
-    return Code(
+    return PythonExpression(
         f"re.sub({regex_literal(posix_to_python_regex(found[1]))}, {regex_literal(text)}, "
         f"{value.text}{count}{flags})",
         BYTES,

@@ -7,13 +7,13 @@ from functools import partial
 
 from workers.lookups.certificate_cache import CertificateCache, Waiter
 from workers.lookups.certificate_download import RepositoryClient, download_certificate
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 
 
 class CertificateService:
     """The part of the `lookups` process that serves certificates; needs `[stir] authorities`."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         self._client = RepositoryClient()
         download = partial(download_certificate, resolve=self._client.resolve, get=self._client.get)

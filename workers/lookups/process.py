@@ -29,10 +29,10 @@ from proxy.features.lookups.http_lookup import (
     encode_http_result,
 )
 from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP, CertificateResult
-from workers.lookups.unknown_tokens import NOT_SENT, TOKEN_UNKNOWN, is_token_unknown
+from workers.lookups.unknown_tokens import NOT_SENT, TOKEN_UNKNOWN, is_device_token_unknown
 from workers.lookups.webhook import WebhookSender
-from workers.runtime.child import Child
-from workers.runtime.internal_messages import InternalMessage, RetryingSender
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.internal_messages import InternalMessage, RetryingInboxSender
 from workers.runtime.mailbox import Mailbox
 from workers.system.descriptors import raise_open_file_limit
 
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from aiohttp import ClientSession
 
     from workers.lookups.certificate_service import CertificateService
-    from workers.lookups.push_services import PushServices
+    from workers.lookups.push_services import PushServiceClient
 
 BATCH: Final = 64
 HEARTBEAT_INTERVAL_S: Final = 0.2  # heartbeat interval; also catches queries whose wake-up was lost
@@ -51,26 +51,26 @@ WARNING_INTERVAL_S: Final = 60.0  # minimum interval between warnings about one 
 TOKEN_ERROR_STATUSES: Final = (TOKEN_UNKNOWN, NOT_SENT)
 
 
-def run(child: Child) -> int:
+def run(child: ChildProcessContext) -> int:
     """Serve HTTP lookups until the process is told to stop; return the exit code."""
-    assert child.lookups is not None
+    assert child.lookups_mailbox is not None
     raise_open_file_limit()
-    return asyncio.run(HttpLookupService(child, child.lookups).serve())
+    return asyncio.run(HttpLookupService(child, child.lookups_mailbox).serve())
 
 
 class HttpLookupService:
     """Runs the HTTP queries from the mailbox and returns each result as an internal message."""
 
-    def __init__(self, child: Child, mailbox: Mailbox) -> None:
+    def __init__(self, child: ChildProcessContext, mailbox: Mailbox) -> None:
         self.child = child
         self.mailbox = mailbox
         self.settings = child.config.lookups
-        self.deliveries = RetryingSender(child)
+        self.deliveries = RetryingInboxSender(child)
         self.is_retry_scheduled = False
         self.tasks: set[asyncio.Task[None]] = set()
         self.pushes: set[asyncio.Task[None]] = set()
         # direct APNs and FCM client, if keys are configured
-        self.services: PushServices | None = None
+        self.services: PushServiceClient | None = None
         self.silent_until: dict[str, float] = {}  # by service
         self.stop_event = asyncio.Event()
         self.session: ClientSession | None = None
@@ -81,16 +81,16 @@ class HttpLookupService:
         import aiohttp
 
         if self.child.config.push.apple_key or self.child.config.push.google_account:
-            from workers.lookups.push_services import PushServices
+            from workers.lookups.push_services import PushServiceClient
 
-            self.services = PushServices(self.child.config.push)
+            self.services = PushServiceClient(self.child.config.push)
         if self.child.config.stir.authorities is not None:
             self.certificate_service()  # import its packages before the first call needs them
         loop = asyncio.get_running_loop()
         webhook: set[asyncio.Task[None]] = set()
         if self.child.config.webhook.url:
             webhook.add(asyncio.create_task(WebhookSender(self.child).serve()))
-        loop.set_exception_handler(self.child.log.callback_failed)
+        loop.set_exception_handler(self.child.log.on_asyncio_exception)
         for fd in (self.child.stop_fd, self.child.parent_fd):
             loop.add_reader(fd, self.stop_event.set)
         loop.add_reader(self.mailbox.eventfd, self.drain_mailbox)
@@ -131,7 +131,7 @@ class HttpLookupService:
         while True:
             for data in self.mailbox.pop_messages(BATCH):
                 self.start_query(HttpLookupRequest.decode(data))
-            if self.mailbox.may_sleep():
+            if self.mailbox.prepare_to_sleep():
                 return
 
     def certificate_service(self) -> CertificateService:
@@ -175,8 +175,8 @@ class HttpLookupService:
         from aiohttp import ClientError
 
         try:
-            async with asyncio.timeout(question.milliseconds / 1_000):
-                status, body = await self.fetch(question, session)
+            async with asyncio.timeout(question.timeout_ms / 1_000):
+                status, body = await self.perform_http_request(question, session)
         except TimeoutError:
             self.send_result(question, 0, TOO_LATE)
         except (ClientError, OSError, ValueError) as error:
@@ -195,7 +195,9 @@ class HttpLookupService:
             else:
                 self.send_result(question, status, ANSWERED, body)
 
-    async def fetch(self, question: HttpLookupRequest, session: ClientSession) -> tuple[int, bytes]:
+    async def perform_http_request(
+        self, question: HttpLookupRequest, session: ClientSession
+    ) -> tuple[int, bytes]:
         """Perform the HTTP request, without following redirects, and return (status, body).
 
         An oversized body is cut off one byte past the limit, so that the caller can detect it.
@@ -225,10 +227,10 @@ class HttpLookupService:
             return await self.services.send(push)
         question = replace(question, url=self.child.config.push.url)
         try:
-            status, body = await self.fetch(question, session)
+            status, body = await self.perform_http_request(question, session)
         except ClientConnectionError:  # the server has just closed an idle connection
-            status, body = await self.fetch(question, session)
-        return TOKEN_UNKNOWN if is_token_unknown(status, body) else status
+            status, body = await self.perform_http_request(question, session)
+        return TOKEN_UNKNOWN if is_device_token_unknown(status, body) else status
 
     def send_result(
         self, question: HttpLookupRequest, status: int, failure: int, body: bytes = b""
@@ -238,8 +240,8 @@ class HttpLookupService:
         """
         if question.url == PUSH_URL and not 200 <= status < 300:
             self._log_push_failure(question, status, FAILURES[failure])
-        data = encode_http_result(question.number, status, failure, body)
-        self.deliveries.send(question.worker, InternalMessage.HTTP_RESULT, data)
+        data = encode_http_result(question.lookup_id, status, failure, body)
+        self.deliveries.send(question.worker_index, InternalMessage.HTTP_RESULT, data)
         if self.deliveries.pending and not self.is_retry_scheduled:
             self._retry_deliveries()
 

@@ -15,7 +15,7 @@ import httpx2
 import jwt
 import orjson
 
-from workers.lookups.unknown_tokens import NOT_SENT, TOKEN_UNKNOWN, is_token_unknown
+from workers.lookups.unknown_tokens import NOT_SENT, TOKEN_UNKNOWN, is_device_token_unknown
 from workers.settings.push import APNS_PROVIDERS, APPLE_KEY_FILE_NAME, FCM_PROVIDERS, PushSettings
 
 HOSTS: Final = {
@@ -77,7 +77,7 @@ class PushAuthToken:
             return self.token
 
 
-class PushServices:
+class PushServiceClient:
     """Client for the push services that have keys configured; `hosts` gives their base URLs."""
 
     def __init__(self, settings: PushSettings, hosts: dict[str, str] = HOSTS) -> None:
@@ -214,6 +214,6 @@ async def _post_push(
         token = renewed
     return (
         TOKEN_UNKNOWN
-        if is_token_unknown(answer.status_code, answer.content)
+        if is_device_token_unknown(answer.status_code, answer.content)
         else answer.status_code
     )

@@ -16,7 +16,7 @@ BAD_TOKEN_MARKERS: Final = (
 )
 
 
-def is_token_unknown(status: int, body: bytes) -> bool:
+def is_device_token_unknown(status: int, body: bytes) -> bool:
     """Return True if a push response says that the device token is unknown.
 
     A bare 404 does not count, because it may only mean a wrong URL.

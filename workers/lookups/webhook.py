@@ -20,14 +20,14 @@ from proxy.limits.counters import (
     WEBHOOK_FAILURES,
     WEBHOOK_WAITING,
 )
-from proxy.shm.outbox import Outbox, PendingEvent
+from proxy.shm.outbox import EventOutbox, PendingEvent
 from workers.settings.webhook import decode_webhook_secret
 from workers.tables.runtime_dir import WEBHOOK_FILE
 
 if TYPE_CHECKING:
     from aiohttp import ClientSession
 
-    from workers.runtime.child import Child
+    from workers.runtime.child import ChildProcessContext
 
 POLL_INTERVAL_S: Final = 0.2  # polling interval for new events
 MIN_BACKOFF_S: Final = 1.0  # first backoff after a failure; doubles on each further one
@@ -41,11 +41,11 @@ MAX_PROBE_EVENTS: Final = 9  # later events to try after a rejected one, before 
 class WebhookSender:
     """Sender of queued events to the webhook URL, with batching and retries."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self.child = child
         self.path = child.config.node.runtime_dir / WEBHOOK_FILE
         self.counters = child.tables.slots.counters(child.slot)
-        self.outbox: Outbox | None = None
+        self.outbox: EventOutbox | None = None
         self.inode = 0
         self.batch_size = child.config.webhook.batch  # current batch size
         # accepted out of order; reused to test the server
@@ -67,7 +67,7 @@ class WebhookSender:
                 is_more = False
                 try:
                     if self.open_outbox() and time.monotonic() >= self.retry_at:
-                        is_more = await self.deliver(session)
+                        is_more = await self.deliver_next_batch(session)
                 except ShmError as error:  # the outbox file is still being created
                     self.child.log.debug("cannot read webhook queue", reason=error)
                 if not is_more:
@@ -83,29 +83,29 @@ class WebhookSender:
         except FileNotFoundError:
             return False
         if self.outbox is None or inode != self.inode:
-            self.outbox, self.inode = Outbox.open_shared(str(self.path)), inode
-        self.counters.set(WEBHOOK_WAITING, self.outbox.backlog)
+            self.outbox, self.inode = EventOutbox.open_shared(str(self.path)), inode
+        self.counters.set(WEBHOOK_WAITING, self.outbox.pending_event_count)
         return True
 
-    async def deliver(self, session: ClientSession) -> bool:
+    async def deliver_next_batch(self, session: ClientSession) -> bool:
         """Send the next batch of events; return False if there was none."""
         assert self.outbox is not None
         batch = self.next_batch(self.outbox)
         if not batch:
             return False
-        status = await self.send(session, batch)
+        status = await self.post_batch(session, batch)
         if status in BAD_EVENT_STATUSES and len(batch) > 1:
             self.batch_size = len(batch) // 2  # bisect to find the rejected event
         elif status in BAD_EVENT_STATUSES and await self._is_event_invalid(session, batch):
-            self.outbox.accepted_number = batch[0].number
+            self.outbox.last_accepted_sequence = batch[0].sequence_number
             self.counters.add(WEBHOOK_DROPPED)
             self.child.log.error("webhook rejected event", id=batch[0].id, code=status)
         elif 200 <= status < 300:
-            self.outbox.accepted_number = batch[-1].number
+            self.outbox.last_accepted_sequence = batch[-1].sequence_number
             self.counters.add(WEBHOOK_EVENTS, len(batch))
             self.batch_size = min(2 * self.batch_size, self.child.config.webhook.batch)
             if self.backoff_s:
-                self.child.log.notice("webhook recovered", waiting=self.outbox.backlog)
+                self.child.log.notice("webhook recovered", waiting=self.outbox.pending_event_count)
             self.backoff_s = 0.0
         else:
             self.counters.add(WEBHOOK_FAILURES)
@@ -115,11 +115,11 @@ class WebhookSender:
             self.retry_at = time.monotonic() + self.backoff_s
         return True
 
-    def next_batch(self, outbox: Outbox) -> list[PendingEvent]:
+    def next_batch(self, outbox: EventOutbox) -> list[PendingEvent]:
         """Return the next batch of events, and count any that were overwritten as dropped."""
         events = outbox.pending_events(min(self.batch_size, self.child.config.webhook.batch))
-        if events and (lost := events[0].number - outbox.accepted_number - 1):
-            outbox.accepted_number += lost
+        if events and (lost := events[0].sequence_number - outbox.last_accepted_sequence - 1):
+            outbox.last_accepted_sequence += lost
             self.counters.add(WEBHOOK_DROPPED, lost)
             self.child.log.error("webhook events lost", events=lost)
         size = 0
@@ -138,15 +138,18 @@ class WebhookSender:
         others = (
             *self.known_good_events,
             *self.outbox.pending_events(MAX_PROBE_EVENTS + 1),
-            *self.outbox.newest(),
+            *self.outbox.newest_event_as_list(),
         )
         for other in dict.fromkeys(others):
-            if other.number > refused[0].number and 200 <= await self.send(session, [other]) < 300:
+            if (
+                other.sequence_number > refused[0].sequence_number
+                and 200 <= await self.post_batch(session, [other]) < 300
+            ):
                 self.known_good_events = [other]
-                return await self.send(session, refused) in BAD_EVENT_STATUSES
+                return await self.post_batch(session, refused) in BAD_EVENT_STATUSES
         return False
 
-    async def send(self, session: ClientSession, batch: list[PendingEvent]) -> int:
+    async def post_batch(self, session: ClientSession, batch: list[PendingEvent]) -> int:
         """POST a batch of events; return the HTTP status, or 0 if there was no response."""
         from aiohttp import ClientError
 
@@ -165,7 +168,9 @@ class WebhookSender:
 
 def _build_webhook_body(batch: list[PendingEvent]) -> bytes:
     """Encode a batch of events as JSON, each with its ID and sequence number."""
-    events = (b'{"id":"%b","number":%d,%b' % (one.id, one.number, one.text[1:]) for one in batch)
+    events = (
+        b'{"id":"%b","number":%d,%b' % (one.id, one.sequence_number, one.text[1:]) for one in batch
+    )
     return b'{"events":[%b]}' % b",".join(events)
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import LockTimeout
 from proxy.limits.counters import LOCK_TIMEOUTS
-from proxy.registrar.expire import ExpiryHorizon, standalone_horizon
+from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import OVERRUN, READ, WAITING
 from proxy.shm.in_parts import iter_batches
@@ -24,8 +24,12 @@ from proxy.subscriptions.notifier import Notifier
 from proxy.subscriptions.subscriptions import watched_aor
 from proxy.subscriptions.user_calls import UserCalls
 from proxy.versions.hlc import HybridClock
-from workers.runtime.dialogs import create_subscriptions
-from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers, send_to_owner
+from workers.runtime.dialogs import create_subscription_store
+from workers.runtime.internal_messages import (
+    InternalMessage,
+    broadcast_to_workers,
+    send_to_call_owner,
+)
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.tables.users import DOMAINS_LIST
@@ -36,7 +40,7 @@ if TYPE_CHECKING:
     from proxy.shm.dialog_table import DialogTable
     from proxy.shm.table import SharedHashTable
     from proxy.subscriptions.subscriptions import Subscriptions
-    from workers.runtime.child import Child
+    from workers.runtime.child import ChildProcessContext
 
 POLL_INTERVAL_MS: Final = 100
 IDLE_SLEEP_MS: Final = 2_000  # sleep time without subscriptions or changes; the next change ends it
@@ -46,9 +50,9 @@ SCAN_BATCH_SIZE: Final = 500  # records per scan batch
 FOLLOWED_TABLES: Final = (DIALOGS, SUBSCRIPTIONS, LOCATION)
 
 
-def run(child: Child) -> int:
+def run(child: ChildProcessContext) -> int:
     """Run the notifier process until it is asked to stop."""
-    subscriptions, calls = create_subscriptions(child, HybridClock()), child.tables.dialogs
+    subscriptions, calls = create_subscription_store(child, HybridClock()), child.tables.dialogs
     assert calls is not None
     news = child.reader_eventfds[READER_NOTIFIER]
     return run_periodic_loop(
@@ -59,7 +63,9 @@ def run(child: Child) -> int:
 class NotifierProcess:
     """The notifier process's loop, which feeds table changes to a `Notifier`."""
 
-    def __init__(self, child: Child, subscriptions: Subscriptions, calls: DialogTable) -> None:
+    def __init__(
+        self, child: ChildProcessContext, subscriptions: Subscriptions, calls: DialogTable
+    ) -> None:
         self._child = child
         self._subscriptions = subscriptions
         self._table = calls
@@ -81,11 +87,11 @@ class NotifierProcess:
     def run_iteration(self, now: float, wall_ms: int) -> int:
         """Run one loop iteration and return the milliseconds until the next."""
         ring = self._reader.ring
-        ring.mark_awake(READER_NOTIFIER)
+        ring.cancel_reader_wakeup(READER_NOTIFIER)
         self.tick(now, wall_ms)
-        before, self._head = self._head, ring.head
+        before, self._head = self._head, ring.head_position
         is_busy = self._notifier is not None or self._head != before
-        if is_busy or not ring.announce_sleep(READER_NOTIFIER, self._head):
+        if is_busy or not ring.request_reader_wakeup(READER_NOTIFIER, self._head):
             return POLL_INTERVAL_MS
         return IDLE_SLEEP_MS
 
@@ -116,7 +122,7 @@ class NotifierProcess:
     def _create_notifier(self) -> Notifier:
         domains = build_registrar_rules(self._child).domains
         if self._child.tables.lists is not None:
-            found = self._child.tables.lists.read(DOMAINS_LIST)
+            found = self._child.tables.lists.read_rows(DOMAINS_LIST)
             domains.load_rows(found[1] if found else ())
         calls = UserCalls(self._table, self._child.tables.location, domains)
         ways = (self._is_responsible, self._send, self._probe_call, self._horizon)
@@ -128,11 +134,11 @@ class NotifierProcess:
 
         The connections of another node are unknown here, and count as open.
         """
-        streams = self._child.streams
+        streams = self._child.stream_tables
         if streams is None or phone.sleeper or phone.origin != self._child.config.node.id:
             return True
         address = address_from_uri_target(phone.received)
-        if address is None or not address.flow or streams.flows.is_open(address.flow):
+        if address is None or not address.flow or streams.flow_tables.is_open(address.flow):
             return True
         return phone.other_flow is not None and self._is_connected(phone.other_flow)
 
@@ -146,7 +152,7 @@ class NotifierProcess:
         if names != self._names:
             self._notifier = None
         elif self._notifier is not None and (tags != self._tags or self._alive - alive):
-            self._notifier.resend_recent(now, tags != self._tags)
+            self._notifier.resend_recent_notifies(now, tags != self._tags)
         self._needs_call_probes |= tags != self._tags
         if alive - self._alive:
             self._watchers_at_limit = None
@@ -154,7 +160,7 @@ class NotifierProcess:
 
     def _rescan(self, notifier: Notifier, now: float, wall: int) -> None:
         """Rebuild the call index and the list of watched users with a full table scan."""
-        self._reader.resume()
+        self._reader.skip_to_ring_head()
         notifier.calls.clear()
         parties: set[bytes] = set()
         for key, payload in self._records(self._table):
@@ -175,7 +181,7 @@ class NotifierProcess:
         ring = self._reader.ring
         changed: dict[int, set[bytes]] = {each: set() for each in FOLLOWED_TABLES}
         for _ in range(CHANGE_BATCH_SIZE):
-            state = self._reader.advance(int(now * 1_000))
+            state = self._reader.read_next_entry(int(now * 1_000))
             if state == WAITING:
                 break
             if state == OVERRUN or (state != READ and ring.table in changed):
@@ -204,14 +210,14 @@ class NotifierProcess:
 
     def _send(self, notice: Notification) -> bool:
         call_id, message = notice.watcher.call_id, notice.encode()
-        return send_to_owner(self._child, call_id, InternalMessage.NOTIFY, message)
+        return send_to_call_owner(self._child, call_id, InternalMessage.NOTIFY, message)
 
     def _probe_call(self, key: bytes) -> bool:
         call_id = key.partition(b"\0")[0]
-        return send_to_owner(self._child, call_id, InternalMessage.PING_DIALOG, key)
+        return send_to_call_owner(self._child, call_id, InternalMessage.PING_DIALOG, key)
 
-    def _horizon(self, wall: int) -> ExpiryHorizon:
+    def _horizon(self, wall: int) -> BindingExpiryCutoffs:
         if self._cluster is None:
-            return standalone_horizon(self._subscriptions.node, wall)
-        node, grace, before = self._cluster.expiry_horizon(self._subscriptions.tag)
-        return ExpiryHorizon(node, wall, grace, before)
+            return standalone_expiry_cutoffs(self._subscriptions.node, wall)
+        node, grace, before = self._cluster.expiry_cutoffs(self._subscriptions.tag)
+        return BindingExpiryCutoffs(node, wall, grace, before)

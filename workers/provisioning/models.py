@@ -15,7 +15,7 @@ from proxy.features.auth.address_groups import parse_address_row
 from proxy.limits.bounds import PASSWORD_BYTES
 from workers.runtime.recurrence import parse_timerec
 from workers.settings.gateways import validate_sip_uri
-from workers.storage.gateway_rows import UnknownSocket, resolve_socket
+from workers.storage.gateway_rows import UnknownSocketError, resolve_socket_to_listener
 
 MAX_BATCH_ENTRIES: Final = 1_000
 MAX_ADDRESSES: Final = 1_000  # in one group
@@ -56,8 +56,8 @@ def _validate_timerec(value: str) -> str:
 def _validate_socket(value: str) -> str:
     # In a cluster the socket may belong to another node, so only its syntax is checked.
     no_listeners: dict[str, tuple[()]] = dict.fromkeys(("udp", "tcp", "tls", "ws", "wss"), ())
-    with suppress(UnknownSocket):
-        resolve_socket(value, no_listeners)
+    with suppress(UnknownSocketError):
+        resolve_socket_to_listener(value, no_listeners)
     return value
 
 

@@ -30,10 +30,10 @@ from workers.provisioning.problems import FieldPath, Problem, conflict, invalid
 from workers.provisioning.store import BodyT, Changes, Document, Entry, Page, Store
 from workers.settings.sections import Config
 from workers.storage import gateway_rows
-from workers.storage.gateway_rows import text_column
+from workers.storage.gateway_rows import read_text_column
 from workers.storage.gateway_tables import ADDRESS_COLUMNS
 from workers.storage.query_handlers import DOMAIN_COLUMNS
-from workers.storage.row_writer import chunked
+from workers.storage.row_writer import split_into_write_chunks
 
 MAX_ADDRESS_GROUP: Final = 65_535
 MAX_URI_CHARS: Final = 128  # the width of `dr_gateways.address`
@@ -134,7 +134,7 @@ class TableStore(Store[BodyT]):
             old.update(new)
 
     def _delete(self, rows: list[Row]) -> None:
-        for keys in chunked([row[self.row_key] for row in rows]):
+        for keys in split_into_write_chunks([row[self.row_key] for row in rows]):
             is_listed = self._table.c[self.row_key].in_(keys)
             self.connection.execute(delete(self._table).where(is_listed))
 
@@ -169,14 +169,14 @@ class DomainStore(TableStore[Domain]):
 
     def ids_of(self, row: Row) -> Iterable[str]:
         """Return the row's domain."""
-        return [self.canonical_id(text_column(row, "domain"), self.config)]
+        return [self.canonical_id(read_text_column(row, "domain"), self.config)]
 
     def render(self, rows: list[Row]) -> Document:
         """Return the fields of a domain."""
         row = rows[0]
         return {
-            "accept_subdomain": text_column(row, "accept_subdomain") not in ("", "0"),
-            "attrs": text_column(row, "attrs"),
+            "accept_subdomain": read_text_column(row, "accept_subdomain") not in ("", "0"),
+            "attrs": read_text_column(row, "attrs"),
         }
 
     def rows_for(self, entry: Entry[Domain]) -> list[Row]:
@@ -232,7 +232,7 @@ class AddressStore(TableStore[AddressGroup]):
 
 
 def _parse_address(row: Row) -> AddressRow:
-    return parse_address_row([text_column(row, name).encode() for name in ADDRESS_COLUMNS])[0]
+    return parse_address_row([read_text_column(row, name).encode() for name in ADDRESS_COLUMNS])[0]
 
 
 class GatewayStore(TableStore[Gateway]):
@@ -243,19 +243,19 @@ class GatewayStore(TableStore[Gateway]):
 
     def ids_of(self, row: Row) -> Iterable[str]:
         """Return the row's gateway name."""
-        return [text_column(row, "gwid")]
+        return [read_text_column(row, "gwid")]
 
     def render(self, rows: list[Row]) -> Document:
         """Return the fields of a gateway."""
         row = rows[0]
-        mode = text_column(row, "probe_mode")
+        mode = read_text_column(row, "probe_mode")
         return {
-            "address": text_column(row, "address"),
-            "enabled": text_column(row, "state") != str(gateway_rows.OPENSIPS_INACTIVE),
+            "address": read_text_column(row, "address"),
+            "enabled": read_text_column(row, "state") != str(gateway_rows.OPENSIPS_INACTIVE),
             "strip": row.get("strip") or 0,
-            "prefix": text_column(row, "pri_prefix"),
+            "prefix": read_text_column(row, "pri_prefix"),
             "probe": PROBE_MODES[int(mode)] if mode in ("0", "1") else "always",
-            **{name: text_column(row, name) for name in ("socket", "attrs", "description")},
+            **{name: read_text_column(row, name) for name in ("socket", "attrs", "description")},
         }
 
     def rows_for(self, entry: Entry[Gateway]) -> list[Row]:
@@ -298,7 +298,7 @@ class GatewayStore(TableStore[Gateway]):
         found = {}
         for row in _optional_rows(self.connection, "dr_carriers"):
             for name, _ in _split_gwlist(row):
-                found[name] = f"carrier {text_column(row, 'carrierid')}"
+                found[name] = f"carrier {read_text_column(row, 'carrierid')}"
         for row in _optional_rows(self.connection, "dr_rules"):
             for name, _ in _split_gwlist(row):
                 found[name] = f"route {row['groupid']}/{row['prefix'] or ANY_NUMBER}"
@@ -314,7 +314,7 @@ class RouteStore(TableStore[Route]):
 
     def ids_of(self, row: Row) -> Iterable[str]:
         """Return GROUP/PREFIX for each of the row's groups."""
-        prefix = gateway_rows.prefix_column(row, "prefix") or ANY_NUMBER
+        prefix = gateway_rows.parse_prefix_column(row, "prefix") or ANY_NUMBER
         _priority(row)  # raises for a row that `render` could not convert
         return {f"{group}/{prefix}" for group in _group_ids(row)}
 
@@ -334,10 +334,13 @@ class RouteStore(TableStore[Route]):
             {
                 "gateways": [{"name": name, "weight": share} for name, share in _split_gwlist(row)],
                 "order": "weight"
-                if text_column(row, "sort_alg").upper() == BY_WEIGHT
+                if read_text_column(row, "sort_alg").upper() == BY_WEIGHT
                 else "listed",
                 "priority": _priority(row),
-                **{name: text_column(row, name) for name in ("timerec", "attrs", "description")},
+                **{
+                    name: read_text_column(row, name)
+                    for name in ("timerec", "attrs", "description")
+                },
             }
             for row in rows
         ]
@@ -373,15 +376,15 @@ class RouteStore(TableStore[Route]):
     def _destinations(self) -> set[str]:
         """The names that a rule may refer to."""
         gateways = _read_rows(self.connection, "dr_gateways")
-        return {text_column(row, "gwid") for row in gateways} | _carrier_names(self.connection)
+        return {read_text_column(row, "gwid") for row in gateways} | _carrier_names(self.connection)
 
 
 def _priority(row: Row) -> int:
-    return int(text_column(row, "priority") or 0)
+    return int(read_text_column(row, "priority") or 0)
 
 
 def _list_column(row: Row, name: str) -> list[str]:
-    return [part.strip() for part in re.split("[,;]", text_column(row, name)) if part.strip()]
+    return [part.strip() for part in re.split("[,;]", read_text_column(row, name)) if part.strip()]
 
 
 def _group_ids(row: Row) -> list[int]:
@@ -399,7 +402,8 @@ def _split_gwlist(row: Row) -> WeightedNames:
 
 def _carrier_names(connection: Connection) -> set[str]:
     return {
-        f"#{text_column(row, 'carrierid')}" for row in _optional_rows(connection, "dr_carriers")
+        f"#{read_text_column(row, 'carrierid')}"
+        for row in _optional_rows(connection, "dr_carriers")
     }
 
 

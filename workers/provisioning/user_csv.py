@@ -20,8 +20,8 @@ from workers.provisioning.models import HOST
 from workers.provisioning.spreadsheet import Record, Sheet, write_csv
 from workers.settings.sections import Config
 from workers.storage import subscribers
-from workers.storage.query_handlers import SELECT_SUBSCRIBERS, row_to_fields, select_domains
-from workers.storage.setup import with_database
+from workers.storage.query_handlers import SELECT_SUBSCRIBERS, build_domains_query, row_to_fields
+from workers.storage.setup import run_in_db_transaction
 from workers.storage.subscribers import (
     HASH_LENGTHS,
     MAX_NAME_CHARS,
@@ -77,7 +77,7 @@ class UserImport:
         self._sheet = Sheet(data, COLUMNS, encoding)
         if not {"password", *HASH_LENGTHS} & {*self._sheet.columns}:
             raise SipherdError("the header has no column password or ha1")
-        with_database(config.storage.sql_urls[0], self._read_context)
+        run_in_db_transaction(config.storage.sql_urls[0], self._read_context)
         try:
             self._parse_all()
         finally:
@@ -92,7 +92,7 @@ class UserImport:
             others = f" and {len(lines) - 1:,} more" if lines[1:] else ""
             found.append(f"line {lines[0]}{others}: {remark}")
         counts = Counter(domain for _, domain in self._users if domain)
-        unserved = [each for each in counts if not self._served.serves(each.encode())]
+        unserved = [each for each in counts if not self._served.is_local_host(each.encode())]
         found += [
             f"domain {each} is not served (users: {counts[each]:,}); "
             "add it to [node] domains or to the table domain"
@@ -116,7 +116,7 @@ class UserImport:
             return []
 
         try:
-            with_database(url, work)
+            run_in_db_transaction(url, work)
         except UserRejected as error:
             user = users[error.index]
             raise SipherdError(f"line {self._lines[user.name, user.domain]}: {error}") from None
@@ -127,7 +127,7 @@ class UserImport:
     def _read_context(self, connection: Connection) -> list[str]:
         """Read what the database contributes to the interpretation of the file."""
         if inspect(connection).has_table(schema.domain.name):
-            rows = [row_to_fields(row) for row in connection.execute(select_domains([]))]
+            rows = [row_to_fields(row) for row in connection.execute(build_domains_query([]))]
             self._served.load_rows(rows)
         user = schema.subscriber.c
         names = connection.scalars(select(user.username).where(user.domain == ""))
@@ -193,7 +193,7 @@ class UserImport:
                 f"the username or domain is too long: {MAX_NAME_CHARS} characters fit"
             )
         try:
-            return subscribers.parse_user(f"{name}@{domain}", self._own_domains)
+            return subscribers.parse_user_at_domain(f"{name}@{domain}", self._own_domains)
         except SipherdError:
             reason = "the username contains a space, quote or control character"
             raise SipherdError(reason) from None
@@ -239,7 +239,7 @@ def export_users(url: str, config: Config) -> str:
             last_id = rows[-1]["id"]
         return []
 
-    with_database(url, read)
+    run_in_db_transaction(url, read)
     users.sort(key=lambda cells: (cells["domain"], cells["username"]))
     used = {"username", "domain", "password" if config.auth.calculate_ha1 else "ha1"}.union(*users)
     header = [column for column in COLUMNS if column in used]

@@ -15,7 +15,7 @@ from workers.provisioning.problems import FieldPath, conflict, invalid
 from workers.provisioning.store import Document, Entry, Page, Store
 from workers.settings.sections import Config
 from workers.storage import subscribers
-from workers.storage.query_handlers import SELECT_SUBSCRIBERS, domain_condition
+from workers.storage.query_handlers import SELECT_SUBSCRIBERS, domain_sql_condition
 from workers.storage.subscribers import UserRejected, UserWrite, WriteOutcome
 
 ALGORITHMS: Final = {"ha1": "MD5", "ha1_sha256": "SHA-256", "ha1_sha512t256": "SHA-512-256"}
@@ -26,7 +26,7 @@ Row = Mapping[Any, Any]
 
 def _canonical_user(record_id: str, config: Config) -> str:
     try:
-        name, domain = subscribers.parse_user(record_id, subscribers.own_domains(config))
+        name, domain = subscribers.parse_user_at_domain(record_id, subscribers.own_domains(config))
     except SipherdError as error:
         raise ValueError(str(error)) from None
     if len(domain) > subscribers.MAX_NAME_CHARS:
@@ -191,7 +191,9 @@ class AliasStore(Store[Alias]):
     def _matching_rows(self, record_id: str) -> Sequence[Row]:
         """Return the rows for an alias. MySQL also returns one that differs in letter case."""
         name, domain = _split(record_id)
-        match = and_(_alias.alias_username == name, domain_condition(_alias.alias_domain, domain))
+        match = and_(
+            _alias.alias_username == name, domain_sql_condition(_alias.alias_domain, domain)
+        )
         return self.connection.execute(select(schema.dbaliases).where(match)).mappings().all()
 
     @staticmethod

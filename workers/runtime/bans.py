@@ -11,7 +11,7 @@ from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.process_table import Counters
 from proxy.shm.sources import FloodSourceTable
 from proxy.versions.hlc import HybridClock
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.logs import Log
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.script_tables import BANS_TABLE_NAME
@@ -21,7 +21,7 @@ WRONG_PASSWORD_WINDOW_S: Final = 60  # window for counting wrong passwords
 WRONG_PASSWORD_PREFIX: Final = "wrong"  # key prefix of the per-address count of wrong passwords
 
 
-class Bans:
+class SourceBanManager:
     """Bans source addresses that exceed a limit or that the policy asks to ban.
 
     Bans for exceeding the datagram rate are local to this node; all others are cluster-wide. The
@@ -76,7 +76,7 @@ class Bans:
         is_shared = self._shared is not None and self._shared.remove(format_source_key(source))
         return self._sources.lift_ban(source, monotonic_ms()) or is_shared
 
-    def note_wrong_password(self, address: str) -> None:
+    def count_wrong_password(self, address: str) -> None:
         """Count a wrong password; ban the address after too many per minute, cluster-wide."""
         if not self._wrong_passwords or self._shared is None:
             return
@@ -102,14 +102,14 @@ class Bans:
         return True
 
 
-def create_bans(child: Child) -> Bans | None:
+def create_ban_manager(child: ChildProcessContext) -> SourceBanManager | None:
     """Create the `Bans` object for a process, or return None if the flood guard is off."""
     settings, sources = child.config.flood, child.tables.sources
     if sources is None:
         return None
     counters = child.tables.slots.counters(child.slot)
     writer = ScriptTableContext(child.config.node.id, HybridClock(), wall_ms, counters)
-    return Bans(
+    return SourceBanManager(
         sources,
         TrustedNetworks(settings.trusted),
         settings.remove_latency,

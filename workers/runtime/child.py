@@ -22,10 +22,10 @@ from workers.system.wakeups import ChangeRingReaders
 
 if TYPE_CHECKING:
     from proxy.sip.address import Address
-    from workers.runtime.log_levels import LogLevels
+    from workers.runtime.log_levels import SharedLogLevels
     from workers.runtime.logs import Log
     from workers.runtime.mailbox import Mailbox
-    from workers.runtime.revision import RevisionBoard
+    from workers.runtime.revision import ConfigRevisionBoard
     from workers.tables.shared_files import SharedTables
     from workers.tables.streams import StreamTables
 
@@ -48,7 +48,7 @@ class ExitCode(enum.IntEnum):
     SHM_CORRUPT = 5  # a shared file cannot be used
 
 
-class Child:
+class ChildProcessContext:
     """Context passed to a child process's `run(child) -> int`; created after the fork."""
 
     __slots__ = (
@@ -56,7 +56,7 @@ class Child:
         "_heartbeat_disabled",
         "_ready",
         "_revision_follower",
-        "clusterer",
+        "clusterer_mailbox",
         "config",
         "first",
         "inbox_eventfds",
@@ -64,9 +64,10 @@ class Child:
         "listeners",
         "log",
         "log_levels",
-        "lookups",
+        "lookups_mailbox",
         "neighbours",
         "parent_fd",
+        "policy_bytecode",
         "predecessors",
         "prepare",
         "previous_heartbeat_at",
@@ -74,12 +75,11 @@ class Child:
         "readers",
         "revision_board",
         "role",
-        "script",
         "secret",
         "slot",
         "sockets",
         "stop_fd",
-        "streams",
+        "stream_tables",
         "tables",
         "wakeup_fd",
     )
@@ -106,14 +106,14 @@ class Child:
     parent_fd: int  # end of file: the supervisor is gone
     secret: bytes
     log: Log
-    clusterer: Mailbox | None  # mailbox of the cluster replication process
-    lookups: Mailbox | None  # mailbox of the HTTP lookup process
+    clusterer_mailbox: Mailbox | None  # mailbox of the cluster replication process
+    lookups_mailbox: Mailbox | None  # mailbox of the HTTP lookup process
     # tables shared with the streams (TCP/TLS/WebSocket) processes, if any
-    streams: StreamTables | None
-    log_levels: LogLevels  # log levels
+    stream_tables: StreamTables | None
+    log_levels: SharedLogLevels  # log levels
     # shared state through which a reload offers a configuration revision
-    revision_board: RevisionBoard
-    script: bytes  # the policy, compiled
+    revision_board: ConfigRevisionBoard
+    policy_bytecode: bytes  # the policy, compiled
     prepare: Prepare  # prepares for a new configuration revision; run() may replace it
 
     def __init__(self, ready: Callable[[], object], **values: object) -> None:
@@ -122,7 +122,7 @@ class Child:
         self._ready: Callable[[], object] | None = ready
         self._beat = self.tables.slots.record_heartbeat
         self.readers = ChangeRingReaders(self.tables.changes, getattr(self, "reader_eventfds", []))
-        self._revision_follower = RevisionFollower(self.revision_board, self.slot)
+        self._revision_follower = ConfigReloadFollower(self.revision_board, self.slot)
         self.prepare = _nothing_to_prepare
         self._heartbeat_disabled = False
         count_lost = partial(self.tables.slots.counters(self.slot).add, EVENTS_LOST)
@@ -167,25 +167,26 @@ class ChildSpec:
     """Definition of one child process role: entry point, count and shutdown timing."""
 
     role: str
-    target: Callable[[Child], int] | str  # or the name of a module with a `run` function
+    # or the name of a module with a `run` function
+    target: Callable[[ChildProcessContext], int] | str
     count: int = 1
     reads_sockets: bool = False
-    grace_s: float = 5.0
+    shutdown_grace_s: float = 5.0
     upgrade_grace_s: float = 0.0  # extra time to finish its work when an upgrade replaces it
     starts_before_workers: bool = False  # started before the workers, which wait for it
 
-    def load(self) -> Callable[[Child], int]:
+    def import_target(self) -> Callable[[ChildProcessContext], int]:
         """Import and return the entry point. Importing before the fork shares it with the child."""
         return import_entry_point(self.target) if isinstance(self.target, str) else self.target
 
-    def title(self, index: int) -> str:
+    def process_title(self, index: int) -> str:
         """Return the process title of child `index`, as shown by `ps`."""
         return (
             self.role if self.count == 1 and not self.reads_sockets else f"{self.role} {index + 1}"
         )
 
 
-def import_entry_point(module: str, name: str = "run") -> Callable[[Child], int]:
+def import_entry_point(module: str, name: str = "run") -> Callable[[ChildProcessContext], int]:
     """Import a module and return one of its functions.
 
     The imported objects are permanent, so they are frozen out of garbage collection.
@@ -197,14 +198,14 @@ def import_entry_point(module: str, name: str = "run") -> Callable[[Child], int]
         finally:
             gc.freeze()
             gc.enable()
-    found: Callable[[Child], int] = getattr(sys.modules[module], name)
+    found: Callable[[ChildProcessContext], int] = getattr(sys.modules[module], name)
     return found
 
 
-def run_target(child: Child, spec: ChildSpec) -> int:
+def run_child_entry_point(child: ChildProcessContext, spec: ChildSpec) -> int:
     """Run a child's target; every way it can end becomes an exit code."""
     try:
-        return spec.load()(child)
+        return spec.import_target()(child)
     except ConfigError as error:
         child.log.error("cannot start", reason=error)
         return ExitCode.CONFIG_ERROR
@@ -223,38 +224,38 @@ def run_target(child: Child, spec: ChildSpec) -> int:
 Commit = Callable[[], None]
 # Prepares for a new revision, given a Child with the new configuration, without changing anything.
 # Returns None if it needs more time; it is then called again.
-Prepare = Callable[["Child"], Commit | None]
+Prepare = Callable[["ChildProcessContext"], Commit | None]
 
 
-class RevisionFollower:
+class ConfigReloadFollower:
     """Applies configuration reloads inside a child process.
 
     On each heartbeat it checks whether the supervisor has offered or committed a new configuration
     revision.
     """
 
-    def __init__(self, board: RevisionBoard, row: int) -> None:
+    def __init__(self, board: ConfigRevisionBoard, row: int) -> None:
         self._board = board
         self._row = row
-        self._seen = board.settled
+        self._seen = board.last_decided_revision
         self._is_open = False  # the offered revision is neither applied nor withdrawn yet
-        self._candidate: Child | None = None
+        self._candidate: ChildProcessContext | None = None
         self._commit: Commit | None = None
-        board.set_active(row, board.committed)
+        board.set_active_revision(row, board.committed_revision_number)
 
-    def poll(self, child: Child) -> None:
+    def poll(self, child: ChildProcessContext) -> None:
         """Prepare for a newly offered configuration revision, and apply it once it is committed."""
         board = self._board
-        if board.offered != self._seen:
+        if board.offered_revision_number != self._seen:
             # committed since the last poll
-            if self._commit is not None and board.committed == self._seen:
+            if self._commit is not None and board.committed_revision_number == self._seen:
                 self._apply(child, self._commit)
-            self._seen, self._is_open = board.offered, True
+            self._seen, self._is_open = board.offered_revision_number, True
             self._candidate = self._commit = None
         if not self._is_open:
             return
-        is_settled = board.settled == self._seen
-        self._is_open = not is_settled or board.committed == self._seen
+        is_settled = board.last_decided_revision == self._seen
+        self._is_open = not is_settled or board.committed_revision_number == self._seen
         if self._is_open and self._commit is None:
             self._prepare(child)
         if self._is_open and is_settled and self._commit is not None:
@@ -262,12 +263,15 @@ class RevisionFollower:
         if not self._is_open:
             self._candidate = self._commit = None
 
-    def _prepare(self, child: Child) -> None:
+    def _prepare(self, child: ChildProcessContext) -> None:
         try:
             if self._candidate is None:
-                revision = self._board.revision()
+                revision = self._board.load_revision()
                 self._candidate = copy.copy(child)
-                self._candidate.config, self._candidate.script = revision.config, revision.script
+                self._candidate.config, self._candidate.policy_bytecode = (
+                    revision.config,
+                    revision.policy_bytecode,
+                )
             self._commit = child.prepare(self._candidate)
         except Exception as error:  # noqa: BLE001 - after any error, the old revision stays in use
             child.log.error("cannot apply configuration", error=repr(error))
@@ -275,19 +279,22 @@ class RevisionFollower:
         if self._commit is not None or not self._is_open:
             self._board.cast_vote(self._row, self._seen, self._is_open)
 
-    def _apply(self, child: Child, commit: Commit) -> None:
+    def _apply(self, child: ChildProcessContext, commit: Commit) -> None:
         assert self._candidate is not None
-        child.config, child.script = self._candidate.config, self._candidate.script
+        child.config, child.policy_bytecode = (
+            self._candidate.config,
+            self._candidate.policy_bytecode,
+        )
         commit()
         self._is_open = False
-        self._board.set_active(self._row, self._seen)
+        self._board.set_active_revision(self._row, self._seen)
 
 
-def _nothing_to_prepare(child: Child) -> Commit:
+def _nothing_to_prepare(child: ChildProcessContext) -> Commit:
     """Return a no-op commit function, for processes that read their settings on demand."""
     return lambda: None
 
 
-def set_title(role: str, config: Path) -> None:
+def set_process_title(role: str, config: Path) -> None:
     """Set the process title to the role and the path of the configuration file."""
     setproctitle(f"sipherd: {role} ({config})")

@@ -12,7 +12,7 @@ DAY_S: Final = 24 * 3_600
 Sample = list[int]  # start time (s); calls and registered phones at the end; failures during it
 
 
-def load_samples(path: Path) -> list[Sample]:
+def load_metric_samples(path: Path) -> list[Sample]:
     """Load the stored samples; return an empty list if the file is missing or invalid."""
     try:
         found = orjson.loads(path.read_bytes())

@@ -7,8 +7,8 @@ from typing import Final
 
 from proxy.core.context import WorkerContext
 from proxy.dialog.decoded import decode
-from proxy.dialog.profiles import Profiles
-from proxy.dialog.rules import DialogRules
+from proxy.dialog.profiles import DialogProfiles
+from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.store import DialogStore
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.b2bua.bridges import enable_bridging
@@ -17,40 +17,40 @@ from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
 from proxy.features.pickup.call_pickup import add_pickup_branch
 from proxy.subscriptions.subscriptions import Subscriptions
 from proxy.versions.hlc import HybridClock
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.logs import Log
-from workers.settings.cluster_rules import gateway_quota_cluster
+from workers.settings.cluster_rules import gateway_quota_cluster_id
 from workers.settings.storage import DialogSettings
 from workers.tables.dialogs import dialog_intervals
 
 SETUP_MARGIN_S: Final = 120  # added to Timer C: the wait after a CANCEL, plus a margin
 
 
-def create_dialog_tracker(child: Child, clock: HybridClock) -> DialogTracker | None:
+def create_dialog_tracker(child: ChildProcessContext, clock: HybridClock) -> DialogTracker | None:
     """Create the dialog tracker for a process, or return None if dialog tracking is off."""
     table, members = child.tables.dialogs, child.tables.profiles
     if table is None or members is None:
         return None
     settings = child.config.dialog
-    rules = dialog_rules_of(child)
-    divided = gateway_quota_cluster(child.config) > 0
-    profiles = Profiles(members, settings.profiles, settings.profiles_no_value, divided)
+    rules = dialog_rules_from_config(child)
+    divided = gateway_quota_cluster_id(child.config) > 0
+    profiles = DialogProfiles(members, settings.profiles, settings.profiles_no_value, divided)
     counters = child.tables.slots.counters(child.slot)
     return DialogTracker(DialogStore(table, profiles, rules, clock, counters, child.tables.cluster))
 
 
-def create_subscriptions(child: Child, clock: HybridClock) -> Subscriptions:
+def create_subscription_store(child: ChildProcessContext, clock: HybridClock) -> Subscriptions:
     """Create the store of dialog event (BLF) subscriptions; requires dialog tracking."""
     table, config = child.tables.subscriptions, child.config
     assert table is not None
     return Subscriptions(table, clock, config.node.id, config.dialog.sharing_tag.encode())
 
 
-def dialog_rules_of(child: Child) -> DialogRules:
+def dialog_rules_from_config(child: ChildProcessContext) -> DialogTrackingSettings:
     """Build the dialog tracking rules from a child process's configuration."""
     config = child.config
-    nodes = config.replicates("dialogs"), config.cluster.anycast
+    nodes = config.is_content_replicated("dialogs"), config.cluster.anycast
     return build_dialog_rules(config.dialog, config.node.id, config.limits.timer_c_seconds, *nodes)
 
 
@@ -60,9 +60,9 @@ def build_dialog_rules(
     timer_c: int,
     replicated: bool = False,
     anycast: bool = False,
-) -> DialogRules:
-    """Build `DialogRules` from the dialog settings, the node ID and Timer C."""
-    return DialogRules(
+) -> DialogTrackingSettings:
+    """Build `DialogTrackingSettings` from the dialog settings, the node ID and Timer C."""
+    return DialogTrackingSettings(
         node=node,
         automatic=settings.automatic,
         refuse_when_full=settings.when_full == "refuse",
@@ -89,7 +89,7 @@ class DialogStateLogger:
         second.
         """
         tracker.store.on_state_change = (
-            self._on_state_changed if self._log.enabled("debug") else None
+            self._on_state_changed if self._log.is_level_enabled("debug") else None
         )
 
     def _on_state_changed(self, key: bytes, before: int, payload: bytes) -> None:
@@ -107,7 +107,7 @@ class DialogStateLogger:
         )
 
 
-def enable_dialog_tracking(child: Child, worker: WorkerContext) -> DialogStateLogger:
+def enable_dialog_tracking(child: ChildProcessContext, worker: WorkerContext) -> DialogStateLogger:
     """Enable dialog tracking in a worker and register its internal message handlers."""
     tracker = create_dialog_tracker(child, worker.clock)
     set_dialog_tracker(worker, tracker)
@@ -118,9 +118,9 @@ def enable_dialog_tracking(child: Child, worker: WorkerContext) -> DialogStateLo
         worker.internal_messages[int(InternalMessage.DIALOG)] = own_requests.run_due_actions
         worker.internal_messages[int(InternalMessage.PING_DIALOG)] = own_requests.probe_dialog
         worker.internal_messages[int(InternalMessage.PICKUP)] = partial(add_pickup_branch, worker)
-        subscriptions = tracker.subscriptions = create_subscriptions(child, worker.clock)
+        subscriptions = tracker.subscriptions = create_subscription_store(child, worker.clock)
         notifying = NotifySender(worker, subscriptions)
-        worker.internal_messages[int(InternalMessage.NOTIFY)] = notifying.send
+        worker.internal_messages[int(InternalMessage.NOTIFY)] = notifying.send_or_queue_notify
         worker.internal_messages[int(InternalMessage.SUBSCRIBERS_AT_LIMIT)] = (
             notifying.set_watchers_at_limit
         )

@@ -21,7 +21,7 @@ from proxy.errors import ShmError, TableFull
 from proxy.gateways.choice import ORDERS
 from proxy.gateways.gateway import REGISTRATION_FIELDS, Gateway, GatewayEntry, GatewaySet
 from proxy.gateways.route_table import RouteTable
-from proxy.gateways.routes import Carrier, DynamicRouter, Rule
+from proxy.gateways.routes import Carrier, DynamicRouter, DynamicRoutingRule
 from proxy.shm.arena import Arena
 from proxy.shm.gateway_table import DISABLED, GatewayTable
 from proxy.sip.uri import Uri, parse_uri
@@ -39,18 +39,18 @@ COMMON_FIELDS: Final = settings.GatewaySettings.model_fields.keys() & {*GatewayE
 
 
 @dataclass(frozen=True, slots=True)
-class GatewayGroup:
+class GatewaySetDefinition:
     """Definition of a gateway set; `table` and `number` locate it in the database."""
 
-    order: str
-    probe: int
+    selection_order: str
+    probe_interval_s: int
     keep_uri: bool
-    table: str = ""
-    number: int = 0
+    database_table: str = ""
+    database_set_id: int = 0
     members: list[GatewayEntry] = field(default_factory=list)
 
 
-Groups = dict[str, GatewayGroup]
+Groups = dict[str, GatewaySetDefinition]
 
 
 def gateway_snapshot_path(folder: Path, generation: int) -> Path:
@@ -58,7 +58,7 @@ def gateway_snapshot_path(folder: Path, generation: int) -> Path:
     return folder / f"gateways-{generation}.book"
 
 
-class GatewaySource:
+class GatewayDefinitionSource:
     """Per-process view of the gateway sets from the configuration and the database snapshot."""
 
     def __init__(self, folder: Path, table: GatewayTable) -> None:
@@ -70,9 +70,9 @@ class GatewaySource:
         self.table_data: dict[str, Any] = {}
         self.groups: Groups = {}
 
-    def refresh(self, sets: Mapping[str, settings.GatewaySetSettings]) -> bool:
+    def reload_if_changed(self, sets: Mapping[str, settings.GatewaySetSettings]) -> bool:
         """Reload `groups` if the configuration or the snapshot changed; return True if so."""
-        generation = self._table.generation
+        generation = self._table.snapshot_generation
         if _has_same_gateways(sets, self._sets):
             self._sets = sets
         if sets is self._sets and generation == self._generation:
@@ -86,16 +86,16 @@ class GatewaySource:
                     return False
             else:
                 self._generation = generation
-                self.table_data = orjson.loads(self.snapshot.text)
+                self.table_data = orjson.loads(self.snapshot.accompanying_text)
         self._sets = sets
-        self.groups = build_gateway_groups(sets, self.table_data)
+        self.groups = build_gateway_set_definitions(sets, self.table_data)
         return True
 
     @property
     def carriers(self) -> list[GatewayEntry]:
         """The carriers in dr_carriers, each with its name and enabled flag."""
         read = self.table_data.get("carriers", {})
-        return [carrier_entry(name, Carrier(*each).enabled) for name, each in read.items()]
+        return [build_carrier_entry(name, Carrier(*each).enabled) for name, each in read.items()]
 
 
 def _has_same_gateways(
@@ -108,7 +108,7 @@ def _has_same_gateways(
     )
 
 
-def build_gateway_groups(
+def build_gateway_set_definitions(
     sets: Mapping[str, settings.GatewaySetSettings], read: Mapping[str, Any]
 ) -> Groups:
     """Build the gateway sets from the configuration and the rows read from database tables.
@@ -127,7 +127,7 @@ def build_gateway_groups(
         options = (each.order, each.probe, each.keep_uri)
         if not each.table:
             members = [build_gateway_entry(name, member) for name, member in each.members.items()]
-            groups[title] = GatewayGroup(*options, members=members)
+            groups[title] = GatewaySetDefinition(*options, members=members)
             continue
         numbered = read.get("groups", {}).get(title, {})
         if read and each.table in SINGLE_SET_TABLES:
@@ -140,7 +140,7 @@ def build_gateway_groups(
             ]
             if each.table == DISPATCHER:
                 members.sort(key=lambda entry: entry.priority)
-            groups[name] = GatewayGroup(*options, each.table, int(number), members)
+            groups[name] = GatewaySetDefinition(*options, each.table, int(number), members)
     return groups
 
 
@@ -193,7 +193,9 @@ def unique_gateway_entries(groups: Groups) -> Iterator[GatewayEntry]:
 
 
 def build_gateways(
-    source: GatewaySource, table: GatewayTable, uniform: Callable[[], float] = random.random
+    source: GatewayDefinitionSource,
+    table: GatewayTable,
+    uniform: Callable[[], float] = random.random,
 ) -> Gateways:
     """Build the `Gateways` object that a worker's policy routes requests to."""
     from proxy.features.gateways.failover import (
@@ -217,10 +219,10 @@ def build_gateways(
                     continue
                 found = made[entry, group.keep_uri] = Gateway(entry, row, group.keep_uri)
             members.append(found)
-        by_turns = group.table == DISPATCHER
-        sets[title] = GatewaySet(members, ORDERS[group.order], by_turns)
-        if group.table == ROUTING and source.snapshot is not None:
-            router = build_router(source.snapshot, source.table_data, members, table)
+        by_turns = group.database_table == DISPATCHER
+        sets[title] = GatewaySet(members, ORDERS[group.selection_order], by_turns)
+        if group.database_table == ROUTING and source.snapshot is not None:
+            router = build_dynamic_router(source.snapshot, source.table_data, members, table)
     gateways = Gateways(sets, table, uniform, router)
     for name in (
         name for each in unique_gateway_entries(source.groups) for name in each.resource_limits
@@ -230,7 +232,7 @@ def build_gateways(
     return gateways
 
 
-def build_router(
+def build_dynamic_router(
     book: RouteTable, read: Mapping[str, Any], members: list[Gateway], table: GatewayTable
 ) -> DynamicRouter:
     """Build the router that applies the dr_rules rules to the dr_gateways gateways."""
@@ -238,37 +240,37 @@ def build_router(
     now, rows = int(time.time()), {}
     for name in carriers:
         with suppress(TableFull):
-            rows[name] = table.claim_row(carrier_entry(name, True).name.encode(), now)
+            rows[name] = table.claim_row(build_carrier_entry(name, True).name.encode(), now)
 
     def is_enabled(name: str) -> bool:
         return not table.is_disabled(rows[name]) if name in rows else carriers[name].enabled
 
     gateways = {each.name: each for each in members}
-    return DynamicRouter(book, gateways, carriers, read["users"], decode_rules, is_enabled)
+    return DynamicRouter(book, gateways, carriers, read["users"], decode_routing_rules, is_enabled)
 
 
-def carrier_entry(name: str, enabled: bool) -> GatewayEntry:
+def build_carrier_entry(name: str, enabled: bool) -> GatewayEntry:
     """Return a `GatewayEntry` for a dr_carriers carrier, so that it can be disabled."""
     return GatewayEntry(f"#{name}", "", enabled)
 
 
-def decode_rules(value: bytes) -> list[Rule]:
+def decode_routing_rules(value: bytes) -> list[DynamicRoutingRule]:
     """Decode the routing rules of one group and prefix from the snapshot."""
-    return [Rule(*each) for each in orjson.loads(value)]
+    return [DynamicRoutingRule(*each) for each in orjson.loads(value)]
 
 
-def add_local_names(worker: WorkerContext, groups: Groups) -> None:
+def register_advertised_hostnames(worker: WorkerContext, groups: Groups) -> None:
     """Make a worker treat the host names that this server advertises to gateways as local.
 
     The names come from the gateways' `our_name` setting.
     """
     members = (entry for group in groups.values() for entry in group.members)
-    worker.identity.add_names({each.our_name.encode() for each in members if each.our_name})
+    worker.identity.add_host_names({each.our_name.encode() for each in members if each.our_name})
     worker.registrar.rules.domains.add_hosts([host for host, _ in worker.identity.names])
 
 
-def sync_disabled_flags(
-    source: GatewaySource, table: GatewayTable, known: GatewayStateStore | None
+def sync_gateway_disabled_flags(
+    source: GatewayDefinitionSource, table: GatewayTable, known: GatewayStateStore | None
 ) -> None:
     """Update the disabled flag of every gateway and carrier in the shared table."""
     for entry in (*unique_gateway_entries(source.groups), *source.carriers):
@@ -289,7 +291,10 @@ def is_gateway_enabled(entry: GatewayEntry, known: GatewayStateStore | None) -> 
 
 
 def find_superseded_overrides(
-    source: GatewaySource, known: GatewayStateStore, before: set[GatewayStateRecord], now_ms: int
+    source: GatewayDefinitionSource,
+    known: GatewayStateStore,
+    before: set[GatewayStateRecord],
+    now_ms: int,
 ) -> set[GatewayStateRecord]:
     """Return the enable/disable overrides that a changed gateway definition has superseded.
 
@@ -307,7 +312,7 @@ def find_superseded_overrides(
         if command is not None and command.payload[1] != entry.enabled:
             found.add(command)
         elif command in before:
-            known.remove(ADMIN_STATE_RECORD, entry.name.encode(), now_ms)
+            known.remove_state(ADMIN_STATE_RECORD, entry.name.encode(), now_ms)
     return found
 
 
@@ -316,6 +321,8 @@ def set_enabled_override(
 ) -> None:
     """Store an operator's enable/disable override for a gateway, cluster-wide."""
     if enabled == entry.enabled:
-        known.remove(ADMIN_STATE_RECORD, entry.name.encode(), now_ms)
+        known.remove_state(ADMIN_STATE_RECORD, entry.name.encode(), now_ms)
     else:
-        known.put(ADMIN_STATE_RECORD, entry.name.encode(), bytes((enabled, entry.enabled)), now_ms)
+        known.write_state(
+            ADMIN_STATE_RECORD, entry.name.encode(), bytes((enabled, entry.enabled)), now_ms
+        )

@@ -16,9 +16,9 @@ from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.inbox import Inbox
 from proxy.shm.wanted_events import POLICY_EVENT_MESSAGE
 from proxy.sip.scanner import hash_call_id
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.mailbox import Mailbox
-from workers.tables.shared_files import draining_calls_file, inbox_file
+from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
 
 CLUSTERER: Final = 0xFFFF  # pseudo worker index that addresses the clusterer
 MAX_QUEUED_MESSAGES: Final = 10_000
@@ -54,73 +54,79 @@ class InternalMessage(enum.IntEnum):
     PING_DIALOG = 15  # ping both legs of the dialog with this key
 
 
-def send_internal(child: Child, worker: int, message: int, data: bytes) -> bool:
+def send_internal_message(
+    child: ChildProcessContext, worker: int, message: int, data: bytes
+) -> bool:
     """Send a message to a worker, by index, or to `CLUSTERER`; False if the inbox is full."""
     if worker == CLUSTERER:
-        mailbox = child.clusterer
+        mailbox = child.clusterer_mailbox
         if mailbox is None:
             return False
     else:
-        mailbox = Mailbox(inbox_of(child, worker), child.inbox_eventfds[worker])
+        mailbox = Mailbox(get_worker_inbox(child, worker), child.inbox_eventfds[worker])
     return mailbox.put(message.to_bytes(1, "little") + data)
 
 
-def inbox_of(child: Child, place: int) -> Inbox:
+def get_worker_inbox(child: ChildProcessContext, place: int) -> Inbox:
     """Return a worker's inbox, mapping its file if it was created after this process."""
     inboxes = child.tables.inboxes
     inbox = inboxes[place]
     if inbox is None:
         folder = child.config.node.runtime_dir
-        inbox = inboxes[place] = Inbox.open_shared(str(folder / inbox_file(place)))
+        inbox = inboxes[place] = Inbox.open_shared(str(folder / inbox_file_name(place)))
     return inbox
 
 
-def draining_calls_of(child: Child, place: int) -> DrainingCalls:
+def get_draining_calls(child: ChildProcessContext, place: int) -> DrainingCalls:
     """Return the set of calls that a draining worker still owns, mapping it on first use."""
     kept = child.tables.kept[place]
     if kept is None:
-        path = child.config.node.runtime_dir / draining_calls_file(place)
+        path = child.config.node.runtime_dir / draining_calls_file_name(place)
         kept = child.tables.kept[place] = DrainingCalls.open_shared(str(path))
     return kept
 
 
-def find_call_owner(child: Child, call: int) -> int:
+def find_call_owner(child: ChildProcessContext, call: int) -> int:
     """Return the index of the worker that handles the call with this Call-ID hash.
 
     If a draining worker still owns the call, that worker takes precedence.
     """
     tables = child.tables
     for place in tables.places.draining_slots():
-        if draining_calls_of(child, place).has(call):
+        if get_draining_calls(child, place).contains_call(call):
             return place
-    return tables.shards.owner(call)
+    return tables.shards.owning_worker(call)
 
 
-def send_to_owner(child: Child, call_id: bytes, message: int, data: bytes) -> bool:
+def send_to_call_owner(
+    child: ChildProcessContext, call_id: bytes, message: int, data: bytes
+) -> bool:
     """Send an internal message to the worker that owns a Call-ID; False if its inbox is full."""
-    return send_internal(child, find_call_owner(child, hash_call_id(call_id)), message, data)
+    return send_internal_message(
+        child, find_call_owner(child, hash_call_id(call_id)), message, data
+    )
 
 
-def broadcast_to_workers(child: Child, message: int, data: bytes) -> None:
+def broadcast_to_workers(child: ChildProcessContext, message: int, data: bytes) -> None:
     """Send an internal message to every worker that handles calls."""
     for place in child.tables.places.active_slots():
-        send_internal(child, place, message, data)
+        send_internal_message(child, place, message, data)
 
 
-class RetryingSender:
+class RetryingInboxSender:
     """Sends internal messages, retrying while a worker's inbox is full or locked.
 
     An inbox stays locked while the lock holder is descheduled; on an overloaded machine that can
     last longer than a push to the inbox may wait.
     """
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self.child = child
         self.pending: deque[tuple[float, int, int, bytes]] = deque(maxlen=MAX_QUEUED_MESSAGES)
 
     def send(self, worker: int, message: int, data: bytes) -> None:
         """Send a message to a worker, or queue it if that fails or older messages are queued."""
-        if self.pending or not send_internal(self.child, worker, message, data):
+        if self.pending or not send_internal_message(self.child, worker, message, data):
             self.pending.append((time.monotonic() + MESSAGE_TTL_S, worker, message, data))
 
     def retry_pending(self, now: float) -> None:
@@ -130,6 +136,6 @@ class RetryingSender:
             until, worker, message, data = self.pending.popleft()
             if until <= now:
                 continue
-            if worker in stuck or not send_internal(self.child, worker, message, data):
+            if worker in stuck or not send_internal_message(self.child, worker, message, data):
                 stuck.add(worker)
                 self.pending.append((until, worker, message, data))

@@ -18,7 +18,7 @@ LEVELS: Final = {"error": -1, "warning": 1, "notice": 2, "info": 3, "debug": 4} 
 _SHIFT: Final = 8  # levels are stored as unsigned bytes
 
 
-class LogLevels:
+class SharedLogLevels:
     """The log level of every process."""
 
     def __init__(self, level: str = "info", fd: int | None = None) -> None:
@@ -32,7 +32,7 @@ class LogLevels:
         for each in range(ROWS) if row is None else (row,):
             self.levels[each] = level + _SHIFT
 
-    def level(self, row: int) -> int:
+    def get_level(self, row: int) -> int:
         """The log level of process `row`, as OpenSIPS numbers them."""
         return self.levels[row] - _SHIFT
 
@@ -44,6 +44,6 @@ def create_memfd(size: int) -> int:
     return fd
 
 
-def threshold(level: str) -> int:
+def log_level_threshold(level: str) -> int:
     """Return the lowest value of a process's stored log level at which `level` is logged."""
     return LEVELS[level] + _SHIFT

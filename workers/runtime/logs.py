@@ -24,7 +24,7 @@ import orjson
 
 from proxy.shm.history import HistoryEvent
 from proxy.shm.inbox import Inbox
-from workers.runtime.log_levels import LogLevels, threshold
+from workers.runtime.log_levels import SharedLogLevels, log_level_threshold
 from workers.system.terminal_json import terminal_safe_json
 
 LINE_BYTES: Final = 4_096  # PIPE_BUF: a write of up to this is one piece
@@ -45,7 +45,7 @@ class LogRateLimiter:
     def __init__(self) -> None:
         self._causes: dict[str, list[float]] = {}
 
-    def admit(self, cause: str, now: float) -> int:
+    def admit_line(self, cause: str, now: float) -> int:
         """Decide whether a log line for `cause` may be written now.
 
         Return -1 if the line must be suppressed. Otherwise return the number of earlier suppressed
@@ -72,15 +72,15 @@ class LogRateLimiter:
 class LogStyle:
     """Process name, log level row and output format of a logger."""
 
-    process: str
-    row: int
-    json: bool
+    process_name: str
+    log_level_row: int
+    is_json: bool
 
 
 class Log:
     """A process's logger. `event` is a constant phrase and also the rate-limiting key."""
 
-    def __init__(self, style: LogStyle, page: LogLevels, write: Write) -> None:
+    def __init__(self, style: LogStyle, page: SharedLogLevels, write: Write) -> None:
         self.style = style
         self.dropped = 0  # lines that found the pipe full
         self._levels = page.levels
@@ -108,14 +108,14 @@ class Log:
         if self._events is None:
             return
         message = (0, b"", 0, event.encode())
-        if not self._events.push(*message) and not self._events.push_waiting(*message):
+        if not self._events.push(*message) and not self._events.push_with_long_timeout(*message):
             self._count_lost()
 
     # -- lines ------------------------------------------------------------------------------------
 
-    def enabled(self, level: str) -> bool:
+    def is_level_enabled(self, level: str) -> bool:
         """Return True if lines of `level` are logged; check before building a costly line."""
-        return self._levels[self.style.row] >= threshold(level)
+        return self._levels[self.style.log_level_row] >= log_level_threshold(level)
 
     def debug(self, event: str, **fields: object) -> None:
         """Log at debug level: details for developers."""
@@ -137,12 +137,12 @@ class Log:
         """Log at error level: failures."""
         self._emit("error", event, fields)
 
-    def callback_failed(self, _loop: object, context: dict[str, Any]) -> None:
+    def on_asyncio_exception(self, _loop: object, context: dict[str, Any]) -> None:
         """Log an unhandled callback exception; used as the asyncio loop's exception handler."""
         self.error("callback failed", reason=repr(context.get("exception", context["message"])))
 
     def _emit(self, level: str, event: str, fields: dict[str, object]) -> None:
-        if not self.enabled(level):
+        if not self.is_level_enabled(level):
             return
         try:  # a logging failure must never break the caller
             try:
@@ -153,18 +153,22 @@ class Log:
             self.dropped += 1
 
     def _write_line(self, level: str, event: str, fields: dict[str, object]) -> None:
-        suppressed = self._limit.admit(event, time.monotonic())
+        suppressed = self._limit.admit_line(event, time.monotonic())
         if suppressed < 0:
             return
         if suppressed:
             fields["suppressed"] = suppressed
-        render = json_line if self.style.json else text_line
-        line = render(datetime.now(UTC), level, f"{self.style.process}[{self._pid}]", event, fields)
+        render = format_json_log_line if self.style.is_json else format_text_log_line
+        line = render(
+            datetime.now(UTC), level, f"{self.style.process_name}[{self._pid}]", event, fields
+        )
         if not self._write(line):
             self.dropped += 1
 
 
-def text_line(when: datetime, level: str, who: str, event: str, fields: dict[str, object]) -> bytes:
+def format_text_log_line(
+    when: datetime, level: str, who: str, event: str, fields: dict[str, object]
+) -> bytes:
     """Format a human-readable log line: time, level, process, event, key=value."""
     words = [when.isoformat(timespec="milliseconds").replace("+00:00", "Z"), level, f"{who}:"]
     words.append(_escape_unprintable(event))
@@ -172,7 +176,9 @@ def text_line(when: datetime, level: str, who: str, event: str, fields: dict[str
     return _truncate_line(" ".join(words).encode("utf-8", "backslashreplace"))
 
 
-def json_line(when: datetime, level: str, who: str, event: str, fields: dict[str, object]) -> bytes:
+def format_json_log_line(
+    when: datetime, level: str, who: str, event: str, fields: dict[str, object]
+) -> bytes:
     """Format a log line as one JSON object."""
     process, _, pid = who.rpartition("[")
     head = {
@@ -255,7 +261,7 @@ class LogPipe:
         except BlockingIOError:
             return b""
 
-    def enter_child(self) -> None:
+    def close_read_end_in_child(self) -> None:
         """Close the read end of the pipe in a newly forked child."""
         os.close(self.reader)
 

@@ -49,12 +49,12 @@ class Mailbox:
 
     def pop_messages(self, limit: int) -> list[bytes]:
         """Remove and return up to `limit` messages. Only the mailbox's reader may call this."""
-        self.inbox.mark_awake()
+        self.inbox.cancel_wakeup_request()
         return [data for _, _, _, data in self.inbox.pop_batch(limit)]
 
-    def may_sleep(self) -> bool:
+    def prepare_to_sleep(self) -> bool:
         """Tell the senders that the reader is about to wait on the eventfd.
 
         Return False if messages are pending, in which case the reader must not sleep.
         """
-        return self.inbox.announce_sleep()
+        return self.inbox.request_wakeup()

@@ -62,7 +62,7 @@ def is_relay_enabled(number: int, entry: GatewayEntry, known: GatewayStateStore)
     return is_gateway_enabled(entry, known) if said is None else said.payload == b"\1"
 
 
-def is_relay_enabled_anywhere(
+def is_relay_enabled_in_any_set(
     sets: MediaRelaySets, entry: GatewayEntry, known: GatewayStateStore
 ) -> bool:
     """Return True if a media relay is enabled in at least one set."""
@@ -73,16 +73,18 @@ def set_relay_enabled(
     number: int, entry: GatewayEntry, enabled: bool, known: GatewayStateStore, now_ms: int
 ) -> None:
     """Enable or disable a media relay in one set, cluster-wide."""
-    known.put(ADMIN_STATE_RECORD, _relay_override_key(number, entry), bytes((enabled,)), now_ms)
+    known.write_state(
+        ADMIN_STATE_RECORD, _relay_override_key(number, entry), bytes((enabled,)), now_ms
+    )
 
 
-def set_relay_enabled_everywhere(
+def set_relay_enabled_in_all_sets(
     sets: MediaRelaySets, entry: GatewayEntry, enabled: bool, known: GatewayStateStore, now_ms: int
 ) -> None:
     """Enable or disable a media relay in all sets, clearing any per-set overrides."""
     set_enabled_override(entry, enabled, known, now_ms)
     for number in sets:
-        known.remove(ADMIN_STATE_RECORD, _relay_override_key(number, entry), now_ms)
+        known.remove_state(ADMIN_STATE_RECORD, _relay_override_key(number, entry), now_ms)
 
 
 def _relay_override_key(number: int, entry: GatewayEntry) -> bytes:

@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING
 from workers.system.wakeups import WakeupListener
 
 if TYPE_CHECKING:
-    from workers.runtime.child import Child
+    from workers.runtime.child import ChildProcessContext
 
 
-def run_periodic_loop(child: Child, turn: Callable[[float, int], int], *eventfds: int) -> int:
+def run_periodic_loop(
+    child: ChildProcessContext, turn: Callable[[float, int], int], *eventfds: int
+) -> int:
     """Call `turn` repeatedly until the process is told to stop; return the exit code.
 
     `turn` gets the monotonic time in seconds and the wall time in ms, and returns the ms until its

@@ -69,14 +69,14 @@ _DAY: Final = re.compile(r"([+-]?\d+)?([A-Z]{2})")
 _START: Final = re.compile(r"\d{8}(T\d{6}Z?)?", re.IGNORECASE)
 
 
-class RecurrenceSource(Protocol):
+class TimerecSource(Protocol):
     """Provider of the routing rule snapshot and its time recurrences."""
 
     snapshot: RouteTable | None
     table_data: dict[str, list[str]]
 
 
-class RecurrenceUpdater:
+class TimerecFlagUpdater:
     """Keeps track of which time conditions of routing rules (`dr_rules.timerec`) apply now.
 
     The result is stored as one flag per time recurrence in the routing snapshot.
@@ -86,7 +86,7 @@ class RecurrenceUpdater:
         self._book: RouteTable | None = None
         self._times: list[TimePredicate] = []
 
-    def update_active_flags(self, source: RecurrenceSource, wall: int) -> None:
+    def update_active_flags(self, source: TimerecSource, wall: int) -> None:
         """Update the active flag of each time recurrence; call once a second."""
         if source.snapshot is None:
             return

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Final, NamedTuple
 
-from proxy.shm.page import SharedPage
+from proxy.shm.page import SharedByteString
 
 RELOADS: Final = "reloads.state"
 
@@ -20,10 +20,10 @@ class ReloadOutcome(NamedTuple):
     refused: tuple[str, ...] = ()  # why the last reload was rejected
 
     @classmethod
-    def read(cls, page: SharedPage) -> ReloadOutcome:
+    def read(cls, page: SharedByteString) -> ReloadOutcome:
         """Read the current reload outcome from the shared page."""
         return cls(**json.loads(page.read() or b"{}"))
 
-    def write(self, page: SharedPage) -> None:
+    def write(self, page: SharedByteString) -> None:
         """Publish this reload outcome on the shared page."""
         page.write(json.dumps(self._asdict()).encode())

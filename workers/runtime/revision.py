@@ -1,7 +1,7 @@
 """Configuration revisions (settings plus policy) and their two-phase distribution.
 
-The `RevisionBoard` is mapped before the first fork. The supervisor offers a revision there; each
-process prepares for it and votes in its row; the supervisor then either commits it, and all
+The `ConfigRevisionBoard` is mapped before the first fork. The supervisor offers a revision there;
+each process prepares for it and votes in its row; the supervisor then either commits it, and all
 processes apply it, or withdraws it, and none does. A process forked later starts with the committed
 revision.
 """
@@ -31,10 +31,10 @@ _TEXT_AT: Final = 4 * _WORDS
 
 @dataclass(frozen=True, slots=True)
 class ConfigRevision:
-    """A node's configuration and policy; `script` is the policy's marshalled bytecode."""
+    """A node's configuration and policy; the policy's bytecode is marshalled."""
 
     config: Config
-    script: bytes
+    policy_bytecode: bytes
 
     def to_bytes(self) -> bytes:
         """Serialize the revision; only the same program version can read the result."""
@@ -48,7 +48,7 @@ class ConfigRevision:
         return revision
 
 
-class RevisionBoard:
+class ConfigRevisionBoard:
     """Shared memory that coordinates a configuration reload among all processes.
 
     The supervisor offers a new configuration revision here, and each process votes on whether it
@@ -66,18 +66,20 @@ class RevisionBoard:
     # -- the supervisor ----------------------------------------------------------------------------
 
     def store_revision(self, revision: ConfigRevision) -> None:
-        """Store the revision to be offered next; processes do not read it until `offer()`."""
+        """Store the revision to be offered next; processes do not read it until
+        `offer_revision()`.
+        """
         text = revision.to_bytes()
         if len(text) > AREA_BYTES - _TEXT_AT:
             raise ConfigError(["The configuration and its routing script are too large."])
         self._words[_LENGTH] = len(text)
         self._map[_TEXT_AT : _TEXT_AT + len(text)] = text
 
-    def offer(self) -> None:
+    def offer_revision(self) -> None:
         """Ask every process to prepare for the revision stored by `store_revision()`."""
         self._words[_OFFERED] += 1
 
-    def settle(self, holds: bool) -> None:
+    def commit_or_withdraw(self, holds: bool) -> None:
         """Commit the current offer for all processes if `holds` is True; otherwise withdraw it."""
         if holds:
             self._commit(self._words[_OFFERED])
@@ -85,39 +87,39 @@ class RevisionBoard:
 
     def _commit(self, number: int) -> None:
         self._words[_COMMITTED] = number
-        self.set_active(SUPERVISOR_ROW, number)
+        self.set_active_revision(SUPERVISOR_ROW, number)
 
     def get_vote(self, row: int) -> bool | None:
         """Return whether a process can apply the offered revision, or None if it has not voted."""
         number, ready = divmod(self._words[_VOTES + row], 2)
-        return bool(ready) if number == self.offered else None
+        return bool(ready) if number == self.offered_revision_number else None
 
     # -- every process -----------------------------------------------------------------------------
 
-    def revision(self) -> ConfigRevision:
+    def load_revision(self) -> ConfigRevision:
         """Return the revision stored by `store_revision()`."""
         return ConfigRevision.from_bytes(self._map[_TEXT_AT : _TEXT_AT + self._words[_LENGTH]])
 
     @property
-    def offered(self) -> int:
+    def offered_revision_number(self) -> int:
         """The number of the most recently offered revision."""
         return self._words[_OFFERED]
 
     @property
-    def settled(self) -> int:
+    def last_decided_revision(self) -> int:
         """The number of the last offer that was committed or withdrawn."""
         return self._words[_SETTLED]
 
     @property
-    def committed(self) -> int:
+    def committed_revision_number(self) -> int:
         """The number of the committed revision."""
         return self._words[_COMMITTED]
 
-    def active(self, row: int) -> int:
+    def get_active_revision(self, row: int) -> int:
         """Return the number of the revision that the process in `row` is running."""
         return self._words[_ACTIVE + row]
 
-    def set_active(self, row: int, number: int) -> None:
+    def set_active_revision(self, row: int, number: int) -> None:
         """Record that the process in `row` is running revision `number`."""
         self._words[_ACTIVE + row] = number
 

@@ -25,7 +25,7 @@ from proxy.storage.queries import (
     encode_storage_query,
 )
 from proxy.transaction.timers import TimerOwner
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
 
@@ -44,7 +44,7 @@ class StorageResult(NamedTuple):
     rows: list[Fields]
 
 
-class OpenQuery(NamedTuple):
+class InFlightStorageQuery(NamedTuple):
     """A storage query that has been sent, with the result rows received so far."""
 
     pending: Pending
@@ -55,7 +55,7 @@ class OpenQuery(NamedTuple):
 UNAVAILABLE: Final = StorageResult(int(QueryStatus.UNAVAILABLE), [])
 
 
-def await_storage(child: Child, seconds: float = READY_SECONDS) -> None:
+def wait_for_storage_ready(child: ChildProcessContext, seconds: float = READY_SECONDS) -> None:
     """Wait until the storage process is ready, so that the first authentication finds its user.
 
     A node without bindings also waits for them to load, because calls would get 404. The wait is
@@ -68,12 +68,12 @@ def await_storage(child: Child, seconds: float = READY_SECONDS) -> None:
     for fd in (child.stop_fd, child.parent_fd):
         ended.register(fd, select.POLLIN)
     until = time.monotonic() + seconds
-    while child.config.uses_storage and not _is_ready(child) and time.monotonic() < until:
+    while child.config.needs_storage_process and not _is_ready(child) and time.monotonic() < until:
         if ended.poll(POLL_INTERVAL_MS):
             return
 
 
-def _is_ready(child: Child) -> bool:
+def _is_ready(child: ChildProcessContext) -> bool:
     text = child.tables.storage.read()
     if not text or child.tables.location.count:
         return bool(text)
@@ -82,12 +82,12 @@ def _is_ready(child: Child) -> bool:
     return is_away or status["loaded"] or LOCATION in status["tables"]
 
 
-def storage_mailbox(child: Child) -> Mailbox:
+def storage_mailbox(child: ChildProcessContext) -> Mailbox:
     """Return the mailbox in which the storage process receives queries."""
     return Mailbox(child.tables.questions, child.reader_eventfds[READER_STORAGE])
 
 
-class QueryRetry(TimerOwner):
+class StorageQueryRetryTimer(TimerOwner):
     """Timer that retries a query the storage mailbox did not accept, until it times out."""
 
     def __init__(self, questions: StorageClient, message: bytes, pending: Pending) -> None:
@@ -98,7 +98,7 @@ class QueryRetry(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Resend the query unless it has already finished."""
         if not self.pending.done:
-            self.questions.send(self.message, self.pending)
+            self.questions.enqueue_query(self.message, self.pending)
 
 
 class StorageClient:
@@ -108,14 +108,14 @@ class StorageClient:
     results, which concern other users, may still arrive.
     """
 
-    def __init__(self, child: Child, worker: WorkerContext, first: int = 0) -> None:
+    def __init__(self, child: ChildProcessContext, worker: WorkerContext, first: int = 0) -> None:
         self.child = child
         self.worker = worker
         self.wait_s = child.config.storage.wait_seconds
-        self.is_enabled = child.config.uses_storage
+        self.is_enabled = child.config.needs_storage_process
         self.number = first & QUERY_NUMBER_MASK
-        self.open_queries: dict[int, OpenQuery] = {}
-        worker.internal_messages[int(InternalMessage.STORAGE_RESULT)] = self.receive
+        self.open_queries: dict[int, InFlightStorageQuery] = {}
+        worker.internal_messages[int(InternalMessage.STORAGE_RESULT)] = self.on_result_part
 
     def query(self, kind: int, fields: Fields, pending: Pending, seconds: float = 0.0) -> None:
         """Send a query; `pending` finishes with a `StorageResult`, or as `TIMED_OUT` after
@@ -127,23 +127,25 @@ class StorageClient:
         if not self.is_enabled:
             pending.finish(UNAVAILABLE)
             return
-        if not self.worker.pendings.begin(pending, seconds or self.wait_s, self.worker.now):
+        if not self.worker.pendings.start_operation(
+            pending, seconds or self.wait_s, self.worker.now
+        ):
             return
         self.number = self.number + 1 & QUERY_NUMBER_MASK
         message = encode_storage_query(StorageQuery(kind, self.child.index, self.number, fields))
         self._drop_expired_queries()
-        self.open_queries[self.number] = OpenQuery(
+        self.open_queries[self.number] = InFlightStorageQuery(
             pending, [], self.worker.now + LATE_RESULT_WINDOW_S
         )
-        self.send(message, pending)
+        self.enqueue_query(message, pending)
 
-    def send(self, message: bytes, pending: Pending) -> None:
+    def enqueue_query(self, message: bytes, pending: Pending) -> None:
         """Put a query into the storage mailbox; retry shortly if it is full or locked."""
         if not storage_mailbox(self.child).put(message):
-            again = QueryRetry(self, message, pending)
+            again = StorageQueryRetryTimer(self, message, pending)
             self.worker.layer.timers.start(self.worker.now, RETRY_DELAY_S, again, 0)
 
-    def receive(self, data: bytes) -> None:
+    def on_result_part(self, data: bytes) -> None:
         """Handle one part of a query result, and finish the query on the last part."""
         try:
             part = decode_result_part(data)

@@ -7,13 +7,13 @@ from typing import Final, NamedTuple
 import orjson
 
 from proxy.features.auth.result_cache import ABSENT, UserCache
-from proxy.features.auth.user_queries import AliasQuery, UrisQuery, subscriber_key
+from proxy.features.auth.user_queries import AliasQuery, UrisQuery, subscriber_cache_key
 from proxy.registrar.domains import normalize_domain
 from proxy.shm.in_parts import iter_batches
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import ROUTING
-from workers.runtime.internal_messages import CLUSTERER, InternalMessage, send_internal
+from workers.runtime.internal_messages import CLUSTERER, InternalMessage, send_internal_message
 from workers.runtime.storage_client import storage_mailbox
 from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
@@ -26,7 +26,7 @@ LIST_IDS: Final = {"domain": DOMAINS_LIST, "address": ADDRESSES_LIST}
 REMOVAL_HOLD_S: Final = 90
 
 
-class CacheDrop(NamedTuple):
+class CredentialInvalidation(NamedTuple):
     """A request to other nodes to drop the cached credentials of a user, or of all users ("")."""
 
     user: str
@@ -48,19 +48,19 @@ def subscriber_cache_keys(config: Config, user: str, realm: str) -> list[bytes]:
         realms |= dict.fromkeys(config.node.domains)
     domains = dict.fromkeys([*realms, *config.node.domains])
     return [
-        subscriber_key(user.encode(), each.encode(), domain.encode(), full_name.encode())
+        subscriber_cache_key(user.encode(), each.encode(), domain.encode(), full_name.encode())
         for each in realms
         for domain in domains
         for full_name in ("", f"{user}@{domain}")
     ]
 
 
-def get_subscriber_cache(child: Child, tables: AccessTables) -> UserCache:
+def get_subscriber_cache(child: ChildProcessContext, tables: AccessTables) -> UserCache:
     """Return the subscriber lookup cache that all workers share."""
     return build_query_cache(child.config.auth, tables)
 
 
-def clear_subscriber_cache(child: Child, answers: UserCache) -> None:
+def clear_subscriber_cache(child: ChildProcessContext, answers: UserCache) -> None:
     """Clear the subscriber cache, so that the next request queries the database."""
     for rows in iter_batches(answers.table.scan, SCAN_BATCH):
         for key, _ in rows:
@@ -68,17 +68,19 @@ def clear_subscriber_cache(child: Child, answers: UserCache) -> None:
         child.heartbeat()
 
 
-def drop_on_peers(child: Child, user: str, realm: str, is_removed: bool, table: str = "") -> bool:
+def invalidate_peer_credentials(
+    child: ChildProcessContext, user: str, realm: str, is_removed: bool, table: str = ""
+) -> bool:
     """Tell all peers to drop cached credentials; return False if the clusterer is overloaded."""
-    if child.clusterer is None:
+    if child.clusterer_mailbox is None:
         return True
-    body = orjson.dumps(tuple(CacheDrop(user, realm, is_removed, wall_ms(), table)))
-    return send_internal(child, CLUSTERER, InternalMessage.AUTH_DROP, body)
+    body = orjson.dumps(tuple(CredentialInvalidation(user, realm, is_removed, wall_ms(), table)))
+    return send_internal_message(child, CLUSTERER, InternalMessage.AUTH_DROP, body)
 
 
-def apply_drop(child: Child, drop: CacheDrop) -> None:
+def apply_credential_invalidation(child: ChildProcessContext, drop: CredentialInvalidation) -> None:
     """Remove the credentials that another node has invalidated from this node's cache."""
-    tables, config = child.tables.access, child.config
+    tables, config = child.tables.access_tables, child.config
     if tables is None:
         return
     if drop.table:
@@ -92,20 +94,20 @@ def apply_drop(child: Child, drop: CacheDrop) -> None:
         cache.invalidate(key)
     user, domain = drop.user.encode(), normalize_domain(drop.realm.encode())
     for query in (AliasQuery, UrisQuery):  # the name may be an alias, or have rows in `uri`
-        cache.invalidate(query(user, domain).key)
+        cache.invalidate(query(user, domain).cache_key)
     if drop.is_removed and "subscriber" in config.cluster.provisioned:
         # This node's database has the row until the deletion is replicated, which clears these
         # entries again. Without them the user could register here in the meantime.
         realm = config.auth.realm.encode() or domain
         for full_name in (b"", user + b"@" + domain):
-            key = subscriber_key(user, realm, domain, full_name)
+            key = subscriber_cache_key(user, realm, domain, full_name)
             cache.store_result(key, ABSENT, b"", drop.issued_ms // 1_000 + REMOVAL_HOLD_S)
 
 
-def _request_reload(child: Child, table: str) -> None:
+def _request_reload(child: ChildProcessContext, table: str) -> None:
     """Start reloading a table that another node has written, in case the database is shared."""
     if table in LIST_IDS:
-        worker = child.tables.shards.owner(0)  # any active worker will do
-        send_internal(child, worker, InternalMessage.RELOAD_LIST, bytes((LIST_IDS[table],)))
+        worker = child.tables.shards.owning_worker(0)  # any active worker will do
+        send_internal_message(child, worker, InternalMessage.RELOAD_LIST, bytes((LIST_IDS[table],)))
     elif any(each.table == ROUTING for each in child.config.gateways.values()):
         storage_mailbox(child).put(encode_storage_query(StorageQuery(QueryKind.GATEWAYS, 0, 0, [])))

@@ -12,14 +12,14 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from workers.runtime.child import Child
-from workers.runtime.internal_messages import InternalMessage, send_internal
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.internal_messages import InternalMessage, send_internal_message
 
 SYNC_TIMEOUT_S: Final = 5.0
 RESEND_S: Final = 0.25  # a full inbox or socket drops messages
 
 
-def sync_workers(child: Child, message: InternalMessage) -> None:
+def sync_workers(child: ChildProcessContext, message: InternalMessage) -> None:
     """Send SYNC_LISTS or SYNC_GATEWAYS to all workers and wait for their confirmations.
 
     A timeout is not an error: a worker that is being replaced loads the tables when it starts, and
@@ -32,14 +32,14 @@ def sync_workers(child: Child, message: InternalMessage) -> None:
         receiver.settimeout(RESEND_S)
         while waiting and time.monotonic() < deadline:
             for slot in waiting:
-                send_internal(child, slot, message, receiver.getsockname())
+                send_internal_message(child, slot, message, receiver.getsockname())
             with suppress(TimeoutError):
                 while waiting:
                     waiting.discard(int.from_bytes(receiver.recv(2), "little"))
             waiting &= set(child.tables.places.active_slots())
 
 
-def confirm_sync(child: Child, address: bytes) -> None:
+def confirm_sync(child: ChildProcessContext, address: bytes) -> None:
     """Send a worker's confirmation of a sync message, without blocking."""
     kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
     with suppress(OSError), socket.socket(socket.AF_UNIX, kind) as sender:

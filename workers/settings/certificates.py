@@ -144,10 +144,10 @@ class CertificateKeyPair:
 
     path: Path
     chain: tuple[bytes, ...]  # leaf certificate first
-    key: bytes
+    private_key_pem: bytes
 
     @classmethod
-    def read(cls, certificate: Path, key: Path | None) -> CertificateKeyPair:
+    def from_files(cls, certificate: Path, key: Path | None) -> CertificateKeyPair:
         """Read a certificate chain, in any order, and its matching private key.
 
         If `key` is None, the key is read from the certificate file.
@@ -173,17 +173,17 @@ class CertificateKeyPair:
                 others = (each for each in chain if each is not first)
                 pair = cls(certificate, (first, *others), _encode_pem(label, data))
                 try:
-                    pair.load_into(_permissive_context(ssl.PROTOCOL_TLS_SERVER))
+                    pair.load_into_context(_permissive_context(ssl.PROTOCOL_TLS_SERVER))
                 except CertificateError as error:
                     failure = failure or str(error)
                 else:
                     return pair
         raise CertificateError(failure or "")
 
-    def load_into(self, context: ssl.SSLContext) -> None:
+    def load_into_context(self, context: ssl.SSLContext) -> None:
         """Load the certificate chain and key into an SSL context."""
         chain = b"".join(_encode_pem("CERTIFICATE", each) for each in self.chain)
-        with _as_file(chain) as certificate, _as_file(self.key) as key:
+        with _as_file(chain) as certificate, _as_file(self.private_key_pem) as key:
             try:
                 context.load_cert_chain(certificate, key)
             except ssl.SSLError as error:
@@ -237,7 +237,7 @@ def _as_file(data: bytes) -> Iterator[str]:
 class CertificateInfo:
     """A certificate's host names, validity period, key type and issuer."""
 
-    names: tuple[str, ...]
+    host_names: tuple[str, ...]
     not_before: float  # Unix time in seconds
     not_after: float
     is_rsa: bool
@@ -250,7 +250,7 @@ def _inspect_certificate(pair: CertificateKeyPair) -> CertificateInfo:
     Raise CertificateError if the handshake fails.
     """
     server = _permissive_context(ssl.PROTOCOL_TLS_SERVER)
-    pair.load_into(server)
+    pair.load_into_context(server)
     client = _permissive_context(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     client.verify_flags = ssl.VerifyFlags(PARTIAL_CHAIN | NO_CHECK_TIME)
@@ -290,26 +290,29 @@ class TlsContexts:
     """The tested server and client SSL contexts built from the `[tls]` section."""
 
     def __init__(self, settings: TlsSettings) -> None:
-        pairs = [CertificateKeyPair.read(each.certificate, each.key) for each in settings.pairs]
+        pairs = [
+            CertificateKeyPair.from_files(each.certificate, each.key)
+            for each in settings.certificate_pairs
+        ]
         self.infos = [_inspect_certificate(pair) for pair in pairs]
         issuers = (facts.issuer for facts in self.infos)
         self.pairs = list(map(CertificateKeyPair.with_sorted_chain, pairs, issuers))
         self.server = None
         if self.pairs:
-            usual = self._pairs_for_names(*self.infos[0].names) or self.pairs[:1]
+            usual = self._pairs_for_names(*self.infos[0].host_names) or self.pairs[:1]
             self.server = self._server_context(settings, usual)
-        names = dict.fromkeys(name for facts in self.infos for name in facts.names)
+        names = dict.fromkeys(name for facts in self.infos for name in facts.host_names)
         self.by_name = {
             name: self._server_context(settings, self._pairs_for_names(name)) for name in names
         }
-        if self.server is not None and len({facts.names for facts in self.infos}) > 1:
+        if self.server is not None and len({facts.host_names for facts in self.infos}) > 1:
             self.server.sni_callback = self._on_sni
         self.client = _client_context(settings, self.pairs)
 
     def _pairs_for_names(self, *names: str) -> list[CertificateKeyPair]:
         """Return the key pairs that cover any of these names, such as one RSA and one ECDSA."""
         shown = zip(self.pairs, self.infos, strict=True)
-        return [pair for pair, facts in shown if not {*names}.isdisjoint(facts.names)]
+        return [pair for pair, facts in shown if not {*names}.isdisjoint(facts.host_names)]
 
     def _server_context(
         self, settings: TlsSettings, pairs: list[CertificateKeyPair]
@@ -322,7 +325,7 @@ class TlsContexts:
         context.num_tickets = int(all(facts.is_rsa for pair, facts in shown if pair in pairs))
         _set_ciphers_and_version(context, settings)
         for pair in reversed(pairs):  # the last one loaded of each key type wins
-            pair.load_into(context)
+            pair.load_into_context(context)
         if settings.client_ca is not None:
             context.load_verify_locations(cadata=_read_ca_certificates(settings.client_ca))
             # the policy decides which clients need a certificate
@@ -345,7 +348,7 @@ class TlsContexts:
         return [*first, *self.by_name.values()]
 
     @property
-    def days_left(self) -> int:
+    def days_until_expiry(self) -> int:
         """Whole days until the first certificate expires, or 0 if one has expired."""
         left = min((facts.not_after for facts in self.infos), default=0.0) - time.time()
         return max(int(left // DAY_S), 0)
@@ -374,7 +377,7 @@ def _client_context(settings: TlsSettings, pairs: list[CertificateKeyPair]) -> s
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     if pairs:
-        pairs[0].load_into(context)
+        pairs[0].load_into_context(context)
     return context
 
 

@@ -12,7 +12,7 @@ from proxy.errors import ConfigError
 from proxy.limits import bounds
 from proxy.storage.provisioned import DEFAULT_SHARED_TABLES
 from workers.settings.contents import CONTENTS
-from workers.settings.declaration import RELOADABLE, ValueDescription
+from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
 from workers.settings.text_files import read_text
 from workers.settings.value_types import (
     Endpoint,
@@ -133,7 +133,7 @@ def _normalize_home_address(value: str) -> str:
     return str(parse_endpoint(value))
 
 
-class TagSettings(Section):
+class SharingTagSettings(Section):
     """Activation of a sharing tag on this node: by a local IP address or by a command."""
 
     address: Annotated[StrictStr, AfterValidator(_normalize_ip)] | None = None
@@ -141,7 +141,7 @@ class TagSettings(Section):
 
 def _parse_tag_setting(value: object) -> object:
     if value == "backup":
-        return TagSettings()
+        return SharingTagSettings()
     if isinstance(value, str):
         raise ValueError(
             'must be "backup" or { address = "..." }: a tag cannot be active at startup'
@@ -152,18 +152,18 @@ def _parse_tag_setting(value: object) -> object:
 ContentName = Annotated[
     StrictStr,
     AfterValidator(_validate_content_name),
-    ValueDescription(", ".join(f'`"{name}"`' for name in CONTENT_NAMES)),
+    SettingValueDocLabel(", ".join(f'`"{name}"`' for name in CONTENT_NAMES)),
 ]
 NodeNumber = Annotated[int, BeforeValidator(_parse_node_id)]
-NodeUrl = Annotated[Endpoint, BeforeValidator(_parse_config_url), ValueDescription("tcp URL")]
+NodeUrl = Annotated[Endpoint, BeforeValidator(_parse_config_url), SettingValueDocLabel("tcp URL")]
 PublicKey = Annotated[StrictStr, AfterValidator(_validate_public_key)]
 HomeAddress = Annotated[StrictStr, AfterValidator(_normalize_home_address)]
 TableName = Annotated[StrictStr, AfterValidator(_validate_table_name)]
 TagName = Annotated[StrictStr, AfterValidator(_validate_tag_name)]
-TagSetting = Annotated[TagSettings, BeforeValidator(_parse_tag_setting)]
+TagSetting = Annotated[SharingTagSettings, BeforeValidator(_parse_tag_setting)]
 
 
-class MemberSettings(Section):
+class ClusterMembershipSettings(Section):
     """Membership of this node in one cluster."""
 
     id: Annotated[WholeNumber, Field(ge=1, le=65_535)] = 1
@@ -171,7 +171,7 @@ class MemberSettings(Section):
 
     peers: Annotated[
         dict[NodeNumber, NodeUrl],
-        ValueDescription("up to 63 nodes"),
+        SettingValueDocLabel("up to 63 nodes"),
         Field(examples=[{2: "tcp://10.0.0.2:5555"}]),
         RELOADABLE,
     ] = Field(default={})
@@ -190,14 +190,14 @@ class MemberSettings(Section):
 
     tags: Annotated[
         dict[TagName, TagSetting],
-        ValueDescription("up to 64 tags"),
+        SettingValueDocLabel("up to 64 tags"),
         Field(examples=[{"vip": {"address": "10.0.0.10"}}]),
     ] = Field(default={})
     """Sharing tags, which select the active node; see docs/cluster.md#who-acts-sharing-tags."""
 
     homes: Annotated[
         dict[HomeAddress, tuple[NodeNumber, ...]],
-        ValueDescription("addresses with lists of nodes"),
+        SettingValueDocLabel("addresses with lists of nodes"),
         Field(examples=[{"10.0.0.10:5060": [1, 2], "10.1.0.10:5060": [3, 4]}]),
     ] = Field(default={})
     """SIP addresses, each with the nodes whose registered phones are reached through it; see
@@ -212,14 +212,14 @@ class MemberSettings(Section):
         return self
 
 
-class AdditionalClusterSettings(MemberSettings):
+class AdditionalClusterSettings(ClusterMembershipSettings):
     """An additional cluster that uses the same sockets and has fewer settings."""
 
     id: Annotated[WholeNumber, Field(ge=1, le=65_535)]
     contents: tuple[ContentName, ...]
 
 
-class ClusterSettings(MemberSettings):
+class ClusterSettings(ClusterMembershipSettings):
     """Clustering: replication of registrations, dialogs and counters; see docs/cluster.md."""
 
     bind: Annotated[NodeUrl | None, Field(examples=["tcp://10.0.0.1:5555"])] = None
@@ -234,7 +234,7 @@ class ClusterSettings(MemberSettings):
 
     peer_keys: Annotated[
         dict[NodeNumber, PublicKey],
-        ValueDescription("40 characters each"),
+        SettingValueDocLabel("40 characters each"),
         Field(examples=[{2: "the 40-character public key of node 2"}]),
         RELOADABLE,
     ] = Field(default={})
@@ -248,7 +248,7 @@ class ClusterSettings(MemberSettings):
     provisioned: Annotated[
         tuple[TableName, ...],
         BeforeValidator(_expand_provisioned),
-        ValueDescription("table"),
+        SettingValueDocLabel("table"),
         Field(max_length=64, examples=[True]),
     ] = ()
     """Database tables to replicate between nodes that each have their own database; see
@@ -298,7 +298,7 @@ class ClusterSettings(MemberSettings):
 
     further: Annotated[
         tuple[AdditionalClusterSettings, ...],
-        ValueDescription("cluster"),
+        SettingValueDocLabel("cluster"),
         Field(
             max_length=bounds.MAX_CLUSTERS - 1,
             examples=[[{"id": 2, "contents": ["limits"], "peers": {3: "tcp://10.1.0.1:5555"}}]],
@@ -309,7 +309,7 @@ class ClusterSettings(MemberSettings):
     """
 
     @property
-    def is_used(self) -> bool:
+    def is_clustering_enabled(self) -> bool:
         """True if this node is a member of any cluster."""
         return self.bind is not None
 
@@ -319,9 +319,9 @@ class ClusterSettings(MemberSettings):
         return self.from_database or bool(self.provisioned)
 
     @property
-    def clusters(self) -> tuple[MemberSettings, ...]:
+    def clusters(self) -> tuple[ClusterMembershipSettings, ...]:
         """All clusters that this node is a member of; empty without a `[cluster]` section."""
-        return (self, *self.further) if self.is_used else ()
+        return (self, *self.further) if self.is_clustering_enabled else ()
 
     @property
     def cluster_ids(self) -> tuple[int, ...]:
@@ -329,7 +329,7 @@ class ClusterSettings(MemberSettings):
         return tuple(each.id for each in self.clusters)
 
     @property
-    def tag_names(self) -> tuple[str, ...]:
+    def sharing_tag_names(self) -> tuple[str, ...]:
         """The sharing tag names of all clusters. Names are unique across clusters."""
         return tuple(name for each in self.clusters for name in each.tags)
 
@@ -337,7 +337,7 @@ class ClusterSettings(MemberSettings):
 # -- Secret key file -------------------------------------------------------------------------------
 
 
-def read_secret_key(file: Path) -> str:
+def read_cluster_secret_key(file: Path) -> str:
     """Read the node's secret key. Raise ConfigError if it is invalid or not private."""
     try:
         mode = file.stat().st_mode

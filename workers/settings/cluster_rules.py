@@ -11,9 +11,9 @@ from proxy.limits import bounds
 from proxy.storage.modes import SQL_ONLY
 from workers.settings.cluster import (
     CLUSTER_URL_HINT,
+    ClusterMembershipSettings,
     ClusterSettings,
-    MemberSettings,
-    read_secret_key,
+    read_cluster_secret_key,
 )
 from workers.settings.contents import DIALOGS, LOCATION, PROFILES, SUBSCRIPTIONS
 from workers.settings.sections import Config
@@ -22,7 +22,7 @@ from workers.settings.value_types import Endpoint
 SettingProblem = tuple[tuple[str, ...], str]
 
 
-def profile_count_clusters(config: Config) -> list[int]:
+def clusters_sharing_profile_counts(config: Config) -> list[int]:
     """Return the ids of the clusters whose nodes exchange dialog profile counts.
 
     Clusters that replicate the dialogs themselves are excluded, because each node counts those
@@ -32,14 +32,14 @@ def profile_count_clusters(config: Config) -> list[int]:
     return [n for n, each in contents.items() if PROFILES in each and DIALOGS not in each]
 
 
-def gateway_quota_cluster(config: Config) -> int:
+def gateway_quota_cluster_id(config: Config) -> int:
     """Return the id of the cluster that divides gateway call limits into quotas, or 0.
 
     A cluster that spans several sites is preferred.
     """
     clusters = config.cluster.clusters
     sharing = [each.id for each in clusters if DIALOGS in config.replicated_contents(each)]
-    return min(profile_count_clusters(config) or sharing, default=0)
+    return min(clusters_sharing_profile_counts(config) or sharing, default=0)
 
 
 def _max_record_lifetime_s(config: Config, contents: frozenset[str]) -> int:
@@ -53,8 +53,8 @@ def _max_record_lifetime_s(config: Config, contents: frozenset[str]) -> int:
     return max(lives)
 
 
-def cluster_settings(
-    config: Config, member: MemberSettings, peers: tuple[int, ...]
+def build_cluster_protocol_settings(
+    config: Config, member: ClusterMembershipSettings, peers: tuple[int, ...]
 ) -> ClusterProtocolSettings:
     """Build the runtime settings of one cluster. The store supplies the list of tables."""
     cluster = config.cluster
@@ -77,10 +77,10 @@ def cluster_settings(
     )
 
 
-def cluster_errors(config: Config) -> list[SettingProblem]:
+def find_cluster_config_errors(config: Config) -> list[SettingProblem]:
     """Return the cross-setting errors of `[cluster]` as (setting path, message) pairs."""
     cluster = config.cluster
-    if not cluster.is_used:
+    if not cluster.is_clustering_enabled:
         found = [*_check_sharing_tags(config)]
         if cluster != ClusterSettings.model_construct():
             words = (
@@ -101,14 +101,14 @@ def _check_sharing_tags(config: Config) -> Iterator[SettingProblem]:
         ("dialog", config.dialog.sharing_tag),
         ("location", config.location.sharing_tag),
     ):
-        if tag and tag not in config.cluster.tag_names:
+        if tag and tag not in config.cluster.sharing_tag_names:
             where = (section, "sharing_tag")
             yield where, f'[{section}] sharing_tag: [cluster] tags has no "{tag}"'
 
 
-def cluster_warnings(config: Config) -> Iterator[str]:
+def find_cluster_config_warnings(config: Config) -> Iterator[str]:
     """Yield warnings about cluster settings that are valid but probably unintended."""
-    tags = config.cluster.tag_names
+    tags = config.cluster.sharing_tag_names
     if tags and config.dialog.enabled and not config.dialog.sharing_tag:
         yield (
             f'[dialog] has no sharing_tag, such as "{tags[0]}": if a node fails, no other node '
@@ -154,7 +154,7 @@ def _check_keys(cluster: ClusterSettings) -> Iterator[SettingProblem]:
         )
     else:
         try:
-            read_secret_key(cluster.key_file)
+            read_cluster_secret_key(cluster.key_file)
         except ConfigError as error:
             yield ("cluster", "key_file"), f"[cluster] key_file {error.errors[0]}"
     known = {node for each in cluster.clusters for node in each.peers}
@@ -176,9 +176,9 @@ def _check_clusters(config: Config) -> Iterator[SettingProblem]:
     cluster = config.cluster
     if len(set(cluster.cluster_ids)) < len(cluster.cluster_ids):
         yield ("cluster", "further"), "[cluster] gives two clusters the same id"
-    if len(set(cluster.tag_names)) < len(cluster.tag_names):
+    if len(set(cluster.sharing_tag_names)) < len(cluster.sharing_tag_names):
         yield ("cluster", "tags"), "[cluster] gives two sharing tags the same name"
-    if len(cluster.tag_names) > bounds.MAX_SHARING_TAGS:
+    if len(cluster.sharing_tag_names) > bounds.MAX_SHARING_TAGS:
         yield ("cluster", "tags"), f"[cluster] has more than {bounds.MAX_SHARING_TAGS} sharing tags"
     urls: dict[int, Endpoint] = {}
     for at, member in enumerate(cluster.clusters, -1):
@@ -207,7 +207,7 @@ def _check_clusters(config: Config) -> Iterator[SettingProblem]:
 
 
 def _check_contents(
-    config: Config, member: MemberSettings, name: str, path: tuple[str, ...]
+    config: Config, member: ClusterMembershipSettings, name: str, path: tuple[str, ...]
 ) -> Iterator[SettingProblem]:
     contents = member.contents or ()
     if LOCATION in contents and config.storage.mode == SQL_ONLY:

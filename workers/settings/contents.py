@@ -77,42 +77,50 @@ def _always(_: ReplicationConfig) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicatedContent:
+class ReplicatedDataKind:
     """One kind of data that a cluster can replicate: a table's records, or counters."""
 
     name: str  # as in [cluster] contents; for a table, also its field in `SharedTables`
-    capability: str  # its name in the OpenSIPS clusterer_list_cap output
+    opensips_capability_name: str  # its name in the OpenSIPS clusterer_list_cap output
     # whether it is replicated if `contents` is omitted
-    is_default: Callable[[ReplicationConfig], bool]
-    table: int = 0  # table id in the change ring and in frames; never reused
+    is_replicated_by_default: Callable[[ReplicationConfig], bool]
+    table_id: int = 0  # table id in the change ring and in frames; never reused
     counter_type: int = 0  # counter type in frames
     added_after_0_1: bool = False  # added after 0.1.0, so it must be hidden from 0.1.0 nodes
 
 
 CONTENTS: Final = (
-    ReplicatedContent(
-        LOCATION, "usrloc-contact-repl", _has_location_in_memory, table=table_ids.LOCATION
+    ReplicatedDataKind(
+        LOCATION, "usrloc-contact-repl", _has_location_in_memory, table_id=table_ids.LOCATION
     ),
-    ReplicatedContent(DIALOGS, "dialog-dlg-repl", _tracks_dialogs, table=table_ids.DIALOGS),
-    ReplicatedContent(
-        DESTINATIONS, "destination-status-repl", _always, table=table_ids.DESTINATIONS
+    ReplicatedDataKind(DIALOGS, "dialog-dlg-repl", _tracks_dialogs, table_id=table_ids.DIALOGS),
+    ReplicatedDataKind(
+        DESTINATIONS, "destination-status-repl", _always, table_id=table_ids.DESTINATIONS
     ),
-    ReplicatedContent(
+    ReplicatedDataKind(
         *(SUBSCRIPTIONS, "presence", _tracks_dialogs),
-        table=table_ids.SUBSCRIPTIONS,
+        table_id=table_ids.SUBSCRIPTIONS,
         added_after_0_1=True,
     ),
-    ReplicatedContent(
-        WAKING, "push-call-repl", _has_stored_requests, table=table_ids.WAKING, added_after_0_1=True
+    ReplicatedDataKind(
+        WAKING,
+        "push-call-repl",
+        _has_stored_requests,
+        table_id=table_ids.WAKING,
+        added_after_0_1=True,
     ),
-    ReplicatedContent(
-        TABLES, "htable-repl", _has_tables, table=table_ids.SCRIPTS, added_after_0_1=True
+    ReplicatedDataKind(
+        TABLES, "htable-repl", _has_tables, table_id=table_ids.SCRIPTS, added_after_0_1=True
     ),
-    ReplicatedContent(PROFILES, "dialog-prof-repl", _tracks_dialogs, counter_type=PROFILE),
-    ReplicatedContent(LIMITS, "ratelimit-pipe-repl", _always, counter_type=PIPE),
+    ReplicatedDataKind(PROFILES, "dialog-prof-repl", _tracks_dialogs, counter_type=PROFILE),
+    ReplicatedDataKind(LIMITS, "ratelimit-pipe-repl", _always, counter_type=PIPE),
 )
-TABLES_ADDED_AFTER_0_1: Final = frozenset(each.table for each in CONTENTS if each.added_after_0_1)
-TABLE_CAPABILITIES: Final = {each.table: each.capability for each in CONTENTS if each.table}
+TABLES_ADDED_AFTER_0_1: Final = frozenset(
+    each.table_id for each in CONTENTS if each.added_after_0_1
+)
+TABLE_CAPABILITIES: Final = {
+    each.table_id: each.opensips_capability_name for each in CONTENTS if each.table_id
+}
 COUNTER_CAPABILITIES: Final = {
-    each.counter_type: each.capability for each in CONTENTS if each.counter_type
+    each.counter_type: each.opensips_capability_name for each in CONTENTS if each.counter_type
 }

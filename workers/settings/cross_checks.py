@@ -16,10 +16,10 @@ from workers.settings.stir import stir_errors
 SettingProblem = tuple[tuple[str, ...], str]
 
 
-def cross_setting_errors(config: Config) -> Iterator[SettingProblem]:
+def find_cross_setting_errors(config: Config) -> Iterator[SettingProblem]:
     """Yield the configuration errors that only show when several settings are compared."""
     for look in (
-        cluster_rules.cluster_errors,
+        cluster_rules.find_cluster_config_errors,
         _check_gateways,
         _check_push,
         _check_sql_requirements,
@@ -80,7 +80,7 @@ def _check_sql_requirements(config: Config) -> Iterator[SettingProblem]:
     switched_on: dict[tuple[str, ...], bool] = {
         ("auth", "enabled"): config.auth.enabled,
         ("control", "api_token"): bool(config.control.api_token),
-        ("dialog", "db_mode"): config.dialog.is_stored,
+        ("dialog", "db_mode"): config.dialog.is_stored_in_database,
         ("cluster", "from_database"): config.cluster.from_database,
         ("cluster", "provisioned"): bool(config.cluster.provisioned),
     }

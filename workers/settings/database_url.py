@@ -16,10 +16,10 @@ from workers.settings.text_files import read_text
 class SqlDriver(NamedTuple):
     """An SQL driver: its SQLAlchemy name, Python package name and PyPI project name."""
 
-    name: str
-    package: str
-    project: str
-    extra: str  # the sipherd extra that installs it
+    sqlalchemy_name: str
+    import_name: str
+    pypi_name: str
+    pip_extra: str  # the sipherd extra that installs it
 
 
 _MYSQL: Final = SqlDriver("mysql+mysqldb", "MySQLdb", "mysqlclient", "mysql")
@@ -69,7 +69,7 @@ def parse_database_url(value: str, folder: Path) -> str:
     if "@" in place.netloc:  # the log would show the rest of the password as the host
         raise ValueError("has an @ in its password: write %40")
     if not place.hostname or not _has_valid_port(place) or not unquote(place.path).strip("/"):
-        shown = f"{driver.name.partition('+')[0]}://user:password@host/opensips"
+        shown = f"{driver.sqlalchemy_name.partition('+')[0]}://user:password@host/opensips"
         raise ValueError(f'must name a host and a database: "{shown}"')
     _require_driver(driver)
     start = login.end() if login else len(parts.scheme)
@@ -77,11 +77,11 @@ def parse_database_url(value: str, folder: Path) -> str:
         lambda found: f"{found[1]}={quote(os.path.normpath(folder / unquote(found[2])))}",
         url[start:],
     )
-    return driver.name + url[len(parts.scheme) : start] + location
+    return driver.sqlalchemy_name + url[len(parts.scheme) : start] + location
 
 
 def _require_driver(driver: SqlDriver) -> None:
-    if needs := missing_packages_hint(driver.extra, **{driver.package: driver.project}):
+    if needs := missing_packages_hint(driver.pip_extra, **{driver.import_name: driver.pypi_name}):
         raise ValueError(needs)
 
 
@@ -115,7 +115,9 @@ def _parse_postgresql_url(url: str, folder: Path) -> str:
             options.append(("port", port if "," in port else ",".join([port] * count)))
     _require_driver(_POSTGRESQL)
     query = urlencode(options, safe="/,", quote_via=quote)
-    return f"{_POSTGRESQL.name}{prefix}{authority}/{database}{'?' if query else ''}{query}"
+    return (
+        f"{_POSTGRESQL.sqlalchemy_name}{prefix}{authority}/{database}{'?' if query else ''}{query}"
+    )
 
 
 def _parse_postgresql_host(text: str) -> tuple[str, str]:

@@ -10,15 +10,15 @@ from dataclasses import dataclass
 from typing import Final
 
 
-class Reloadable:
+class ReloadableSettingMarker:
     """A marker for a setting that takes effect on reload, without a restart."""
 
 
-RELOADABLE: Final = Reloadable()
+RELOADABLE: Final = ReloadableSettingMarker()
 
 
 @dataclass(frozen=True, slots=True)
-class ValueDescription:
+class SettingValueDocLabel:
     """An annotation that describes a setting's value in the manual: a unit or a noun."""
 
     text: str

@@ -16,14 +16,14 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from proxy.errors import ConfigError
-from workers.settings.cross_checks import cross_setting_errors
+from workers.settings.cross_checks import find_cross_setting_errors
 from workers.settings.sections import Config
 from workers.settings.toml_file import DEFAULT_RUNTIME_DIR, parse_config_toml, read_config_text
 from workers.settings.toml_lines import find_key_lines, line_of_key
 from workers.settings.value_types import Section
 
 
-def load(path: Path) -> Config:
+def load_config(path: Path) -> Config:
     """Load the configuration file. Raise a ConfigError that lists every error in it."""
     path = path.absolute()
     text = read_config_text(path)
@@ -47,7 +47,8 @@ def _validate_config(path: Path, text: str, data: dict[str, Any]) -> Config:
             mistakes.append((_error_line(text, lines, where, error), _format_error(error)))
     else:
         mistakes += [
-            (line_of_key(lines, where) or 1, words) for where, words in cross_setting_errors(config)
+            (line_of_key(lines, where) or 1, words)
+            for where, words in find_cross_setting_errors(config)
         ]
     if mistakes:
         raise ConfigError([f"{path}:{line}: {words}." for line, words in sorted(mistakes)])

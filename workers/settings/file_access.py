@@ -24,7 +24,12 @@ def unreadable_file_warnings(config: Config) -> list[str]:
     folder = config.node.runtime_dir
     if os.geteuid() != 0 or not folder.exists():
         return []
-    pairs = [file for pair in config.tls.pairs for file in (pair.certificate, pair.key) if file]
+    pairs = [
+        file
+        for pair in config.tls.certificate_pairs
+        for file in (pair.certificate, pair.key)
+        if file
+    ]
     authorities = (config.tls.client_ca, config.tls.server_ca)
     keys = (config.push.apple_key, config.push.google_account, config.cluster.key_file)
     stir = (config.stir.key, config.stir.authorities, config.stir.revoked)
@@ -39,7 +44,7 @@ def unreadable_file_warnings(config: Config) -> list[str]:
     ]
 
 
-def missing_music_warnings(config: Config) -> Iterator[str]:
+def missing_hold_music_warnings(config: Config) -> Iterator[str]:
     """Yield a warning if the music-on-hold file of a local media relay does not exist."""
     engines = [
         each.rpartition(RELAY_SET_SEPARATOR)[2].partition("=")[0] for each in config.media.rtpengine

@@ -9,7 +9,7 @@ from proxy.errors import BadMessage
 from proxy.limits import bounds
 from proxy.limits.source import Network
 from proxy.sip.uri import parse_uri
-from workers.settings.declaration import ValueDescription
+from workers.settings.declaration import SettingValueDocLabel
 from workers.settings.value_types import (
     ListenAddress,
     NetworkAddress,
@@ -84,7 +84,9 @@ def _validate_host_port(value: str) -> str:
     return value.lower()
 
 
-SipUri = Annotated[StrictStr, AfterValidator(_validate_optional_uri), ValueDescription("SIP URI")]
+SipUri = Annotated[
+    StrictStr, AfterValidator(_validate_optional_uri), SettingValueDocLabel("SIP URI")
+]
 GatewayName = Annotated[StrictStr, AfterValidator(_validate_name)]
 
 
@@ -94,7 +96,7 @@ class GatewaySettings(Section):
     uri: Annotated[
         StrictStr,
         AfterValidator(validate_sip_uri),
-        ValueDescription("SIP URI"),
+        SettingValueDocLabel("SIP URI"),
         Field(examples=["sip:192.0.2.50"]),
     ]
     """SIP URI of the gateway. A host name is resolved for each call, including SRV records."""
@@ -140,7 +142,7 @@ class GatewaySettings(Section):
     """Local address to send from; one of `[listen] udp`."""
 
     our_name: Annotated[
-        StrictStr, AfterValidator(_validate_host_port), ValueDescription("host name and port")
+        StrictStr, AfterValidator(_validate_host_port), SettingValueDocLabel("host name and port")
     ] = ""
     """Host name to advertise to this gateway, such as "sbc.example.com:5061". It replaces the local
     address in Contact and Record-Route, and OPTIONS pings are then sent even during calls.
@@ -222,7 +224,7 @@ class GatewaySetSettings(Section):
     table: Literal["", "dispatcher", "load_balancer", "dr_gateways", "registrant"] = ""
     """Load the gateways from this database table."""
 
-    members: Annotated[dict[GatewayName, GatewaySettings], ValueDescription("gateways")] = Field(
-        default_factory=dict
+    members: Annotated[dict[GatewayName, GatewaySettings], SettingValueDocLabel("gateways")] = (
+        Field(default_factory=dict)
     )
     """The gateways by name: up to 64 letters, digits, `_ . -`."""

@@ -10,7 +10,7 @@ from proxy.core.next_hop.locate import literal_address
 HOSTS_FILE = "/etc/hosts"
 
 
-def read_hosts(path: str) -> dict[bytes, tuple[bytes, ...]]:
+def read_hosts_file(path: str) -> dict[bytes, tuple[bytes, ...]]:
     """Return the addresses of each name in a hosts(5) file, or {} if it is unreadable."""
     names: dict[bytes, tuple[bytes, ...]] = {}
     try:

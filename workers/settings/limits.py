@@ -5,7 +5,7 @@ from typing import Annotated, Literal, Self
 from pydantic import Field, StrictBool, StrictStr, model_validator
 
 from proxy.limits import bounds
-from workers.settings.declaration import RELOADABLE, ValueDescription
+from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
 from workers.settings.value_types import (
     Milliseconds,
     NetworkAddress,
@@ -17,7 +17,7 @@ from workers.settings.value_types import (
 PipeAlgorithm = Literal["TAILDROP", "RED", "SBT", "HISTORY", "NETWORK", "FEEDBACK"]
 
 
-class LimitSettings(Section):
+class TransactionLimitSettings(Section):
     """Transaction limits of each worker."""
 
     transactions: Annotated[WholeNumber, Field(ge=16, le=10_000_000), RELOADABLE] = 500_000
@@ -32,7 +32,7 @@ class LimitSettings(Section):
     """
 
 
-class PipeSettings(Section):
+class RateLimitPipeSettings(Section):
     """A named rate limit (pipe)."""
 
     name: Annotated[StrictStr, Field(min_length=1, max_length=bounds.PIPE_NAME_BYTES)]
@@ -67,8 +67,8 @@ class RatelimitSettings(Section):
     """Algorithm for pipes that do not specify one."""
 
     pipes: Annotated[
-        tuple[PipeSettings, ...],
-        ValueDescription("`{ name, limit, algorithm }`"),
+        tuple[RateLimitPipeSettings, ...],
+        SettingValueDocLabel("`{ name, limit, algorithm }`"),
         Field(examples=[[{"name": "carrier", "limit": 100, "algorithm": "SBT"}]]),
         RELOADABLE,
     ] = ()

@@ -4,7 +4,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import BeforeValidator, Field, StrictStr
 
-from workers.settings.declaration import RELOADABLE, ValueDescription
+from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
 from workers.settings.value_types import Section, parse_endpoint
 
 NG_PORT: Final = 2223
@@ -36,7 +36,7 @@ def normalize_relay_address(value: object, port: int = NG_PORT) -> object:
 MediaRelayAddress = Annotated[
     StrictStr,
     BeforeValidator(lambda value: normalize_relay_address(value)),
-    ValueDescription("address"),
+    SettingValueDocLabel("address"),
 ]
 
 

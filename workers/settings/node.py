@@ -8,7 +8,7 @@ from typing import Annotated, Literal, Self
 from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, StrictStr, model_validator
 
 from proxy.limits import bounds
-from workers.settings.declaration import RELOADABLE, ValueDescription
+from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
 from workers.settings.value_types import (
     SIP_PORT,
     Bytes,
@@ -53,7 +53,7 @@ class NodeSettings(Section):
     """
 
     runtime_dir: Annotated[
-        FilePath, AfterValidator(validate_directory_path), ValueDescription("folder")
+        FilePath, AfterValidator(validate_directory_path), SettingValueDocLabel("folder")
     ] = Path("var")
     """Directory for the shared tables, the control socket and the lock file; created if missing.
     Registrations survive a reboot if it is on a local disk, and only a restart if it is on a tmpfs.
@@ -138,7 +138,9 @@ class WorkerSettings(Section):
     restarted.
     """
 
-    memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), ValueDescription("MiB")] = 4_096
+    memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingValueDocLabel("MiB")] = (
+        4_096
+    )
     """Memory limit per worker. A policy that exceeds it gets a MemoryError, and the request gets
     500.
     """
@@ -180,7 +182,9 @@ def _validate_counter_name(value: str) -> str:
     return value
 
 
-CounterName = Annotated[StrictStr, AfterValidator(_validate_counter_name), ValueDescription("name")]
+CounterName = Annotated[
+    StrictStr, AfterValidator(_validate_counter_name), SettingValueDocLabel("name")
+]
 
 
 class MetricSettings(Section):
@@ -189,7 +193,7 @@ class MetricSettings(Section):
     listen: Annotated[
         Endpoint | None,
         BeforeValidator(_parse_metrics_address),
-        ValueDescription("address"),
+        SettingValueDocLabel("address"),
         Field(examples=["127.0.0.1:9090"]),
     ] = None
     """Listening address for `GET /metrics` and `GET /health`. There is no authentication, so

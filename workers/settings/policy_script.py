@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from proxy.errors import ConfigError
 from proxy.limits.bounds import MAX_SCRIPT_TIMERS
-from workers.settings.script_modules import local_modules, names_used_by
+from workers.settings.script_modules import collect_used_names, find_local_modules
 from workers.settings.text_files import decode_text_file
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ class RoutingScript:
         return [each for each in functions if hasattr(each, "every")]
 
     @property
-    def uses_change_from(self) -> bool:
+    def may_rewrite_from_header(self) -> bool:
         """True if the script may rewrite the From header with `change_from`."""
         return self._uses_any("change_from")
 
@@ -177,8 +177,8 @@ def run_script(
         raise ConfigError([message]) from error
     finally:
         sys.modules.pop(module.__name__, None)
-    used_names = names_used_by(whole, namespace)
-    modules = (namespace, *local_modules(namespace).values())
+    used_names = collect_used_names(whole, namespace)
+    modules = (namespace, *find_local_modules(namespace).values())
     registrations = [each for names in modules for each in _registrations_in(names)]
     if registrations:
         script = _decorated_script(path, namespace, used_names, registrations)

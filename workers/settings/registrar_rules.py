@@ -11,18 +11,18 @@ from proxy.registrar.push import PushRules
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.address import Address
 from proxy.storage.modes import MIRRORED_MODES
-from workers.runtime.child import Child
-from workers.settings.hosts_file import HOSTS_FILE, read_hosts
+from workers.runtime.child import ChildProcessContext
+from workers.settings.hosts_file import HOSTS_FILE, read_hosts_file
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 
 
-def configured_domains(child: Child) -> tuple[bytes, ...]:
+def configured_domains(child: ChildProcessContext) -> tuple[bytes, ...]:
     """Return the configured SIP domains as bytes, for comparison with URIs."""
     return tuple(domain.encode() for domain in child.config.node.domains)
 
 
-def advertised_addresses(child: Child) -> list[Address]:
+def advertised_addresses(child: ChildProcessContext) -> list[Address]:
     """Return the advertised address of each listener: UDP first, then stream transports."""
     known = {(each.host, each.port): each.advertised or each for each in child.config.listen.udp}
     found = []
@@ -30,23 +30,25 @@ def advertised_addresses(child: Child) -> list[Address]:
         own = Endpoint(listener.host.decode(), listener.port)
         shown = known.get((own.host, own.port), own)
         found.append(Address.parse(shown.host.encode(), shown.port))
-    if child.streams is not None:
-        found += [listener.advertised for listener in child.streams.listeners]
+    if child.stream_tables is not None:
+        found += [listener.advertised_address for listener in child.stream_tables.listeners]
     return found
 
 
-def local_host_names(child: Child) -> list[bytes]:
+def local_host_names(child: ChildProcessContext) -> list[bytes]:
     """Return this machine's host names, which phones may use for their outbound proxy.
 
     These are the system's host name and the hosts(5) names of the listening addresses.
     """
     addresses = {each.host for each in (*child.listeners, *advertised_addresses(child))}
     names = [socket.gethostname().lower().encode()]
-    names += [name for name, at in read_hosts(HOSTS_FILE).items() if addresses.intersection(at)]
+    names += [
+        name for name, at in read_hosts_file(HOSTS_FILE).items() if addresses.intersection(at)
+    ]
     return [name for name in dict.fromkeys(names) if is_dns_name(name)]
 
 
-def build_registrar_rules(child: Child) -> RegistrarRules:
+def build_registrar_rules(child: ChildProcessContext) -> RegistrarRules:
     """Build the registrar's rules from `[registrar]` and related sections."""
     return RegistrarRules(
         [
@@ -65,7 +67,8 @@ def registrar_options(config: Config) -> dict[str, Any]:
         **dict(config.registrar),
         "use_domain": config.distinguishes_domains,
         "tag": config.location.sharing_tag.encode(),
-        "replicated": config.replicates("location") or config.storage.mode in MIRRORED_MODES,
+        "replicated": config.is_content_replicated("location")
+        or config.storage.mode in MIRRORED_MODES,
         "node": config.node.id,
         "push": build_push_rules(config),
     }

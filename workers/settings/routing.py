@@ -19,13 +19,13 @@ from workers.settings.value_types import (
 )
 
 
-def default_script(package: Path) -> Path:
+def default_policy_path(package: Path) -> Path:
     """Return the path of the bundled policy, in the installed package or the source tree."""
     installed = package / "conf" / "routing.py"
     return installed if installed.exists() else package.parent / "conf" / "routing.py"
 
 
-DEFAULT_SCRIPT = default_script(Path(__file__).resolve().parents[1])
+DEFAULT_SCRIPT = default_policy_path(Path(__file__).resolve().parents[1])
 
 
 class RoutingSettings(Section):
@@ -80,7 +80,7 @@ class ResolverSettings(Section):
         return self
 
 
-class LookupSettings(Section):
+class HttpLookupSettings(Section):
     """The lookups process, which makes HTTP requests for the policy."""
 
     enabled: StrictBool = False

@@ -7,36 +7,36 @@ from collections.abc import Mapping
 from proxy.core.context import WorkerContext
 from proxy.core.emergency import EmergencyMatcher
 from proxy.features.auth.authentication import AuthenticationRules
-from proxy.features.policy_tools.ratelimit import PipeConfig, Ratelimit
-from proxy.limits.algorithms import algorithm_id
+from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
+from proxy.limits.algorithms import rate_limit_algorithm_id
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
-from proxy.shm.pipes import PipeTable
+from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import Counters
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.sip.digest_algorithms import DIGEST_NAMES
 from workers.settings.sections import Config
 
 
-def apply_limits(config: Config, worker: WorkerContext) -> None:
+def apply_worker_limits(config: Config, worker: WorkerContext) -> None:
     """Apply the configured timers, transaction limit and emergency numbers to a worker."""
-    worker.emergency = emergency_names(config)
+    worker.emergency = build_emergency_matcher(config)
     worker.timer_c = float(config.limits.timer_c_seconds)
     worker.dns_failover_s = config.resolver.failover_seconds
     worker.invite_timeout_s = float(config.routing.answer_seconds)
     worker.layer.capacity = config.limits.transactions
 
 
-def emergency_names(config: Config) -> EmergencyMatcher:
+def build_emergency_matcher(config: Config) -> EmergencyMatcher:
     """Return the matcher for the emergency numbers and URNs in `[routing] emergency`."""
     return EmergencyMatcher([name.encode() for name in config.routing.emergency])
 
 
-def build_rate_limiter(config: Config, pipes: PipeTable, counters: Counters) -> Ratelimit:
+def build_rate_limiter(config: Config, pipes: RateLimitTable, counters: Counters) -> Ratelimit:
     """Build the rate limiter from the shared pipes and the `[ratelimit]` settings."""
     settings = config.ratelimit
     declared = {
-        pipe.name: PipeConfig(
-            pipe.limit, algorithm_id(pipe.algorithm or settings.default_algorithm)
+        pipe.name: RateLimitPipeConfig(
+            pipe.limit, rate_limit_algorithm_id(pipe.algorithm or settings.default_algorithm)
         )
         for pipe in settings.pipes
     }

@@ -21,8 +21,8 @@ from proxy.api.server import Server
 from proxy.core.reply import Reply
 from proxy.routing.request import Request
 from workers.settings.policy_script import RoutingScript, read_script_source
-from workers.settings.script_modules import local_modules
-from workers.settings.script_types import ClassMember, FunctionNode, class_members
+from workers.settings.script_modules import find_local_modules
+from workers.settings.script_types import ClassMember, FunctionNode, read_class_members
 
 HANDLER_PARAMETER_TYPES: Final = {
     "on_request": (Request,),
@@ -62,7 +62,7 @@ class ScriptAnalysis:
         self._decorators = {_start_of(each.function): each.kind for each in registrations}
         self.request_handlers: list[FunctionNode] = []  # those with @sipherd.on_request
         self.sources = [ParsedSource(path, ast.parse(read_script_source(path)), script.namespace)]
-        for file, names in local_modules(script.namespace).items():
+        for file, names in find_local_modules(script.namespace).items():
             self.sources.append(ParsedSource(file, ast.parse(read_script_source(file)), names))
         self._parents: dict[ast.AST, ast.AST] = {}
         self._source_by_tree: dict[ast.AST, ParsedSource] = {}
@@ -95,21 +95,21 @@ class ScriptAnalysis:
                 elif isinstance(node, ast.Yield):
                     self.generators.add(self.enclosing_function(node))
                 elif isinstance(node, ast.Await):
-                    for function in self.scopes(node):
+                    for function in self.enclosing_scopes(node):
                         last = max(node.lineno, self.last_await.get(function, 0))
                         self.last_await[function] = last
                 elif isinstance(node, ast.Global | ast.Nonlocal):
                     self._local_names.get(self.enclosing_function(node), set()).difference_update(
                         node.names
                     )
-                    for function in self.scopes(node):
+                    for function in self.enclosing_scopes(node):
                         self._assigned_names.setdefault(function, set()).update(node.names)
                         self._assigned_values.get(function, {}).update(
                             {each: [] for each in node.names}
                         )
         inside: dict[ast.AST, list[ast.Call]] = {}
         for call in self.calls:
-            for scope in self.scopes(call):
+            for scope in self.enclosing_scopes(call):
                 inside.setdefault(scope, []).append(call)
         waiting = [*self.calls]
         while waiting:
@@ -134,7 +134,7 @@ class ScriptAnalysis:
             self._local_names.setdefault(around, set()).add(node.name)
             self._nested_functions.setdefault((around, node.name), node)
         elif isinstance(node, ast.arg):
-            self._local_names.setdefault(next(self.scopes(node)), set()).add(node.arg)
+            self._local_names.setdefault(next(self.enclosing_scopes(node)), set()).add(node.arg)
             self._record_assignment(node, node.arg)
         elif isinstance(node, ast.Name) and not isinstance(node.ctx, ast.Load):
             function = self.enclosing_function(node)
@@ -153,38 +153,40 @@ class ScriptAnalysis:
             name, []
         ).append(value)
 
-    def parent(self, node: ast.AST) -> ast.AST | None:
+    def parent_node(self, node: ast.AST) -> ast.AST | None:
         """Return an AST node's parent, or None for a module."""
         return self._parents.get(node)
 
-    def ancestors(self, node: ast.AST) -> Iterator[ast.AST]:
+    def ancestor_nodes(self, node: ast.AST) -> Iterator[ast.AST]:
         """Iterate over an AST node's ancestors, innermost first."""
         above = self._parents.get(node)
         while above is not None:
             yield above
             above = self._parents.get(above)
 
-    def source_file_of(self, node: ast.AST) -> ParsedSource:
+    def source_file_of_node(self, node: ast.AST) -> ParsedSource:
         """Return the source file that contains an AST node."""
-        return self._source_by_tree[[node, *self.ancestors(node)][-1]]
+        return self._source_by_tree[[node, *self.ancestor_nodes(node)][-1]]
 
-    def scopes(self, node: ast.AST) -> Iterator[ast.AST]:
+    def enclosing_scopes(self, node: ast.AST) -> Iterator[ast.AST]:
         """Iterate over the functions that enclose a node, innermost first, then the module."""
         scopes = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.Module)
-        return (each for each in self.ancestors(node) if isinstance(each, scopes))
+        return (each for each in self.ancestor_nodes(node) if isinstance(each, scopes))
 
     def enclosing_function(self, node: ast.AST) -> ast.AST:
         """Return the function that encloses a node, or the module at top level."""
-        return next(each for each in self.scopes(node) if not isinstance(each, ast.Lambda))
+        return next(
+            each for each in self.enclosing_scopes(node) if not isinstance(each, ast.Lambda)
+        )
 
     def defining_scope(self, name: ast.Name) -> ast.AST:
         """Return the function in which a name is local, or the module for a global."""
-        *functions, module = self.scopes(name)
+        *functions, module = self.enclosing_scopes(name)
         return next(
             (each for each in functions if name.id in self._local_names.get(each, ())), module
         )
 
-    def api_class_of(self, node: ast.expr) -> type | None:
+    def infer_api_class(self, node: ast.expr) -> type | None:
         """Return the policy API class of a variable: `Server`, `Request` or `Reply`.
 
         Return None unless the analysis is certain that the variable holds an object of that class.
@@ -196,7 +198,7 @@ class ScriptAnalysis:
         changes = node.id in self._assigned_names.get(owner, ())
         return None if changes else self.parameter_types.get(owner, {}).get(node.id)
 
-    def type_of(self, node: ast.expr) -> type | None:
+    def infer_expression_type(self, node: ast.expr) -> type | None:
         """Return an expression's type if it is certain: a policy API class or a built-in type.
 
         The expression may still evaluate to None.
@@ -211,25 +213,32 @@ class ScriptAnalysis:
         if isinstance(node, ast.Name):
             given = self._assigned_values.get(self.defining_scope(node), {}).get(node.id, [])
             value = given[0] if len(given) == 1 else None
-            return self.api_class_of(node) or (None if value is None else self.type_of(value))
+            return self.infer_api_class(node) or (
+                None if value is None else self.infer_expression_type(value)
+            )
         if isinstance(node, ast.NamedExpr):
-            return self.type_of(node.value)
-        if isinstance(node, ast.Subscript) and (whole := self.type_of(node.value)) in (bytes, str):
+            return self.infer_expression_type(node.value)
+        if isinstance(node, ast.Subscript) and (
+            whole := self.infer_expression_type(node.value)
+        ) in (bytes, str):
             return int if whole is bytes and not isinstance(node.slice, ast.Slice) else whole
         is_awaited = isinstance(node, ast.Await)
         call = node.value if isinstance(node, ast.Await) else node
-        member = self.api_member(call.func if isinstance(call, ast.Call) else call)
+        member = self.resolve_api_member(call.func if isinstance(call, ast.Call) else call)
         if member is None or isinstance(call, ast.Call) == (member.signature is None):
             return None
         # awaiting such a result returns the result itself
         is_outcome = hasattr(member.result_type, "__await__")
         return member.result_type if is_awaited == member.is_awaitable or is_outcome else None
 
-    def api_member(self, node: ast.expr) -> ClassMember | None:
+    def resolve_api_member(self, node: ast.expr) -> ClassMember | None:
         """Return the signature and type of a policy API attribute, or None if unknown."""
-        if not isinstance(node, ast.Attribute) or (owner := self.type_of(node.value)) is None:
+        if (
+            not isinstance(node, ast.Attribute)
+            or (owner := self.infer_expression_type(node.value)) is None
+        ):
             return None
-        return class_members(owner).get(node.attr)
+        return read_class_members(owner).get(node.attr)
 
     def static_value(self, node: ast.expr) -> object:
         """Return the value of an expression if it is known without running it, else None."""
@@ -239,7 +248,7 @@ class ScriptAnalysis:
             owner = self.defining_scope(node)
             if not isinstance(owner, ast.Module):
                 return self._resolve_local(owner, node.id)
-            return self.source_file_of(node).namespace.get(
+            return self.source_file_of_node(node).namespace.get(
                 node.id, getattr(builtins, node.id, None)
             )
         if isinstance(node, ast.Attribute):
@@ -254,10 +263,10 @@ class ScriptAnalysis:
             return inner
         above = self._parents[function]
         if name == "self" and isinstance(above, ast.ClassDef):
-            return self.source_file_of(function).namespace.get(above.name)
+            return self.source_file_of_node(function).namespace.get(above.name)
         return None
 
-    def called_function(self, call: ast.Call) -> FunctionNode | None:
+    def resolve_called_function(self, call: ast.Call) -> FunctionNode | None:
         """Return the definition that a call runs, or None if it is not in the analysed files."""
         meaning = self.static_value(call.func)
         if isinstance(meaning, FunctionType):
@@ -270,11 +279,11 @@ class ScriptAnalysis:
 
         Return that function if it gained a new parameter type, otherwise None.
         """
-        given = [(place, self.api_class_of(each)) for place, each in enumerate(call.args)]
-        named = [(each.arg, self.api_class_of(each.value)) for each in call.keywords if each.arg]
+        given = [(place, self.infer_api_class(each)) for place, each in enumerate(call.args)]
+        named = [(each.arg, self.infer_api_class(each.value)) for each in call.keywords if each.arg]
         if not any(kind for _, kind in (*given, *named)):
             return None
-        function = self.called_function(call)
+        function = self.resolve_called_function(call)
         if function is None or any(isinstance(each, ast.Starred) for each in call.args):
             return None
         takes = [each.arg for each in function.args.posonlyargs + function.args.args]

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from workers.settings.script_analysis import ScriptAnalysis
-from workers.settings.script_modules import module_name
+from workers.settings.script_modules import defining_module_name
 
 HTTP_ADVICE: Final = "write `await request.http_get(...)`"
 SQL_ADVICE: Final = "write `await request.sql_query(...)`"
@@ -43,9 +43,9 @@ def blocking_call_warnings(calls: ScriptAnalysis, call: ast.Call) -> Iterator[tu
     if not isinstance(function, ast.AsyncFunctionDef) and not calls.parameter_types.get(function):
         return
     called, name = calls.static_value(call.func), ast.unparse(call.func)
-    package = module_name(called).partition(".")[0].removeprefix("_")
+    package = defining_module_name(called).partition(".")[0].removeprefix("_")
     sleep = f"write `await request.sleep({', '.join(map(ast.unparse, call.args))})`"
-    if package == "asyncio" and isinstance(calls.parent(call), ast.Await):
+    if package == "asyncio" and isinstance(calls.parent_node(call), ast.Await):
         how = sleep if name.endswith("sleep") else "await only the request's methods"
         yield call, f"policies do not run under asyncio, so {name}() never returns: {how}"
         return

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from proxy.dialog.profiles import BUILTIN_PROFILES
 from proxy.errors import ConfigError
-from proxy.features.lookups.sql_query import Value, encode_change, encode_query
+from proxy.features.lookups.sql_query import Value, encode_sql_query, encode_sql_write
 from workers.runtime.gateways import ROUTING, SINGLE_SET_TABLES
 from workers.settings.policy_script import RoutingScript, compile_script
 from workers.settings.script_analysis import (
@@ -32,8 +32,8 @@ from workers.settings.script_analysis import (
 )
 from workers.settings.script_modules import walk_code_objects
 from workers.settings.script_open_relay import find_open_relays
-from workers.settings.script_types import class_members
-from workers.settings.script_warnings import is_starred, lint_warnings
+from workers.settings.script_types import read_class_members
+from workers.settings.script_warnings import find_lint_warnings, is_starred_argument
 
 if TYPE_CHECKING:
     from workers.settings.sections import Config
@@ -86,8 +86,8 @@ def lint_script(
         found += [*_missing_settings(calls, config), *_unknown_tags(script, config, path)]
     if warnings:
         strange = [
-            (calls.source_file_of(node).path, node.lineno, what)
-            for node, what in lint_warnings(calls)
+            (calls.source_file_of_node(node).path, node.lineno, what)
+            for node, what in find_lint_warnings(calls)
         ]
         found += [LintError(file, line, f"{what}.") for file, line, what in strange]
     return _format_errors(found)
@@ -167,26 +167,26 @@ def _unknown_attributes(calls: ScriptAnalysis) -> Iterator[LintError]:
     own = {each.attr for each in attributes if _is_assigned(each)}
     own |= {str(each.value) for each in nodes if isinstance(each, ast.Constant)}
     for each in attributes:
-        kind = calls.type_of(each.value)
+        kind = calls.infer_expression_type(each.value)
         if kind is None or each.attr in own:
             continue
-        known = {*dir(kind), *class_members(kind)}
+        known = {*dir(kind), *read_class_members(kind)}
         if each.attr not in known and not issubclass(kind, Enum):
-            is_given = calls.api_class_of(each.value) is not None
+            is_given = calls.infer_api_class(each.value) is not None
             owner = f"a {kind.__name__.lower()}" if is_given else f"`{ast.unparse(each.value)}`"
             what = f"{owner} has no attribute `{each.attr}`{_did_you_mean(each.attr, known)}."
-            yield LintError(calls.source_file_of(each).path, each.lineno, what)
+            yield LintError(calls.source_file_of_node(each).path, each.lineno, what)
 
 
 def _assigned_properties(calls: ScriptAnalysis) -> Iterator[LintError]:
     """Yield an error for each assignment to a read-only property of the policy API."""
     for node in (node for text in calls.sources for node in ast.walk(text.tree)):
         if isinstance(node, ast.Attribute) and _is_assigned(node):
-            member = calls.api_member(node)
+            member = calls.resolve_api_member(node)
             if member is not None and member.is_read_only:
                 advice = f": use {CHANGED_BY[name]}()" if (name := _changed_part(node)) else ""
                 what = f"`{ast.unparse(node)}` is read-only{advice}."
-                yield LintError(calls.source_file_of(node).path, node.lineno, what)
+                yield LintError(calls.source_file_of_node(node).path, node.lineno, what)
 
 
 def _changed_part(node: ast.Attribute) -> str:
@@ -203,17 +203,17 @@ def _wrong_calls(calls: ScriptAnalysis) -> Iterator[LintError]:
     for call in calls.calls:
         if not isinstance(call.func, ast.Attribute):
             continue
-        owner = calls.api_class_of(call.func.value)
-        member = None if owner is None else class_members(owner).get(call.func.attr)
+        owner = calls.infer_api_class(call.func.value)
+        member = None if owner is None else read_class_members(owner).get(call.func.attr)
         if member is None or member.signature is None:
             continue
         signature = member.signature
         is_done = not member.is_awaitable and call.func.attr not in OPTIONAL_AWAIT_METHODS
-        if is_done and isinstance(calls.parent(call), ast.Await):
+        if is_done and isinstance(calls.parent_node(call), ast.Await):
             what = f"`{call.func.attr}` is not awaitable: remove `await`."
-            yield LintError(calls.source_file_of(call).path, call.lineno, what)
+            yield LintError(calls.source_file_of_node(call).path, call.lineno, what)
         names = {each.arg for each in call.keywords}
-        if None in names or any(map(is_starred, call.args)):
+        if None in names or any(map(is_starred_argument, call.args)):
             continue
         try:
             signature.bind(*call.args, **dict.fromkeys(filter(None, names)))
@@ -223,7 +223,9 @@ def _wrong_calls(calls: ScriptAnalysis) -> Iterator[LintError]:
             wrong = f"has no parameter `{odd}`{_did_you_mean(odd, takes)}" if odd else f"is {error}"
             what = f"`{call.func.attr}` {wrong}."
             yield LintError(
-                calls.source_file_of(call).path, call.lineno, what.replace("is too", "gets too")
+                calls.source_file_of_node(call).path,
+                call.lineno,
+                what.replace("is too", "gets too"),
             )
 
 
@@ -242,7 +244,7 @@ def _missing_awaits(calls: ScriptAnalysis) -> Iterator[LintError]:
             inside = isinstance(calls.enclosing_function(call), ast.AsyncFunctionDef)
             where = "" if inside else " in an `async def`"
             what = f"{name}() is never awaited: write `await {name}(...)`{where}."
-            yield LintError(calls.source_file_of(call).path, call.lineno, what)
+            yield LintError(calls.source_file_of_node(call).path, call.lineno, what)
 
 
 def _awaitable_wrappers(calls: ScriptAnalysis) -> set[ast.AST]:
@@ -252,7 +254,7 @@ def _awaitable_wrappers(calls: ScriptAnalysis) -> set[ast.AST]:
     waiting = [by for call, by in passed_on.items() if _awaitable_call_name(calls, call, found)]
     callers: dict[ast.AST | None, list[ast.AST]] = {}
     for call, by in passed_on.items():
-        callers.setdefault(calls.called_function(call), []).append(by)
+        callers.setdefault(calls.resolve_called_function(call), []).append(by)
     while waiting:
         function = waiting.pop()
         if function not in found:
@@ -263,19 +265,19 @@ def _awaitable_wrappers(calls: ScriptAnalysis) -> set[ast.AST]:
 
 def _is_server(calls: ScriptAnalysis, node: ast.expr) -> bool:
     """Return True if an expression is certainly a `Server` or a `Request`."""
-    return calls.api_class_of(node) in SERVER_CLASSES
+    return calls.infer_api_class(node) in SERVER_CLASSES
 
 
 def _awaitable_call_name(calls: ScriptAnalysis, call: ast.Call, givers: set[ast.AST]) -> str:
     """Return the name of the called function if it returns an awaitable, otherwise ""."""
     function = call.func
     if isinstance(function, ast.Attribute) and _is_server(calls, function.value):
-        member = calls.api_member(function)
+        member = calls.resolve_api_member(function)
         is_wanted = function.attr in OPTIONAL_AWAIT_METHODS or (
             member is not None and member.is_awaitable
         )
         return function.attr if is_wanted else ""
-    called = calls.called_function(call)
+    called = calls.resolve_called_function(call)
     is_async = isinstance(called, ast.AsyncFunctionDef)
     if called in calls.generators:
         return ""  # a generator is iterated with `async for`, not awaited
@@ -287,7 +289,7 @@ def _awaitable_call_name(calls: ScriptAnalysis, call: ast.Call, givers: set[ast.
 def _returning_function(calls: ScriptAnalysis, call: ast.Call) -> ast.AST | None:
     """Return the non-async function that directly returns this call's result, or None."""
     node: ast.AST = call
-    for above in calls.ancestors(call):
+    for above in calls.ancestor_nodes(call):
         if isinstance(above, ast.Return):
             function = calls.enclosing_function(above)
             return function if isinstance(function, ast.FunctionDef) else None
@@ -308,9 +310,9 @@ def _propagates_value(node: ast.AST, part: ast.AST) -> bool:
 
 def _is_await_missing(calls: ScriptAnalysis, node: ast.AST, await_optional: bool) -> bool:
     """Return True if an awaitable is discarded, or used as if it were its result."""
-    above = calls.parent(node)
+    above = calls.parent_node(node)
     while above is not None and _propagates_value(above, node):
-        node, above = above, calls.parent(above)
+        node, above = above, calls.parent_node(above)
     if isinstance(above, ast.Expr):
         return not await_optional
     # the caller of an async function would get the awaitable, not its result
@@ -327,9 +329,9 @@ def _is_never_awaited(calls: ScriptAnalysis, target: ast.Name, await_optional: b
     """Return True if an awaitable in a variable is unused, or used without being awaited."""
     function = calls.enclosing_function(target)
     uses = calls.variable_reads.get((calls.defining_scope(target), target.id), [])
-    if any(isinstance(above, ast.Await) for use in uses for above in calls.ancestors(use)):
+    if any(isinstance(above, ast.Await) for use in uses for above in calls.ancestor_nodes(use)):
         return False
-    if any(_consumes_value(calls.parent(use), use) for use in uses):
+    if any(_consumes_value(calls.parent_node(use), use) for use in uses):
         # The result of `relay` may be read after the script has awaited something else.
         return not await_optional or calls.last_await.get(function, 0) <= target.lineno
     return not uses and not await_optional
@@ -360,7 +362,7 @@ def _missing_settings(calls: ScriptAnalysis, config: Config) -> Iterator[LintErr
             continue
         if name == "authorize" and "must_authenticate" in named:
             continue  # the script checks whether [auth] is enabled
-        member = calls.api_member(call.func)
+        member = calls.resolve_api_member(call.func)
         if member is None or member.signature is None:  # reported as an unknown attribute
             continue
         takes = member.signature.parameters
@@ -369,7 +371,7 @@ def _missing_settings(calls: ScriptAnalysis, config: Config) -> Iterator[LintErr
         if what := CONFIG_CHECKS[name](
             {key: calls.static_value(each) for key, each in given.items()}, config
         ):
-            yield LintError(calls.source_file_of(call).path, call.lineno, f"{name}(): {what}.")
+            yield LintError(calls.source_file_of_node(call).path, call.lineno, f"{name}(): {what}.")
 
 
 def script_config_warnings(script: RoutingScript, path: Path, config: Config) -> Iterator[str]:
@@ -383,7 +385,7 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
         "sender first, or pass targets"
     )
     for call in find_open_relays(calls):
-        location = f"{calls.source_file_of(call).path}:{call.lineno}"
+        location = f"{calls.source_file_of_node(call).path}:{call.lineno}"
         yield f"warning: possible open relay at {location}: relay() {danger}"
     needs_queue = set(script.on_event) - {"call_started", "call_ended"}
     if needs_queue and not config.control.history_hours and not config.webhook.url:
@@ -408,10 +410,10 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
 
 def _unknown_tags(script: RoutingScript, config: Config, path: Path) -> Iterator[LintError]:
     """Yield an error for each `@every` task whose sharing tag is not configured."""
-    names = {*config.cluster.tag_names}
+    names = {*config.cluster.sharing_tag_names}
     for work in script.periodic_tasks:
         tag = work.every[1]  # type: ignore[attr-defined]
-        if tag and tag not in names and config.cluster.is_used:
+        if tag and tag not in names and config.cluster.is_clustering_enabled:
             what = f"every(): [cluster] tags does not list {tag}{_did_you_mean(tag, names)}."
             yield LintError(path, inspect.unwrap(work).__code__.co_firstlineno, what)
 
@@ -503,15 +505,15 @@ def _check_stir_authorities(given: CallArguments, config: Config) -> str:
 
 
 def _check_lookups_enabled(given: CallArguments, config: Config) -> str:
-    return "" if config.uses_lookups else "[lookups] is not enabled"
+    return "" if config.needs_lookup_process else "[lookups] is not enabled"
 
 
 def _check_sql_query(given: CallArguments, config: Config) -> str:
-    return _check_sql_statement(given, encode_query)
+    return _check_sql_statement(given, encode_sql_query)
 
 
 def _check_sql_execute(given: CallArguments, config: Config) -> str:
-    return _check_sql_statement(given, encode_change)
+    return _check_sql_statement(given, encode_sql_write)
 
 
 def _check_sql_statement(

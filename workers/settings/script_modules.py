@@ -15,11 +15,11 @@ SIPHERD_PACKAGES: Final = {"proxy", "sipherd", "workers"}
 LIBRARY_PATHS: Final = [Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib")]
 
 
-def names_used_by(script: CodeType, namespace: dict[str, object]) -> frozenset[str]:
+def collect_used_names(script: CodeType, namespace: dict[str, object]) -> frozenset[str]:
     """Return all names and attributes used by a script and its local modules' functions."""
     codes = [script]
-    for names in local_modules(namespace).values():
-        own = [each for each in names.values() if module_name(each) == names["__name__"]]
+    for names in find_local_modules(namespace).values():
+        own = [each for each in names.values() if defining_module_name(each) == names["__name__"]]
         classes = [each for each in own if isinstance(each, type)]
         for values in (names, *map(vars, classes)):
             codes += _function_code_objects(values.values())
@@ -56,7 +56,7 @@ def walk_code_objects(code: CodeType) -> Iterator[CodeType]:
             yield from walk_code_objects(each)
 
 
-def local_modules(names: dict[str, object]) -> dict[Path, dict[str, object]]:
+def find_local_modules(names: dict[str, object]) -> dict[Path, dict[str, object]]:
     """Return the namespaces of a script's local modules, by file path.
 
     The standard library, installed packages and sipherd itself are excluded.
@@ -65,7 +65,7 @@ def local_modules(names: dict[str, object]) -> dict[Path, dict[str, object]]:
     seen, left = set(), [names]
     while left:
         for value in left.pop().values():
-            name = value.__name__ if isinstance(value, ModuleType) else module_name(value)
+            name = value.__name__ if isinstance(value, ModuleType) else defining_module_name(value)
             module = sys.modules.get(name)
             if name in seen or module is None or name.partition(".")[0] in SIPHERD_PACKAGES:
                 continue
@@ -81,7 +81,7 @@ def local_modules(names: dict[str, object]) -> dict[Path, dict[str, object]]:
     return found
 
 
-def module_name(value: object) -> str:
+def defining_module_name(value: object) -> str:
     """Return the name of the module that defines a function, class or object, or ""."""
     name = getattr(value, "__module__", None)
     return name if isinstance(name, str) else ""

@@ -120,7 +120,7 @@ class _Tracer:
                 variables[name] = self._evaluate(value, variables)
             case ast.Expr(value=ast.Await(value=ast.Call() as call) | (ast.Call() as call)):
                 self._evaluate(call, variables)
-                function = self._calls.called_function(call)
+                function = self._calls.resolve_called_function(call)
                 return function is None or bool(self.returned_by(function))
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 pass
@@ -176,7 +176,7 @@ class _Tracer:
                 operands = self._evaluate(left, variables), self._evaluate(right, variables)
                 return _compare(comparison, *operands)
             case ast.Attribute(value=owner, attr=name):
-                if self._calls.api_class_of(owner) in REQUEST_CLASSES:
+                if self._calls.infer_api_class(owner) in REQUEST_CLASSES:
                     return self._request.get(name, _UNKNOWN)
                 if self._evaluate(owner, variables) is _UNLISTED_SOURCE:
                     return _UNLISTED_SOURCE
@@ -199,7 +199,7 @@ class _Tracer:
     def _call(self, call: ast.Call, variables: Variables) -> object:
         for argument in (*call.args, *(keyword.value for keyword in call.keywords)):
             self._evaluate(argument, variables)
-        if function := self._calls.called_function(call):
+        if function := self._calls.resolve_called_function(call):
             return _common(self.returned_by(function))
         if self._is_relay_without_targets(call):
             self.open_relays[call] = None
@@ -211,7 +211,7 @@ class _Tracer:
     def _is_relay_without_targets(self, call: ast.Call) -> bool:
         match call.func:
             case ast.Attribute(value=owner, attr="relay") if (
-                self._calls.api_class_of(owner) in REQUEST_CLASSES
+                self._calls.infer_api_class(owner) in REQUEST_CLASSES
             ):
                 routing = ("targets", "next_hop", None)
                 named = [each.value for each in call.keywords if each.arg in routing]

@@ -42,7 +42,7 @@ class ClassMember(NamedTuple):
 
 
 @cache
-def class_members(kind: type) -> dict[str, ClassMember]:
+def read_class_members(kind: type) -> dict[str, ClassMember]:
     """Return the attributes and methods of a sipherd class, str or bytes, by name."""
     found: dict[str, ClassMember] = {}
     if kind in (bytes, str):
@@ -53,7 +53,7 @@ def class_members(kind: type) -> dict[str, ClassMember]:
         return found
     for base in reversed(kind.__bases__):
         if base.__module__.startswith(SIPHERD_PREFIXES):
-            found |= class_members(base)
+            found |= read_class_members(base)
     source = ROOT.joinpath(*kind.__module__.split(".")).with_suffix(".py")
     if not source.exists():
         return found

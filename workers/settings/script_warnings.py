@@ -26,7 +26,7 @@ BYTES_METHODS_TAKING_STR: Final = {"decode", "hex"}  # bytes methods that take s
 LintWarning = tuple[ast.expr, str]
 
 
-def lint_warnings(calls: ScriptAnalysis) -> Iterator[LintWarning]:
+def find_lint_warnings(calls: ScriptAnalysis) -> Iterator[LintWarning]:
     """Yield every lint warning as (AST node, message)."""
     for text in calls.sources:
         for node in ast.walk(text.tree):
@@ -52,11 +52,11 @@ def lint_warnings(calls: ScriptAnalysis) -> Iterator[LintWarning]:
 def _check_comparison(
     calls: ScriptAnalysis, one: ast.expr, operator: ast.cmpop, other: ast.expr
 ) -> Iterator[LintWarning]:
-    if isinstance(operator, ast.Eq | ast.NotEq) and calls.type_of(one) is None:
+    if isinstance(operator, ast.Eq | ast.NotEq) and calls.infer_expression_type(one) is None:
         one, other = other, one
     elif not isinstance(operator, ast.Eq | ast.NotEq | ast.In | ast.NotIn):
         return
-    kind, wanted = calls.type_of(one), _static_values(calls, other)
+    kind, wanted = calls.infer_expression_type(one), _static_values(calls, other)
     if kind in TYPE_DESCRIPTIONS and _are_other_string_type(wanted, kind):
         if kind is int and isinstance(one, ast.Subscript):
             what, how = "an element of bytes is an int,", f"{ast.unparse(one.value)}[:1]"
@@ -68,7 +68,7 @@ def _check_comparison(
 def _check_formatting(calls: ScriptAnalysis, node: ast.expr) -> Iterator[LintWarning]:
     """Warn about bytes in an f-string, or in the arguments of `%`, `str` or `str.format`."""
     for value in _formatted_values(calls, node):
-        if calls.type_of(value) is bytes:
+        if calls.infer_expression_type(value) is bytes:
             name = ast.unparse(value)
             yield value, f"`{name}` is bytes and is formatted as b'...': write `{name}.decode()`"
 
@@ -112,7 +112,7 @@ def _is_only_read(calls: ScriptAnalysis, node: ast.expr) -> bool:
     if not isinstance(node, ast.Name):
         return False
     for use in calls.variable_reads.get((calls.defining_scope(node), node.id), ()):
-        match calls.parent(use):
+        match calls.parent_node(use):
             case ast.Compare() | ast.Subscript(ctx=ast.Load()) | ast.For() | ast.comprehension():
                 pass
             case ast.Attribute(attr="get" | "items" | "keys" | "values"):
@@ -130,7 +130,7 @@ def _are_other_string_type(values: list[object], kind: type) -> bool:
 def _check_concatenation(
     calls: ScriptAnalysis, whole: ast.expr, one: ast.expr, other: ast.expr
 ) -> Iterator[LintWarning]:
-    kind, found = calls.type_of(one), [calls.static_value(other)]
+    kind, found = calls.infer_expression_type(one), [calls.static_value(other)]
     if kind in STRING_TYPES and _are_other_string_type(found, kind):
         yield whole, f"{_describe_type(one, kind)}: write {_literal_as(kind, found[0])}"
 
@@ -139,7 +139,7 @@ def _check_string_arguments(calls: ScriptAnalysis, call: ast.Call) -> Iterator[L
     function = call.func
     if not isinstance(function, ast.Attribute) or function.attr in BYTES_METHODS_TAKING_STR:
         return
-    kind = calls.type_of(function.value)
+    kind = calls.infer_expression_type(function.value)
     if kind is None or kind not in STRING_TYPES:
         return
     for each in call.args:
@@ -152,7 +152,7 @@ def _check_string_arguments(calls: ScriptAnalysis, call: ast.Call) -> Iterator[L
 
 
 def _check_uncalled_method(calls: ScriptAnalysis, node: ast.Attribute) -> Iterator[LintWarning]:
-    member, above = calls.api_member(node), calls.parent(node)
+    member, above = calls.resolve_api_member(node), calls.parent_node(node)
     if member is None or member.signature is None:
         return
     is_asked = isinstance(above, ast.If | ast.IfExp | ast.While) and node is above.test
@@ -166,8 +166,8 @@ def _check_uncalled_method(calls: ScriptAnalysis, node: ast.Attribute) -> Iterat
 
 def _check_argument_types(calls: ScriptAnalysis, call: ast.Call) -> Iterator[LintWarning]:
     """Warn about a string passed to a parameter that takes a number or a list."""
-    member = calls.api_member(call.func)
-    if member is None or member.signature is None or any(map(is_starred, call.args)):
+    member = calls.resolve_api_member(call.func)
+    if member is None or member.signature is None or any(map(is_starred_argument, call.args)):
         return
     takes = member.signature.parameters
     given = [*zip(takes, call.args, strict=False)]
@@ -185,13 +185,13 @@ def _check_argument_types(calls: ScriptAnalysis, call: ast.Call) -> Iterator[Lin
 
 
 def _check_called_property(calls: ScriptAnalysis, call: ast.Call) -> Iterator[LintWarning]:
-    member = calls.api_member(call.func)
+    member = calls.resolve_api_member(call.func)
     if member is not None and member.signature is None and member.result_type in NON_CALLABLE_TYPES:
         name = ast.unparse(call.func)
         yield call, f"`{name}` is not a method: remove the `()`"
 
 
-def is_starred(node: ast.expr) -> bool:
+def is_starred_argument(node: ast.expr) -> bool:
     """Return True if a call argument is unpacked with `*`."""
     return isinstance(node, ast.Starred)
 

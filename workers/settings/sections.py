@@ -8,15 +8,15 @@ from pydantic_core import CoreSchema, core_schema
 
 from proxy.limits import bounds
 from proxy.storage.modes import NO_DB
-from workers.settings.cluster import ClusterSettings, MemberSettings
+from workers.settings.cluster import ClusterMembershipSettings, ClusterSettings
 from workers.settings.contents import CONTENTS
 from workers.settings.control import ControlSettings
 from workers.settings.gateways import GatewayName, GatewaySetSettings
 from workers.settings.limits import (
     FloodSettings,
-    LimitSettings,
     OverloadSettings,
     RatelimitSettings,
+    TransactionLimitSettings,
 )
 from workers.settings.media import MediaSettings
 from workers.settings.node import (
@@ -28,7 +28,7 @@ from workers.settings.node import (
 )
 from workers.settings.phones import AuthSettings, LocationSettings, NatSettings, RegistrarSettings
 from workers.settings.push import PushSettings
-from workers.settings.routing import LookupSettings, ResolverSettings, RoutingSettings
+from workers.settings.routing import HttpLookupSettings, ResolverSettings, RoutingSettings
 from workers.settings.script_tables import TableName, TableSettings
 from workers.settings.stir import StirSettings
 from workers.settings.storage import DialogSettings, StorageSettings
@@ -73,8 +73,8 @@ class Config(Section):
     auth: LazySection[AuthSettings] = _default_section(AuthSettings)
     routing: LazySection[RoutingSettings] = _default_section(RoutingSettings)
     resolver: LazySection[ResolverSettings] = _default_section(ResolverSettings)
-    lookups: LazySection[LookupSettings] = _default_section(LookupSettings)
-    limits: LazySection[LimitSettings] = _default_section(LimitSettings)
+    lookups: LazySection[HttpLookupSettings] = _default_section(HttpLookupSettings)
+    limits: LazySection[TransactionLimitSettings] = _default_section(TransactionLimitSettings)
     ratelimit: LazySection[RatelimitSettings] = _default_section(RatelimitSettings)
     flood: LazySection[FloodSettings] = _default_section(FloodSettings)
     overload: LazySection[OverloadSettings] = _default_section(OverloadSettings)
@@ -114,7 +114,7 @@ class Config(Section):
         return max(self.registrar.max_expires, longest)
 
     @property
-    def uses_lookups(self) -> bool:
+    def needs_lookup_process(self) -> bool:
         """True if the lookup process is needed, for HTTP requests or STIR/SHAKEN certificates."""
         return self.uses_http_client or self.stir.authorities is not None
 
@@ -124,22 +124,22 @@ class Config(Section):
         return self.lookups.enabled or bool(self.push.supported_providers or self.webhook.url)
 
     @property
-    def uses_storage(self) -> bool:
+    def needs_storage_process(self) -> bool:
         """True if a storage process is needed: a database is configured or a feature uses one."""
         named = "urls" in self.storage.model_fields_set
         asked = self.auth.enabled or self.dialog.uses_database or self.cluster.uses_database
         return named or asked or bool(self.control.api_token) or self.storage.mode != NO_DB
 
-    def replicated_contents(self, member: MemberSettings) -> frozenset[str]:
+    def replicated_contents(self, member: ClusterMembershipSettings) -> frozenset[str]:
         """Return the names of the kinds of data that a cluster replicates.
 
         These are the cluster's `contents` setting or, if that is omitted, all enabled features.
         """
         if member.contents is not None:
             return frozenset(member.contents)
-        return frozenset(each.name for each in CONTENTS if each.is_default(self))
+        return frozenset(each.name for each in CONTENTS if each.is_replicated_by_default(self))
 
-    def replicates(self, content: str) -> bool:
+    def is_content_replicated(self, content: str) -> bool:
         """Return True if any of this node's clusters replicates the given content."""
         return any(content in self.replicated_contents(each) for each in self.cluster.clusters)
 

@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 from pydantic import AfterValidator, Field, StrictStr
 
-from workers.settings.declaration import RELOADABLE, ValueDescription
+from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
 from workers.settings.extras import missing_packages_hint
 from workers.settings.value_types import FilePath, Seconds, Section, WholeSeconds
 
@@ -35,7 +35,9 @@ def _normalize_repository(value: str) -> str:
     return host
 
 
-Repository = Annotated[StrictStr, AfterValidator(_normalize_repository), ValueDescription("host")]
+Repository = Annotated[
+    StrictStr, AfterValidator(_normalize_repository), SettingValueDocLabel("host")
+]
 
 
 class StirSettings(Section):

@@ -15,7 +15,7 @@ from proxy.storage.modes import (
     DialogMode,
     LocationMode,
 )
-from workers.settings.declaration import RELOADABLE, ValueDescription
+from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
 from workers.settings.value_types import (
     Bytes,
     DatabaseUrl,
@@ -194,7 +194,7 @@ class DialogSettings(Section):
 
     cdr_variables: Annotated[
         tuple[StrictStr, ...],
-        ValueDescription("name"),
+        SettingValueDocLabel("name"),
         Field(max_length=32, examples=[["account"]]),
     ] = ()
     """Dialog variables to include in CDRs."""
@@ -221,11 +221,11 @@ class DialogSettings(Section):
         return self
 
     @property
-    def is_stored(self) -> bool:
+    def is_stored_in_database(self) -> bool:
         """True if dialogs are written to a database."""
         return self.enabled and self.db_mode != NONE
 
     @property
     def uses_database(self) -> bool:
         """True if dialogs or CDRs are written to a database."""
-        return self.is_stored or (self.enabled and self.cdr_tables)
+        return self.is_stored_in_database or (self.enabled and self.cdr_tables)

@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, StrictBool, StrictStr, model_validator
 
-from workers.settings.declaration import ValueDescription
+from workers.settings.declaration import SettingValueDocLabel
 from workers.settings.value_types import (
     Bytes,
     FilePath,
@@ -91,7 +91,7 @@ class StreamSettings(Section):
     servers that pass the client address in X-Forwarded-For.
     """
 
-    origins: Annotated[tuple[Origin, ...], ValueDescription("URL")] = ()
+    origins: Annotated[tuple[Origin, ...], SettingValueDocLabel("URL")] = ()
     """Origins that may open WebSocket connections, such as `"https://phone.example.com"`. Empty:
     any origin.
     """
@@ -101,7 +101,7 @@ class StreamSettings(Section):
     kernel's accept queue.
     """
 
-    udp_bytes: Annotated[WholeNumber, Field(ge=0, le=65_535), ValueDescription("bytes")] = 1_300
+    udp_bytes: Annotated[WholeNumber, Field(ge=0, le=65_535), SettingValueDocLabel("bytes")] = 1_300
     """Requests to a carrier that exceed this size are tried over TCP first; see
     docs/transports.md#how-phones-are-reached. 0: use UDP for any size.
     """
@@ -109,7 +109,9 @@ class StreamSettings(Section):
     unsent_bytes: Annotated[Bytes, Field(ge=65_536, le=1 << 26)] = 1 << 18
     """Maximum unsent data per connection. A peer that exceeds it by not reading is disconnected."""
 
-    memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), ValueDescription("MiB")] = 4_096
+    memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingValueDocLabel("MiB")] = (
+        4_096
+    )
     """Memory limit per process. A TLS connection takes about 17 kB."""
 
     @property
@@ -148,7 +150,7 @@ class TlsSettings(Section):
 
     more: Annotated[
         tuple[CertificatePair, ...],
-        ValueDescription("pair"),
+        SettingValueDocLabel("pair"),
         Field(max_length=256, examples=[[{"certificate": "rsa.pem", "key": "rsa.key"}]]),
     ] = ()
     """Additional certificates with their keys: for other server names, or an RSA certificate for
@@ -183,7 +185,7 @@ class TlsSettings(Section):
         return self
 
     @property
-    def pairs(self) -> tuple[CertificatePair, ...]:
+    def certificate_pairs(self) -> tuple[CertificatePair, ...]:
         """All configured certificates. The first is the default for clients without SNI."""
         if self.certificate is None:
             return ()

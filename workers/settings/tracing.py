@@ -4,14 +4,14 @@ from typing import Annotated, Final
 
 from pydantic import AfterValidator, Field, StrictStr
 
-from workers.settings.declaration import RELOADABLE, ValueDescription
+from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
 from workers.settings.value_types import Section, WholeSeconds, parse_endpoint
 
 HEP_PORT: Final = 9060
 TRANSPORTS: Final = ("udp", "tcp")
 
 
-def normalize_collector(value: str) -> str:
+def normalize_hep_collector(value: str) -> str:
     """Normalize a HEP collector to "transport:address:port". Raise ValueError if invalid."""
     transport, _, address = value.partition(":")
     if transport not in TRANSPORTS:
@@ -23,8 +23,8 @@ class TraceSettings(Section):
     """SIP tracing to Homer or another HEP collector; see docs/tracing.md."""
 
     hep: Annotated[
-        Annotated[StrictStr, AfterValidator(normalize_collector)] | None,
-        ValueDescription("address"),
+        Annotated[StrictStr, AfterValidator(normalize_hep_collector)] | None,
+        SettingValueDocLabel("address"),
         Field(examples=["udp:192.0.2.70:9060"]),
         RELOADABLE,
     ] = None

@@ -23,7 +23,7 @@ from pydantic import (
 
 from proxy.limits.source import Network
 from workers.settings.database_url import parse_database_url, resolve_secret
-from workers.settings.declaration import ValueDescription
+from workers.settings.declaration import SettingValueDocLabel
 
 SIP_PORT = 5060
 SIPS_PORT = 5061
@@ -169,36 +169,54 @@ def validate_directory_path(value: Path) -> Path:
     return value
 
 
-FilePath = Annotated[Path, BeforeValidator(_resolve_path), ValueDescription("file")]
-Domain = Annotated[StrictStr, AfterValidator(_normalize_domain), ValueDescription("domain name")]
-ListenAddress = Annotated[
-    Endpoint, BeforeValidator(partial(_parse_listen_address, SIP_PORT)), ValueDescription("address")
+FilePath = Annotated[Path, BeforeValidator(_resolve_path), SettingValueDocLabel("file")]
+Domain = Annotated[
+    StrictStr, AfterValidator(_normalize_domain), SettingValueDocLabel("domain name")
 ]
-Secret = Annotated[StrictStr, BeforeValidator(_resolve_secret_setting), ValueDescription("text")]
+ListenAddress = Annotated[
+    Endpoint,
+    BeforeValidator(partial(_parse_listen_address, SIP_PORT)),
+    SettingValueDocLabel("address"),
+]
+Secret = Annotated[
+    StrictStr, BeforeValidator(_resolve_secret_setting), SettingValueDocLabel("text")
+]
 TlsAddress = Annotated[
     Endpoint,
     BeforeValidator(partial(_parse_listen_address, SIPS_PORT)),
-    ValueDescription("address"),
+    SettingValueDocLabel("address"),
 ]
 WsAddress = Annotated[
-    Endpoint, BeforeValidator(partial(_parse_listen_address, WS_PORT)), ValueDescription("address")
+    Endpoint,
+    BeforeValidator(partial(_parse_listen_address, WS_PORT)),
+    SettingValueDocLabel("address"),
 ]
 WssAddress = Annotated[
-    Endpoint, BeforeValidator(partial(_parse_listen_address, WSS_PORT)), ValueDescription("address")
+    Endpoint,
+    BeforeValidator(partial(_parse_listen_address, WSS_PORT)),
+    SettingValueDocLabel("address"),
 ]
-DatabaseUrl = Annotated[StrictStr, BeforeValidator(_resolve_database_url), ValueDescription("URL")]
-NameServer = Annotated[Endpoint, BeforeValidator(_parse_name_server), ValueDescription("address")]
-NetworkAddress = Annotated[Network, BeforeValidator(_parse_network), ValueDescription("network")]
+DatabaseUrl = Annotated[
+    StrictStr, BeforeValidator(_resolve_database_url), SettingValueDocLabel("URL")
+]
+NameServer = Annotated[
+    Endpoint, BeforeValidator(_parse_name_server), SettingValueDocLabel("address")
+]
+NetworkAddress = Annotated[
+    Network, BeforeValidator(_parse_network), SettingValueDocLabel("network")
+]
 EmergencyName = Annotated[
-    StrictStr, AfterValidator(_normalize_emergency_name), ValueDescription("name")
+    StrictStr, AfterValidator(_normalize_emergency_name), SettingValueDocLabel("name")
 ]
-ProfileName = Annotated[StrictStr, AfterValidator(_validate_profile_name), ValueDescription("name")]
+ProfileName = Annotated[
+    StrictStr, AfterValidator(_validate_profile_name), SettingValueDocLabel("name")
+]
 WholeNumber = StrictInt
 Fraction = Annotated[float, Field(strict=True, allow_inf_nan=False)]
-Seconds = Annotated[Fraction, ValueDescription("s")]
-WholeSeconds = Annotated[WholeNumber, ValueDescription("s")]
-Milliseconds = Annotated[WholeNumber, ValueDescription("ms")]
-Bytes = Annotated[WholeNumber, ValueDescription("bytes")]
+Seconds = Annotated[Fraction, SettingValueDocLabel("s")]
+WholeSeconds = Annotated[WholeNumber, SettingValueDocLabel("s")]
+Milliseconds = Annotated[WholeNumber, SettingValueDocLabel("ms")]
+Bytes = Annotated[WholeNumber, SettingValueDocLabel("bytes")]
 
 
 class Section(BaseModel):

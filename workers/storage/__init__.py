@@ -5,9 +5,9 @@ SQLAlchemy and the driver are imported after the fork, so no other process loads
 
 from __future__ import annotations
 
-from workers.runtime.child import Child, import_entry_point
+from workers.runtime.child import ChildProcessContext, import_entry_point
 
 
-def run(child: Child) -> int:
+def run(child: ChildProcessContext) -> int:
     """Run the storage process until it is told to stop, and return the exit status."""
     return import_entry_point("workers.storage.process", "serve")(child)

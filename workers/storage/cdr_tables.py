@@ -18,17 +18,18 @@ from sqlalchemy import Column, Connection, Engine, MetaData, Table, delete, inse
 
 from proxy.constants import reason_phrase
 from proxy.storage import schema
-from workers.runtime.child import Child
-from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadStatement, Database
+from workers.runtime.child import ChildProcessContext
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
-from workers.system.rotated_files import latest_files
+from workers.system.rotated_files import list_recent_rotated_files
 
 CDRS_PER_TRANSACTION: Final = 500  # CDR lines per transaction
 BLOCK_BYTES: Final = 1 << 20
 POLL_INTERVAL_S: Final = 1.0
 REJECTED_RETRY_S: Final = 30.0  # delay before retrying a database that rejected the rows
-SECOND_ROW_ID_OFFSET: Final = 1 << 30  # added to the node id for the row that stores `first_ms`
+# added to the node id for the row that stores `first_call_end_ms`
+SECOND_ROW_ID_OFFSET: Final = 1 << 30
 _progress_columns: Final = schema.accounted.c
 
 CdrFields = Mapping[str, Any]
@@ -40,9 +41,10 @@ class CdrFilePosition(NamedTuple):
     The file is identified by the dialog ID of its first call, and the point by a byte offset.
     """
 
-    first_did: str
+    first_dialog_id: str
     position: int
-    first_ms: int = 0  # end time of that call; identifies older files once this one is deleted
+    # end time of that call; identifies older files once this one is deleted
+    first_call_end_ms: int = 0
 
 
 def read_next_cdrs(
@@ -50,12 +52,12 @@ def read_next_cdrs(
 ) -> tuple[list[CdrFields], CdrFilePosition | None]:
     """Read the next batch of CDRs after a position. Return them with the new position."""
     files = _list_cdr_files(path)
-    names = [top.first_did for top, _ in files]
-    start = names.index(place.first_did) if place and place.first_did in names else 0
+    names = [top.first_dialog_id for top, _ in files]
+    start = names.index(place.first_dialog_id) if place and place.first_dialog_id in names else 0
     for top, file in files[start:]:
-        if place and top.first_ms < place.first_ms and file != path:
+        if place and top.first_call_end_ms < place.first_call_end_ms and file != path:
             continue
-        position = place.position if place and place.first_did == top.first_did else 0
+        position = place.position if place and place.first_dialog_id == top.first_dialog_id else 0
         with file.open("rb") as opened:
             opened.seek(position)
             lines = opened.read(BLOCK_BYTES).split(b"\n")[:-1][:CDRS_PER_TRANSACTION]
@@ -72,7 +74,7 @@ def _list_cdr_files(path: Path) -> list[tuple[CdrFilePosition, Path]]:
     back to it.
     """
     found: dict[CdrFilePosition, list[Path]] = {}
-    for file in latest_files(path):
+    for file in list_recent_rotated_files(path):
         if file.is_file():
             with file.open("rb") as opened:
                 first = _parse_cdr_line(opened.readline())
@@ -110,8 +112,8 @@ def _cdr_to_row(
         "callid": detail["call_id"],
         "sip_code": str(detail["code"]),
         "sip_reason": detail.get("phrase") or reason_phrase(detail["code"]).decode(),
-        "time": clock.to_datetime(int(moment)),
-        "created": clock.to_datetime(int(detail["start"])),
+        "time": clock.to_datetime_string(int(moment)),
+        "created": clock.to_datetime_string(int(detail["start"])),
         "setuptime": int(moment) - int(detail["start"]),
         "duration": -(-ms_duration // 1_000),  # round up to whole seconds, as OpenSIPS does
         "ms_duration": ms_duration,
@@ -132,7 +134,7 @@ def _cdr_to_row(
 class CdrTableWriter:
     """Copies new lines of the CDR file to every SQL database."""
 
-    def __init__(self, child: Child, databases: list[Database]) -> None:
+    def __init__(self, child: ChildProcessContext, databases: list[Database]) -> None:
         self._child = child
         dialog = child.config.dialog
         self._path = dialog.cdr_file if dialog.cdr_tables else None
@@ -160,12 +162,12 @@ class CdrTableWriter:
                     more = True
                 else:
                     self._caught_up_at[database] = (file.st_ino, file.st_size)
-            except BadStatement as error:
+            except SqlStatementRejected as error:
                 self._due[database] = now + REJECTED_RETRY_S
                 self._child.log.error(
                     "cannot write CDRs, will retry", database=database.name, reason=error
                 )
-            except (OSError, Unavailable):
+            except (OSError, DatabaseUnavailable):
                 continue
         return more
 
@@ -175,9 +177,9 @@ class CdrTableWriter:
         Return False if there was nothing to write.
         """
         try:
-            return database.transaction(self._copy_batch)
-        except BadStatement:
-            return database.transaction(partial(self._copy_batch, plainly=True))
+            return database.run_in_transaction(self._copy_batch)
+        except SqlStatementRejected:
+            return database.run_in_transaction(partial(self._copy_batch, plainly=True))
 
     def _copy_batch(self, connection: Connection, plainly: bool = False) -> bool:
         assert self._path is not None
@@ -201,8 +203,8 @@ class CdrTableWriter:
                 connection.execute(insert(table), list(alike))
         connection.execute(delete(schema.accounted).where(ours))
         both = [
-            (node, place.first_did, place.position),
-            (node + SECOND_ROW_ID_OFFSET, "", place.first_ms),
+            (node, place.first_dialog_id, place.position),
+            (node + SECOND_ROW_ID_OFFSET, "", place.first_call_end_ms),
         ]
         connection.execute(insert(schema.accounted).values(both))
         return True

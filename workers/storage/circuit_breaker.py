@@ -16,11 +16,11 @@ MAX_BACKOFF_S: Final = 5.0
 FAILURE_STREAK_S: Final = 60.0
 
 
-class Unavailable(Exception):
+class DatabaseUnavailable(Exception):
     """The database cannot be used now. Its circuit breaker schedules the next attempt."""
 
 
-class ReadOnlyDatabase(Unavailable):
+class ReadOnlyDatabase(DatabaseUnavailable):
     """The server is a standby or is set to read-only. Nothing was written; queries still work."""
 
 
@@ -39,7 +39,7 @@ class CircuitBreaker:
         self.retry_at = 0.0
         self.allowed = True  # set by the operator with db_set
 
-    def may_try(self, now: float) -> bool:
+    def allows_attempt(self, now: float) -> bool:
         """Return True if the database is allowed and is either up or due for a retry."""
         return self.allowed and (self.failures == 0 or now >= self.retry_at)
 
@@ -93,7 +93,7 @@ class MonitoredDatabase:
         """Return True if the database may be used, starting a background probe if it was down."""
         if not self.breaker.failures or self._probe_state is True:
             return self.breaker.allowed
-        if self._probe_state is None and self.breaker.may_try(time.monotonic()):
+        if self._probe_state is None and self.breaker.allows_attempt(time.monotonic()):
             self._probe_state = False
             threading.Thread(target=self._run_probe, daemon=True).start()
         return False

@@ -19,7 +19,7 @@ from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
 from proxy.limits.measures import SLOW_US
 from proxy.shm.process_table import Counters
 from workers.runtime.logs import Log
-from workers.storage.circuit_breaker import MonitoredDatabase, ReadOnlyDatabase, Unavailable
+from workers.storage.circuit_breaker import DatabaseUnavailable, MonitoredDatabase, ReadOnlyDatabase
 from workers.storage.database_errors import (
     DatabaseErrorKind,
     attach_sqlstate,
@@ -56,19 +56,19 @@ _READ_ONLY_QUERIES: Final = {
 Result = TypeVar("Result")
 
 
-class BadStatement(Exception):
+class SqlStatementRejected(Exception):
     """The database rejected a statement, and a retry would fail too."""
 
 
-class BadSchema(BadStatement):
+class SqlSchemaMismatch(SqlStatementRejected):
     """A table or column does not exist."""
 
 
-class StatementTimeout(BadStatement):
+class StatementTimeout(SqlStatementRejected):
     """The database aborted a query that exceeded its time limit."""
 
 
-class UnsupportedCharacters(BadStatement):
+class UnsupportedCharacters(SqlStatementRejected):
     """Raised when a string has characters outside the column's character set.
 
     No row of the table can contain such a string.
@@ -76,8 +76,8 @@ class UnsupportedCharacters(BadStatement):
 
 
 EXCEPTION_BY_ERROR_KIND: Final = {
-    DatabaseErrorKind.STATEMENT: BadStatement,
-    DatabaseErrorKind.SCHEMA: BadSchema,
+    DatabaseErrorKind.STATEMENT: SqlStatementRejected,
+    DatabaseErrorKind.SCHEMA: SqlSchemaMismatch,
     DatabaseErrorKind.CHARSET: UnsupportedCharacters,
     DatabaseErrorKind.TIMEOUT: StatementTimeout,
 }
@@ -116,15 +116,18 @@ class Database(MonitoredDatabase):
         self._has_written = False  # whether the current transaction modifies data
         event.listen(self.engine, "before_cursor_execute", self._on_statement)
 
-    def transaction(self, work: Callable[[Connection], Result], read_only: bool = False) -> Result:
+    def run_in_transaction(
+        self, work: Callable[[Connection], Result], read_only: bool = False
+    ) -> Result:
         """Run `work` in a transaction, retrying after a conflict with another transaction.
 
-        Raise Unavailable if the database is down and `BadStatement` if it rejects a statement. With
-        `read_only`, the work is a read-only query and is not retried after a timeout. Raise
-        ReadOnlyDatabase, a kind of Unavailable, if the work writes to a read-only server.
+        Raise Unavailable if the database is down and `SqlStatementRejected` if it rejects a
+        statement. With `read_only`, the work is a read-only query and is not retried after a
+        timeout. Raise ReadOnlyDatabase, a kind of Unavailable, if the work writes to a read-only
+        server.
         """
         if not self.is_available():
-            raise Unavailable(self.last_error)
+            raise DatabaseUnavailable(self.last_error)
         until = time.monotonic() + RETRY_WINDOW_S
         self._has_written = False
         for attempt in range(1, RETRIES + 1):
@@ -132,7 +135,7 @@ class Database(MonitoredDatabase):
                 result = self._attempt(work)
             # SQLite cannot store integers above 64 bits; a stored text may be invalid
             except (OverflowError, UnicodeDecodeError) as error:
-                raise BadStatement(str(error)) from None
+                raise SqlStatementRejected(str(error)) from None
             except UnicodeEncodeError as error:  # the URL's `charset` cannot encode the text
                 raise UnsupportedCharacters(str(error)) from None
             except SQLAlchemyError as error:
@@ -157,7 +160,7 @@ class Database(MonitoredDatabase):
                 self.on_success(self._has_written)
                 return result
         self.on_failure(self._has_written)
-        raise Unavailable(self.last_error)
+        raise DatabaseUnavailable(self.last_error)
 
     def is_writable(self) -> bool:
         """Return True if the database is available and is neither a standby nor read-only.
@@ -174,10 +177,10 @@ class Database(MonitoredDatabase):
                 threading.Thread(target=self._watch_for_promotion, daemon=True).start()
                 return False
             try:
-                self._on_role_checked(self.transaction(is_read_only_server, read_only=True))
-            except Unavailable:
+                self._on_role_checked(self.run_in_transaction(is_read_only_server, read_only=True))
+            except DatabaseUnavailable:
                 return False
-            except BadStatement:  # an SQL proxy may not pass the query on
+            except SqlStatementRejected:  # an SQL proxy may not pass the query on
                 self._on_role_checked(is_read_only=False)
         return not self.is_read_only
 
@@ -219,9 +222,9 @@ class Database(MonitoredDatabase):
             return database_error_text(error)
         return ""
 
-    def fetch(self, statement: Executable, **values: Any) -> Sequence[Any]:
+    def fetch_rows(self, statement: Executable, **values: Any) -> Sequence[Any]:
         """Run one query in a transaction and return its rows."""
-        return self.transaction(
+        return self.run_in_transaction(
             lambda connection: connection.execute(statement, values).all(), read_only=True
         )
 
@@ -340,7 +343,7 @@ def _sqlite_engine(url: URL, reading: bool, _: int) -> Engine:
 def _postgresql_engine(url: URL, reading: bool, longest_s: int) -> Engine:
     from workers.storage import postgresql
 
-    return postgresql.make_engine(
+    return postgresql.make_postgresql_engine(
         url,
         reading,
         longest_s,
@@ -421,7 +424,7 @@ def redact_url(url: URL) -> str:
     return url.difference_update_query(hidden).render_as_string(hide_password=True)
 
 
-def count_statements(counters: Counters, engines: Engine | type[Engine] = Engine) -> None:
+def install_statement_counters(counters: Counters, engines: Engine | type[Engine] = Engine) -> None:
     """Register event hooks that count all SQL statements and the slow ones."""
 
     def begins(connection: Connection, *_: Any) -> None:

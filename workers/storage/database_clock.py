@@ -50,7 +50,7 @@ class DatabaseClock:
         self._offset = offset or 0
         return int(now)
 
-    def to_datetime(self, seconds: int) -> str:
+    def to_datetime_string(self, seconds: int) -> str:
         """Format a Unix time as a DATETIME string."""
         if self.uses_local_time:
             return _format_datetime(seconds + time.localtime(seconds).tm_gmtoff)

@@ -17,14 +17,14 @@ from proxy.shm.change_reader import TableChange
 from proxy.shm.table_ids import DIALOGS, LOCATION
 from proxy.storage.backends import backend_for_url
 from proxy.storage.modes import MIRRORED_MODES, NO_DB
-from workers.runtime.child import Child
-from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadStatement, Database
-from workers.storage.dialog_mirror import DialogMirror
+from workers.runtime.child import ChildProcessContext
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import Database, SqlStatementRejected
+from workers.storage.dialog_mirror import DialogSqlMirror
 from workers.storage.kamailio_schema import has_kamailio_location
-from workers.storage.key_value_mirror import KeyValueGroup, KeyValueMirror
-from workers.storage.location_mirror import LocationMirror
-from workers.storage.mirror import version_at
+from workers.storage.key_value_mirror import KeyValueServerGroup, LocationKeyValueMirror
+from workers.storage.location_mirror import LocationSqlMirror
+from workers.storage.mirror import record_version_for_time
 from workers.storage.mirrored_table import MirroredTable
 from workers.storage.record_store import store_class_for_url
 from workers.storage.store_group import DatabaseGroup, MirroredDatabase
@@ -38,7 +38,7 @@ Result = TypeVar("Result")
 class DatabaseSet:
     """All databases of a node, in the order of their URLs."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         settings = child.config.storage
         self.child = child
         self.policy = settings.policy
@@ -51,7 +51,7 @@ class DatabaseSet:
             if kind := store_class_for_url(url):
                 store = kind(url, child.log)
                 store.counters = child.tables.slots.counters(child.slot)
-                shared.append(MirroredDatabase(store, [KeyValueMirror(child, store)]))
+                shared.append(MirroredDatabase(store, [LocationKeyValueMirror(child, store)]))
                 self.stores.append(shared[-1])
             else:
                 database = Database(url, child.log, heartbeat=child.heartbeat_only)
@@ -62,7 +62,7 @@ class DatabaseSet:
         others = [store for store in self.stores if store not in shared]
         self.groups = [
             kind(stores, settings.policy, child.log, self.loaded)
-            for kind, stores in ((KeyValueGroup, shared), (DatabaseGroup, others))
+            for kind, stores in ((KeyValueServerGroup, shared), (DatabaseGroup, others))
             if stores
         ]
         self.queued_until = 0  # Unix time up to which all changes have been queued
@@ -72,16 +72,18 @@ class DatabaseSet:
 
     # -- Queries ---------------------------------------------------------------------------------
 
-    def fetch(self, statement: Executable, **values: Any) -> Sequence[Any]:
+    def fetch_rows(self, statement: Executable, **values: Any) -> Sequence[Any]:
         """Run a query on the first database that responds. Raise Unavailable if none does.
 
         Without any SQL database, the result is empty.
         """
         if not self.databases:
             return []
-        return self._run_with_failover(lambda database: database.fetch(statement, **values))
+        return self._run_with_failover(lambda database: database.fetch_rows(statement, **values))
 
-    def transaction(self, work: Callable[[Connection], Result], writes: bool = True) -> Result:
+    def run_in_transaction(
+        self, work: Callable[[Connection], Result], writes: bool = True
+    ) -> Result:
         """Run a transaction on the first available database. Raise Unavailable if there is none.
 
         Read-only servers are used only if `writes` is False.
@@ -89,8 +91,8 @@ class DatabaseSet:
 
         def run(database: Database) -> Result:
             if writes and not database.is_writable():
-                raise Unavailable(database.last_error)
-            return database.transaction(work)
+                raise DatabaseUnavailable(database.last_error)
+            return database.run_in_transaction(work)
 
         return self._run_with_failover(run, rotate=False)
 
@@ -101,23 +103,23 @@ class DatabaseSet:
             order = order[self._round_robin_index :] + order[: self._round_robin_index]
         else:  # a standby may lag behind its primary
             order = sorted(order, key=lambda database: database.is_read_only)
-        reason = Unavailable("no database is available")
+        reason = DatabaseUnavailable("no database is available")
         for database in order:
             try:
                 return ask(database)
-            except Unavailable as error:
+            except DatabaseUnavailable as error:
                 reason = error
         raise reason
 
     # -- Mirrored tables -------------------------------------------------------------------------
 
     @property
-    def mirrors(self) -> list[MirroredTable[Any]]:
+    def mirrored_tables(self) -> list[MirroredTable[Any]]:
         """All mirrored tables of all databases."""
         return [each for store in self.stores for each in store.mirrors]
 
     @property
-    def active(self) -> list[MirroredDatabase]:
+    def active_databases(self) -> list[MirroredDatabase]:
         """The databases that currently receive writes."""
         return [store for group in self.groups for store in group.active]
 
@@ -126,7 +128,7 @@ class DatabaseSet:
         """True if every group of databases has at least one active database."""
         return all(group.active for group in self.groups)
 
-    def has_loaded(self, tables: set[int]) -> bool:
+    def are_tables_loaded(self, tables: set[int]) -> bool:
         """Return True if these tables are loaded from their databases.
 
         With both SQL and key-value groups, the tables of a group that is down are not waited for.
@@ -134,48 +136,50 @@ class DatabaseSet:
         missing = tables - self.loaded
         if len(self.groups) == 1:
             return not missing
-        return not any(group.stores_any_of(missing) and not group.is_down for group in self.groups)
+        return not any(
+            group.mirrors_any_table(missing) and not group.is_down for group in self.groups
+        )
 
-    def select_active(self) -> None:
+    def select_active_databases(self) -> None:
         """Select the databases that receive writes, and synchronize them."""
         for group in self.groups:
-            group.select_active()
+            group.select_active_databases()
 
     def rewrite_dialogs(self) -> None:
         """Schedule a rewrite of all active dialogs and the deletion of all other dialog rows."""
-        for each in self.mirrors:
-            if isinstance(each, DialogMirror):
+        for each in self.mirrored_tables:
+            if isinstance(each, DialogSqlMirror):
                 each.needs_rewrite = True
                 each.retry_at = 0.0
-                each.invalidate()
+                each.discard_known_state()
 
     def resync_table(self, table_id: int) -> None:
         """Discard the cached state of a table and compare it with every database again."""
-        for each in self.mirrors:
+        for each in self.mirrored_tables:
             if each.table_id == table_id:
-                each.invalidate()
+                each.discard_known_state()
         for group in self.groups:
             group.active = []
-        self.select_active()
+        self.select_active_databases()
 
     def queue_changes(self, changes: list[TableChange]) -> None:
         """Queue changes for every database that is in sync, even if it is temporarily down."""
-        for each in self.mirrors:
+        for each in self.mirrored_tables:
             if each.is_in_sync:
                 mine = [change for change in changes if change.table == each.table_id]
-                each.queue_keys([change.key for change in mine if change.stripe < 0])
+                each.queue_changed_keys([change.key for change in mine if change.stripe < 0])
                 for change in mine:
                     if change.stripe >= 0:
-                        each.queue_stripe(change.stripe)
+                        each.queue_stripe_records(change.stripe)
 
-    def queue_all(self) -> None:
+    def queue_all_records(self) -> None:
         """Queue every in-memory record for comparison with the databases.
 
         This is needed when notifications of table changes were missed.
         """
-        for each in self.mirrors:
+        for each in self.mirrored_tables:
             if each.is_in_sync:
-                each.queue_all()
+                each.queue_all_records()
 
     def continue_rescan(self) -> bool:
         """Run one step of rescanning databases that were down. Return True if more remains."""
@@ -196,24 +200,27 @@ class DatabaseSet:
         database = next(filter(Database.is_available, self.databases), None)
         if database is None:
             return
-        with suppress(Unavailable):
+        with suppress(DatabaseUnavailable):
             try:
-                if database.transaction(has_kamailio_location, read_only=True):
-                    LocationMirror(self.child, database).import_kamailio_contacts()
-            except BadStatement as error:
+                if database.run_in_transaction(has_kamailio_location, read_only=True):
+                    LocationSqlMirror(self.child, database).import_kamailio_contacts()
+            except SqlStatementRejected as error:
                 self.child.log.warning("cannot read the table location", reason=error)
             self._is_import_pending = False
             database.drop_connection()  # this mode may not need one again
 
     def flush(self, table_id: int) -> bool:
         """Write a table's pending changes. Return True if all active databases now have them."""
-        group = next(each for each in self.groups if each.stores_any_of({table_id}))
+        group = next(each for each in self.groups if each.mirrors_any_table({table_id}))
         return group.flush(table_id, self.queued_until)
 
     def pop_rejected_writes(self) -> set[int]:
         """Return and clear the hashes of registration writes that all active databases rejected."""
         phones = [
-            each for store in self.active for each in store.mirrors if each.table_id == LOCATION
+            each
+            for store in self.active_databases
+            for each in store.mirrors
+            if each.table_id == LOCATION
         ]
         refused = set.intersection(*(each.rejected_writes for each in phones)) if phones else set()
         for each in phones:
@@ -231,25 +238,25 @@ class DatabaseSet:
             (LOCATION, min, settings.max_registration_seconds),
             (DIALOGS, max, settings.dialog.default_timeout),
         ):
-            whole = [each.complete_at for each in self.mirrors if each.table_id == table_id]
+            whole = [each.complete_at for each in self.mirrored_tables if each.table_id == table_id]
             if whole:
                 told = all_of(whole) - IN_FLIGHT_MARGIN_S
-                found[str(table_id)] = version_at(max(told, now - longest, 0))
+                found[str(table_id)] = record_version_for_time(max(told, now - longest, 0))
         return found
 
     @property
     def is_in_sync(self) -> bool:
         """True if all tables of all active databases are in sync and writable."""
-        return all(each.is_in_sync for store in self.active for each in store.mirrors)
+        return all(each.is_in_sync for store in self.active_databases for each in store.mirrors)
 
     @property
-    def pending(self) -> int:
+    def pending_write_count(self) -> int:
         """The number of records that have yet to be written."""
-        return max([store.pending for store in self.stores], default=0)
+        return max([store.pending_write_count for store in self.stores], default=0)
 
-    def status(self) -> list[dict[str, Any]]:
+    def status_per_database(self) -> list[dict[str, Any]]:
         """Return the state of each database for `db_status`."""
-        active = self.active
+        active = self.active_databases
         return [
             {
                 "url": store.database.name,
@@ -257,7 +264,7 @@ class DatabaseSet:
                 "allowed": store.database.breaker.allowed,
                 "in_use": store in active,
                 "current": store.is_up_to_date,
-                "pending": store.pending,
+                "pending": store.pending_write_count,
                 "repeated": store.database.retry_count,
                 "error": store.database.last_error,
             }
@@ -276,13 +283,13 @@ class DatabaseSet:
 
 
 def _create_sql_mirrors(
-    child: Child, database: Database, stores_location: bool
+    child: ChildProcessContext, database: Database, stores_location: bool
 ) -> list[MirroredTable[Any]]:
     """Create the mirrors of the tables that an SQL database is to store."""
     mirrors: list[MirroredTable[Any]] = []
     if child.config.storage.mode in MIRRORED_MODES and stores_location:
-        mirrors.append(LocationMirror(child, database))
+        mirrors.append(LocationSqlMirror(child, database))
     dialogs, profiles = child.tables.dialogs, child.tables.profiles
-    if child.config.dialog.is_stored and dialogs is not None and profiles is not None:
-        mirrors.append(DialogMirror(child, database, dialogs, profiles))
+    if child.config.dialog.is_stored_in_database and dialogs is not None and profiles is not None:
+        mirrors.append(DialogSqlMirror(child, database, dialogs, profiles))
     return mirrors

@@ -6,20 +6,20 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from proxy.dialog.deadlines import next_check_time, presume_ack
+from proxy.dialog.deadlines import confirm_without_ack, next_check_time
 from proxy.dialog.decoded import DialogRecord, decode, encode
 from proxy.dialog.layout import AT_STATE
-from proxy.dialog.profiles import Profiles
-from proxy.dialog.record import did_of, gauge_units, is_well_formed
+from proxy.dialog.profiles import DialogProfiles
+from proxy.dialog.record import dialog_gauge_weight, is_record_well_formed, read_dialog_id
 from proxy.dialog.rows import (
     STORED_STATES,
     ascii_only_row,
-    base_version_of,
+    dialog_record_from_row,
     dialog_row,
-    read_row,
-    version_of,
+    read_row_base_version,
+    read_row_version,
 )
-from proxy.dialog.store import version_of as stored_version
+from proxy.dialog.store import dialog_record_version as stored_version
 from proxy.errors import CorruptRecord, ShmError
 from proxy.registrar.row_differences import IN_DOUBT, NO_ROWS, RowChanges, make_known_rows
 from proxy.registrar.rows import Row
@@ -29,18 +29,18 @@ from proxy.shm.profile_table import ProfileTable
 from proxy.shm.table_ids import DIALOGS
 from proxy.storage import statements
 from proxy.versions.hlc import HybridClock
-from workers.runtime.child import Child
-from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadSchema, Database
-from workers.storage.mirror import SqlMirror, version_at
-from workers.tables.dialogs import dialog_intervals, join_profiles
+from workers.runtime.child import ChildProcessContext
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import Database, SqlSchemaMismatch
+from workers.storage.mirror import SqlMirror, record_version_for_time
+from workers.tables.dialogs import add_dialog_to_profiles, dialog_intervals
 
 ROWS_PER_PAGE: Final = 1_000  # rows may be large
 MAX_CLOCK_LEAD_S: Final = 86_400
 RETRY_S: Final = 15.0  # delay before retrying a table with the wrong schema
 
 
-class DialogMirror(SqlMirror):
+class DialogSqlMirror(SqlMirror):
     """Keeps the `dialog` table of one SQL database in sync with the in-memory dialog table.
 
     Each active dialog has one row. Other nodes that write to the table are told apart by node ID,
@@ -48,29 +48,37 @@ class DialogMirror(SqlMirror):
     """
 
     version_column = statements.DIALOG
-    page_rows = ROWS_PER_PAGE
-    is_required = False
+    rows_per_page = ROWS_PER_PAGE
+    is_required_for_database = False
 
     def __init__(
-        self, child: Child, database: Database, dialogs: DialogTable, profiles: ProfileTable
+        self,
+        child: ChildProcessContext,
+        database: Database,
+        dialogs: DialogTable,
+        profiles: ProfileTable,
     ) -> None:
         super().__init__(child, database, DIALOGS, dialogs)
         settings = child.config.dialog
         self.dialogs = dialogs
         self.profile_table = profiles
-        self.declared_profiles = Profiles(profiles, settings.profiles, settings.profiles_no_value)
+        self.declared_profiles = DialogProfiles(
+            profiles, settings.profiles, settings.profiles_no_value
+        )
         self.node = child.config.node.id
-        self.replicates_dialogs = child.config.replicates("dialogs")
+        self.replicates_dialogs = child.config.is_content_replicated("dialogs")
         self.clock = HybridClock()
         self.needs_rewrite = False  # rewrite all active dialogs and delete all other rows
-        self.startup_version = version_at(int(child.tables.slots.row(0).started_at))
+        self.startup_version = record_version_for_time(
+            int(child.tables.slots.read_row(0).started_at)
+        )
 
-    def diff_record(self, key: bytes, payload: bytes | None) -> RowChanges | None:
+    def compute_row_changes(self, key: bytes, payload: bytes | None) -> RowChanges | None:
         """Return the SQL row changes that bring the database up to date with a dialog record.
 
         A dialog has one row while it is active. Return None if nothing has to be written.
         """
-        had = self.known.get(key, NO_ROWS).versions
+        had = self.known.get(key, NO_ROWS).versions_by_row_id
         if payload is None or not self._is_active(payload):
             return RowChanges([], had, [], None) if had else None
         version = stored_version(payload)
@@ -98,31 +106,33 @@ class DialogMirror(SqlMirror):
     @staticmethod
     def _is_active(payload: bytes | None) -> bool:
         return (
-            payload is not None and is_well_formed(payload) and payload[AT_STATE] in STORED_STATES
+            payload is not None
+            and is_record_well_formed(payload)
+            and payload[AT_STATE] in STORED_STATES
         )
 
-    def on_bad_schema(self, error: BadSchema) -> Unavailable:
+    def on_bad_schema(self, error: SqlSchemaMismatch) -> DatabaseUnavailable:
         """Suspend writes to the `dialog` table after a schema error, and retry them periodically.
 
         Registrations are still written.
         """
         if self.is_in_sync or not self.retry_at:
             self.child.log.error("dialogs not written", database=self.database.name, error=error)
-        self.invalidate()
+        self.discard_known_state()
         self.retry_at = time.monotonic() + RETRY_S
-        return Unavailable(str(error))
+        return DatabaseUnavailable(str(error))
 
-    def ascii_row(self, row: Row) -> Row:
+    def escape_row_to_ascii(self, row: Row) -> Row:
         """Return the row with its text escaped to ASCII."""
         return ascii_only_row(row)
 
-    def reconcile(self) -> int:
+    def reconcile_with_database(self) -> int:
         """Compare the in-memory dialogs with the database; return the number of changed records.
 
         If a rewrite of all dialogs was requested, all rows count as outdated, and unreadable rows
         are treated as belonging to this node.
         """
-        changed = super().reconcile()
+        changed = super().reconcile_with_database()
         for key, known in list(self.known.items()) if self.needs_rewrite else ():
             if self._is_active(self.table.read_with_stamp(key)[0]):
                 self.known[key] = known._replace(static_digest=IN_DOUBT)
@@ -138,8 +148,8 @@ class DialogMirror(SqlMirror):
         changed = 0
         for row in rows:
             try:
-                record = read_row(row)
-                if record.owner in (0, self.node) or self.replicates_dialogs:
+                record = dialog_record_from_row(row)
+                if record.owner_node in (0, self.node) or self.replicates_dialogs:
                     changed += self._load_dialog(record, row)
                     self._remember_row(record, row)
             except (CorruptRecord, ShmError) as error:
@@ -152,7 +162,9 @@ class DialogMirror(SqlMirror):
         return changed
 
     def _remember_row(self, record: DialogRecord, row: Row) -> None:
-        rows = self.known.get(record.key, NO_ROWS).versions | dict(_row_id_and_version(row))
+        rows = self.known.get(record.key, NO_ROWS).versions_by_row_id | dict(
+            _row_id_and_version(row)
+        )
         rest = 0 if record.db_id in rows else IN_DOUBT  # version 0.1.0 used its own row ids
         known = make_known_rows(rows.items(), rest)
         if known != self.known.get(record.key):
@@ -161,32 +173,39 @@ class DialogMirror(SqlMirror):
 
     def _load_dialog(self, record: DialogRecord, row: Row) -> bool:
         now = int(time.time())
-        if record.version > version_at(now + MAX_CLOCK_LEAD_S):
+        if record.version > record_version_for_time(now + MAX_CLOCK_LEAD_S):
             raise CorruptRecord("the dialog row has a version from the future: check the clocks")
         while record.state in STORED_STATES:
             payload, stamp = self.table.read_with_stamp(record.key)
             floor = 0
-            if payload is not None and is_well_formed(payload):
+            if payload is not None and is_record_well_formed(payload):
                 floor = stored_version(payload)
-                if floor >= (record.version or max(base_version_of(row) + 1, self.startup_version)):
+                if floor >= (
+                    record.version or max(read_row_base_version(row) + 1, self.startup_version)
+                ):
                     return False
                 if not record.version:
-                    record = read_row(row, decode(record.key, payload))
+                    record = dialog_record_from_row(row, decode(record.key, payload))
             elif payload is None and self._has_ended(record):
                 return False
             if not record.version:
                 self._adopt(record, now, floor)
-            presume_ack(record)  # the ACK reaches the callee before it reaches the database
+            confirm_without_ack(record)  # the ACK reaches the callee before it reaches the database
             record.next_check_at = next_check_time(
                 record, now, dialog_intervals(self.child.config.dialog)
             )
             made = encode(record)
             if self.table.commit(
-                record.key, stamp, made, record.next_check_at, gauge_units(made[AT_STATE])
+                record.key, stamp, made, record.next_check_at, dialog_gauge_weight(made[AT_STATE])
             ):
-                hash32 = self.table.hash_of(record.key)
-                join_profiles(
-                    self.profile_table, self.declared_profiles, record, did_of(made), hash32, now
+                hash32 = self.table.hash_key(record.key)
+                add_dialog_to_profiles(
+                    self.profile_table,
+                    self.declared_profiles,
+                    record,
+                    read_dialog_id(made),
+                    hash32,
+                    now,
                 )
                 return True
         return False
@@ -201,10 +220,10 @@ class DialogMirror(SqlMirror):
     def _adopt(self, record: DialogRecord, now: int, floor: int) -> None:
         """Take ownership of a dialog that OpenSIPS wrote, giving it a newer version."""
         record.node = record.node or self.node
-        record.owner = self.node
-        record.version = self.clock.tick(now * 1_000, floor)
+        record.owner_node = self.node
+        record.version = self.clock.next_version(now * 1_000, floor)
 
 
 def _row_id_and_version(row: Row) -> list[tuple[int, int]]:
     """Return a row's (dlg_id, version) as a one-element list."""
-    return [(int(row["dlg_id"]), version_of(row))]
+    return [(int(row["dlg_id"]), read_row_version(row))]

@@ -36,11 +36,11 @@ class LocationDocument(NamedTuple):
     """A location document with its version and expiry (Unix time; 0 means never)."""
 
     version: bytes
-    text: bytes
+    json_text: bytes
     expires_at: int
 
 
-def document_version(record: bytes) -> bytes:
+def compute_document_version(record: bytes) -> bytes:
     """Compute the version string of the JSON document that stores a location record.
 
     Records with equal contents get the same version on every node.
@@ -62,7 +62,7 @@ def read_document_version(document: bytes) -> bytes:
     return document[len(DOCUMENT_PREFIX) : len(DOCUMENT_PREFIX) + VERSION_DIGITS]
 
 
-def encode_document(record: bytes, version: bytes, longest_s: int) -> LocationDocument:
+def encode_location_document(record: bytes, version: bytes, longest_s: int) -> LocationDocument:
     """Build the document for a valid record. `longest_s` is the maximum registration time."""
     bindings = decode(record)
     contacts = {
@@ -75,7 +75,7 @@ def encode_document(record: bytes, version: bytes, longest_s: int) -> LocationDo
     return LocationDocument(version, text, _document_expiry(bindings, longest_s))
 
 
-def decode_document(document: bytes) -> bytes | None:
+def decode_location_document(document: bytes) -> bytes | None:
     """Extract the location record from a document, or return None if it is invalid."""
     try:
         record = b64decode(orjson.loads(document)["record"], validate=True)

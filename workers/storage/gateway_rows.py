@@ -16,7 +16,7 @@ import orjson
 
 from proxy.gateways.gateway import PROBE_ALWAYS, PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
 from proxy.gateways.route_table import MAX_PREFIX_DIGITS
-from proxy.gateways.routes import ALWAYS, Carrier, Rule, WeightedNames
+from proxy.gateways.routes import ALWAYS, Carrier, DynamicRoutingRule, WeightedNames
 from proxy.limits.bounds import GATEWAY_NAME_BYTES, MAX_GATEWAYS
 from proxy.registrar.domains import normalize_domain
 from workers.runtime.recurrence import parse_timerec
@@ -48,7 +48,7 @@ _SCIENTIFIC_NOTATION: Final = re.compile(r"[0-9][0-9.]*E\+[0-9]+")
 _NAME: Final = re.compile(r"[A-Za-z][0-9A-Za-z+*#._-]*")
 
 
-class RowProblem(NamedTuple):
+class InvalidRowReport(NamedTuple):
     """A table row that is wholly or partly unusable, with the reason."""
 
     table: str
@@ -56,7 +56,7 @@ class RowProblem(NamedTuple):
     reason: str
 
 
-class UnknownSocket(ValueError):
+class UnknownSocketError(ValueError):
     """A row names a socket that this node does not listen on."""
 
 
@@ -75,9 +75,9 @@ class GatewayRowParser:
         contact_address: str = "",
     ) -> None:
         self._contact_address = contact_address
-        self.errors: list[RowProblem] = []  # rows that were skipped
+        self.errors: list[InvalidRowReport] = []  # rows that were skipped
         # rows that were used although they refer to something unknown
-        self.warnings: list[RowProblem] = []
+        self.warnings: list[InvalidRowReport] = []
         self._listeners = listeners
         self._names = set(names)
         self._times: dict[str, int] = {}
@@ -122,12 +122,12 @@ class GatewayRowParser:
                 "dr_carriers", row, _parse_gwlist(row["gwlist"], gateways)
             )
             flags, state = _int_column(row, "flags"), _int_column(row, "state")
-            found[_validate_gateway_name(f"#{text_column(row, 'carrierid')}")[1:]] = Carrier(
+            found[_validate_gateway_name(f"#{read_text_column(row, 'carrierid')}")[1:]] = Carrier(
                 state != OPENSIPS_INACTIVE and not flags & 2,
                 bool(flags & 1),
                 _parse_sort_alg(row),
                 listed,
-                text_column(row, "attrs"),
+                read_text_column(row, "attrs"),
             )
 
         self._parse_each_row("dr_carriers", rows, take)
@@ -143,16 +143,16 @@ class GatewayRowParser:
         listed = functools.cache(lambda text: _parse_gwlist(text, known))
 
         def take(row: Row) -> None:
-            prefix = prefix_column(row, "prefix").encode()
+            prefix = parse_prefix_column(row, "prefix").encode()
             if len(prefix) > MAX_PREFIX_DIGITS:
                 raise ValueError(f"a prefix has at most {MAX_PREFIX_DIGITS} digits")
-            rule = Rule(
+            rule = DynamicRoutingRule(
                 int(row["ruleid"]),
                 _int_column(row, "priority"),
-                self._timerec_index(text_column(row, "timerec")),
+                self._timerec_index(read_text_column(row, "timerec")),
                 _parse_sort_alg(row),
                 self._known_gateways("dr_rules", row, listed(row["gwlist"])),
-                text_column(row, "attrs"),
+                read_text_column(row, "attrs"),
             )
             text = orjson.dumps(tuple(rule))
             for group in _parse_group_ids(row):
@@ -174,8 +174,8 @@ class GatewayRowParser:
 
         def take(row: Row) -> None:
             name, domain = (
-                text_column(row, "username"),
-                normalize_domain(text_column(row, "domain").encode()),
+                read_text_column(row, "username"),
+                normalize_domain(read_text_column(row, "domain").encode()),
             )
             (group,) = _parse_group_ids(row)
             found[f"{name}@{domain.decode()}" if domain else name] = group
@@ -210,9 +210,9 @@ class GatewayRowParser:
     def _resolve_socket(self, table: str, row: Row, text: str) -> str:
         """Return the listener for a row's socket, or "" if it belongs to another node."""
         try:
-            return resolve_socket(text, self._listeners)
-        except UnknownSocket as error:
-            self.warnings.append(RowProblem(table, _row_id(row), str(error)))
+            return resolve_socket_to_listener(text, self._listeners)
+        except UnknownSocketError as error:
+            self.warnings.append(InvalidRowReport(table, _row_id(row), str(error)))
             return ""
 
     def _known_gateways(
@@ -227,7 +227,7 @@ class GatewayRowParser:
             reason = f"gwlist refers to unknown {', '.join(missing)}"
             if not known:
                 raise ValueError(reason)
-            self.warnings.append(RowProblem(table, _row_id(row), reason))
+            self.warnings.append(InvalidRowReport(table, _row_id(row), reason))
         return known
 
     def _parse_each_row(self, table: str, rows: Iterable[Row], take: Callable[[Row], None]) -> None:
@@ -236,12 +236,12 @@ class GatewayRowParser:
                 take(row)
             except (KeyError, TypeError, ValueError) as error:
                 reason = f"no column {error}" if isinstance(error, KeyError) else str(error)
-                self.errors.append(RowProblem(table, _row_id(row), reason))
+                self.errors.append(InvalidRowReport(table, _row_id(row), reason))
 
 
 def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     """Parse an OpenSIPS or Kamailio `dispatcher` row into (set id, gateway)."""
-    attrs = text_column(row, "attrs")
+    attrs = read_text_column(row, "attrs")
     parts = [part.partition("=") for part in attrs.split(";")]
     given: dict[str, Any] = {name.strip(): value.strip() for name, _, value in parts}
     if "flags" in row:  # Kamailio keeps in attrs what OpenSIPS has columns for
@@ -249,7 +249,7 @@ def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
         name = given.get("duid") or f"ds{row['id']}"
     else:
         enabled = _int_column(row, "state") != OPENSIPS_INACTIVE
-        given = {"weight": row.get("weight"), "socket": text_column(row, "socket")}
+        given = {"weight": row.get("weight"), "socket": read_text_column(row, "socket")}
         name = f"ds{row['id']}"
     # like sipherd's weights, rweight is relative to the gateways that are up
     weight = given.get("rweight") or given.get("weight")
@@ -264,14 +264,14 @@ def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
         _parse_integer(given.get("maxload"), 0, "maxload"),
         socket=given.get("socket", ""),
         attrs=attrs,
-        description=text_column(row, "description"),
+        description=read_text_column(row, "description"),
         number=int(row["id"]),
     )
 
 
 def _parse_load_balancer_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     """Parse a `load_balancer` row. The call limit is the smallest resource capacity."""
-    resources = text_column(row, "resources")
+    resources = read_text_column(row, "resources")
     if FREESWITCH_SCHEME in resources:
         raise ValueError(
             "capacities reported by FreeSWITCH are not supported: use a number of calls"
@@ -283,8 +283,8 @@ def _parse_load_balancer_row(row: Row) -> tuple[GroupId, GatewayEntry]:
         f"lb{row['id']}",
         _uri_column(row, "dst_uri"),
         calls=min(_parse_integer(each, 0, "capacity") for each in capacities),
-        attrs=text_column(row, "attrs"),
-        description=text_column(row, "description"),
+        attrs=read_text_column(row, "attrs"),
+        description=read_text_column(row, "description"),
         number=int(row["id"]),
         resource=resources,
         probing=_parse_probe_mode(row),
@@ -294,14 +294,14 @@ def _parse_load_balancer_row(row: Row) -> tuple[GroupId, GatewayEntry]:
 def _parse_dr_gateways_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     """Parse a `dr_gateways` row into (0, gateway)."""
     return 0, GatewayEntry(
-        _validate_gateway_name(text_column(row, "gwid")),
+        _validate_gateway_name(read_text_column(row, "gwid")),
         _uri_column(row, "address"),
         _int_column(row, "state") != OPENSIPS_INACTIVE,
-        prefix=prefix_column(row, "pri_prefix"),
+        prefix=parse_prefix_column(row, "pri_prefix"),
         strip=_non_negative_column(row, "strip"),
-        socket=text_column(row, "socket"),
-        attrs=text_column(row, "attrs"),
-        description=text_column(row, "description"),
+        socket=read_text_column(row, "socket"),
+        attrs=read_text_column(row, "attrs"),
+        description=read_text_column(row, "description"),
         number=int(row["id"]),
         probing=_parse_probe_mode(row),
     )
@@ -310,21 +310,21 @@ def _parse_dr_gateways_row(row: Row) -> tuple[GroupId, GatewayEntry]:
 def _parse_registrant_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     """Parse a `registrant` row into a gateway with which this server registers."""
     registrar = _uri_column(row, "registrar")
-    third_party = text_column(row, "third_party_registrant")
+    third_party = read_text_column(row, "third_party_registrant")
     return 0, GatewayEntry(
         f"reg{row['id']}",
-        validate_sip_uri(text_column(row, "proxy") or registrar),
+        validate_sip_uri(read_text_column(row, "proxy") or registrar),
         _int_column(row, "state") == 0,
-        socket=text_column(row, "forced_socket"),
+        socket=read_text_column(row, "forced_socket"),
         number=int(row["id"]),
         username=_username_column(row, "username"),
-        password=text_column(row, "password"),
+        password=read_text_column(row, "password"),
         register=_non_negative_column(row, "expiry") or DEFAULT_REGISTER_S,
         registrar=registrar,
         aor=_uri_column(row, "aor"),
         contact=_uri_column(row, "binding_URI"),
-        tag=text_column(row, "cluster_shtag").partition("/")[0],
-        contact_params=validate_contact_params(text_column(row, "binding_params")),
+        tag=read_text_column(row, "cluster_shtag").partition("/")[0],
+        contact_params=validate_contact_params(read_text_column(row, "binding_params")),
         third_party_registrant=validate_sip_uri(third_party) if third_party else "",
     )
 
@@ -380,7 +380,7 @@ def _parse_group_ids(row: Row) -> list[GroupId]:
 
 def _parse_sort_alg(row: Row) -> str:
     """Return the `sort_alg` letter that sets the order of a gateway list (default "N")."""
-    return text_column(row, "sort_alg")[:1].upper() or "N"
+    return read_text_column(row, "sort_alg")[:1].upper() or "N"
 
 
 def _split_list(text: Any) -> Iterator[str]:
@@ -389,9 +389,9 @@ def _split_list(text: Any) -> Iterator[str]:
     return filter(None, map(str.strip, parts))
 
 
-def prefix_column(row: Row, column: str) -> str:
+def parse_prefix_column(row: Row, column: str) -> str:
     """Parse a prefix column: digits without separators ("33 1" gives 331), or a name prefix."""
-    text = text_column(row, column)
+    text = read_text_column(row, column)
     digits = _DIGIT_SEPARATORS.sub("", text)
     if _DIGITS.fullmatch(digits) and ("(0)" not in text or digits == "0"):
         return digits
@@ -407,7 +407,7 @@ def _validate_gateway_name(name: str) -> str:
     return name
 
 
-def text_column(row: Row, column: str) -> str:
+def read_text_column(row: Row, column: str) -> str:
     """Return a column as stripped text, or "" if it is NULL or missing."""
     value = row.get(column)
     return "" if value is None else str(value).strip()
@@ -415,7 +415,7 @@ def text_column(row: Row, column: str) -> str:
 
 def _uri_column(row: Row, column: str) -> str:
     """Return a column as a validated SIP URI."""
-    value = text_column(row, column)
+    value = read_text_column(row, column)
     try:
         return validate_sip_uri(value)
     except ValueError as error:
@@ -432,7 +432,7 @@ def _parse_relay_socket(text: str, number: GroupId) -> str:
 
 def _username_column(row: Row, column: str) -> str:
     """Return a username column, rejecting a number that a spreadsheet has rounded."""
-    name = text_column(row, column)
+    name = read_text_column(row, column)
     if _SCIENTIFIC_NOTATION.fullmatch(name):
         raise ValueError(
             f"{column} {name!r} looks like a number truncated by a spreadsheet: enter all digits"
@@ -468,7 +468,7 @@ def _parse_integer(value: Any, default: int, column: str, limit: int = MAX_COLUM
     return int(text)
 
 
-def resolve_socket(text: str, listeners: Listeners | None) -> str:
+def resolve_socket_to_listener(text: str, listeners: Listeners | None) -> str:
     """Resolve a socket such as udp:192.0.2.1:5060 to a listener. The port is optional."""
     transport, _, place = text.partition(":")
     if transport.lower() not in (listeners or {"udp": ()}):
@@ -485,5 +485,5 @@ def resolve_socket(text: str, listeners: Listeners | None) -> str:
         known = [each for each in known if each.host == wanted.host]
         wanted = known[0] if len(known) == 1 else wanted
     if wanted not in known:
-        raise UnknownSocket(f"socket {text!r} is not in [listen] {transport}")
+        raise UnknownSocketError(f"socket {text!r} is not in [listen] {transport}")
     return str(wanted) if transport == "udp" else f"{wanted};transport={transport}"

@@ -27,18 +27,18 @@ from proxy.gateways.route_table import RouteTable
 from proxy.gateways.routes import Carrier
 from proxy.shm.arena import Arena
 from proxy.storage.queries import StorageQuery
-from workers.runtime.child import Child, Commit
+from workers.runtime.child import ChildProcessContext, Commit
 from workers.runtime.gateways import ROUTING, gateway_snapshot_path
 from workers.runtime.media_relays import RELAYS_KEY
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.storage import kamailio_rows
-from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadStatement, Database
-from workers.storage.gateway_rows import GatewayRowParser, Row, RowProblem, text_column
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import Database, SqlStatementRejected
+from workers.storage.gateway_rows import GatewayRowParser, InvalidRowReport, Row, read_text_column
 from workers.storage.kamailio_schema import KamailioTables
 from workers.storage.query_handlers import ADDRESS_COLUMNS
-from workers.storage.setup import with_database
+from workers.storage.setup import run_in_db_transaction
 
 RETRY_S: Final = 5.0
 RELOAD_WAIT_S: Final = 5.0  # how long a reload waits for the tables that it adds
@@ -53,27 +53,27 @@ _KAMAILIO_ROUTING_TABLES: Final = {
 }
 
 
-class ConfiguredTables(NamedTuple):
+class ConfiguredGatewayTables(NamedTuple):
     """The gateway and media relay tables that a configuration uses."""
 
-    sets: Mapping[str, GatewaySetSettings]
+    gateway_sets: Mapping[str, GatewaySetSettings]
     uses_relay_table: bool  # whether the `rtpengine` table is used
 
     @property
     def has_tables(self) -> bool:
         """True if at least one table has to be loaded."""
-        return self.uses_relay_table or any(each.table for each in self.sets.values())
+        return self.uses_relay_table or any(each.table for each in self.gateway_sets.values())
 
 
-def configured_tables(config: Config) -> ConfiguredTables:
+def configured_gateway_tables(config: Config) -> ConfiguredGatewayTables:
     """Return the gateway and media relay tables that a configuration uses."""
-    return ConfiguredTables(config.gateways, config.media.table != "")
+    return ConfiguredGatewayTables(config.gateways, config.media.table != "")
 
 
 class GatewayTableLoader:
     """Loads the gateway tables on a configuration change or a command, retrying on outages."""
 
-    def __init__(self, child: Child, databases: Sequence[Database]) -> None:
+    def __init__(self, child: ChildProcessContext, databases: Sequence[Database]) -> None:
         self._child = child
         # owned by the main loop; used only to check whether they are allowed
         self._databases = databases
@@ -81,15 +81,15 @@ class GatewayTableLoader:
         self._sets: Mapping[str, GatewaySetSettings] | None = None
         self._proposed_sets: Mapping[str, GatewaySetSettings] | None = None
         # includes the tables that a pending reload adds
-        self._pending_tables: ConfiguredTables | None = None
+        self._pending_tables: ConfiguredGatewayTables | None = None
         self._pending_deadline = 0.0
-        self._last_loaded: ConfiguredTables | None = None
+        self._last_loaded: ConfiguredGatewayTables | None = None
         self._retry_at = 0.0
         self._thread: threading.Thread | None = None
         self._load_requested = False
         # snapshots kept open so that other processes can open them
         self._snapshots: list[RouteTable] = []
-        self._table.set_loading(False)  # any previous loader has exited
+        self._table.set_loading_from_db(False)  # any previous loader has exited
         self._publish_last_snapshot()
 
     def _publish_last_snapshot(self) -> None:
@@ -110,37 +110,40 @@ class GatewayTableLoader:
 
     def start_load_if_due(self, now: float) -> None:
         """Start the loader thread if a load is due and none is running."""
-        described = configured_tables(self._child.config)
-        if described.sets is not self._sets:
-            self._sets = described.sets
+        described = configured_gateway_tables(self._child.config)
+        if described.gateway_sets is not self._sets:
+            self._sets = described.gateway_sets
             self._load_requested |= described.has_tables
         if not self._load_requested or now < self._retry_at:
             return
         if self._thread is None or not self._thread.is_alive():
             self._load_requested = False
-            self._table.set_loading(True)
+            self._table.set_loading_from_db(True)
             args = (self._pending_tables or described,)
             self._thread = threading.Thread(target=self._run_loader_thread, args=args, daemon=True)
             self._thread.start()
 
-    def prepare_reload(self, child: Child) -> Commit | None:
+    def prepare_reload(self, child: ChildProcessContext) -> Commit | None:
         """Load the gateway tables that a new configuration adds, before the reload takes effect.
 
         Calls may need these tables at once. Return None while the load is running, for at most
         `RELOAD_WAIT_S`; after that, return the function that commits the reload.
         """
         now = time.monotonic()
-        held, offered = configured_tables(self._child.config), configured_tables(child.config)
-        if offered.sets is not self._proposed_sets:
-            self._proposed_sets, self._pending_deadline = offered.sets, now + RELOAD_WAIT_S
+        held, offered = (
+            configured_gateway_tables(self._child.config),
+            configured_gateway_tables(child.config),
+        )
+        if offered.gateway_sets is not self._proposed_sets:
+            self._proposed_sets, self._pending_deadline = offered.gateway_sets, now + RELOAD_WAIT_S
             added = {
                 title: each
-                for title, each in offered.sets.items()
-                if _uses_new_table(each, held.sets.get(title))
+                for title, each in offered.gateway_sets.items()
+                if _uses_new_table(each, held.gateway_sets.get(title))
             }
             has_more = bool(added) or offered.uses_relay_table > held.uses_relay_table
-            both = ConfiguredTables(
-                {**held.sets, **added}, held.uses_relay_table or offered.uses_relay_table
+            both = ConfiguredGatewayTables(
+                {**held.gateway_sets, **added}, held.uses_relay_table or offered.uses_relay_table
             )
             self._pending_tables = both if has_more else None
             self._load_requested |= has_more
@@ -151,32 +154,32 @@ class GatewayTableLoader:
 
         def commit() -> None:
             if coming == offered:
-                self._sets = offered.sets
+                self._sets = offered.gateway_sets
 
         return commit
 
-    def _run_loader_thread(self, described: ConfiguredTables) -> None:
+    def _run_loader_thread(self, described: ConfiguredGatewayTables) -> None:
         try:
             self._load(described)
         except Exception as error:  # noqa: BLE001 - a command may be waiting for this load
             self._child.log.error("cannot load gateways", reason=repr(error))
-            self._table.count_load()
+            self._table.count_db_load_attempt()
         finally:
             self._last_loaded = described
-            self._table.set_loading(False)
+            self._table.set_loading_from_db(False)
 
-    def _load(self, described: ConfiguredTables) -> None:
+    def _load(self, described: ConfiguredGatewayTables) -> None:
         for own in self._databases:
             if not own.breaker.allowed:
                 continue
             url = own.url.render_as_string(hide_password=False)
             database = Database(url, self._child.log, reading=True)
             try:
-                self._publish(database.transaction(self._make_read_transaction(described)))
+                self._publish(database.run_in_transaction(self._make_read_transaction(described)))
                 break
-            except Unavailable:
+            except DatabaseUnavailable:
                 continue
-            except (BadStatement, ShmError) as error:
+            except (SqlStatementRejected, ShmError) as error:
                 self._child.log.error("cannot load gateways", reason=error)
                 break
             finally:
@@ -184,15 +187,15 @@ class GatewayTableLoader:
         else:
             self._retry_at = time.monotonic() + RETRY_S
             self._load_requested = True
-        self._table.count_load()
+        self._table.count_db_load_attempt()
 
     def _make_read_transaction(
-        self, described: ConfiguredTables
-    ) -> Callable[[Connection], LoadedTables]:
+        self, described: ConfiguredGatewayTables
+    ) -> Callable[[Connection], LoadedGatewayTables]:
         config = self._child.config
         return lambda connection: _read_gateway_tables(connection, described, config)
 
-    def _publish(self, read: LoadedTables) -> None:
+    def _publish(self, read: LoadedGatewayTables) -> None:
         self._write_snapshot(read.rules, read.metadata)
         reader = read.parser
         for mistake in reader.errors[:MAX_LOGGED_ROW_ERRORS]:
@@ -210,11 +213,13 @@ class GatewayTableLoader:
         self, rules: dict[tuple[int, bytes], bytes], metadata: dict[str, Any]
     ) -> None:
         folder: Path = self._child.config.node.runtime_dir
-        generation = self._table.generation + 1
+        generation = self._table.snapshot_generation + 1
         path = gateway_snapshot_path(folder, generation)
         path.unlink(missing_ok=True)
         shown = orjson.dumps(metadata, default=_to_snapshot_tuple, option=orjson.OPT_NON_STR_KEYS)
-        self._snapshots.append(RouteTable.write(str(path), rules, len(metadata["times"]), shown))
+        self._snapshots.append(
+            RouteTable.create_table_file(str(path), rules, len(metadata["times"]), shown)
+        )
         self._table.publish_generation(generation)
         del self._snapshots[:-KEPT_SNAPSHOTS]
         gateway_snapshot_path(folder, generation - KEPT_SNAPSHOTS).unlink(missing_ok=True)
@@ -236,7 +241,7 @@ def _snapshot_generation(book: Path) -> int:
     return int(number) if number.isdigit() else 0
 
 
-class LoadedTables(NamedTuple):
+class LoadedGatewayTables(NamedTuple):
     """The result of loading the gateway tables: parser, gateway count, rules and metadata."""
 
     parser: GatewayRowParser
@@ -271,10 +276,10 @@ class _TableSource:
 
 
 def _read_gateway_tables(
-    connection: Connection, described: ConfiguredTables, config: Config
-) -> LoadedTables:
+    connection: Connection, described: ConfiguredGatewayTables, config: Config
+) -> LoadedGatewayTables:
     """Read and parse all configured gateway tables, streaming the rules in batches."""
-    sets, listeners = described.sets, config.listen.by_transport
+    sets, listeners = described.gateway_sets, config.listen.by_transport
     contact_address = str(config.listen.udp[0].advertised or config.listen.udp[0])
     own = [name for each in sets.values() for name in each.members]
     is_routed = any(each.table == ROUTING for each in sets.values())
@@ -282,7 +287,7 @@ def _read_gateway_tables(
     carriers = [*source.rows("dr_carriers")] if is_routed else []
     reader = GatewayRowParser(
         listeners,
-        [*own, *(f"#{text_column(row, 'carrierid')}" for row in carriers)],
+        [*own, *(f"#{read_text_column(row, 'carrierid')}" for row in carriers)],
         contact_address,
     )
     groups: dict[str, dict[int, Any]] = {}
@@ -303,7 +308,7 @@ def _read_gateway_tables(
     read = [entry for found in groups.values() for each in found.values() for entry in each]
     said["later"] = {entry.name: entry.extension_fields for entry in read if entry.extension_fields}
     said |= {"times": reader.time_recurrences, "read_at": int(time.time())}
-    return LoadedTables(reader, len(read), rules, said)
+    return LoadedGatewayTables(reader, len(read), rules, said)
 
 
 def describe_invalid_rows(url: str, config: Config) -> list[str]:
@@ -314,13 +319,13 @@ def describe_invalid_rows(url: str, config: Config) -> list[str]:
 
     def look(connection: Connection) -> list[str]:
         kamailio = KamailioTables(connection)
-        left_out: list[RowProblem] = []
+        left_out: list[InvalidRowReport] = []
         losses = []
         if "address" in kamailio.existing:
             left_out += _address_row_errors(_iter_table_rows(connection, "address"))
         if "dialplan" in kamailio.existing:
             left_out += _dialplan_row_errors(_iter_table_rows(connection, "dialplan"))
-        described = configured_tables(config)
+        described = configured_gateway_tables(config)
         if described.has_tables:
             reader = _read_gateway_tables(connection, described, config).parser
             left_out += reader.errors
@@ -329,25 +334,27 @@ def describe_invalid_rows(url: str, config: Config) -> list[str]:
         said += kamailio.conflicting_settings(config)
         return said + [f"{table} {row}: {reason}" for table, row, reason in losses]
 
-    return with_database(url, look)
+    return run_in_db_transaction(url, look)
 
 
-def _address_row_errors(rows: Iterable[Row]) -> Iterator[RowProblem]:
+def _address_row_errors(rows: Iterable[Row]) -> Iterator[InvalidRowReport]:
     """Yield an error for each invalid `address` row."""
     for row in map(kamailio_rows.convert_address, rows):
         try:
-            parse_address_row([text_column(row, column).encode() for column in ADDRESS_COLUMNS])
+            parse_address_row(
+                [read_text_column(row, column).encode() for column in ADDRESS_COLUMNS]
+            )
         except ValueError as error:
-            yield RowProblem("address", row["id"], str(error))
+            yield InvalidRowReport("address", row["id"], str(error))
 
 
-def _dialplan_row_errors(rows: Iterable[Row]) -> Iterator[RowProblem]:
+def _dialplan_row_errors(rows: Iterable[Row]) -> Iterator[InvalidRowReport]:
     """Yield an error for each invalid `dialplan` row."""
     for row in map(kamailio_rows.convert_dialplan, rows):
         try:
-            parse_rule_row([text_column(row, column).encode() for column in DIALPLAN], 0)
+            parse_rule_row([read_text_column(row, column).encode() for column in DIALPLAN], 0)
         except ValueError as error:
-            yield RowProblem("dialplan", row["id"], str(error))
+            yield InvalidRowReport("dialplan", row["id"], str(error))
 
 
 def _iter_table_rows(connection: Connection, table: str) -> Iterator[Row]:

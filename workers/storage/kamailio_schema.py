@@ -96,7 +96,7 @@ class KamailioTables:
         writes_location = storage.mode != NO_DB and not storage.uses_key_value_store
         for table, is_written, remedy in (
             ("location", writes_location, f'[storage] mode = "{NO_DB}"'),
-            ("dialog", config.dialog.is_stored, f'[dialog] db_mode = "{NONE}"'),
+            ("dialog", config.dialog.is_stored_in_database, f'[dialog] db_mode = "{NONE}"'),
         ):
             is_missing = self.owns_database and table not in self.existing
             if is_written and (table in self.names or is_missing):

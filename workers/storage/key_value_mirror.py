@@ -13,24 +13,24 @@ from typing import Any, Final, TypeVar
 
 from proxy.errors import ShmError, TableFull
 from proxy.limits import counters as ids
-from proxy.registrar.commit import commit_record
-from proxy.registrar.expire import ExpiryHorizon
+from proxy.registrar.commit import commit_location_record
+from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.record import binding_count
 from proxy.shm.layout import TOMBSTONE_UNITS
 from proxy.shm.table_ids import LOCATION
-from workers.runtime.child import Child
-from workers.storage.circuit_breaker import MonitoredDatabase, Unavailable
+from workers.runtime.child import ChildProcessContext
+from workers.storage.circuit_breaker import DatabaseUnavailable, MonitoredDatabase
 from workers.storage.documents import (
     CODEC,
-    decode_document,
-    document_version,
-    encode_document,
+    compute_document_version,
+    decode_location_document,
+    encode_location_document,
     has_newer_contact,
     read_document_version,
 )
-from workers.storage.mirror import version_at
+from workers.storage.mirror import record_version_for_time
 from workers.storage.mirrored_table import MirroredTable
-from workers.storage.record_store import DocumentReplacement, RecordStore
+from workers.storage.record_store import ConditionalDocumentWrite, KeyValueLocationStore
 from workers.storage.store_group import DatabaseGroup, MirroredDatabase
 
 BATCH_SIZE: Final = 500  # documents per request
@@ -41,7 +41,7 @@ MAX_CLOCK_LEAD_S: Final = 86_400  # documents further in the future are ignored
 Result = TypeVar("Result")
 
 
-class KeyValueMirror(MirroredTable[bytes]):
+class LocationKeyValueMirror(MirroredTable[bytes]):
     """Keeps one key-value store in sync with the in-memory location table.
 
     It remembers the version of each AoR's document in the store.
@@ -50,7 +50,7 @@ class KeyValueMirror(MirroredTable[bytes]):
     poll_interval_s = 0.1
     table_name = "location"
 
-    def __init__(self, child: Child, store: RecordStore) -> None:
+    def __init__(self, child: ChildProcessContext, store: KeyValueLocationStore) -> None:
         super().__init__(child, store, LOCATION, child.tables.location)
         self.store = store
         self.node = child.config.node.id
@@ -100,22 +100,22 @@ class KeyValueMirror(MirroredTable[bytes]):
         finally:
             for key in beside:
                 self.known.pop(key, None)  # so that the next write reads them again
-        raise Unavailable("too many concurrent writes to the same records")
+        raise DatabaseUnavailable("too many concurrent writes to the same records")
 
     def _needs_write(self, key: bytes, document: bytes, beside: dict[bytes, bytes]) -> bool:
         """Merge a stored document into the table. Return True if the store may lack local data."""
         try:
             return self._merge_document(key, document)
         except ShmError:
-            theirs = CODEC.prune(
-                decode_document(document) or b"", *self._expiry_horizon(int(time.time()))
+            theirs = CODEC.remove_expired_parts(
+                decode_location_document(document) or b"", *self._expiry_horizon(int(time.time()))
             )
             self.known[key], beside[key] = read_document_version(document), theirs or b""
             return True
 
     def _plan_writes(
         self, keys: list[bytes], is_wanted: bool, beside: dict[bytes, bytes]
-    ) -> tuple[list[DocumentReplacement], list[bytes]]:
+    ) -> tuple[list[ConditionalDocumentWrite], list[bytes]]:
         """Return the documents to write, and the AoRs whose documents must be read first.
 
         A changed record with no newer contact has either lost an expired contact or has something
@@ -129,23 +129,25 @@ class KeyValueMirror(MirroredTable[bytes]):
                 continue
             if beside.get(key):
                 record = CODEC.merge(beside[key], record)
-            version, known = document_version(record), self.known.get(key, b"")
+            version, known = compute_document_version(record), self.known.get(key, b"")
             if version == known:
                 continue
             if is_wanted or has_newer_contact(version, known):
                 changes.append(
-                    DocumentReplacement(
-                        key, known, encode_document(record, version, self.max_registration_s)
+                    ConditionalDocumentWrite(
+                        key,
+                        known,
+                        encode_location_document(record, version, self.max_registration_s),
                     )
                 )
             else:
                 unclear.append(key)
         return changes, unclear
 
-    def _write_documents(self, changes: list[DocumentReplacement]) -> dict[bytes, bytes]:
+    def _write_documents(self, changes: list[ConditionalDocumentWrite]) -> dict[bytes, bytes]:
         try:
             others = self._call_store(self.store.compare_and_set, changes)
-        except Unavailable:
+        except DatabaseUnavailable:
             self.counters.add(ids.STORAGE_FAILURES)
             raise
         for change in changes:
@@ -163,9 +165,9 @@ class KeyValueMirror(MirroredTable[bytes]):
         If the table cannot hold it, raise ShmError without recording its version, so that it is not
         overwritten.
         """
-        theirs = decode_document(document)
+        theirs = decode_location_document(document)
         now = int(time.time())
-        if theirs is not None and CODEC.highest_version(theirs) >= version_at(
+        if theirs is not None and CODEC.highest_version(theirs) >= record_version_for_time(
             now + MAX_CLOCK_LEAD_S
         ):
             self.report_bad_record(
@@ -196,20 +198,22 @@ class KeyValueMirror(MirroredTable[bytes]):
             merged = theirs if ours is None else CODEC.merge(ours, theirs)
             if merged is ours:
                 return ours
-            kept = CODEC.prune(merged, *horizon)
+            kept = CODEC.remove_expired_parts(merged, *horizon)
             if kept is None and ours is None:
                 return None
             if (
                 kept is not None
                 and ours is not None
-                and document_version(kept) == document_version(ours)
+                and compute_document_version(kept) == compute_document_version(ours)
             ):
                 return ours
-            if commit_record(self.table, key, stamp, kept):
+            if commit_location_record(self.table, key, stamp, kept):
                 return kept
 
-    def _expiry_horizon(self, now: int) -> ExpiryHorizon:
-        return ExpiryHorizon(self.node, now, 0, version_at(now - self.max_registration_s))
+    def _expiry_horizon(self, now: int) -> BindingExpiryCutoffs:
+        return BindingExpiryCutoffs(
+            self.node, now, 0, record_version_for_time(now - self.max_registration_s)
+        )
 
     def poll_remote_changes(self) -> None:
         """Apply other nodes' writes, with a full rescan if the store may have lost data."""
@@ -217,7 +221,7 @@ class KeyValueMirror(MirroredTable[bytes]):
             self.start_rescan()
         for _ in range(MAX_FEED_BATCHES if self.feed_position else 0):
             versions, self.feed_position, has_all = self._call_store(
-                self.store.read_feed, self.feed_position
+                self.store.read_change_feed, self.feed_position
             )
             if not has_all:
                 self.start_rescan()
@@ -236,25 +240,25 @@ class KeyValueMirror(MirroredTable[bytes]):
             ):
                 try:
                     if self._merge_document(key, document):
-                        self.queue_keys([key])
+                        self.queue_changed_keys([key])
                 except TableFull:
                     self.overflow_rows += 1
                 except ShmError as error:
                     self.report_bad_record("row not loaded", key, error)
 
-    def reconcile(self) -> int:
+    def reconcile_with_database(self) -> int:
         """Load all registrations from the key-value store; return the change in the contact count.
 
         After a failover from another store, the scan runs in the background instead.
         """
         takes_over = self.is_standby
-        self.invalidate()
-        before = self.table.units % TOMBSTONE_UNITS  # number of contacts
+        self.discard_known_state()
+        before = self.table.gauge_total % TOMBSTONE_UNITS  # number of contacts
         self.start_rescan()
         while not takes_over and self.continue_rescan():
             self.child.heartbeat()
         self.is_in_sync = True
-        return abs(self.table.units % TOMBSTONE_UNITS - before)
+        return abs(self.table.gauge_total % TOMBSTONE_UNITS - before)
 
     def enter_standby(self) -> None:
         """Put this key-value store on standby because another one now receives the writes.
@@ -262,12 +266,12 @@ class KeyValueMirror(MirroredTable[bytes]):
         The contacts are already in memory, so a later failover to this store need not wait for them
         to load.
         """
-        self.invalidate()
+        self.discard_known_state()
         self.is_standby = True
 
-    def invalidate(self) -> None:
+    def discard_known_state(self) -> None:
         """Discard the known state and pending changes, and leave standby."""
-        super().invalidate()
+        super().discard_known_state()
         self.is_standby = False
 
     def start_rescan(self) -> None:
@@ -279,7 +283,7 @@ class KeyValueMirror(MirroredTable[bytes]):
         """Scan the store in steps: load other nodes' writes, then queue all local records."""
         self.overflow_rows = 0
         self.known = {}
-        self.feed_position = self._call_store(self.store.feed_position)
+        self.feed_position = self._call_store(self.store.change_feed_end_position)
         self.scanned_generation = self.store.generation
         cursor = ""
         while True:
@@ -293,24 +297,24 @@ class KeyValueMirror(MirroredTable[bytes]):
             self.child.log.error("row not loaded", reason="location table full", **room)
         self.counters.add(ids.STORAGE_COMPARISONS)
         for keys in self._key_batches():
-            self.queue_keys(keys)
+            self.queue_changed_keys(keys)
             yield True
 
-    def mark_complete_until(self, moment: int) -> None:
+    def record_written_until_time(self, moment: int) -> None:
         """Do nothing, so that the in-memory location table keeps its tombstones.
 
         Unlike an SQL database, a key-value store has tombstones only inside its records.
         """
 
 
-class KeyValueGroup(DatabaseGroup):
+class KeyValueServerGroup(DatabaseGroup):
     """A group of key-value servers, of which one is the master and the others are replicas.
 
     A former master that comes back unchanged is not used again, because it is about to become a
     replica or was started by mistake. All nodes choose the server with the most recent write.
     """
 
-    def preference_order(self) -> list[MirroredDatabase]:
+    def databases_by_preference(self) -> list[MirroredDatabase]:
         """Return the key-value servers in the order in which they should be used.
 
         The active server comes first. At startup, the one with the most recent write comes first.
@@ -322,8 +326,8 @@ class KeyValueGroup(DatabaseGroup):
 
 def _last_write_time(store: MonitoredDatabase) -> int:
     """Return the time of a store's last write, or 0 if it is down or not a master."""
-    assert isinstance(store, RecordStore)
+    assert isinstance(store, KeyValueLocationStore)
     try:
         return store.run_operation(store.last_write_time)
-    except Unavailable:
+    except DatabaseUnavailable:
         return 0

@@ -13,7 +13,7 @@ from sqlalchemy.exc import NoSuchTableError, SQLAlchemyError
 
 from proxy.errors import CorruptRecord, ShmError, TableFull
 from proxy.registrar.binding import Binding, decode, encode
-from proxy.registrar.commit import commit_bindings, commit_record
+from proxy.registrar.commit import commit_bindings, commit_location_record
 from proxy.registrar.contact_id import legacy_contact_id
 from proxy.registrar.layout import REMOVED
 from proxy.registrar.opensips_fields import OpensipsDataCache
@@ -26,7 +26,7 @@ from proxy.registrar.row_differences import (
     compute_row_changes,
     is_removed_by,
     make_known_rows,
-    merge_loaded,
+    merge_loaded_bindings,
 )
 from proxy.registrar.row_refreshes import classify_changes, static_fields_digest
 from proxy.registrar.rows import (
@@ -35,15 +35,15 @@ from proxy.registrar.rows import (
     Row,
     ascii_only_row,
     binding_contact_ids,
+    read_kv_store_version,
     split_aor,
-    version_of,
 )
 from proxy.registrar.tombstones import binding_key, is_wildcard_tombstone
 from proxy.shm.table_ids import LOCATION
 from proxy.storage import schema, statements
 from proxy.storage.rejected_writes import aor_change_hash
-from workers.runtime.child import Child
-from workers.storage.database import BadSchema, BadStatement, Database
+from workers.runtime.child import ChildProcessContext
+from workers.storage.database import Database, SqlSchemaMismatch, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.database_errors import (
     DatabaseErrorKind,
@@ -58,9 +58,14 @@ from workers.storage.mirror import (
     WriteBatch,
     default_domain,
     omitted_location_domain,
-    version_at,
+    record_version_for_time,
 )
-from workers.storage.row_writer import DELETE_CHUNK_ROWS, ContactRefresher, chunked, dialect_family
+from workers.storage.row_writer import (
+    DELETE_CHUNK_ROWS,
+    BulkContactRefresher,
+    dialect_family,
+    split_into_write_chunks,
+)
 
 CODEC: Final = BindingsCodec()
 MAX_TOMBSTONE_LEAD_S: Final = 60  # tombstones further in the future are ignored
@@ -77,7 +82,7 @@ _SELECT_KAMAILIO_PAGE: Final = text(
 Tombstone = tuple[bytes, Binding]  # AoR and removed binding
 
 
-class TombstoneTable:
+class ContactTombstoneTable:
     """The tombstones of removed contacts in one database, if it can hold that table.
 
     A node that was disconnected or stopped may still have a contact in memory that another node has
@@ -85,7 +90,9 @@ class TombstoneTable:
     the contact is gone. Tombstones are kept for as long as the removed contact could have lived.
     """
 
-    def __init__(self, child: Child, database: Database, clock: DatabaseClock) -> None:
+    def __init__(
+        self, child: ChildProcessContext, database: Database, clock: DatabaseClock
+    ) -> None:
         self.child, self.database, self.clock = child, database, clock
         self.is_usable = False
         kind = dialect_family(database.engine.dialect)
@@ -96,7 +103,7 @@ class TombstoneTable:
         self._reason = ""  # why the table is unusable
         self._seen: set[tuple[int, int]] = set()
 
-    def prepare(self) -> None:
+    def find_or_create(self) -> None:
         """Find or create the tombstone table. On failure, mirroring continues without it."""
         self._read_until = 0
         self._seen.clear()
@@ -142,18 +149,18 @@ class TombstoneTable:
         ]
         connection.execute(self._upsert, sorted(rows, key=itemgetter("id")))
 
-    def read_new(self) -> list[tuple[bytes, bytes]]:
+    def read_new_tombstones(self) -> list[tuple[bytes, bytes]]:
         """Return the tombstones written to the database since the previous read.
 
         Each is an (AoR, location record) pair that marks a removed contact.
         """
         if not self.is_usable and time.monotonic() >= self._retry_at:
-            self.prepare()
+            self.find_or_create()
         if not self.is_usable:
             return []
         try:
-            now, rows = self.database.transaction(self._read)
-        except BadStatement as error:
+            now, rows = self.database.run_in_transaction(self._read)
+        except SqlStatementRejected as error:
             self._disable(str(error))
             return []
         found = [row for row in rows if (row.id, row.version) not in self._seen]
@@ -177,29 +184,31 @@ def _ensure_tombstone_table(connection: Connection) -> None:
     connection.execute(select(schema.removed.c.id).limit(1)).all()
 
 
-class LocationMirror(SqlMirror):
+class LocationSqlMirror(SqlMirror):
     """Keeps the `location` table of one SQL database in sync with the in-memory registrations."""
 
     version_column = statements.LOCATION
-    page_rows = statements.ROWS_PER_PAGE
+    rows_per_page = statements.ROWS_PER_PAGE
 
-    def __init__(self, child: Child, database: Database) -> None:
+    def __init__(self, child: ChildProcessContext, database: Database) -> None:
         super().__init__(child, database, LOCATION, child.tables.location)
         self.match_call_id = child.config.registrar.match_call_id
         self.node = child.config.node.id
         self.clock = DatabaseClock(database.engine.dialect)
         self._apply_domain_settings()
-        replicated = child.config.replicates("location")
+        replicated = child.config.is_content_replicated("location")
         # With replication, a loaded row must not get a version that beats a peer's later change.
         self.clock_lead_s = 0 if replicated else MAX_CLOCK_LEAD_S
         self.refresh_resumes_at = 0.0  # until then, whole rows are written instead of refreshes
-        self._refresher = ContactRefresher(database.engine.dialect)
-        self.tombstones = TombstoneTable(child, database, self.clock)
+        self._refresher = BulkContactRefresher(database.engine.dialect)
+        self.tombstones = ContactTombstoneTable(child, database, self.clock)
         self.has_username_index = False  # whether `username` has an index
         self.is_kamailio_table = False  # such a table is read once and never written
         self.overflow_rows = 0  # rows that did not fit into the in-memory table
         self.preserved_columns = OpensipsDataCache()
-        self.startup_version = version_at(int(child.tables.slots.row(0).started_at))
+        self.startup_version = record_version_for_time(
+            int(child.tables.slots.read_row(0).started_at)
+        )
 
     def _apply_domain_settings(self) -> None:
         """Update from the configuration which domain is omitted from rows."""
@@ -222,9 +231,9 @@ class LocationMirror(SqlMirror):
             ]
             for key in concerned:
                 self.known[key] = self.known[key]._replace(static_digest=IN_DOUBT)
-            self.queue_keys(concerned)
+            self.queue_changed_keys(concerned)
 
-    def diff_record(self, key: bytes, payload: bytes | None) -> RowChanges | None:
+    def compute_row_changes(self, key: bytes, payload: bytes | None) -> RowChanges | None:
         """Return the SQL row changes that bring the database up to date with an AoR's record.
 
         Each binding that is not a tombstone has one row. Return None if nothing has to be written.
@@ -235,23 +244,29 @@ class LocationMirror(SqlMirror):
                 stored = self._drop_deleted_contacts(key, stored)
         except CorruptRecord:
             return None
-        known, as_time = self.known.get(key), self.clock.to_datetime
+        known, as_time = self.known.get(key), self.clock.to_datetime_string
         found = compute_row_changes(
             key, known, stored, as_time, self.match_call_id, self.omitted_domain
         )
         if found is None:
             return None
-        self.preserved_columns.restore_rows(key, found.rows)
-        if found.known is None or payload is None or not found.known.rows:
-            self.preserved_columns.forget(key)
+        self.preserved_columns.restore_rows(key, found.rows_to_write)
+        if (
+            found.known_rows_after is None
+            or payload is None
+            or not found.known_rows_after.row_ids_and_versions
+        ):
+            self.preserved_columns.discard_aor(key)
             return found
         return found._replace(
-            known=found.known._replace(static_digest=static_fields_digest(payload))
+            known_rows_after=found.known_rows_after._replace(
+                static_digest=static_fields_digest(payload)
+            )
         )
 
     def _drop_deleted_contacts(self, key: bytes, stored: list[Binding]) -> list[Binding]:
         """Drop the contacts that another writer deleted since this node's clean shutdown."""
-        rows = self.known.get(key, NO_ROWS).versions
+        rows = self.known.get(key, NO_ROWS).versions_by_row_id
         name = split_aor(key)[0] if self.omitted_domain else key
         while True:
             there = [
@@ -271,12 +286,12 @@ class LocationMirror(SqlMirror):
                 return there
             stored = decode(payload)
 
-    def build_batch(self, keys: list[bytes]) -> WriteBatch:
+    def build_write_batch(self, keys: list[bytes]) -> WriteBatch:
         """Build a write batch that separates plain refreshes from whole-row writes."""
         if time.monotonic() < self.refresh_resumes_at:
-            return super().build_batch(keys)
+            return super().build_write_batch(keys)
         refreshed, known, others = classify_changes(
-            keys, self.table, self.known, self.node, self.clock.to_datetime
+            keys, self.table, self.known, self.node, self.clock.to_datetime_string
         )
         group = WriteBatch()
         group.refreshed = refreshed
@@ -290,7 +305,7 @@ class LocationMirror(SqlMirror):
 
         Most batches contain only refreshes.
         """
-        if group.refreshed and not self._refresher.write(connection, group.refreshed):
+        if group.refreshed and not self._refresher.refresh_rows(connection, group.refreshed):
             self.refresh_resumes_at = time.monotonic() + REFRESH_SUSPEND_S
             raise RowChangedExternally
         if group.tombstones:
@@ -315,7 +330,7 @@ class LocationMirror(SqlMirror):
                 if key == aor and is_removed_by(each, binding):
                     known = self._version_hex(each.version)
                     gone.append({"identity": row["contact_id"], "known": known})
-        for some in chunked(gone, DELETE_CHUNK_ROWS):
+        for some in split_into_write_chunks(gone, DELETE_CHUNK_ROWS):
             connection.execute(self._delete, some)
 
     def _write_records(self, keys: list[bytes]) -> None:
@@ -324,14 +339,14 @@ class LocationMirror(SqlMirror):
             return
         super()._write_records(keys)
 
-    def on_write_rejected(self, key: bytes, piece: WriteBatch, error: BadStatement) -> None:
+    def on_write_rejected(self, key: bytes, piece: WriteBatch, error: SqlStatementRejected) -> None:
         """Handle a rejected write and record it, so that the waiting REGISTER fails."""
         super().on_write_rejected(key, piece, error)
-        versions = [version_of(row["kv_store"]) for row in piece.rows]
+        versions = [read_kv_store_version(row["kv_store"]) for row in piece.rows]
         versions += [tombstone.version for _, tombstone in piece.tombstones]
         self.rejected_writes.update(aor_change_hash(key, version) for version in versions)
 
-    def replacement_rows(self, group: WriteBatch) -> dict[int, Row]:
+    def map_deleted_to_new_rows(self, group: WriteBatch) -> dict[int, Row]:
         """Map the id of each row being deleted to the new row for the same contact.
 
         The rows are compared by content, because OpenSIPS assigns ids differently.
@@ -340,7 +355,7 @@ class LocationMirror(SqlMirror):
             return {}
         statement = statements.select_contacts_by_id(each["identity"] for each in group.deleted)
         new = [(self.reader.read_binding(row)[1], row) for row in group.rows]
-        old = [dict(row._mapping) for row in self.database.fetch(statement)]
+        old = [dict(row._mapping) for row in self.database.fetch_rows(statement)]
         return {
             each["contact_id"]: row
             for each in old
@@ -348,28 +363,28 @@ class LocationMirror(SqlMirror):
             if self._is_same_contact(binding, self.reader.read_binding(each)[1])
         }
 
-    def ascii_row(self, row: Row) -> Row:
+    def escape_row_to_ascii(self, row: Row) -> Row:
         """Return the row with its text escaped to ASCII."""
         return ascii_only_row(row)
 
-    def reconcile(self) -> int:
+    def reconcile_with_database(self) -> int:
         """Compare the table with the database, after inspecting it and preparing the tombstones."""
         try:
-            self.is_kamailio_table = self.database.transaction(has_kamailio_location)
+            self.is_kamailio_table = self.database.run_in_transaction(has_kamailio_location)
             if self.is_kamailio_table:
                 return self._adopt_kamailio_table()
-            self.has_username_index = self.database.transaction(self._inspect_table)
-        except BadStatement as error:
-            raise self.on_bad_schema(BadSchema(str(error))) from None
+            self.has_username_index = self.database.run_in_transaction(self._inspect_table)
+        except SqlStatementRejected as error:
+            raise self.on_bad_schema(SqlSchemaMismatch(str(error))) from None
         self.child.heartbeat()
-        self.tombstones.prepare()
+        self.tombstones.find_or_create()
         self.child.heartbeat()
         self.overflow_rows = 0
-        return super().reconcile()
+        return super().reconcile_with_database()
 
     def _adopt_kamailio_table(self) -> int:
         """Import Kamailio's contacts in place of a comparison. Return the changed records."""
-        self.invalidate()
+        self.discard_known_state()
         changed = self.import_kamailio_contacts()
         self.child.log.warning(
             "registrations are not written to Kamailio's table",
@@ -386,11 +401,14 @@ class LocationMirror(SqlMirror):
         """
         reader = LocationRowReader(default_domain(self.child), int)
         changed, after = 0, -1
-        while rows := self.database.fetch(_SELECT_KAMAILIO_PAGE, after=after):
+        while rows := self.database.fetch_rows(_SELECT_KAMAILIO_PAGE, after=after):
             now, after = int(time.time()), rows[-1].id
             for row in rows:
                 key, binding = reader.read_binding(convert_location(row._mapping))
-                binding.version, binding.origin = version_at(min(binding.modified, now)), self.node
+                binding.version, binding.origin = (
+                    record_version_for_time(min(binding.modified, now)),
+                    self.node,
+                )
                 try:
                     changed += self._merge(key, [binding], now)
                 except TableFull:
@@ -436,8 +454,8 @@ class LocationMirror(SqlMirror):
         """Remove contacts that other nodes have removed, unless they re-registered since."""
         if self.is_kamailio_table:
             return
-        latest = version_at(int(time.time()) + MAX_TOMBSTONE_LEAD_S)
-        for key, record in self.tombstones.read_new():
+        latest = record_version_for_time(int(time.time()) + MAX_TOMBSTONE_LEAD_S)
+        for key, record in self.tombstones.read_new_tombstones():
             if CODEC.is_valid_body(record) and CODEC.highest_version(record) < latest:
                 with suppress(ShmError):
                     self._apply_tombstone(key, record)
@@ -448,14 +466,14 @@ class LocationMirror(SqlMirror):
             if payload is None:
                 return
             merged = CODEC.merge(payload, record)
-            if merged is payload or commit_record(self.table, key, stamp, merged):
+            if merged is payload or commit_location_record(self.table, key, stamp, merged):
                 return
 
     def load_rows(self, rows: list[Row]) -> int:
         """Merge loaded rows into each AoR's record. Return the number of changed records."""
         if rows and isinstance(rows[0]["expires"], datetime):  # OpenSIPS 2.2, version 1011
             raise self.on_bad_schema(
-                BadSchema("location.expires is a date column: run `sipherd db check`")
+                SqlSchemaMismatch("location.expires is a date column: run `sipherd db check`")
             )
         found: dict[bytes, list[LoadedBinding]] = {}
         for row in rows:
@@ -472,7 +490,7 @@ class LocationMirror(SqlMirror):
         It is higher than any version from before this start. Only one of the two servers runs at a
         time, and OpenSIPS may use another time zone.
         """
-        version = version_at(binding.modified) or 1
+        version = record_version_for_time(binding.modified) or 1
         payload = self.table.read_with_stamp(key)[0]
         stored = [] if payload is None or binding_count(payload) < 0 else decode(payload)
         for each in stored:
@@ -489,11 +507,11 @@ class LocationMirror(SqlMirror):
         Rows that the table cannot hold are not recorded as known, so that they are not deleted.
         """
         before = self.known.get(key, NO_ROWS)
-        rows = before.versions
+        rows = before.versions_by_row_id
         if all(rows.get(identity) == version for identity, version, _ in loaded):
             return False
         now = int(time.time())
-        highest = version_at(now + self.clock_lead_s)
+        highest = record_version_for_time(now + self.clock_lead_s)
         bindings = [binding for _, _, binding in loaded]
         for binding in bindings:
             binding.version = min(binding.version, highest)
@@ -514,7 +532,7 @@ class LocationMirror(SqlMirror):
         while True:
             payload, stamp = self.table.read_with_stamp(key)
             stored = [] if payload is None or binding_count(payload) < 0 else decode(payload)
-            merged = merge_loaded(stored, loaded, now, self._is_same_contact)
+            merged = merge_loaded_bindings(stored, loaded, now, self._is_same_contact)
             if merged is None:
                 return False
             if commit_bindings(self.table, key, stamp, merged):

@@ -13,16 +13,26 @@ from sqlalchemy import Connection
 
 from proxy.limits import counters as ids
 from proxy.registrar.binding import Binding
-from proxy.registrar.row_differences import KnownRows, RowChanges, make_known_rows, rows_in_doubt
+from proxy.registrar.row_differences import (
+    KnownDatabaseRows,
+    RowChanges,
+    make_known_rows,
+    union_of_known_rows,
+)
 from proxy.registrar.row_refreshes import RefreshValues
 from proxy.registrar.rows import Row
 from proxy.shm.table import SharedHashTable
 from proxy.storage.statements import VersionColumn, delete_unless_newer, select_page
-from workers.runtime.child import Child
-from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadSchema, BadStatement, Database
+from workers.runtime.child import ChildProcessContext
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import Database, SqlSchemaMismatch, SqlStatementRejected
 from workers.storage.mirrored_table import SCAN_BATCH, MirroredTable
-from workers.storage.row_writer import DELETE_CHUNK_ROWS, RowWriter, chunked, dialect_family
+from workers.storage.row_writer import (
+    DELETE_CHUNK_ROWS,
+    BulkRowUpserter,
+    dialect_family,
+    split_into_write_chunks,
+)
 from workers.storage.shutdown_marker import consume_shutdown_marker
 from workers.system.clocks import wall_ms
 
@@ -43,7 +53,7 @@ class WriteBatch:
         self.refreshed: list[RefreshValues] = []
         self.deleted: list[dict[str, Any]] = []
         self.tombstones: list[tuple[bytes, Binding]] = []  # tombstones to publish for other nodes
-        self.known: dict[bytes, KnownRows | None] = {}  # None: the record has no rows left
+        self.known: dict[bytes, KnownDatabaseRows | None] = {}  # None: the record has no rows left
 
     def split_by_row(self, replaced: dict[int, Row]) -> Iterator[WriteBatch]:
         """Split the batch into transactions: deletions, then each row with those it replaces.
@@ -73,7 +83,7 @@ def _rescan_database(mirror: SqlMirror, since: int) -> Iterator[bool]:
     steps.
     """
     seen = array("Q")
-    for rows in mirror.read_pages(RESCAN_ROWS):
+    for rows in mirror.read_row_pages(RESCAN_ROWS):
         seen.extend(int(row[mirror.id_column]) for row in rows)
         mirror.load_rows(rows)
         yield True
@@ -87,12 +97,12 @@ def _rescan_database(mirror: SqlMirror, since: int) -> Iterator[bool]:
                 continue
             there = [
                 (identity, version)
-                for identity, version in known.versions.items()
+                for identity, version in known.versions_by_row_id.items()
                 if version >= since or _sorted_contains(seen, identity)
             ]
-            if 2 * len(there) < len(known.rows):
+            if 2 * len(there) < len(known.row_ids_and_versions):
                 mirror.known[key] = make_known_rows(there, 0, known.removal_version)
-                mirror.queue_keys([key])
+                mirror.queue_changed_keys([key])
         yield True
 
 
@@ -102,17 +112,17 @@ def _sorted_contains(numbers: array[int], wanted: int) -> bool:
     return at < len(numbers) and numbers[at] == wanted
 
 
-class SqlMirror(MirroredTable[KnownRows]):
+class SqlMirror(MirroredTable[KnownDatabaseRows]):
     """Base class that keeps one SQL table in sync with an in-memory table of this node.
 
     Subclasses compute the row changes for a record and load rows into memory.
     """
 
     version_column: VersionColumn
-    page_rows: int
+    rows_per_page: int
 
     def __init__(
-        self, child: Child, database: Database, table_id: int, table: SharedHashTable
+        self, child: ChildProcessContext, database: Database, table_id: int, table: SharedHashTable
     ) -> None:
         super().__init__(child, database, table_id, table)
         self.database = database
@@ -122,18 +132,18 @@ class SqlMirror(MirroredTable[KnownRows]):
         (key,) = self.version_column.table.primary_key.columns
         self.id_column = key.name
         self._as_bytes = isinstance(self.version_column.marker, bytes)
-        self._writer = RowWriter(self.version_column, database.engine.dialect)
+        self._writer = BulkRowUpserter(self.version_column, database.engine.dialect)
         self._delete = delete_unless_newer(
             self.version_column, dialect_family(database.engine.dialect)
         )
 
     # -- Implemented by subclasses ---------------------------------------------------------------
 
-    def diff_record(self, key: bytes, payload: bytes | None) -> RowChanges | None:
+    def compute_row_changes(self, key: bytes, payload: bytes | None) -> RowChanges | None:
         """Return the row changes that bring the database in line with a record, or None."""
         raise NotImplementedError
 
-    def ascii_row(self, row: Row) -> Row:
+    def escape_row_to_ascii(self, row: Row) -> Row:
         """Return the row in ASCII, for a database that rejects other characters."""
         raise NotImplementedError
 
@@ -144,14 +154,14 @@ class SqlMirror(MirroredTable[KnownRows]):
         """
         raise NotImplementedError
 
-    def replacement_rows(self, group: WriteBatch) -> dict[int, Row]:
+    def map_deleted_to_new_rows(self, group: WriteBatch) -> dict[int, Row]:
         """Map the id of each of a record's deleted rows to the new row that replaces it."""
         return {each["identity"]: row for each in group.deleted for row in group.rows}
 
-    def on_bad_schema(self, error: BadSchema) -> Unavailable:
+    def on_bad_schema(self, error: SqlSchemaMismatch) -> DatabaseUnavailable:
         """Handle a table with the wrong schema and return the exception to raise."""
         self.database.mark_unusable(str(error))
-        return Unavailable(str(error))
+        return DatabaseUnavailable(str(error))
 
     def start_rescan(self) -> None:
         """Start an incremental rescan, which does not hold up pending writes."""
@@ -171,12 +181,12 @@ class SqlMirror(MirroredTable[KnownRows]):
 
     def _write_records(self, keys: list[bytes]) -> None:
         """Write records in one transaction. If it is rejected, bisect to find the bad record."""
-        group = self.build_batch(keys)
+        group = self.build_write_batch(keys)
         if not group.known:
             return
         try:
             self._commit(group)
-        except BadStatement:
+        except SqlStatementRejected:
             middle = len(keys) // 2
             if middle:
                 self._write_records(keys[:middle])
@@ -189,23 +199,23 @@ class SqlMirror(MirroredTable[KnownRows]):
 
         Rows that are still rejected are retried when the record next changes.
         """
-        group = self.build_batch([key])
-        group.rows = [self.ascii_row(row) for row in group.rows]
+        group = self.build_write_batch([key])
+        group.rows = [self.escape_row_to_ascii(row) for row in group.rows]
         is_whole = True
-        for piece in group.split_by_row(self.replacement_rows(group)):
+        for piece in group.split_by_row(self.map_deleted_to_new_rows(group)):
             try:
                 self._commit(piece)
-            except BadStatement as error:
+            except SqlStatementRejected as error:
                 is_whole = False
                 self.on_write_rejected(key, piece, error)
         if is_whole:
             self._update_known(group)
 
-    def on_write_rejected(self, key: bytes, piece: WriteBatch, error: BadStatement) -> None:
+    def on_write_rejected(self, key: bytes, piece: WriteBatch, error: SqlStatementRejected) -> None:
         """Report a part of a record that the database rejected."""
         self.report_bad_record("row refused", key, error)
 
-    def build_batch(self, keys: list[bytes]) -> WriteBatch:
+    def build_write_batch(self, keys: list[bytes]) -> WriteBatch:
         """Build the write batch that brings the database in line with these records."""
         group = WriteBatch()
         for key in keys:
@@ -214,12 +224,12 @@ class SqlMirror(MirroredTable[KnownRows]):
 
     def add_to_batch(self, group: WriteBatch, key: bytes, payload: bytes | None) -> None:
         """Add one record's row changes to a write batch."""
-        found = self.diff_record(key, payload)
+        found = self.compute_row_changes(key, payload)
         if found is not None:
-            group.rows += found.rows
-            group.tombstones += [(key, tombstone) for tombstone in found.removed]
-            group.known[key] = found.known
-            for identity, version in found.deleted.items():
+            group.rows += found.rows_to_write
+            group.tombstones += [(key, tombstone) for tombstone in found.unwritten_tombstones]
+            group.known[key] = found.known_rows_after
+            for identity, version in found.rows_to_delete.items():
                 group.deleted.append({"identity": identity, "known": self._version_hex(version)})
 
     def _commit(self, group: WriteBatch) -> None:
@@ -228,13 +238,15 @@ class SqlMirror(MirroredTable[KnownRows]):
         group.refreshed.sort()
         group.deleted.sort(key=itemgetter("identity"))
         try:
-            self.database.transaction(lambda connection: self.execute_batch(connection, group))
+            self.database.run_in_transaction(
+                lambda connection: self.execute_batch(connection, group)
+            )
         except BaseException as error:
             if not isinstance(error, RowChangedExternally):
                 self.counters.add(ids.STORAGE_FAILURES)
             for key, known in group.known.items():
-                self.known[key] = rows_in_doubt(self.known.get(key), known)
-            if isinstance(error, BadSchema):
+                self.known[key] = union_of_known_rows(self.known.get(key), known)
+            if isinstance(error, SqlSchemaMismatch):
                 raise self.on_bad_schema(error) from None
             raise
         self._update_known(group)
@@ -252,10 +264,10 @@ class SqlMirror(MirroredTable[KnownRows]):
 
     def execute_batch(self, connection: Connection, group: WriteBatch) -> None:
         """Execute a write batch's deletes and upserts inside a transaction."""
-        for some in chunked(group.deleted, DELETE_CHUNK_ROWS):
+        for some in split_into_write_chunks(group.deleted, DELETE_CHUNK_ROWS):
             connection.execute(self._delete, some)
         if group.rows:
-            self._writer.write(connection, group.rows)
+            self._writer.upsert_rows(connection, group.rows)
 
     def _version_hex(self, version: int) -> str | bytes:
         digits = f"{version:016x}"
@@ -263,14 +275,14 @@ class SqlMirror(MirroredTable[KnownRows]):
 
     # -- Reading from the database ---------------------------------------------------------------
 
-    def reconcile(self) -> int:
+    def reconcile_with_database(self) -> int:
         """Load the records that only the database has, and queue every other difference.
 
         Return the number of in-memory records that changed.
         """
-        self.invalidate()
+        self.discard_known_state()
         changed = 0
-        for rows in self.read_pages(self.page_rows):
+        for rows in self.read_row_pages(self.rows_per_page):
             changed += self.load_rows(rows)
             self.child.heartbeat()
         self.on_all_rows_read()
@@ -278,14 +290,14 @@ class SqlMirror(MirroredTable[KnownRows]):
         self.shutdown_version = consume_shutdown_marker(
             self.database, self.child.config.node.id, self.table
         )
-        self.queue_all()
+        self.queue_all_records()
         self.is_in_sync = True
         return changed
 
     def on_all_rows_read(self) -> None:
         """Hook that is called after all rows of the table have been read."""
 
-    def read_pages(self, limit: int) -> Iterator[list[Row]]:
+    def read_row_pages(self, limit: int) -> Iterator[list[Row]]:
         """Yield all rows in primary key order, in pages of `limit` rows."""
         statement = select_page(self.version_column.table, limit)
         after = -1
@@ -300,23 +312,23 @@ class SqlMirror(MirroredTable[KnownRows]):
 
     def _fetch(self, statement: Any, after: int) -> Any:
         try:
-            return self.database.fetch(statement, after=after)
-        except BadStatement as error:  # this query can only fail on a wrong schema
-            raise self.on_bad_schema(BadSchema(str(error))) from None
+            return self.database.fetch_rows(statement, after=after)
+        except SqlStatementRejected as error:  # this query can only fail on a wrong schema
+            raise self.on_bad_schema(SqlSchemaMismatch(str(error))) from None
 
 
-def version_at(seconds: int) -> int:
+def record_version_for_time(seconds: int) -> int:
     """Return the record version (a timestamp) that a change made at this Unix time would have."""
     return seconds * 1_000 << COUNTER_BITS
 
 
-def default_domain(child: Child) -> bytes:
+def default_domain(child: ChildProcessContext) -> bytes:
     """Return the domain for rows without one: the first local domain or listener address."""
     config = child.config
     host = config.listen.udp[0].host
     return next(iter(config.node.domains), f"[{host}]" if ":" in host else host).encode()
 
 
-def omitted_location_domain(child: Child) -> bytes:
+def omitted_location_domain(child: ChildProcessContext) -> bytes:
     """Return the domain that is omitted from `location` rows, or b"" if none is."""
     return b"" if child.config.storage.use_domain else default_domain(child)

@@ -8,7 +8,7 @@ from typing import ClassVar, Final, Generic, TypeVar
 from proxy.limits import counters as ids
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.table import SharedHashTable
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import MonitoredDatabase
 
 SCAN_BATCH: Final = 2_000  # records scanned at a time
@@ -25,11 +25,15 @@ class MirroredTable(Generic[StoredState]):
     """
 
     table_name: str  # table name for the log
-    is_required = True  # if this table is unusable, the whole database counts as down
+    is_required_for_database = True  # if this table is unusable, the whole database counts as down
     poll_interval_s: ClassVar[float] = 1.0
 
     def __init__(
-        self, child: Child, database: MonitoredDatabase, table_id: int, table: SharedHashTable
+        self,
+        child: ChildProcessContext,
+        database: MonitoredDatabase,
+        table_id: int,
+        table: SharedHashTable,
     ) -> None:
         self.child = child
         self.name = database.name
@@ -52,7 +56,7 @@ class MirroredTable(Generic[StoredState]):
         """Write all pending changes. Raise Unavailable if the database is down."""
         raise NotImplementedError
 
-    def reconcile(self) -> int:
+    def reconcile_with_database(self) -> int:
         """Load the records that only the database has, and queue every other difference.
 
         Return the number of in-memory records that changed.
@@ -70,7 +74,7 @@ class MirroredTable(Generic[StoredState]):
 
     # -- Pending changes -------------------------------------------------------------------------
 
-    def queue_keys(self, keys: Iterable[bytes]) -> None:
+    def queue_changed_keys(self, keys: Iterable[bytes]) -> None:
         """Queue changed records for writing."""
         self.pending.update(dict.fromkeys(keys))
         if len(self.pending) > self.table.count + len(self.known) + MAX_SURPLUS_PENDING:
@@ -85,23 +89,23 @@ class MirroredTable(Generic[StoredState]):
             if key in self.known or table.read_with_stamp(key)[0] is not None
         }
 
-    def queue_stripe(self, stripe: int) -> None:
+    def queue_stripe_records(self, stripe: int) -> None:
         """Queue all records of one stripe (a section of the hash table) for writing.
 
         This is used when any record of the stripe may have changed.
         """
         table = self.table
-        self.queue_keys(key for key, _ in table.scan_stripe(stripe))
-        self.queue_keys(
-            [key for key in self.known if table.hash_of(key) & table.stripe_mask == stripe]
+        self.queue_changed_keys(key for key, _ in table.scan_stripe(stripe))
+        self.queue_changed_keys(
+            [key for key in self.known if table.hash_key(key) & table.stripe_mask == stripe]
         )
 
-    def queue_all(self) -> None:
+    def queue_all_records(self) -> None:
         """Queue every record for comparison with the database."""
         self.counters.add(ids.STORAGE_COMPARISONS)
         for keys in self._key_batches():
-            self.queue_keys(keys)
-        self.queue_keys(list(self.known))
+            self.queue_changed_keys(keys)
+        self.queue_changed_keys(list(self.known))
 
     def _key_batches(self) -> Iterator[list[bytes]]:
         for records in iter_batches(self.table.scan, SCAN_BATCH):
@@ -114,16 +118,16 @@ class MirroredTable(Generic[StoredState]):
 
     # -- Known database state --------------------------------------------------------------------
 
-    def invalidate(self) -> None:
+    def discard_known_state(self) -> None:
         """Discard the known state and pending changes, so the next use needs a full comparison."""
         self.is_in_sync = False
         self.known, self.pending, self.rescan_steps = {}, {}, iter(())
 
     def enter_standby(self) -> None:
         """Put this database on standby because another one now receives the writes."""
-        self.invalidate()
+        self.discard_known_state()
 
-    def mark_complete_until(self, moment: int) -> None:
+    def record_written_until_time(self, moment: int) -> None:
         """Record that all changes up to the Unix time `moment` have been written."""
         self.complete_at = moment
 

@@ -13,14 +13,14 @@ from typing import Any, Final
 from sqlalchemy import Connection, func, select
 
 from proxy.dialog.opensips_fields import parse_opensips_list
-from proxy.dialog.rows import version_of
+from proxy.dialog.rows import read_row_version
 from proxy.registrar.rows import KV_STORE_PREFIX
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage import schema
 from proxy.storage.modes import NO_DB
 from workers.settings.sections import Config
 from workers.storage.kamailio_schema import KamailioTables
-from workers.storage.setup import with_database
+from workers.storage.setup import run_in_db_transaction
 
 MAX_SAMPLED_ROWS: Final = 100_000  # rows examined per table
 ZONE_STEP_S: Final = 900  # a DATETIME has no zone, and zones differ by multiples of 15 minutes
@@ -43,7 +43,7 @@ def find_opensips_differences(url: str, config: Config) -> list[str]:
             for sentence in habit(connection, config)
         ]
 
-    return with_database(url, work)
+    return run_in_db_transaction(url, work)
 
 
 def _sample_rows(connection: Connection, *columns: Any) -> Sequence[Any]:
@@ -93,8 +93,8 @@ def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
     """Yield the differences suggested by OpenSIPS rows in the `dialog` table."""
     table, settings = schema.dialog.c, config.dialog
     columns = (table.dlg_id, table.callid, table.profiles, table.vars, table.caller_sock)
-    rows = [row for row in _sample_rows(connection, *columns) if not version_of(row._mapping)]
-    if rows and not settings.is_stored:
+    rows = [row for row in _sample_rows(connection, *columns) if not read_row_version(row._mapping)]
+    if rows and not settings.is_stored_in_database:
         yield (
             f"{len(rows)} established calls would not be tracked: set [dialog] enabled = true, "
             'db_mode = "realtime"'
@@ -117,7 +117,7 @@ def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
     }
     for name, has_value in sorted(used):
         declared = settings.profiles if has_value else settings.profiles_no_value
-        if settings.is_stored and name not in declared:
+        if settings.is_stored_in_database and name not in declared:
             where = "profiles" if has_value else "profiles_no_value"
             yield f'calls are in the profile {name}: set [dialog] {where} = [..., "{name}"]'
     ours = {str(each) for each in config.listen.udp}

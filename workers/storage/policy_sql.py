@@ -11,8 +11,8 @@ from sqlalchemy import Connection, text
 from proxy.features.lookups.sql_query import Value
 from proxy.limits.bounds import MAX_SQL_ROWS, SQL_RESULT_BYTES
 from proxy.storage.queries import Fields, QueryStatus, column_to_field
-from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadStatement, Database
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import Database, SqlStatementRejected
 
 FIELD_OVERHEAD_BYTES: Final = 4  # the length prefix of each value in a result message
 
@@ -70,15 +70,15 @@ class PolicySqlSession:
     def _run(self, work: Callable[[Connection], Result]) -> Result:
         while True:
             try:
-                return self._database.transaction(work, read_only=True)
-            except BadStatement:
+                return self._database.run_in_transaction(work, read_only=True)
+            except SqlStatementRejected:
                 if self._postgresql is None or not self._postgresql.should_retry():
                     raise
-            except Unavailable:
+            except DatabaseUnavailable:
                 raise
             except Exception as error:  # noqa: BLE001 - drivers also raise ValueError and others
                 self._database.drop_connection()
-                raise BadStatement(f"{type(error).__name__}: {error}"[:300]) from None
+                raise SqlStatementRejected(f"{type(error).__name__}: {error}"[:300]) from None
 
 
 def _stream_rows(connection: Connection, statement: str, values: Values) -> Rows:

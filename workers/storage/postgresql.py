@@ -50,7 +50,7 @@ class TimeoutConnection(psycopg.Connection[Any]):
             raise psycopg.OperationalError(f"no response within {self.timeout_s} s") from None
 
 
-def make_engine(
+def make_postgresql_engine(
     url: URL, reading: bool, longest_s: float, *, connect_s: int, silence_s: int, locked_s: int
 ) -> Engine:
     """Create an unpooled PostgreSQL engine with timeouts.

@@ -19,11 +19,11 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from proxy.features.lookups.sql_query import Value, decode_query
+from proxy.features.lookups.sql_query import Value, decode_sql_query
 from proxy.features.lookups.typed_columns import column_to_typed_field
 from proxy.limits import counters as ids
 from proxy.shm.change_reader import ChangeReader
-from proxy.shm.continuity import mark_complete
+from proxy.shm.continuity import mark_table_complete
 from proxy.shm.table import SharedHashTable
 from proxy.shm.table_ids import DIALOGS, LOCATION, READER_STORAGE
 from proxy.storage.modes import DELAYED, MIRRORED_MODES, SHUTDOWN, SQL_ONLY, SYNCHRONOUS_MODES
@@ -36,31 +36,31 @@ from proxy.storage.queries import (
 )
 from proxy.storage.rejected_writes import RejectedWriteLog
 from proxy.storage.status import REMOVALS_WRITTEN_KEY
-from workers.runtime.child import Child, Commit
+from workers.runtime.child import ChildProcessContext, Commit
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
 from workers.settings import contents
 from workers.settings.sections import Config
 from workers.storage.cdr_tables import CdrTableWriter
-from workers.storage.circuit_breaker import ReadOnlyDatabase, Unavailable
+from workers.storage.circuit_breaker import DatabaseUnavailable, ReadOnlyDatabase
 from workers.storage.database import (
-    BadStatement,
     Database,
+    SqlStatementRejected,
     StatementTimeout,
     UnsupportedCharacters,
-    count_statements,
+    install_statement_counters,
 )
 from workers.storage.database_set import DatabaseSet
 from workers.storage.gateway_tables import GatewayTableLoader
-from workers.storage.location_mirror import LocationMirror
+from workers.storage.location_mirror import LocationSqlMirror
 from workers.storage.mirror import SqlMirror
 from workers.storage.policy_sql import PolicySqlSession
-from workers.storage.provisioning import RowReplication
-from workers.storage.query_handlers import BUILTIN_QUERIES, USER_FIELDS, QueryHandler
+from workers.storage.provisioning import ProvisioningReplicator
+from workers.storage.query_handlers import BUILTIN_QUERIES, USER_FIELDS, StorageQueryHandler
 from workers.storage.row_caches import RowCacheInvalidator
 from workers.storage.shutdown_marker import write_shutdown_marker
 from workers.storage.sql_only import SqlOnlyRegistrar
 from workers.storage.subscriber_preload import SubscriberPreloader
-from workers.system.kernel_addresses import Address, AddressWatch
+from workers.system.kernel_addresses import Address, NetlinkAddressWatcher
 from workers.system.wakeups import signal_eventfd
 
 MAX_CHANGES_PER_TICK: Final = 5_000  # changes per transaction
@@ -83,25 +83,27 @@ class AddressTakeoverWatcher:
     made on the other one.
     """
 
-    def __init__(self, child: Child, stores: DatabaseSet) -> None:
+    def __init__(self, child: ChildProcessContext, stores: DatabaseSet) -> None:
         config = child.config
         self._child, self._stores = child, stores
         self._next_poll_at = 0.0
         self._is_present: dict[Address, bool] = {}
-        self._watch: AddressWatch | None = None
-        if config.storage.mode in MIRRORED_MODES and not config.replicates(contents.LOCATION):
+        self._watch: NetlinkAddressWatcher | None = None
+        if config.storage.mode in MIRRORED_MODES and not config.is_content_replicated(
+            contents.LOCATION
+        ):
             with suppress(OSError):  # without netlink, the operator has to run `ul_sync`
-                self._watch = AddressWatch()
+                self._watch = NetlinkAddressWatcher()
 
     def tick(self, now: float) -> None:
         """Start a background rescan of the databases if a listening address has just appeared."""
         if self._watch is None or now < self._next_poll_at:
             return
         self._next_poll_at = now + ADDRESS_POLL_S
-        self._watch.read()
+        self._watch.read_pending_messages()
         if not self._watch.table.is_complete:
             return
-        has = self._watch.table.has
+        has = self._watch.table.has_address
         hosts = {each.host for each in self._child.config.listen.udp}
         here = {address: has(address) for address in map(ipaddress.ip_address, hosts)}
         came = [
@@ -117,9 +119,9 @@ class AddressTakeoverWatcher:
             self._start_rescans()
 
     def _start_rescans(self) -> None:
-        for store in self._stores.active:
+        for store in self._stores.active_databases:
             for each in store.mirrors:
-                if isinstance(each, LocationMirror) and each.is_in_sync:
+                if isinstance(each, LocationSqlMirror) and each.is_in_sync:
                     each.start_rescan()
 
 
@@ -136,7 +138,7 @@ class PolicySqlJob(NamedTuple):
 
     query: StorageQuery
     statement: str
-    values: dict[str, Value]
+    parameters: dict[str, Value]
     deadline: float
 
 
@@ -148,7 +150,10 @@ class PolicySqlPool:
     """
 
     def __init__(
-        self, child: Child, databases: Sequence[Database], query_handler: QueryHandler
+        self,
+        child: ChildProcessContext,
+        databases: Sequence[Database],
+        query_handler: StorageQueryHandler,
     ) -> None:
         self.child = child
         # owned by the main loop; used only to check whether they are allowed
@@ -164,7 +169,7 @@ class PolicySqlPool:
         full.
         """
         try:
-            seconds, statement, values = decode_query(question.fields)
+            seconds, statement, values = decode_sql_query(question.fields)
         except ValueError:
             self.query_handler.send_result(question, QueryStatus.FAILED, [])
             return
@@ -191,7 +196,7 @@ class PolicySqlPool:
         mine = [each.database for each in readers] + [each.database for each in writers]
         databases = list(zip(mine, 2 * list(self.databases), strict=True))
         while True:
-            job = self.next_job(databases)
+            job = self.wait_for_next_job(databases)
             left = job.deadline - time.monotonic()
             if left > 0:  # otherwise the worker has already timed out
                 changes = job.query.kind == QueryKind.CHANGE
@@ -199,7 +204,7 @@ class PolicySqlPool:
                 self.done.put((job.query, *(answer or self.run_query(readers, job, left))))
                 signal_eventfd(self.wake_fd)
 
-    def next_job(self, databases: list[tuple[Database, Database]]) -> PolicySqlJob:
+    def wait_for_next_job(self, databases: list[tuple[Database, Database]]) -> PolicySqlJob:
         """Wait for the next statement, probing the databases that are down in the meantime.
 
         Without the probes, the first query after an outage would fail, however much later.
@@ -226,12 +231,12 @@ class PolicySqlPool:
                 continue
             try:
                 is_typed = job.query.kind == QueryKind.TYPED_QUERY
-                return reader.execute_query(job.statement, job.values, seconds, is_typed)
-            except Unavailable:
+                return reader.execute_query(job.statement, job.parameters, seconds, is_typed)
+            except DatabaseUnavailable:
                 continue
             except UnsupportedCharacters:  # no row can contain these characters
                 return QueryStatus.ANSWERED, []
-            except BadStatement as error:
+            except SqlStatementRejected as error:
                 self.child.log.error("query refused", kind="policy", error=error)
                 return QueryStatus.TOO_LATE if isinstance(
                     error, StatementTimeout
@@ -250,12 +255,12 @@ class PolicySqlPool:
             if not own.breaker.allowed or not writer.database.is_writable():
                 continue
             try:
-                return writer.execute_write(job.statement, job.values, seconds)
+                return writer.execute_write(job.statement, job.parameters, seconds)
             except ReadOnlyDatabase:
                 continue
-            except Unavailable:
+            except DatabaseUnavailable:
                 return QueryStatus.UNAVAILABLE, []
-            except BadStatement as error:
+            except SqlStatementRejected as error:
                 self.child.log.error("query refused", kind="policy", error=error)
                 return QueryStatus.TOO_LATE if isinstance(
                     error, StatementTimeout
@@ -297,7 +302,7 @@ class PolicySqlReader:
 class StorageProcess:
     """The main loop of the storage process and its periodic tasks."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         settings = child.config.storage
         self.child = child
         self.ring = child.tables.changes
@@ -314,19 +319,19 @@ class StorageProcess:
         if child.tables.dialogs is not None:
             self.tables[DIALOGS] = child.tables.dialogs
         for table in self.tables.values():
-            mark_complete(table, int(time.time()))
+            mark_table_complete(table, int(time.time()))
         self.reader = ChangeReader(self.ring)
         self.stores = DatabaseSet(child)
         self.stores.loaded.update(orjson.loads(self.page.read() or b"{}").get("tables", ()))
         self.takeover_watcher = AddressTakeoverWatcher(child, self.stores)
-        self.query_handler = QueryHandler(child, self.stores)
+        self.query_handler = StorageQueryHandler(child, self.stores)
         self.users = SubscriberPreloader(child, self.stores)
         self.policy_sql = PolicySqlPool(child, self.stores.databases, self.query_handler)
         self.policy_sql.wake_fd = self.wake_fd
         self.cdr_writer = CdrTableWriter(child, self.stores.databases)
         self.gateways = GatewayTableLoader(child, self.stores.databases)
         child.prepare = self.prepare_reload
-        self.provisioning = RowReplication(
+        self.provisioning = ProvisioningReplicator(
             child, RowCacheInvalidator(child, self.gateways), self.wake_fd
         )
         self.handlers: dict[int, Callable[[StorageQuery], None]] = {
@@ -334,7 +339,7 @@ class StorageProcess:
             QueryKind.SYNC: self._sync_location,
             QueryKind.SYNC_DIALOGS: self._sync_dialogs,
             QueryKind.RESTORE_DIALOGS: self._restore_dialogs,
-            QueryKind.SET_DATABASE: self.set_database,
+            QueryKind.SET_DATABASE: self.handle_db_set,
             QueryKind.QUERY: self.policy_sql.submit,
             QueryKind.TYPED_QUERY: self.policy_sql.submit,
             QueryKind.CHANGE: self.policy_sql.submit,
@@ -345,16 +350,16 @@ class StorageProcess:
         self.sql_only: SqlOnlyRegistrar | None = None
         if settings.mode == SQL_ONLY:
             self.sql_only = SqlOnlyRegistrar(child, self.stores, self.query_handler)
-            self.handlers[QueryKind.REGISTER] = self.sql_only.register
-            self.handlers[QueryKind.LOOKUP] = self.sql_only.lookup
-        self.idle_s = min([IDLE_S, *(each.poll_interval_s for each in self.stores.mirrors)])
+            self.handlers[QueryKind.REGISTER] = self.sql_only.handle_register
+            self.handlers[QueryKind.LOOKUP] = self.sql_only.handle_location_lookup
+        self.idle_s = min([IDLE_S, *(each.poll_interval_s for each in self.stores.mirrored_tables)])
         self.next_selection_at = 0.0
         self.status_at = 0.0
         self.flushes = 0
         self.written = True
         self.publish_status()
 
-    def prepare_reload(self, child: Child) -> Commit | None:
+    def prepare_reload(self, child: ChildProcessContext) -> Commit | None:
         """Prepare a reload: load added gateway tables and return the commit function, or None.
 
         The commit also applies the new settings to the mirrors and the sql-only registrar.
@@ -365,7 +370,7 @@ class StorageProcess:
 
         def commit_all() -> None:
             commit()
-            for each in self.stores.mirrors:
+            for each in self.stores.mirrored_tables:
                 each.on_reload()
             if self.sql_only is not None:
                 self.sql_only.apply_settings()
@@ -387,9 +392,9 @@ class StorageProcess:
             if busy or not self._announce_sleep():
                 ready = poll.poll(0)
             else:
-                ready = poll.poll(self.poll_timeout() * 1_000)
-            self.ring.mark_awake(READER_STORAGE)
-            self.query_ring.mark_awake()
+                ready = poll.poll(self.poll_timeout_s() * 1_000)
+            self.ring.cancel_reader_wakeup(READER_STORAGE)
+            self.query_ring.cancel_wakeup_request()
             for fd, _ in ready:
                 if fd in ended:
                     return self.shut_down()
@@ -397,13 +402,13 @@ class StorageProcess:
                     os.eventfd_read(fd)
 
     def _announce_sleep(self) -> bool:
-        if not self.query_ring.announce_sleep():
+        if not self.query_ring.request_wakeup():
             return False
-        return not self.wakes_on_change or self.ring.announce_sleep(
+        return not self.wakes_on_change or self.ring.request_reader_wakeup(
             READER_STORAGE, self.reader.position
         )
 
-    def poll_timeout(self) -> float:
+    def poll_timeout_s(self) -> float:
         """Return how many seconds the main loop may sleep."""
         if self.query_handler.deliveries.pending:
             return REDELIVERY_S
@@ -417,7 +422,7 @@ class StorageProcess:
         """Serve queries, read changes and do due writes. Return True if more work is waiting."""
         self.query_handler.deliveries.retry_pending(now)
         self.policy_sql.deliver_results()
-        self.provisioning.deliver_pending()
+        self.provisioning.deliver_thread_output()
         asked = self.query_ring.pop_batch(MAX_QUERIES_PER_TICK)
         self.dispatch_queries([data for _, _, _, data in asked])
         took = 0
@@ -425,9 +430,9 @@ class StorageProcess:
             took = self.read_change_ring(now)
             if now >= self.next_selection_at or not self.stores.has_active_databases:
                 self.next_selection_at = now + RETRY_S
-                before = self.stores.active
-                self.stores.select_active()
-                if self.stores.active != before:
+                before = self.stores.active_databases
+                self.stores.select_active_databases()
+                if self.stores.active_databases != before:
                     self.publish_status()
             due = {number for number, at in self.write_at.items() if now >= at}
             if due:
@@ -435,14 +440,14 @@ class StorageProcess:
                     self.write_at[number] = now + self.write_intervals[number]
                 self._flush_tables(due)
         if self.sql_only is not None:
-            self.sql_only.sweep_expired(now)
+            self.sql_only.delete_expired_contacts(now)
         self.stores.poll_remote_changes(now)
         self.takeover_watcher.tick(now)
         self.gateways.start_load_if_due(now)
         if now >= self.status_at:
             self.status_at = now + STATUS_INTERVAL_S
             for store in self.stores.stores:
-                if store not in self.stores.active:
+                if store not in self.stores.active_databases:
                     # probe it, so that recovery is noticed without a failed query
                     store.database.is_available()
             self.publish_status()
@@ -456,8 +461,8 @@ class StorageProcess:
         self.stores.queue_changes(changes)
         if self.reader.overrun:
             self.child.log.notice("change ring overrun", remedy="comparing the whole table")
-            self.reader.resume()
-            self.stores.queue_all()
+            self.reader.skip_to_ring_head()
+            self.stores.queue_all_records()
         if len(changes) < MAX_CHANGES_PER_TICK:
             self.stores.queued_until = int(time.time())
         return len(changes)
@@ -473,7 +478,7 @@ class StorageProcess:
                 has_all = False
             elif table_id == LOCATION:
                 self.rejected_writes.add(self.stores.pop_rejected_writes(), position)
-                self.ring.set_done_position(READER_STORAGE, position)
+                self.ring.set_processed_position(READER_STORAGE, position)
                 if self.is_write_through:
                     broadcast_to_workers(self.child, InternalMessage.DURABLE, b"")
         return has_all
@@ -493,13 +498,15 @@ class StorageProcess:
             pass
         if self._flush_tables(set(self.write_intervals)):
             if is_alone and self.stores.is_in_sync:
-                followed = [each for store in self.stores.active for each in store.mirrors]
+                followed = [
+                    each for store in self.stores.active_databases for each in store.mirrors
+                ]
                 mirrors = [each for each in followed if isinstance(each, SqlMirror)]
                 databases = {each.database for each in mirrors}
                 tables = [each.table for each in mirrors]
                 write_shutdown_marker(databases, self.child.config.node.id, tables)
-        elif self.stores.pending:
-            self.child.log.error("changes not written", records=self.stores.pending)
+        elif self.stores.pending_write_count:
+            self.child.log.error("changes not written", records=self.stores.pending_write_count)
         self.stores.close()
         return 0
 
@@ -549,10 +556,10 @@ class StorageProcess:
     def _restore_dialogs(self, question: StorageQuery) -> None:
         """Rewrite all active dialogs and delete all other rows (`dlg_restore_db`)."""
         self.stores.rewrite_dialogs()
-        self.stores.select_active()
+        self.stores.select_active_databases()
         self._flush_now(question)
 
-    def set_database(self, question: StorageQuery) -> None:
+    def handle_db_set(self, question: StorageQuery) -> None:
         """Allow or forbid a database, optionally retrying it at once (`db_set`)."""
         index, allowed, again = (int(field or 0) for field in question.fields)
         breaker = self.stores.stores[index].database.breaker
@@ -569,15 +576,15 @@ class StorageProcess:
                 {
                     "mode": self.child.config.storage.mode,
                     "policy": self.stores.policy,
-                    "loaded": self.stores.has_loaded(set(self.write_intervals)),
+                    "loaded": self.stores.are_tables_loaded(set(self.write_intervals)),
                     "lists": True,  # this version supports all list queries of workers
                     "away": any(group.is_down for group in self.stores.groups),
                     "tables": sorted(self.stores.loaded),
                     "flushes": self.flushes,
-                    "pending": self.stores.pending,
+                    "pending": self.stores.pending_write_count,
                     "written": self.written,
                     REMOVALS_WRITTEN_KEY: self.stores.tombstone_cutoffs(int(time.time())),
-                    "databases": self.stores.status(),
+                    "databases": self.stores.status_per_database(),
                 }
             )
         )
@@ -589,13 +596,13 @@ def mirror_write_intervals(config: Config) -> dict[int, float]:
     schedule = {}
     if storage.mode in MIRRORED_MODES:
         schedule[LOCATION] = 0.0 if storage.mode in SYNCHRONOUS_MODES else storage.interval_seconds
-    if dialog.is_stored:
+    if dialog.is_stored_in_database:
         periods = {DELAYED: float(dialog.db_update_period), SHUTDOWN: inf}
         schedule[DIALOGS] = periods.get(dialog.db_mode, 0.0)
     return schedule
 
 
-def serve(child: Child) -> int:
+def serve(child: ChildProcessContext) -> int:
     """Run the storage process until it is told to stop, and return the exit status."""
-    count_statements(child.tables.slots.counters(child.slot))
+    install_statement_counters(child.tables.slots.counters(child.slot))
     return StorageProcess(child).serve()

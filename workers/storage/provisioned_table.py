@@ -58,7 +58,7 @@ class TableScanResult(NamedTuple):
 
     record_ids: set[int]
     checksums: dict[int, int]  # checksums of the records that exist
-    keys: dict[int, list[str]]  # keys of the records whose rows were re-read
+    keys_by_record_id: dict[int, list[str]]  # keys of the records whose rows were re-read
 
     def add_page(self, page: ScannedPage) -> None:
         """Add a page's record ids and row checksums to the scan result."""
@@ -102,11 +102,11 @@ class ProvisionedTable:
             *(c[each] == bindparam(f"{KEY_PARAM_PREFIX}{each}") for each in identity)
         )
 
-    def record_key(self, values: Sequence[Any]) -> list[str]:
+    def record_key_of_row(self, values: Sequence[Any]) -> list[str]:
         """Return the record key of a row."""
         return [str(values[at]) for at in self._key_at]
 
-    def scan(
+    def scan_for_changed_records(
         self, connection: Connection, former: Mapping[int, ScannedPage], doubtful: set[int]
     ) -> tuple[dict[int, ScannedPage], TableScanResult]:
         """Scan the table. Return its pages and the records that may have changed.
@@ -147,7 +147,7 @@ class ProvisionedTable:
                 if self.is_unique and (not doubtful or doubtful.isdisjoint(page.record_ids)):
                     continue
             else:
-                page = pages[place] = self._checksum_page(seen, rows, found.keys)
+                page = pages[place] = self._checksum_page(seen, rows, found.keys_by_record_id)
             found.add_page(page)
         for place, page in former.items():
             if pages.get(place) is not page:
@@ -157,13 +157,13 @@ class ProvisionedTable:
         self, seen: int, rows: Sequence[Sequence[Any]], keys: dict[int, list[str]]
     ) -> ScannedPage:
         values = [self._split_row(row).values for row in rows]
-        names = [self.record_key(each) for each in values]
+        names = [self.record_key_of_row(each) for each in values]
         numbers = [record_id_for_key(self.name, key) for key in names]
         keys.update(zip(numbers, names, strict=True))
         sums = [row_checksum(self.columns, each) for each in values]
         return ScannedPage(seen, array("Q", numbers), array("Q", sums))
 
-    def rows(self, connection: Connection) -> Iterator[ProvisionedRow]:
+    def iter_rows(self, connection: Connection) -> Iterator[ProvisionedRow]:
         """Iterate over all rows of the table."""
         return map(self._split_row, self._iter_raw_rows(connection))
 
@@ -200,7 +200,9 @@ class ProvisionedTable:
         query = self._rows.where(first.in_(sorted({key[0] for key in keys})))
         found: dict[int, list[ProvisionedRow]] = defaultdict(list)
         for row in map(self._split_row, connection.execute(query)):
-            if (number := record_id_for_key(self.name, self.record_key(row.values))) in wanted:
+            if (
+                number := record_id_for_key(self.name, self.record_key_of_row(row.values))
+            ) in wanted:
                 found[number].append(row)
         return found
 

@@ -26,13 +26,13 @@ from proxy.storage import schema
 from proxy.storage.provisioned import (
     BUCKETS,
     NODE_BITS,
-    KnownRecord,
-    KnownRecords,
+    ProvisionedRecordIndex,
+    ProvisionedRecordState,
     bucket_id_range,
-    bucket_of,
-    first_version,
+    initial_record_version,
     is_mass_deletion,
-    next_version,
+    next_record_version,
+    record_bucket_index,
     record_id_for_key,
 )
 from proxy.storage.queries import StorageQuery
@@ -43,18 +43,18 @@ from proxy.storage.row_messages import (
     ProvisionedRecord,
     RowSyncResponse,
     decode,
-    encode_root,
+    encode_root_announcement,
     encode_sync_request,
     encode_sync_response,
     encoded_record_size,
     table_names_hash,
 )
 from proxy.storage.statements import upsert_provisioned_state
-from workers.runtime.child import Child
-from workers.runtime.internal_messages import CLUSTERER, InternalMessage, send_internal
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.internal_messages import CLUSTERER, InternalMessage, send_internal_message
 from workers.runtime.logs import Log
-from workers.storage.circuit_breaker import ReadOnlyDatabase, Unavailable
-from workers.storage.database import BadStatement, Database
+from workers.storage.circuit_breaker import DatabaseUnavailable, ReadOnlyDatabase
+from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.provisioned_table import (
     ROWS_PER_PAGE,
     ProvisionedRow,
@@ -63,7 +63,7 @@ from workers.storage.provisioned_table import (
     TableScanResult,
 )
 from workers.storage.row_caches import RowCacheInvalidator
-from workers.storage.row_writer import chunked, dialect_family
+from workers.storage.row_writer import dialect_family, split_into_write_chunks
 from workers.system.clocks import wall_ms
 from workers.system.wakeups import signal_eventfd
 
@@ -82,7 +82,7 @@ TOMBSTONE_LIFETIME_MS: Final = 90 * 86_400_000
 MASS_DELETE_DELAY_MS: Final = 60_000
 RECORDS_PER_QUERY: Final = 128
 MAX_RECORD_BYTES: Final = 131_072  # per record, because its message must pass between processes
-UNKNOWN_RECORD: Final = KnownRecord(0, 0, 0)
+UNKNOWN_RECORD: Final = ProvisionedRecordState(0, 0, 0)
 
 _UPDATE_TIMES_QUERY: Final = text(
     "SELECT table_name, update_time, update_time > NOW() - INTERVAL 2 SECOND AS is_new"
@@ -95,7 +95,7 @@ _state_table = schema.provisioned
 _state_columns = _state_table.c
 
 
-class ProvisionedRows:
+class ProvisioningSyncState:
     """The replication state of this node's provisioned rows, and the database that holds them.
 
     Each record's version and checksums are stored in a side table, in the same transaction as its
@@ -107,7 +107,7 @@ class ProvisionedRows:
         self.read_database = Database(url, log, reading=True)
         self.write_database = Database(url, log)
         self.node, self.log = node, log
-        self.known = KnownRecords(tables)
+        self.known = ProvisionedRecordIndex(tables)
         self.tables: dict[str, ProvisionedTable] = {}
         self._never_scanned: set[str] = set()  # tables that have never been scanned
         self._emptied_at: dict[str, int] = {}
@@ -120,12 +120,14 @@ class ProvisionedRows:
 
     # -- Replication state -------------------------------------------------------------------------
 
-    def load_state(self, now_ms: int) -> None:
+    def load_replication_state(self, now_ms: int) -> None:
         """Load the stored replication state from the database."""
-        self.write_database.transaction(lambda found: _prepare_state_table(found, now_ms))
+        self.write_database.run_in_transaction(lambda found: _prepare_state_table(found, now_ms))
         after: int | None = -1
         while after is not None:
-            after = self.read_database.transaction(partial(self._load_state_page, after=after))
+            after = self.read_database.run_in_transaction(
+                partial(self._load_state_page, after=after)
+            )
         self._never_scanned = {name for name, states in self.known.tables.items() if not states}
 
     def _load_state_page(self, connection: Connection, after: int) -> int | None:
@@ -144,11 +146,11 @@ class ProvisionedRows:
         rows = connection.execute(query).all()
         for number, table, *state in rows:
             if table in self.known.tables:
-                self.known.put(table, number, KnownRecord(*state))
+                self.known.set_record_state(table, number, ProvisionedRecordState(*state))
         return rows[-1].id if len(rows) == 10 * ROWS_PER_PAGE else None
 
     def _store_states(
-        self, connection: Connection, notes: Sequence[tuple[str, list[str], KnownRecord]]
+        self, connection: Connection, notes: Sequence[tuple[str, list[str], ProvisionedRecordState]]
     ) -> None:
         """Store the new version and checksums of the given records."""
         rows = [
@@ -166,14 +168,17 @@ class ProvisionedRows:
 
     def scan_for_changes(self, now_ms: int) -> dict[str, Keys]:
         """Scan for local writes since the last scan. Return the changed keys by table."""
-        if not self.read_database.transaction(self._may_have_changed) and not self._emptied_at:
+        if (
+            not self.read_database.run_in_transaction(self._may_have_changed)
+            and not self._emptied_at
+        ):
             return {}
         # if this scan fails, the next one runs unconditionally
         traces, self._change_token = self._change_token, None
         for name in self.known.tables:
             try:
                 self._scan_table(name, now_ms)
-            except (BadStatement, SipherdError) as error:
+            except (SqlStatementRejected, SipherdError) as error:
                 # otherwise every sync response would fail on this table
                 self.tables.pop(name, None)
                 self._log_not_replicated(name, 0, error)
@@ -199,7 +204,7 @@ class ProvisionedRows:
         former, numbers = self._pages.pop(name, {}), self._to_recheck.pop(name, set())
         if not former:
             numbers.update(self.known.tables[name])
-        self.tables[name], (pages, seen) = self.read_database.transaction(
+        self.tables[name], (pages, seen) = self.read_database.run_in_transaction(
             partial(_inspect_and_scan, name=name, former=former, doubtful=numbers)
         )
         changed = self.known.changed_record_ids(name, seen.record_ids, seen.checksums)
@@ -209,7 +214,7 @@ class ProvisionedRows:
         ):
             self._to_recheck[name] = gone
             changed = [number for number in changed if number in seen.checksums]
-        for some in chunked(changed):
+        for some in split_into_write_chunks(changed):
             keys = self._update_states(name, some, seen, now_ms)
             self._changes.setdefault(name, []).extend(keys)
         self._never_scanned.discard(name)
@@ -243,17 +248,17 @@ class ProvisionedRows:
             _state_columns.here,
         )
         notes = {
-            number: (orjson.loads(key), KnownRecord(*state))
-            for number, key, *state in self.read_database.fetch(
+            number: (orjson.loads(key), ProvisionedRecordState(*state))
+            for number, key, *state in self.read_database.fetch_rows(
                 query.where(_state_columns.id.in_(numbers))
             )
         }
         keys: Keys = []
         written: list[tuple[list[str], int, int]] = []
-        restored: dict[int, KnownRecord] = {}
+        restored: dict[int, ProvisionedRecordState] = {}
         for number in numbers:
             key, state = notes.get(number, ([], UNKNOWN_RECORD))
-            key, here = seen.keys.get(number, key), seen.checksums.get(number, 0)
+            key, here = seen.keys_by_record_id.get(number, key), seen.checksums.get(number, 0)
             keys.append(key)
             if key and here != state.here:
                 written.append((key, number, here))
@@ -262,7 +267,7 @@ class ProvisionedRows:
         if written:
             self._record_local_changes(table, written, now_ms)
         for number, state in restored.items():
-            self.known.put(table, number, state)
+            self.known.set_record_state(table, number, state)
         return keys
 
     def _record_local_changes(
@@ -272,14 +277,16 @@ class ProvisionedRows:
         states = self.known.tables[table]
         notes = []
         for key, number, here in found:
-            version = first_version(self.node)
+            version = initial_record_version(self.node)
             if table not in self._never_scanned:
                 former = states.get(number)
-                version = next_version(now_ms, self.node, former.version if former else 0)
-            notes.append((table, key, KnownRecord(version, here, here)))
-        self.write_database.transaction(lambda connection: self._store_states(connection, notes))
+                version = next_record_version(now_ms, self.node, former.version if former else 0)
+            notes.append((table, key, ProvisionedRecordState(version, here, here)))
+        self.write_database.run_in_transaction(
+            lambda connection: self._store_states(connection, notes)
+        )
         for (_, number, _), (_, _, state) in zip(found, notes, strict=True):
-            self.known.put(table, number, state)
+            self.known.set_record_state(table, number, state)
 
     # -- Synchronization with peers ----------------------------------------------------------------
 
@@ -294,8 +301,10 @@ class ProvisionedRows:
         # records in an average bucket
         full = 1 + sum(map(len, self.known.tables.values())) // BUCKETS
         at_once = min(max(RECORDS_PER_QUERY // full, 1), RECORDS_PER_QUERY // 2)
-        for some in chunked(list(self.known.differing_buckets(peer_checksums, first)), at_once):
-            found = self.read_database.transaction(partial(self._read_buckets, buckets=some))
+        for some in split_into_write_chunks(
+            list(self.known.differing_buckets(peer_checksums, first)), at_once
+        ):
+            found = self.read_database.run_in_transaction(partial(self._read_buckets, buckets=some))
             for bucket in sorted(found):
                 if size >= MESSAGE_BYTES:
                     return self._make_response(records, bucket)
@@ -335,7 +344,7 @@ class ProvisionedRows:
                 if state is not None and state.here == table.record_checksum(here):
                     values = [list(row.values) for row in here]
                     record = ProvisionedRecord(name, key, state.version, state.told, values)
-                    found[bucket_of(number)].append(record)
+                    found[record_bucket_index(number)].append(record)
         return found
 
     def apply_sync_response(self, answer: RowSyncResponse) -> dict[str, Keys]:
@@ -348,7 +357,7 @@ class ProvisionedRows:
             ):
                 wanted[record.table].append(record)
         for name, records in wanted.items():
-            for some in chunked(records, ROWS_PER_PAGE // 2):
+            for some in split_into_write_chunks(records, ROWS_PER_PAGE // 2):
                 self._apply_records(self.tables[name], answer.columns[name], some)
         return self._pop_changes()
 
@@ -357,10 +366,10 @@ class ProvisionedRows:
     ) -> None:
         """Write a peer's records in one transaction, or one by one if that is rejected."""
         try:
-            states = self.write_database.transaction(
+            states = self.write_database.run_in_transaction(
                 lambda connection: self._write_records(connection, table, columns, some)
             )
-        except BadStatement as error:
+        except SqlStatementRejected as error:
             if len(some) > 1:
                 for each in some:
                     self._apply_records(table, columns, [each])
@@ -371,7 +380,7 @@ class ProvisionedRows:
             return
         for _, key, state in states:
             number = record_id_for_key(table.name, key)
-            self.known.put(table.name, number, state)
+            self.known.set_record_state(table.name, number, state)
             self._changes.setdefault(table.name, []).append(key)
             # If this write is undone before the next scan, pages and checksums would look
             # unchanged.
@@ -384,7 +393,7 @@ class ProvisionedRows:
         table: ProvisionedTable,
         columns: list[str],
         records: Sequence[ProvisionedRecord],
-    ) -> list[tuple[str, list[str], KnownRecord]]:
+    ) -> list[tuple[str, list[str], ProvisionedRecordState]]:
         keys = [record.key for record in records]
         here = table.fetch_records(connection, keys)
         pairs: list[tuple[list[ProvisionedRow], list[list[Any]]]] = []
@@ -405,7 +414,11 @@ class ProvisionedRows:
                 stored.get(record_id_for_key(table.name, record.key), [])
             )
             notes.append(
-                (table.name, record.key, KnownRecord(record.version, record.checksum, sum_here))
+                (
+                    table.name,
+                    record.key,
+                    ProvisionedRecordState(record.version, record.checksum, sum_here),
+                )
             )
         if notes:
             self._store_states(connection, notes)
@@ -427,7 +440,7 @@ def _inspect_and_scan(
     connection: Connection, name: str, former: dict[int, ScannedPage], doubtful: set[int]
 ) -> tuple[ProvisionedTable, tuple[dict[int, ScannedPage], TableScanResult]]:
     table = ProvisionedTable(connection, name)
-    return table, table.scan(connection, former, doubtful)
+    return table, table.scan_for_changed_records(connection, former, doubtful)
 
 
 def _read_change_token(connection: Connection, tables: list[str]) -> Any:
@@ -462,20 +475,22 @@ def _prepare_state_table(connection: Connection, now_ms: int) -> None:
     )
 
 
-class RowReplication:
+class ProvisioningReplicator:
     """Runs the replication of provisioned rows (users, gateways) within the storage process.
 
     It passes messages between the replication thread and the process's main loop.
     """
 
-    def __init__(self, child: Child, readers: RowCacheInvalidator, wake_fd: int) -> None:
+    def __init__(
+        self, child: ChildProcessContext, readers: RowCacheInvalidator, wake_fd: int
+    ) -> None:
         config = child.config
         self._child, self._readers, self._wake_fd = child, readers, wake_fd
         self._inbound: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
         self._outbound: queue.SimpleQueue[tuple[int, bytes] | ChangedKeys] = queue.SimpleQueue()
-        tables = config.cluster.provisioned if config.cluster.is_used else ()
+        tables = config.cluster.provisioned if config.cluster.is_clustering_enabled else ()
         if tables:
-            thread = RowReplicationThread(child, tables, self._inbound, self._post_to_loop)
+            thread = ProvisioningSyncThread(child, tables, self._inbound, self._post_to_loop)
             threading.Thread(target=thread.run, daemon=True).start()
 
     def on_peer_message(self, question: StorageQuery) -> None:
@@ -487,7 +502,7 @@ class RowReplication:
         self._outbound.put(done)
         signal_eventfd(self._wake_fd)
 
-    def deliver_pending(self) -> None:
+    def deliver_thread_output(self) -> None:
         """Send the thread's outgoing messages and report changed rows to their consumers."""
         while not self._outbound.empty():
             done = self._outbound.get()
@@ -496,15 +511,15 @@ class RowReplication:
             else:
                 node, message = done
                 data = node.to_bytes(2, "little") + message
-                send_internal(self._child, CLUSTERER, InternalMessage.ROWS, data)
+                send_internal_message(self._child, CLUSTERER, InternalMessage.ROWS, data)
 
 
-class RowReplicationThread:
+class ProvisioningSyncThread:
     """The thread that scans for local row changes and synchronizes them with peers."""
 
     def __init__(
         self,
-        child: Child,
+        child: ChildProcessContext,
         tables: tuple[str, ...],
         inbound: queue.SimpleQueue[tuple[int, bytes]],
         post_to_loop: Any,
@@ -513,7 +528,7 @@ class RowReplicationThread:
         self._inbound, self._post_to_loop = inbound, post_to_loop
         self._urls = cycle(child.config.storage.sql_urls)
         self._open_rows = partial(
-            ProvisionedRows, node=child.config.node.id, tables=tables, log=child.log
+            ProvisioningSyncState, node=child.config.node.id, tables=tables, log=child.log
         )
         self._rows = self._open_rows(next(self._urls))
         self._tables_hash = table_names_hash(tables)
@@ -537,16 +552,16 @@ class RowReplicationThread:
                 if not database.is_writable() and database.is_read_only:
                     raise ReadOnlyDatabase(database.last_error)
                 if not is_loaded:
-                    self._rows.load_state(wall_ms())
+                    self._rows.load_replication_state(wall_ms())
                     is_loaded = True
                 self._run_iteration()
             except ReadOnlyDatabase:
                 self._rows.close()
                 self._rows, is_loaded = self._open_rows(next(self._urls)), False
                 self._pause(RETRY_S)
-            except Unavailable:
+            except DatabaseUnavailable:
                 self._pause(RETRY_S)
-            except BadStatement as error:
+            except SqlStatementRejected as error:
                 self._log.error("table replication failed", reason=error)
                 self._pause(SYNC_BACKOFF_S)
             except Exception as error:  # noqa: BLE001 - nothing would restart this thread
@@ -573,7 +588,7 @@ class RowReplicationThread:
         if now >= self._next_announce_at:
             self._next_announce_at = now + ANNOUNCE_INTERVAL_S
             self._post_to_loop(
-                (ALL_NODES, encode_root(self._tables_hash, self._rows.known.root_hash))
+                (ALL_NODES, encode_root_announcement(self._tables_hash, self._rows.known.root_hash))
             )
         wait = min(self._next_scan_at, self._next_announce_at) - time.monotonic()
         with suppress(queue.Empty):

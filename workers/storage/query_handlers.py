@@ -18,16 +18,16 @@ from proxy.storage import schema
 from proxy.storage.queries import (
     Fields,
     QueryKind,
+    QueryResultPart,
     QueryStatus,
-    ResultPart,
     StorageQuery,
     column_to_field,
     encode_result_part,
 )
-from workers.runtime.child import Child
-from workers.runtime.internal_messages import InternalMessage, RetryingSender
-from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadSchema, BadStatement, UnsupportedCharacters
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.internal_messages import InternalMessage, RetryingInboxSender
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import SqlSchemaMismatch, SqlStatementRejected, UnsupportedCharacters
 from workers.storage.database_set import DatabaseSet
 from workers.storage.kamailio_rows import (
     SHA256_HEX_DIGITS,
@@ -46,7 +46,7 @@ def _user_conditions(username: Any, domain: Any, fields: Fields) -> list[Any]:
     """Return SQL conditions that match a user. A NULL domain matches any domain."""
     conditions = [username == _decode_field(fields[0])]
     if fields[1] is not None:
-        conditions.append(domain_condition(domain, _decode_field(fields[1])))
+        conditions.append(domain_sql_condition(domain, _decode_field(fields[1])))
     return conditions
 
 
@@ -68,7 +68,7 @@ def _ilike(element: CaseInsensitiveLike, compiler: SQLCompiler, **more: Any) -> 
     return _like(element, compiler, **more).replace(" LIKE ", " ILIKE ", 1)
 
 
-def domain_condition(column: ColumnElement[str], name: str) -> ColumnElement[bool]:
+def domain_sql_condition(column: ColumnElement[str], name: str) -> ColumnElement[bool]:
     """Return an SQL condition that matches a domain, ignoring case and a trailing dot.
 
     It uses LIKE, because applying a function to the column would keep MySQL from using its index.
@@ -108,7 +108,7 @@ def _select_subscribers_in(names: Sequence[str], domain: bytes | None) -> Execut
     return (
         chosen
         if domain is None
-        else chosen.where(domain_condition(_subscriber.domain, _decode_field(domain)))
+        else chosen.where(domain_sql_condition(_subscriber.domain, _decode_field(domain)))
     )
 
 
@@ -140,7 +140,7 @@ _SELECT_KAMAILIO_HASH_SUPPORT: Final[Executable] = select(
 )
 
 
-def select_domains(_fields: Fields) -> Executable:
+def build_domains_query(_fields: Fields) -> Executable:
     """Build a query for all columns of the `domain` table.
 
     The columns are not named, because the table has fewer of them in OpenSIPS 3.5.
@@ -165,7 +165,7 @@ BUILTIN_QUERIES: Final[dict[int, tuple[int, Callable[[Fields], Executable]]]] = 
     QueryKind.SUBSCRIBER: (USER_FIELDS, _select_subscriber),
     QueryKind.URIS: (USER_FIELDS, _select_uris),
     QueryKind.ALIASES: (0, _select_aliases),
-    QueryKind.DOMAINS: (0, select_domains),
+    QueryKind.DOMAINS: (0, build_domains_query),
     QueryKind.ADDRESSES: (0, _select_addresses),
     QueryKind.DIALPLAN: (0, _select_dialplan),
     QueryKind.NODES: (0, _select_nodes),
@@ -176,13 +176,13 @@ BUILTIN_QUERIES: Final[dict[int, tuple[int, Callable[[Fields], Executable]]]] = 
 OPTIONAL_QUERIES: Final = {QueryKind.DIALPLAN, QueryKind.HASHES}
 
 
-class QueryHandler:
+class StorageQueryHandler:
     """Runs the workers' built-in queries on the databases and sends back the results."""
 
-    def __init__(self, child: Child, stores: DatabaseSet) -> None:
+    def __init__(self, child: ChildProcessContext, stores: DatabaseSet) -> None:
         self.child = child
         self.stores = stores
-        self.deliveries = RetryingSender(child)
+        self.deliveries = RetryingInboxSender(child)
         self.logged_errors: dict[int, str] = {}  # last logged error, by query type
 
     def handle_query(self, question: StorageQuery) -> None:
@@ -193,12 +193,12 @@ class QueryHandler:
             return
         try:
             rows = self._fetch(question.kind, query(question.fields))
-        except Unavailable:
+        except DatabaseUnavailable:
             self.send_result(question, QueryStatus.UNAVAILABLE, [])
         except UnsupportedCharacters:  # no row can contain these characters, such as an emoji
             self.send_result(question, QueryStatus.ANSWERED, [])
-        except BadStatement as error:
-            if question.kind in OPTIONAL_QUERIES and isinstance(error, BadSchema):
+        except SqlStatementRejected as error:
+            if question.kind in OPTIONAL_QUERIES and isinstance(error, SqlSchemaMismatch):
                 self.send_result(question, QueryStatus.ANSWERED, [])
                 return
             if self.logged_errors.get(question.kind) != str(error):
@@ -213,11 +213,11 @@ class QueryHandler:
 
     def _fetch(self, kind: int, statement: Executable) -> Sequence[Any]:
         try:
-            return self.stores.fetch(statement)
-        except BadSchema:
+            return self.stores.fetch_rows(statement)
+        except SqlSchemaMismatch:
             if kind != QueryKind.HASHES:
                 raise
-        return self.stores.fetch(_SELECT_KAMAILIO_HASH_SUPPORT)
+        return self.stores.fetch_rows(_SELECT_KAMAILIO_HASH_SUPPORT)
 
     def handle_subscriber_batch(self, questions: Sequence[StorageQuery]) -> None:
         """Serve a batch of subscriber lookups with one SQL query per domain.
@@ -236,8 +236,8 @@ class QueryHandler:
         """Serve one domain's subscriber lookups together. Return False if that query fails."""
         names = sorted({_decode_field(question.fields[0]) for question in questions})
         try:
-            rows = self.stores.fetch(_select_subscribers_in(names, domain))
-        except (BadStatement, Unavailable):
+            rows = self.stores.fetch_rows(_select_subscribers_in(names, domain))
+        except (SqlStatementRejected, DatabaseUnavailable):
             return False
         found: dict[bytes | None, list[Fields]] = defaultdict(list)
         for row in rows:
@@ -250,7 +250,7 @@ class QueryHandler:
     def send_result(self, question: StorageQuery, status: int, rows: list[Fields]) -> None:
         """Send a query result to the worker, split into parts if it is long."""
         for part in encode_result_messages(question.query_id, status, rows):
-            self.deliveries.send(question.sender, InternalMessage.STORAGE_RESULT, part)
+            self.deliveries.send(question.sender_worker, InternalMessage.STORAGE_RESULT, part)
 
 
 def encode_result_messages(number: int, status: int, rows: list[Fields]) -> Iterator[bytes]:
@@ -258,7 +258,7 @@ def encode_result_messages(number: int, status: int, rows: list[Fields]) -> Iter
     for start in range(0, max(len(rows), 1), ROWS_PER_PART):
         some = rows[start : start + ROWS_PER_PART]
         yield encode_result_part(
-            ResultPart(number, status, start + ROWS_PER_PART < len(rows), some)
+            QueryResultPart(number, status, start + ROWS_PER_PART < len(rows), some)
         )
 
 

@@ -1,7 +1,7 @@
 """The interface of a key-value store for registrations: AoR documents and a change feed.
 
-A backend is one module with one `RecordStore` subclass (see redis_store.py) and an entry in
-`KEY_VALUE_BACKENDS`. Its methods raise one of `errors` when the store is unavailable. The error
+A backend is one module with one `KeyValueLocationStore` subclass (see redis_store.py) and an entry
+in `KEY_VALUE_BACKENDS`. Its methods raise one of `errors` when the store is unavailable. The error
 handling is here, shared by all backends.
 """
 
@@ -19,7 +19,7 @@ from proxy.limits.counters import CDB_SLOW_QUERIES, CDB_TOTAL_QUERIES
 from proxy.shm.process_table import Counters
 from proxy.storage.backends import backend_for_url
 from workers.runtime.logs import Log
-from workers.storage.circuit_breaker import MonitoredDatabase, Unavailable
+from workers.storage.circuit_breaker import DatabaseUnavailable, MonitoredDatabase
 from workers.storage.database import SLOW_QUERY_S, redact_url
 from workers.storage.documents import LocationDocument
 
@@ -30,7 +30,7 @@ CALL_TIMEOUT_S: Final = 4
 Result = TypeVar("Result")
 
 
-class DocumentReplacement(NamedTuple):
+class ConditionalDocumentWrite(NamedTuple):
     """A compare-and-set write of one AoR's document to the key-value store.
 
     It succeeds only if the stored document has `expected_version`; b"" means that none must exist.
@@ -47,18 +47,18 @@ class ChangeFeedBatch(NamedTuple):
     `is_complete` is False if the store has already discarded some of the changes.
     """
 
-    versions: dict[bytes, bytes]
-    position: str
+    versions_by_aor: dict[bytes, bytes]
+    next_position: str
     is_complete: bool
 
 
-class RecordStore(MonitoredDatabase, ABC):
+class KeyValueLocationStore(MonitoredDatabase, ABC):
     """Base class for a key-value server, or a proxy for several, that holds registrations.
 
     `generation` increases whenever the server may have lost data.
     """
 
-    errors: tuple[type[Exception], ...]
+    unavailable_exceptions: tuple[type[Exception], ...]
 
     def __init__(self, url: str, log: Log) -> None:
         super().__init__(redact_url(make_url(url)), log)
@@ -82,7 +82,7 @@ class RecordStore(MonitoredDatabase, ABC):
         """Close the connection, whatever its state."""
 
     @abstractmethod
-    def compare_and_set(self, changes: Sequence[DocumentReplacement]) -> dict[bytes, bytes]:
+    def compare_and_set(self, changes: Sequence[ConditionalDocumentWrite]) -> dict[bytes, bytes]:
         """Write each document if the stored version is the expected one (compare-and-set).
 
         Return the stored documents of the AoRs that conflicted, with b"" for a missing one.
@@ -100,7 +100,7 @@ class RecordStore(MonitoredDatabase, ABC):
         """
 
     @abstractmethod
-    def feed_position(self) -> str:
+    def change_feed_end_position(self) -> str:
         """Return the current end position of the change feed."""
 
     @abstractmethod
@@ -108,12 +108,12 @@ class RecordStore(MonitoredDatabase, ABC):
         """Return the time of the last write by the store's clock, or 0 if there was none."""
 
     @abstractmethod
-    def read_feed(self, place: str) -> ChangeFeedBatch:
+    def read_change_feed(self, place: str) -> ChangeFeedBatch:
         """Return the next batch of the change feed after a position."""
 
     @classmethod
     @abstractmethod
-    def check_server(cls, url: str) -> list[str]:
+    def find_unsafe_server_settings(cls, url: str) -> list[str]:
         """Return a message for each server setting that is unsafe for registrations."""
 
     # -- Shared by all backends ------------------------------------------------------------------
@@ -125,7 +125,7 @@ class RecordStore(MonitoredDatabase, ABC):
         be applied twice, because its first attempt changes the version.
         """
         if not self.is_available():
-            raise Unavailable(self.last_error)
+            raise DatabaseUnavailable(self.last_error)
         while True:
             was_connected, began = self._is_connected, time.monotonic()
             try:
@@ -133,13 +133,13 @@ class RecordStore(MonitoredDatabase, ABC):
                     self._connect()
                 result = work(*values)
                 self._count_query(time.monotonic() - began)
-            except self.errors as error:
+            except self.unavailable_exceptions as error:
                 self.last_error = store_error_text(error)
                 if was_connected and time.monotonic() < began + CONNECT_TIMEOUT_S:
                     self.drop_connection()
                     continue
                 self.on_failure(work == self.compare_and_set)
-                raise Unavailable(self.last_error) from None
+                raise DatabaseUnavailable(self.last_error) from None
             self.on_success(work == self.compare_and_set)
             return result
 
@@ -169,12 +169,12 @@ class RecordStore(MonitoredDatabase, ABC):
         self.disconnect()
 
 
-def store_class_for_url(url: str) -> type[RecordStore] | None:
-    """Return the `RecordStore` class for a key-value URL, or None for an SQL URL."""
+def store_class_for_url(url: str) -> type[KeyValueLocationStore] | None:
+    """Return the `KeyValueLocationStore` class for a key-value URL, or None for an SQL URL."""
     product = backend_for_url(url)
     if product is None:
         return None
-    kind: type[RecordStore] = import_module(product.module).Store
+    kind: type[KeyValueLocationStore] = import_module(product.module).Store
     return kind
 
 

@@ -22,8 +22,8 @@ from workers.storage.record_store import (
     CALL_TIMEOUT_S,
     CONNECT_TIMEOUT_S,
     ChangeFeedBatch,
-    DocumentReplacement,
-    RecordStore,
+    ConditionalDocumentWrite,
+    KeyValueLocationStore,
     store_error_text,
 )
 
@@ -57,10 +57,10 @@ return others
 """
 
 
-class Store(RecordStore):
-    """The `RecordStore` backend for one Redis server."""
+class Store(KeyValueLocationStore):
+    """The `KeyValueLocationStore` backend for one Redis server."""
 
-    errors = (redis.RedisError, OSError)
+    unavailable_exceptions = (redis.RedisError, OSError)
 
     def __init__(self, url: str, log: Log) -> None:
         super().__init__(url, log)
@@ -69,7 +69,7 @@ class Store(RecordStore):
 
     def connect(self) -> str:
         """Connect to the server and return its run_id."""
-        self._client = open_client(self.url)
+        self._client = open_redis_client(self.url)
         self._script = self._client.register_script(COMPARE_AND_SET_SCRIPT)
         return _master_run_id(self._client)
 
@@ -82,13 +82,13 @@ class Store(RecordStore):
     def probe(self) -> str:
         """Test that the server is reachable and a master. Return the error, or "" on success."""
         try:
-            with open_client(self.url) as client:
+            with open_redis_client(self.url) as client:
                 _master_run_id(client)
-        except self.errors as error:
+        except self.unavailable_exceptions as error:
             return store_error_text(error)
         return ""
 
-    def compare_and_set(self, changes: Sequence[DocumentReplacement]) -> dict[bytes, bytes]:
+    def compare_and_set(self, changes: Sequence[ConditionalDocumentWrite]) -> dict[bytes, bytes]:
         """Run the compare-and-set script once for all changes, and return the conflicts."""
         keys: list[Any] = [CHANGE_STREAM_KEY]
         values: list[Any] = [MAX_STREAM_LENGTH]
@@ -113,16 +113,16 @@ class Store(RecordStore):
             after
         ) else ""
 
-    def feed_position(self) -> str:
+    def change_feed_end_position(self) -> str:
         """Return the id of the last entry in the change stream."""
         last = self._client.xrevrange(CHANGE_STREAM_KEY, count=1)
         return last[0][0].decode() if last else STREAM_START_ID
 
     def last_write_time(self) -> int:
         """Return the timestamp in the id of the last stream entry, in milliseconds."""
-        return int(self.feed_position().partition("-")[0])
+        return int(self.change_feed_end_position().partition("-")[0])
 
-    def read_feed(self, place: str) -> ChangeFeedBatch:
+    def read_change_feed(self, place: str) -> ChangeFeedBatch:
         """Return the stream entries after a position.
 
         If the entry at that position has been trimmed, later ones may be lost too, so the batch is
@@ -139,14 +139,14 @@ class Store(RecordStore):
         )
 
     @classmethod
-    def check_server(cls, url: str) -> list[str]:
+    def find_unsafe_server_settings(cls, url: str) -> list[str]:
         """Return a message for each Redis setting that could lose registrations."""
-        with open_client(url) as client:
+        with open_redis_client(url) as client:
             _master_run_id(client)
-            return unsafe_redis_settings(client.info("everything"))
+            return find_unsafe_redis_settings(client.info("everything"))
 
 
-def open_client(url: str) -> Any:
+def open_redis_client(url: str) -> Any:
     """Create a single-connection Redis client that never retries by itself."""
     return redis.Redis.from_url(
         url,
@@ -167,7 +167,7 @@ def _master_run_id(client: Any) -> str:
     return str(client.info("server")["run_id"])
 
 
-def unsafe_redis_settings(info: dict[str, Any]) -> list[str]:
+def find_unsafe_redis_settings(info: dict[str, Any]) -> list[str]:
     """Return a message for each setting in the INFO output that is unsafe for registrations."""
     found = []
     policy = str(info.get("maxmemory_policy", NOEVICTION))

@@ -8,9 +8,9 @@ from typing import Final
 from proxy.features.auth.user_queries import AliasQuery, UrisQuery
 from proxy.registrar.domains import normalize_domain
 from proxy.storage.queries import QueryKind, StorageQuery
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import ROUTING
-from workers.runtime.internal_messages import InternalMessage, send_internal
+from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.user_cache import (
     clear_subscriber_cache,
     get_subscriber_cache,
@@ -30,15 +30,15 @@ ChangedKeys = Mapping[str, list[list[str]]]
 class RowCacheInvalidator:
     """Refreshes this node's caches of provisioned tables after their rows change."""
 
-    def __init__(self, child: Child, gateways: GatewayTableLoader) -> None:
+    def __init__(self, child: ChildProcessContext, gateways: GatewayTableLoader) -> None:
         self._child, self._gateways = child, gateways
 
     def on_rows_changed(self, changes: ChangedKeys) -> None:
         """Reload or invalidate everything that depends on these changed records."""
         for name in LIST_IDS.keys() & changes.keys():
-            worker = self._child.tables.shards.owner(0)  # any active worker will do
+            worker = self._child.tables.shards.owning_worker(0)  # any active worker will do
             number = bytes((LIST_IDS[name],))
-            send_internal(self._child, worker, InternalMessage.RELOAD_LIST, number)
+            send_internal_message(self._child, worker, InternalMessage.RELOAD_LIST, number)
         config = self._child.config
         read = {config.media.table, *(each.table for each in config.gateways.values())}
         if read & {ROUTING if name.startswith("dr_") else name for name in changes}:
@@ -47,7 +47,7 @@ class RowCacheInvalidator:
             self._invalidate_users(changes)
 
     def _invalidate_users(self, changes: ChangedKeys) -> None:
-        tables = self._child.tables.access
+        tables = self._child.tables.access_tables
         if tables is None:
             return
         answers = get_subscriber_cache(self._child, tables)
@@ -67,6 +67,6 @@ class RowCacheInvalidator:
         for user, domain in changes.get("subscriber", ()):
             yield from subscriber_cache_keys(self._child.config, user, domain)
         for user, domain in changes.get("dbaliases", ()):
-            yield AliasQuery(user.encode(), normalize_domain(domain.encode())).key
+            yield AliasQuery(user.encode(), normalize_domain(domain.encode())).cache_key
         for user, domain, _ in changes.get("uri", ()):
-            yield UrisQuery(user.encode(), normalize_domain(domain.encode())).key
+            yield UrisQuery(user.encode(), normalize_domain(domain.encode())).cache_key

@@ -18,44 +18,46 @@ DELETE_CHUNK_ROWS: Final = 50  # smaller, because each delete is a separate roun
 Item = TypeVar("Item")
 
 
-class RowWriter:
+class BulkRowUpserter:
     """A precompiled bulk upsert for one table in one SQL dialect."""
 
     def __init__(self, rows: statements.VersionColumn, dialect: Dialect) -> None:
         self._sql, names = _compile_positional(
-            statements.upsert(rows, dialect_family(dialect)), dialect
+            statements.upsert_unless_older(rows, dialect_family(dialect)), dialect
         )
         self._values = itemgetter(*names)
 
-    def write(self, connection: Connection, rows: Sequence[Row]) -> None:
+    def upsert_rows(self, connection: Connection, rows: Sequence[Row]) -> None:
         """Insert the rows, or update the existing rows with the same keys."""
-        for some in chunked(rows):
+        for some in split_into_write_chunks(rows):
             connection.exec_driver_sql(self._sql, [self._values(row) for row in some])
 
 
-class ContactRefresher:
+class BulkContactRefresher:
     """A precompiled bulk update of refreshed contacts in `location`, for one SQL dialect."""
 
     def __init__(self, dialect: Dialect) -> None:
         kind = dialect_family(dialect)
-        self._sql, names = _compile_positional(statements.refresh_contact(kind), dialect)
+        self._sql, names = _compile_positional(statements.update_refreshed_contact(kind), dialect)
         self._values = itemgetter(*map(REFRESH_PARAMETERS.index, names))
         self._rowcount_per_row = 2 if kind == "mysql" else 1
 
-    def write(self, connection: Connection, rows: Sequence[RefreshValues]) -> bool:
+    def refresh_rows(self, connection: Connection, rows: Sequence[RefreshValues]) -> bool:
         """Update the `location` rows of re-registered contacts in bulk.
 
         Return False if a row did not have its expected version. The transaction must then not be
         committed.
         """
         counted = 0
-        for some in chunked(rows):
+        for some in split_into_write_chunks(rows):
             values = [self._values(row) for row in some]
             counted += connection.exec_driver_sql(self._sql, values).rowcount
         return counted == self._rowcount_per_row * len(rows)
 
 
-def chunked(rows: Sequence[Item], count: int = WRITE_CHUNK_ROWS) -> Iterator[Sequence[Item]]:
+def split_into_write_chunks(
+    rows: Sequence[Item], count: int = WRITE_CHUNK_ROWS
+) -> Iterator[Sequence[Item]]:
     """Split rows into chunks that even a slow database handles within seconds."""
     for start in range(0, len(rows), count):
         yield rows[start : start + count]

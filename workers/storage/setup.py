@@ -135,14 +135,16 @@ def _change_schema(url: str, *steps: Callable[[Connection], list[str]]) -> list[
             return ["skipped, because the server is read-only"]
         return [message for step in steps for message in step(connection)]
 
-    return with_database(_ensure_sqlite_file(url), work)
+    return run_in_db_transaction(_ensure_sqlite_file(url), work)
 
 
 def writable_urls(urls: Sequence[str]) -> Iterator[str]:
     """Yield the SQL URLs whose server accepts writes. Raise SipherdError if none does."""
     skipped = 0
     for url in urls:
-        if with_database(url, lambda each: ["read-only"] if is_read_only_server(each) else []):
+        if run_in_db_transaction(
+            url, lambda each: ["read-only"] if is_read_only_server(each) else []
+        ):
             skipped += 1
         else:
             yield url
@@ -154,14 +156,14 @@ def check_database(url: str) -> list[str]:
     """Return a message for each problem with a database, or [] if it is usable."""
     if kind := store_class_for_url(url):
         try:
-            return kind.check_server(url)
-        except kind.errors as error:
+            return kind.find_unsafe_server_settings(url)
+        except kind.unavailable_exceptions as error:
             words = store_sentence(error)
             raise SipherdError(f"{redact_url(make_url(url))}: {words}.") from None
-    return with_database(url, _schema_problems)
+    return run_in_db_transaction(url, _schema_problems)
 
 
-def with_database(url: str, work: Callable[[Connection], list[str]]) -> list[str]:
+def run_in_db_transaction(url: str, work: Callable[[Connection], list[str]]) -> list[str]:
     """Run `work` in one transaction, converting database errors to SipherdError."""
     if (file := _sqlite_file(url)) and not file.exists():
         raise SipherdError(f"{file} does not exist: create it with `sipherd db create`")
@@ -314,7 +316,7 @@ def describe_schema(url: str) -> list[str]:
             and connection.exec_driver_sql(f"SELECT 1 FROM {name} LIMIT 1").first()
         ]
 
-    return [] if store_class_for_url(url) else with_database(url, work)
+    return [] if store_class_for_url(url) else run_in_db_transaction(url, work)
 
 
 def _missing_columns(connection: Connection) -> Sequence[tuple[Table, list[Any]]]:
@@ -378,7 +380,7 @@ def list_record_checksums(url: str, tables: Sequence[str]) -> list[str]:
     Each line has a record's table, its key as JSON and a checksum of its rows. It contains no
     passwords or password hashes.
     """
-    return with_database(url, lambda each: list(_checksum_lines(each, tables)))
+    return run_in_db_transaction(url, lambda each: list(_checksum_lines(each, tables)))
 
 
 def _checksum_lines(connection: Connection, names: Sequence[str]) -> Iterator[str]:
@@ -386,8 +388,8 @@ def _checksum_lines(connection: Connection, names: Sequence[str]) -> Iterator[st
     for name in (each for each in names if each in have):
         table = ProvisionedTable(connection, name)
         sums: dict[str, int] = {}
-        for row in table.rows(connection):
-            key = orjson.dumps(table.record_key(row.values)).decode()
+        for row in table.iter_rows(connection):
+            key = orjson.dumps(table.record_key_of_row(row.values)).decode()
             sums[key] = combine_checksums(sums.get(key, 0), row_checksum(table.columns, row.values))
         yield from (f"{name} {key} {said:016x}" for key, said in sorted(sums.items()))
 

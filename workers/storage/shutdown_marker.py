@@ -19,8 +19,8 @@ from sqlalchemy.exc import SQLAlchemyError
 from proxy.shm.continuity import last_shutdown, record_shutdown
 from proxy.shm.table import SharedHashTable
 from proxy.storage import schema
-from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadStatement, Database
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import Database, SqlStatementRejected
 
 NEVER_EXPIRES: Final = 0xFFFF_FFFF  # tombstones expire, but the marker does not
 VERSIONS_PER_MS: Final = 1 << 16
@@ -59,8 +59,10 @@ def consume_shutdown_marker(database: Database, node: int, table: SharedHashTabl
     if not number:
         return 0
     try:
-        found = database.fetch(select(_marker_table.c.record).where(_marker_table.c.id == node))
-    except (BadStatement, Unavailable):
+        found = database.fetch_rows(
+            select(_marker_table.c.record).where(_marker_table.c.id == node)
+        )
+    except (SqlStatementRejected, DatabaseUnavailable):
         return 0
     is_same = [bytes(row.record) for row in found] == [number.to_bytes(8, "big")]
     return left_at * 1_000 * VERSIONS_PER_MS if is_same else 0

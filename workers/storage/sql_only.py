@@ -18,7 +18,7 @@ from proxy.registrar.binding import Binding, LocationErrorCounts, decode, encode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.history_events import RegistrationEventLogger, expiry_event
 from proxy.registrar.opensips_fields import OpensipsDataCache
-from proxy.registrar.row_differences import KnownRows, compute_row_changes, make_known_rows
+from proxy.registrar.row_differences import KnownDatabaseRows, compute_row_changes, make_known_rows
 from proxy.registrar.rows import COLUMN_WIDTHS, LocationRowReader, ascii_only_row, split_aor
 from proxy.registrar.save import RegisterResult, Registrar
 from proxy.shm.location_table import LocationTable
@@ -29,15 +29,15 @@ from proxy.storage import statements
 from proxy.storage.queries import QueryStatus, StorageQuery
 from proxy.storage.schema import location
 from proxy.versions.hlc import HybridClock
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.settings.registrar_rules import build_registrar_rules
-from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadSchema, BadStatement, UnsupportedCharacters
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import SqlSchemaMismatch, SqlStatementRejected, UnsupportedCharacters
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.database_set import DatabaseSet
-from workers.storage.mirror import default_domain, omitted_location_domain, version_at
-from workers.storage.query_handlers import QueryHandler
-from workers.storage.row_writer import RowWriter, dialect_family
+from workers.storage.mirror import default_domain, omitted_location_domain, record_version_for_time
+from workers.storage.query_handlers import StorageQueryHandler
+from workers.storage.row_writer import BulkRowUpserter, dialect_family
 from workers.system.clocks import wall_ms
 from workers.tables.location import create_private_location
 from workers.tables.users import DOMAINS_LIST
@@ -48,7 +48,9 @@ SWEEP_INTERVAL_S: Final = 10.0
 class SqlOnlyRegistrar:
     """The registrar and location lookup of sql-only mode, working directly on the database."""
 
-    def __init__(self, child: Child, stores: DatabaseSet, query_handler: QueryHandler) -> None:
+    def __init__(
+        self, child: ChildProcessContext, stores: DatabaseSet, query_handler: StorageQueryHandler
+    ) -> None:
         self.child = child
         self.stores = stores
         self.query_handler = query_handler
@@ -58,7 +60,7 @@ class SqlOnlyRegistrar:
         self.apply_settings()
         self.select = statements.select_user_contacts(lock=False)
         self.select_locked = statements.select_user_contacts(lock=True)
-        self.writers: dict[str, RowWriter] = {}
+        self.writers: dict[str, BulkRowUpserter] = {}
         self.clocks: dict[str, DatabaseClock] = {}
         self.preserved_columns = OpensipsDataCache()  # for the rows that were read last
         self.sweep_at = 0.0
@@ -76,20 +78,20 @@ class SqlOnlyRegistrar:
         self.registrar = Registrar(self.table, rules, HybridClock(), LocationErrorCounts(), witness)
         self.domains_generation = 0  # generation of the `domain` list in use
 
-    def register(self, question: StorageQuery) -> None:
+    def handle_register(self, question: StorageQuery) -> None:
         """Process a REGISTER in one transaction and send the result to the worker."""
         datagram, source, listener = (field or b"" for field in question.fields)
         self._refresh_domains()
         try:
             message = parse(datagram)
-            aor = self.registrar.rules.domains.aor(parse_uri(message.to_addr.uri))
+            aor = self.registrar.rules.domains.aor_key_for_uri(parse_uri(message.to_addr.uri))
             result = self._save_with_fallback(message, aor, source, listener)
-        except Unavailable:
+        except DatabaseUnavailable:
             self.query_handler.send_result(question, QueryStatus.UNAVAILABLE, [])
-        except (BadSchema, BadMessage) as error:
+        except (SqlSchemaMismatch, BadMessage) as error:
             self.child.log.error("register failed", error=error)
             self.query_handler.send_result(question, QueryStatus.FAILED, [])
-        except BadStatement as error:
+        except SqlStatementRejected as error:
             self.counters.add(STORAGE_ROWS_REFUSED)
             self.child.log.error("row refused", table=location.name, key=aor, error=error)
             self.query_handler.send_result(
@@ -101,10 +103,10 @@ class SqlOnlyRegistrar:
 
     def _refresh_domains(self) -> None:
         """Update the registrar's domains from the `domain` list that the workers use."""
-        access = self.child.tables.access
-        if access is None or access.lists.generation(DOMAINS_LIST) == self.domains_generation:
+        access = self.child.tables.access_tables
+        if access is None or access.row_lists.generation(DOMAINS_LIST) == self.domains_generation:
             return
-        found = access.lists.read(DOMAINS_LIST)
+        found = access.row_lists.read_rows(DOMAINS_LIST)
         if found is not None:
             self.domains_generation, rows = found
             self.registrar.rules.domains.load_rows(rows)
@@ -115,11 +117,11 @@ class SqlOnlyRegistrar:
         """Save a registration, retrying in ASCII if the database rejects it."""
         save = partial(self._save, message=message, aor=aor, source=source, listener=listener)
         try:
-            return self.stores.transaction(save)
-        except BadSchema:
+            return self.stores.run_in_transaction(save)
+        except SqlSchemaMismatch:
             raise
-        except BadStatement:
-            return self.stores.transaction(partial(save, plainly=True))
+        except SqlStatementRejected:
+            return self.stores.run_in_transaction(partial(save, plainly=True))
 
     def _save(
         self,
@@ -136,14 +138,14 @@ class SqlOnlyRegistrar:
         result = self.registrar.save(message, address_from_sockaddr(source), listener, now_ms)
         payload, _ = self.table.read_with_stamp(aor)
         self._set_private_record(aor, [])
-        if result.changed:
+        if result.is_record_changed:
             bindings = decode(payload) if payload is not None else []
             self._write_changes(connection, aor, known, bindings, plainly)
         return result
 
     def _read_bindings(
         self, connection: Connection, aor: bytes, locked: bool
-    ) -> tuple[list[Binding], KnownRows]:
+    ) -> tuple[list[Binding], KnownDatabaseRows]:
         user, _ = split_aor(aor)
         username = user.decode("utf-8", "replace")[: COLUMN_WIDTHS["username"]]
         chosen = self.select_locked if locked else self.select
@@ -156,7 +158,7 @@ class SqlOnlyRegistrar:
             row = dict(found._mapping)
             key, binding = reader.read_binding(row)
             if key == aor:
-                binding.version = binding.version or version_at(binding.modified)
+                binding.version = binding.version or record_version_for_time(binding.modified)
                 bindings.append(binding)
                 versions[int(row["contact_id"])] = binding.version
                 self.preserved_columns.store_row(aor, row)
@@ -169,59 +171,63 @@ class SqlOnlyRegistrar:
         self,
         connection: Connection,
         aor: bytes,
-        known: KnownRows,
+        known: KnownDatabaseRows,
         bindings: list[Binding],
         plainly: bool,
     ) -> None:
-        as_time = self._clock_of(connection).to_datetime
+        as_time = self._clock_of(connection).to_datetime_string
         change = compute_row_changes(
             aor, known, bindings, as_time, self.match_call_id, self.omitted_domain
         )
         if change is None:
             return
-        self.preserved_columns.restore_rows(aor, change.rows)
-        if change.deleted:
+        self.preserved_columns.restore_rows(aor, change.rows_to_write)
+        if change.rows_to_delete:
             gone = [
                 {"identity": identity, "known": f"{version:016x}"}
-                for identity, version in change.deleted.items()
+                for identity, version in change.rows_to_delete.items()
             ]
             kind = dialect_family(connection.dialect)
             connection.execute(statements.delete_unless_newer(statements.LOCATION, kind), gone)
-        if change.rows:
+        if change.rows_to_write:
             dialect = connection.dialect
             if dialect.name not in self.writers:
-                self.writers[dialect.name] = RowWriter(statements.LOCATION, dialect)
-            rows = [ascii_only_row(row) for row in change.rows] if plainly else change.rows
-            self.writers[dialect.name].write(connection, rows)
+                self.writers[dialect.name] = BulkRowUpserter(statements.LOCATION, dialect)
+            rows = (
+                [ascii_only_row(row) for row in change.rows_to_write]
+                if plainly
+                else change.rows_to_write
+            )
+            self.writers[dialect.name].upsert_rows(connection, rows)
 
-    def lookup(self, question: StorageQuery) -> None:
+    def handle_location_lookup(self, question: StorageQuery) -> None:
         """Send the worker an AoR's bindings, encoded as a location table record."""
         aor = question.fields[0] or b""
         try:
-            bindings, _ = self.stores.transaction(
+            bindings, _ = self.stores.run_in_transaction(
                 lambda connection: self._read_bindings(connection, aor, locked=False), writes=False
             )
             rows: list[list[bytes | None]] = [[encode(bindings)]] if bindings else []
-        except Unavailable:
+        except DatabaseUnavailable:
             self.query_handler.send_result(question, QueryStatus.UNAVAILABLE, [])
         # a caller can dial such characters, but no row can contain them
         except UnsupportedCharacters:
             self.query_handler.send_result(question, QueryStatus.ANSWERED, [])
-        except (BadStatement, CorruptRecord) as error:
+        except (SqlStatementRejected, CorruptRecord) as error:
             self.child.log.error("lookup failed", error=error)
             self.query_handler.send_result(question, QueryStatus.FAILED, [])
         else:
             self.query_handler.send_result(question, QueryStatus.ANSWERED, rows)
 
-    def sweep_expired(self, now: float) -> None:
+    def delete_expired_contacts(self, now: float) -> None:
         """Delete expired rows periodically. Any number of servers may do this concurrently."""
         if now < self.sweep_at:
             return
         self.sweep_at = now + SWEEP_INTERVAL_S
         try:
-            for aor, binding in self.stores.transaction(self._delete_expired):
+            for aor, binding in self.stores.run_in_transaction(self._delete_expired):
                 self.child.log.add_to_history(expiry_event(aor, binding))
-        except (Unavailable, BadStatement) as error:
+        except (DatabaseUnavailable, SqlStatementRejected) as error:
             self.child.log.debug("expired rows not deleted", error=error)
 
     def _delete_expired(self, connection: Connection) -> list[tuple[bytes, Binding]]:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from workers.runtime.logs import Log
-from workers.storage.circuit_breaker import MonitoredDatabase, Unavailable
+from workers.storage.circuit_breaker import DatabaseUnavailable, MonitoredDatabase
 from workers.storage.mirrored_table import MirroredTable
 
 
@@ -28,7 +28,7 @@ class MirroredDatabase:
         self.mirrors = mirrors
 
     @property
-    def pending(self) -> int:
+    def pending_write_count(self) -> int:
         """The number of records that have yet to be written to this database."""
         return sum(len(each.pending) for each in self.mirrors)
 
@@ -43,9 +43,9 @@ class MirroredDatabase:
         database = self.database
         return bool(database.breaker.failures or (database.is_read_only and self.mirrors))
 
-    def is_disabled_by(self, followed: MirroredTable[Any]) -> bool:
+    def requires_table(self, followed: MirroredTable[Any]) -> bool:
         """Return True if a failure of this table makes the whole database unusable."""
-        return followed.is_required or self.is_unusable
+        return followed.is_required_for_database or self.is_unusable
 
 
 class DatabaseGroup:
@@ -60,7 +60,7 @@ class DatabaseGroup:
         self.loaded = loaded  # ids of the tables that have been loaded from any database
         self.active: list[MirroredDatabase] = []
 
-    def stores_any_of(self, tables: set[int]) -> bool:
+    def mirrors_any_table(self, tables: set[int]) -> bool:
         """Return True if any of these tables is mirrored to this group."""
         return any(each.table_id in tables for store in self.stores for each in store.mirrors)
 
@@ -69,14 +69,14 @@ class DatabaseGroup:
         """True if all databases of the group are down or read-only."""
         return all(store.is_unusable for store in self.stores)
 
-    def preference_order(self) -> list[MirroredDatabase]:
+    def databases_by_preference(self) -> list[MirroredDatabase]:
         """Return the databases in the order in which they should be tried."""
         return self.stores
 
-    def select_active(self) -> None:
+    def select_active_databases(self) -> None:
         """Select the databases that receive writes, and synchronize them."""
         wanted: list[MirroredDatabase] = []
-        for store in self.preference_order():
+        for store in self.databases_by_preference():
             if store.database.is_writable() and self._try_activate(store):
                 wanted.append(store)
                 if self.policy != "parallel":
@@ -96,11 +96,11 @@ class DatabaseGroup:
                 continue
             for each in store.mirrors:
                 if each.table_id not in self.loaded and each.retry_at <= time.monotonic():
-                    with suppress(Unavailable):
+                    with suppress(DatabaseUnavailable):
                         self._load(each)
 
     def _load(self, followed: MirroredTable[Any]) -> None:
-        changed = followed.reconcile()
+        changed = followed.reconcile_with_database()
         self.loaded.add(followed.table_id)
         names = {"table": followed.table_name, "database": followed.name}
         self.log.info("rows loaded", **names, records=changed)
@@ -113,8 +113,8 @@ class DatabaseGroup:
                 continue
             try:
                 self._synchronize(each)
-            except Unavailable:
-                if store.is_disabled_by(each):
+            except DatabaseUnavailable:
+                if store.requires_table(each):
                     return False
         return True
 
@@ -133,7 +133,7 @@ class DatabaseGroup:
         more = False
         for store in self.active:
             for each in store.mirrors:
-                with suppress(Unavailable):
+                with suppress(DatabaseUnavailable):
                     more = each.continue_rescan() or more
         return more
 
@@ -143,7 +143,7 @@ class DatabaseGroup:
             for each in store.mirrors:
                 if each.is_in_sync and now >= each.next_poll_at:
                     each.next_poll_at = now + each.poll_interval_s
-                    with suppress(Unavailable):
+                    with suppress(DatabaseUnavailable):
                         each.poll_remote_changes()
 
     def flush(self, table_id: int, queued_until: int) -> bool:
@@ -155,9 +155,9 @@ class DatabaseGroup:
                     continue
                 try:
                     each.flush()
-                    each.mark_complete_until(queued_until)
-                except Unavailable:
-                    written = written and not store.is_disabled_by(each)
+                    each.record_written_until_time(queued_until)
+                except DatabaseUnavailable:
+                    written = written and not store.requires_table(each)
         if written:
             return True
         left = [store for store in self.active if not store.is_unusable]

@@ -16,9 +16,9 @@ from proxy.features.auth.result_cache import FOUND, UserCache
 from proxy.features.auth.user_queries import SubscriberQuery
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
-from workers.runtime.child import Child
-from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadStatement
+from workers.runtime.child import ChildProcessContext
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
 from workers.storage.query_handlers import SELECT_SUBSCRIBERS, row_to_fields
 from workers.tables.users import build_query_cache
@@ -41,7 +41,7 @@ _SELECT_OVERFLOW_ROW: Final = select(_id).order_by(_id).limit(1).offset(bindpara
 class SubscriberPreloader:
     """Detects bursts of subscriber lookups and preloads all subscribers into the cache."""
 
-    def __init__(self, child: Child, databases: DatabaseSet) -> None:
+    def __init__(self, child: ChildProcessContext, databases: DatabaseSet) -> None:
         self.child = child
         self.databases = databases
         self.lookup_count = 0
@@ -63,17 +63,17 @@ class SubscriberPreloader:
 
     def _start_preload(self, now: float) -> None:
         """Start a preload if all users fit into the cache and `[auth] use_domain` is on."""
-        auth, tables = self.child.config.auth, self.child.tables.access
+        auth, tables = self.child.config.auth, self.child.tables.access_tables
         self.next_preload_at = now + auth.cache_ttl * PRELOAD_INTERVAL_SHARE
         if tables is None or not auth.enabled or not auth.use_domain:
             return
         self.cache: UserCache = build_query_cache(auth, tables)
         try:
-            if not self.databases.fetch(
+            if not self.databases.fetch_rows(
                 _SELECT_OVERFLOW_ROW, room=int(tables.answers.capacity * MAX_CACHE_SHARE)
             ):
                 self.last_row_id = 0
-        except (Unavailable, BadStatement):
+        except (DatabaseUnavailable, SqlStatementRejected):
             return
 
     def tick(self, wall: int) -> bool:
@@ -81,8 +81,8 @@ class SubscriberPreloader:
         if self.last_row_id < 0:
             return False
         try:
-            rows = self.databases.fetch(_SELECT_PAGE, after=self.last_row_id)
-        except (Unavailable, BadStatement):
+            rows = self.databases.fetch_rows(_SELECT_PAGE, after=self.last_row_id)
+        except (DatabaseUnavailable, SqlStatementRejected):
             rows = []
         for row in rows:
             self._cache_subscriber(row, wall)
@@ -96,6 +96,8 @@ class SubscriberPreloader:
         question = SubscriberQuery(
             name, domain, use_domain=True, calculate_ha1=self.child.config.auth.calculate_ha1
         )
-        known = self.cache.get_result(question.key)
+        known = self.cache.get_result(question.cache_key)
         if not self.cache.is_fresh(known, wall) or self.cache.needs_refresh(known, wall):
-            self.cache.store_result(question.key, FOUND, question.encode([fields]) or b"", wall)
+            self.cache.store_result(
+                question.cache_key, FOUND, question.encode_result_rows([fields]) or b"", wall
+            )

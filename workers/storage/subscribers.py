@@ -32,9 +32,9 @@ from proxy.sip.digest import compute_all_ha1s, compute_ha1
 from proxy.storage import schema
 from proxy.storage.queries import column_to_field
 from workers.settings.sections import Config
-from workers.storage.query_handlers import SELECT_SUBSCRIBERS, domain_condition
-from workers.storage.row_writer import chunked, dialect_family
-from workers.storage.setup import with_database
+from workers.storage.query_handlers import SELECT_SUBSCRIBERS, domain_sql_condition
+from workers.storage.row_writer import dialect_family, split_into_write_chunks
+from workers.storage.setup import run_in_db_transaction
 
 HASH_LENGTHS: Final = {"ha1": 32, "ha1_sha256": 64, "ha1_sha512t256": 64, "ha1b": 32}  # hex digits
 MAX_NAME_CHARS: Final = 64  # the width of the columns `username` and `domain`
@@ -76,7 +76,7 @@ def own_domains(config: Config) -> tuple[str, ...]:
     return config.node.domains or (config.listen.udp[0].host,)
 
 
-def parse_user(user: str, domains: Sequence[str]) -> tuple[str, str]:
+def parse_user_at_domain(user: str, domains: Sequence[str]) -> tuple[str, str]:
     """Parse USER@DOMAIN into (username, domain).
 
     A bare USER, or a user at this server's own address, belongs to the first domain.
@@ -97,7 +97,7 @@ def parse_user(user: str, domains: Sequence[str]) -> tuple[str, str]:
 @lru_cache(maxsize=1_024)
 def _canonical_domain(domain: str, domains: tuple[str, ...]) -> str:
     ours = Domains([each.encode() for each in domains])
-    local_domain = ours.local_domain_of(domain.lower().encode())
+    local_domain = ours.local_domain_for_host(domain.lower().encode())
     return (local_domain or normalize_domain(domain.encode())).decode()
 
 
@@ -115,7 +115,7 @@ def add_user(
             return [f"{name}@{domain} added"]
         return [f"{name}@{domain} has a new password"]
 
-    return with_database(url, work)[0]
+    return run_in_db_transaction(url, work)[0]
 
 
 def remove_user(url: str, name: str, domain: str) -> bool:
@@ -124,7 +124,7 @@ def remove_user(url: str, name: str, domain: str) -> bool:
     def work(connection: Connection) -> list[str]:
         return [] if delete_user(connection, name, domain) is None else [name]
 
-    return len(with_database(url, work)) > 0
+    return len(run_in_db_transaction(url, work)) > 0
 
 
 def with_password(
@@ -161,7 +161,7 @@ def delete_user(connection: Connection, name: str, domain: str) -> list[tuple[st
     for table in (schema.dbaliases, schema.uri):
         if table.name in have:
             columns = table.c
-            others = and_(columns.username == name, domain_condition(columns.domain, domain))
+            others = and_(columns.username == name, domain_sql_condition(columns.domain, domain))
             if table is schema.dbaliases:
                 query = select(columns.alias_username, columns.alias_domain).where(others)
                 aliases = [(_text(user), _text(host)) for user, host in connection.execute(query)]
@@ -183,7 +183,7 @@ def write_users(
     planner = _WritePlanner(connection, users, needs_plaintext)
     outcomes: list[WriteOutcome] = []
     # Work in chunks, because the database ends a transaction that is idle for some seconds.
-    for chunk in chunked(users, BULK_ROWS):
+    for chunk in split_into_write_chunks(users, BULK_ROWS):
         outcomes += [planner.plan(index, user) for index, user in enumerate(chunk, len(outcomes))]
         planner.flush()
         if on_progress is not None:
@@ -210,7 +210,7 @@ class _WritePlanner:
         self._folded: set[tuple[str, str]] = set()
         query = select(_user.id, _user.username, _user.domain, *(_user[n] for n in self._blank))
         query = query.where(_user.username.in_(bindparam("names", expanding=True)))
-        for names in chunked(sorted({user.name for user in users}), BULK_ROWS):
+        for names in split_into_write_chunks(sorted({user.name for user in users}), BULK_ROWS):
             for row in connection.execute(query, {"names": names}).mappings():
                 key = _text(row["username"]), _normalized(row["domain"])
                 self._stored.setdefault(key, []).append(row)
@@ -305,11 +305,11 @@ def list_subscribers(url: str) -> list[str]:
         )
         return [f"{name}@{domain}" for domain, name in found]
 
-    return with_database(url, work)
+    return run_in_db_transaction(url, work)
 
 
 def _user_condition(name: str, domain: str) -> ColumnElement[bool]:
-    return and_(_user.username == name, domain_condition(_user.domain, domain))
+    return and_(_user.username == name, domain_sql_condition(_user.domain, domain))
 
 
 def _conflicting_username(connection: Connection, name: str, domain: str) -> str:

@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.sip.address cimport Address
-from proxy.streams.framing cimport Framer
+from proxy.streams.framing cimport SipStreamFramer
 from proxy.transaction.timers cimport TimerOwner
 from workers.streams.tls cimport TlsLayer
 
@@ -9,13 +9,13 @@ from workers.streams.tls cimport TlsLayer
 cdef class StreamConnection
 
 
-cdef class ConnectionOwner:
+cdef class ConnectionCallbacks:
     cpdef on_connection_timer(self, StreamConnection connection, int matter, double now)
 
 
 @cython.final
 cdef class StreamConnection(TimerOwner):
-    cdef readonly ConnectionOwner loop
+    cdef readonly ConnectionCallbacks loop
     cdef readonly int fd
     cdef readonly int listener
     cdef public Address source
@@ -25,7 +25,7 @@ cdef class StreamConnection(TimerOwner):
     cdef public TlsLayer tls
     cdef public object upgrade
     cdef public object frames
-    cdef readonly Framer framer
+    cdef readonly SipStreamFramer framer
     cdef public bytes input_buffer
     cdef public bint is_handshake_queued
     cdef public Address destination
@@ -42,7 +42,7 @@ cdef class StreamConnection(TimerOwner):
     cpdef list extract_messages(self, bytes data)
     cpdef object framing_error(self)
     @cython.locals(rest=bytearray)
-    cpdef Py_ssize_t buffered_bytes(self) except -1
+    cpdef Py_ssize_t partial_message_bytes(self) except -1
     cpdef bint has_output(self) except *
     cpdef queue_message(self, bytes message)
     cpdef queue_bytes(self, bytes data)

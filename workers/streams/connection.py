@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from proxy.errors import BadMessage
 from proxy.sip.address import Address
 from proxy.streams import websocket
-from proxy.streams.framing import PING, Framer
+from proxy.streams.framing import PING, SipStreamFramer
 from proxy.streams.websocket import WebSocketFrameReader
 from proxy.transaction.timers import TimerOwner
 
@@ -27,7 +27,7 @@ PONG: Final = b"\r\n"
 MAX_RINGING_CALLS: Final = 1_024
 
 
-class ConnectionOwner:
+class ConnectionCallbacks:
     """The callbacks that a connection makes to the event loop that manages it."""
 
     def on_connection_timer(self, connection: StreamConnection, matter: int, now: float) -> None:
@@ -45,7 +45,7 @@ class StreamConnection(TimerOwner):
 
     def __init__(
         self,
-        loop: ConnectionOwner,
+        loop: ConnectionCallbacks,
         fd: int,
         listener: int,
         source: Address,
@@ -62,7 +62,7 @@ class StreamConnection(TimerOwner):
         self.tls: TlsLayer | None = None
         self.upgrade: WebSocketUpgrade | None = None
         self.frames: WebSocketFrameReader | None = None
-        self.framer = Framer()
+        self.framer = SipStreamFramer()
         self.input_buffer = b""  # received but not yet processed
         self.is_handshake_queued = False  # queued for handshake processing
         self.destination: Address | None = None  # destination of an outbound connection
@@ -81,7 +81,7 @@ class StreamConnection(TimerOwner):
         self.loop.on_connection_timer(self, timer, now)
 
     @property
-    def slot(self) -> int:
+    def flow_table_slot(self) -> int:
         """The connection's slot in the flow table."""
         return self.source.flow >> 32 & 0xFFFFFF
 
@@ -102,7 +102,7 @@ class StreamConnection(TimerOwner):
                 self.queue_bytes(websocket.build_frame(websocket.CLOSE, payload[:2]))
         return found
 
-    def track_ringing(self, branch: bytes, until: float) -> None:
+    def track_ringing_call(self, branch: bytes, until: float) -> None:
         """Record a call as ringing on this connection until its final response or `until`."""
         if self.ringing is None:
             self.ringing = {}
@@ -115,7 +115,7 @@ class StreamConnection(TimerOwner):
             self.ringing = {branch: until for branch, until in self.ringing.items() if until > now}
         return bool(self.ringing)
 
-    def closing_bytes(self) -> bytes:
+    def take_closing_output(self) -> bytes:
         """Return the remaining output, the WebSocket close frame and the TLS close_notify."""
         if self.state != OPEN or self.unsent:
             return b""
@@ -131,7 +131,7 @@ class StreamConnection(TimerOwner):
             return BadMessage(f"WebSocket closed with {self.frames.close_code}")
         return self.framer.error
 
-    def buffered_bytes(self) -> int:
+    def partial_message_bytes(self) -> int:
         """Return the number of buffered bytes of an incomplete message."""
         if self.frames is not None:
             return self.frames.buffered_bytes
@@ -141,7 +141,7 @@ class StreamConnection(TimerOwner):
     def queue_message(self, message: bytes) -> None:
         """Queue a SIP message for writing, in a WebSocket frame if needed."""
         if self.frames is not None:
-            message = websocket.build_frame(websocket.opcode_for(message), message)
+            message = websocket.build_frame(websocket.choose_frame_opcode(message), message)
         self.queue_bytes(message)
 
     def queue_bytes(self, data: bytes) -> None:
@@ -168,7 +168,7 @@ class StreamConnection(TimerOwner):
 
     def free_buffers(self) -> None:
         """Free the buffers of a closed connection, which timers still reference for a while."""
-        self.framer = Framer()
+        self.framer = SipStreamFramer()
         self.input_buffer = self.output = self.unsent = b""
         self.frames = self.upgrade = None
         self.tls = None

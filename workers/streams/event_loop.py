@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from proxy.streams.header_scan import HeaderScan
     from workers.runtime.logs import Log
     from workers.runtime.mailbox import Mailbox
-    from workers.streams.handshake import Handshaker
+    from workers.streams.handshake import ConnectionHandshaker
     from workers.streams.worker_dispatch import WorkerDispatcher
     from workers.system.stream_listeners import StreamListener
 
@@ -80,7 +80,7 @@ class StreamLoop(OpenConnections):
         dispatcher: WorkerDispatcher,
         listeners: tuple[StreamListener, ...],
         admission: ConnectionAdmission,
-        handshaker: Handshaker,
+        handshaker: ConnectionHandshaker,
         counters: Counters,
         log: Log,
     ) -> None:
@@ -138,12 +138,12 @@ class StreamLoop(OpenConnections):
         self.timers.fire_due(self.now)
         self.flush()
         for listener in callers:
-            self.accept(listener)
+            self.accept_connections(listener)
         for _ in range(min(len(self.pending_handshakes), ACCEPTS_PER_ITERATION)):
             self._continue_handshake(self.pending_handshakes.popleft())
         is_busy = len(self.handshaking) > 0 and self.admission.is_at_handshake_limit
         if is_busy:
-            self.set_aside_stalled()
+            self.exempt_stalled_handshakes()
             is_busy = self.admission.is_at_handshake_limit
         self.set_accepting(not is_busy)
         self.flush()
@@ -154,19 +154,19 @@ class StreamLoop(OpenConnections):
         """Wait up to `longest` seconds for I/O, a worker message or a timer; return the events."""
         if len(self.handshaking) > 0 and self.admission.is_at_handshake_limit:
             longest = min(longest, HANDSHAKE_STALL_S)
-        if self.pending_handshakes or not self.inbox.announce_sleep():
+        if self.pending_handshakes or not self.inbox.request_wakeup():
             longest = 0.0
         else:
             deadline = self.timers.next_deadline()
             if deadline is not None:
                 longest = min(longest, max(deadline - time.monotonic(), 0.0))
         events = wait_epoll(self.poll_fd, longest)
-        self.inbox.mark_awake()
+        self.inbox.cancel_wakeup_request()
         return events
 
     # -- input ---------------------------------------------------------------------------------
 
-    def accept(self, listener: StreamListener) -> None:
+    def accept_connections(self, listener: StreamListener) -> None:
         """Accept new connections within the limits; others stay in the backlog or are rejected."""
         for _ in range(ACCEPTS_PER_ITERATION):
             if self.admission.is_at_handshake_limit:
@@ -177,7 +177,7 @@ class StreamLoop(OpenConnections):
             peer = uncached_address(caller[1])
             connection = self.add_connection(caller[0], listener, peer, is_ours=False)
             if connection is not None:
-                connection.state = self.handshaker.start_inbound(connection, listener)
+                connection.state = self.handshaker.start_inbound_handshake(connection, listener)
                 if connection.state != OPEN:
                     self.begin_handshake(connection, HANDSHAKE_TIMEOUT_S)
                     # the client's first bytes have arrived (see `open_socket`)
@@ -251,7 +251,7 @@ class StreamLoop(OpenConnections):
         at = 0
         size = len(data)
         while at < size and connection.frames is None:
-            message = connection.framer.complete_message_at(data, at)
+            message = connection.framer.extract_complete_message(data, at)
             if message is None:
                 break
             self._on_message(connection, message)
@@ -271,7 +271,7 @@ class StreamLoop(OpenConnections):
         fault = connection.framing_error()
         if fault is not None:
             self._on_framing_error(connection, fault)
-        elif not connection.buffered_bytes():
+        elif not connection.partial_message_bytes():
             connection.partial_since = 0.0
         elif messages or not connection.partial_since:  # a new partial message has started
             connection.partial_since = self.now
@@ -335,7 +335,7 @@ class StreamLoop(OpenConnections):
                 connection = self.connect_for_response(data, inbox.sockaddr, inbox.listener)
             if connection is None or (connection.is_half_closed and not is_response(data)):
                 self.counters.add(ids.STREAMS_UNDELIVERED, 1)
-                self.dispatcher.report_unsent(data)
+                self.dispatcher.report_unsent_request(data)
             else:
                 data = ensure_content_length(data)
                 self._track_sent_message(connection, data)
@@ -363,8 +363,8 @@ class StreamLoop(OpenConnections):
     def _update_ringing(self, connection: StreamConnection, head: HeaderScan, data: bytes) -> None:
         """Track ringing calls, because their connection may stay idle for minutes."""
         if data[STATUS_AT] == PROVISIONAL:
-            until = self.now + self.admission.limits.ringing_idle_s
-            connection.track_ringing(data[head.branch_start : head.branch_end], until)
+            until = self.now + self.admission.limits.ringing_idle_timeout_s
+            connection.track_ringing_call(data[head.branch_start : head.branch_end], until)
         elif connection.ringing and head.method_kind != CANCEL_KIND:
             connection.ringing.pop(data[head.branch_start : head.branch_end], None)
 
@@ -404,7 +404,7 @@ class StreamLoop(OpenConnections):
             connection.unsent = self._write_to_socket(connection, data)
             if connection.unsent:
                 self._update_epoll_mask(connection)
-        if connection.unsent and len(connection.unsent) > self.admission.limits.unsent_bytes:
+        if connection.unsent and len(connection.unsent) > self.admission.limits.max_unsent_bytes:
             self.counters.add(ids.STREAMS_STUCK, 1)
             self.close(connection, "peer is not reading")
 
@@ -424,7 +424,7 @@ class StreamLoop(OpenConnections):
                 self.close(connection, "connection attempt failed")
                 return
             try:
-                connection.state = self.handshaker.start_outbound(connection)
+                connection.state = self.handshaker.start_outbound_handshake(connection)
             except (ValueError, ssl.SSLError):  # the name from a Via may be invalid
                 self.close(connection, "invalid TLS server name")
                 return
@@ -454,8 +454,8 @@ class StreamLoop(OpenConnections):
         connection.is_half_closed = True
         self._close_if_drained(connection)
         if connection.state != CLOSED:
-            self.flows.mark_half_closed(connection.slot)
-            self.remove_from_index(connection)
+            self.flows.mark_half_closed(connection.flow_table_slot)
+            self.remove_from_address_index(connection)
             self.fail_pending_requests(connection)
             self._update_epoll_mask(connection)
 
@@ -487,7 +487,7 @@ class StreamLoop(OpenConnections):
             return
         silence = now - connection.last_received_at
         if self.flows.has_registration(connection.source.flow):
-            patience = self.admission.limits.registered_idle_s
+            patience = self.admission.limits.registered_idle_timeout_s
         else:
             patience = (
                 IDLE_TIMEOUT_S

@@ -8,12 +8,12 @@ cdef int TLS_HANDSHAKE, AWAITING_PROXY_HEADER, OPEN, WEBSOCKET_UPGRADE
 
 
 @cython.final
-cdef class Handshaker:
+cdef class ConnectionHandshaker:
     cdef readonly object trusted_proxies
     cdef readonly object origins
     cdef readonly object certificates
-    cpdef int start_inbound(self, StreamConnection connection, object listener) except -1
-    cpdef int start_outbound(self, StreamConnection connection) except -1
+    cpdef int start_inbound_handshake(self, StreamConnection connection, object listener) except -1
+    cpdef int start_outbound_handshake(self, StreamConnection connection) except -1
     cdef int _after_proxy_header(self, StreamConnection connection) except -1
     cdef int _after_tls(self, StreamConnection connection) except -1
     @cython.locals(tls=TlsLayer)

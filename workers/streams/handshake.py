@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from workers.system.stream_listeners import StreamListener
 
 
-class Handshaker:
+class ConnectionHandshaker:
     """A driver of the configured PROXY, TLS and WebSocket handshakes of new connections."""
 
     def __init__(self, settings: StreamSettings, certificates: TlsContexts | None) -> None:
@@ -35,13 +35,15 @@ class Handshaker:
         self.origins = settings.origins
         self.certificates = certificates
 
-    def start_inbound(self, connection: StreamConnection, listener: StreamListener) -> int:
+    def start_inbound_handshake(
+        self, connection: StreamConnection, listener: StreamListener
+    ) -> int:
         """Start the handshake of an inbound connection and return its first state."""
         if connection.source_key in self.trusted_proxies:
             return AWAITING_PROXY_HEADER
         return self._after_proxy_header(connection)
 
-    def start_outbound(self, connection: StreamConnection) -> int:
+    def start_outbound_handshake(self, connection: StreamConnection) -> int:
         """Start TLS if needed once an outbound connection is established; return its state."""
         if not TRANSPORT_SPECS[connection.source.transport].is_secure:
             return OPEN

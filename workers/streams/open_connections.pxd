@@ -7,7 +7,7 @@ from proxy.sip.grammar cimport Bytes, word_at
 from proxy.sip.scanner cimport datagram_call_id_hash
 from proxy.streams.retransmission cimport StreamRetransmitter
 from proxy.transaction.timers cimport TimerQueue, Timers
-from workers.streams.connection cimport StreamConnection, ConnectionOwner
+from workers.streams.connection cimport StreamConnection, ConnectionCallbacks
 from workers.streams.worker_dispatch cimport WorkerDispatcher
 from workers.streams.socket_calls cimport transmit
 
@@ -15,7 +15,7 @@ cdef int V4
 cdef double GIVE_UP_AFTER_S
 
 
-cdef class OpenConnections(ConnectionOwner):
+cdef class OpenConnections(ConnectionCallbacks):
     cdef readonly FlowTable flows
     cdef readonly WorkerDispatcher dispatcher
     cdef readonly dict listeners_by_id

@@ -26,7 +26,13 @@ from proxy.sip.scanner import datagram_call_id_hash
 from proxy.streams.admission import ConnectionAdmission
 from proxy.streams.retransmission import GIVE_UP_AFTER_S, StreamRetransmitter
 from proxy.transaction.timers import Timers
-from workers.streams.connection import CLOSED, CONNECTING, OPEN, ConnectionOwner, StreamConnection
+from workers.streams.connection import (
+    CLOSED,
+    CONNECTING,
+    OPEN,
+    ConnectionCallbacks,
+    StreamConnection,
+)
 from workers.streams.socket_calls import transmit
 
 if not cython.compiled:
@@ -53,7 +59,7 @@ READING: Final = select.EPOLLIN
 WRITING: Final = select.EPOLLIN | select.EPOLLOUT
 
 
-class OpenConnections(ConnectionOwner):
+class OpenConnections(ConnectionCallbacks):
     """The open connections of one streams process, indexed by descriptor, slot and address."""
 
     def __init__(
@@ -67,13 +73,13 @@ class OpenConnections(ConnectionOwner):
     ) -> None:
         self.flows = flows
         self.dispatcher = dispatcher
-        self.listeners_by_id = {each.number: each for each in listeners}
+        self.listeners_by_id = {each.listener_id: each for each in listeners}
         self.admission = admission
         self.counters = counters
         self.log = log
         self.timers = Timers()
-        self.idle_check_timers = self.timers.queue_for(IDLE_CHECK_INTERVAL_S)
-        most = admission.limits.pending_request_bytes
+        self.idle_check_timers = self.timers.get_queue_for_duration(IDLE_CHECK_INTERVAL_S)
+        most = admission.limits.max_pending_request_bytes
         self.inbound_requests = StreamRetransmitter(self.timers, most, self._resend_to_worker)
         # requests that we sent; never retransmitted
         self.outbound_requests = StreamRetransmitter(
@@ -116,11 +122,11 @@ class OpenConnections(ConnectionOwner):
             return None
         slot = self.free_slots.pop() if self.free_slots else len(self.slots)
         wall_s = self.wall_ns // 1_000_000_000
-        number = self.flows.open(
-            slot, listener.number, listener.transport, is_ours, wall_s, peer.sockaddr
+        number = self.flows.add_connection(
+            slot, listener.listener_id, listener.transport, is_ours, wall_s, peer.sockaddr
         )
         source = address_with_transport(peer, listener.transport, number)
-        connection = StreamConnection(self, fd, listener.number, source, is_ours, self.now)
+        connection = StreamConnection(self, fd, listener.listener_id, source, is_ours, self.now)
         connection.source_key = counted_as
         if slot == len(self.slots):
             self.slots.append(connection)
@@ -148,7 +154,7 @@ class OpenConnections(ConnectionOwner):
         else:
             self.stalled_handshakes.pop(connection, None)
 
-    def set_aside_stalled(self) -> None:
+    def exempt_stalled_handshakes(self) -> None:
         """Stop counting stalled handshakes against the limit, so that they cannot block others.
 
         They keep their timeout, but may take at most a tenth of the connection limit.
@@ -157,7 +163,7 @@ class OpenConnections(ConnectionOwner):
             if self.now - connection.last_received_at >= HANDSHAKE_STALL_S:
                 self.end_handshake(connection)
                 self.stalled_handshakes[connection] = None
-        while len(self.stalled_handshakes) > self.admission.limits.connections // 10:
+        while len(self.stalled_handshakes) > self.admission.limits.max_connections // 10:
             self.close(next(iter(self.stalled_handshakes)), "too many idle connections")
 
     def set_client_address(self, connection: StreamConnection, named: Address) -> None:
@@ -169,13 +175,13 @@ class OpenConnections(ConnectionOwner):
         if not self.admission.try_admit(counted_as):
             self.counters.add(ids.STREAMS_REFUSED, 1)
             raise BadMessage("too many connections from this source", 503)
-        self.admission.release(connection.source_key)
+        self.admission.release_connection(connection.source_key)
         source = connection.source
         connection.source_key = counted_as
-        self.remove_from_index(connection)
+        self.remove_from_address_index(connection)
         connection.source = address_with_transport(named, source.transport, source.flow)
         self.by_address.setdefault(sockaddr_with_transport(named, source.transport), connection)
-        self.flows.set_peer_address(connection.slot, sockaddr_with_transport(named, UDP))
+        self.flows.set_peer_address(connection.flow_table_slot, sockaddr_with_transport(named, UDP))
 
     def find_or_connect(self, sockaddr: bytes, listener: int) -> StreamConnection | None:
         """Return the connection on which to send to the destination `sockaddr`.
@@ -270,10 +276,10 @@ class OpenConnections(ConnectionOwner):
             connection.has_output()
             or len(connection.unsent) > 0
             or connection.has_ringing_call(self.now)
-            or self.inbound_requests.has_pending(connection)
+            or self.inbound_requests.has_pending_request(connection)
         )
 
-    def remove_from_index(self, connection: StreamConnection) -> None:
+    def remove_from_address_index(self, connection: StreamConnection) -> None:
         """Remove a connection from the address index, so that it is not reused."""
         called = b"" if connection.destination is None else connection.destination.sockaddr
         for to in (sockaddr_with_transport(connection.source, connection.source.transport), called):
@@ -284,7 +290,7 @@ class OpenConnections(ConnectionOwner):
         """Report the unanswered requests sent on this connection to their workers as failed."""
         if self.awaits_response(connection, self.now):
             for data in self.outbound_requests.drop_connection(connection):
-                self.dispatcher.report_unsent(data)
+                self.dispatcher.report_unsent_request(data)
 
     def close(self, connection: StreamConnection, why: str) -> None:
         """Close a connection and release its resources; `why` is logged."""
@@ -299,18 +305,18 @@ class OpenConnections(ConnectionOwner):
         else:
             self.log.debug("connection closed", source=connection.source.hostport, why=why)
         with suppress(OSError):  # the peer may already be gone
-            said = connection.closing_bytes()
+            said = connection.take_closing_output()
             if said:
                 transmit(connection.fd, said)
         self.end_handshake(connection)
         connection.state = CLOSED
-        self.flows.close(connection.slot)
+        self.flows.mark_connection_closed(connection.flow_table_slot)
         del self.connections[connection.fd]
-        self.slots[connection.slot] = None
-        self.free_slots.append(connection.slot)
-        self.remove_from_index(connection)
+        self.slots[connection.flow_table_slot] = None
+        self.free_slots.append(connection.flow_table_slot)
+        self.remove_from_address_index(connection)
         os.close(connection.fd)  # also removes it from epoll
-        self.admission.release(connection.source_key)
+        self.admission.release_connection(connection.source_key)
         self.fail_pending_requests(connection)
         connection.free_buffers()
         self.counters.add(ids.STREAMS_CLOSED, 1)

@@ -14,13 +14,13 @@ from proxy.limits.source import TrustedNetworks
 from proxy.shm.flows import NO_PROCESS
 from proxy.streams.admission import ConnectionAdmission, StreamLimits
 from proxy.streams.retransmission import GIVE_UP_AFTER_S
-from workers.runtime.child import Child, Commit
+from workers.runtime.child import ChildProcessContext, Commit
 from workers.settings.certificates import TlsContexts
 from workers.settings.sections import Config
 from workers.settings.streams import max_connections_by_rlimit
 from workers.streams.event_loop import StreamLoop
-from workers.streams.handshake import Handshaker
-from workers.streams.tickets import set_ticket_key
+from workers.streams.handshake import ConnectionHandshaker
+from workers.streams.tickets import set_session_ticket_key
 from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.system import memory, priority
 from workers.system.descriptors import raise_open_file_limit
@@ -33,7 +33,7 @@ REGISTRATION_GRACE_S = 60.0  # grace beyond the longest registration, for late r
 PENDING_REQUEST_BYTES = 8 << 20
 
 
-def run(child: Child) -> int:
+def run(child: ChildProcessContext) -> int:
     """Run a streams process and return its exit status."""
     memory.set_memory_limit(child.config.streams.memory_mb)
     raise_open_file_limit()
@@ -47,16 +47,16 @@ def run(child: Child) -> int:
 class StreamsProcess:
     """A streams process: its event loop, certificates and reloadable settings."""
 
-    def __init__(self, child: Child) -> None:
-        assert child.streams is not None
+    def __init__(self, child: ChildProcessContext) -> None:
+        assert child.stream_tables is not None
         self.child = child
-        self.flows = child.streams.flows.tables[child.index]
+        self.flows = child.stream_tables.flow_tables.tables[child.index]
         self.dispatcher = WorkerDispatcher(child)
         self.loop = StreamLoop(
             self.flows,
-            child.streams.mailboxes[child.index],
+            child.stream_tables.mailboxes[child.index],
             self.dispatcher,
-            child.streams.listeners,
+            child.stream_tables.listeners,
             ConnectionAdmission(build_stream_limits(child.config)),
             self.build_handshaker(child),
             child.tables.slots.counters(child.slot),
@@ -66,18 +66,18 @@ class StreamsProcess:
         self.update_cert_days_left()
         child.prepare = self.prepare_reload
 
-    def build_handshaker(self, child: Child) -> Handshaker:
+    def build_handshaker(self, child: ChildProcessContext) -> ConnectionHandshaker:
         """Build the handshake driver from the configuration; may raise CertificateError."""
-        assert child.streams is not None
+        assert child.stream_tables is not None
         encrypts = any(
-            TRANSPORT_SPECS[each.transport].is_secure for each in child.streams.listeners
+            TRANSPORT_SPECS[each.transport].is_secure for each in child.stream_tables.listeners
         )
         config = child.config
         if not encrypts:
-            return Handshaker(config.streams, None)
+            return ConnectionHandshaker(config.streams, None)
         certificates = TlsContexts(config.tls)
-        set_ticket_key(certificates.server_contexts, child.streams.ticket_key)
-        return Handshaker(config.streams, certificates)
+        set_session_ticket_key(certificates.server_contexts, child.stream_tables.tls_ticket_key)
+        return ConnectionHandshaker(config.streams, certificates)
 
     def reload_certificates(self) -> None:
         """Update the certificate expiry gauge and load changed certificates if they are valid."""
@@ -109,12 +109,12 @@ class StreamsProcess:
     def update_cert_days_left(self) -> int:
         """Update the gauge of days until the first certificate expires, and return that number."""
         certificates = self.loop.handshaker.certificates
-        days = 0 if certificates is None else certificates.days_left
+        days = 0 if certificates is None else certificates.days_until_expiry
         if self.child.index == 0:
             self.loop.counters.set(counters.CERTIFICATE_DAYS_LEFT, days)
         return days
 
-    def prepare_reload(self, child: Child) -> Commit:
+    def prepare_reload(self, child: ChildProcessContext) -> Commit:
         """Prepare a configuration reload and return its commit function. Connections stay open."""
         greeter, bounds = self.build_handshaker(child), build_stream_limits(child.config)
 
@@ -140,7 +140,7 @@ class StreamsProcess:
             if loop.now - beaten_at >= HEARTBEAT_INTERVAL_S:
                 beaten_at = loop.now
                 child.heartbeat()
-                self.dispatcher.refresh_draining()
+                self.dispatcher.refresh_draining_workers()
             if loop.now - kept_out_at >= BAN_CHECK_INTERVAL_S:
                 kept_out_at = loop.now
                 self.enforce_bans()
@@ -148,14 +148,19 @@ class StreamsProcess:
                 looked_at = loop.now
                 self.reload_certificates()
             if others:
-                self.flows.set_state(NO_PROCESS)
+                self.flows.set_process_state(NO_PROCESS)
                 return 0
             events = loop.wait_for_events(HEARTBEAT_INTERVAL_S)
 
 
 def stat_tls_files(config: Config) -> tuple[tuple[int, ...], ...]:
     """Return the mtime, mode and owner of each [tls] file; () for an inaccessible one."""
-    paths = [path for pair in config.tls.pairs for path in (pair.certificate, pair.key) if path]
+    paths = [
+        path
+        for pair in config.tls.certificate_pairs
+        for path in (pair.certificate, pair.key)
+        if path
+    ]
     return tuple(map(_file_state, paths))
 
 
@@ -172,12 +177,12 @@ def build_stream_limits(config: Config) -> StreamLimits:
     settings = config.streams
     exempt = TrustedNetworks(chain(settings.trusted, settings.proxies))
     return StreamLimits(
-        connections=min(settings.connections, max_connections_by_rlimit()),
-        per_source=settings.per_source,
-        handshakes=settings.handshakes,
-        is_exempt=exempt.__contains__,
-        pending_request_bytes=PENDING_REQUEST_BYTES,
-        unsent_bytes=settings.unsent_bytes,
-        registered_idle_s=config.registrar.max_expires + REGISTRATION_GRACE_S,
-        ringing_idle_s=config.limits.timer_c_seconds + GIVE_UP_AFTER_S,
+        max_connections=min(settings.connections, max_connections_by_rlimit()),
+        max_connections_per_source=settings.per_source,
+        max_pending_handshakes=settings.handshakes,
+        is_source_exempt=exempt.__contains__,
+        max_pending_request_bytes=PENDING_REQUEST_BYTES,
+        max_unsent_bytes=settings.unsent_bytes,
+        registered_idle_timeout_s=config.registrar.max_expires + REGISTRATION_GRACE_S,
+        ringing_idle_timeout_s=config.limits.timer_c_seconds + GIVE_UP_AFTER_S,
     )

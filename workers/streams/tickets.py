@@ -20,7 +20,7 @@ SSL_CTRL_SET_TICKET_KEYS: Final = 59  # SSL_CTRL_SET_TLSEXT_TICKET_KEYS in opens
 SUPPORTED_PYTHON_VERSIONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
 
 
-def set_ticket_key(contexts: Iterable[ssl.SSLContext], key: bytes) -> bool:
+def set_session_ticket_key(contexts: Iterable[ssl.SSLContext], key: bytes) -> bool:
     """Set the same ticket key on these contexts; return False if this Python does not allow it.
 
     Contexts that verify client certificates are skipped. A resumed session is not verified again,

@@ -25,7 +25,7 @@ cdef class WorkerDispatcher:
     cdef readonly object version
     cpdef dispatch(self, uint32_t call, int listener, Address source, long long received_ns,
                   bytes data)
-    cpdef report_unsent(self, bytes data)
+    cpdef report_unsent_request(self, bytes data)
     @cython.locals(place=int, inbox=Inbox, outcome=int)
     cdef _put(self, uint32_t call, int listener, bytes sockaddr, long long received_ns, bytes data)
     @cython.locals(place=int, kept=DrainingCalls)

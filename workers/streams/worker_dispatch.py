@@ -10,8 +10,8 @@ from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.inbox import FULL, WAKE, Inbox
 from proxy.sip.address import Address
 from proxy.sip.scanner import datagram_call_id_hash
-from workers.runtime.child import Child
-from workers.runtime.internal_messages import InternalMessage, draining_calls_of, inbox_of
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.internal_messages import InternalMessage, get_draining_calls, get_worker_inbox
 from workers.system.wakeups import wake_inbox_owners
 
 RESPONSE_PREFIX: Final = b"SIP/2.0 "
@@ -25,7 +25,7 @@ class WorkerDispatcher:
     is draining after a reload or an upgrade.
     """
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self.child = child
         self.worker_table = child.tables.places
         self.inboxes = child.tables.inboxes
@@ -35,13 +35,13 @@ class WorkerDispatcher:
         self.inboxes_to_wake: dict[int, Inbox] = {}
         self.version = -1
 
-    def refresh_draining(self) -> None:
+    def refresh_draining_workers(self) -> None:
         """Refresh the list of draining workers if the worker table has changed."""
         version = self.worker_table.version
         if version != self.version:
             self.version = version
             self.draining = [
-                (n, draining_calls_of(self.child, n)) for n in self.worker_table.draining_slots()
+                (n, get_draining_calls(self.child, n)) for n in self.worker_table.draining_slots()
             ]
 
     def dispatch(
@@ -50,7 +50,7 @@ class WorkerDispatcher:
         """Push a message to the worker that owns its call; `call` is the Call-ID hash."""
         self._put(call, listener, source.sockaddr, received_ns, data)
 
-    def report_unsent(self, data: bytes) -> None:
+    def report_unsent_request(self, data: bytes) -> None:
         """Tell the owning worker that its request could not be sent. Responses are just dropped."""
         if not data.startswith(RESPONSE_PREFIX):
             self._put(datagram_call_id_hash(data), INTERNAL_LISTENER, b"", 0, UNSENT + data)
@@ -59,19 +59,19 @@ class WorkerDispatcher:
         self, call: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
     ) -> None:
         place = self._owner(call)
-        inbox = self.inboxes[place] or inbox_of(self.child, place)
+        inbox = self.inboxes[place] or get_worker_inbox(self.child, place)
         outcome = inbox.push(listener, sockaddr, received_ns, data)
         if outcome == FULL:
-            outcome = inbox.push_waiting(listener, sockaddr, received_ns, data)
+            outcome = inbox.push_with_long_timeout(listener, sockaddr, received_ns, data)
         self.counters.add(INBOX_FULL if outcome == FULL else HANDED_OFF, 1)
         if outcome == WAKE:
             self.inboxes_to_wake[place] = inbox
 
     def _owner(self, call: int) -> int:
         for place, kept in self.draining:
-            if kept.has(call):
+            if kept.contains_call(call):
                 return place
-        return self.shards.owner(call)
+        return self.shards.owning_worker(call)
 
     def wake_workers(self) -> None:
         """Wake the workers that were asleep when a message was pushed to their inbox."""

@@ -18,12 +18,18 @@ from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
 from workers.runtime.child import BOOT_DEADLINE_S, ChildSpec
 from workers.runtime.log_levels import FIRST_WORKER_ROW
 from workers.settings.value_types import Endpoint
-from workers.supervisor.slots import FOREVER, Children, ChildSlot, Generation, GenerationStep
+from workers.supervisor.slots import (
+    FOREVER,
+    ChildProcesses,
+    ChildSlot,
+    WorkerGeneration,
+    WorkerGenerationState,
+)
 from workers.system.wakeups import signal_eventfd
 
 if TYPE_CHECKING:
     from workers.supervisor.resources import SupervisorResources
-    from workers.supervisor.system import System
+    from workers.supervisor.system import SystemCalls
 
 MAX_WORKERS: Final = 64  # per generation, the maximum of [workers] udp
 MAX_DRAINING_GENERATIONS: Final = 8  # draining generations; each may take minutes to finish
@@ -45,8 +51,8 @@ class WorkerGenerations:
     def __init__(
         self,
         resources: SupervisorResources,
-        system: System,
-        children: Children,
+        system: SystemCalls,
+        children: ChildProcesses,
         spawn: Callable[[ChildSlot], None],
     ) -> None:
         self._resources = resources
@@ -56,7 +62,7 @@ class WorkerGenerations:
         self._slots = children.slots
         self._spawn = spawn
         *self.leaving, self.serving = children.generations
-        self.incoming: Generation | None = None
+        self.incoming: WorkerGeneration | None = None
         self.last_number = max(each.number for each in children.generations)
         self.target_count = len(self.serving.slots)
         self._waits_for_switch = False
@@ -65,23 +71,25 @@ class WorkerGenerations:
     # -- queries -----------------------------------------------------------------------------------
 
     @property
-    def all(self) -> list[Generation]:
+    def all_generations(self) -> list[WorkerGeneration]:
         """All generations: draining, serving and incoming."""
         return [*self.leaving, self.serving, *([self.incoming] if self.incoming else [])]
 
     @property
     def can_start_generation(self) -> bool:
         """True if a new generation can be started now."""
-        room = MAX_WORKER_SLOTS - sum(len(each.slots) for each in self.all) >= MAX_WORKERS
+        room = (
+            MAX_WORKER_SLOTS - sum(len(each.slots) for each in self.all_generations) >= MAX_WORKERS
+        )
         return self.incoming is None and room and len(self.leaving) < MAX_DRAINING_GENERATIONS
 
     @property
-    def is_incoming_ready(self) -> bool:
+    def is_new_generation_ready(self) -> bool:
         """True if every worker of the incoming generation is ready to take over."""
         slots = self.incoming.slots if self.incoming is not None else []
         return bool(slots) and all(slot.pid and self._places.phase(slot.index) for slot in slots)
 
-    def is_incoming(self, slot: ChildSlot) -> bool:
+    def is_slot_in_new_generation(self, slot: ChildSlot) -> bool:
         """Return True if a slot belongs to the incoming generation."""
         return self.incoming is not None and slot.generation == self.incoming.number
 
@@ -92,8 +100,8 @@ class WorkerGenerations:
         return all(
             places.phase(slot.index) is WorkerPhase.EMPTY
             and places.acknowledged_version(slot.index) >= self.serving.version
-            for each in self.all
-            for slot in each.living
+            for each in self.all_generations
+            for slot in each.running_slots
         )
 
     def next_deadline(self, now: float) -> float:
@@ -119,9 +127,11 @@ class WorkerGenerations:
             self._resources.close_unused_sockets(self._endpoints())
             raise
         spec = self.serving.slots[0].spec
-        slots = [worker_slot(spec, place, number, index) for index, place in enumerate(places)]
-        coming = Generation(
-            number, endpoints, slots, GenerationStep.PREPARING, now + BOOT_DEADLINE_S
+        slots = [
+            create_worker_slot(spec, place, number, index) for index, place in enumerate(places)
+        ]
+        coming = WorkerGeneration(
+            number, endpoints, slots, WorkerGenerationState.PREPARING, now + BOOT_DEADLINE_S
         )
         for slot in slots:
             slot.respawn_at = now  # retried if the fork below fails
@@ -139,13 +149,13 @@ class WorkerGenerations:
             self._spawn(slot)
 
     def _free_worker_indexes(self, count: int) -> list[int]:
-        taken = {slot.index for each in self.all for slot in each.slots}
+        taken = {slot.index for each in self.all_generations for slot in each.slots}
         return [place for place in range(MAX_WORKER_SLOTS) if place not in taken][:count]
 
     def _endpoints(self) -> set[Endpoint]:
-        return {endpoint for each in self.all for endpoint in each.endpoints}
+        return {endpoint for each in self.all_generations for endpoint in each.endpoints}
 
-    def abandon(self, reason: str) -> None:
+    def abandon_new_generation(self, reason: str) -> None:
         """Give up the new generation of workers that is starting; the serving workers continue."""
         coming = self.incoming
         assert coming is not None
@@ -158,13 +168,13 @@ class WorkerGenerations:
 
     # -- the hand-over -----------------------------------------------------------------------------
 
-    def switch(self) -> None:
+    def start_handover(self) -> None:
         """Start the hand-over from the serving workers to the new generation of workers.
 
         Do nothing if the hand-over has already started.
         """
         old, coming = self.serving, self.incoming
-        if coming is None or coming.step is not GenerationStep.PREPARING:
+        if coming is None or coming.step is not WorkerGenerationState.PREPARING:
             return
         kept = set(coming.endpoints)
         for slot in old.slots:
@@ -181,8 +191,8 @@ class WorkerGenerations:
                 self._places.set_retained_listeners(slot.index, listeners)
         for slot in coming.slots:
             slot.ever_up = True  # no way back now: a worker that exits is restarted
-        coming.version = self.publish_commands()
-        coming.step = GenerationStep.TAKING_OVER
+        coming.version = self.publish_worker_commands()
+        coming.step = WorkerGenerationState.TAKING_OVER
         coming.deadline = self._system.now() + SWITCH_S
 
     def _complete_handover(self, now: float, order: WorkerCommand = WorkerCommand.SERVE) -> None:
@@ -190,16 +200,16 @@ class WorkerGenerations:
         old, new = self.serving, self.incoming
         assert new is not None
         self._resources.bind_sockets(len(new.slots))
-        self._resources.tables.shards.distribute([slot.index for slot in new.slots])
+        self._resources.tables.shards.distribute_shards([slot.index for slot in new.slots])
         for slot in new.slots:
             self._places.set_command(slot.index, order)
-        self.publish_commands()
+        self.publish_worker_commands()
         self._resources.store_sockets_in_systemd()
         ringing_s = self._resources.config.limits.timer_c_seconds
         deadline = now + ringing_s + AFTER_RINGING_S
         self.leaving.append(old)
-        old.step, old.deadline = GenerationStep.DRAINING, deadline
-        new.step, new.deadline = GenerationStep.SERVING, FOREVER
+        old.step, old.deadline = WorkerGenerationState.DRAINING, deadline
+        new.step, new.deadline = WorkerGenerationState.SERVING, FOREVER
         self.serving, self.incoming = new, None
         self._log.notice("workers serving", generation=new.number, workers=len(new.slots))
 
@@ -215,7 +225,7 @@ class WorkerGenerations:
         for each in list(self.leaving):
             self._advance_draining(each, now)
 
-    def apply_target_count(self) -> None:
+    def apply_target_worker_count(self) -> None:
         """Start a new generation if the requested worker count differs from the current one."""
         if self.target_count == len(self.serving.slots) or not self.can_start_generation:
             return
@@ -229,56 +239,59 @@ class WorkerGenerations:
             self.target_count = len(self.serving.slots)
             self._log.error("new workers aborted", generation=self.last_number + 1, reason=error)
 
-    def adjust_target_count(self, more: int) -> None:
+    def adjust_target_worker_count(self, more: int) -> None:
         """Change the requested worker count by `more`, within 1 and `MAX_WORKERS`."""
         self.target_count = max(1, min(self.target_count + more, MAX_WORKERS))
 
-    def _advance_incoming(self, coming: Generation, now: float) -> None:
-        if coming.step is GenerationStep.TAKING_OVER:
+    def _advance_incoming(self, coming: WorkerGeneration, now: float) -> None:
+        if coming.step is WorkerGenerationState.TAKING_OVER:
             if self._is_seen(coming.version) or now >= coming.deadline:
                 self._complete_handover(now)
-        elif self.is_incoming_ready and not self._waits_for_switch:
-            self.switch()
-        elif now >= coming.deadline and not self.is_incoming_ready:
-            self.abandon(f"not ready within {BOOT_DEADLINE_S:.0f} s")
+        elif self.is_new_generation_ready and not self._waits_for_switch:
+            self.start_handover()
+        elif now >= coming.deadline and not self.is_new_generation_ready:
+            self.abandon_new_generation(f"not ready within {BOOT_DEADLINE_S:.0f} s")
 
-    def _advance_draining(self, going: Generation, now: float) -> None:
-        if not going.living:
+    def _advance_draining(self, going: WorkerGeneration, now: float) -> None:
+        if not going.running_slots:
             self._remove_generation(going)
-        elif going.step is GenerationStep.DRAINING:
-            phases = {self._places.phase(slot.index) for slot in going.living}
+        elif going.step is WorkerGenerationState.DRAINING:
+            phases = {self._places.phase(slot.index) for slot in going.running_slots}
             if phases == {WorkerPhase.EMPTY} or now >= going.deadline:
                 self._close(going, now)
-        elif going.step is GenerationStep.CLOSING:
+        elif going.step is WorkerGenerationState.CLOSING:
             if self._is_seen(going.version) or now >= going.deadline:
                 self._stop_generation(going, now)
         # abandoned, but the exit command was not sent
-        elif going.step is not GenerationStep.LEAVING:
+        elif going.step is not WorkerGenerationState.LEAVING:
             self._stop_generation(going, now)
         elif now >= going.deadline:
-            for slot in going.living:
+            for slot in going.running_slots:
                 self._system.kill(slot.pid, signal.SIGKILL)
             going.deadline = FOREVER
 
-    def _close(self, going: Generation, now: float) -> None:
-        live = sum(self._places.active_calls(slot.index) for slot in going.living)
-        for slot in going.living:
+    def _close(self, going: WorkerGeneration, now: float) -> None:
+        live = sum(self._places.active_calls(slot.index) for slot in going.running_slots)
+        for slot in going.running_slots:
             self._places.set_command(slot.index, WorkerCommand.CLOSE)
-        going.version = self.publish_commands()
-        going.step, going.deadline = GenerationStep.CLOSING, now + CLOSE_S
+        going.version = self.publish_worker_commands()
+        going.step, going.deadline = WorkerGenerationState.CLOSING, now + CLOSE_S
         if live:
             self._log.warning(
                 "workers stop with calls in progress", generation=going.number, calls=live
             )
 
-    def _stop_generation(self, going: Generation, now: float) -> None:
+    def _stop_generation(self, going: WorkerGeneration, now: float) -> None:
         for slot in going.slots:
             slot.leaving, slot.respawn_at = True, None
             self._places.set_command(slot.index, WorkerCommand.LEAVE)
-        self.publish_commands()
-        going.step, going.deadline = GenerationStep.LEAVING, now + going.slots[0].spec.grace_s
+        self.publish_worker_commands()
+        going.step, going.deadline = (
+            WorkerGenerationState.LEAVING,
+            now + going.slots[0].spec.shutdown_grace_s,
+        )
 
-    def _remove_generation(self, gone: Generation) -> None:
+    def _remove_generation(self, gone: WorkerGeneration) -> None:
         """Remove a generation whose workers have all exited; safe to repeat after a failure."""
         gone.endpoints = ()
         for slot in gone.slots:
@@ -287,7 +300,7 @@ class WorkerGenerations:
             fd, slot.stop_fd = slot.stop_fd, -1
             if fd >= 0:
                 os.close(fd)
-        self.publish_commands()
+        self.publish_worker_commands()
         self._resources.close_unused_sockets(self._endpoints())
         self.leaving.remove(gone)
         self._log.notice("old workers exited", generation=gone.number)
@@ -296,34 +309,34 @@ class WorkerGenerations:
 
     def reject_new_requests(self, now: float) -> None:
         """Begin shutdown: make all workers reject new requests."""
-        if self.incoming is not None and self.incoming.step is GenerationStep.TAKING_OVER:
+        if self.incoming is not None and self.incoming.step is WorkerGenerationState.TAKING_OVER:
             self._complete_handover(now, WorkerCommand.REFUSE)
         elif self.incoming is not None:
-            self.abandon("the server is stopping")
+            self.abandon_new_generation("the server is stopping")
         self._places.set_stopping()
         for slot in self.serving.slots:
             self._places.set_command(slot.index, WorkerCommand.REFUSE)
-        self.serving.version = self.publish_commands()
+        self.serving.version = self.publish_worker_commands()
 
     def stop_all_workers(self) -> None:
         """Tell all workers to exit because the server is stopping."""
-        for each in self.all:
+        for each in self.all_generations:
             for slot in each.slots:
                 self._places.set_command(slot.index, WorkerCommand.LEAVE)
-        self.publish_commands()
+        self.publish_worker_commands()
 
-    def publish_commands(self) -> int:
+    def publish_worker_commands(self) -> int:
         """Publish the workers' commands, mark exited workers as gone and wake the rest.
 
         Returns the new version of the worker table.
         """
-        for each in self.all:
+        for each in self.all_generations:
             for slot in each.slots:
                 if slot.leaving and not slot.pid:
                     self._places.set_command(slot.index, WorkerCommand.GONE)
         version = self._places.announce_change()
-        for each in self.all:
-            for slot in each.living:
+        for each in self.all_generations:
+            for slot in each.running_slots:
                 wake_child(slot)
         return version
 
@@ -332,12 +345,12 @@ class WorkerGenerations:
         return all(
             self._places.acknowledged_version(slot.index) >= version
             for each in (*self.leaving, self.serving)
-            if each.step is not GenerationStep.LEAVING
-            for slot in each.living
+            if each.step is not WorkerGenerationState.LEAVING
+            for slot in each.running_slots
         )
 
 
-def worker_slot(spec: ChildSpec, place: int, generation: int, number: int) -> ChildSlot:
+def create_worker_slot(spec: ChildSpec, place: int, generation: int, number: int) -> ChildSlot:
     """Create the slot for worker `number` of a generation, at worker index `place`."""
     return ChildSlot(spec, place, FIRST_WORKER_ROW + place, generation=generation, number=number)
 
@@ -348,17 +361,17 @@ def wake_child(slot: ChildSlot) -> None:
         signal_eventfd(slot.stop_fd)
 
 
-def create_initial_slots(specs: list[ChildSpec], endpoints: tuple[Endpoint, ...]) -> Children:
+def create_initial_slots(specs: list[ChildSpec], endpoints: tuple[Endpoint, ...]) -> ChildProcesses:
     """Create the initial slot of every child; process table row 0 is the supervisor's."""
     others = [
         (spec, index) for spec in specs if not spec.reads_sockets for index in range(spec.count)
     ]
     workers = [
-        worker_slot(spec, place, 1, place)
+        create_worker_slot(spec, place, 1, place)
         for spec in specs
         if spec.reads_sockets
         for place in range(spec.count)
     ]
     slots = [ChildSlot(spec, index, row) for row, (spec, index) in enumerate(others, 1)]
-    first = Generation(1, endpoints, workers, GenerationStep.SERVING)
-    return Children([*slots, *workers], [first])
+    first = WorkerGeneration(1, endpoints, workers, WorkerGenerationState.SERVING)
+    return ChildProcesses([*slots, *workers], [first])

@@ -18,24 +18,30 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.limits import counters
-from workers.runtime.child import BOOT_DEADLINE_S, ExitCode, run_target
+from workers.runtime.child import BOOT_DEADLINE_S, ExitCode, run_child_entry_point
 from workers.supervisor import signals
 from workers.supervisor.generations import WorkerGenerations, wake_child
-from workers.supervisor.reload import Reload
+from workers.supervisor.reload import ReloadProcedure
 from workers.supervisor.resources import SupervisorResources
-from workers.supervisor.restarts import ExpectedExit, GiveUp, Restart, decide_restart, note_failure
-from workers.supervisor.slots import Children, ChildSlot, ProcessExit
+from workers.supervisor.restarts import (
+    ExpectedExit,
+    RestartChild,
+    StopServer,
+    decide_restart,
+    record_child_failure,
+)
+from workers.supervisor.slots import ChildProcesses, ChildSlot, ProcessExit
 from workers.supervisor.sockets import has_listening_address
 from workers.supervisor.steps import Steps, WaitUntil
-from workers.supervisor.system import SYSTEM_ERRORS, System, describe_error
-from workers.supervisor.upgrade import Upgrade
+from workers.supervisor.system import SYSTEM_ERRORS, SystemCalls, describe_error
+from workers.supervisor.upgrade import LiveUpgradeProcedure
 from workers.supervisor.validation import ValidationProcess
 from workers.system.version import FOLDER, VERSION
 
 if TYPE_CHECKING:
     from workers.supervisor.generations import WorkerGenerations
     from workers.supervisor.resources import SupervisorResources
-    from workers.supervisor.system import System
+    from workers.supervisor.system import SystemCalls
 
 ABORT_GRACE_S: Final = 1.0  # time for a hung process to write its traceback
 HEARTBEAT_CHECK_S: Final = 0.5
@@ -47,7 +53,7 @@ MAX_FAILED_ITERATIONS: Final = 5
 DRAIN_POLL_S: Final = 0.01  # interval for checking whether the workers have drained
 
 
-class ChangeScheduler:
+class ReloadUpgradeScheduler:
     """Runs reloads and upgrades one at a time.
 
     Requests that arrive while one is running are queued, without duplicates, in order of arrival.
@@ -56,14 +62,14 @@ class ChangeScheduler:
     def __init__(
         self,
         resources: SupervisorResources,
-        system: System,
+        system: SystemCalls,
         generations: WorkerGenerations,
         slots: list[ChildSlot],
     ) -> None:
         self._generations = generations
         self._trial = ValidationProcess(system)
-        self._reload = Reload(resources, generations, slots, self._trial).steps
-        self._upgrade = Upgrade(
+        self._reload = ReloadProcedure(resources, generations, slots, self._trial).run_steps
+        self._upgrade = LiveUpgradeProcedure(
             resources, generations, slots, self._trial, lambda: self._reload in self._queue
         )
         self._queue: list[Callable[[], Steps[None]]] = []
@@ -71,19 +77,19 @@ class ChangeScheduler:
         self._until: WaitUntil
         self._deadline: float
 
-    def reload(self) -> None:
+    def queue_reload(self) -> None:
         """Queue a reload of the configuration and the policy."""
         self._enqueue(self._reload)
 
-    def upgrade(self) -> None:
+    def queue_upgrade(self) -> None:
         """Queue a live upgrade to the currently installed program version."""
-        self._enqueue(self._upgrade.steps)
+        self._enqueue(self._upgrade.dry_run_and_exec)
 
     def _enqueue(self, change: Callable[[], Steps[None]]) -> None:
         if change not in self._queue:
             self._queue.append(change)
 
-    def stop(self) -> None:
+    def kill_validation_process(self) -> None:
         """Kill any running validation process because the server is stopping."""
         self._trial.kill()
 
@@ -113,14 +119,14 @@ class ChangeScheduler:
         self._steps = steps
 
     def _run_queue(self) -> Steps[None]:
-        yield from self._upgrade.finish()
+        yield from self._upgrade.finish_in_new_version()
         while True:
             yield WaitUntil(self._may_begin)
             yield from self._queue.pop(0)()
 
     def _may_begin(self) -> bool:
         if not self._queue:
-            self._generations.apply_target_count()
+            self._generations.apply_target_worker_count()
         return bool(self._queue) and self._generations.can_start_generation
 
 
@@ -142,31 +148,33 @@ class SupervisorState:
     """The supervisor's current lifecycle stage, its deadline and the exit status."""
 
     stage: SupervisorStage = SupervisorStage.STARTING
-    deadline: float | None = None
+    stage_deadline: float | None = None
     # the last stage announced to the children and to systemd
-    announced: SupervisorStage | None = None
+    announced_stage: SupervisorStage | None = None
     is_finished: bool = False  # a plain flag, because the loop condition must not raise
     exit_status: int = 0
-    clean: bool = True  # no child had to be killed while it was stopping
+    is_clean_shutdown: bool = True  # no child had to be killed while it was stopping
 
 
 class Supervisor:
     """The supervisor's main loop over all child process slots."""
 
-    def __init__(self, children: Children, resources: SupervisorResources, system: System) -> None:
+    def __init__(
+        self, children: ChildProcesses, resources: SupervisorResources, system: SystemCalls
+    ) -> None:
         self.resources = resources
         self.log = resources.log
         self.slots = children.slots
         # inherited from the previous version in an upgrade
         runs = any(slot.pid for slot in self.slots)
         self.life = (
-            SupervisorState(SupervisorStage.RUNNING, announced=SupervisorStage.RUNNING)
+            SupervisorState(SupervisorStage.RUNNING, announced_stage=SupervisorStage.RUNNING)
             if runs
             else SupervisorState()
         )
         self._system = system
         self.generations = WorkerGenerations(resources, system, children, self._spawn)
-        self.changes = ChangeScheduler(resources, system, self.generations, self.slots)
+        self.changes = ReloadUpgradeScheduler(resources, system, self.generations, self.slots)
         self._watched_at = self._fed_at = system.now()
         # Events read from the kernel are not delivered again, so they stay queued until handled.
         self._signals: deque[int] = deque()
@@ -203,7 +211,7 @@ class Supervisor:
         now = self._system.now()
         # first, so a child that exits right after start-up counts as started
         self._mark_ready_children(now)
-        self._system.reap(self._exits)
+        self._system.reap_children(self._exits)
         while self._exits:
             self._on_exit(self._exits[0], now)
             self._exits.popleft()
@@ -234,8 +242,8 @@ class Supervisor:
         now = self._system.now()
         due = [self._watched_at + HEARTBEAT_CHECK_S]
         due += [slot.respawn_at for slot in self.slots if slot.respawn_at is not None]
-        if self.life.deadline is not None:
-            due.append(self.life.deadline)
+        if self.life.stage_deadline is not None:
+            due.append(self.life.stage_deadline)
         if self.life.stage is SupervisorStage.DRAINING:
             due.append(now + DRAIN_POLL_S)
         if self.life.stage is SupervisorStage.RUNNING:
@@ -253,13 +261,13 @@ class Supervisor:
             self.log.notice("stopping immediately", signal=signal.Signals(number).name)
             self._enter_stopping(0.0)
         elif number in signals.RELOAD:
-            self.changes.reload()
+            self.changes.queue_reload()
         elif number in signals.UPGRADE:
-            self.changes.upgrade()
+            self.changes.queue_upgrade()
         elif number in signals.REOPEN:
             self._reopen_log()
         elif number in signals.MORE_WORKERS | signals.FEWER_WORKERS:
-            self.generations.adjust_target_count(1 if number in signals.MORE_WORKERS else -1)
+            self.generations.adjust_target_worker_count(1 if number in signals.MORE_WORKERS else -1)
 
     def _on_stop(self, number: int) -> None:
         name = signal.Signals(number).name
@@ -271,34 +279,34 @@ class Supervisor:
         # If the addresses have failed over to another node, no response can arrive here.
         drain_s = config.workers.drain_seconds if has_listening_address(config.listen.udp) else 0.0
         self.log.notice("stopping", signal=name, drain_s=drain_s, grace_s=self._grace_s)
-        self.life.deadline = self._system.now() + drain_s
+        self.life.stage_deadline = self._system.now() + drain_s
         self.life.stage = SupervisorStage.DRAINING
 
     @property
     def _grace_s(self) -> float:
-        return max(slot.spec.grace_s for slot in self.slots)
+        return max(slot.spec.shutdown_grace_s for slot in self.slots)
 
     def _enter_stopping(self, grace_s: float) -> None:
-        self.life.deadline = self._system.now() + grace_s
+        self.life.stage_deadline = self._system.now() + grace_s
         self.life.stage = SupervisorStage.STOPPING
 
     def _announce_stage(self, now: float) -> None:
         """Announce a new lifecycle stage to the children and systemd; retried on failure."""
         stage = self.life.stage
-        if stage in {SupervisorStage.STARTING, self.life.announced}:
+        if stage in {SupervisorStage.STARTING, self.life.announced_stage}:
             return
         if stage is SupervisorStage.RUNNING:
             self.resources.store_sockets_in_systemd()
             self.log.notice("running", **self._summary())
-            self.resources.manager.notify_ready("running")
+            self.resources.service_manager.notify_ready("running")
         else:
-            self.resources.manager.notify_stopping()
-            self.changes.stop()
+            self.resources.service_manager.notify_stopping()
+            self.changes.kill_validation_process()
             if stage is SupervisorStage.DRAINING:
                 self.generations.reject_new_requests(now)
             else:
                 self._stop_children()
-        self.life.announced = stage
+        self.life.announced_stage = stage
 
     def _stop_children(self) -> None:
         self.generations.stop_all_workers()
@@ -327,33 +335,36 @@ class Supervisor:
         stopping |= self.life.stage is SupervisorStage.DRAINING and exit.code == ExitCode.OK
         decision = decide_restart(exit, slot, stopping, now)
         self.resources.tables.slots.release_row(slot.row)
-        self.resources.wake_all()  # it may have died just before waking the reader of its messages
+        # it may have died just before waking the reader of its messages
+        self.resources.wake_all_children()
         lived_s = now - slot.started_at
-        note_failure(exit, slot, now)
+        record_child_failure(exit, slot, now)
         if not stopping:
             slot.respawn_at = now  # remains in effect if the code below fails
         slot.pid = 0
-        if isinstance(decision, Restart):
-            self._replace(slot, decision.after_s, now)
+        if isinstance(decision, RestartChild):
+            self._replace(slot, decision.delay_s, now)
             self.log.warning(
                 "process replaced" if slot.pid else "process ended",
-                what=slot.title,
+                what=slot.process_title,
                 ended=exit,
                 lived_s=round(lived_s, 3),
-                wait_s=decision.after_s,
+                wait_s=decision.delay_s,
             )
-        elif isinstance(decision, GiveUp) and self.generations.is_incoming(slot):
-            self.generations.abandon(decision.reason)
-        elif isinstance(decision, GiveUp):
+        elif isinstance(decision, StopServer) and self.generations.is_slot_in_new_generation(slot):
+            self.generations.abandon_new_generation(decision.reason)
+        elif isinstance(decision, StopServer):
             self.log.error("giving up", reason=decision.reason)
             self.life.exit_status = 1
-            self._enter_stopping(slot.spec.grace_s)
+            self._enter_stopping(slot.spec.shutdown_grace_s)
         elif isinstance(decision, ExpectedExit):
             slot.respawn_at = None
-            self.life.clean &= exit.signal is None or self.life.stage not in SHUTDOWN_STAGES
+            self.life.is_clean_shutdown &= (
+                exit.signal is None or self.life.stage not in SHUTDOWN_STAGES
+            )
             self._clear_gauges(slot)
             if slot.leaving:
-                self.generations.publish_commands()
+                self.generations.publish_worker_commands()
 
     def _restart_after_upgrade(self, slot: ChildSlot, exit: ProcessExit) -> None:
         slot.pid, slot.ends_by = 0, None
@@ -361,7 +372,7 @@ class Supervisor:
         self.resources.tables.slots.release_row(slot.row)
         self._clear_gauges(slot)
         self._spawn(slot)
-        self.log.info("process restarted as planned", what=slot.title, ended=exit)
+        self.log.info("process restarted as planned", what=slot.process_title, ended=exit)
 
     def _clear_gauges(self, slot: ChildSlot) -> None:
         row = self.resources.tables.slots.counters(slot.row)
@@ -390,24 +401,28 @@ class Supervisor:
         try:
             if slot.generation:
                 self.resources.tables.places.reset_phase(slot.index)
-            slot.spec.load()
-            self.resources.open_slot(slot)
+            slot.spec.import_target()
+            self.resources.open_stop_eventfd(slot)
             pid = self._system.fork(partial(self._child_main, slot))
         except SYSTEM_ERRORS as error:
-            self.log.error("cannot fork", what=slot.title, reason=describe_error(error))
+            self.log.error("cannot fork", what=slot.process_title, reason=describe_error(error))
             return
         slot.pid, slot.respawn_at = pid, None
         slot.started_at = slot.heartbeat_at = now
         slot.heartbeat = 0
-        slot.image = self.resources.lineage.number
+        slot.image = self.resources.program_history.program_count
 
     def _child_main(self, slot: ChildSlot) -> int:
         """Run a child's entry point in the forked process and return its exit status."""
         try:
-            child = self.resources.enter_child(slot, self.slots, self.generations.all)
-            return run_target(child, slot.spec)
+            child = self.resources.init_forked_child(
+                slot, self.slots, self.generations.all_generations
+            )
+            return run_child_entry_point(child, slot.spec)
         except SYSTEM_ERRORS as error:
-            self.log.error("process failed to start", what=slot.title, reason=describe_error(error))
+            self.log.error(
+                "process failed to start", what=slot.process_title, reason=describe_error(error)
+            )
         return ExitCode.CRASHED
 
     # Heartbeat monitoring
@@ -418,7 +433,9 @@ class Supervisor:
             if slot.pid in self._arrived:
                 slot.up_at = slot.heartbeat_at = now
                 slot.ever_up = True
-                self.log.debug("process is up", what=slot.title, after_s=now - slot.started_at)
+                self.log.debug(
+                    "process is up", what=slot.process_title, after_s=now - slot.started_at
+                )
         self._arrived.clear()
         if self.life.stage is SupervisorStage.STARTING and all(slot.up_at for slot in self.slots):
             self.life.stage = SupervisorStage.RUNNING
@@ -428,7 +445,7 @@ class Supervisor:
         return {
             **{name: ",".join(map(str, endpoints)) for name, endpoints in listens if endpoints},
             "workers": len(self.generations.serving.slots),
-            "registered": self.resources.tables.location.gauges()[0],
+            "registered": self.resources.tables.location.count_aors_and_bindings()[0],
             "capacity": self.resources.tables.location.capacity,
             "version": VERSION,
             "folder": FOLDER,
@@ -447,7 +464,7 @@ class Supervisor:
         for slot in self.slots:
             if not slot.pid:
                 continue
-            beat = self.resources.tables.slots.row(slot.row).heartbeat
+            beat = self.resources.tables.slots.read_row(slot.row).last_heartbeat_at
             if suspended or beat != slot.heartbeat:
                 slot.heartbeat, slot.heartbeat_at = beat, now
                 slot.found_slow = False
@@ -456,11 +473,11 @@ class Supervisor:
 
     def _feed_watchdog(self, now: float) -> None:
         """Ping the systemd watchdog if every child has sent a heartbeat since the last ping."""
-        if now - self._fed_at < self.resources.manager.watchdog_s:
+        if now - self._fed_at < self.resources.service_manager.watchdog_s:
             return
         if all(slot.heartbeat_at > self._fed_at or not slot.pid for slot in self.slots):
             self._fed_at = now
-            self.resources.manager.notify_watchdog()
+            self.resources.service_manager.notify_watchdog()
 
     def _check_child(self, slot: ChildSlot, now: float, patience_s: float) -> None:
         if slot.ends_by is not None and now >= slot.ends_by:
@@ -470,7 +487,9 @@ class Supervisor:
                 self._system.kill(slot.pid, signal.SIGKILL)
         elif now - slot.heartbeat_at > patience_s:
             slot.aborted_at = now
-            self.log.error("process hangs", what=slot.title, silent_s=now - slot.heartbeat_at)
+            self.log.error(
+                "process hangs", what=slot.process_title, silent_s=now - slot.heartbeat_at
+            )
             self.resources.tables.slots.counters(0).add(counters.HANGS)
             self._system.kill(slot.pid, signal.SIGABRT)
         elif slot.spec.reads_sockets and slot.up_at is not None and not slot.found_slow:
@@ -480,7 +499,7 @@ class Supervisor:
         """Make a slow worker log its stack trace; the cause is usually the policy."""
         if silent_s > self.resources.config.workers.slow_seconds:
             slot.found_slow = True
-            self.log.warning("process is slow", what=slot.title, silent_s=silent_s)
+            self.log.warning("process is slow", what=slot.process_title, silent_s=silent_s)
             self.resources.tables.slots.counters(0).add(counters.SLOW_TURNS)
             self._system.kill(slot.pid, signals.TRACE)
 
@@ -489,7 +508,7 @@ class Supervisor:
     def _advance_stage(self, now: float) -> None:
         self._announce_stage(now)
         if self.life.stage is SupervisorStage.DRAINING and (
-            self.generations.is_drained or now >= (self.life.deadline or now)
+            self.generations.is_drained or now >= (self.life.stage_deadline or now)
         ):
             self._enter_stopping(self._grace_s)
             self._announce_stage(now)
@@ -498,14 +517,14 @@ class Supervisor:
         living = [slot for slot in self.slots if slot.pid]
         if not living:
             self._finish()
-        elif self.life.deadline is not None and now >= self.life.deadline:
+        elif self.life.stage_deadline is not None and now >= self.life.stage_deadline:
             for slot in living:
                 self._system.kill(slot.pid, signal.SIGKILL)
-            self.life.deadline = None  # the kernel does the rest
+            self.life.stage_deadline = None  # the kernel does the rest
 
     def _finish(self) -> None:
         self.life.stage, self.life.is_finished = SupervisorStage.STOPPED, True
         self.resources.log_output.forward_child_lines()
         self.resources.tables.slots.release_row(0)
-        self.resources.tables.close(clean=self.life.clean)
-        self.log.notice("stopped", clean=self.life.clean)
+        self.resources.tables.close(clean=self.life.is_clean_shutdown)
+        self.log.notice("stopped", clean=self.life.is_clean_shutdown)

@@ -18,8 +18,8 @@ from proxy.errors import ConfigError, SipherdError
 from proxy.limits import counters
 from workers.runtime.child import ExitCode
 from workers.runtime.reload_outcome import ReloadOutcome
-from workers.runtime.revision import ConfigRevision, RevisionBoard
-from workers.settings.file import load
+from workers.runtime.revision import ConfigRevision, ConfigRevisionBoard
+from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script, run_script
 from workers.settings.reloadable import (
     changed_settings,
@@ -47,7 +47,7 @@ MAX_REPORTED_CHANGES: Final = 50  # each gateway set counts as one, and the outc
 
 
 @dataclass(frozen=True, slots=True)
-class Reload:
+class ReloadProcedure:
     """Reloads the configuration and the policy in all processes, or in none.
 
     The files are validated first. Every process is then asked to prepare for the new configuration,
@@ -57,9 +57,9 @@ class Reload:
     resources: SupervisorResources
     generations: WorkerGenerations
     slots: list[ChildSlot]
-    trial: ValidationProcess
+    validation_process: ValidationProcess
 
-    def steps(self) -> Steps[None]:
+    def run_steps(self) -> Steps[None]:
         """Run one reload as a generator that yields the conditions it waits for.
 
         The files are validated, the new configuration is offered to all processes, and it is then
@@ -69,7 +69,7 @@ class Reload:
         outcome = ReloadOutcome.read(page)
         outcome._replace(begun=outcome.begun + 1).write(page)
         try:
-            self.resources.manager.notify_reloading()
+            self.resources.service_manager.notify_reloading()
             revision = yield from self._validate()
             renews = self._start_workers_if_needed(revision.config)
             yield from self._offer(renews)
@@ -84,16 +84,22 @@ class Reload:
         """Validate the configuration files in a separate process and return the new revision."""
         held = self.resources
         work = partial(
-            validate_config_files, held.revision_board, held.config, held.script, held.nice
+            validate_config_files,
+            held.revision_board,
+            held.config,
+            held.policy_bytecode,
+            held.child_nice_value,
         )
-        exit, lines = yield from self.trial.run(work, VALIDATION_TIMEOUT_S, IDLE_PRIORITY_S)
+        exit, lines = yield from self.validation_process.run(
+            work, VALIDATION_TIMEOUT_S, IDLE_PRIORITY_S
+        )
         if exit.code == NO_MEMORY:
             raise SipherdError("not enough memory to validate the configuration")
         if exit.code == ExitCode.CONFIG_ERROR:
             raise ConfigError(lines or [f"validation failed: {exit}"])
         if exit.code != ExitCode.OK:
             raise SipherdError(f"validation failed: {exit}")
-        return held.revision_board.revision()
+        return held.revision_board.load_revision()
 
     def _start_workers_if_needed(self, config: Config) -> bool:
         """Start new workers if their count or UDP listeners change; return True if so."""
@@ -107,8 +113,8 @@ class Reload:
 
     def _offer(self, renews: bool) -> Steps[None]:
         """Offer the revision and wait for all processes; raise if one rejects it or times out."""
-        self.resources.revision_board.offer()
-        self.resources.wake_all()
+        self.resources.revision_board.offer_revision()
+        self.resources.wake_all_children()
         yield WaitUntil(
             lambda: bool(self._rejection_reason(renews)) or not self._pending_processes(renews),
             PREPARE_TIMEOUT_S,
@@ -128,7 +134,7 @@ class Reload:
 
     def _pending_processes(self, renews: bool) -> str:
         """Return the names of the processes that are not ready yet, or ""."""
-        waits = renews and not self.generations.is_incoming_ready
+        waits = renews and not self.generations.is_new_generation_ready
         return self._processes_voting(None) or ("the new workers" if waits else "")
 
     def _processes_voting(self, answer: bool | None) -> str:
@@ -138,43 +144,59 @@ class Reload:
         """
         held = self.resources
         return ", ".join(
-            slot.title
+            slot.process_title
             for slot in self.slots
             if slot.pid
-            and slot.image == held.lineage.number
+            and slot.image == held.program_history.program_count
             and held.revision_board.get_vote(slot.row) is answer
         )
 
     def _commit(self, revision: ConfigRevision, renews: bool) -> bool:
         held = self.resources
-        old, changes_policy = held.config, not is_same_code(held.script, revision.script)
+        old, changes_policy = (
+            held.config,
+            not is_same_policy_bytecode(held.policy_bytecode, revision.policy_bytecode),
+        )
         held.apply_revision(revision)
-        held.revision_board.settle(holds=True)
-        held.wake_all()
+        held.revision_board.commit_or_withdraw(holds=True)
+        held.wake_all_children()
         if renews:
-            self.generations.switch()
-        held.manager.notify_ready(f"running, edition {held.revision_board.committed}")
+            self.generations.start_handover()
+        held.service_manager.notify_ready(
+            f"running, edition {held.revision_board.committed_revision_number}"
+        )
         changed = [f"{section}.{name}" for section, name in changed_settings(old, revision.config)]
         if untold := changed[MAX_REPORTED_CHANGES:]:
             changed[MAX_REPORTED_CHANGES:] = [f"{len(untold)} more"]
         told = ",".join([*changed, *(["policy"] if changes_policy else [])]) or "nothing"
-        held.log.notice("reloaded", edition=held.revision_board.committed, changed=told)
+        held.log.notice(
+            "reloaded", edition=held.revision_board.committed_revision_number, changed=told
+        )
         self._publish_outcome(changed=told)
         for slot in self.slots:
-            if changed and slot.pid and not slot.leaving and slot.image != held.lineage.number:
-                held.log.warning("older process keeps its settings", what=slot.title)
+            if (
+                changed
+                and slot.pid
+                and not slot.leaving
+                and slot.image != held.program_history.program_count
+            ):
+                held.log.warning("older process keeps its settings", what=slot.process_title)
         # counted last, so the log already has the details
         held.tables.slots.counters(0).add(counters.RELOADS)
         return True
 
     def _reject(self, reasons: list[str]) -> bool:
         held = self.resources
-        held.revision_board.settle(holds=False)
+        held.revision_board.commit_or_withdraw(holds=False)
         if self.generations.incoming is not None:
-            self.generations.abandon("the reload was rejected")
-        held.manager.notify_ready("running, last reload rejected")
+            self.generations.abandon_new_generation("the reload was rejected")
+        held.service_manager.notify_ready("running, last reload rejected")
         for reason in reasons[:MAX_REPORTED_ERRORS]:
-            held.log.error("reload refused", reason=reason, edition=held.revision_board.committed)
+            held.log.error(
+                "reload refused",
+                reason=reason,
+                edition=held.revision_board.committed_revision_number,
+            )
         self._publish_outcome(
             refused=tuple(each[:MAX_ERROR_LENGTH] for each in reasons[:MAX_REPORTED_ERRORS])
         )
@@ -185,7 +207,9 @@ class Reload:
         """Publish the outcome for a waiting `sipherd reload` command."""
         held = self.resources
         begun = ReloadOutcome.read(held.tables.reloads).begun
-        outcome = ReloadOutcome(begun, begun, held.revision_board.committed, changed, refused)
+        outcome = ReloadOutcome(
+            begun, begun, held.revision_board.committed_revision_number, changed, refused
+        )
         outcome.write(held.tables.reloads)
 
 
@@ -194,14 +218,14 @@ def target_worker_count(config: Config, present: int) -> int:
     return config.workers.udp if "udp" in config.workers.model_fields_set else present
 
 
-def is_same_code(one: bytes, other: bytes) -> bool:
+def is_same_policy_bytecode(one: bytes, other: bytes) -> bool:
     """Return True if two compiled policies are equal; their marshalled bytes may differ."""
     return bool(marshal.loads(one) == marshal.loads(other))
 
 
-def read_revision(running: Config, serving: bytes) -> ConfigRevision:
+def load_config_revision(running: Config, serving: bytes) -> ConfigRevision:
     """Load and validate the configuration and the policy; raise `ConfigError` with all errors."""
-    config = load(running.path)
+    config = load_config(running.path)
     if wrong := restart_required_errors(restart_only_settings(running), config):
         raise ConfigError([f"{config.path}: {sentence}." for sentence in wrong])
     file = config.routing.script
@@ -221,7 +245,7 @@ def read_revision(running: Config, serving: bytes) -> ConfigRevision:
 
 
 def validate_config_files(
-    board: RevisionBoard, running: Config, serving: bytes, nice: int, report_fd: int
+    board: ConfigRevisionBoard, running: Config, serving: bytes, nice: int, report_fd: int
 ) -> int:
     """Validate the configuration and the policy; this is the body of the validation process.
 
@@ -229,10 +253,10 @@ def validate_config_files(
     each error is written to `report_fd`.
     """
     try:
-        priority.run_when_idle(nice)
+        priority.use_idle_scheduling(nice)
         signal.alarm(int(VALIDATION_TIMEOUT_S))
         memory.set_memory_limit(running.workers.memory_mb)
-        board.store_revision(read_revision(running, serving))
+        board.store_revision(load_config_revision(running, serving))
     except ConfigError as error:
         found = error.errors
     except MemoryError:

@@ -20,26 +20,35 @@ from proxy.limits import counters
 from proxy.shm.changes import MAX_READERS
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
 from proxy.sip.address import Address
-from workers.runtime.child import Child, set_title
-from workers.runtime.log_levels import LEVELS, LogLevels
+from workers.runtime.child import ChildProcessContext, set_process_title
+from workers.runtime.log_levels import LEVELS, SharedLogLevels
 from workers.runtime.logs import Log, LogPipe, LogSink, LogStyle
 from workers.runtime.mailbox import Mailbox
-from workers.runtime.revision import ConfigRevision, RevisionBoard
+from workers.runtime.revision import ConfigRevision, ConfigRevisionBoard
 from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
-from workers.supervisor.slots import ChildSlot, Generation
-from workers.supervisor.sockets import SocketGroup, fd_store_name, is_local_address, open_group
-from workers.supervisor.steering import attach_steering
-from workers.supervisor.systemd import ServiceManager, close_unused_fds
+from workers.supervisor.slots import ChildSlot, WorkerGeneration
+from workers.supervisor.sockets import (
+    ReuseportSocketGroup,
+    fd_store_name,
+    is_local_address,
+    open_socket_group,
+)
+from workers.supervisor.steering import attach_call_id_steering
+from workers.supervisor.systemd import SystemdNotifier, close_unused_fds
 from workers.supervisor.upgrade_state import ProgramHistory
 from workers.system import priority
 from workers.system.version import FOLDER, VERSION
 from workers.system.wakeups import signal_eventfd
-from workers.tables.limits import declare_pipes
-from workers.tables.runtime_dir import lock_runtime_dir, node_secret, prepare_runtime_dir
-from workers.tables.shared_files import SharedTables, open_tables
+from workers.tables.limits import create_configured_pipes
+from workers.tables.runtime_dir import (
+    load_or_create_node_secret,
+    lock_runtime_dir,
+    prepare_runtime_dir,
+)
+from workers.tables.shared_files import SharedTables, open_shared_tables
 from workers.tables.streams import STREAMS_ROLE, StreamTables
 
 SUPERVISOR: Final = "supervisor"
@@ -53,23 +62,23 @@ _PID: Final = struct.Struct("=i")
 class LogOutput:
     """The logging infrastructure: shared log levels, the children's pipe and the sink."""
 
-    log_levels: LogLevels
+    log_levels: SharedLogLevels
     pipe: LogPipe
     sink: LogSink
-    json: bool
+    is_json: bool
 
     @classmethod
     def open(cls, config: Config) -> LogOutput:
         """Open the log levels, pipe and sink as configured in `[log]`."""
         settings = config.log
-        page, sink = LogLevels(settings.level), LogSink(settings.file)
+        page, sink = SharedLogLevels(settings.level), LogSink(settings.file)
         return cls(page, LogPipe(), sink, settings.format == "json")
 
-    def supervisor_log(self) -> Log:
+    def create_supervisor_log(self) -> Log:
         """Create the supervisor's logger, which writes directly to the sink."""
-        return Log(LogStyle(SUPERVISOR, 0, self.json), self.log_levels, self.sink.write)
+        return Log(LogStyle(SUPERVISOR, 0, self.is_json), self.log_levels, self.sink.write)
 
-    def child_log(self, slot: ChildSlot, count_dropped: Callable[[], object]) -> Log:
+    def create_child_log(self, slot: ChildSlot, count_dropped: Callable[[], object]) -> Log:
         """Create a child's logger, which writes to the pipe and counts dropped lines."""
 
         def write(line: bytes) -> bool:
@@ -78,7 +87,7 @@ class LogOutput:
                 count_dropped()
             return taken
 
-        return Log(LogStyle(slot.title, slot.row, self.json), self.log_levels, write)
+        return Log(LogStyle(slot.process_title, slot.row, self.is_json), self.log_levels, write)
 
     def forward_child_lines(self) -> None:
         """Copy the children's pending log lines from the pipe to the sink."""
@@ -94,22 +103,23 @@ class SupervisorResources:
     log_output: LogOutput
     log: Log
     lock_fd: int
-    groups: dict[Endpoint, SocketGroup]
+    socket_groups: dict[Endpoint, ReuseportSocketGroup]
     inbox_eventfds: list[int]
-    lookups: Mailbox | None
-    clusterer: Mailbox | None
-    streams: StreamTables | None
+    lookups_mailbox: Mailbox | None
+    clusterer_mailbox: Mailbox | None
+    stream_tables: StreamTables | None
     reader_eventfds: list[int]
     tables: SharedTables
     secret: bytes
-    life: tuple[int, int]  # never written to: EOF tells the children that the supervisor is gone
-    nice: int  # nice value of children once they are ready
-    ready: tuple[int, int]  # pipe to which each child writes its PID when it is ready
-    script: bytes  # the policy, compiled
+    # never written to: EOF tells the children that the supervisor is gone
+    liveness_pipe: tuple[int, int]
+    child_nice_value: int  # nice value of children once they are ready
+    readiness_pipe: tuple[int, int]  # pipe to which each child writes its PID when it is ready
+    policy_bytecode: bytes  # the policy, compiled
     # shared state through which a reload offers a configuration revision
-    revision_board: RevisionBoard
-    manager: ServiceManager
-    lineage: ProgramHistory = field(default_factory=ProgramHistory)
+    revision_board: ConfigRevisionBoard
+    service_manager: SystemdNotifier
+    program_history: ProgramHistory = field(default_factory=ProgramHistory)
     # wakes all processes of this program version
     wakeup_fd: int = field(default_factory=lambda: _eventfd())
     _arrivals: bytearray = field(default_factory=lambda: bytearray(signals.SAFE_READ_BYTES))
@@ -120,40 +130,42 @@ class SupervisorResources:
         cls,
         config: Config,
         log_output: LogOutput,
-        manager: ServiceManager,
+        manager: SystemdNotifier,
         kept: dict[str, list[int]],
     ) -> SupervisorResources:
         """Lock the runtime directory, bind the sockets and open the shared files."""
-        log = log_output.supervisor_log()
+        log = log_output.create_supervisor_log()
         script = compile_script(config.routing.script)
         prepare_runtime_dir(config.node.runtime_dir)
         lock_fd = lock_runtime_dir(config.node.runtime_dir)
         groups = _open_groups(config, log, kept)
-        attach_steering(groups.values(), config.workers.udp, log)
-        tables = open_tables(config, log)
+        attach_call_id_steering(groups.values(), config.workers.udp, log)
+        tables = open_shared_tables(config, log)
         tables.slots.claim_row(0, os.getpid(), SUPERVISOR, int(time.time()), VERSION, FOLDER)
         return cls(
             config=config,
             log_output=log_output,
             log=log,
             lock_fd=lock_fd,
-            groups=groups,
+            socket_groups=groups,
             inbox_eventfds=[_eventfd() for _ in range(MAX_WORKER_SLOTS)],
-            lookups=Mailbox.open(LOOKUPS_BYTES) if config.uses_lookups else None,
-            clusterer=Mailbox.open(CLUSTERER_MAILBOX_BYTES) if config.cluster.is_used else None,
-            streams=StreamTables.open(config),
+            lookups_mailbox=Mailbox.open(LOOKUPS_BYTES) if config.needs_lookup_process else None,
+            clusterer_mailbox=Mailbox.open(CLUSTERER_MAILBOX_BYTES)
+            if config.cluster.is_clustering_enabled
+            else None,
+            stream_tables=StreamTables.open(config),
             reader_eventfds=[_eventfd() for _ in range(MAX_READERS)],
             tables=tables,
-            secret=node_secret(config),
-            life=os.pipe2(os.O_CLOEXEC),
-            nice=priority.INITIAL_NICE,
-            ready=os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC),
-            script=script,
-            revision_board=RevisionBoard(),
-            manager=manager,
+            secret=load_or_create_node_secret(config),
+            liveness_pipe=os.pipe2(os.O_CLOEXEC),
+            child_nice_value=priority.INITIAL_NICE,
+            readiness_pipe=os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC),
+            policy_bytecode=script,
+            revision_board=ConfigRevisionBoard(),
+            service_manager=manager,
         )
 
-    def open_slot(self, slot: ChildSlot) -> None:
+    def open_stop_eventfd(self, slot: ChildSlot) -> None:
         """Give a slot a new eventfd through which its child is told to stop."""
         old, slot.stop_fd = slot.stop_fd, -1
         if old >= 0:
@@ -170,7 +182,7 @@ class SupervisorResources:
         while more:
             if not self._unread:
                 try:
-                    self._unread = os.readv(self.ready[0], [self._arrivals])
+                    self._unread = os.readv(self.readiness_pipe[0], [self._arrivals])
                 except BlockingIOError:
                     return
             more = self._unread == len(self._arrivals)
@@ -182,12 +194,12 @@ class SupervisorResources:
         """Open sockets and shared files for workers at these indexes; may raise `SipherdError`."""
         workers = self.config.workers
         for endpoint in endpoints:
-            group = self.groups.get(endpoint)
+            group = self.socket_groups.get(endpoint)
             if group is None:
                 wanted = self.config.listen.receive_buffer
-                self.groups[endpoint] = open_group(endpoint, len(places), wanted, [])
+                self.socket_groups[endpoint] = open_socket_group(endpoint, len(places), wanted, [])
             else:
-                group.grow_to(len(places))
+                group.add_sockets_until_count(len(places))
         for place in places:
             self.tables.prepare_worker_slot(
                 place, self.config.node.runtime_dir, workers.inbox_bytes
@@ -195,46 +207,48 @@ class SupervisorResources:
 
     def bind_sockets(self, workers: int) -> None:
         """Bind the sockets created for additional workers and update Call-ID steering."""
-        for group in self.groups.values():
+        for group in self.socket_groups.values():
             try:
                 group.bind()
             except OSError as error:
                 self.log.error("cannot bind socket", address=group.endpoint, reason=error.strerror)
-        attach_steering(self.groups.values(), workers, self.log)
+        attach_call_id_steering(self.socket_groups.values(), workers, self.log)
 
     def close_unused_sockets(self, used: set[Endpoint]) -> None:
         """Close the sockets that no worker reads or will read."""
-        for endpoint, group in list(self.groups.items()):
+        for endpoint, group in list(self.socket_groups.items()):
             if endpoint in used:
                 group.close_unbound()
             else:
-                self.manager.remove_stored_fds(fd_store_name(endpoint))
+                self.service_manager.remove_stored_fds(fd_store_name(endpoint))
                 group.close()
-                del self.groups[endpoint]
+                del self.socket_groups[endpoint]
 
-    def enter_child(
-        self, slot: ChildSlot, siblings: list[ChildSlot], generations: list[Generation]
-    ) -> Child:
-        """Initialize a forked child: close what it does not need and return its `Child` context."""
-        set_title(slot.title, self.config.path)
-        signals.enter_child()
+    def init_forked_child(
+        self, slot: ChildSlot, siblings: list[ChildSlot], generations: list[WorkerGeneration]
+    ) -> ChildProcessContext:
+        """Initialize a forked child: close what it does not need and return its
+        `ChildProcessContext` context.
+        """
+        set_process_title(slot.process_title, self.config.path)
+        signals.init_child_signals()
         faulthandler.enable(all_threads=False)
         faulthandler.register(signals.TRACE, all_threads=False)
-        os.close(self.life[1])
-        os.close(self.ready[0])
-        self.log_output.pipe.enter_child()
+        os.close(self.liveness_pipe[1])
+        os.close(self.readiness_pipe[0])
+        self.log_output.pipe.close_read_end_in_child()
         for other in siblings:
             if other is not slot and other.stop_fd >= 0:
                 os.close(other.stop_fd)
         now = int(time.time())
-        self.tables.slots.claim_row(slot.row, os.getpid(), slot.title, now, VERSION, FOLDER)
+        self.tables.slots.claim_row(slot.row, os.getpid(), slot.process_title, now, VERSION, FOLDER)
         own = self.tables.slots.counters(slot.row)
         generation = next(each for each in generations if slot.generation in {0, each.number})
         sockets, neighbours = self._sockets(slot, generation, 0), self._sockets(slot, generation, 1)
         self._close_sockets(set(chain(*sockets, *neighbours)))
-        if self.streams is not None and slot.spec.role != STREAMS_ROLE:
-            self.streams.stop_listening()
-        return Child(
+        if self.stream_tables is not None and slot.spec.role != STREAMS_ROLE:
+            self.stream_tables.stop_listening()
+        return ChildProcessContext(
             ready=self._report_child_ready,
             config=self.config,
             role=slot.spec.role,
@@ -246,31 +260,33 @@ class SupervisorResources:
             listeners=[Address.parse(e.host.encode(), e.port) for e in generation.endpoints],
             predecessors=_predecessors(generation, generations),
             inbox_eventfds=self.inbox_eventfds,
-            lookups=self.lookups,
-            clusterer=self.clusterer,
-            streams=self.streams,
+            lookups_mailbox=self.lookups_mailbox,
+            clusterer_mailbox=self.clusterer_mailbox,
+            stream_tables=self.stream_tables,
             reader_eventfds=self.reader_eventfds,
             wakeup_fd=self.wakeup_fd,
             previous_heartbeat_at=slot.heartbeat_at if slot.ever_up else 0.0,
             tables=self.tables,
             stop_fd=slot.stop_fd,
-            parent_fd=self.life[0],
+            parent_fd=self.liveness_pipe[0],
             secret=self.secret,
-            log=self.log_output.child_log(slot, partial(own.add, counters.LOG_LINES_DROPPED)),
+            log=self.log_output.create_child_log(
+                slot, partial(own.add, counters.LOG_LINES_DROPPED)
+            ),
             log_levels=self.log_output.log_levels,
             revision_board=self.revision_board,
-            script=self.script,
+            policy_bytecode=self.policy_bytecode,
         )
 
     def apply_revision(self, revision: ConfigRevision) -> None:
         """Apply a new configuration revision in the supervisor; later forks inherit it."""
         old, new = self.config, revision.config
-        self.config, self.script = new, revision.script
+        self.config, self.policy_bytecode = new, revision.policy_bytecode
         if new.log.level != old.log.level:
             self.log_output.log_levels.set_level(LEVELS[new.log.level])
-        declare_pipes(self.tables.pipes, new)
+        create_configured_pipes(self.tables.pipes, new)
 
-    def wake_all(self) -> None:
+    def wake_all_children(self) -> None:
         """Wake every child process immediately."""
         signal_eventfd(self.wakeup_fd)
         for place in self.tables.places.active_slots():
@@ -278,34 +294,36 @@ class SupervisorResources:
 
     def store_sockets_in_systemd(self) -> None:
         """Store the UDP sockets in systemd's descriptor store, to survive a supervisor crash."""
-        for endpoint, group in self.groups.items():
+        for endpoint, group in self.socket_groups.items():
             name = fd_store_name(endpoint)
-            self.manager.remove_stored_fds(name)  # drop any previously stored descriptors
-            self.manager.store_fds(name, group.fds)
+            self.service_manager.remove_stored_fds(name)  # drop any previously stored descriptors
+            self.service_manager.store_fds(name, group.fds)
 
     def _report_child_ready(self) -> None:
         """Restore normal priority and report readiness to the supervisor; called once per child."""
-        priority.restore_priority(self.nice)
-        os.write(self.ready[1], _PID.pack(os.getpid()))
+        priority.restore_priority(self.child_nice_value)
+        os.write(self.readiness_pipe[1], _PID.pack(os.getpid()))
 
-    def _sockets(self, slot: ChildSlot, generation: Generation, further: int) -> list[list[int]]:
+    def _sockets(
+        self, slot: ChildSlot, generation: WorkerGeneration, further: int
+    ) -> list[list[int]]:
         """Return, per listener, the sockets read by the worker `further` positions after `slot`."""
         if not slot.generation or further >= len(generation.slots):
             return []
         reader = (slot.number + further) % len(generation.slots)
         return [
-            self.groups[endpoint].fds[reader :: len(generation.slots)]
+            self.socket_groups[endpoint].fds[reader :: len(generation.slots)]
             for endpoint in generation.endpoints
         ]
 
     def _close_sockets(self, kept: set[int]) -> None:
-        for group in self.groups.values():
+        for group in self.socket_groups.values():
             for fd in set(group.fds) - kept:
                 os.close(fd)
 
 
 def _predecessors(
-    generation: Generation, generations: list[Generation]
+    generation: WorkerGeneration, generations: list[WorkerGeneration]
 ) -> dict[int, tuple[int, ...]]:
     """Map each older worker's index to its listener numbers for this generation's endpoints.
 
@@ -322,17 +340,17 @@ def _predecessors(
 
 def _open_groups(
     config: Config, log: Log, kept: dict[str, list[int]]
-) -> dict[Endpoint, SocketGroup]:
+) -> dict[Endpoint, ReuseportSocketGroup]:
     wanted = config.listen.receive_buffer
     groups = {
-        each: open_group(each, config.workers.udp, wanted, kept.pop(fd_store_name(each), []))
+        each: open_socket_group(each, config.workers.udp, wanted, kept.pop(fd_store_name(each), []))
         for each in config.listen.udp
     }
     close_unused_fds(kept)
     for host in config.listen.hosts:
         if not is_local_address(host):
             log.notice("address is not on this machine yet", address=host)
-    granted = min(group.receive_buffer for group in groups.values())
+    granted = min(group.receive_buffer_bytes for group in groups.values())
     if granted < wanted:
         log.warning(
             "small receive buffer",

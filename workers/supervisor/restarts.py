@@ -22,20 +22,20 @@ class ExpectedExit:
 
 
 @dataclass(frozen=True, slots=True)
-class Restart:
-    """Restart decision: fork the child again after `after_s` seconds."""
+class RestartChild:
+    """Restart decision: fork the child again after `delay_s` seconds."""
 
-    after_s: float
+    delay_s: float
 
 
 @dataclass(frozen=True, slots=True)
-class GiveUp:
+class StopServer:
     """Restart decision: stop the whole server, logging `reason`."""
 
     reason: str
 
 
-RestartDecision = ExpectedExit | Restart | GiveUp
+RestartDecision = ExpectedExit | RestartChild | StopServer
 _FATAL_AT_BOOT: Final = {ExitCode.BOOT_FAILED, ExitCode.CONFIG_ERROR, ExitCode.SHM_CORRUPT}
 EXTERNAL_KILL_SIGNALS: Final = {signal.SIGKILL, signal.SIGTERM}
 
@@ -47,18 +47,21 @@ def decide_restart(
     if stopping:
         return ExpectedExit()
     if not slot.ever_up and exit.code in _FATAL_AT_BOOT:
-        return GiveUp(f"{slot.title} could not start")
+        return StopServer(f"{slot.process_title} could not start")
     if not slot.ever_up and slot.aborted_at is not None:
-        return GiveUp(f"{slot.title} did not start within {BOOT_DEADLINE_S:.0f} s")
+        return StopServer(f"{slot.process_title} did not start within {BOOT_DEADLINE_S:.0f} s")
     if _was_killed_externally(exit, slot) and slot.up_at is not None:
-        return Restart(0.0)  # an external kill does not suggest that the next process will fail
+        # an external kill does not suggest that the next process will fail
+        return RestartChild(0.0)
     recent = 1 + sum(1 for at in slot.failures if now - at <= FAILURE_WINDOW_S)
     if not slot.ever_up and recent > FREE_FAILURES:
-        return GiveUp(f"{slot.title} exited {recent} times during startup: {exit}")
+        return StopServer(f"{slot.process_title} exited {recent} times during startup: {exit}")
     free = _free_failures(exit, slot)
     if recent <= free:
-        return Restart(0.0)
-    return Restart(min(LONGEST_DELAY_S, FIRST_DELAY_S * 2.0 ** (_failure_streak(slot, now) - free)))
+        return RestartChild(0.0)
+    return RestartChild(
+        min(LONGEST_DELAY_S, FIRST_DELAY_S * 2.0 ** (_failure_streak(slot, now) - free))
+    )
 
 
 def _was_killed_externally(exit: ProcessExit, slot: ChildSlot) -> bool:
@@ -73,7 +76,7 @@ def _free_failures(exit: ProcessExit, slot: ChildSlot) -> int:
     return FREE_FAILURES if slot.up_at is not None else 1
 
 
-def note_failure(exit: ProcessExit, slot: ChildSlot, now: float) -> None:
+def record_child_failure(exit: ProcessExit, slot: ChildSlot, now: float) -> None:
     """Record an unexpected exit in the slot's failure history, for later restart decisions."""
     if slot.up_at is None or not _was_killed_externally(exit, slot):
         slot.failures.append(now)

@@ -1,8 +1,8 @@
 """Signal handling: blocked before the first fork and read from a signalfd in one place.
 
 No handler can run at a bad moment. The supervisor keeps the signals blocked and polls the signalfd.
-A child inherits the mask, so a signal that arrives between the fork and `enter_child` stays pending
-until the child has set its dispositions.
+A child inherits the mask, so a signal that arrives between the fork and `init_child_signals` stays
+pending until the child has set its dispositions.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def block_signals() -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, WAITED_FOR)
 
 
-def enter_child() -> None:
+def init_child_signals() -> None:
     """Set a child's signal dispositions, then unblock the signals."""
     for number in IGNORED_BY_CHILDREN:
         signal.signal(number, signal.SIG_IGN)
@@ -84,7 +84,7 @@ class SupervisorPoller:
         self._poll = select.poll()
         self._poll.register(self.signal_fd, select.POLLIN)
 
-    def watch(self, fd: int, reader: Callable[[], None] | None = None) -> None:
+    def watch_fd(self, fd: int, reader: Callable[[], None] | None = None) -> None:
         """Wake up, and call `reader`, whenever `fd` is readable."""
         if reader is not None:
             self._readers[fd] = reader

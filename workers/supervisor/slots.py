@@ -42,15 +42,15 @@ class ChildSlot:
         return self.spec.role
 
     @property
-    def is_failing(self) -> bool:
+    def is_in_restart_backoff(self) -> bool:
         """True if the slot's last process failed and its restart is being delayed."""
         failed = len(self.failures) > 0 and self.failures[-1] >= self.started_at
         return failed and self.respawn_at is not None
 
     @property
-    def title(self) -> str:
+    def process_title(self) -> str:
         """The process title, as shown by `ps`."""
-        return self.spec.title(self.index)
+        return self.spec.process_title(self.index)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,7 @@ def _signal_name(number: int) -> str:
 FOREVER: Final = float("inf")
 
 
-class GenerationStep(enum.Enum):
+class WorkerGenerationState(enum.Enum):
     """Lifecycle state of a worker generation."""
 
     PREPARING = "preparing"  # its workers start alongside the serving ones
@@ -90,7 +90,7 @@ class GenerationStep(enum.Enum):
 
 
 @dataclass(slots=True)
-class Generation:
+class WorkerGeneration:
     """A set of worker processes that were started together.
 
     `endpoints` holds their listening addresses, in the order of the listener numbers.
@@ -99,19 +99,19 @@ class Generation:
     number: int
     endpoints: tuple[Endpoint, ...]
     slots: list[ChildSlot]
-    step: GenerationStep
+    step: WorkerGenerationState
     deadline: float = FOREVER
     version: int = 0  # worker table version that all must see before the next step
 
     @property
-    def living(self) -> list[ChildSlot]:
+    def running_slots(self) -> list[ChildSlot]:
         """The slots that currently have a running process."""
         return [slot for slot in self.slots if slot.pid]
 
 
 @dataclass(frozen=True, slots=True)
-class Children:
+class ChildProcesses:
     """All child process slots, and the worker generations with the serving one last."""
 
     slots: list[ChildSlot]
-    generations: list[Generation]
+    generations: list[WorkerGeneration]

@@ -23,41 +23,41 @@ SO_RCVBUFFORCE: Final = 33
 
 
 @dataclass(slots=True)
-class SocketGroup:
+class ReuseportSocketGroup:
     """The SO_REUSEPORT sockets of one listener and the receive buffer size granted.
 
-    There is at least one per worker. Only the first `bound` are bound: a bound socket gets its
-    share of the datagrams, so the others are bound when a worker starts reading them.
+    There is at least one per worker. Only the first `bound_socket_count` are bound: a bound socket
+    gets its share of the datagrams, so the others are bound when a worker starts reading them.
     """
 
     endpoint: Endpoint
     fds: list[int]
-    receive_buffer: int
-    bound: int
+    receive_buffer_bytes: int
+    bound_socket_count: int
 
-    def grow_to(self, count: int) -> None:
+    def add_sockets_until_count(self, count: int) -> None:
         """Create unbound sockets until the group has at least `count`."""
         try:
             while len(self.fds) < count:
                 self.fds.append(
-                    _create_reuseport_socket(self.endpoint, self.receive_buffer).detach()
+                    _create_reuseport_socket(self.endpoint, self.receive_buffer_bytes).detach()
                 )
         except OSError as error:
             raise SocketError(describe_bind_error(f"udp {self.endpoint}", error)) from None
 
     def bind(self) -> None:
         """Bind the sockets that are not bound yet."""
-        for fd in self.fds[self.bound :]:
+        for fd in self.fds[self.bound_socket_count :]:
             member = socket.socket(fileno=fd)
             try:
                 member.bind((self.endpoint.host, self.endpoint.port))
             finally:
                 member.detach()
-            self.bound += 1
+            self.bound_socket_count += 1
 
     def close_unbound(self) -> None:
         """Close the sockets that were never bound."""
-        while len(self.fds) > self.bound:
+        while len(self.fds) > self.bound_socket_count:
             os.close(self.fds.pop())
 
     def close(self) -> None:
@@ -66,7 +66,9 @@ class SocketGroup:
             os.close(self.fds.pop())
 
 
-def open_group(endpoint: Endpoint, count: int, receive_buffer: int, kept: list[int]) -> SocketGroup:
+def open_socket_group(
+    endpoint: Endpoint, count: int, receive_buffer: int, kept: list[int]
+) -> ReuseportSocketGroup:
     """Open at least `count` sockets for an endpoint, reusing the `kept` ones and their queues."""
     opened: list[socket.socket] = []
     try:
@@ -81,16 +83,16 @@ def open_group(endpoint: Endpoint, count: int, receive_buffer: int, kept: list[i
         for each in opened:
             each.close()
         raise SocketError(describe_bind_error(f"udp {endpoint}", error)) from None
-    return SocketGroup(endpoint, [each.detach() for each in opened], granted, len(opened))
+    return ReuseportSocketGroup(endpoint, [each.detach() for each in opened], granted, len(opened))
 
 
-def adopt_group(endpoint: Endpoint, fds: Sequence[int]) -> SocketGroup:
-    """Build a `SocketGroup` from descriptors inherited in an upgrade."""
+def adopt_inherited_socket_group(endpoint: Endpoint, fds: Sequence[int]) -> ReuseportSocketGroup:
+    """Build a `ReuseportSocketGroup` from descriptors inherited in an upgrade."""
     granted = 0
     for fd in fds:
         with _adopt_socket(os.dup(fd), endpoint) as member:
             granted = member.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 2
-    return SocketGroup(endpoint, list(fds), granted, len(fds))
+    return ReuseportSocketGroup(endpoint, list(fds), granted, len(fds))
 
 
 def _adopt_socket(fd: int, endpoint: Endpoint) -> socket.socket:

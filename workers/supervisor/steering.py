@@ -18,21 +18,22 @@ from workers.system import bpf
 
 if TYPE_CHECKING:
     from workers.runtime.logs import Log
-    from workers.supervisor.sockets import SocketGroup
+    from workers.supervisor.sockets import ReuseportSocketGroup
 
 Line = tuple[int, int | str, int, int | str] | str  # an instruction or a label
 
 
-class SearchLimits(NamedTuple):
+class BpfSearchLimits(NamedTuple):
     """Search limits of the BPF program in bytes; the kernel limits the program's length."""
 
-    first: int  # from the start; upstream proxies put their Via and Record-Route first
-    second: int  # after a partial match of the name, such as "Caller" or Call-Info
-    call_id: int  # length of the Call-ID, including its terminator
+    # from the start; upstream proxies put their Via and Record-Route first
+    max_first_search_bytes: int
+    max_second_search_bytes: int  # after a partial match of the name, such as "Caller" or Call-Info
+    max_call_id_bytes: int  # length of the Call-ID, including its terminator
 
 
 # Linux before 6.7 takes the second
-SEARCH_LIMITS: Final = (SearchLimits(1_024, 512, 96), SearchLimits(576, 128, 56))
+SEARCH_LIMITS: Final = (BpfSearchLimits(1_024, 512, 96), BpfSearchLimits(576, 128, 56))
 CALL_ID_PREFIX: Final = b"\r\nCall-ID: "
 SKIPPED_BYTES: Final = 64  # bytes skipped: the start line and the first Via
 STRIDE: Final = 8  # one of any 8 consecutive offsets has four bytes of the header name
@@ -46,7 +47,7 @@ WORDS: Final = tuple(bpf.bpf_word(CALL_ID_PREFIX[at : at + WORD]) for at in rang
 
 
 def build_steering_program(
-    workers: int, reach: SearchLimits = SEARCH_LIMITS[0]
+    workers: int, reach: BpfSearchLimits = SEARCH_LIMITS[0]
 ) -> list[bpf.Instruction]:
     """Build the BPF program that returns the index of the worker that owns the call."""
     if workers == 1:
@@ -56,9 +57,12 @@ def build_steering_program(
     for alone in (b"REGI", b"OPTI"):
         code += [(bpf.JUMP_IF_EQUAL, 0, 1, bpf.bpf_word(alone)), RETURN_NO_SOCKET]
     code += [(bpf.SET_INDEX, 0, 0, SKIPPED_BYTES - STRIDE)]
-    for search, bytes_long in (("first", reach.first - SKIPPED_BYTES), ("second", reach.second)):
+    for search, bytes_long in (
+        ("first", reach.max_first_search_bytes - SKIPPED_BYTES),
+        ("second", reach.max_second_search_bytes),
+    ):
         code += [*_search(search, bytes_long), *_compare()]
-    code += [RETURN_NO_SOCKET, "hash", *_hash(reach.call_id)]
+    code += [RETURN_NO_SOCKET, "hash", *_hash(reach.max_call_id_bytes)]
     code += [(bpf.AND, 0, 0, SHARDS - 1), (bpf.MODULO, 0, 0, workers)]
     return _resolve_labels([*code, (bpf.RETURN_RESULT, 0, 0, 0)])
 
@@ -136,7 +140,7 @@ def _resolve_labels(code: Sequence[Line]) -> list[bpf.Instruction]:
     ]
 
 
-def attach_steering(groups: Iterable[SocketGroup], workers: int, log: Log) -> None:
+def attach_call_id_steering(groups: Iterable[ReuseportSocketGroup], workers: int, log: Log) -> None:
     """Attach the Call-ID steering program for `workers` workers to each socket group."""
     for group in groups:
         try:
@@ -149,7 +153,7 @@ def _attach(fd: int, workers: int) -> None:
     """Attach the steering program with the largest search limits that the kernel accepts."""
     for reach in SEARCH_LIMITS:
         try:
-            bpf.attach_program(
+            bpf.attach_bpf_program(
                 fd, bpf.SO_ATTACH_REUSEPORT_CBPF, build_steering_program(workers, reach)
             )
             return

@@ -21,7 +21,7 @@ SYSTEM_ERRORS: Final = (OSError, MemoryError, SystemError)
 _FAILED: Final = int(ExitCode.CRASHED)
 
 
-class System(Protocol):
+class SystemCalls(Protocol):
     """Operating system calls that the supervisor needs; tests substitute a simulation."""
 
     def now(self) -> float:
@@ -33,10 +33,10 @@ class System(Protocol):
     def kill(self, pid: int, number: int) -> None:
         """Send a signal; a process that is gone already is no error."""
 
-    def restore_scheduling(self, pid: int) -> None:
+    def restore_normal_priority(self, pid: int) -> None:
         """Return a child that runs at idle priority to normal scheduling."""
 
-    def reap(self, ended: deque[ProcessExit]) -> None:
+    def reap_children(self, ended: deque[ProcessExit]) -> None:
         """Collect the child processes that have exited, and append their exit statuses to
         `ended`.
         """
@@ -45,13 +45,13 @@ class System(Protocol):
         """Wait for a signal, a readable file or the timeout; append received signals to `found`."""
 
 
-class RealSystem:
-    """The `System` implementation that makes real system calls."""
+class RealSystemCalls:
+    """The `SystemCalls` implementation that makes real system calls."""
 
     def __init__(self, waiter: signals.SupervisorPoller) -> None:
         self.wait = waiter.wait
         self.now = time.monotonic
-        self.restore_scheduling = priority.run_normally
+        self.restore_normal_priority = priority.use_normal_scheduling
 
     def fork(self, child: Callable[[], int]) -> int:
         """Fork a process that runs `child` and dies with its parent; return the PID.
@@ -80,7 +80,7 @@ class RealSystem:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, number)
 
-    def reap(self, ended: deque[ProcessExit]) -> None:
+    def reap_children(self, ended: deque[ProcessExit]) -> None:
         """Collect the child processes that have exited, and append their exit statuses to
         `ended`.
         """

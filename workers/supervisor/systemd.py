@@ -19,7 +19,7 @@ WATCHDOGS_PER_PERIOD: Final = 2
 MAX_FDS_PER_MESSAGE: Final = 253  # in one message: the kernel's SCM_MAX_FD
 
 
-class ServiceManager:
+class SystemdNotifier:
     """Client for systemd's sd_notify socket; does nothing when not run under systemd."""
 
     def __init__(self, address: str = "", watchdog_s: float = 0.0) -> None:
@@ -41,7 +41,7 @@ class ServiceManager:
                 self._socket = made
 
     @classmethod
-    def from_environment(cls, environment: MutableMapping[str, str]) -> ServiceManager:
+    def from_environment(cls, environment: MutableMapping[str, str]) -> SystemdNotifier:
         """Create the client from systemd's environment variables, and hide them from children."""
         address = environment.pop("NOTIFY_SOCKET", "")
         watched = environment.pop("WATCHDOG_PID", "") in ("", str(os.getpid()))

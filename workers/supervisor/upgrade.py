@@ -21,19 +21,19 @@ from proxy.limits import counters
 from workers.runtime.child import BOOT_DEADLINE_S
 from workers.supervisor.generations import wake_child
 from workers.supervisor.reload import target_worker_count
-from workers.supervisor.slots import Children, ChildSlot, ProcessExit
+from workers.supervisor.slots import ChildProcesses, ChildSlot, ProcessExit
 from workers.supervisor.steps import Steps, WaitUntil
 from workers.supervisor.system import SYSTEM_ERRORS, describe_error
 from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR
 from workers.supervisor.upgrade_restore import build_upgrade_state
 from workers.supervisor.upgrade_state import (
-    Program,
+    ProgramCommand,
     UpgradeState,
     build_rollback_state,
     exec_with_state,
 )
 from workers.supervisor.validation import ValidationProcess
-from workers.system.pure_python import clear_pure_override
+from workers.system.pure_python import unset_pure_python_env_var
 from workers.system.version import FOLDER, VERSION
 from workers.tables.streams import STREAMS_ROLE
 
@@ -48,7 +48,7 @@ MAX_ERROR_LENGTH: Final = 600
 
 
 @dataclass(frozen=True, slots=True)
-class Upgrade:
+class LiveUpgradeProcedure:
     """Replaces the running server with the installed program version, without downtime.
 
     The old version runs the first part, up to the exec. The new version then replaces the child
@@ -58,47 +58,51 @@ class Upgrade:
     resources: SupervisorResources
     generations: WorkerGenerations
     slots: list[ChildSlot]
-    trial: ValidationProcess
+    validation_process: ValidationProcess
     is_reload_pending: Callable[[], bool]
 
     # -- the old version ---------------------------------------------------------------------------
 
-    def steps(self) -> Steps[None]:
+    def dry_run_and_exec(self) -> Steps[None]:
         """Dry-run the currently installed program version, then exec it."""
         held, log = self.resources, self.resources.log
         try:
             version = yield from self._dry_run(
-                held.lineage.command, self._state(), DRY_RUN_TIMEOUT_S
+                held.program_history.command, self._state(), DRY_RUN_TIMEOUT_S
             )
             log.notice("upgrading", version=VERSION, to=version)
-            exec_with_state(held.lineage.command, self._state(), held.manager.environment)
+            exec_with_state(
+                held.program_history.command, self._state(), held.service_manager.environment
+            )
         except (SipherdError, *SYSTEM_ERRORS) as error:
             log.error("upgrade refused", reason=describe_error(error), version=VERSION)
             self._count(counters.UPGRADES_REFUSED)
 
-    def _dry_run(self, program: Program, state: UpgradeState, limit_s: float) -> Steps[str]:
+    def _dry_run(self, program: ProgramCommand, state: UpgradeState, limit_s: float) -> Steps[str]:
         """Dry-run a program's takeover and return its version; raise `SipherdError` on failure."""
-        exit, lines = yield from self.trial.run(partial(_exec_dry_run, program, state), limit_s)
+        exit, lines = yield from self.validation_process.run(
+            partial(_exec_dry_run, program, state), limit_s
+        )
         return parse_dry_run_result(exit, lines)
 
     def _state(self) -> UpgradeState:
         staying = [*self.generations.leaving, self.generations.serving]
         return build_upgrade_state(
-            self.resources, Children(self.slots, staying), self.is_reload_pending()
+            self.resources, ChildProcesses(self.slots, staying), self.is_reload_pending()
         )
 
     # -- the new version ---------------------------------------------------------------------------
 
-    def finish(self) -> Steps[None]:
+    def finish_in_new_version(self) -> Steps[None]:
         """Replace the previous version's children; roll back the upgrade if one fails to start."""
-        held, lineage = self.resources, self.resources.lineage
+        held, lineage = self.resources, self.resources.program_history
         if lineage.received_state is None:
             return
         if lineage.rollback_reason:
             held.log.error("upgrade failed", reason=lineage.rollback_reason, version=VERSION)
             self._count(counters.UPGRADES_FAILED)
             lineage.rollback_reason = ""
-        before = lineage.previous
+        before = lineage.rollback_target
         try:
             yield from self._replace_all_children()
             if before is not None:
@@ -111,8 +115,9 @@ class Upgrade:
         lineage.received_state = None
         if before is not None:
             os.close(before.area)
-            clear_pure_override()  # the previous version, which may have needed it, cannot return
-            held.manager.notify_ready(f"running, version {VERSION}")
+            # the previous version, which may have needed it, cannot return
+            unset_pure_python_env_var()
+            held.service_manager.notify_ready(f"running, version {VERSION}")
 
     def _replace_all_children(self) -> Steps[None]:
         """Replace all children with processes of this version.
@@ -130,7 +135,7 @@ class Upgrade:
                 yield from self._replace_child(slot)
 
     def _runs_this_version(self, slot: ChildSlot) -> bool:
-        return slot.image == self.resources.lineage.number
+        return slot.image == self.resources.program_history.program_count
 
     def _is_done(self, slot: ChildSlot) -> bool:
         """Return True if a slot needs no more work: it is upgraded, exiting or exempt.
@@ -155,8 +160,8 @@ class Upgrade:
 
     def _replace_child(self, slot: ChildSlot) -> Steps[None]:
         """Start this version's child in a slot, after stopping the old process if there is one."""
-        grace_s = slot.spec.grace_s + slot.spec.upgrade_grace_s
-        now = self.trial.system.now()
+        grace_s = slot.spec.shutdown_grace_s + slot.spec.upgrade_grace_s
+        now = self.validation_process.system.now()
         if slot.pid and not self._runs_this_version(slot):
             wake_child(slot)
             slot.ends_by = now + grace_s
@@ -165,11 +170,14 @@ class Upgrade:
             slot.respawn_at = now
         within_s = grace_s + 2 * BOOT_DEADLINE_S
         yield WaitUntil(
-            lambda: self._is_done(slot) or (self._runs_this_version(slot) and slot.is_failing),
+            lambda: (
+                self._is_done(slot)
+                or (self._runs_this_version(slot) and slot.is_in_restart_backoff)
+            ),
             within_s,
         )
         if not self._is_done(slot):
-            raise SipherdError(f"{slot.title} could not start")
+            raise SipherdError(f"{slot.process_title} could not start")
 
     def _roll_back(self, came: UpgradeState, reason: str) -> Steps[None]:
         """Roll back by executing the previous version; returns only if that is impossible."""
@@ -187,11 +195,11 @@ class Upgrade:
             known = {child.role for child in came.children}
             for slot in self.slots:
                 if slot.pid and slot.role not in known:
-                    self.trial.system.kill(slot.pid, signal.SIGKILL)
+                    self.validation_process.system.kill(slot.pid, signal.SIGKILL)
                     # the previous version does not know this slot
                     self.resources.tables.slots.release_row(slot.row)
             state = build_rollback_state(self._state(), came, failure)
-            exec_with_state(program, state, self.resources.manager.environment)
+            exec_with_state(program, state, self.resources.service_manager.environment)
         except (SipherdError, *SYSTEM_ERRORS) as error:
             log.error("upgrade not undone", reason=describe_error(error))
 
@@ -202,7 +210,7 @@ class Upgrade:
 # -- the dry run -----------------------------------------------------------------------------------
 
 
-def _exec_dry_run(program: Program, state: UpgradeState, report_fd: int) -> NoReturn:
+def _exec_dry_run(program: ProgramCommand, state: UpgradeState, report_fd: int) -> NoReturn:
     """Exec `program` in dry-run mode, with its output redirected to the report pipe."""
     os.dup2(report_fd, 1)
     os.dup2(report_fd, 2)

@@ -11,18 +11,18 @@ from typing import Final
 
 from proxy.errors import SipherdError
 from workers.runtime.child import ChildSpec
-from workers.runtime.log_levels import LogLevels
+from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import LogPipe, LogSink
 from workers.runtime.mailbox import Mailbox
-from workers.runtime.revision import ConfigRevision, RevisionBoard
+from workers.runtime.revision import ConfigRevision, ConfigRevisionBoard
 from workers.settings.policy_script import compile_script
 from workers.settings.reloadable import restart_only_settings, restart_required_errors
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint, parse_endpoint
 from workers.supervisor.resources import LogOutput, SupervisorResources
-from workers.supervisor.slots import Children, ChildSlot, Generation
-from workers.supervisor.sockets import SocketGroup, adopt_group
-from workers.supervisor.systemd import ServiceManager
+from workers.supervisor.slots import ChildProcesses, ChildSlot, WorkerGeneration
+from workers.supervisor.sockets import ReuseportSocketGroup, adopt_inherited_socket_group
+from workers.supervisor.systemd import SystemdNotifier
 from workers.supervisor.upgrade_state import (
     BASELINE_COUNTERS,
     FORMAT_VERSION,
@@ -34,8 +34,8 @@ from workers.supervisor.upgrade_state import (
     UpgradeState,
 )
 from workers.tables.inherited import inherit_tables, mapped_files
-from workers.tables.opening import OpenContext
-from workers.tables.runtime_dir import node_secret
+from workers.tables.opening import SharedFileOpenContext
+from workers.tables.runtime_dir import load_or_create_node_secret
 from workers.tables.streams import STREAMS_ROLE, StreamTables
 
 LEVELS: Final = "levels"
@@ -45,28 +45,31 @@ INBOXES: Final = "inboxes"
 READERS: Final = "readers"
 
 
-def describe_rollback_target(resources: SupervisorResources) -> PreviousProgram:
+def build_rollback_target(resources: SupervisorResources) -> PreviousProgram:
     """Describe the running program as the rollback target of an upgrade."""
-    edition = ConfigRevision(resources.config, resources.script)
+    edition = ConfigRevision(resources.config, resources.policy_bytecode)
     return PreviousProgram(
-        number=resources.lineage.number,
-        command=resources.lineage.pinned,
+        number=resources.program_history.program_count,
+        command=resources.program_history.resolved_command,
         edition=base64.b64encode(edition.to_bytes()).decode(),
         area=resources.revision_board.fd,
     )
 
 
 def build_upgrade_state(
-    resources: SupervisorResources, family: Children, reload_asked: bool
+    resources: SupervisorResources, family: ChildProcesses, reload_asked: bool
 ) -> UpgradeState:
     """Build the `UpgradeState` to hand over to the next program version."""
     files = {name: arena.descriptor for name, arena in mapped_files(resources.tables).items()}
     events = {INBOXES: tuple(resources.inbox_eventfds), READERS: tuple(resources.reader_eventfds)}
-    for name, mailbox in ((LOOKUPS, resources.lookups), (CLUSTERER_MAILBOX, resources.clusterer)):
+    for name, mailbox in (
+        (LOOKUPS, resources.lookups_mailbox),
+        (CLUSTERER_MAILBOX, resources.clusterer_mailbox),
+    ):
         if mailbox is not None:
             files[name], eventfd = mailbox.fds
             events[name] = (eventfd,)
-    streams = resources.streams
+    streams = resources.stream_tables
     if streams is not None:
         files.update(streams.file_descriptors())
         events[STREAMS_ROLE] = tuple(each.eventfd for each in streams.mailboxes)
@@ -75,21 +78,25 @@ def build_upgrade_state(
         form=FORMAT_VERSION,
         family=IPC_VERSION,
         pid=os.getpid(),
-        image=resources.lineage.number + 1,
-        command=resources.lineage.command,
-        before=resources.lineage.previous or describe_rollback_target(resources),
+        image=resources.program_history.program_count + 1,
+        command=resources.program_history.command,
+        before=resources.program_history.rollback_target or build_rollback_target(resources),
         own=None,
         failed="",
         reload_asked=reload_asked,
         settings=restart_only_settings(resources.config),
         counters=BASELINE_COUNTERS,
-        edition=resources.revision_board.committed,
-        nice=resources.nice,
+        edition=resources.revision_board.committed_revision_number,
+        nice=resources.child_nice_value,
         lock=resources.lock_fd,
         files={**files, LEVELS: log_output.log_levels.fd},
-        sockets={str(each): tuple(group.fds) for each, group in resources.groups.items()},
+        sockets={str(each): tuple(group.fds) for each, group in resources.socket_groups.items()},
         events=events,
-        pipes={"log": log_output.pipe.ends, "life": resources.life, "ready": resources.ready},
+        pipes={
+            "log": log_output.pipe.ends,
+            "life": resources.liveness_pipe,
+            "ready": resources.readiness_pipe,
+        },
         children=tuple(map(SavedChild.model_validate, family.slots)),
         generations=tuple(map(SavedGeneration.model_validate, family.generations)),
         backlog=log_output.sink.backlog.decode("latin-1"),
@@ -97,65 +104,67 @@ def build_upgrade_state(
     )
 
 
-def adopt_resources(
-    config: Config, handover: UpgradeState, manager: ServiceManager, folder: Path
+def adopt_inherited_resources(
+    config: Config, handover: UpgradeState, manager: SystemdNotifier, folder: Path
 ) -> SupervisorResources:
     """Rebuild the supervisor's resources from an `UpgradeState`; may raise `SipherdError`.
 
     Shared files that the previous version did not have are created in `folder`.
     """
-    handover.check()
+    handover.check_compatibility()
     if differences := restart_required_errors(handover.settings, config):
         raise SipherdError(f"{config.path}: {'; '.join(differences)}")
     log_output = _log_output(config, handover)
-    log = log_output.supervisor_log()
+    log = log_output.create_supervisor_log()
     board, script = _adopt_revision(config, handover)
     return SupervisorResources(
         config=config,
         log_output=log_output,
         log=log,
         lock_fd=handover.lock,
-        groups=_groups(handover),
+        socket_groups=_groups(handover),
         inbox_eventfds=list(handover.events[INBOXES]),
-        lookups=_mailbox(handover, LOOKUPS),
-        clusterer=_mailbox(handover, CLUSTERER_MAILBOX),
-        streams=_streams(config, handover),
+        lookups_mailbox=_mailbox(handover, LOOKUPS),
+        clusterer_mailbox=_mailbox(handover, CLUSTERER_MAILBOX),
+        stream_tables=_streams(config, handover),
         reader_eventfds=list(handover.events[READERS]),
-        tables=inherit_tables(handover.files, OpenContext(folder, config, log)),
-        secret=node_secret(config),
-        life=handover.pipes["life"],
-        nice=handover.nice,
-        ready=handover.pipes["ready"],
-        script=script,
+        tables=inherit_tables(handover.files, SharedFileOpenContext(folder, config, log)),
+        secret=load_or_create_node_secret(config),
+        liveness_pipe=handover.pipes["life"],
+        child_nice_value=handover.nice,
+        readiness_pipe=handover.pipes["ready"],
+        policy_bytecode=script,
         revision_board=board,
-        manager=manager,
-        lineage=ProgramHistory.from_upgrade_state(handover),
+        service_manager=manager,
+        program_history=ProgramHistory.from_upgrade_state(handover),
     )
 
 
-def _adopt_revision(config: Config, handover: UpgradeState) -> tuple[RevisionBoard, bytes]:
+def _adopt_revision(config: Config, handover: UpgradeState) -> tuple[ConfigRevisionBoard, bytes]:
     """Return this program's revision board and compiled policy.
 
     The board used by another version's children is left unchanged.
     """
     if handover.own is not None:
-        return RevisionBoard(fd=handover.own.area), saved_revision(handover.own).script
-    board = RevisionBoard(first=handover.edition + 1)
+        return ConfigRevisionBoard(fd=handover.own.area), decode_saved_config_revision(
+            handover.own
+        ).policy_bytecode
+    board = ConfigRevisionBoard(first=handover.edition + 1)
     if handover.before is not None:
-        looked_at = RevisionBoard(fd=handover.before.area)
+        looked_at = ConfigRevisionBoard(fd=handover.before.area)
         # some old children run on for long, with their current revision
         for child in handover.children:
-            board.set_active(child.row, looked_at.active(child.row))
+            board.set_active_revision(child.row, looked_at.get_active_revision(child.row))
     return board, compile_script(config.routing.script)
 
 
-def saved_revision(image: PreviousProgram) -> ConfigRevision:
+def decode_saved_config_revision(image: PreviousProgram) -> ConfigRevision:
     """Return the configuration revision a program saved; only that version can decode it."""
     return ConfigRevision.from_bytes(base64.b64decode(image.edition))
 
 
 def _log_output(config: Config, handover: UpgradeState) -> LogOutput:
-    page = LogLevels(fd=handover.files[LEVELS])
+    page = SharedLogLevels(fd=handover.files[LEVELS])
     sink = LogSink(config.log.file, handover.backlog.encode("latin-1"))
     return LogOutput(page, LogPipe(handover.pipes["log"]), sink, config.log.format == "json")
 
@@ -175,12 +184,14 @@ def _streams(config: Config, handover: UpgradeState) -> StreamTables | None:
     )
 
 
-def _groups(handover: UpgradeState) -> dict[Endpoint, SocketGroup]:
+def _groups(handover: UpgradeState) -> dict[Endpoint, ReuseportSocketGroup]:
     named = {parse_endpoint(name): fds for name, fds in handover.sockets.items()}
-    return {endpoint: adopt_group(endpoint, fds) for endpoint, fds in named.items()}
+    return {
+        endpoint: adopt_inherited_socket_group(endpoint, fds) for endpoint, fds in named.items()
+    }
 
 
-def adopt_children(handover: UpgradeState, specs: Sequence[ChildSpec]) -> Children:
+def adopt_inherited_children(handover: UpgradeState, specs: Sequence[ChildSpec]) -> ChildProcesses:
     """Rebuild the slots of the inherited children, and add slots for this version's new roles."""
     kinds = {spec.role: spec for spec in specs}
     if unknown := {place.role for place in handover.children} - kinds.keys():
@@ -196,13 +207,13 @@ def adopt_children(handover: UpgradeState, specs: Sequence[ChildSpec]) -> Childr
     for further, (spec, index) in enumerate(added, row + 1):
         # A failure here rolls back the upgrade (upgrade.py) instead of stopping the server.
         slots.append(ChildSlot(spec, index, further, ever_up=True, respawn_at=0.0))
-    return Children(slots, [_generation(crew, slots) for crew in handover.generations])
+    return ChildProcesses(slots, [_generation(crew, slots) for crew in handover.generations])
 
 
-def _generation(crew: SavedGeneration, slots: Sequence[ChildSlot]) -> Generation:
+def _generation(crew: SavedGeneration, slots: Sequence[ChildSlot]) -> WorkerGeneration:
     own = [slot for slot in slots if slot.generation == crew.number]
     endpoints = tuple(map(parse_endpoint, crew.endpoints))
-    return Generation(**{**dict(crew), "endpoints": endpoints}, slots=own)
+    return WorkerGeneration(**{**dict(crew), "endpoints": endpoints}, slots=own)
 
 
 def _slot(place: SavedChild, spec: ChildSpec) -> ChildSlot:

@@ -17,7 +17,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationEr
 
 from proxy.errors import SipherdError
 from proxy.limits import counters
-from workers.supervisor.slots import GenerationStep
+from workers.supervisor.slots import WorkerGenerationState
 from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
 from workers.system import priority
 from workers.system.version import VERSION
@@ -32,7 +32,7 @@ MAX_STATE_BYTES: Final = 64 << 20
 BASELINE_COUNTERS: Final = counters.NAMES[:163]
 
 
-class UpgradeModel(BaseModel):
+class UpgradeStateModel(BaseModel):
     """Base class for the parts of the upgrade state."""
 
     model_config = ConfigDict(
@@ -44,7 +44,7 @@ class UpgradeModel(BaseModel):
     )
 
 
-class Program(UpgradeModel):
+class ProgramCommand(UpgradeStateModel):
     """A program's command line and its version at the time it was started."""
 
     executable: str
@@ -53,7 +53,7 @@ class Program(UpgradeModel):
     version: str
 
     @classmethod
-    def running(cls) -> Program:
+    def from_current_process(cls) -> ProgramCommand:
         """Return the command line with which this process was started.
 
         After an installation, the same path may lead to a new version. A script is run directly, by
@@ -69,7 +69,7 @@ class Program(UpgradeModel):
             version=VERSION,
         )
 
-    def pinned(self) -> Program:
+    def with_symlinks_resolved(self) -> ProgramCommand:
         """Return a copy with symbolic links resolved, so that it keeps referring to this
         version.
         """
@@ -78,7 +78,7 @@ class Program(UpgradeModel):
         if self.executable != script:  # a virtualenv's python links outside the environment
             folder, name = os.path.split(self.executable)
             executable = os.path.join(os.path.realpath(folder), name)
-        return Program(
+        return ProgramCommand(
             executable=executable,
             arguments=tuple(os.path.realpath(a) if a == script else a for a in self.arguments),
             path=os.pathsep.join(map(os.path.realpath, filter(None, self.path.split(os.pathsep)))),
@@ -89,7 +89,7 @@ class Program(UpgradeModel):
         return " ".join([self.executable, *self.arguments])
 
 
-class SavedChild(UpgradeModel):
+class SavedChild(UpgradeStateModel):
     """The fields of a `ChildSlot` that are handed to the new program in a live upgrade."""
 
     role: str
@@ -109,7 +109,7 @@ class SavedChild(UpgradeModel):
     failures: tuple[float, ...]
 
 
-class SavedGeneration(UpgradeModel):
+class SavedGeneration(UpgradeStateModel):
     """The fields of a worker `Generation` that are handed to the new program in a live upgrade.
 
     Its workers are the saved children whose `generation` equals its `number`.
@@ -117,28 +117,28 @@ class SavedGeneration(UpgradeModel):
 
     number: int
     endpoints: tuple[Annotated[str, BeforeValidator(str)], ...]
-    step: GenerationStep
+    step: WorkerGenerationState
     deadline: float
     version: int
 
 
-class PreviousProgram(UpgradeModel):
+class PreviousProgram(UpgradeStateModel):
     """The program version that ran before an upgrade and is the rollback target."""
 
     number: int
-    command: Program  # resolved paths, independent of later symlink changes
+    command: ProgramCommand  # resolved paths, independent of later symlink changes
     edition: str = Field(repr=False)  # its configuration revision, in its own format
     area: int  # descriptor of its revision board, which its children poll
 
 
-class UpgradeState(UpgradeModel):
+class UpgradeState(UpgradeStateModel):
     """All state handed from one program version to the next in a live upgrade."""
 
     form: int
     family: int
     pid: int
     image: int  # sequence number of the program that takes over
-    command: Program  # the command that started the server
+    command: ProgramCommand  # the command that started the server
     before: PreviousProgram | None  # the rollback target
     own: PreviousProgram | None  # in a rollback: the saved state of the program being restored
     failed: str  # reason for the rollback
@@ -157,7 +157,7 @@ class UpgradeState(UpgradeModel):
     backlog: str  # unwritten log lines
     streams: dict[str, int] = Field(default_factory=dict)  # stream listeners' descriptors
 
-    def descriptors(self) -> dict[str, list[int]]:
+    def fds_to_keep_open(self) -> dict[str, list[int]]:
         """Return all descriptors that must stay open, keyed by their /proc/self/fd link prefix."""
         areas = [image.area for image in (self.before, self.own) if image is not None]
         stops = [child.stop_fd for child in self.children if child.stop_fd >= 0]
@@ -168,7 +168,7 @@ class UpgradeState(UpgradeModel):
             "pipe:": [*chain(*self.pipes.values())],
         }
 
-    def check(self) -> None:
+    def check_compatibility(self) -> None:
         """Raise `SipherdError` if the state is incompatible or a descriptor has the wrong type."""
         if (self.form, self.family) != (FORMAT_VERSION, IPC_VERSION):
             raise SipherdError(
@@ -179,7 +179,7 @@ class UpgradeState(UpgradeModel):
             raise SipherdError(
                 "the running version has incompatible counters: restart the server instead"
             )
-        kinds = self.descriptors()
+        kinds = self.fds_to_keep_open()
         numbers = [*chain(*kinds.values())]
         if len(set(numbers)) != len(numbers):
             raise SipherdError("the upgrade state lists a file descriptor twice")
@@ -206,14 +206,14 @@ def write_upgrade_state(handover: UpgradeState) -> int:
 
 
 def exec_with_state(
-    program: Program, state: UpgradeState, environment: Mapping[str, str]
+    program: ProgramCommand, state: UpgradeState, environment: Mapping[str, str]
 ) -> NoReturn:
     """Exec `program` and pass it `state`; raise OSError if it cannot be executed.
 
     The supervisor keeps its PID and so its children; sockets and files survive because they are
     made inheritable. The state is passed in a memfd.
     """
-    fd, kept = write_upgrade_state(state), [*chain(*state.descriptors().values())]
+    fd, kept = write_upgrade_state(state), [*chain(*state.fds_to_keep_open().values())]
     variables = {**os.environ, **environment, HANDOVER_ENV_VAR: str(fd), "PYTHONPATH": program.path}
     if not program.path:
         del variables["PYTHONPATH"]
@@ -247,7 +247,7 @@ def accept_upgrade_state(handover: UpgradeState, environment: MutableMapping[str
     """Complete the takeover: close redundant descriptors and mark the rest close-on-exec."""
     os.close(int(environment.pop(HANDOVER_ENV_VAR)))
     mapped = handover.files.values()  # mapping these has duplicated their descriptors
-    for fd in chain(*handover.descriptors().values()):
+    for fd in chain(*handover.fds_to_keep_open().values()):
         if fd in mapped:
             os.close(fd)
         else:
@@ -282,21 +282,23 @@ def build_rollback_state(state: UpgradeState, came: UpgradeState, reason: str) -
 class ProgramHistory:
     """The program version running in the supervisor process, and its predecessor."""
 
-    number: int = 1  # how many programs have run in this process
-    command: Program = field(default_factory=Program.running)
-    pinned: Program = field(default_factory=lambda: Program.running().pinned())
+    program_count: int = 1  # how many programs have run in this process
+    command: ProgramCommand = field(default_factory=ProgramCommand.from_current_process)
+    resolved_command: ProgramCommand = field(
+        default_factory=lambda: ProgramCommand.from_current_process().with_symlinks_resolved()
+    )
     # state handed over, kept until all children are replaced
     received_state: UpgradeState | None = None
     rollback_reason: str = ""  # reason for a rollback to this version
 
     @property
-    def previous(self) -> PreviousProgram | None:
+    def rollback_target(self) -> PreviousProgram | None:
         """The rollback target, or None if there is none."""
         return None if self.received_state is None else self.received_state.before
 
     @classmethod
     def from_upgrade_state(cls, state: UpgradeState) -> ProgramHistory:
         """Build the history of a program that has taken over by upgrade or rollback."""
-        command = Program.running() if state.own is None else state.command
+        command = ProgramCommand.from_current_process() if state.own is None else state.command
         command = command.model_copy(update={"version": VERSION})
         return cls(state.image, command, received_state=state, rollback_reason=state.failed)

@@ -15,7 +15,7 @@ from workers.supervisor.system import SYSTEM_ERRORS, describe_error
 
 if TYPE_CHECKING:
     from workers.supervisor.slots import ProcessExit
-    from workers.supervisor.system import System
+    from workers.supervisor.system import SystemCalls
 
 # one pipe buffer; a process that writes more blocks until its timeout
 MAX_OUTPUT_BYTES: Final = 65_536
@@ -26,7 +26,7 @@ NO_MEMORY: Final = os.EX_OSERR  # exit status when there is no memory even for a
 class ValidationProcess:
     """Runs and tracks the process that validates a reload or an upgrade."""
 
-    def __init__(self, system: System) -> None:
+    def __init__(self, system: SystemCalls) -> None:
         self.system = system
         self._pid = 0
         self._exit: ProcessExit | None = None
@@ -43,7 +43,7 @@ class ValidationProcess:
         try:
             self._begin(work, write)
             if gentle_s and not (yield WaitUntil(self._has_exited, gentle_s)):
-                self.system.restore_scheduling(self._pid)
+                self.system.restore_normal_priority(self._pid)
             if not (yield WaitUntil(self._has_exited, limit_s - gentle_s)):
                 self.kill()
                 yield WaitUntil(self._has_exited)
@@ -91,7 +91,7 @@ def run_validation(work: Callable[[int], int], write: int) -> int:
     """Run `work` in the newly forked validation process and return its exit status."""
     try:
         os.set_blocking(write, True)
-        signals.enter_child()
+        signals.init_child_signals()
         return work(write)
     except MemoryError:
         return NO_MEMORY

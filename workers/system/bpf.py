@@ -46,7 +46,7 @@ def bpf_word(text: bytes) -> int:
     return int.from_bytes(text, "big")
 
 
-def attach_program(fd: int, option: int, code: Sequence[Instruction]) -> None:
+def attach_bpf_program(fd: int, option: int, code: Sequence[Instruction]) -> None:
     """Attach a classic BPF program to a socket with the given socket option."""
     packed = array("B", b"".join(struct.pack("HBBI", *each) for each in code))
     address, _ = packed.buffer_info()

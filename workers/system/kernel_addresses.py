@@ -46,7 +46,7 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
-class AddressTable:
+class LocalAddressTable:
     """Local addresses and link states, built from netlink messages; performs no I/O."""
 
     def __init__(self) -> None:
@@ -71,35 +71,35 @@ class AddressTable:
         """True once a full dump has arrived; until then addresses may be missing."""
         return self._sequence > 0 and not self._waiting
 
-    def request(self) -> bytes:
+    def build_dump_request(self) -> bytes:
         """Build the netlink request for the current dump."""
         body = _IFINFOMSG.pack(0, 0, 0, 0, 0, 0)
         length = _HEADER.size + len(body)
         flags = NLM_F_REQUEST | NLM_F_DUMP
         return _HEADER.pack(length, self._waiting[0], flags, self._sequence, 0) + body
 
-    def has(self, address: Address) -> bool:
+    def has_address(self, address: Address) -> bool:
         """Return True if an address is usable on this machine."""
         return any(
             address in addresses and self._links.get(interface, False)
             for interface, addresses in self._addresses.items()
         )
 
-    def interface_of(self, address: Address) -> int:
+    def interface_index_of_address(self, address: Address) -> int:
         """Return the index of the interface that has an address, or 0 if none has."""
         for interface, addresses in self._addresses.items():
             if address in addresses:
                 return interface
         return 0
 
-    def network_of(self, address: Address) -> Network | None:
+    def network_of_address(self, address: Address) -> Network | None:
         """Return the widest network configured for a local address, or None if it is not local."""
         for addresses in self._addresses.values():
             if address in addresses:
                 return ipaddress.ip_network((address, min(addresses[address])), strict=False)
         return None
 
-    def feed(self, data: bytes) -> bool:
+    def feed_netlink_datagram(self, data: bytes) -> bool:
         """Process one netlink datagram; return True if `request()` must be sent now."""
         asks = False
         at = 0
@@ -174,12 +174,12 @@ def _address(family: int, packed: bytes) -> Address | None:
     return None
 
 
-class AddressWatch:
-    """Netlink socket that keeps an `AddressTable` current; raises OSError without netlink."""
+class NetlinkAddressWatcher:
+    """Netlink socket that keeps an `LocalAddressTable` current; raises OSError without netlink."""
 
     def __init__(self) -> None:
         kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
-        self.table = AddressTable()
+        self.table = LocalAddressTable()
         self._socket = socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE)
         self._socket.bind((0, GROUPS))
         self._dump()
@@ -189,7 +189,7 @@ class AddressWatch:
         """The netlink socket's descriptor, readable when notifications are pending."""
         return self._socket.fileno()
 
-    def read(self) -> None:
+    def read_pending_messages(self) -> None:
         """Read pending netlink messages into the address table."""
         if self.table.has_failed:
             self._dump()
@@ -207,13 +207,13 @@ class AddressWatch:
                 continue
             if flags & socket.MSG_TRUNC:
                 self._dump()
-            elif self.table.feed(data):
-                self._socket.send(self.table.request())
+            elif self.table.feed_netlink_datagram(data):
+                self._socket.send(self.table.build_dump_request())
 
-    def read_all(self) -> None:
+    def read_until_complete(self) -> None:
         """Read until the address table is complete; the kernel responds immediately."""
         for _ in range(MAX_MESSAGES_PER_READ):
-            self.read()
+            self.read_pending_messages()
             if self.table.is_complete:
                 return
 
@@ -232,7 +232,7 @@ class AddressWatch:
                 if error.errno != errno.ENOBUFS:
                     raise
         self.table.start_dump()
-        self._socket.send(self.table.request())
+        self._socket.send(self.table.build_dump_request())
 
     def close(self) -> None:
         """Close the netlink socket."""

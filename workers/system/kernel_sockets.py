@@ -39,7 +39,7 @@ def describe_bind_error(what: str, error: OSError) -> str:
     return f"{what} cannot be bound: {os.strerror(error.errno or 0)}."
 
 
-def proc_net_address(address: Endpoint) -> str:
+def format_proc_net_address(address: Endpoint) -> str:
     """Format an address as /proc/net/udp does: 32-bit words in host byte order."""
     packed = ipaddress.ip_address(address.host).packed
     words = (packed[at : at + 4][::-1].hex() for at in range(0, len(packed), 4))

@@ -36,7 +36,7 @@ class MemoryTrimmer:
         self._trim = trim
         self._highest = 0
 
-    def record_usage(self, taken: int) -> None:
+    def record_transaction_count(self, taken: int) -> None:
         """Record the current transaction count and trim if a flood is over; call every second."""
         if taken > self._highest:
             self._highest = taken

@@ -37,8 +37,8 @@ def restore_priority(nice: int) -> None:
         os.setpriority(os.PRIO_PROCESS, 0, nice)
 
 
-def run_when_idle(nice: int) -> None:
-    """Run this process only when the CPU is idle (SCHED_IDLE), until `run_normally`."""
+def use_idle_scheduling(nice: int) -> None:
+    """Run this process only when the CPU is idle (SCHED_IDLE), until `use_normal_scheduling`."""
     # without the right to raise priority, SCHED_IDLE could not be undone
     may_come_back = current_nice() < nice
     restore_priority(nice)
@@ -47,7 +47,7 @@ def run_when_idle(nice: int) -> None:
             os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
 
 
-def run_normally(pid: int) -> None:
+def use_normal_scheduling(pid: int) -> None:
     """Return a process to normal scheduling (SCHED_OTHER); it may already have exited."""
     with suppress(OSError):
         os.sched_setscheduler(pid, os.SCHED_OTHER, os.sched_param(0))

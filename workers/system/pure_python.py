@@ -41,13 +41,13 @@ def is_compiled() -> bool:
     return spec is not None and not str(spec.origin).endswith(".py")
 
 
-def select_module_variant() -> None:
+def select_compiled_or_source() -> None:
     """Import only Python sources unless all compiled modules are present."""
     if not is_compiled():
         sys.meta_path.insert(0, SourceOnlyFinder())
 
 
-def clear_pure_override() -> None:
+def unset_pure_python_env_var() -> None:
     """Unset SIPHERD_PURE once compiled modules run, so that upgrades require them too."""
     if is_compiled():
         os.environ.pop(PURE, None)

@@ -9,7 +9,7 @@ from typing import Final
 MAX_ROTATED_FILES: Final = 3  # rotated files to include besides the current one
 
 
-def latest_files(path: Path) -> list[Path]:
+def list_recent_rotated_files(path: Path) -> list[Path]:
     """Return the most recent readable rotated files, oldest first, followed by `path` itself."""
     beside = [
         each

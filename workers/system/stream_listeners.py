@@ -25,7 +25,7 @@ USER_TIMEOUT_MS: Final = 30_000  # TCP_USER_TIMEOUT for unacknowledged data
 class StreamListener:
     """A listening socket for one stream transport; `number` is the same in every process."""
 
-    number: int
+    listener_id: int
     transport: int
     endpoint: Endpoint
     sock: socket.socket
@@ -41,7 +41,7 @@ class StreamListener:
         return self._address_at(self.endpoint)
 
     @property
-    def advertised(self) -> Address:
+    def advertised_address(self) -> Address:
         """The advertised address, or the local one if none is configured."""
         return self._address_at(self.endpoint.advertised or self.endpoint)
 
@@ -72,17 +72,20 @@ def stream_endpoints(config: Config) -> list[tuple[int, Endpoint]]:
     ]
 
 
-def open_listeners(config: Config) -> list[StreamListener]:
+def open_stream_listeners(config: Config) -> list[StreamListener]:
     """Open all stream listeners; raise `SocketError` if an address cannot be bound."""
     return [
         StreamListener(
-            FIRST_STREAM_LISTENER + index, transport, endpoint, open_socket(transport, endpoint)
+            FIRST_STREAM_LISTENER + index,
+            transport,
+            endpoint,
+            open_listening_socket(transport, endpoint),
         )
         for index, (transport, endpoint) in enumerate(stream_endpoints(config))
     ]
 
 
-def open_socket(transport: int, endpoint: Endpoint) -> socket.socket:
+def open_listening_socket(transport: int, endpoint: Endpoint) -> socket.socket:
     """Open a listening socket; raise `SocketError` with the reason on failure."""
     made = create_freebind_socket(endpoint, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:

@@ -16,7 +16,7 @@ LAST: Final = "3722b72abb9e1cac051dffa4ab369ce73370a49f"  # the commit of the pr
 SOURCES: Final = Path(__file__).resolve().parents[2]
 
 
-def version_of(clone: Path) -> str:
+def git_clone_version(clone: Path) -> str:
     """Return a git clone's version, such as 0.2.0.dev214+g3fcbb6ca, or "" if it is no clone.
 
     The number counts commits since the last release; it is 0 if a shallow clone lacks that commit.
@@ -41,5 +41,5 @@ def _installed() -> str:
         return "not installed"
 
 
-VERSION: Final = version_of(SOURCES) or _installed()
+VERSION: Final = git_clone_version(SOURCES) or _installed()
 FOLDER: Final = sys.prefix if SOURCES.is_relative_to(sys.prefix) else str(SOURCES)

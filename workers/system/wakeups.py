@@ -30,7 +30,7 @@ class ChangeRingReaders:
             return
         self.told = self.changes.last_appended
         for reader in range(len(self.eventfds)):
-            if self.changes.is_sleeping(reader):
+            if self.changes.is_reader_sleeping(reader):
                 signal_eventfd(self.eventfds[reader])
 
 
@@ -57,10 +57,10 @@ class WakeupListener:
 def wake_inbox_owners(sleepers: dict[int, Inbox], eventfds: list[int]) -> None:
     """Wake the processes, by index, that were asleep when a message was put into their inbox."""
     for place, inbox in sleepers.items():
-        sleep = inbox.sleep_id()
+        sleep = inbox.wakeup_request_id()
         if sleep:
             signal_eventfd(eventfds[place])
-            inbox.mark_woken(sleep)
+            inbox.mark_wakeup_sent(sleep)
     sleepers.clear()
 
 

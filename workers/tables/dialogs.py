@@ -9,11 +9,11 @@ import secrets
 import time
 from typing import Final
 
-from proxy.dialog.deadlines import DialogIntervals
+from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.layout import AT_STATE
-from proxy.dialog.profiles import Profiles
-from proxy.dialog.record import did_of, gauge_units
+from proxy.dialog.profiles import DialogProfiles
+from proxy.dialog.record import dialog_gauge_weight, read_dialog_id
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord, TableFull
 from proxy.limits.bounds import MAX_DIALOG_PROFILES, MAX_GATEWAYS
@@ -21,32 +21,38 @@ from proxy.shm import table_ids
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.profile_table import ProfileTable
-from workers.settings.cluster_rules import gateway_quota_cluster, profile_count_clusters
+from workers.settings.cluster_rules import clusters_sharing_profile_counts, gateway_quota_cluster_id
 from workers.settings.storage import DialogSettings
-from workers.tables.opening import OpenContext, SharedFile, inherit_as
-from workers.tables.persistent import open_persistent
+from workers.tables.opening import (
+    SharedFileOpenContext,
+    SharedFileSpec,
+    make_inherited_table_wrapper,
+)
+from workers.tables.persistent import open_persistent_table
 
 DIALOGS_FILE: Final = "dialogs.table"
 PROFILES_FILE: Final = "profiles.table"
 SCAN_BATCH: Final = 1_000
 
 
-def dialog_intervals(settings: DialogSettings) -> DialogIntervals:
+def dialog_intervals(settings: DialogSettings) -> DialogTimerSettings:
     """Return the dialog ping intervals and timeouts from the settings."""
-    return DialogIntervals(
-        options_ping=settings.options_ping_interval,
-        reinvite_ping=settings.reinvite_ping_interval,
-        race_condition=settings.race_condition_timeout,
+    return DialogTimerSettings(
+        options_ping_interval_s=settings.options_ping_interval,
+        reinvite_ping_interval_s=settings.reinvite_ping_interval,
+        race_condition_timeout_s=settings.race_condition_timeout,
         delete_delay=settings.delete_delay,
     )
 
 
-def _open_dialogs(opening: OpenContext) -> DialogTable | None:
+def _open_dialogs(opening: SharedFileOpenContext) -> DialogTable | None:
     """Open the persistent dialog table; return None if dialog tracking is disabled."""
     settings = opening.config.dialog
     if not settings.enabled:
         return None
-    table = open_persistent(opening, DIALOGS_FILE, DialogTable, settings.capacity, _dialog_units)
+    table = open_persistent_table(
+        opening, DIALOGS_FILE, DialogTable, settings.capacity, _dialog_units
+    )
     table.begin_id_epoch(int(time.time()))
     table.set_hash_size(opensips_hash_size(settings))
     return table
@@ -59,36 +65,37 @@ def opensips_hash_size(settings: DialogSettings) -> int:
 
 def _dialog_units(payload: bytes) -> int:
     """Return a stored dialog's contribution to the early and active dialog gauges."""
-    return gauge_units(payload[AT_STATE])
+    return dialog_gauge_weight(payload[AT_STATE])
 
 
-def _open_profiles(opening: OpenContext) -> ProfileTable | None:
+def _open_profiles(opening: SharedFileOpenContext) -> ProfileTable | None:
     """Create a profile table large enough for all dialogs, and add the existing ones."""
-    config, table = opening.config, opening.opened["dialogs"]
+    config, table = opening.config, opening.opened_tables["dialogs"]
     if table is None:
         return None
     settings = config.dialog
     capacity = max(settings.capacity, table.capacity)
     values = min(len(settings.profiles), MAX_DIALOG_PROFILES)  # the gateway profile has few values
-    if profile_count_clusters(config):  # also leave space for values used only on peer nodes
+    # also leave space for values used only on peer nodes
+    if clusters_sharing_profile_counts(config):
         values *= 2
     both = min(1 + len(settings.profiles) + len(settings.profiles_no_value), MAX_DIALOG_PROFILES)
-    divided = gateway_quota_cluster(config) > 0
+    divided = gateway_quota_cluster_id(config) > 0
     both += divided
     profiles = ProfileTable.create(
-        opening.fresh_path(PROFILES_FILE),
+        opening.delete_and_get_path(PROFILES_FILE),
         MAX_GATEWAYS * (1 + divided) + values * capacity * 3 // 2,
         both * capacity * 2,
         seed=secrets.randbits(63),
     )
-    declared = Profiles(profiles, settings.profiles, settings.profiles_no_value)
+    declared = DialogProfiles(profiles, settings.profiles, settings.profiles_no_value)
     joined = _rebuild_profiles(profiles, declared, table)
     if joined:
         opening.log.info("dialog profiles rebuilt", members=joined)
     return profiles
 
 
-def _rebuild_profiles(profiles: ProfileTable, declared: Profiles, table: DialogTable) -> int:
+def _rebuild_profiles(profiles: ProfileTable, declared: DialogProfiles, table: DialogTable) -> int:
     """Add every live dialog to its profiles; return the number of memberships."""
     joined, now = 0, int(time.time())
     for records in iter_batches(table.scan, SCAN_BATCH):
@@ -97,15 +104,15 @@ def _rebuild_profiles(profiles: ProfileTable, declared: Profiles, table: DialogT
                 record = decode(key, payload)
             except CorruptRecord:
                 continue
-            joined += join_profiles(
-                profiles, declared, record, did_of(payload), table.hash_of(key), now
+            joined += add_dialog_to_profiles(
+                profiles, declared, record, read_dialog_id(payload), table.hash_key(key), now
             )
     return joined
 
 
-def join_profiles(
+def add_dialog_to_profiles(
     profiles: ProfileTable,
-    declared: Profiles,
+    declared: DialogProfiles,
     record: DialogRecord,
     did: bytes,
     hash32: int,
@@ -127,10 +134,12 @@ def join_profiles(
 
 
 FILES: Final = (
-    SharedFile(
-        *("dialogs", DIALOGS_FILE, _open_dialogs, inherit_as(DialogTable)),
+    SharedFileSpec(
+        *("dialogs", DIALOGS_FILE, _open_dialogs, make_inherited_table_wrapper(DialogTable)),
         is_persistent=True,
         change_table_id=table_ids.DIALOGS,
     ),
-    SharedFile("profiles", PROFILES_FILE, _open_profiles, inherit_as(ProfileTable)),
+    SharedFileSpec(
+        "profiles", PROFILES_FILE, _open_profiles, make_inherited_table_wrapper(ProfileTable)
+    ),
 )

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.cluster.merge import payload_of
+from proxy.cluster.merge import extract_record_payload
 from proxy.limits import bounds
 from proxy.shm import table_ids
 from proxy.shm.destination_table import DestinationTable
 from proxy.shm.gateway_table import GatewayTable
-from workers.tables.opening import transient_file
-from workers.tables.persistent import persistent_file
+from workers.tables.opening import declare_transient_file
+from workers.tables.persistent import declare_persistent_file
 
 
 def _destination_units(body: bytes) -> int:
     """Return 1 if a stored destination record is live, or 0 if it is a tombstone."""
-    return int(payload_of(body) is not None)
+    return int(extract_record_payload(body) is not None)
 
 
 FILES: Final = (
-    persistent_file(
+    declare_persistent_file(
         *("destinations", "destinations.table", DestinationTable, bounds.MAX_DESTINATIONS),
         *(_destination_units, table_ids.DESTINATIONS),
     ),
-    transient_file("gateways", "gateways.table", GatewayTable, bounds.MAX_GATEWAYS),
+    declare_transient_file("gateways", "gateways.table", GatewayTable, bounds.MAX_GATEWAYS),
 )

@@ -17,29 +17,29 @@ from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
-from workers.tables.opening import OpenContext, SharedFile
-from workers.tables.script_tables import script_file_name
+from workers.tables.opening import SharedFileOpenContext, SharedFileSpec
+from workers.tables.script_tables import script_table_file_name
 from workers.tables.shared_files import (
     FILES,
     SharedTables,
     assemble_tables,
-    draining_calls_file,
-    inbox_file,
+    draining_calls_file_name,
+    inbox_file_name,
 )
 
 
 def mapped_files(tables: SharedTables) -> dict[str, Arena]:
     """Return the mapping of every shared file, by file name."""
-    found = {file.name: getattr(tables, file.field) for file in FILES}
+    found = {file.file_name: getattr(tables, file.field) for file in FILES}
     further = tables.slots.extension
     for number in count(2):
         if further is None:
             break
         found[_counters_file_name(number)] = further
         further = further.extension
-    found |= {script_file_name(name): each for name, each in tables.scripts.items()}
-    found |= {inbox_file(place): each for place, each in enumerate(tables.inboxes)}
-    found |= {draining_calls_file(place): each for place, each in enumerate(tables.kept)}
+    found |= {script_table_file_name(name): each for name, each in tables.scripts.items()}
+    found |= {inbox_file_name(place): each for place, each in enumerate(tables.inboxes)}
+    found |= {draining_calls_file_name(place): each for place, each in enumerate(tables.kept)}
     return {name: each.arena for name, each in found.items() if each is not None}
 
 
@@ -48,7 +48,7 @@ def _counters_file_name(number: int) -> str:
     return f"processes-{number}.table"
 
 
-def inherit_tables(fds: Mapping[str, int], opening: OpenContext) -> SharedTables:
+def inherit_tables(fds: Mapping[str, int], opening: SharedFileOpenContext) -> SharedTables:
     """Map the tables of a running node from its descriptors; ShmError if a layout differs."""
 
     def find(name: str, over: Callable[[Arena], Any]) -> Any:
@@ -57,16 +57,16 @@ def inherit_tables(fds: Mapping[str, int], opening: OpenContext) -> SharedTables
         except ShmError as error:
             raise ShmError(f"{error}: restart the server instead") from None
 
-    def table_in(file: SharedFile) -> Any:
-        if file.name in fds:
-            return find(file.name, lambda arena: file.from_inherited(arena, opening.config))
+    def table_in(file: SharedFileSpec) -> Any:
+        if file.file_name in fds:
+            return find(file.file_name, lambda arena: file.from_inherited(arena, opening.config))
         return file.open(opening)
 
     tables = assemble_tables(opening, table_in)
     for place in range(MAX_WORKER_SLOTS):
-        if inbox_file(place) in fds and draining_calls_file(place) in fds:
-            tables.inboxes[place] = find(inbox_file(place), Inbox.from_arena)
-            tables.kept[place] = find(draining_calls_file(place), DrainingCalls.from_arena)
+        if inbox_file_name(place) in fds and draining_calls_file_name(place) in fds:
+            tables.inboxes[place] = find(inbox_file_name(place), Inbox.from_arena)
+            tables.kept[place] = find(draining_calls_file_name(place), DrainingCalls.from_arena)
     last = tables.slots
     for number in count(2):
         name, missing = (
@@ -77,7 +77,7 @@ def inherit_tables(fds: Mapping[str, int], opening: OpenContext) -> SharedTables
             last.extension = find(name, ProcessTable.from_arena)
         elif missing > 0:
             last.extension = ProcessTable.create(
-                opening.fresh_path(name), tables.slots.rows, missing
+                opening.delete_and_get_path(name), tables.slots.rows, missing
             )
         else:
             break

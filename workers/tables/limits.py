@@ -5,32 +5,36 @@ from __future__ import annotations
 import secrets
 from typing import Final
 
-from proxy.limits.algorithms import algorithm_id
-from proxy.limits.feedback import Gains
+from proxy.limits.algorithms import rate_limit_algorithm_id
+from proxy.limits.feedback import PidGains
 from proxy.shm import pipe_view
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipes import PipeTable
+from proxy.shm.pipes import RateLimitTable
 from proxy.shm.sources import FloodSourceTable
 from workers.settings.limits import RatelimitSettings
 from workers.settings.sections import Config
-from workers.tables.opening import OpenContext, SharedFile, inherit_as
+from workers.tables.opening import (
+    SharedFileOpenContext,
+    SharedFileSpec,
+    make_inherited_table_wrapper,
+)
 
 PIPES_FILE: Final = "limits.table"
 SOURCES_FILE: Final = "sources.table"
 UNLIMITED_DENSITY: Final = 0xFFFF_FFFF  # a request count that is never reached in one time unit
 
 
-def _open_pipes(opening: OpenContext) -> PipeTable:
+def _open_pipes(opening: SharedFileOpenContext) -> RateLimitTable:
     """Create the rate limit table with the pipes declared in the configuration."""
     settings = opening.config.ratelimit
-    path, timing = opening.fresh_path(PIPES_FILE), pipe_timing(settings)
-    pipes = PipeTable.create(path, settings.capacity, timing, seed=secrets.randbits(63))
-    pipe_view.set_gains(pipes, Gains())
-    declare_pipes(pipes, opening.config)
+    path, timing = opening.delete_and_get_path(PIPES_FILE), build_pipe_timing(settings)
+    pipes = RateLimitTable.create(path, settings.capacity, timing, seed=secrets.randbits(63))
+    pipe_view.set_pid_gains(pipes, PidGains())
+    create_configured_pipes(pipes, opening.config)
     return pipes
 
 
-def pipe_timing(settings: RatelimitSettings) -> PipeTiming:
+def build_pipe_timing(settings: RatelimitSettings) -> PipeTiming:
     """Convert the [ratelimit] settings to the pipes' timing parameters in ms."""
     return PipeTiming(
         timer_interval=settings.timer_interval * 1_000,
@@ -41,21 +45,21 @@ def pipe_timing(settings: RatelimitSettings) -> PipeTiming:
     )
 
 
-def declare_pipes(pipes: PipeTable, config: Config) -> None:
+def create_configured_pipes(pipes: RateLimitTable, config: Config) -> None:
     """Create the pipes listed in the configuration, with their limits."""
     settings = config.ratelimit
     for pipe in settings.pipes:
-        algorithm = algorithm_id(pipe.algorithm or settings.default_algorithm)
+        algorithm = rate_limit_algorithm_id(pipe.algorithm or settings.default_algorithm)
         pipe_view.declare_pipe(pipes, pipe.name.encode(), pipe.limit, algorithm, 0)
 
 
-def _open_sources(opening: OpenContext) -> FloodSourceTable | None:
+def _open_sources(opening: SharedFileOpenContext) -> FloodSourceTable | None:
     """Create the flood guard's source table; return None if bans are not used."""
     settings = opening.config.flood
     if not settings.can_ban:
         return None
     return FloodSourceTable.create(
-        opening.fresh_path(SOURCES_FILE),
+        opening.delete_and_get_path(SOURCES_FILE),
         settings.capacity,
         unit=settings.sampling_time_unit * 1_000,
         density=settings.reqs_density_per_unit if settings.enabled else UNLIMITED_DENSITY,
@@ -64,6 +68,8 @@ def _open_sources(opening: OpenContext) -> FloodSourceTable | None:
 
 
 FILES: Final = (
-    SharedFile("pipes", PIPES_FILE, _open_pipes, inherit_as(PipeTable)),
-    SharedFile("sources", SOURCES_FILE, _open_sources, inherit_as(FloodSourceTable)),
+    SharedFileSpec("pipes", PIPES_FILE, _open_pipes, make_inherited_table_wrapper(RateLimitTable)),
+    SharedFileSpec(
+        "sources", SOURCES_FILE, _open_sources, make_inherited_table_wrapper(FloodSourceTable)
+    ),
 )

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.registrar.record import binding_count, gauge_units
+from proxy.registrar.record import binding_count, location_gauge_weight
 from proxy.shm import table_ids
 from proxy.shm.location_table import LocationTable
 from workers.settings.sections import Config
-from workers.tables.persistent import persistent_file
+from workers.tables.persistent import declare_persistent_file
 
 LOCATION_FILE: Final = "location.table"
 SLOTS_PER_STORED_REQUEST: Final = 4  # a stored request needs the space of this many registrations
@@ -18,7 +18,7 @@ PRIVATE_RECORDS: Final = 4_096
 
 def _location_units(payload: bytes) -> int:
     """Return the units of a stored location record, based on its live bindings."""
-    return gauge_units(payload, binding_count(payload))
+    return location_gauge_weight(payload, binding_count(payload))
 
 
 def create_private_location(config: Config, name: str) -> LocationTable:
@@ -43,15 +43,15 @@ def _stored_request_capacity(config: Config) -> int:
 
 
 FILES: Final = (
-    persistent_file(
+    declare_persistent_file(
         *("location", LOCATION_FILE, LocationTable, lambda config: config.location.capacity),
         *(_location_units, table_ids.LOCATION),
     ),
-    persistent_file(
+    declare_persistent_file(
         *("subscriptions", "subscriptions.table", LocationTable, _subscription_capacity),
         *(_location_units, table_ids.SUBSCRIPTIONS),
     ),
-    persistent_file(
+    declare_persistent_file(
         *(
             "waking",
             "waking.table",

@@ -14,16 +14,16 @@ from workers.tables.runtime_dir import read_boot_id
 
 
 @dataclass(frozen=True, slots=True)
-class OpenContext:
+class SharedFileOpenContext:
     """The context for opening shared files: directory, configuration and tables opened so far."""
 
     folder: Path
     config: Config
     log: Log
     boot_id: bytes = field(default_factory=read_boot_id)
-    opened: dict[str, Any] = field(default_factory=dict)  # by field name of `SharedTables`
+    opened_tables: dict[str, Any] = field(default_factory=dict)  # by field name of `SharedTables`
 
-    def fresh_path(self, name: str) -> str:
+    def delete_and_get_path(self, name: str) -> str:
         """Delete any old file with this name and return the path for a new one."""
         path = self.folder / name
         path.unlink(missing_ok=True)
@@ -31,7 +31,7 @@ class OpenContext:
 
 
 @dataclass(frozen=True, slots=True)
-class SharedFile:
+class SharedFileSpec:
     """The declaration of one file that all processes of a node share.
 
     `open` attaches or creates the file, and returns None if the configuration does not need it.
@@ -39,20 +39,23 @@ class SharedFile:
     """
 
     field: str  # field name in `SharedTables`
-    name: str
-    open: Callable[[OpenContext], Any]
+    file_name: str
+    open: Callable[[SharedFileOpenContext], Any]
     from_inherited: Callable[[Arena, Config], Any]
     is_persistent: bool = False  # survives a server restart
     change_table_id: int = 0  # table ID in the change ring, for storage and replication; 0: none
 
 
-def transient_file(field: str, name: str, kind: Any, *size: int) -> SharedFile:
+def declare_transient_file(field: str, name: str, kind: Any, *size: int) -> SharedFileSpec:
     """Declare a shared file of fixed size that is recreated at every start."""
-    return SharedFile(
-        field, name, lambda opening: kind.create(opening.fresh_path(name), *size), inherit_as(kind)
+    return SharedFileSpec(
+        field,
+        name,
+        lambda opening: kind.create(opening.delete_and_get_path(name), *size),
+        make_inherited_table_wrapper(kind),
     )
 
 
-def inherit_as(kind: Any) -> Callable[[Arena, Config], Any]:
+def make_inherited_table_wrapper(kind: Any) -> Callable[[Arena, Config], Any]:
     """Return a function that wraps an inherited mapping in a table of class `kind`."""
     return lambda arena, _: kind.from_arena(arena)

@@ -11,10 +11,14 @@ from typing import Final, TypeVar
 
 from proxy.errors import ShmError, ShmUnavailable, TableFull
 from proxy.shm.attach import FileTable
-from proxy.shm.continuity import copy_continuity, resume_continuity
+from proxy.shm.continuity import copy_completeness_state, init_complete_since
 from proxy.shm.in_parts import iter_batches
 from workers.settings.sections import Config
-from workers.tables.opening import OpenContext, SharedFile, inherit_as
+from workers.tables.opening import (
+    SharedFileOpenContext,
+    SharedFileSpec,
+    make_inherited_table_wrapper,
+)
 
 MAX_BAD_FILES: Final = 3
 COPY_BATCH: Final = 1_000
@@ -23,42 +27,57 @@ TableType = TypeVar("TableType", bound=FileTable)
 UnitsFunction = Callable[[bytes], int]  # returns the units that a record adds to its table
 
 
-def persistent_file(
+def declare_persistent_file(
     field: str,
     name: str,
     kind: type[TableType],
     room: int | Callable[[Config], int],
     units: UnitsFunction,
     notes: int,
-) -> SharedFile:
+) -> SharedFileSpec:
     """Declare a table that survives a restart; `room` is its capacity, and 0 disables it."""
 
-    def opened(opening: OpenContext) -> TableType | None:
+    def opened(opening: SharedFileOpenContext) -> TableType | None:
         capacity = room if isinstance(room, int) else room(opening.config)
-        return open_persistent(opening, name, kind, capacity, units) if capacity else None
+        return open_persistent_table(opening, name, kind, capacity, units) if capacity else None
 
-    return SharedFile(
-        field, name, opened, inherit_as(kind), is_persistent=True, change_table_id=notes
+    return SharedFileSpec(
+        field,
+        name,
+        opened,
+        make_inherited_table_wrapper(kind),
+        is_persistent=True,
+        change_table_id=notes,
     )
 
 
-def open_persistent(
-    opening: OpenContext, name: str, kind: type[TableType], capacity: int, units: UnitsFunction
+def open_persistent_table(
+    opening: SharedFileOpenContext,
+    name: str,
+    kind: type[TableType],
+    capacity: int,
+    units: UnitsFunction,
 ) -> TableType:
     """Open or create a persistent table and resume its continuity tracking."""
-    table = open_with_capacity(opening, name, kind, capacity, units)
-    resume_continuity(table, time.time())
+    table = open_and_resize_table(opening, name, kind, capacity, units)
+    init_complete_since(table, time.time())
     return table
 
 
-def open_with_capacity(
-    opening: OpenContext, name: str, kind: type[TableType], capacity: int, units: UnitsFunction
+def open_and_resize_table(
+    opening: SharedFileOpenContext,
+    name: str,
+    kind: type[TableType],
+    capacity: int,
+    units: UnitsFunction,
 ) -> TableType:
     """Open a persistent table and resize it to `capacity`, unless its records would not fit."""
     path, log = opening.folder / name, opening.log
-    table = attach_existing(path, partial(kind.attach, boot_id=opening.boot_id), log.error)
+    table = attach_existing_file(
+        path, partial(kind.open_and_recover, boot_id=opening.boot_id), log.error
+    )
     if table is None:
-        return new_table(opening, kind, capacity, str(path))
+        return create_table_file(opening, kind, capacity, str(path))
     loaded = table.recovery_result
     log.info("table attached", file=path, **({} if loaded is None else loaded._asdict()))
     if table.capacity == capacity:
@@ -69,7 +88,7 @@ def open_with_capacity(
         return table
     beside = Path(f"{path}.new")
     beside.unlink(missing_ok=True)
-    larger = new_table(opening, kind, capacity, str(beside))
+    larger = create_table_file(opening, kind, capacity, str(beside))
     try:
         for records in iter_batches(table.scan, COPY_BATCH):
             for key, payload in records:
@@ -80,20 +99,22 @@ def open_with_capacity(
         reason, have = "the records are too large", table.count
         log.warning("table not resized", reason=reason, file=path, have=have, want=capacity)
         return table
-    copy_continuity(table, larger)
+    copy_completeness_state(table, larger)
     log.info("table resized", file=path, records=larger.count, capacity=capacity)
     table.close()
     beside.rename(path)
     return larger
 
 
-def new_table(opening: OpenContext, kind: type[TableType], capacity: int, path: str) -> TableType:
+def create_table_file(
+    opening: SharedFileOpenContext, kind: type[TableType], capacity: int, path: str
+) -> TableType:
     """Create an empty table file with a random hash seed."""
     seed, now = secrets.randbits(63), int(time.time())
     return kind.create(path, capacity, seed=seed, boot_id=opening.boot_id, created_at=now)
 
 
-def attach_existing(
+def attach_existing_file(
     path: Path, attach: Callable[[str], File], log_error: Callable[..., None]
 ) -> File | None:
     """Map an existing shared file into memory; return None if it is missing or corrupt.

@@ -73,7 +73,7 @@ def lock_runtime_dir(folder: Path) -> int:
     return fd
 
 
-def is_in_use(folder: Path) -> bool:
+def is_runtime_dir_in_use(folder: Path) -> bool:
     """Return True if a server holds the directory's lock. The PID in the file may be stale."""
     try:
         fd = os.open(folder / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
@@ -90,7 +90,7 @@ def is_in_use(folder: Path) -> bool:
 
 def supervisor_pid(folder: Path) -> int:
     """Return the PID of the supervisor that uses the directory, or 0 if there is none."""
-    if not is_in_use(folder):
+    if not is_runtime_dir_in_use(folder):
         return 0
     text = (folder / LOCK_FILE).read_text(encoding="ascii").strip()
     return int(text) if text.isdigit() else 0  # the PID may not be written yet
@@ -111,7 +111,7 @@ def read_boot_id() -> bytes:
 SECRET_FILE: Final = "secret"
 
 
-def node_secret(config: Config) -> bytes:
+def load_or_create_node_secret(config: Config) -> bytes:
     """Return the key for computing Via branches: configured, or generated once and stored."""
     from hashlib import blake2b  # imported late, so that control clients start faster
 

@@ -17,22 +17,22 @@ from proxy.shm.in_parts import iter_batches
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.sources import FloodSourceTable
 from workers.settings.sections import Config
-from workers.tables.opening import SharedFile
-from workers.tables.persistent import persistent_file
+from workers.tables.opening import SharedFileSpec
+from workers.tables.persistent import declare_persistent_file
 
 BANS_TABLE_NAME: Final = ""  # name of the flood guard's ban table
 SCAN_BATCH: Final = 1_000
 
 
-def script_files(config: Config) -> list[SharedFile]:
+def declare_script_table_files(config: Config) -> list[SharedFileSpec]:
     """Declare a shared file for each script table, with the table's name as its field."""
     capacities = {name: each.capacity for name, each in config.tables.items()}
     if config.flood.can_ban:
         capacities[BANS_TABLE_NAME] = MAX_BANS
     return [
-        persistent_file(
+        declare_persistent_file(
             name,
-            script_file_name(name),
+            script_table_file_name(name),
             ScriptRecordStore,
             each,
             _script_record_units,
@@ -42,7 +42,7 @@ def script_files(config: Config) -> list[SharedFile]:
     ]
 
 
-def script_file_name(name: str) -> str:
+def script_table_file_name(name: str) -> str:
     """Return the file name of a script table."""
     return f"table-{name}.table" if name else "bans.table"
 

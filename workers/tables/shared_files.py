@@ -21,17 +21,17 @@ from proxy.limits import measures
 from proxy.limits.bounds import MAX_POLICY_METRICS, MAX_SCRIPT_TIMERS
 from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.changes import ChangeRing
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.destination_table import DestinationTable
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.inbox import Inbox
 from proxy.shm.location_table import LocationTable
-from proxy.shm.named_words import NamedWords
+from proxy.shm.named_words import NamedSharedIntegers
 from proxy.shm.nonce_table import NonceTable
-from proxy.shm.page import SharedPage
-from proxy.shm.pipes import PipeTable
+from proxy.shm.page import SharedByteString
+from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.row_page import SharedRowLists
@@ -51,8 +51,13 @@ from workers.tables import (
     location,
     users,
 )
-from workers.tables.opening import OpenContext, SharedFile, inherit_as, transient_file
-from workers.tables.script_tables import restore_bans, script_files
+from workers.tables.opening import (
+    SharedFileOpenContext,
+    SharedFileSpec,
+    declare_transient_file,
+    make_inherited_table_wrapper,
+)
+from workers.tables.script_tables import declare_script_table_files, restore_bans
 from workers.tables.users import AccessTables
 
 CHANGE_RING_UNITS: Final = 65_536
@@ -63,13 +68,13 @@ EVENTS_FILE: Final = "events.ring"
 PROCESSES_FILE: Final = "processes.table"
 
 
-def _open_processes(opening: OpenContext) -> ProcessTable:
+def _open_processes(opening: SharedFileOpenContext) -> ProcessTable:
     """Create the process table, which holds the supervisor's children and their counters."""
-    path = opening.fresh_path(PROCESSES_FILE)
+    path = opening.delete_and_get_path(PROCESSES_FILE)
     return ProcessTable.create(path, ROWS, measures.TOTAL_COLUMNS, boot_id=opening.boot_id)
 
 
-def _open_events(opening: OpenContext) -> Inbox | None:
+def _open_events(opening: SharedFileOpenContext) -> Inbox | None:
     """Open the queue of history and webhook events, keeping old ones; None if both are off."""
     if opening.config.control.history_hours == 0 and not opening.config.webhook.url:
         return None
@@ -78,30 +83,34 @@ def _open_events(opening: OpenContext) -> Inbox | None:
         if events.size == EVENT_RING_BYTES:
             return events
         events.arena.close()
-    return Inbox.create(opening.fresh_path(EVENTS_FILE), EVENT_RING_BYTES)
+    return Inbox.create(opening.delete_and_get_path(EVENTS_FILE), EVENT_RING_BYTES)
 
 
-FILES: Final[tuple[SharedFile, ...]] = (
+FILES: Final[tuple[SharedFileSpec, ...]] = (
     *location.FILES,
     *dialogs.FILES,
     *users.FILES,
     *limits.FILES,
     *cluster.FILES,
     *gateways.FILES,
-    SharedFile("slots", PROCESSES_FILE, _open_processes, inherit_as(ProcessTable)),
-    transient_file("places", "workers.table", WorkerTable),
-    transient_file("shards", "shards.table", ShardTable, 1),
-    transient_file("runs", "runs.state", NamedWords, 2 * MAX_SCRIPT_TIMERS),
-    transient_file("figures", "figures.state", NamedWords, 4 * MAX_POLICY_METRICS),
-    transient_file("changes", "changes.ring", ChangeRing, CHANGE_RING_UNITS),
-    transient_file("questions", "questions.ring", Inbox, QUERY_RING_BYTES),
-    transient_file("storage", "storage.state", SharedPage),
-    transient_file("refusals", "refusals.state", SharedPage),
-    transient_file("reloads", RELOADS, SharedPage),
-    transient_file("traces", "traces.state", SharedPage),
-    transient_file("traced", "traced.ring", Inbox, TRACE_RING_BYTES),
-    transient_file("trace_off", "trace-off.state", SharedPage),
-    SharedFile("events", EVENTS_FILE, _open_events, inherit_as(Inbox), is_persistent=True),
+    SharedFileSpec(
+        "slots", PROCESSES_FILE, _open_processes, make_inherited_table_wrapper(ProcessTable)
+    ),
+    declare_transient_file("places", "workers.table", WorkerTable),
+    declare_transient_file("shards", "shards.table", ShardTable, 1),
+    declare_transient_file("runs", "runs.state", NamedSharedIntegers, 2 * MAX_SCRIPT_TIMERS),
+    declare_transient_file("figures", "figures.state", NamedSharedIntegers, 4 * MAX_POLICY_METRICS),
+    declare_transient_file("changes", "changes.ring", ChangeRing, CHANGE_RING_UNITS),
+    declare_transient_file("questions", "questions.ring", Inbox, QUERY_RING_BYTES),
+    declare_transient_file("storage", "storage.state", SharedByteString),
+    declare_transient_file("refusals", "refusals.state", SharedByteString),
+    declare_transient_file("reloads", RELOADS, SharedByteString),
+    declare_transient_file("traces", "traces.state", SharedByteString),
+    declare_transient_file("traced", "traced.ring", Inbox, TRACE_RING_BYTES),
+    declare_transient_file("trace_off", "trace-off.state", SharedByteString),
+    SharedFileSpec(
+        "events", EVENTS_FILE, _open_events, make_inherited_table_wrapper(Inbox), is_persistent=True
+    ),
 )
 PER_WORKER_FILE_PATTERNS: Final = ("inbox-*.ring", "kept-*.set", "processes-*.table")
 
@@ -114,24 +123,25 @@ class SharedTables:
     slots: ProcessTable
     places: WorkerTable
     shards: ShardTable
-    runs: NamedWords  # run state of the policy's periodic tasks
-    figures: NamedWords  # the policy's custom counters
-    pipes: PipeTable
+    runs: NamedSharedIntegers  # run state of the policy's periodic tasks
+    figures: NamedSharedIntegers  # the policy's custom counters
+    pipes: RateLimitTable
     sources: FloodSourceTable | None  # None: no flood guard
     changes: ChangeRing
     questions: Inbox  # queries for the storage process
-    storage: SharedPage  # status of the storage process
+    storage: SharedByteString  # status of the storage process
     events: Inbox | None  # events for the history, which the timekeeper writes
-    refusals: SharedPage  # registrations that the database rejected
-    reloads: SharedPage  # result of the last reload
-    cluster_status: SharedPage | None  # status of the clusterer; None: no [cluster]
-    cluster: ClusterPage | None  # sharing tag states and sync status
+    refusals: SharedByteString  # registrations that the database rejected
+    reloads: SharedByteString  # result of the last reload
+    cluster_status: SharedByteString | None  # status of the clusterer; None: no [cluster]
+    cluster: SharedClusterState | None  # sharing tag states and sync status
     gateways: GatewayTable
     destinations: DestinationTable  # gateway states set by nodes and operators
     waking: LocationTable  # stored requests that wait for phones
-    traces: SharedPage  # the active traces
+    traces: SharedByteString  # the active traces
     traced: Inbox  # traced messages and commands for the tracer
-    trace_off: SharedPage  # configuration revision in which a command disabled [trace] hep, if any
+    # configuration revision in which a command disabled [trace] hep, if any
+    trace_off: SharedByteString
     dialogs: DialogTable | None  # None: dialog tracking is disabled
     profiles: ProfileTable | None
     subscriptions: LocationTable | None  # BLF subscriptions
@@ -144,7 +154,7 @@ class SharedTables:
     scripts: dict[str, ScriptRecordStore]  # script tables by name
 
     @property
-    def access(self) -> AccessTables | None:
+    def access_tables(self) -> AccessTables | None:
         """The tables of users, domains and addresses; None if no database is used."""
         if self.answers is None or self.lists is None or self.more_lists is None:
             return None
@@ -154,8 +164,8 @@ class SharedTables:
         """Create or clear the inbox and the draining call set of a slot for a new worker."""
         inbox, kept = self.inboxes[place], self.kept[place]
         if inbox is None or kept is None:
-            self.inboxes[place] = Inbox.create(str(folder / inbox_file(place)), size)
-            self.kept[place] = DrainingCalls.create(str(folder / draining_calls_file(place)))
+            self.inboxes[place] = Inbox.create(str(folder / inbox_file_name(place)), size)
+            self.kept[place] = DrainingCalls.create(str(folder / draining_calls_file_name(place)))
         else:
             inbox.clear()
             kept.clear()
@@ -181,47 +191,49 @@ class SharedTables:
                 page.close()
 
 
-def inbox_file(place: int) -> str:
+def inbox_file_name(place: int) -> str:
     """Return the file name of a worker slot's inbox."""
     return f"inbox-{place + 1}.ring"
 
 
-def draining_calls_file(place: int) -> str:
+def draining_calls_file_name(place: int) -> str:
     """Return the file name of a worker slot's set of draining calls."""
     return f"kept-{place + 1}.set"
 
 
-def open_tables(config: Config, log: Log) -> SharedTables:
+def open_shared_tables(config: Config, log: Log) -> SharedTables:
     """Attach or create every shared file of this node."""
-    opening = OpenContext(config.node.runtime_dir, config, log)
+    opening = SharedFileOpenContext(config.node.runtime_dir, config, log)
     of_places = [
         path for pattern in PER_WORKER_FILE_PATTERNS for path in opening.folder.glob(pattern)
     ]
     for path in [
         *of_places,
-        *(opening.folder / each.name for each in FILES if not each.is_persistent),
+        *(opening.folder / each.file_name for each in FILES if not each.is_persistent),
     ]:
         path.unlink(missing_ok=True)
     tables = assemble_tables(opening, lambda file: file.open(opening))
     restore_bans(config, tables.scripts, tables.sources)
     workers = range(config.workers.udp)
-    tables.shards.distribute(list(workers))
+    tables.shards.distribute_shards(list(workers))
     for place in workers:
         tables.prepare_worker_slot(place, opening.folder, config.workers.inbox_bytes)
         tables.places.init_slot(place, 1, WorkerCommand.SERVE)
     return tables
 
 
-def assemble_tables(opening: OpenContext, open_file: Callable[[SharedFile], Any]) -> SharedTables:
+def assemble_tables(
+    opening: SharedFileOpenContext, open_file: Callable[[SharedFileSpec], Any]
+) -> SharedTables:
     """Open every shared file with `open_file`, and connect replicated tables to the change ring."""
-    opened = opening.opened
+    opened = opening.opened_tables
     for file in FILES:
         opened[file.field] = open_file(file)
     for file in FILES:
         if file.change_table_id and opened[file.field] is not None:
             opened[file.field].enable_change_log(opened["changes"], file.change_table_id)
     scripts = {}
-    for file in script_files(opening.config):
+    for file in declare_script_table_files(opening.config):
         scripts[file.field] = open_file(file)
         scripts[file.field].enable_change_log(opened["changes"], file.change_table_id)
     return SharedTables(

@@ -13,7 +13,7 @@ from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import Address
 from workers.runtime.mailbox import Mailbox
 from workers.settings.sections import Config
-from workers.system.stream_listeners import StreamListener, open_listeners, stream_endpoints
+from workers.system.stream_listeners import StreamListener, open_stream_listeners, stream_endpoints
 
 STREAMS_ROLE: Final = "streams"  # role name of the streams processes
 MAX_STREAMS_SLOTS: Final = 8  # slots for streams processes, both serving and exiting
@@ -31,8 +31,8 @@ class StreamTables:
 
     listeners: tuple[StreamListener, ...]
     mailboxes: tuple[Mailbox, ...]
-    flows: FlowTables
-    ticket_key: bytes = field(default_factory=lambda: secrets.token_bytes(TICKET_KEY_BYTES))
+    flow_tables: FlowTables
+    tls_ticket_key: bytes = field(default_factory=lambda: secrets.token_bytes(TICKET_KEY_BYTES))
 
     @classmethod
     def open(cls, config: Config) -> StreamTables | None:
@@ -40,7 +40,7 @@ class StreamTables:
 
         May raise SipherdError.
         """
-        listeners = open_listeners(config)
+        listeners = open_stream_listeners(config)
         if not listeners:
             return None
         return cls(
@@ -80,15 +80,15 @@ class StreamTables:
     def file_descriptors(self) -> dict[str, int]:
         """Return the descriptors of the queues and flow tables, by file name."""
         rings = {_ring_name(n): each.fds[0] for n, each in enumerate(self.mailboxes)}
-        tables = {_flows_name(n): e.arena.descriptor for n, e in enumerate(self.flows.tables)}
+        tables = {_flows_name(n): e.arena.descriptor for n, e in enumerate(self.flow_tables.tables)}
         return rings | tables
 
     def listener_descriptors(self) -> dict[str, int]:
         """Return the descriptors of the listening sockets, by listener ID."""
-        return {str(each.number): each.fd for each in self.listeners}
+        return {str(each.listener_id): each.fd for each in self.listeners}
 
     @property
-    def addresses(self) -> tuple[Address, ...]:
+    def listen_addresses(self) -> tuple[Address, ...]:
         """The listen addresses, in order of listener ID."""
         return tuple(each.address for each in self.listeners)
 

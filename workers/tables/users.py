@@ -16,8 +16,12 @@ from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.row_page import SharedRowLists
 from workers.settings.phones import AuthSettings
-from workers.tables.opening import OpenContext, SharedFile, inherit_as
-from workers.tables.persistent import attach_existing, new_table
+from workers.tables.opening import (
+    SharedFileOpenContext,
+    SharedFileSpec,
+    make_inherited_table_wrapper,
+)
+from workers.tables.persistent import attach_existing_file, create_table_file
 
 QUERY_CACHE_FILE: Final = "answers.table"
 NONCES_FILE: Final = "nonces.table"
@@ -37,15 +41,15 @@ class AccessTables:
     """The workers' shared copies of database data on users, domains and addresses."""
 
     answers: QueryCacheTable
-    lists: SharedRowLists
-    extra_lists: SharedRowLists
+    row_lists: SharedRowLists
+    extra_row_lists: SharedRowLists
     nonces: NonceTable | None  # None: authentication is disabled
 
-    def locate_list(self, number: int) -> tuple[SharedRowLists, int]:
+    def locate_row_list(self, number: int) -> tuple[SharedRowLists, int]:
         """Return the shared file that holds list `number`, and the list's index in that file."""
         if number < LIST_COUNT:
-            return self.lists, number
-        return self.extra_lists, number - LIST_COUNT
+            return self.row_lists, number
+        return self.extra_row_lists, number - LIST_COUNT
 
 
 def build_query_cache(settings: AuthSettings, tables: AccessTables) -> UserCache:
@@ -58,33 +62,37 @@ def build_query_cache(settings: AuthSettings, tables: AccessTables) -> UserCache
     )
 
 
-def _open_query_cache(opening: OpenContext) -> QueryCacheTable | None:
+def _open_query_cache(opening: SharedFileOpenContext) -> QueryCacheTable | None:
     """Open the shared cache of user query results; return None if no database is used."""
-    if not opening.config.uses_storage:
+    if not opening.config.needs_storage_process:
         return None
     capacity = opening.config.auth.cache
-    attach = partial(QueryCacheTable.attach, boot_id=opening.boot_id)
-    create = partial(new_table, opening, QueryCacheTable, capacity)
+    attach = partial(QueryCacheTable.open_and_recover, boot_id=opening.boot_id)
+    create = partial(create_table_file, opening, QueryCacheTable, capacity)
     return _reuse_or_create(
         opening, QUERY_CACHE_FILE, attach, create, lambda table: table.capacity == capacity
     )
 
 
-def _open_lists(name: str, count: int, opening: OpenContext) -> SharedRowLists | None:
+def _open_lists(name: str, count: int, opening: SharedFileOpenContext) -> SharedRowLists | None:
     """Open a file of complete small database tables; return None if no database is used."""
     room = opening.config.storage.list_bytes
 
     def create(path: str) -> SharedRowLists:
         return SharedRowLists.create(path, count, room)
 
-    if not opening.config.uses_storage:
+    if not opening.config.needs_storage_process:
         return None
     return _reuse_or_create(
-        opening, name, SharedRowLists.attach, create, lambda page: page.max_list_bytes >= room
+        opening,
+        name,
+        SharedRowLists.open_and_recover,
+        create,
+        lambda page: page.max_list_bytes >= room,
     )
 
 
-def _open_nonces(opening: OpenContext) -> NonceTable | None:
+def _open_nonces(opening: SharedFileOpenContext) -> NonceTable | None:
     """Open the nonce table; return None unless authentication and a database are in use."""
     auth = opening.config.auth
 
@@ -92,12 +100,12 @@ def _open_nonces(opening: OpenContext) -> NonceTable | None:
         now_ms = time.time_ns() // 1_000_000
         return NonceTable.create(path, auth.nonces, auth.nonce_lifetime * 1_000, now_ms)
 
-    if not (opening.config.uses_storage and auth.enabled):
+    if not (opening.config.needs_storage_process and auth.enabled):
         return None
     return _reuse_or_create(
         opening,
         NONCES_FILE,
-        NonceTable.attach,
+        NonceTable.open_and_recover,
         create,
         lambda table: _matches_settings(table, auth),
     )
@@ -111,7 +119,7 @@ def _matches_settings(nonces: NonceTable, auth: AuthSettings) -> bool:
 
 
 def _reuse_or_create(
-    opening: OpenContext,
+    opening: SharedFileOpenContext,
     name: str,
     attach: Callable[[str], File],
     create: Callable[[str], File],
@@ -121,37 +129,43 @@ def _reuse_or_create(
 
     Its contents can always be fetched again.
     """
-    file = attach_existing(opening.folder / name, attach, opening.log.error)
+    file = attach_existing_file(opening.folder / name, attach, opening.log.error)
     if file is not None:
         if fits(file):
             return file
         file.close()
-    return create(opening.fresh_path(name))
+    return create(opening.delete_and_get_path(name))
 
 
 FILES: Final = (
-    SharedFile(
+    SharedFileSpec(
         "answers",
         QUERY_CACHE_FILE,
         _open_query_cache,
-        inherit_as(QueryCacheTable),
+        make_inherited_table_wrapper(QueryCacheTable),
         is_persistent=True,
     ),
-    SharedFile(
+    SharedFileSpec(
         "lists",
         LISTS_FILE,
         partial(_open_lists, LISTS_FILE, LIST_COUNT),
-        inherit_as(SharedRowLists),
+        make_inherited_table_wrapper(SharedRowLists),
         is_persistent=True,
     ),
-    SharedFile(
+    SharedFileSpec(
         *(
             "more_lists",
             EXTRA_LISTS_FILE,
             partial(_open_lists, EXTRA_LISTS_FILE, EXTRA_LIST_COUNT),
-            inherit_as(SharedRowLists),
+            make_inherited_table_wrapper(SharedRowLists),
         ),
         is_persistent=True,
     ),
-    SharedFile("nonces", NONCES_FILE, _open_nonces, inherit_as(NonceTable), is_persistent=True),
+    SharedFileSpec(
+        "nonces",
+        NONCES_FILE,
+        _open_nonces,
+        make_inherited_table_wrapper(NonceTable),
+        is_persistent=True,
+    ),
 )

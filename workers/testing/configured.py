@@ -25,18 +25,22 @@ from proxy.limits.bounds import MAX_SCRIPT_TIMERS
 from proxy.script_tables.table import ScriptTable
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.location_table import LocationTable
-from proxy.shm.named_words import NamedWords
-from proxy.shm.pipes import PipeTable
+from proxy.shm.named_words import NamedSharedIntegers
+from proxy.shm.pipes import RateLimitTable
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.timed_runs import PeriodicTaskRuns
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.media_relays import build_media_relay_sets, build_relay_gateways
 from workers.settings.media import MediaSettings
 from workers.settings.registrar_rules import registrar_options
-from workers.settings.routing_rules import apply_limits, build_rate_limiter, build_script_tables
+from workers.settings.routing_rules import (
+    apply_worker_limits,
+    build_rate_limiter,
+    build_script_tables,
+)
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
-from workers.tables.limits import pipe_timing
+from workers.tables.limits import build_pipe_timing
 from workers.testing.fake_certificates import enable_stir_shaken
 from workers.testing.fake_worker import FakeWorker
 
@@ -70,8 +74,8 @@ def apply_config(
 ) -> None:
     """Apply the limits, script tables, push and media settings to a `FakeWorker`."""
     worker = world.worker
-    apply_limits(config, worker)
-    pipes = PipeTable.create(None, PIPES, pipe_timing(config.ratelimit))
+    apply_worker_limits(config, worker)
+    pipes = RateLimitTable.create(None, PIPES, build_pipe_timing(config.ratelimit))
     worker.features[Ratelimit] = build_rate_limiter(config, pipes, worker.counters)
     files = {
         name: ScriptRecordStore.create(
@@ -94,7 +98,7 @@ def apply_config(
 
 def start_periodic_tasks(world: FakeWorker) -> None:
     """Make a policy's periodic tasks run as the simulated clock advances."""
-    runs = PeriodicTaskRuns(NamedWords.create(None, 2 * MAX_SCRIPT_TIMERS), 0)
+    runs = PeriodicTaskRuns(NamedSharedIntegers.create(None, 2 * MAX_SCRIPT_TIMERS), 0)
     works = PeriodicJobs(world.worker, runs, lambda row: True, lambda tag: True)
     works.set_jobs(world.script.periodic_tasks)
     if world.script.periodic_tasks:
@@ -156,7 +160,7 @@ class FakeBans(dict[str, float]):
         self[address] = seconds
         return True
 
-    def note_wrong_password(self, address: str) -> None:
+    def count_wrong_password(self, address: str) -> None:
         """Do nothing: wrong passwords cause no bans in policy tests."""
 
 

@@ -14,15 +14,15 @@ from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways import health
 from proxy.gateways.route_table import RouteTable
-from proxy.gateways.routes import ALWAYS, DynamicRouter, Rule
+from proxy.gateways.routes import ALWAYS, DynamicRouter, DynamicRoutingRule
 from proxy.limits.bounds import MAX_GATEWAYS
 from proxy.shm.gateway_table import DISABLED, GatewayTable
 from workers.runtime.gateways import (
-    GatewaySource,
-    add_local_names,
+    GatewayDefinitionSource,
     build_gateways,
-    decode_rules,
-    sync_disabled_flags,
+    decode_routing_rules,
+    register_advertised_hostnames,
+    sync_gateway_disabled_flags,
 )
 from workers.settings.gateways import GatewaySetSettings
 
@@ -45,16 +45,16 @@ class FakeGateways:
         self._world = world
         self._table = GatewayTable.create(None, MAX_GATEWAYS)
         checked = {name: GatewaySetSettings.model_validate(each) for name, each in sets.items()}
-        source = GatewaySource(Path(), self._table)
-        source.refresh(checked)
+        source = GatewayDefinitionSource(Path(), self._table)
+        source.reload_if_changed(checked)
         world.worker.features[Gateways] = gateways = build_gateways(
             source, self._table, lambda: 0.0
         )
         gateways.load_timeouts(checked)
-        add_local_names(world.worker, source.groups)
+        register_advertised_hostnames(world.worker, source.groups)
         if routes:
             gateways.router = _build_fake_router(gateways, routes)
-        sync_disabled_flags(source, self._table, None)
+        sync_gateway_disabled_flags(source, self._table, None)
         GatewayAddresses(world.worker).refresh_addresses()
 
     def set_gateway_state(
@@ -65,7 +65,7 @@ class FakeGateways:
         if row < 0:
             raise SipherdError(f"unknown gateway {name}")
         if up is not None:
-            health.set_health(self._table, row, not up, b"", self._world.worker.wall_ms)
+            health.set_gateway_health(self._table, row, not up, b"", self._world.worker.wall_ms)
         if enabled is not None:
             self._table.write_u32(row, DISABLED, not enabled)
         if calls is not None:
@@ -89,7 +89,9 @@ def _build_fake_router(gateways: Gateways, routes: Mapping[str, Sequence[str]]) 
         for name in names:
             if gateways.gateway(name) is None:
                 raise SipherdError(f"routes refer to unknown gateway {name}")
-        rule = Rule(number, 0, ALWAYS, "N", [(name, 1) for name in names])
+        rule = DynamicRoutingRule(number, 0, ALWAYS, "N", [(name, 1) for name in names])
         rules[0, prefix.encode()] = orjson.dumps([tuple(rule)])
     known = {each.name: each for group in gateways.sets.values() for each in group.members}
-    return DynamicRouter(RouteTable.write(None, rules, 0, b""), known, {}, {}, decode_rules)
+    return DynamicRouter(
+        RouteTable.create_table_file(None, rules, 0, b""), known, {}, {}, decode_routing_rules
+    )

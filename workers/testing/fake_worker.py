@@ -19,22 +19,22 @@ from proxy.core.local_names import ServerIdentity
 from proxy.core.next_hop.locate import NextHop, NextHopResult, literal_hop_address
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.signing.signer import Signer
-from proxy.dialog.profiles import Profiles
+from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.store import DialogStore
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.b2bua.bridges import enable_bridging
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
-from proxy.features.policy_tools.ratelimit import PipeConfig, Ratelimit
+from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
 from proxy.limits import counters as ids
 from proxy.limits import measures
 from proxy.registrar.rules import RegistrarRules
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.history import HistoryEvent
 from proxy.shm.location_table import LocationTable
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipes import PipeTable
+from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.sip.address import Address, address_from_uri_target, address_with_transport
@@ -100,13 +100,13 @@ class FakeWorker:
         capacity: int = 1000,
         names: dict[bytes, tuple[Address, ...]] | None = None,
         dialogs: DialogSettings | None = None,
-        cluster: ClusterPage | None = None,
+        cluster: SharedClusterState | None = None,
         **rules: Any,
     ) -> None:
         self.location = LocationTable.create(str(folder / "location.table"), 1000)
         self.slots = ProcessTable.create(None, 4, measures.TOTAL_COLUMNS)
         self.counters = self.slots.counters(3)
-        self.pipes = PipeTable.create(None, 64, PipeTiming())
+        self.pipes = RateLimitTable.create(None, 64, PipeTiming())
         self.dialogs = dialogs
         self.node = 1
         self.cluster = cluster
@@ -115,7 +115,7 @@ class FakeWorker:
             self.dialog_table.begin_id_epoch(1)
             self.members = ProfileTable.create(None, 1_000, 1_000)
             self.watchers = LocationTable.create(str(folder / "subscriptions.table"), 2_000)
-        self.declared: dict[str, PipeConfig] = {}
+        self.declared: dict[str, RateLimitPipeConfig] = {}
         self.listeners = [address(text.partition("=")[0]) for text in listeners]
         self.advertised = [address(text.rpartition("=")[2]) for text in listeners]
         self.streams: tuple[Address, ...] = ()
@@ -178,7 +178,7 @@ class FakeWorker:
         )
         self.worker.trying_after = self.trying_after
         self.cores.append(ProxyCore(self.worker, self.script.on_request))
-        self.core.rewrites_caller = self.script.uses_change_from
+        self.core.rewrites_caller = self.script.may_rewrite_from_header
         if self.dialogs is not None:
             self.joints.resume = partial(resume_transfer, self.core)
         self.sync_clock()
@@ -191,7 +191,7 @@ class FakeWorker:
 
     def _create_tracker(self, settings: DialogSettings, worker: WorkerContext) -> DialogTracker:
         """Create a dialog tracker from `[dialog]` settings."""
-        profiles = Profiles(self.members, settings.profiles, settings.profiles_no_value)
+        profiles = DialogProfiles(self.members, settings.profiles, settings.profiles_no_value)
         rules = build_dialog_rules(settings, node=self.node, timer_c=181)
         store = DialogStore(
             self.dialog_table, profiles, rules, worker.clock, self.counters, self.cluster
@@ -265,7 +265,7 @@ class FakeWorker:
 
     def count(self, name: str) -> int:
         """Return the value of a statistic, given its OpenSIPS name."""
-        return self.slots.total(ids.BY_NAME[name])
+        return self.slots.counter_total(ids.BY_NAME[name])
 
 
 class Sent:

@@ -39,7 +39,7 @@ from proxy.core.pending import Pending
 from proxy.errors import BadMessage, SipherdError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
-from proxy.features.auth.nonce import Nonces
+from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import UserCache
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER
@@ -50,7 +50,7 @@ from proxy.features.lookups.http_lookup import (
     HttpResult,
     failed_http_result,
 )
-from proxy.features.lookups.sql_query import SqlQueries, decode_query
+from proxy.features.lookups.sql_query import PolicySqlClient, decode_sql_query
 from proxy.features.lookups.typed_columns import column_to_typed_field
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits.bounds import MAX_SQL_ROWS
@@ -65,7 +65,7 @@ from proxy.sip.patching import build_ack, build_cancel
 from proxy.sip.uri import parse_uri
 from proxy.storage.queries import Fields, QueryKind, QueryStatus, column_to_field
 from workers.runtime.storage_client import StorageResult
-from workers.settings.file import load
+from workers.settings.file import load_config
 from workers.settings.routing_rules import build_auth_rules
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
@@ -102,7 +102,7 @@ class FakeDatabase:
 
     def ask(self, kind: int, fields: Fields, pending: Pending, seconds: float) -> None:
         """Record a policy's SQL query and finish `pending` with its result immediately."""
-        _, statement, values = decode_query(fields)
+        _, statement, values = decode_sql_query(fields)
         self.asked.append((statement, dict(values)))
         is_change, is_typed = kind == QueryKind.CHANGE, kind == QueryKind.TYPED_QUERY
         pending.finish(self.answer(statement, dict(values), is_change, is_typed))
@@ -185,7 +185,7 @@ def enable_authentication(
     lifetime_ms = settings.nonce_lifetime * 1_000
     worker.features[Authentication] = Authentication(
         build_auth_rules(config, worker.identity.host),
-        Nonces(SECRET, 1, lifetime_ms=lifetime_ms, binds_source=settings.bind_source),
+        DigestNonceIssuer(SECRET, 1, lifetime_ms=lifetime_ms, binds_source=settings.bind_source),
         NonceTable.create(None, TABLE_ENTRIES, lifetime_ms, WALL_MS - lifetime_ms),
         worker.features[UserLookup],
     )
@@ -303,7 +303,7 @@ class PolicyKit:
         tracking. `gateways` defines gateway sets by name, as in [gateways], and also enables dialog
         tracking. `routes` lists the gateway names for each prefix, in order, as dr_rules does.
         """
-        config = Config() if settings is None else load(Path(settings))
+        config = Config() if settings is None else load_config(Path(settings))
         options = {} if settings is None else fake_worker_options(config)
         if domains is not None:
             options["domains"] = tuple(domain.encode() for domain in domains)
@@ -345,7 +345,7 @@ class PolicyKit:
         worker = self.world.worker
         self.web = worker.features[HttpLookupClient] = FakeWebServers()
         self.database = FakeDatabase()
-        worker.features[SqlQueries] = SqlQueries(self.database.ask, worker.counters)
+        worker.features[PolicySqlClient] = PolicySqlClient(self.database.ask, worker.counters)
         services = worker.features[PolicyServices]
         self.banned = services.bans = FakeBans()
         self._policy_counters = services.custom_counters = FakePolicyCounters(counters)
@@ -376,7 +376,7 @@ class PolicyKit:
         bits = mask or ("128" if ":" in ip else "32")
         row = [str(group), ip, bits, str(port), "any", None, info]
         self._addresses.append([None if each is None else each.encode() for each in row])
-        self.world.worker.features[AddressGroups].replace(self._addresses)
+        self.world.worker.features[AddressGroups].replace_entries(self._addresses)
 
     def add_rule(
         self, match: str, replacement: str = "", *, plan: int = 1, attrs: str = ""
@@ -384,7 +384,7 @@ class PolicyKit:
         """Add a row to the `dialplan` table: a regular expression and its replacement."""
         row = [str(plan), "0", "1", match, "0", match, replacement, None, "0", attrs]
         self._rules.append([None if each is None else each.encode() for each in row])
-        self.world.worker.features[PolicyServices].dialplan.replace(self._rules)
+        self.world.worker.features[PolicyServices].dialplan.replace_rules(self._rules)
 
     def gateway(
         self,
@@ -533,7 +533,7 @@ class PolicyKit:
     def _deliver(self, data: bytes, source: Address, listener: int) -> list[Sent]:
         self._tasks.run_start_handlers()
         if source.transport != UDP and not listener:
-            listener = self.world.worker.identity.compatible_listener(source, 0)
+            listener = self.world.worker.identity.find_compatible_listener(source, 0)
         return self._ack_failures(self.world.deliver(data, source, listener))
 
     def _ack_failures(self, sent: list[Sent]) -> list[Sent]:

@@ -8,20 +8,20 @@ from typing import Final
 
 import orjson
 
-from workers.runtime.child import Child
-from workers.runtime.day_samples import DAY_S, STEP_S, load_samples
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.day_samples import DAY_S, STEP_S, load_metric_samples
 from workers.tables.runtime_dir import DAILY_STATS_FILE
 
 UPDATE_INTERVAL_S: Final = 10
 
 
-class DaySampler:
+class DailyMetricsSampler:
     """Starts a new metric sample every five minutes and stores one day of them in a file."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         self._path: Path = child.config.node.runtime_dir / DAILY_STATS_FILE
-        self._samples = load_samples(self._path)
+        self._samples = load_metric_samples(self._path)
         self._next_update_at = 0
         self.failures = 0  # since the last update
 
@@ -33,8 +33,8 @@ class DaySampler:
             return
         self._next_update_at = wall + UPDATE_INTERVAL_S
         tables = self._child.tables
-        calls = 0 if tables.dialogs is None else sum(tables.dialogs.gauges())
-        now = [calls, tables.location.gauges()[0]]
+        calls = 0 if tables.dialogs is None else sum(tables.dialogs.count_early_and_active())
+        now = [calls, tables.location.count_aors_and_bindings()[0]]
         kept = [each for each in self._samples if wall - DAY_S < each[0] <= wall]
         if kept and wall < kept[-1][0] + STEP_S:
             begun, *_, failures = kept.pop()

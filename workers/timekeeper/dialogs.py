@@ -17,26 +17,26 @@ import orjson
 
 from proxy.dialog import layout as at
 from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.deadlines import may_be_removed
+from proxy.dialog.deadlines import is_dialog_removable
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.store import version_of
+from proxy.dialog.store import dialog_record_version
 from proxy.dialog.sweep import TOMBSTONE_BATCH_SIZE, DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits import counters
 from proxy.limits.counters import SLOTS_SCAVENGED
-from proxy.shm.repair import scavenge
+from proxy.shm.repair import reclaim_leaked_slots
 from proxy.shm.table_ids import DIALOGS
 from proxy.shm.words import get_u32, put_u32
 from proxy.storage.modes import DELAYED, REALTIME
 from proxy.storage.status import persisted_removal_version
 from proxy.versions.hlc import HybridClock
-from workers.runtime.child import Child, Commit
-from workers.runtime.dialogs import create_dialog_tracker, dialog_rules_of
-from workers.runtime.internal_messages import InternalMessage, send_to_owner
-from workers.system.rotated_files import latest_files
+from workers.runtime.child import ChildProcessContext, Commit
+from workers.runtime.dialogs import create_dialog_tracker, dialog_rules_from_config
+from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
+from workers.system.rotated_files import list_recent_rotated_files
 from workers.system.terminal_json import terminal_safe_json
-from workers.timekeeper.history import HistoryWriter
+from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.sweep_schedule import SweepSchedule
 from workers.timekeeper.webhook import AnsweredCallReporter
 
@@ -63,7 +63,7 @@ class CdrFile:
         self._fd = -1
         self._written: dict[str, None] = {}  # recently written dialog IDs, oldest first
 
-    def was_written(self, did: str) -> bool:
+    def has_recent_cdr(self, did: str) -> bool:
         """Return True if the CDR of this dialog ID was written recently."""
         return did in self._written
 
@@ -125,8 +125,8 @@ class CdrFile:
 
     def _read_tails(self) -> None:
         """Load the dialog IDs last written by the previous process, including rotated files."""
-        for path in latest_files(self.path):
-            self._remember(last_dialog_ids(path))
+        for path in list_recent_rotated_files(self.path):
+            self._remember(read_last_cdr_dialog_ids(path))
 
     def _remember(self, dids: Iterable[str]) -> None:
         self._written.update(dict.fromkeys(dids))
@@ -134,7 +134,7 @@ class CdrFile:
             del self._written[next(iter(self._written))]
 
 
-def last_dialog_ids(path: Path) -> list[str]:
+def read_last_cdr_dialog_ids(path: Path) -> list[str]:
     """Return the dialog IDs in the last lines of a CDR file, skipping invalid lines."""
     with path.open("rb") as file:
         file.seek(max(0, os.fstat(file.fileno()).st_size - TAIL_BYTES))
@@ -165,11 +165,11 @@ class DialogExpirySweep(DialogSweep):
 
     def __init__(
         self,
-        child: Child,
+        child: ChildProcessContext,
         tracker: DialogTracker,
         file: CdrFile | None,
         variables: Iterable[str] = (),
-        history: HistoryWriter | None = None,
+        history: EventHistoryWriter | None = None,
     ) -> None:
         super().__init__(tracker)
         self._history = history
@@ -189,7 +189,9 @@ class DialogExpirySweep(DialogSweep):
         if self._history is not None:
             self._history.record_ended_call(self._store, key)
         is_told = (
-            self._file is not None or self._log.enabled("debug") or self._webhook_needs_calls()
+            self._file is not None
+            or self._log.is_level_enabled("debug")
+            or self._webhook_needs_calls()
         )
         if is_told or not self._store.release_if_finished(key):
             super().process_due_dialog(key)
@@ -201,12 +203,12 @@ class DialogExpirySweep(DialogSweep):
 
     def on_live_dialog_due(self, dialog: Dialog) -> None:
         """Notify the worker that owns the Call-ID that a timer is due in a live dialog."""
-        send_to_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
+        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
 
     def on_ended_dialog_due(self, dialog: Dialog) -> None:
         """Queue an ended dialog for removal, or notify its worker if a BYE is still pending."""
         record = dialog.record()
-        if may_be_removed(record, self._store.wall, self._store.rules.intervals):
+        if is_dialog_removable(record, self._store.wall, self._store.rules.intervals):
             self._ended.append((dialog, record))
         else:
             self.on_live_dialog_due(dialog)
@@ -231,8 +233,8 @@ class DialogExpirySweep(DialogSweep):
                 detail = build_cdr(record, self._variables)
                 self._history.webhook.queue_call_ended(detail, record.answered_ms, record.ended_ms)
         for dialog, record in sealed:
-            self._store.release_ended(dialog.key, dialog.stamp, dialog.payload)
-            if self._log.enabled("debug"):
+            self._store.release_ended_dialog(dialog.key, dialog.stamp, dialog.encoded_record)
+            if self._log.is_level_enabled("debug"):
                 self._log.debug("call ended", **build_cdr(record, self._variables))
         return True
 
@@ -241,7 +243,7 @@ class DialogExpirySweep(DialogSweep):
         details = [
             build_cdr(record, self._variables)
             for record in records
-            if not file.was_written(record.unique_did)
+            if not file.has_recent_cdr(record.unique_did)
         ]
         if not details:
             return True
@@ -262,16 +264,16 @@ class DialogExpirySweep(DialogSweep):
 
         Return False if a late 2xx has just revived the dialog.
         """
-        flags = get_u32(dialog.payload, at.AT_FLAGS)
+        flags = get_u32(dialog.encoded_record, at.AT_FLAGS)
         if flags & at.CDR_STARTED:
             return True
-        draft = bytearray(dialog.payload)
+        draft = bytearray(dialog.encoded_record)
         put_u32(draft, at.AT_FLAGS, flags | at.CDR_STARTED)
-        sealed = self._store.with_new_version(draft, version_of(dialog.payload))
-        stamp = self._store.write(dialog.key, dialog.stamp, sealed)
+        sealed = self._store.with_new_version(draft, dialog_record_version(dialog.encoded_record))
+        stamp = self._store.commit_record(dialog.key, dialog.stamp, sealed)
         if stamp <= at.WRITE_FAILED:
             return False
-        dialog.payload, dialog.stamp = sealed, stamp
+        dialog.encoded_record, dialog.stamp = sealed, stamp
         return True
 
 
@@ -285,7 +287,9 @@ FAILOVER_SETTLE_S: Final = 1.0  # time for changes begun by the previously activ
 class DialogMaintenance:
     """The timekeeper's dialog tasks: timers, CDRs and removal of stale profile members."""
 
-    def __init__(self, child: Child, history: HistoryWriter | None = None) -> None:
+    def __init__(
+        self, child: ChildProcessContext, history: EventHistoryWriter | None = None
+    ) -> None:
         self._child = child
         self._tracker = create_dialog_tracker(child, HybridClock())
         self._lifetimes: DialogExpirySweep | None = None
@@ -302,11 +306,11 @@ class DialogMaintenance:
         self._next_at = 0.0
         self._cluster = child.tables.cluster
         self._tag_changes = 0
-        child.prepare = self.prepare
+        child.prepare = self.prepare_reload
 
-    def prepare(self, child: Child) -> Commit:
+    def prepare_reload(self, child: ChildProcessContext) -> Commit:
         """Build the dialog rules for a new revision; return the function that applies them."""
-        rules = dialog_rules_of(child)
+        rules = dialog_rules_from_config(child)
 
         def commit() -> None:
             if self._tracker is not None:
@@ -330,7 +334,7 @@ class DialogMaintenance:
             return
         store = self._tracker.store
         store.set_time(wall_ms)
-        recovered = scavenge(store.table, SCAVENGE_SLOTS)
+        recovered = reclaim_leaked_slots(store.table, SCAVENGE_SLOTS)
         self._child.heartbeat_and_yield()
         if recovered:
             store.counters.add(SLOTS_SCAVENGED, recovered)
@@ -340,9 +344,11 @@ class DialogMaintenance:
         if is_over and now >= self._next_at:
             period_s = min(LONGEST_PERIOD_S, store.table.count / RECORDS_PER_SECOND)
             self._next_at = now + period_s
-            self._lifetimes.sweep()
+            self._lifetimes.process_due_dialogs()
         if self._cluster is not None and store.rules.replicated and store.table.count:
-            before = max(self._cluster.settled_version(), self._cluster.expiry_horizon()[2])
+            before = max(
+                self._cluster.fully_replicated_version(), self._cluster.expiry_cutoffs()[2]
+            )
             if self._child.config.dialog.db_mode in {REALTIME, DELAYED}:
                 before = min(
                     before, persisted_removal_version(self._child.tables.storage.read(), DIALOGS)
@@ -355,7 +361,7 @@ class DialogMaintenance:
                     break
         removed = 0
         for _ in range(stretches):
-            removed += self._lifetimes.sweep_profiles()
+            removed += self._lifetimes.remove_stale_profile_members()
             self._child.heartbeat_and_yield()
             if self._lifetimes.member_cursor == 0:
                 break

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from proxy.shm.event_file import EventFile
-from workers.tables.persistent import attach_existing
+from workers.tables.persistent import attach_existing_file
 
 File = TypeVar("File", bound=EventFile)
 
@@ -16,7 +16,7 @@ def open_event_file(
     kind: type[File], path: Path, size: int, log_error: Callable[..., None]
 ) -> File:
     """Open an event file, recreating it with its old events if its size differs from `size`."""
-    before = attach_existing(path, kind.open_exclusive, log_error)
+    before = attach_existing_file(path, kind.open_exclusive, log_error)
     if before is not None and before.file_bytes == size:
         return before
     beside = path.with_suffix(".new")

@@ -32,17 +32,17 @@ from proxy.shm.gateway_table import (
 )
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.versions.hlc import HybridClock
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (
-    GatewaySource,
+    GatewayDefinitionSource,
     find_superseded_overrides,
-    sync_disabled_flags,
+    sync_gateway_disabled_flags,
     unique_gateway_entries,
 )
-from workers.runtime.internal_messages import InternalMessage, send_to_owner
-from workers.runtime.recurrence import RecurrenceUpdater
-from workers.timekeeper.history import HistoryWriter
-from workers.timekeeper.registrations import RegistrationScheduler
+from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
+from workers.runtime.recurrence import TimerecFlagUpdater
+from workers.timekeeper.history import EventHistoryWriter
+from workers.timekeeper.registrations import OutboundRegisterScheduler
 
 SHARE_S: Final = 1.0
 SUSPECT_PING_INTERVAL_S: Final = 1.0  # ping interval for a gateway that has not responded
@@ -51,15 +51,17 @@ LONG_DOWN_PINGS: Final = 60  # unanswered pings before the slower interval appli
 MAX_PINGS_PER_TICK: Final = 100  # maximum pings per loop iteration
 
 
-class GatewayMonitor:
+class GatewayHealthMonitor:
     """Schedules OPTIONS pings to gateways and shares their health with other nodes."""
 
-    def __init__(self, child: Child, history: HistoryWriter | None = None) -> None:
+    def __init__(
+        self, child: ChildProcessContext, history: EventHistoryWriter | None = None
+    ) -> None:
         tables = child.tables
         self._history = history
         self._child = child
         self._table: GatewayTable = tables.gateways
-        self._source = GatewaySource(child.config.node.runtime_dir, tables.gateways)
+        self._source = GatewayDefinitionSource(child.config.node.runtime_dir, tables.gateways)
         self._node = child.config.node.id
         self._site = child.config.node.site.encode()
         self._known = GatewayStateStore(tables.destinations, self._node, HybridClock())
@@ -73,15 +75,15 @@ class GatewayMonitor:
         self._serial = 0
         self._share_at = 0.0
         self._acts = self._reaches = False
-        self._times = RecurrenceUpdater()
-        self._registrations = RegistrationScheduler(child)
+        self._times = TimerecFlagUpdater()
+        self._registrations = OutboundRegisterScheduler(child)
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Send due pings and, once a second, share gateway health and renew registrations."""
         self._reaches = self._reaches or self._can_connect()
         if not self._reaches:
             return
-        self._source.refresh(self._child.config.gateways)
+        self._source.reload_if_changed(self._child.config.gateways)
         if now >= self._share_at:
             self._share_at = now + SHARE_S
             try:
@@ -89,22 +91,24 @@ class GatewayMonitor:
             except ShmError:  # retried in the next iteration
                 self._child.tables.slots.counters(self._child.slot).add(LOCK_TIMEOUTS)
             self._times.update_active_flags(self._source, wall_ms // 1_000)
-            self._registrations.run_due(self._source.groups, self._acts, wall_ms // 1_000)
+            self._registrations.start_due_registrations(
+                self._source.groups, self._acts, wall_ms // 1_000
+            )
         if self._acts:
             self._probe(now)
 
     def _can_connect(self) -> bool:
         """Return True once TCP/TLS connections can be made; earlier pings would wrongly fail."""
-        streams = self._child.streams
-        return streams is None or any(each.state == OPEN for each in streams.flows.tables)
+        streams = self._child.stream_tables
+        return streams is None or any(each.state == OPEN for each in streams.flow_tables.tables)
 
     # -- OPTIONS pings ------------------------------------------------------------------------
 
     def _probe(self, now: float) -> None:
         left = MAX_PINGS_PER_TICK
         for group in self._source.groups.values():
-            for entry in group.members if group.probe else ():
-                if left and self._is_due(entry, float(group.probe), now):
+            for entry in group.members if group.probe_interval_s else ():
+                if left and self._is_due(entry, float(group.probe_interval_s), now):
                     self._send_ping(entry, now)
                     left -= 1
 
@@ -139,7 +143,7 @@ class GatewayMonitor:
         self._serial += 1
         call_id = f"probe-{self._serial}-{int(now * 1_000):x}@node{self._node}".encode()
         message = call_id + b"\0" + entry.name.encode()
-        if send_to_owner(self._child, call_id, InternalMessage.PROBE, message):
+        if send_to_call_owner(self._child, call_id, InternalMessage.PROBE, message):
             self._last_ping_at[entry.name] = now
             self._unanswered_pings[entry.name] += 1
 
@@ -148,11 +152,11 @@ class GatewayMonitor:
     def _share_health(self, wall_ms: int) -> None:
         known = self._known
         self._overtaken = find_superseded_overrides(self._source, known, self._overtaken, wall_ms)
-        sync_disabled_flags(self._source, self._table, known)
+        sync_gateway_disabled_flags(self._source, self._table, known)
         if not self._source.groups:
             self._acts = False
             return
-        known.put(SITE_RECORD, b"%d" % self._node, self._site, wall_ms)
+        known.write_state(SITE_RECORD, b"%d" % self._node, self._site, wall_ms)
         self._acts = self._is_active()
         found = {
             each.subject[-1]: each
@@ -169,14 +173,14 @@ class GatewayMonitor:
             is_news = other is not None and other.version > self._seen.get(entry.name, 0)
             # after a restart, adopt the previously shared state
             is_first = entry.name not in self._shared_states
-            if other is not None and is_news and (is_first or other.node != self._node):
+            if other is not None and is_news and (is_first or other.writer_node != self._node):
                 self._adopt_shared_state(entry.name, row, other, wall_ms)
                 down = self._table.read_u32(row, DOWN)
             elif down != self._shared_states.get(entry.name, 0):
                 # first, so that it is repeated if this process is killed here
                 self._record_state_change(name, row, down)
                 payload = bytes((down,)) + self._table.down_reason(row)
-                known.put(HEALTH_RECORD, self._site + b"\0" + name, payload, wall_ms)
+                known.write_state(HEALTH_RECORD, self._site + b"\0" + name, payload, wall_ms)
                 other = known.get(HEALTH_RECORD, self._site + b"\0" + name)
             if other is not None:
                 self._seen[entry.name] = other.version
@@ -197,9 +201,13 @@ class GatewayMonitor:
         restart.
         """
         down, reason = found.payload[:1] == b"\1", found.payload[1:]
-        if health.set_health(self._table, row, down, reason, wall_ms):
+        if health.set_gateway_health(self._table, row, down, reason, wall_ms):
             state = "gateway is down" if down else "gateway is up again"
-            by = "this node, before its restart" if found.node == self._node else "another node"
+            by = (
+                "this node, before its restart"
+                if found.writer_node == self._node
+                else "another node"
+            )
             self._child.log.notice(state, gateway=name, reason=reason, found_by=by)
 
     def _is_active(self) -> bool:
@@ -208,7 +216,7 @@ class GatewayMonitor:
         if page is None:
             return True
         if page.has_tag(tag):
-            return page.is_active(tag)
+            return page.is_active_for_tag(tag)
         sites = {
             int(each.subject[0]): each.payload for each in self._known.records_of_kind(SITE_RECORD)
         }

@@ -5,25 +5,25 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.dialog.decoded import decode
-from proxy.dialog.ended_call import call_history_event, log_answered_call
+from proxy.dialog.ended_call import add_answered_call_to_history, call_history_event
 from proxy.dialog.layout import AT_CREATED, AT_FLAGS, AT_STATE, BYES_PENDING, CDR_WRITTEN
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import DialogStore
 from proxy.errors import ShmError
 from proxy.registrar.binding import decode as bindings_in
-from proxy.registrar.expire import ExpiryHorizon
+from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.history_events import expiry_event
 from proxy.registrar.layout import REMOVED
 from proxy.registrar.record import binding_count
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import EventCategory, History, HistoryEvent
 from proxy.shm.words import get_u32, get_u64
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.tables.runtime_dir import HISTORY_FILE
-from workers.timekeeper.day import DaySampler
+from workers.timekeeper.day import DailyMetricsSampler
 from workers.timekeeper.event_files import open_event_file
-from workers.timekeeper.webhook import MAX_OPEN_FAILURES, WebhookWriter
+from workers.timekeeper.webhook import MAX_OPEN_FAILURES, WebhookOutboxWriter
 
 REOPEN_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
 EXPIRE_BATCH: Final = 1_000
@@ -37,18 +37,18 @@ HOUR_MS: Final = 3_600_000
 BYTES_PER_PHONE: Final = 640  # four events per day
 
 
-class HistoryWriter:
+class EventHistoryWriter:
     """Writer of the history file; expires events older than `[control] history_hours`."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         settings = child.config.control
         self._path = child.config.node.runtime_dir / HISTORY_FILE
         self._hours = settings.history_hours
         wanted = settings.history_bytes or BYTES_PER_PHONE * child.config.location.capacity
         self._bytes = max(MIN_FILE_BYTES, wanted)
-        self.webhook = WebhookWriter(child)
-        self.day = DaySampler(child)
+        self.webhook = WebhookOutboxWriter(child)
+        self.day = DailyMetricsSampler(child)
         self._history: History | None = None
         self._open_at = self._ticked_at = 0.0
         self._failures = 0
@@ -134,7 +134,7 @@ class HistoryWriter:
         return (
             not is_refusal
             or self._history is None
-            or self._history.find_earlier_match(event) is None
+            or self._history.find_duplicate_or_repeat(event) is None
         )
 
     def _store_event(self, event: HistoryEvent) -> None:
@@ -152,8 +152,8 @@ class HistoryWriter:
             self._left_for_refusals -= TYPICAL_BYTES
 
     def _replicate_event(self, body: bytes) -> None:
-        if self._child.clusterer is not None:
-            self._child.clusterer.put(bytes((InternalMessage.EVENT,)) + body)
+        if self._child.clusterer_mailbox is not None:
+            self._child.clusterer_mailbox.put(bytes((InternalMessage.EVENT,)) + body)
 
     def record_ended_call(self, store: DialogStore, key: bytes) -> None:
         """Add a call to the event history if its dialog has ended.
@@ -162,14 +162,14 @@ class HistoryWriter:
         """
         if self._history is None:
             return
-        payload = store.read(key)[0]
+        payload = store.read_record(key)[0]
         if payload is None or payload[AT_STATE] != DialogState.DELETED:
             return
         if get_u32(payload, AT_FLAGS) & (
             BYES_PENDING | CDR_WRITTEN
         ) or not store.is_responsible_for(payload):
             return
-        if body := log_answered_call(self._history.ring, key, payload, store.rules.node):
+        if body := add_answered_call_to_history(self._history.ring, key, payload, store.rules.node):
             self._replicate_event(body)
         elif self._is_new((key, get_u64(payload, AT_CREATED))):
             event = call_history_event(decode(key, payload))
@@ -190,7 +190,7 @@ class HistoryWriter:
 
 
 def expired_binding_events(
-    aor: bytes, payload: bytes | None, horizon: ExpiryHorizon
+    aor: bytes, payload: bytes | None, horizon: BindingExpiryCutoffs
 ) -> list[HistoryEvent]:
     """Return an expiry event for each expired binding in an address of record's entry."""
     if payload is None or binding_count(payload) < 0:

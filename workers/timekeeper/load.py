@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from proxy.limits import algorithms, counters
-from proxy.limits.feedback import ControllerState, resume, step
+from proxy.limits.feedback import PidControllerState, pid_state_from_drop_rate, run_pid_step
 from proxy.shm import pipe_view
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import FIRST_WORKER_ROW
 from workers.system.kernel_sockets import (
     QUEUES,
-    proc_net_address,
+    format_proc_net_address,
     read_proc_file,
     receive_queue_bytes,
 )
@@ -35,8 +35,8 @@ STAT: Final = Path("/proc/stat")
 class CpuTicks(NamedTuple):
     """Busy and total clock ticks of all CPUs since boot."""
 
-    busy: int
-    total: int
+    busy_ticks: int
+    total_ticks: int
 
 
 def parse_cpu_ticks(text: str) -> CpuTicks:
@@ -50,28 +50,28 @@ def parse_cpu_ticks(text: str) -> CpuTicks:
 
 def cpu_load_between(before: CpuTicks, after: CpuTicks) -> float:
     """Return the CPU load between two readings, from 0 to 1."""
-    total = after.total - before.total
-    return min(max((after.busy - before.busy) / total, 0.0), 1.0) if total > 0 else 0.0
+    total = after.total_ticks - before.total_ticks
+    return min(max((after.busy_ticks - before.busy_ticks) / total, 0.0), 1.0) if total > 0 else 0.0
 
 
 class SystemLoadSampler:
     """Samples system load, adjusts the drop rates of FEEDBACK pipes and expires unused pipes."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self._pipes = child.tables.pipes
         self._child = child
         self._ticks = parse_cpu_ticks(read_proc_file(STAT))
         self._load = 0.0
         self._load_at = 0.0
         self._expire_at = 0.0
-        self._courses: dict[bytes, ControllerState] = {}
+        self._courses: dict[bytes, PidControllerState] = {}
         self.is_needed = False
 
     def tick(self, now: float) -> None:
         """Sample the receive queues and, once a second, the CPU load, if a pipe needs them."""
         if now >= self._expire_at:
             self._expire_at = now + EXPIRE_S
-            self._pipes.expire_idle(int(now * 1_000))
+            self._pipes.remove_idle_pipes(int(now * 1_000))
         if now >= self._load_at:
             self.is_needed = any(
                 pipe_view.has_pipe_with_algorithm(self._pipes, each)
@@ -83,7 +83,7 @@ class SystemLoadSampler:
             self._sample(now)
 
     def _sample(self, now: float) -> None:
-        names = {proc_net_address(listener) for listener in self._child.config.listen.udp}
+        names = {format_proc_net_address(listener) for listener in self._child.config.listen.udp}
         waiting = sum(receive_queue_bytes(read_proc_file(path), names) for path in QUEUES)
         if now >= self._load_at:
             self._load_at = now + LOAD_S
@@ -95,11 +95,11 @@ class SystemLoadSampler:
 
     def update_feedback_pipes(self, load: float, now_ms: int) -> None:
         """Run one controller step for each FEEDBACK pipe and set its drop rate."""
-        gains = pipe_view.get_gains(self._pipes)
-        courses: dict[bytes, ControllerState] = {}
+        gains = pipe_view.get_pid_gains(self._pipes)
+        courses: dict[bytes, PidControllerState] = {}
         for pipe in pipe_view.list_pipes(self._pipes, now_ms, algorithms.FEEDBACK):
-            course = self._courses.get(pipe.name) or resume(gains, pipe.drop_rate)
-            rate, courses[pipe.name] = step(gains, pipe.limit / 100, load, course)
+            course = self._courses.get(pipe.name) or pid_state_from_drop_rate(gains, pipe.drop_rate)
+            rate, courses[pipe.name] = run_pid_step(gains, pipe.limit / 100, load, course)
             pipe_view.set_drop_rate(self._pipes, pipe.name, rate)
         self._courses = courses
 
@@ -112,8 +112,8 @@ SHORT_WINDOW: Final = 60
 class CpuUsage(NamedTuple):
     """Mean CPU usage in percent, over the workers and over all processes."""
 
-    workers: float
-    all: float
+    workers_percent: float
+    all_processes_percent: float
 
 
 class CpuUsageAverage:
@@ -125,7 +125,7 @@ class CpuUsageAverage:
         self._shares: deque[CpuUsage] = deque()
         self._sums = [0.0, 0.0]
 
-    def add(self, share: CpuUsage) -> None:
+    def add_sample(self, share: CpuUsage) -> None:
         """Add a sample, dropping the oldest one if the window is full."""
         gone = self._shares.popleft() if len(self._shares) == self._most else CpuUsage(0.0, 0.0)
         self._shares.append(share)
@@ -151,10 +151,12 @@ def mean(shares: list[float]) -> float:
     return sum(shares) / len(shares) if shares else 0.0
 
 
-class ProcessLoad:
+class ProcessCpuSampler:
     """Samples each process's CPU usage every second and publishes averages up to 10 minutes."""
 
-    def __init__(self, child: Child, time_of: Callable[[int], int] = cpu_time_ns) -> None:
+    def __init__(
+        self, child: ChildProcessContext, time_of: Callable[[int], int] = cpu_time_ns
+    ) -> None:
         self._child = child
         self._time_of = time_of
         self._slots = child.tables.slots
@@ -196,4 +198,4 @@ class ProcessLoad:
         if everybody:
             share_now = CpuUsage(mean(workers), mean(everybody))
             for average in self._averages:
-                average.add(share_now)
+                average.add_sample(share_now)

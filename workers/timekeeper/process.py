@@ -20,23 +20,23 @@ from typing import Final
 from proxy.cluster import destinations
 from proxy.errors import LockTimeout
 from proxy.limits import counters
-from proxy.registrar.expire import ExpiryHorizon, expire_bindings, standalone_horizon
+from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, standalone_expiry_cutoffs
 from proxy.registrar.tombstone_collection import TombstoneCollector
 from proxy.script_tables import table as script_table
 from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import scavenge
+from proxy.shm.repair import reclaim_leaked_slots
 from proxy.shm.table_ids import LOCATION
 from proxy.storage.modes import MIRRORED_MODES
 from proxy.storage.status import persisted_removal_version
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.settings.contents import DESTINATIONS, TABLES
 from workers.timekeeper.dialogs import DialogMaintenance
-from workers.timekeeper.gateways import GatewayMonitor
-from workers.timekeeper.history import HistoryWriter, expired_binding_events
-from workers.timekeeper.load import SAMPLE_S, ProcessLoad, SystemLoadSampler
+from workers.timekeeper.gateways import GatewayHealthMonitor
+from workers.timekeeper.history import EventHistoryWriter, expired_binding_events
+from workers.timekeeper.load import SAMPLE_S, ProcessCpuSampler, SystemLoadSampler
 from workers.timekeeper.sweep_schedule import SweepSchedule
 
 TICK_INTERVAL_S: Final = 1.0
@@ -49,14 +49,14 @@ MAX_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF  # version horizon when nothing has t
 ALARM_S: Final = 60.0  # minimum interval between log lines about the same condition
 
 
-def run(child: Child) -> int:
+def run(child: ChildProcessContext) -> int:
     """Run the timekeeper's periodic tasks until told to stop; return the exit code."""
-    history = HistoryWriter(child)
+    history = EventHistoryWriter(child)
     sweeper = TableSweeper(child, history)
     dialogs = DialogMaintenance(child, history)
-    gateways = GatewayMonitor(child, history)
+    gateways = GatewayHealthMonitor(child, history)
     gauge = SystemLoadSampler(child)
-    load = ProcessLoad(child)
+    load = ProcessCpuSampler(child)
     next_turn = time.monotonic() + TICK_INTERVAL_S
     child.log.debug("timekeeper started")
 
@@ -71,7 +71,7 @@ def run(child: Child) -> int:
             history.tick(now, wall_ms)
             sweeper.tick(now, wall_ms // 1_000)
             dialogs.tick(now, wall_ms)
-        has_gateways = child.config.gateways or child.tables.gateways.generation
+        has_gateways = child.config.gateways or child.tables.gateways.snapshot_generation
         if gauge.is_needed or has_gateways or dialogs.reports_answered_calls:
             return int(SAMPLE_S * 1_000)
         return max(1, ceil(1_000 * (next_turn - time.monotonic())))
@@ -82,20 +82,22 @@ def run(child: Child) -> int:
 class TableSweeper:
     """Removes expired bindings, tombstones and other stale records from the shared tables."""
 
-    def __init__(self, child: Child, history: HistoryWriter | None = None) -> None:
+    def __init__(
+        self, child: ChildProcessContext, history: EventHistoryWriter | None = None
+    ) -> None:
         self._child = child
         self._history = history
         self._table: LocationTable = child.tables.location
         self._counters = child.tables.slots.counters(child.slot)
-        self._replicated = child.config.replicates("location")
+        self._replicated = child.config.is_content_replicated("location")
         self._graves = TombstoneCollector(self._table)
         self._rest = SweepSchedule(child, self._table)
         self._next_at = self._graves_at = 0.0
-        self._alarms = AlarmLogger(child)
+        self._alarms = ErrorCounterLogger(child)
 
     def tick(self, now: float, now_wall: int) -> None:
         """Run the once-per-second sweeps and log any alarms."""
-        recovered = scavenge(self._table, SCAVENGE_SLOTS)
+        recovered = reclaim_leaked_slots(self._table, SCAVENGE_SLOTS)
         self._child.heartbeat_and_yield()
         if recovered:
             self._counters.add(counters.SLOTS_SCAVENGED, recovered)
@@ -103,7 +105,9 @@ class TableSweeper:
             # scavenger.
             self._child.log.debug("table slots reclaimed", slots=recovered)
         dialogs = self._child.tables.dialogs
-        repairs = self._table.repair_count + (0 if dialogs is None else dialogs.repair_count)
+        repairs = self._table.recovered_lock_count + (
+            0 if dialogs is None else dialogs.recovered_lock_count
+        )
         self._counters.set(counters.REPAIRS, repairs)
         self._alarms.tick(now)
         self._child.heartbeat_and_yield()
@@ -112,7 +116,7 @@ class TableSweeper:
             self._next_at = now + max(TICK_INTERVAL_S, period_s) - TICK_INTERVAL_S / 2
             is_over = self._rest.is_sweep_needed(now_wall)
             if is_over:
-                self.sweep(now_wall)
+                self.remove_expired_bindings(now_wall)
             if is_over or now >= self._graves_at:
                 self._graves_at = now + LONGEST_PERIOD_S
                 self.sweep_tombstones(now_wall)
@@ -124,7 +128,7 @@ class TableSweeper:
         """Purge tombstones when they take up too much of the location table."""
         before = self._horizon(now_wall).tombstone_cutoff
         for _ in range(RECORDS_PER_SECOND // TOMBSTONE_BATCH):
-            self._graves.tick(before, TOMBSTONE_BATCH)
+            self._graves.scan_next_batch(before, TOMBSTONE_BATCH)
             self._child.heartbeat_and_yield()
             if not self._graves.is_scanning:
                 break
@@ -145,16 +149,16 @@ class TableSweeper:
         tables = self._child.tables
         me, grace_s = self._child.config.node.id, 0
         if tables.cluster is not None:
-            me, grace_s, _ = tables.cluster.expiry_horizon()
+            me, grace_s, _ = tables.cluster.expiry_cutoffs()
         horizon = me, grace_s, self._replicated_version(TABLES)
         for records in tables.scripts.values():
             try:
-                script_table.sweep_expired(
+                script_table.delete_expired_records(
                     records, horizon, time.time_ns() // 1_000_000, self._child.heartbeat_and_yield
                 )
             except LockTimeout:  # the next sweep finds them again
                 self._counters.add(counters.LOCK_TIMEOUTS)
-            scavenge(records, SCAVENGE_SLOTS)
+            reclaim_leaked_slots(records, SCAVENGE_SLOTS)
 
     def _replicated_version(self, content: str) -> int:
         """Return the version below which every node has all changes to `content`.
@@ -162,20 +166,20 @@ class TableSweeper:
         Purging newer tombstones could bring back entries that have no expiry.
         """
         nodes = self._child.tables.cluster
-        if nodes is None or not self._child.config.replicates(content):
+        if nodes is None or not self._child.config.is_content_replicated(content):
             return MAX_VERSION
-        return min(nodes.settled_version(), nodes.expiry_horizon()[2])
+        return min(nodes.fully_replicated_version(), nodes.expiry_cutoffs()[2])
 
     def expire_lookup_cache(self, now_wall: int) -> None:
         """Remove expired entries from the cache of database lookups."""
-        access = self._child.tables.access
+        access = self._child.tables.access_tables
         if access is None:
             return
         for keys in iter_batches(partial(access.answers.scan_expired, now_wall), SWEEP_BATCH):
             for key in keys:
                 self._expire_cache_entry(access.answers, key, now_wall)
             self._child.heartbeat_and_yield()
-        scavenge(access.answers, SCAVENGE_SLOTS)
+        reclaim_leaked_slots(access.answers, SCAVENGE_SLOTS)
 
     def _expire_cache_entry(self, answers: QueryCacheTable, key: bytes, now_wall: int) -> None:
         stamp = answers.read_with_stamp(key)[1]
@@ -185,7 +189,7 @@ class TableSweeper:
         except LockTimeout:  # the next sweep finds it again
             self._counters.add(counters.LOCK_TIMEOUTS)
 
-    def sweep(self, now_wall: int) -> int:
+    def remove_expired_bindings(self, now_wall: int) -> int:
         """Remove all expired bindings and return how many there were."""
         expired = 0
         horizon = self._horizon(now_wall)
@@ -196,19 +200,19 @@ class TableSweeper:
         self._counters.add(counters.USRLOC_LOCATION_EXPIRES, expired)
         return expired
 
-    def _horizon(self, now_wall: int) -> ExpiryHorizon:
+    def _horizon(self, now_wall: int) -> BindingExpiryCutoffs:
         """Return the cutoffs up to which location records may be purged.
 
         Bindings may be purged once they have expired, and tombstones once every node and database
         has received them.
         """
         config, tables = self._child.config, self._child.tables
-        horizon = standalone_horizon(config.node.id, now_wall)
+        horizon = standalone_expiry_cutoffs(config.node.id, now_wall)
         if tables.cluster is not None and self._replicated:
-            node, grace, before = tables.cluster.expiry_horizon(
+            node, grace, before = tables.cluster.expiry_cutoffs(
                 config.location.sharing_tag.encode()
             )
-            horizon = ExpiryHorizon(node, now_wall, grace, before)
+            horizon = BindingExpiryCutoffs(node, now_wall, grace, before)
         if config.storage.mode in MIRRORED_MODES:
             before = min(
                 horizon.tombstone_cutoff, persisted_removal_version(tables.storage.read(), LOCATION)
@@ -216,7 +220,7 @@ class TableSweeper:
             horizon = horizon._replace(tombstone_cutoff=before)
         return horizon
 
-    def _expire(self, key: bytes, horizon: ExpiryHorizon) -> int:
+    def _expire(self, key: bytes, horizon: BindingExpiryCutoffs) -> int:
         # first, so that it is repeated if this process is killed here
         if self._history is not None:
             for event in expired_binding_events(key, self._table.read(key), horizon):
@@ -228,19 +232,19 @@ class TableSweeper:
             return 0
 
 
-class AlarmLogger:
+class ErrorCounterLogger:
     """Logs errors such as a full table, a full inbox or a corrupt record for the whole node.
 
     Workers only count these errors, because they can occur in floods (R9). This class watches the
     counters and logs each at most once a minute.
     """
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self._slots = child.tables.slots
         self._table: LocationTable = child.tables.location
         self._log = child.log
         self._told: dict[int, tuple[int, float]] = {
-            column: (self._slots.total(column), -ALARM_S)
+            column: (self._slots.counter_total(column), -ALARM_S)
             for column in (
                 counters.TABLE_FULL,
                 counters.TRANSACTIONS_REFUSED,
@@ -256,7 +260,7 @@ class AlarmLogger:
         """Log each alarm counter that has increased since it was last logged."""
         log, table = self._log, self._table
         if refused := self._unreported_increase(counters.TABLE_FULL, now):
-            users, _ = table.gauges()
+            users, _ = table.count_aors_and_bindings()
             room = {"registered": users, "removed": table.count - users}
             log.error("location table full", refused=refused, **room, capacity=table.capacity)
         if refused := self._unreported_increase(counters.TRANSACTIONS_REFUSED, now):
@@ -274,7 +278,7 @@ class AlarmLogger:
 
     def _unreported_increase(self, column: int, now: float) -> int:
         """Return a counter's increase since it was last logged, or 0 if that was too recent."""
-        total = self._slots.total(column)
+        total = self._slots.counter_total(column)
         told, at = self._told[column]
         if total < told:  # it was reset
             told = 0

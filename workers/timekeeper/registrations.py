@@ -29,9 +29,9 @@ from proxy.shm.gateway_table import (
     REGISTRATION_HASH,
     REGISTRATION_STATE,
 )
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import Groups, unique_gateway_entries
-from workers.runtime.internal_messages import InternalMessage, send_to_owner
+from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
 
 REFRESH_MARGIN: Final = 0.1  # fraction of the lifetime left when a registration is refreshed
 RETRY_DELAY_S: Final = 60  # retry delay after a failure
@@ -40,16 +40,16 @@ IN_PROGRESS_TIMEOUT_S: Final = 80
 MAX_REGISTERS_PER_TICK: Final = 50
 
 
-class RegistrationScheduler:
+class OutboundRegisterScheduler:
     """Checks once a second which outbound registrations are due, and starts them."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         self._table = child.tables.gateways
         # by gateway: registrations that may be active
         self._sent: dict[str, GatewayRegistration] = {}
 
-    def run_due(self, groups: Groups, acts: bool, wall: int) -> None:
+    def start_due_registrations(self, groups: Groups, acts: bool, wall: int) -> None:
         """Start the due registrations and unregistrations that this node is responsible for."""
         wanted = {entry.name: entry for entry in unique_gateway_entries(groups) if entry.register}
         for name in self._sent.keys() - wanted.keys():
@@ -69,7 +69,7 @@ class RegistrationScheduler:
 
     def _is_responsible(self, entry: GatewayEntry, acts: bool) -> bool:
         page, tag = self._child.tables.cluster, entry.tag.encode()
-        return page.is_active(tag) if page is not None and page.has_tag(tag) else acts
+        return page.is_active_for_tag(tag) if page is not None and page.has_tag(tag) else acts
 
     def _register(self, entry: GatewayEntry, row: int, wall: int) -> bool:
         """Register with a gateway if that is due or its account changed; return True if so."""
@@ -77,7 +77,7 @@ class RegistrationScheduler:
         is_new = self._table.read_u64(row, REGISTRATION_HASH) != _account_hash(wanted.entry)
         if not is_new and not self._is_due(row, wall):
             return False
-        if before is not None and before.binding != wanted.binding:
+        if before is not None and before.binding_identity != wanted.binding_identity:
             self._unregister_old_account(before)
         has_failed = (
             before is not None and self._table.read_u32(row, REGISTRATION_STATE) in FAILED_STATES
@@ -125,7 +125,7 @@ class RegistrationScheduler:
         self._send_to_worker(before.unregistration._replace(cseq=cseq))
 
     def _registration(self, entry: GatewayEntry) -> GatewayRegistration:
-        started = self._child.tables.slots.row(0).started_at
+        started = self._child.tables.slots.read_row(0).started_at
         call_id = (
             f"register-{started:x}-{entry.name.encode().hex()}@node{self._child.config.node.id}"
         )
@@ -152,7 +152,9 @@ class RegistrationScheduler:
 
     def _send_to_worker(self, wanted: GatewayRegistration) -> bool:
         call_id = wanted.call_id.encode()
-        return send_to_owner(self._child, call_id, InternalMessage.REGISTER, wanted.message)
+        return send_to_call_owner(
+            self._child, call_id, InternalMessage.REGISTER, wanted.encoded_message
+        )
 
 
 def _account_hash(entry: GatewayEntry) -> int:

@@ -8,7 +8,7 @@ from proxy.shm.earliest import NEVER, earliest_expiry
 
 if TYPE_CHECKING:
     from proxy.shm.table import SharedHashTable
-    from workers.runtime.child import Child
+    from workers.runtime.child import ChildProcessContext
 
 BUCKETS: Final = 4_096  # hash buckets scanned per chunk
 
@@ -20,7 +20,7 @@ class SweepSchedule:
     has come.
     """
 
-    def __init__(self, child: Child, table: SharedHashTable) -> None:
+    def __init__(self, child: ChildProcessContext, table: SharedHashTable) -> None:
         self._child = child
         self._table = table
         self._head = -1  # change ring position at the last check
@@ -28,7 +28,7 @@ class SweepSchedule:
 
     def is_sweep_needed(self, now: int) -> bool:
         """Return True if a sweep at `now`, in the table's time unit, may find due records."""
-        head = self._child.tables.changes.head
+        head = self._child.tables.changes.head_position
         if head != self._head:
             self._head, self._due_at = head, -1
             return True

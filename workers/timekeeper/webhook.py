@@ -14,7 +14,7 @@ import orjson
 from proxy.dialog.call_detail import CdrDict, build_cdr, decode_for_json, ms_to_seconds
 from proxy.dialog.decoded import decode
 from proxy.dialog.layout import AT_ANSWERED
-from proxy.dialog.record import is_well_formed
+from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.store import DialogStore
 from proxy.errors import ShmError
@@ -23,16 +23,16 @@ from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import OVERRUN, READ, WAITING
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.in_parts import iter_batches
-from proxy.shm.outbox import ID_BYTES, Outbox
+from proxy.shm.outbox import ID_BYTES, EventOutbox
 from proxy.shm.table_ids import DIALOGS
 from proxy.shm.wanted_events import read_wanted_events
 from proxy.shm.words import get_u64
-from workers.runtime.internal_messages import InternalMessage, send_to_owner
+from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
 from workers.tables.runtime_dir import WEBHOOK_FILE
 from workers.timekeeper.event_files import open_event_file
 
 if TYPE_CHECKING:
-    from workers.runtime.child import Child
+    from workers.runtime.child import ChildProcessContext
 
 REOPEN_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
 MAX_OPEN_FAILURES: Final = 12  # failed attempts after which events are dropped
@@ -74,17 +74,17 @@ CALL_STARTED_FIELDS: Final = (
 )
 
 
-class WebhookWriter:
+class WebhookOutboxWriter:
     """Writer of the webhook outbox file."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         self._path = child.config.node.runtime_dir / WEBHOOK_FILE
         self._open_at = 0.0
         self._counters = child.tables.slots.counters(child.slot)
         self._failures = 0
         self._refusals = 0  # rejection events since the last tick
-        self.outbox: Outbox | None = None
+        self.outbox: EventOutbox | None = None
         self._policy_events: frozenset[str] = frozenset()
         self._sent_to_policy: dict[str, None] = {}  # event IDs, the oldest first
         self._processed_until_ms = 0  # without an outbox, which would store it
@@ -100,7 +100,7 @@ class WebhookWriter:
             self._open_at = now + REOPEN_DELAY_S
             try:
                 self.outbox = open_event_file(
-                    Outbox, self._path, settings.queue_bytes, self._child.log.error
+                    EventOutbox, self._path, settings.queue_bytes, self._child.log.error
                 )
             except ShmError as error:  # the previous version's timekeeper may still be writing
                 self._failures += 1
@@ -116,7 +116,7 @@ class WebhookWriter:
         is_open = self.outbox is not None or not self._child.config.webhook.url
         return is_open or self._failures > MAX_OPEN_FAILURES
 
-    def is_subscribed(self, name: str) -> bool:
+    def is_subscribed_to_event(self, name: str) -> bool:
         """Return True if the webhook or the policy subscribes to this event type."""
         return name in self._policy_events or self._is_for_webhook(name)
 
@@ -141,12 +141,12 @@ class WebhookWriter:
     @property
     def reports_calls(self) -> bool:
         """True if the webhook or the policy subscribes to any call event."""
-        return any(map(self.is_subscribed, CALL_EVENTS))
+        return any(map(self.is_subscribed_to_event, CALL_EVENTS))
 
     def queue_event(self, event: HistoryEvent) -> None:
         """Queue a local history event for the webhook, if it subscribes to that type."""
         name, fields = EVENT_FORMATS.get(event.kind, ("", {}))
-        if not self.is_subscribed(name):
+        if not self.is_subscribed_to_event(name):
             return
         self._refusals += event.code > 0
         if event.code and self._refusals > MAX_REJECTIONS_PER_TICK:
@@ -172,9 +172,9 @@ class WebhookWriter:
         name = "call_ended" if detail["answer"] else "call_failed"
         # the answer may not have been reported yet
         is_new = answered_ms > self.processed_until_ms - LATE_MS
-        if answered_ms and is_new and self.is_subscribed("call_started"):
+        if answered_ms and is_new and self.is_subscribed_to_event("call_started"):
             self.queue_call_started(detail, answered_ms)
-        if self.is_subscribed(name):
+        if self.is_subscribed_to_event(name):
             self._add(name, str(detail["did"]).encode(), at_ms, detail)
 
     def _add(self, name: str, what: bytes, at_ms: int, data: CdrDict) -> None:
@@ -194,13 +194,15 @@ class WebhookWriter:
                 del self._sent_to_policy[next(iter(self._sent_to_policy))]
             # One worker gets all events of a call or a user, and so gets them in order.
             key = str(data.get("call_id") or data.get("aor") or "").encode()
-            send_to_owner(self._child, key, InternalMessage.POLICY_EVENT, orjson.dumps(told))
+            send_to_call_owner(self._child, key, InternalMessage.POLICY_EVENT, orjson.dumps(told))
 
 
 class AnsweredCallReporter:
     """Detects answered calls from the change ring (R10), so workers need not report them."""
 
-    def __init__(self, child: Child, store: DialogStore, writer: WebhookWriter) -> None:
+    def __init__(
+        self, child: ChildProcessContext, store: DialogStore, writer: WebhookOutboxWriter
+    ) -> None:
         self._child = child
         self._store = store
         self._writer = writer
@@ -214,7 +216,7 @@ class AnsweredCallReporter:
     @property
     def is_enabled(self) -> bool:
         """True if the webhook subscribes to `call_started` events."""
-        return self._writer.is_subscribed("call_started")
+        return self._writer.is_subscribed_to_event("call_started")
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Report the calls answered since the last tick."""
@@ -228,7 +230,7 @@ class AnsweredCallReporter:
         self._since_ms = (self._writer.processed_until_ms or wall_ms) - LATE_MS
         self._told = {key: at for key, at in self._told.items() if at >= self._since_ms}
         if not (is_whole and self._check_changes(now)):
-            self._reader.resume()
+            self._reader.skip_to_ring_head()
             for records in iter_batches(self._store.table.scan, SCAN_BATCH):
                 for key, payload in records:
                     self._report_if_answered(key, payload)
@@ -241,7 +243,7 @@ class AnsweredCallReporter:
         ring = self._reader.ring
         changed: dict[bytes, None] = {}
         for _ in range(MAX_CHANGES_PER_TICK):
-            state = self._reader.advance(int(now * 1_000))
+            state = self._reader.read_next_entry(int(now * 1_000))
             if state == WAITING:
                 break
             if state == OVERRUN or (state != READ and ring.table == DIALOGS):
@@ -249,11 +251,11 @@ class AnsweredCallReporter:
             if ring.table == DIALOGS:
                 changed[ring.key] = None
         for key in changed:
-            self._report_if_answered(key, self._store.read(key)[0])
+            self._report_if_answered(key, self._store.read_record(key)[0])
         return True
 
     def _report_if_answered(self, key: bytes, payload: bytes | None) -> None:
-        if payload is None or not is_well_formed(payload) or is_dialog_tombstone(payload):
+        if payload is None or not is_record_well_formed(payload) or is_dialog_tombstone(payload):
             return
         answered_ms = get_u64(payload, AT_ANSWERED)
         is_late = answered_ms < self._since_ms or self._told.get(key) == answered_ms

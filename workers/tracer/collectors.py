@@ -44,7 +44,7 @@ class TraceCollector:
     def poll(self, now: float) -> None:
         """Maintain the connection and flush queued packets; the base class does nothing."""
 
-    def open(self) -> socket.socket:
+    def create_socket(self) -> socket.socket:
         """Create a non-blocking socket for this collector."""
         sock = socket.socket(*self.kind)
         sock.setblocking(False)
@@ -57,7 +57,7 @@ class TraceCollector:
             self.sock = None
 
 
-class DatagramCollector(TraceCollector):
+class UdpHepCollector(TraceCollector):
     """Trace collector that receives HEP packets over UDP."""
 
     def __init__(self, trace: Trace) -> None:
@@ -71,7 +71,7 @@ class DatagramCollector(TraceCollector):
         for _ in range(2):
             try:
                 if self.sock is None:
-                    self.sock = self.open()
+                    self.sock = self.create_socket()
                     self.sock.connect(self.address)
                 self.sock.send(packet)
                 return
@@ -86,7 +86,7 @@ class DatagramCollector(TraceCollector):
                 return
 
 
-class StreamCollector(TraceCollector):
+class TcpHepCollector(TraceCollector):
     """Trace collector that receives HEP packets over TCP."""
 
     def __init__(self, trace: Trace, now: float) -> None:
@@ -124,7 +124,7 @@ class StreamCollector(TraceCollector):
         if now < self.try_at:
             return
         if self.sock is None:
-            self.sock = self.open()
+            self.sock = self.create_socket()
         found = self.sock.connect_ex(self.address)
         if found in CONNECTED:
             self.is_up = True
@@ -160,12 +160,12 @@ class StreamCollector(TraceCollector):
         self.try_at = now + (ON_DEMAND_RETRY_S if self.trace.ends_at else RECONNECT_S)
 
 
-def create_collector(trace: Trace, now: float) -> TraceCollector:
+def create_trace_collector(trace: Trace, now: float) -> TraceCollector:
     """Create the collector that matches a trace's address: TCP, UDP or the status page."""
     if trace.collector.startswith("tcp:"):
-        return StreamCollector(trace, now)
+        return TcpHepCollector(trace, now)
     return (
         TraceCollector(trace)
         if trace.collector == STATUS_PAGE_COLLECTOR
-        else DatagramCollector(trace)
+        else UdpHepCollector(trace)
     )

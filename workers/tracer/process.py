@@ -27,11 +27,11 @@ from proxy.tracing.traces import (
 )
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
 from workers.runtime.periodic_loop import run_periodic_loop
-from workers.tracer.collectors import TraceCollector, create_collector
-from workers.tracer.trace_store import TraceStore
+from workers.tracer.collectors import TraceCollector, create_trace_collector
+from workers.tracer.trace_store import TracedMessageRecorder
 
 if TYPE_CHECKING:
-    from workers.runtime.child import Child, Commit
+    from workers.runtime.child import ChildProcessContext, Commit
 
 BATCH: Final = 500  # messages per loop iteration
 BATCH_INTERVAL_MS: Final = 20  # time for messages to accumulate
@@ -42,7 +42,7 @@ CONFIGURED_TRACE_BIT: Final = 0  # the bit of [trace] hep
 V6: Final = 10  # first byte of an IPv6 sockaddr (AF_INET6)
 
 
-def run(child: Child) -> int:
+def run(child: ChildProcessContext) -> int:
     """Run the tracer until told to stop; return the exit code."""
     tracer = Tracer(child)
     child.heartbeat()
@@ -53,7 +53,7 @@ def run(child: Child) -> int:
 class Tracer:
     """Manages this node's active traces and forwards traced messages to their collectors."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         self._page, self._ring = child.tables.traces, child.tables.traced
         self._counters = child.tables.slots.counters(child.slot)
@@ -63,18 +63,18 @@ class Tracer:
         # left by a previous tracer, whose TCP connections are gone
         for trace in decode_traces(self._page.read()):
             if trace.ends_at and trace.collector.startswith(("udp:", STATUS_PAGE_COLLECTOR)):
-                self._collectors[trace.number] = create_collector(trace, time.monotonic())
+                self._collectors[trace.number] = create_trace_collector(trace, time.monotonic())
                 self._last = trace.number
-        self._memory = TraceStore(child)
+        self._memory = TracedMessageRecorder(child)
         self._set_configured_collector(child.config.trace.hep)
         child.prepare = self._prepare
 
     @property
     def _revision(self) -> bytes:
         """The current configuration revision; `mode=off` lasts until the revision changes."""
-        return b"%d" % self._child.revision_board.active(self._child.slot)
+        return b"%d" % self._child.revision_board.get_active_revision(self._child.slot)
 
-    def _prepare(self, child: Child) -> Commit:
+    def _prepare(self, child: ChildProcessContext) -> Commit:
         wanted = child.config.trace.hep
 
         def commit() -> None:
@@ -145,7 +145,7 @@ class Tracer:
         return number
 
     def _begin(self, trace: Trace, now: float) -> None:
-        self._collectors[trace.number] = create_collector(trace, now)
+        self._collectors[trace.number] = create_trace_collector(trace, now)
         self._child.log.notice("trace started", name=trace.name, collector=trace.collector)
         self._publish()
 
@@ -166,7 +166,7 @@ class Tracer:
             del self._collectors[CONFIGURED_TRACE_BIT]
         if wanted is not None and self._is_on and CONFIGURED_TRACE_BIT not in self._collectors:
             trace = Trace(CONFIGURED_TRACE_BIT, CONFIGURED_TRACE_NAME, wanted)
-            self._collectors[CONFIGURED_TRACE_BIT] = create_collector(trace, time.monotonic())
+            self._collectors[CONFIGURED_TRACE_BIT] = create_trace_collector(trace, time.monotonic())
         self._publish()
 
     def _publish(self) -> None:

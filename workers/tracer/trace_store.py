@@ -6,9 +6,9 @@ from typing import Final
 
 from proxy.errors import ShmError, ShmUnavailable
 from proxy.sip.address import address_from_sockaddr
-from proxy.sip.scanner import find_call_id
+from proxy.sip.scanner import find_call_id_offsets
 from proxy.tracing.message_store import TracedMessage, TracedMessageStore
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
 
 FILE_BYTES: Final = 16 << 20
@@ -17,10 +17,10 @@ EXPIRE_BATCH: Final = 1_000
 HOUR_US: Final = 3_600_000_000
 
 
-class TraceStore:
+class TracedMessageRecorder:
     """Stores traced messages for the history's retention time, in a file created on demand."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         self._path = child.config.node.runtime_dir / TRACED_MESSAGES_FILE
         self._file: TracedMessageStore | None = None
@@ -35,7 +35,7 @@ class TraceStore:
             return
         if self._file is None and not self._has_failed:
             self._open()
-        found = find_call_id(message)
+        found = find_call_id_offsets(message)
         if self._file is None or found <= 0:
             return
         here, there = address_from_sockaddr(source).hostport, address_from_sockaddr(to).hostport

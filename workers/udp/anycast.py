@@ -25,21 +25,21 @@ from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import restore_hiding_parameters
 from proxy.errors import SipherdError
 from proxy.features.stored_requests.request_store import stored_request_key
-from proxy.features.topology_hiding.b2bua_tags import decode_tag
+from proxy.features.topology_hiding.b2bua_tags import decode_b2bua_tag
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.features.topology_hiding.requests import unhide_request
 from proxy.limits.counters import INBOX_FULL
 from proxy.shm.words import get_u16, get_u32
 from proxy.sip.message import Message, parse
-from proxy.sip.patching import reason_lines
+from proxy.sip.patching import reason_header_lines
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM, AnycastDatagram
-from workers.runtime.internal_messages import CLUSTERER, send_internal
+from workers.runtime.internal_messages import CLUSTERER, send_internal_message
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
     from proxy.dialog.dialog import Dialog
-    from workers.runtime.child import Child
+    from workers.runtime.child import ChildProcessContext
 
 RESPONSE: Final = b"SIP/2.0 "
 INVITE_RELATED_METHODS: Final = (b"CANCEL ", b"ACK ", b"INVITE ")
@@ -62,7 +62,7 @@ NONCE_NODE_PATTERN: Final = re.compile(
 class AnycastRouter:
     """Decides which anycast node owns a datagram, before this node processes it."""
 
-    def __init__(self, child: Child, worker: WorkerContext) -> None:
+    def __init__(self, child: ChildProcessContext, worker: WorkerContext) -> None:
         self.child = child
         self.worker = worker
         self.node_id = child.config.node.id
@@ -76,19 +76,23 @@ class AnycastRouter:
         own_end = len(b"%d" % self.node_id + BRANCH_PARAM)
         self.vias = [via[5:-own_end] for via in self.worker.identity.vias]
 
-    def takes(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
+    def divert_if_not_local(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
         """Pass a received datagram to the anycast node that owns it, if that is another node.
 
         Return True if this node must not process the datagram now: it was passed on, or it is held
         until its owner is known.
         """
         is_response = data.startswith(RESPONSE)
-        node = self._response_owner(listener, data) if is_response else self.request_owner(data)
+        node = (
+            self._response_owner(listener, data)
+            if is_response
+            else self.find_request_owner_node(data)
+        )
         if node in (0, self.node_id):
             return False
         stray = AnycastDatagram(listener, sockaddr, data)
         if node == OWNER_UNKNOWN:
-            return HeldRequest(self, stray).hold()
+            return RequestAwaitingDialog(self, stray).start_waiting()
         return self.send_to_node(node, stray)
 
     def send_to_node(self, node: int, stray: AnycastDatagram) -> bool:
@@ -96,21 +100,21 @@ class AnycastRouter:
         one.
         """
         message = node.to_bytes(2, "little") + stray.encode()
-        return send_internal(self.child, CLUSTERER, ANYCAST_DATAGRAM, message)
+        return send_internal_message(self.child, CLUSTERER, ANYCAST_DATAGRAM, message)
 
-    def broadcast_copy(self, data: bytes) -> None:
+    def broadcast_copy_to_peers(self, data: bytes) -> None:
         """Send a copy of a SIP message to all other anycast nodes.
 
         This is done for a request that is waiting on this node, and for a duplicate response.
         """
-        if not send_internal(self.child, CLUSTERER, ANYCAST_COPY, data):
+        if not send_internal_message(self.child, CLUSTERER, ANYCAST_COPY, data):
             self.worker.counters.add(INBOX_FULL, 1)
 
-    def on_copy(self, told: bytes) -> None:
+    def on_copy_from_peer(self, told: bytes) -> None:
         """Handle a copy from another node: an INVITE that it holds, a CANCEL or a response."""
         message = parse(told[2:])
         if not message.is_request:
-            self.worker.layer.receive(message, self.worker.now)
+            self.worker.layer.match_received_message(message, self.worker.now)
             return
         if message.method == "CANCEL":
             self._on_remote_cancel(message)
@@ -124,8 +128,8 @@ class AnycastRouter:
         invite = self.worker.layer.find_cancelled_invite(cancel)
         fork = invite.user.context if invite and isinstance(invite.user, ServerRequest) else None
         if fork is not None and not fork.final_status:
-            fork.cancel_reason = reason_lines(cancel)
-            fork.end_silently(CANCELLED, self.worker.now)
+            fork.cancel_reason = reason_header_lines(cancel)
+            fork.end_without_response(CANCELLED, self.worker.now)
 
     def _response_owner(self, listener: int, response: bytes) -> int:
         """Return the ID of the node named in a response's Via, or 0 if there is none."""
@@ -136,7 +140,7 @@ class AnycastRouter:
         digits = response[at + len(via) : at + len(via) + MAX_NODE_ID_DIGITS + 1].partition(b";")[0]
         return int(digits) if digits.isdigit() and len(digits) <= MAX_NODE_ID_DIGITS else 0
 
-    def request_owner(self, request: bytes) -> int:
+    def find_request_owner_node(self, request: bytes) -> int:
         """Return the node that owns a request: 0 for any node, `OWNER_UNKNOWN` if not known yet."""
         try:
             node = self._invite_owner(request) if request.startswith(INVITE_RELATED_METHODS) else 0
@@ -157,7 +161,7 @@ class AnycastRouter:
             return False
         names_us = TOPOLOGY_HIDING_PARAM in restore_hiding_parameters(
             message.request_uri
-        ) or decode_tag(self.worker.signer, message.to_tag)
+        ) or decode_b2bua_tag(self.worker.signer, message.to_tag)
         return bool(names_us) and unhide_request(self.worker, message) is None
 
     def _invite_owner(self, request: bytes) -> int:
@@ -181,7 +185,7 @@ class AnycastRouter:
             )
             return node or (OWNER_UNKNOWN if self._awaits_dialog(message) else 0)
         by_owner = found.state in (DialogState.EARLY, DialogState.DELETED)
-        return get_u16(found.payload, AT_OWNER if by_owner else AT_NODE)
+        return get_u16(found.encoded_record, AT_OWNER if by_owner else AT_NODE)
 
     def _awaits_dialog(self, message: Message) -> bool:
         """Return True if a CANCEL or re-INVITE must belong to a call that is not known here yet."""
@@ -192,7 +196,7 @@ class AnycastRouter:
         )
 
 
-class HeldRequest(TimerOwner):
+class RequestAwaitingDialog(TimerOwner):
     """A request that arrived before its dialog was replicated, held until that happens."""
 
     def __init__(self, siblings: AnycastRouter, stray: AnycastDatagram) -> None:
@@ -203,7 +207,7 @@ class HeldRequest(TimerOwner):
         if stray.data.startswith(b"CANCEL "):  # an INVITE is only announced after waiting this long
             self.most_looks += round(siblings.worker.trying_after / OWNER_POLL_S)
 
-    def hold(self) -> bool:
+    def start_waiting(self) -> bool:
         """Start holding the request; return False if too many are already held."""
         if self.siblings.held_count >= MAX_HELD_REQUESTS:
             return False
@@ -218,7 +222,7 @@ class HeldRequest(TimerOwner):
 
     def on_timer(self, timer: int, now: float) -> None:
         """Pass the request to its owner once known, or to this node after the last check."""
-        node = self.siblings.request_owner(self.stray.data)
+        node = self.siblings.find_request_owner_node(self.stray.data)
         if node == OWNER_UNKNOWN and self.looks < self.most_looks:
             self._schedule_check(now)
             return
@@ -228,7 +232,7 @@ class HeldRequest(TimerOwner):
 
 def _is_initial_ack(message: Message, call: Dialog) -> bool:
     """Return True if a message is the caller's ACK for the 2xx to the initial INVITE."""
-    first = get_u32(call.payload, AT_INVITE_CSEQ)
+    first = get_u32(call.encoded_record, AT_INVITE_CSEQ)
     return message.method == "ACK" and call.from_caller and message.cseq == first
 
 
@@ -239,13 +243,13 @@ def _nonce_issuer(request: bytes) -> int:
 
 
 def setup_anycast_router(
-    child: Child, worker: WorkerContext, before: AnycastRouter | None = None
+    child: ChildProcessContext, worker: WorkerContext, before: AnycastRouter | None = None
 ) -> AnycastRouter | None:
     """Set up anycast routing, reusing `before` on a reload; return None without anycast."""
     if not child.config.cluster.anycast:
         return None
     siblings = before or AnycastRouter(child, worker)
     siblings.update_via_prefixes()
-    worker.send_to_anycast_peers = siblings.broadcast_copy
-    worker.internal_messages[ANYCAST_COPY] = siblings.on_copy
+    worker.send_to_anycast_peers = siblings.broadcast_copy_to_peers
+    worker.internal_messages[ANYCAST_COPY] = siblings.on_copy_from_peer
     return siblings

@@ -20,7 +20,7 @@ from proxy.core.pending import Pending, TimedOut
 from proxy.errors import ShmError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
-from proxy.features.auth.nonce import Nonces
+from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER, URIS, Field
 from proxy.features.policy_tools.dialplan import Dialplan
@@ -28,8 +28,8 @@ from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.shm.row_page import Row, pack_row_chunk, unpack_rows
 from proxy.storage.queries import QueryKind, QueryStatus
 from proxy.transaction.timers import TimerOwner
-from workers.runtime.child import Child
-from workers.runtime.internal_messages import InternalMessage, send_internal
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.worker_sync import confirm_sync
 from workers.settings.phones import AuthSettings
 from workers.settings.routing_rules import build_auth_rules
@@ -59,11 +59,15 @@ HASHES_SECONDS: Final = 300.0  # interval between checks of which digest hashes 
 StorageQueryFunction = Callable[[int, list[Field], Pending], None]
 
 
-class DatabaseLists:
+class DatabaseListLoader:
     """The domain, address and dialplan lists: loaded by one worker and applied by all."""
 
     def __init__(
-        self, child: Child, tables: AccessTables, worker: WorkerContext, ask: StorageQueryFunction
+        self,
+        child: ChildProcessContext,
+        tables: AccessTables,
+        worker: WorkerContext,
+        ask: StorageQueryFunction,
     ) -> None:
         self.child = child
         self.tables = tables
@@ -87,13 +91,13 @@ class DatabaseLists:
         self.is_serving = True
         for number in LIST_KINDS:
             if self.worker.now >= self.load_at[number]:
-                self.load(number)
+                self.query_list(number)
         if self.worker.now >= self.next_hash_query_at:
             self.query_digest_algorithms()
-        self.refresh()
+        self.apply_published_lists()
 
     @property
-    def is_complete(self) -> bool:
+    def is_initial_load_done(self) -> bool:
         """True once all data needed to handle requests is loaded, or all databases are down."""
         status = orjson.loads(self.child.tables.storage.read() or b"{}")
         if all(database["state"] == "down" for database in status.get("databases", ())):
@@ -138,10 +142,10 @@ class DatabaseLists:
         if self.hashes is not None and Authentication in self.worker.features:
             self.worker.features[Authentication].set_available_hashes(self.hashes)
 
-    def refresh(self) -> None:
+    def apply_published_lists(self) -> None:
         """Apply any lists that have been published since the last check."""
         for number in LIST_KINDS:
-            page, place = self.tables.locate_list(number)
+            page, place = self.tables.locate_row_list(number)
             is_new = page.generation(place) != self.seen[number]
             if is_new and number not in self.being_applied:
                 self._run_in_steps(self._apply_list(number))
@@ -155,13 +159,13 @@ class DatabaseLists:
         def on_result(_result: Any) -> None:
             StepwiseTask(self.worker, self._sync(reply_address)).on_timer(0, self.worker.now)
 
-        self.ask(QueryKind.SUBSCRIBER, [b"", b""], ListQuery(on_result))
+        self.ask(QueryKind.SUBSCRIBER, [b"", b""], PendingListQuery(on_result))
 
     def _sync(self, reply_address: bytes) -> Iterator[None]:
-        self.refresh()
+        self.apply_published_lists()
         while self.publishing or self.being_applied:
             yield
-            self.refresh()
+            self.apply_published_lists()
         confirm_sync(self.child, reply_address)
 
     def _run_in_steps(self, steps: Iterator[None]) -> None:
@@ -172,7 +176,7 @@ class DatabaseLists:
             for _ in steps:
                 pass
 
-    def reload_all(self) -> None:
+    def reload_all_lists(self) -> None:
         """Query all lists (domains, addresses, dialplan) from the database again.
 
         The current domain list is first applied to the worker's newly created objects.
@@ -182,12 +186,12 @@ class DatabaseLists:
         self.next_hash_query_at = self.worker.now
         if self.child.first:
             self.load_at = dict.fromkeys(LIST_KINDS, self.worker.now)
-        self.refresh()
+        self.apply_published_lists()
 
-    def load(self, number: int) -> None:
+    def query_list(self, number: int) -> None:
         """Query the database for a list, and schedule a retry in case no result arrives."""
         self.load_at[number] = self.worker.now + RETRY_SECONDS
-        self.ask(LIST_KINDS[number], [], ListQuery(partial(self.on_list_loaded, number)))
+        self.ask(LIST_KINDS[number], [], PendingListQuery(partial(self.on_list_loaded, number)))
 
     def on_list_loaded(self, number: int, fetched: Any) -> None:
         """Handle the result of a list query: rows, a failure or a timeout."""
@@ -195,14 +199,14 @@ class DatabaseLists:
             self.load_at[number] = self.worker.now + LATE_SECONDS
         if fetched and fetched.status == QueryStatus.FAILED:
             self.load_at[number] = self.worker.now + MISSING_TABLE_RETRY_S
-            page, place = self.tables.locate_list(number)
+            page, place = self.tables.locate_row_list(number)
             if not page.generation(place):
-                page.publish(place, [])  # a missing table counts as an empty list
+                page.publish_rows(place, [])  # a missing table counts as an empty list
         if fetched and fetched.status == QueryStatus.ANSWERED:
             self.load_at[number] = float("inf")
-            self._run_in_steps(self.publish(number, fetched.rows))
+            self._run_in_steps(self.publish_list(number, fetched.rows))
 
-    def publish(self, number: int, rows: list[Row]) -> Iterator[None]:
+    def publish_list(self, number: int, rows: list[Row]) -> Iterator[None]:
         """Publish a list to all workers, in steps, unless a newer load was published first."""
         reading = self.load_count = self.load_count + 1
         data = [len(rows).to_bytes(4, "little")]
@@ -215,15 +219,15 @@ class DatabaseLists:
             return
         self.published[number] = reading
         try:
-            page, place = self.tables.locate_list(number)
-            page.publish_packed(place, b"".join(data))
+            page, place = self.tables.locate_row_list(number)
+            page.publish_encoded_rows(place, b"".join(data))
         except ShmError as error:
             self.child.log.error("list too long", reason=error)
 
     def _apply_list(self, number: int) -> Iterator[None]:
         """Apply a published list to this worker, in steps."""
-        page, place = self.tables.locate_list(number)
-        found = page.read_packed(place)
+        page, place = self.tables.locate_row_list(number)
+        found = page.read_encoded_rows(place)
         if found is None:
             return  # it is being published right now
         generation, data = found
@@ -236,7 +240,7 @@ class DatabaseLists:
             if number == ADDRESSES_LIST:
                 rules = self.worker.features[AddressGroups]
             self.being_applied.add(number)
-            yield from rules.replace_in_steps(unpack_rows(data))
+            yield from rules.replace_rules_in_steps(unpack_rows(data))
             self.being_applied.discard(number)
             self.applied_hashes[number] = hash(data)
             if self.child.first:
@@ -266,7 +270,7 @@ class StepwiseTask(TimerOwner):
             return
 
 
-class ListQuery(Pending):
+class PendingListQuery(Pending):
     """Pending query for a database list, which also accepts a late result."""
 
     def __init__(self, loaded: Callable[[Any], None]) -> None:
@@ -293,10 +297,10 @@ class CallbackWaiter:
 
 
 def setup_database_access(
-    child: Child, worker: WorkerContext, ask: StorageQueryFunction
-) -> DatabaseLists | None:
+    child: ChildProcessContext, worker: WorkerContext, ask: StorageQueryFunction
+) -> DatabaseListLoader | None:
     """Set up a worker's user lookup, authentication and lists; None if no database is used."""
-    tables = child.tables.access
+    tables = child.tables.access_tables
     if tables is None:
         return None
     settings = child.config.auth
@@ -307,26 +311,28 @@ def setup_database_access(
 
     ask_policy = PolicyPasswords(worker, ask_kind).send_query
     worker.features[UserLookup] = UserLookup(
-        worker, answers, ask_policy, partial(broadcast_credentials, child)
+        worker, answers, ask_policy, partial(broadcast_credentials_result, child)
     )
     if tables.nonces is not None:
         rules, nonces = auth_rules_for_child(child), create_nonces(child, settings)
         worker.features[Authentication] = Authentication(
             rules, nonces, tables.nonces, worker.features[UserLookup]
         )
-    lists = DatabaseLists(child, tables, worker, ask)
+    lists = DatabaseListLoader(child, tables, worker, ask)
     worker.internal_messages[int(InternalMessage.CREDENTIALS)] = worker.features[
         UserLookup
     ].on_worker_notification
-    worker.internal_messages[int(InternalMessage.RELOAD_LIST)] = lambda data: lists.load(data[0])
+    worker.internal_messages[int(InternalMessage.RELOAD_LIST)] = lambda data: lists.query_list(
+        data[0]
+    )
     worker.internal_messages[int(InternalMessage.SYNC_LISTS)] = lists.on_sync
-    lists.refresh()
+    lists.apply_published_lists()
     return lists
 
 
-def apply_auth_settings(child: Child, worker: WorkerContext) -> None:
+def apply_auth_settings(child: ChildProcessContext, worker: WorkerContext) -> None:
     """Apply a new configuration revision's `[auth]` settings to a worker."""
-    tables, settings = child.tables.access, child.config.auth
+    tables, settings = child.tables.access_tables, child.config.auth
     if tables is None:
         return
     users, known = worker.features.get(UserLookup), worker.features.get(Authentication)
@@ -341,9 +347,9 @@ def apply_auth_settings(child: Child, worker: WorkerContext) -> None:
     )
 
 
-def create_nonces(child: Child, settings: AuthSettings) -> Nonces:
+def create_nonces(child: ChildProcessContext, settings: AuthSettings) -> DigestNonceIssuer:
     """Create a worker's nonce generator, whose nonces differ from all other workers'."""
-    return Nonces(
+    return DigestNonceIssuer(
         child.secret,
         child.config.node.id * WORKERS_PER_NODE + child.index,
         lifetime_ms=settings.nonce_lifetime * 1_000,
@@ -352,14 +358,14 @@ def create_nonces(child: Child, settings: AuthSettings) -> Nonces:
     )
 
 
-def auth_rules_for_child(child: Child) -> AuthenticationRules:
+def auth_rules_for_child(child: ChildProcessContext) -> AuthenticationRules:
     """Build the digest authentication rules from the configuration."""
     return build_auth_rules(child.config, child.listeners[0].host)
 
 
-def broadcast_credentials(child: Child, news: bytes) -> None:
+def broadcast_credentials_result(child: ChildProcessContext, news: bytes) -> None:
     """Broadcast the result of a credentials query to the other workers."""
     tables = child.tables
     for worker in tables.places.active_slots():
         if worker != child.index and tables.inboxes[worker] is not None:
-            send_internal(child, worker, InternalMessage.CREDENTIALS, news)
+            send_internal_message(child, worker, InternalMessage.CREDENTIALS, news)

@@ -35,11 +35,11 @@ TIMESPEC: Final = struct.Struct("qq")
 NOTHING: Final = (BlockingIOError, InterruptedError, ConnectionRefusedError)
 
 
-def stops(guard: FloodGuard, sockaddr: bytes, data: bytes) -> bool:
+def is_dropped_by_flood_guard(guard: FloodGuard, sockaddr: bytes, data: bytes) -> bool:
     """Return True if the flood guard drops a datagram; responses are exempt and not counted."""
     if data.startswith(b"SIP/2.0") or not guard.should_drop(source_key_from_sockaddr(sockaddr)):
         return False
-    if guard.may_inspect() and guard.is_exempt(data[:LOOKED_AT]):
+    if guard.admit_emergency_check() and guard.is_emergency_exempt(data[:LOOKED_AT]):
         return False
     guard.count_drop()
     return True
@@ -81,9 +81,11 @@ class DatagramSocket:
         self._full_batches = self._full_batches + 1 if len(found) == limit else 0
         spread = self._full_batches >= BACKLOG
         for _, source, data in found:
-            if self.guard is not None and stops(self.guard, source, data):
+            if self.guard is not None and is_dropped_by_flood_guard(self.guard, source, data):
                 continue
-            if self.siblings is not None and self.siblings.takes(self.listener, source, data):
+            if self.siblings is not None and self.siblings.divert_if_not_local(
+                self.listener, source, data
+            ):
                 continue
             if dispatch.pongs is not None and (pong := parse_ping_response(data)) >= 0:
                 dispatch.pongs.append(pong)
@@ -110,14 +112,14 @@ class DatagramSocket:
             found.append((seconds * 1_000_000_000 + ns, _sockaddr(name), data))
         return found
 
-    def discard(self) -> int:
+    def discard_queued(self) -> int:
         """Discard up to `MOST_DISCARDED` queued datagrams and return how many there were."""
         discarded = 0
         while discarded < MOST_DISCARDED and (found := self._take(BATCH, 0)):
             discarded += len(found)
         return discarded
 
-    def drops(self) -> int:
+    def kernel_drop_count(self) -> int:
         """Return the number of datagrams the kernel dropped because the receive buffer was full."""
         values = self._socket.getsockopt(socket.SOL_SOCKET, SO_MEMINFO, MEMINFO.size)
         return int(MEMINFO.unpack(values)[-1])

@@ -101,13 +101,14 @@ cdef bint is_stopped(FloodGuard guard, const unsigned char *sockaddr, const char
     if not guard.should_drop(source_number(sockaddr)):
         return False
     size = min(size, <size_t>LOOKED_AT)
-    if guard.may_inspect() and guard.is_exempt(PyBytes_FromStringAndSize(data, size)):
+    if guard.admit_emergency_check() and guard.is_emergency_exempt(PyBytes_FromStringAndSize(data,
+        size)):
         return False
     guard.count_drop()
     return True
 
 
-def stops(FloodGuard guard, bytes sockaddr, bytes data):
+def is_dropped_by_flood_guard(FloodGuard guard, bytes sockaddr, bytes data):
     """Return True if `guard` drops this datagram from the sender `sockaddr`."""
     cdef bytes padded = sockaddr + bytes(28)
     return is_stopped(guard, <const unsigned char *>PyBytes_AS_STRING(padded),
@@ -230,7 +231,8 @@ cdef class DatagramSocket:
                                                 self.buffers + i * ROOM, self.incoming[i].msg_len):
                 continue
             data = PyBytes_FromStringAndSize(self.buffers + i * ROOM, self.incoming[i].msg_len)
-            if siblings is not None and siblings.takes(self.listener, self.source_of(i), data):
+            if siblings is not None and siblings.divert_if_not_local(self.listener,
+                self.source_of(i), data):
                 continue
             if pongs is not None and (pong := parse_ping_response(data)) >= 0:
                 pongs.append(pong)
@@ -256,7 +258,7 @@ cdef class DatagramSocket:
         when = <timespec *>CMSG_DATA(control)
         return when.tv_sec * 1000000000 + when.tv_nsec
 
-    def discard(self):
+    def discard_queued(self):
         """Discard up to MOST_DISCARDED queued datagrams and return how many there were."""
         cdef int count = BATCH
         cdef int discarded = 0
@@ -279,7 +281,7 @@ cdef class DatagramSocket:
             self.last_source = PyBytes_FromStringAndSize(<char *>&self.sources[i], size)
         return self.last_source
 
-    def drops(self):
+    def kernel_drop_count(self):
         """Return the number of datagrams the kernel dropped because the receive buffer was full."""
         cdef uint32_t values[MEMINFO_VALUES]
         cdef socklen_t size = sizeof(values)

@@ -29,7 +29,7 @@ cdef class CallDispatcher:
     cdef readonly dict workers_to_wake
     cdef readonly list predecessors
     cdef public list pongs
-    cpdef bint hand_over(self, int listener, bytes sockaddr, bytes data) except *
+    cpdef bint hand_over_stateful_request(self, int listener, bytes sockaddr, bytes data) except *
     @cython.locals(call="uint32_t", owner=int)
     cpdef bint pass_to_owner(
         self, int listener, bytes sockaddr, uint64_t received_ns, bytes data
@@ -39,7 +39,7 @@ cdef class CallDispatcher:
         self, uint32_t call, int listener, bytes sockaddr, uint64_t received_ns, bytes data
     ) except *
     @cython.locals(outcome=int)
-    cdef put(
+    cdef push_to_inbox(
         self, int place, Inbox inbox, int listener, bytes sockaddr, uint64_t received_ns, bytes data
     )
-    cpdef wake(self)
+    cpdef wake_sleeping_workers(self)

@@ -1,9 +1,9 @@
 """Hands each datagram to the inbox of the worker that owns its Call-ID.
 
 Requests that probably need no state stay with the receiving worker, which saves a hand-off and a
-wake-up; if one does need state, `hand_over` passes it on later. Under a backlog they go to their
-owner too, to spread the load. Calls in progress when new workers took over stay with the draining
-worker.
+wake-up; if one does need state, `hand_over_stateful_request` passes it on later. Under a backlog
+they go to their owner too, to spread the load. Calls in progress when new workers took over stay
+with the draining worker.
 """
 
 from __future__ import annotations
@@ -66,22 +66,22 @@ class CallDispatcher:
         # NAT keepalive responses; None if they are not collected
         self.pongs: list[int] | None = None
 
-    def owns(self, call_id: bytes) -> bool:
+    def owns_call_id(self, call_id: bytes) -> bool:
         """Return True if this worker owns new calls with this Call-ID."""
-        return self.shards.owner(hash_call_id(call_id)) == self.index
+        return self.shards.owning_worker(hash_call_id(call_id)) == self.index
 
     def set_draining_workers(self, predecessors: list[DrainingWorker]) -> None:
         """Set the draining workers, whose remaining calls are still routed to them."""
         self.predecessors = predecessors or None
 
-    def hand_over(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
+    def hand_over_stateful_request(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
         """Pass a request that turned out to need state to the worker that owns its Call-ID.
 
         That worker is woken. Return False if the current worker is the owner.
         """
         if not self.pass_to_owner(listener, sockaddr, 0, data):
             return False
-        self.wake()
+        self.wake_sleeping_workers()
         return True
 
     def pass_to_owner(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> bool:
@@ -91,13 +91,13 @@ class CallDispatcher:
             call, listener, sockaddr, received_ns, data
         ):
             return True
-        owner = self.shards.owner(call)
+        owner = self.shards.owning_worker(call)
         if owner == self.index or owner >= len(self.inboxes):
             return False
         inbox = self.inboxes[owner]
         if inbox is None:
             return False
-        self.put(owner, inbox, listener, sockaddr, received_ns, data)
+        self.push_to_inbox(owner, inbox, listener, sockaddr, received_ns, data)
         return True
 
     def pass_to_draining_worker(
@@ -105,14 +105,14 @@ class CallDispatcher:
     ) -> bool:
         """Pass a datagram to the draining worker that has its call; return False if none has."""
         for each in self.predecessors or ():
-            if each.calls.has(call):
+            if each.calls.contains_call(call):
                 number = listener if listener >= FIRST_STREAM_LISTENER else each.listeners[listener]
                 if number >= 0:
-                    self.put(each.place, each.inbox, number, sockaddr, received_ns, data)
+                    self.push_to_inbox(each.place, each.inbox, number, sockaddr, received_ns, data)
                     return True
         return False
 
-    def put(
+    def push_to_inbox(
         self,
         place: int,
         inbox: Inbox,
@@ -130,6 +130,6 @@ class CallDispatcher:
         if outcome == WAKE:
             self.workers_to_wake[place] = inbox
 
-    def wake(self) -> None:
+    def wake_sleeping_workers(self) -> None:
         """Wake the workers that were asleep when a datagram was put into their inbox."""
         wake_inbox_owners(self.workers_to_wake, self.eventfds)

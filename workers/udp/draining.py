@@ -7,7 +7,7 @@ from proxy.sip.scanner import datagram_call_id_hash
 from proxy.transaction.layer import Outgoing, TransactionLayer
 
 
-class DrainingPublisher:
+class DrainingCallPublisher:
     """Publishes the Call-IDs that an old worker is still handling after being replaced.
 
     The new workers, which now read the sockets, pass datagrams of these calls back to it.
@@ -18,9 +18,9 @@ class DrainingPublisher:
         self.layer = layer
         self.calls: set[int] = set()
         for call in layer.call_id_hashes():
-            self.add(call)
+            self.publish_call(call)
 
-    def add(self, call: int) -> None:
+    def publish_call(self, call: int) -> None:
         """Add a Call-ID hash to the shared set of calls that this draining worker still handles.
 
         If the set is full, the call's messages are recognized by their Via branches instead (R4).
@@ -28,16 +28,16 @@ class DrainingPublisher:
         if call not in self.calls and self.published.add(call):
             self.calls.add(call)
 
-    def publish_outgoing(self, outbox: list[Outgoing]) -> None:
+    def publish_outgoing_calls(self, outbox: list[Outgoing]) -> None:
         """Publish the Call-IDs of outgoing messages before the messages are sent.
 
         Their responses are then passed back to this draining worker.
         """
         for data, _, _, transaction in outbox:
             if transaction is not None:
-                self.add(transaction.call_id_hash or datagram_call_id_hash(data))
+                self.publish_call(transaction.call_id_hash or datagram_call_id_hash(data))
 
-    def sweep(self) -> None:
+    def unpublish_finished_calls(self) -> None:
         """Unpublish the calls that have no transactions left."""
         ended = self.calls - self.layer.call_id_hashes()
         for call in ended:

@@ -19,7 +19,7 @@ cdef double LONG_ITERATION_S
 cdef Py_ssize_t MIN_BATCH
 
 @cython.final
-cdef class EventLoop:
+cdef class WorkerEventLoop:
     cdef readonly ProxyCore core
     cdef readonly WorkerContext worker
     cdef readonly TransactionLayer layer
@@ -62,7 +62,7 @@ cdef class EventLoop:
     cdef _gather_pongs(self, Py_ssize_t count, bint more)
     @cython.locals(count=Py_ssize_t, received=Py_ssize_t, now=double, most_ns="long long",
                    reading=list)
-    cdef Py_ssize_t receive(self, long long now_ns, list batch) except -1
+    cdef Py_ssize_t receive_batch(self, long long now_ns, list batch) except -1
     cdef _record_queue_delay(self, long long waited_ns, bint is_full)
     @cython.locals(before=double, took=double)
     cdef _adapt_batch_size(self, bint is_full)
@@ -77,11 +77,11 @@ cdef class EventLoop:
     cdef _discard_stale_datagrams(self, double stood_still)
     cpdef run_timers(self, double now)
     @cython.locals(outbox=list, datagrams=list, failed=list)
-    cpdef flush(self)
+    cpdef send_outbox(self)
     @cython.locals(transaction=Transaction)
     cpdef on_send_failures(self, list failed)
     @cython.locals(ready=list, others=list, event=tuple)
     cpdef list wait_for_events(self, object poll)
     @cython.locals(wait=double)
-    cpdef double poll_timeout(self) except *
+    cpdef double poll_timeout_s(self) except *
 

@@ -35,8 +35,8 @@ from workers.udp.traffic import TrafficStats
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket, Incoming
     from workers.udp.dispatch import CallDispatcher
-    from workers.udp.draining import DrainingPublisher
-    from workers.udp.resolver import Resolver
+    from workers.udp.draining import DrainingCallPublisher
+    from workers.udp.resolver import DnsResolver
 
 Event = tuple[int, int]  # a descriptor and its epoll event mask
 
@@ -54,7 +54,7 @@ LOGGED_MESSAGE_BYTES = 80  # bytes of a message shown in the log
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
 
-class EventLoop:
+class WorkerEventLoop:
     """A UDP worker's event loop: receives from sockets and inbox, runs the core, sends."""
 
     def __init__(
@@ -65,7 +65,7 @@ class EventLoop:
         inbox: Inbox,
         wake_fd: int,
         readers: ChangeRingReaders,
-        resolver: Resolver,
+        resolver: DnsResolver,
     ) -> None:
         self.core = core
         self.worker = core.worker
@@ -107,7 +107,7 @@ class EventLoop:
         self.pongs = 0  # NAT keepalive responses not yet processed by the pinger
         self.may_nap = False  # only NAT keepalive responses arrived, and more will follow
         # set while draining: publishes calls before sending
-        self.draining_publisher: DrainingPublisher | None = None
+        self.draining_publisher: DrainingCallPublisher | None = None
         self.batch_size = BATCH  # current batch size
         self.cpu_time_at_full_batch = 0.0  # CPU time after the last full batch
 
@@ -123,7 +123,7 @@ class EventLoop:
             )
         self.last_iteration_at = self.worker.now
         batch: list[Incoming] = []
-        count = self.receive(received_ns, batch)
+        count = self.receive_batch(received_ns, batch)
         more = self.backlog_ns > 0
         handed_in = self.inbox.pop_batch(self.batch_size)
         if handed_in:
@@ -144,15 +144,15 @@ class EventLoop:
             return more  # only keepalive responses or handed-off datagrams: nothing to do
         self.timers_run_at = self.worker.now
         if handed_in:
-            self.traffic.received(handed_in)
+            self.traffic.count_received(handed_in)
             self.core.receive_batch(handed_in)
         if batch:
-            self.traffic.received(batch)
+            self.traffic.count_received(batch)
             self.core.receive_batch(batch)
         self.run_timers(self.worker.now)
         self.readers.wake()
         if self.layer.outbox:
-            self.flush()
+            self.send_outbox()
         if count or handed_in:
             self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
@@ -190,7 +190,7 @@ class EventLoop:
         elif took < LONG_ITERATION_S / 4:
             self.batch_size = min(self.batch_size * 2, BATCH)
 
-    def receive(self, now_ns: int, batch: list[Incoming]) -> int:
+    def receive_batch(self, now_ns: int, batch: list[Incoming]) -> int:
         """Read the ready sockets into `batch`; return the datagram count, including hand-offs."""
         now = self.worker.now
         # Cap queueing times, because the wall clock may have been changed.
@@ -209,7 +209,7 @@ class EventLoop:
         if self.ready_neighbour_sockets:
             count += self._read_neighbour_sockets(now_ns, most_ns, batch)
         if len(batch) < count:
-            self.dispatch.wake()
+            self.dispatch.wake_sleeping_workers()
         return count
 
     def _record_queue_delay(self, waited_ns: int, is_full: bool) -> None:
@@ -222,7 +222,7 @@ class EventLoop:
         """Report the current queueing times to overload control."""
         shedder = self.worker.shedder
         waited, standing = self.waited_ns / 1e9, self.backlog_ns / 1e9
-        shedder.observe_delay(waited, standing, self.worker.now)
+        shedder.observe_queue_delay(waited, standing, self.worker.now)
         shedder.set_age_cutoffs(waited, standing, now_ns)
 
     def _read_neighbour_sockets(self, now_ns: int, most_ns: int, batch: list[Incoming]) -> int:
@@ -242,7 +242,7 @@ class EventLoop:
         """
         count = 0
         for sock in (*self.reading, *self.neighbours.values()):
-            count += sock.discard()
+            count += sock.discard_queued()
         self.counters.add(STALE_DATAGRAMS, count)
         self.worker.log.warning("stood still", seconds=round(stood_still, 1), dropped=count)
 
@@ -267,7 +267,7 @@ class EventLoop:
         try:
             self.layer.timers.fire_due(now)
             if self.resolver.running or self.resolver.waiting:
-                self.resolver.expire()
+                self.resolver.process_timeouts()
             if now >= self.next_timeout_check_at:
                 self.next_timeout_check_at = now + TIMEOUT_CHECK_S
                 for expire in self.timeout_checks:
@@ -279,12 +279,12 @@ class EventLoop:
             for act in self.each_second:
                 act()
 
-    def flush(self) -> None:
+    def send_outbox(self) -> None:
         """Send the outbox, each message through its listener's socket."""
         outbox = self.layer.outbox
         self.layer.outbox = []
         if self.draining_publisher is not None:
-            self.draining_publisher.publish_outgoing(outbox)
+            self.draining_publisher.publish_outgoing_calls(outbox)
         failed: list[Outgoing] = []
         datagrams = outbox if self.streams is None else self.streams.send_requests(outbox, failed)
         if len(self.senders) == 1:
@@ -294,7 +294,7 @@ class EventLoop:
                 sender.send([entry for entry in datagrams if entry[2] == listener], failed)
         if self.streams is not None:
             self.streams.send_responses(failed)
-        self.traffic.sent(outbox)
+        self.traffic.count_sent(outbox)
         self.counters.add(SENT_DATAGRAMS, len(outbox) - len(failed))
         if failed:
             self.on_send_failures(failed)
@@ -330,11 +330,11 @@ class EventLoop:
         if self.may_nap:
             self.may_nap = False
             time.sleep(PONG_BATCH_SLEEP_S)
-        if not self.inbox.announce_sleep():
+        if not self.inbox.request_wakeup():
             return []
-        ready = poll(self.poll_timeout(), EVENTS)
+        ready = poll(self.poll_timeout_s(), EVENTS)
         self.max_sleep_s = IDLE_SECONDS
-        self.inbox.mark_awake()
+        self.inbox.cancel_wakeup_request()
         self.ready_sockets = []
         others: list[Event] = []
         for event in ready:
@@ -349,7 +349,7 @@ class EventLoop:
                 others.append(event)
         return others
 
-    def poll_timeout(self) -> float:
+    def poll_timeout_s(self) -> float:
         """Return how long the worker may sleep, in seconds."""
         if self.layer.outbox:  # messages caused by a failed send
             return 0.0

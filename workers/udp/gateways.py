@@ -8,12 +8,12 @@ from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.health_check import GatewayProber
 from proxy.features.gateways.registration import GatewayRegistration, TrunkRegistration
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (
-    GatewaySource,
-    add_local_names,
+    GatewayDefinitionSource,
     build_gateways,
-    sync_disabled_flags,
+    register_advertised_hostnames,
+    sync_gateway_disabled_flags,
 )
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.media_relays import RELAYS_KEY, build_media_relay_sets
@@ -26,14 +26,14 @@ class GatewayUpdater:
     """Applies gateway and media relay changes from a reload or the database to a worker."""
 
     def __init__(
-        self, child: Child, worker: WorkerContext, engines: MediaRelayUpdater | None
+        self, child: ChildProcessContext, worker: WorkerContext, engines: MediaRelayUpdater | None
     ) -> None:
         tables = child.tables
         self._child = child
         self._worker = worker
         self._engines = engines
         self._config: Config | None = None  # configuration at the last refresh
-        self._source = GatewaySource(child.config.node.runtime_dir, tables.gateways)
+        self._source = GatewayDefinitionSource(child.config.node.runtime_dir, tables.gateways)
         self._known = GatewayStateStore(tables.destinations, child.config.node.id, worker.clock)
         self._addresses = GatewayAddresses(worker)
         worker.internal_messages[int(InternalMessage.PROBE)] = GatewayProber(worker).start_probe
@@ -42,7 +42,7 @@ class GatewayUpdater:
         self.tick()
 
     @property
-    def is_complete(self) -> bool:
+    def is_initial_load_done(self) -> bool:
         """True once the worker need not wait for the gateway tables any longer.
 
         The tables are then loaded, possibly from an old snapshot, or have proved unreadable.
@@ -51,37 +51,37 @@ class GatewayUpdater:
         read = self._source.table_data  # an old snapshot lacks newly configured sets
         has_engines = RELAYS_KEY in read or not self._child.config.media.table
         is_there = has_engines and wanted <= read.get("groups", {}).keys()
-        return is_there or self._child.tables.gateways.load_count > 0
+        return is_there or self._child.tables.gateways.db_load_attempts > 0
 
     def tick(self) -> None:
         """Refresh the gateways and their addresses; called once a second and after a reload."""
-        self.refresh()
+        self.apply_published_lists()
         self._addresses.refresh_addresses()
 
-    def refresh(self) -> None:
+    def apply_published_lists(self) -> None:
         """Rebuild the worker's gateways and media relays if their definitions have changed."""
         table, config = self._child.tables.gateways, self._child.config
-        is_new = self._source.refresh(config.gateways)
+        is_new = self._source.reload_if_changed(config.gateways)
         if is_new:
             self._worker.features[Gateways] = gateways = build_gateways(self._source, table)
             gateways.load_timeouts(config.gateways)
-            sync_disabled_flags(self._source, table, self._known)
+            sync_gateway_disabled_flags(self._source, table, self._known)
             # their addresses are protected from the first request on
             self._addresses.refresh_addresses()
         if is_new or config is not self._config:  # a reload resets the worker's local host names
             self._config = config
-            add_local_names(self._worker, self._source.groups)
+            register_advertised_hostnames(self._worker, self._source.groups)
             if self._engines is not None:
-                self._engines.configure(
+                self._engines.set_relays_and_hold_music(
                     build_media_relay_sets(config.media, self._source.table_data),
                     config.media.music,
                 )
 
     def _on_sync(self, reply_address: bytes) -> None:
         """Apply the latest gateways now and confirm it."""
-        self.refresh()
+        self.apply_published_lists()
         confirm_sync(self._child, reply_address)
 
     def _register(self, data: bytes) -> None:
         """Start an outbound registration with a carrier, as requested by the timekeeper."""
-        TrunkRegistration(self._worker, GatewayRegistration.read(data)).send_register()
+        TrunkRegistration(self._worker, GatewayRegistration.decode(data)).send_register()

@@ -17,19 +17,19 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from proxy.features.sql_location.delayed_responses import DelayedResponses
+from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
 from proxy.limits.counters import REFUSED_STOPPING
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.transaction.states import TransactionState
-from workers.udp.draining import DrainingPublisher
+from workers.udp.draining import DrainingCallPublisher
 
 if TYPE_CHECKING:
     from proxy.api.request import Policy
     from proxy.shm.process_table import Counters
-    from workers.runtime.child import Child
+    from workers.runtime.child import ChildProcessContext
     from workers.udp.dispatch import DrainingWorker
-    from workers.udp.event_loop import EventLoop
-    from workers.udp.tallies import CounterCollector
+    from workers.udp.event_loop import WorkerEventLoop
+    from workers.udp.tallies import WorkerCounterPublisher
 
 BEAT_MS: Final = 100
 # wait for responses at shutdown; calls still ringing continue elsewhere
@@ -45,10 +45,10 @@ class WorkerLifecycle:
 
     def __init__(
         self,
-        child: Child,
-        loop: EventLoop,
+        child: ChildProcessContext,
+        loop: WorkerEventLoop,
         poller: select.epoll,
-        tallies: CounterCollector,
+        tallies: WorkerCounterPublisher,
         predecessors: list[DrainingWorker],
         use_policy: Callable[[], None],
     ) -> None:
@@ -81,10 +81,10 @@ class WorkerLifecycle:
             self.child.heartbeat()
             if order is not WorkerCommand.PREPARE:
                 return order is not WorkerCommand.LEAVE
-            if not self.wait(BEAT_MS):
+            if not self.wait_for_supervisor(BEAT_MS):
                 return False
 
-    def wait(self, most_ms: int) -> bool:
+    def wait_for_supervisor(self, most_ms: int) -> bool:
         """Wait up to `most_ms` for a wake-up from the supervisor; return False if it is gone."""
         for fd, _ in self.bell.poll(most_ms):
             if fd == self.child.parent_fd:
@@ -131,8 +131,8 @@ class WorkerLifecycle:
             self.loop.last_iteration_at = max(
                 self.child.previous_heartbeat_at, time.monotonic() - waited_s
             )
-        before = self.tallies.start_counting_drops(self.places.drop_baseline(self.place))
-        self.places.set_drop_baseline(self.place, before)
+        before = self.tallies.start_counting_drops(self.places.socket_drop_baseline(self.place))
+        self.places.set_socket_drop_baseline(self.place, before)
         self.places.report_phase(self.place, WorkerPhase.SERVING)
 
     def _set_read_sockets(self, wanted: list[Any]) -> None:
@@ -154,8 +154,8 @@ class WorkerLifecycle:
         dispatch.shards = dispatch.shards.copy()
         kept = self.child.tables.kept[self.place]
         assert kept is not None
-        self.loop.draining_publisher = DrainingPublisher(kept, self.worker.layer)
-        self.loop.each_second.append(self.loop.draining_publisher.sweep)
+        self.loop.draining_publisher = DrainingCallPublisher(kept, self.worker.layer)
+        self.loop.each_second.append(self.loop.draining_publisher.unpublish_finished_calls)
 
     def on_worker_table_change(self) -> None:
         """Update the list of draining workers and the sockets to read after a worker table
@@ -183,22 +183,26 @@ class WorkerLifecycle:
 
     def _report_progress(self) -> None:
         """Report the draining phase and the number of unfinished requests to the supervisor."""
-        unfinished = self.count_unfinished()
+        unfinished = self.count_unfinished_requests()
         has_more = bool(unfinished) or self.expects_more_messages()
         phase = WorkerPhase.DRAINING if has_more else WorkerPhase.EMPTY
         self.places.report_phase(self.place, phase, unfinished)
 
-    def count_unfinished(self) -> int:
+    def count_unfinished_requests(self) -> int:
         """Return the number of requests that still await a response in this worker.
 
         At shutdown, transactions count only for a few seconds; the next start or another node takes
         them over.
         """
         worker = self.worker
-        delayed = worker.features.get(DelayedResponses)
+        delayed = worker.features.get(DelayedRegisterResponses)
         parked = 0 if delayed is None else len(delayed.queue)
         waits = not self.places.is_stopping or worker.now - self.refused_at < RESPONSE_WAIT_S
-        return worker.pendings.count + parked + (worker.layer.count_pending() if waits else 0)
+        return (
+            worker.pendings.count
+            + parked
+            + (worker.layer.count_pending_transactions() if waits else 0)
+        )
 
     def expects_more_messages(self) -> bool:
         """Return True if retransmissions or ACKs may still arrive that only this worker can
@@ -209,7 +213,7 @@ class WorkerLifecycle:
             return bool(len(layer.servers) + len(layer.clients))
         open_invites = [
             one
-            for one in layer.servers.with_method("INVITE")
+            for one in layer.servers.list_by_method("INVITE")
             if one.state < TransactionState.COMPLETED
         ]
         before, self.invites = self.invites, len(open_invites)
@@ -217,7 +221,7 @@ class WorkerLifecycle:
             self.answered_at = worker.now
         return self.answered_at > 0 and worker.now - self.answered_at < ACK_S
 
-    def wrap_policy(self, policy: Policy) -> Policy:
+    def wrap_policy_for_draining(self, policy: Policy) -> Policy:
         """Return the policy to run, wrapped to reject new requests while stopping or draining."""
         if self.command is WorkerCommand.REFUSE:
             return reject_new_requests(policy, None, self.worker.counters)

@@ -16,12 +16,12 @@ from proxy.features.media.hooks import install_media
 from proxy.features.media.relays import MediaRelayClient
 from proxy.limits.bounds import DATAGRAM_BYTES
 from proxy.shm.gateway_table import DISABLED
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.media_relays import (
     MediaRelaySets,
     build_relay_gateways,
     is_relay_enabled,
-    is_relay_enabled_anywhere,
+    is_relay_enabled_in_any_set,
     iter_media_relays,
 )
 from workers.settings.media import NG_PORT
@@ -75,7 +75,9 @@ class MediaRelaySockets:
 class MediaRelayUpdater:
     """Keeps a worker's media relay sets and their enabled state up to date."""
 
-    def __init__(self, child: Child, worker: WorkerContext, sockets: MediaRelaySockets) -> None:
+    def __init__(
+        self, child: ChildProcessContext, worker: WorkerContext, sockets: MediaRelaySockets
+    ) -> None:
         self._table = child.tables.gateways
         self._sets: MediaRelaySets = {}
         self._unused: set[tuple[int, str]] | None = (
@@ -89,7 +91,7 @@ class MediaRelayUpdater:
         self._media = MediaAnchor(worker, self._engines)
         install_media(worker, self._media)
 
-    def configure(self, sets: MediaRelaySets, music: str) -> None:
+    def set_relays_and_hold_music(self, sets: MediaRelaySets, music: str) -> None:
         """Set the media relays for new calls and the music on hold file."""
         self._media.music = music
         self._media.playback_failed.clear()
@@ -105,7 +107,7 @@ class MediaRelayUpdater:
             for number, entries in sets.items()
             for entry in entries
             if not is_relay_enabled(number, entry, known)
-            and is_relay_enabled_anywhere(sets, entry, known)
+            and is_relay_enabled_in_any_set(sets, entry, known)
         }
         if unused != self._unused:
             self._unused = unused
@@ -114,6 +116,6 @@ class MediaRelayUpdater:
             row = self._table.find_row(entry.name.encode())
             if row >= 0:
                 self._table.write_u32(
-                    row, DISABLED, not is_relay_enabled_anywhere(sets, entry, known)
+                    row, DISABLED, not is_relay_enabled_in_any_set(sets, entry, known)
                 )
         self._engines.tick()

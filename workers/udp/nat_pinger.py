@@ -10,12 +10,12 @@ from proxy.limits.counters import NAT_PINGS, RCV_REPLIES
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.nat_pings import NatPingScheduler
 from proxy.sip.scanner import hash_call_id
-from workers.runtime.internal_messages import InternalMessage, send_internal
+from workers.runtime.internal_messages import InternalMessage, send_internal_message
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
-    from workers.runtime.child import Child
-    from workers.udp.event_loop import EventLoop
+    from workers.runtime.child import ChildProcessContext
+    from workers.udp.event_loop import WorkerEventLoop
 
 TICK_INTERVAL_S: Final = 0.2
 PONGS_PER_MESSAGE: Final = 4_096  # ping numbers per internal message
@@ -29,7 +29,9 @@ class NatPinger:
     times as much.
     """
 
-    def __init__(self, child: Child, worker: WorkerContext, loop: EventLoop) -> None:
+    def __init__(
+        self, child: ChildProcessContext, worker: WorkerContext, loop: WorkerEventLoop
+    ) -> None:
         self.child = child
         self.worker = worker
         self.dispatch, self.traffic = loop.dispatch, loop.traffic
@@ -72,18 +74,18 @@ class NatPinger:
 
     def _on_pongs(self, pongs: list[int], workers: list[int]) -> None:
         """Record keepalive responses and pass those for other workers' pings on to them."""
-        self.traffic.count_pongs(pongs)
+        self.traffic.count_keepalive_responses(pongs)
         self.worker.counters.add(RCV_REPLIES, len(pongs))
-        others = self.pings.record_responses(pongs, self.worker.wall_ms)
+        others = self.pings.record_ping_responses(pongs, self.worker.wall_ms)
         for at in range(0, len(others), PONGS_PER_MESSAGE):
             told = array("I", others[at : at + PONGS_PER_MESSAGE]).tobytes()
             for place in workers:
                 if place != self.child.index:
-                    send_internal(self.child, place, InternalMessage.PONGS, told)
+                    send_internal_message(self.child, place, InternalMessage.PONGS, told)
 
     def _on_forwarded_pongs(self, data: bytes) -> None:
         """Record keepalive responses that another worker received and passed on."""
-        self.pings.record_responses(array("I", data).tolist(), self.worker.wall_ms)
+        self.pings.record_ping_responses(array("I", data).tolist(), self.worker.wall_ms)
 
     def _apply_config(self) -> None:
         """Apply the current configuration to the NAT pings."""
@@ -96,7 +98,10 @@ class NatPinger:
         """Return a Call-ID that hashes to this worker, or b"" if it owns none."""
         shards = self.child.tables.shards
         for _ in range(TRIES):
-            if self.call_id and shards.owner(hash_call_id(self.call_id)) == self.child.index:
+            if (
+                self.call_id
+                and shards.owning_worker(hash_call_id(self.call_id)) == self.child.index
+            ):
                 return self.call_id
             self.call_id = b"nat-" + secrets.token_hex(8).encode()
         return b""

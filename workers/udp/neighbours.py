@@ -17,7 +17,7 @@ from proxy.limits.measures import METHODS, RECEIVED_METHOD
 
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
-    from workers.udp.event_loop import EventLoop
+    from workers.udp.event_loop import WorkerEventLoop
 
 STOP_HELPING_BATCH: Final = 4  # datagrams per iteration above which helping stops
 START_HELPING_BATCH: Final = 2  # datagrams per iteration at or below which helping starts
@@ -26,7 +26,7 @@ STATELESS_METHOD_COUNTERS: Final = tuple(
 )
 
 
-class NeighbourSockets:
+class NextWorkerSocketWatcher:
     """Lets an idle worker also read the next worker's sockets while traffic is low.
 
     Whichever of the two workers is asleep is woken, which lowers latency if the other's CPU is
@@ -34,7 +34,7 @@ class NeighbourSockets:
     """
 
     def __init__(
-        self, sockets: list[DatagramSocket], loop: EventLoop, poller: select.epoll
+        self, sockets: list[DatagramSocket], loop: WorkerEventLoop, poller: select.epoll
     ) -> None:
         self.sockets = {each.fd: each for each in sockets}
         self.loop = loop
@@ -49,7 +49,7 @@ class NeighbourSockets:
         counters = self.loop.counters
         turns, taken = counters.get(TURNS), counters.get(RECEIVED_DATAGRAMS)
         alone = sum(counters.get(each) for each in STATELESS_METHOD_COUNTERS)
-        wanted = serves and should_watch_neighbour(
+        wanted = serves and should_watch_next_worker(
             bool(self.loop.neighbours),
             turns - self.turns,
             taken - self.taken,
@@ -68,7 +68,7 @@ class NeighbourSockets:
             self.loop.neighbours, self.loop.ready_neighbour_sockets = {}, []
 
 
-def should_watch_neighbour(helped: bool, turns: int, taken: int, alone: int) -> bool:
+def should_watch_next_worker(helped: bool, turns: int, taken: int, alone: int) -> bool:
     """Return True if the next worker's sockets should be watched.
 
     `turns` iterations received `taken` datagrams, of which `alone` were REGISTER or OPTIONS

@@ -14,7 +14,7 @@ from workers.settings.sections import Config
 CALM_S: Final = 5  # seconds without load shedding after which the overload is over
 
 
-def overload_rules(config: Config) -> OverloadRules:
+def build_overload_rules(config: Config) -> OverloadRules:
     """Build the overload control rules from the `[overload]` settings."""
     settings = config.overload
     return OverloadRules(

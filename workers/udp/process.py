@@ -18,16 +18,16 @@ from proxy.api.policy_tasks import PolicyTasks
 from proxy.api.worker import create_worker_context
 from proxy.constants import TCP, TRANSPORT_NAMES, UDP
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.large_requests import LargeRequests
+from proxy.core.next_hop.large_requests import LargeRequestTcpSelector
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.signing.signer import Signer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.home_nodes.forwarding import HomeNodes
+from proxy.features.home_nodes.forwarding import HomeNodeRouter
 from proxy.features.lookups.http_lookup import HttpLookupClient
-from proxy.features.lookups.sql_query import SqlQueries
+from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.push.wake_up import PushNotifier
-from proxy.features.sql_location.delayed_responses import DelayedResponses
+from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
 from proxy.features.sql_location.sql_only import SqlOnlyClient
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.limits.counters import INBOX_FULL
@@ -41,11 +41,11 @@ from proxy.storage.modes import SQL_ONLY, SYNCHRONOUS_MODES
 from proxy.storage.rejected_writes import RejectedWrites
 from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.timers import TimerConfig
-from workers.runtime.child import Child, Commit
+from workers.runtime.child import ChildProcessContext, Commit
 from workers.runtime.dialogs import enable_dialog_tracking
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
-from workers.runtime.storage_client import StorageClient, await_storage
+from workers.runtime.storage_client import StorageClient, wait_for_storage_ready
 from workers.settings.policy_script import RoutingScript, run_script
 from workers.system import memory, priority
 from workers.system.memory import MemoryTrimmer
@@ -53,20 +53,20 @@ from workers.tables.location import create_private_location
 from workers.udp.authentication import setup_database_access
 from workers.udp.datagrams import DatagramSocket
 from workers.udp.dispatch import CallDispatcher, DrainingWorker
-from workers.udp.event_loop import IDLE_SECONDS, EventLoop
+from workers.udp.event_loop import IDLE_SECONDS, WorkerEventLoop
 from workers.udp.gateways import GatewayUpdater
 from workers.udp.lifecycle import WorkerLifecycle
 from workers.udp.media import MediaRelaySockets, MediaRelayUpdater
 from workers.udp.nat_pinger import NatPinger
-from workers.udp.neighbours import NeighbourSockets
+from workers.udp.neighbours import NextWorkerSocketWatcher
 from workers.udp.overload import OverloadLogger, random_shedding_salt
-from workers.udp.request_recovery import RequestRecovery
-from workers.udp.resolver import Resolver, SocketWatcher
-from workers.udp.revision import WorkerRevision
-from workers.udp.socket_filter import SocketFilter
+from workers.udp.request_recovery import StoredRequestRecovery
+from workers.udp.resolver import DnsResolver, SocketWatcher
+from workers.udp.revision import WorkerConfigRevision
+from workers.udp.socket_filter import LoadSheddingSocketFilter
 from workers.udp.stream_sender import StreamSender, on_request_unsent
-from workers.udp.tallies import CounterCollector
-from workers.udp.tracing import TraceFollower
+from workers.udp.tallies import WorkerCounterPublisher
+from workers.udp.tracing import TraceTapInstaller
 
 MAX_FINAL_ITERATIONS = 1_000
 QUIET_AFTER_S = 1.0  # idle time after which the worker sleeps longer
@@ -82,12 +82,12 @@ MAX_DEFERRED_DATAGRAMS = 1_000  # datagrams from other workers buffered during s
 class UdpWorker:
     """One UDP worker: its sockets, inbox, timers, proxy core and main loop."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self.child = child
-        revision = WorkerRevision(child, load_initial_policy(child))
+        revision = WorkerConfigRevision(child, load_initial_policy(child))
         counters = child.tables.slots.counters(child.slot)
         self.trimmer = MemoryTrimmer()
-        sockets = datagram_sockets(child.sockets)
+        sockets = wrap_datagram_sockets(child.sockets)
         dispatch = _create_dispatcher(child, counters)
         self.poller = select.epoll()
         self.resolver = create_resolver(child, self.watch_socket)
@@ -106,11 +106,11 @@ class UdpWorker:
             timers.timer_c,
         )
         self.state_log = enable_dialog_tracking(child, self.worker)
-        self.worker.hand_over = dispatch.hand_over
+        self.worker.hand_over = dispatch.hand_over_stateful_request
         self._setup_http_lookups()
         self.script = revision.script
         self.old_scripts: list[RoutingScript] = []
-        self.loop = EventLoop(
+        self.loop = WorkerEventLoop(
             ProxyCore(self.worker, self.script.on_request),
             sockets,
             dispatch,
@@ -120,7 +120,7 @@ class UdpWorker:
             self.resolver,
         )
         faults = self.worker.registrar.error_counts
-        self.tallies = CounterCollector(counters, self.layer, self.resolver, faults, sockets)
+        self.tallies = WorkerCounterPublisher(counters, self.layer, self.resolver, faults, sockets)
         self.lifecycle = WorkerLifecycle(
             child,
             self.loop,
@@ -129,8 +129,8 @@ class UdpWorker:
             _find_draining_workers(child),
             self._install_policy,
         )
-        neighbours = datagram_sockets(child.neighbours)
-        self.neighbours = NeighbourSockets(neighbours, self.loop, self.poller)
+        neighbours = wrap_datagram_sockets(child.neighbours)
+        self.neighbours = NextWorkerSocketWatcher(neighbours, self.loop, self.poller)
         self._setup_housekeeping()
         self._setup_overload_control()
         self._setup_dialog_tasks()
@@ -140,22 +140,22 @@ class UdpWorker:
         self._setup_policy_tasks()
         self._apply_revision(revision)
         self._setup_gateways()
-        child.prepare = self.prepare
+        child.prepare = self.prepare_reload
 
     def _setup_http_lookups(self) -> None:
         """Connect the worker to the lookups process, if the node has one."""
         child = self.child
-        if child.lookups is not None:
+        if child.lookups_mailbox is not None:
             self.worker.features[HttpLookupClient] = create_http_lookups(
-                child, child.lookups, self.worker
+                child, child.lookups_mailbox, self.worker
             )
 
     def _setup_housekeeping(self) -> None:
         """Schedule the once-a-second tasks that every worker has."""
-        tracing = TraceFollower(self.child, self.worker, self.loop.traffic)
+        tracing = TraceTapInstaller(self.child, self.worker, self.loop.traffic)
         self.loop.each_second.extend(
             [
-                self.tallies.flush_counts,
+                self.tallies.publish_counts,
                 self._trim_memory,
                 self._release_old_policies,
                 tracing.update_tap,
@@ -172,7 +172,7 @@ class UdpWorker:
         child, loop, shedder = self.child, self.loop, self.worker.shedder
         shedder.salt = random_shedding_salt()
         loop.each_second.append(OverloadLogger(shedder, loop.counters, child.log).tick)
-        early = SocketFilter(shedder, lambda: loop.reading, loop.counters, child.log)
+        early = LoadSheddingSocketFilter(shedder, lambda: loop.reading, loop.counters, child.log)
         loop.timeout_checks.append(early.update_filters)
 
     def _setup_media_relays(self) -> None:
@@ -186,18 +186,18 @@ class UdpWorker:
     def _setup_contact_reachability(self) -> None:
         """Set up NAT keepalives, home nodes, push notifications and stream transports."""
         self.loop.timeout_checks.append(NatPinger(self.child, self.worker, self.loop).tick)
-        self.worker.features[HomeNodes] = build_home_nodes(self.child, self.worker.signer)
+        self.worker.features[HomeNodeRouter] = build_home_nodes(self.child, self.worker.signer)
         self.stored_requests = self.worker.features[RequestStore] = RequestStore(
             self.worker, self.child.tables.waking, os.getpid()
         )
         if self.child.config.push.supported_providers:
             self.worker.features[PushNotifier] = PushNotifier(self.worker, self.stored_requests)
-        streams = self.child.streams
+        streams = self.child.stream_tables
         if streams is not None:
-            self.worker.flows = streams.flows
+            self.worker.flows = streams.flow_tables
             limit = self.child.config.streams.udp_bytes
             if limit and TRANSPORT_NAMES[TCP] in self.worker.identity.transports:
-                self.worker.large_requests = LargeRequests(limit)
+                self.worker.large_requests = LargeRequestTcpSelector(limit)
             self.loop.streams = StreamSender(streams)
             unsent = partial(on_request_unsent, self.worker)
             self.worker.internal_messages[int(InternalMessage.UNSENT)] = unsent
@@ -206,35 +206,39 @@ class UdpWorker:
         """Set up the storage client and the configured features that depend on the database."""
         child, worker, loop = self.child, self.worker, self.loop
         self.storage_client = StorageClient(child, worker, os.getpid() << 16)
-        worker.features[SqlQueries] = SqlQueries(self.storage_client.query, worker.counters)
+        worker.features[PolicySqlClient] = PolicySqlClient(
+            self.storage_client.query, worker.counters
+        )
         remote = _setup_sql_only_client(child, worker, self.storage_client)
         if remote is not None:
-            loop.timeout_checks.append(remote.expire)
+            loop.timeout_checks.append(remote.expire_fetched_records)
         self.database_lists = setup_database_access(child, worker, self.storage_client.query)
         if self.database_lists is not None:
             loop.each_second.append(self.database_lists.tick)
         delayed_answers = setup_delayed_responses(child, worker)
         if delayed_answers is not None:
-            loop.timeout_checks.append(delayed_answers.expire)
+            loop.timeout_checks.append(delayed_answers.reject_timed_out_registers)
 
-    def prepare(self, child: Child) -> Commit:
+    def prepare_reload(self, child: ChildProcessContext) -> Commit:
         """Prepare a new configuration revision; return the function that applies it.
 
         Requests in progress continue with the settings and the policy they started with.
         """
-        revision = WorkerRevision(child, run_script(child.script, child.config.routing.script))
+        revision = WorkerConfigRevision(
+            child, run_script(child.policy_bytecode, child.config.routing.script)
+        )
 
         def commit() -> None:
             self.old_scripts.append(self.script)
             self._apply_revision(revision)
             self.gateways.tick()
             if self.database_lists is not None:
-                self.database_lists.reload_all()
+                self.database_lists.reload_all_lists()
             self.policy_tasks.run_start_handlers()
 
         return commit
 
-    def _apply_revision(self, revision: WorkerRevision) -> None:
+    def _apply_revision(self, revision: WorkerConfigRevision) -> None:
         """Switch the worker to a revision's settings and policy."""
         self.script = revision.script
         self.periodic_tasks.set_jobs(self.script.periodic_tasks)
@@ -247,8 +251,8 @@ class UdpWorker:
         """Install the policy in the core, wrapped to reject new requests if the worker is
         stopping.
         """
-        self.loop.core.policy = self.lifecycle.wrap_policy(self.script.on_request)
-        self.loop.core.rewrites_caller = self.script.uses_change_from
+        self.loop.core.policy = self.lifecycle.wrap_policy_for_draining(self.script.on_request)
+        self.loop.core.rewrites_caller = self.script.may_rewrite_from_header
 
     def _setup_policy_tasks(self) -> None:
         """Set up the policy's handlers that have no request: timers, start-up and events."""
@@ -274,13 +278,13 @@ class UdpWorker:
         self.poller.register(loop.wake_fd, select.EPOLLIN | select.EPOLLET)
         for fd in (child.stop_fd, child.parent_fd):
             self.poller.register(fd, select.EPOLLIN)
-        self.tallies.flush_counts()
+        self.tallies.publish_counts()
         looked, glance_at = -IDLE_SECONDS, 0.0
         self.wait_for_initial_data()
         if not lifecycle.wait_until_started():
             return 0
-        waiting = RequestRecovery(child, loop.core, self.stored_requests)
-        waiting.resume_orphaned()
+        waiting = StoredRequestRecovery(child, loop.core, self.stored_requests)
+        waiting.resume_orphaned_requests()
         loop.each_second.append(waiting.tick)
         while True:
             more = loop.run_iteration()
@@ -309,7 +313,7 @@ class UdpWorker:
     def max_sleep_s(self) -> float:
         """Return the maximum idle sleep in seconds; it is longer when no timeouts are pending."""
         worker, config = self.worker, self.child.config
-        table, delayed = worker.registrar.table, worker.features.get(DelayedResponses)
+        table, delayed = worker.registrar.table, worker.features.get(DelayedRegisterResponses)
         is_busy = (
             worker.now - self.loop.last_received_at < QUIET_AFTER_S
             or self.lifecycle.command is not WorkerCommand.SERVE
@@ -334,7 +338,7 @@ class UdpWorker:
             # Socket errors, such as ECONNREFUSED, are consumed by reading.
             readable, writable = bool(events & ~select.EPOLLOUT), bool(events & select.EPOLLOUT)
             try:
-                self.resolver.process(fd, readable, writable)
+                self.resolver.process_ready_socket(fd, readable, writable)
             except Exception as error:  # noqa: BLE001 - one request must not end a worker
                 self.loop.core.log_internal_error(error)
 
@@ -346,21 +350,22 @@ class UdpWorker:
         until = time.monotonic() + longest
         waiting: list[tuple[int, bytes, int, bytes]] = []
         sources = () if self.database_lists is None else (self.database_lists, self.gateways)
-        while not all(source.is_complete for source in sources):
+        while not all(source.is_initial_load_done for source in sources):
             waiting += self.loop.process_internal_messages()
             for source in sources:
-                source.refresh()  # now, rather than at the next once-per-second check
+                source.apply_published_lists()  # now, rather than at the next once-per-second check
             if len(waiting) > MAX_DEFERRED_DATAGRAMS:
                 self.loop.counters.add(INBOX_FULL, len(waiting) - MAX_DEFERRED_DATAGRAMS)
                 del waiting[MAX_DEFERRED_DATAGRAMS:]
-            if not self.lifecycle.wait(STARTUP_POLL_MS):
+            if not self.lifecycle.wait_for_supervisor(STARTUP_POLL_MS):
                 return
             if self.lifecycle.places.get_command(self.lifecycle.place) is WorkerCommand.LEAVE:
                 return
             if time.monotonic() > until:
                 self.child.log.warning("serving before the database is fully loaded")
                 break
-        self.gateways.refresh()  # in case something was published since the last check
+        # in case something was published since the last check
+        self.gateways.apply_published_lists()
         self.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
         self.policy_tasks.run_start_handlers()
         self.loop.core.receive_batch(waiting)
@@ -370,18 +375,18 @@ class UdpWorker:
         for _ in range(MAX_FINAL_ITERATIONS):
             if not self.loop.run_iteration() and self.loop.inbox.is_empty:
                 break
-        self.tallies.flush_counts()
+        self.tallies.publish_counts()
         return 0
 
     def _trim_memory(self) -> None:
         """Return memory to the system after a traffic flood."""
-        self.trimmer.record_usage(self.layer.slots_used)
+        self.trimmer.record_transaction_count(self.layer.slots_used)
 
     def _setup_dialog_tasks(self) -> None:
         """Register the periodic tasks of dialog tracking, if it is enabled."""
         tracker = self.worker.dialogs
         if tracker is not None:
-            self.loop.timeout_checks.append(tracker.store.run_retries)
+            self.loop.timeout_checks.append(tracker.store.retry_failed_commits)
             self.loop.each_second.append(partial(self.state_log.sync_with_log_level, tracker))
 
     def watch_socket(self, fd: int, readable: bool, writable: bool) -> None:
@@ -398,48 +403,48 @@ class UdpWorker:
             self.poller.register(fd, mask)
 
 
-def load_initial_policy(child: Child) -> RoutingScript:
+def load_initial_policy(child: ChildProcessContext) -> RoutingScript:
     """Load the initial policy; raise `ConfigError` if it is missing an `await`."""
     file = child.config.routing.script
-    script = run_script(child.script, file)
+    script = run_script(child.policy_bytecode, file)
     # skip the slow check when a worker is restarted
     if child.first and not child.previous_heartbeat_at:
         from workers.settings.script_lint import reject_missing_awaits
 
-        reject_missing_awaits(child.script, script, file)
+        reject_missing_awaits(child.policy_bytecode, script, file)
     return script
 
 
-def create_task_scheduler(child: Child, worker: WorkerContext) -> PeriodicJobs:
+def create_task_scheduler(child: ChildProcessContext, worker: WorkerContext) -> PeriodicJobs:
     """Create the scheduler for the policy's periodic tasks."""
     slots, page = child.tables.slots, child.tables.cluster
 
     def acts(tag: str) -> bool:
-        return page is None or page.is_active(tag.encode())
+        return page is None or page.is_active_for_tag(tag.encode())
 
     runs = PeriodicTaskRuns(child.tables.runs, child.slot)
-    return PeriodicJobs(worker, runs, lambda row: slots.row(row).pid > 0, acts)
+    return PeriodicJobs(worker, runs, lambda row: slots.read_row(row).pid > 0, acts)
 
 
-def datagram_sockets(listeners: list[list[int]]) -> list[DatagramSocket]:
+def wrap_datagram_sockets(listeners: list[list[int]]) -> list[DatagramSocket]:
     """Wrap each listener's descriptors in `DatagramSocket` objects."""
     return [DatagramSocket(fd, number) for number, fds in enumerate(listeners) for fd in fds]
 
 
-def _create_dispatcher(child: Child, counters: Counters) -> CallDispatcher:
+def _create_dispatcher(child: ChildProcessContext, counters: Counters) -> CallDispatcher:
     """Create the dispatcher that passes datagrams to the workers that own their calls."""
     shards, inboxes = child.tables.shards, child.tables.inboxes
     return CallDispatcher(child.index, shards, inboxes, child.inbox_eventfds, counters)
 
 
-def _select_location_table(child: Child) -> LocationTable:
+def _select_location_table(child: ChildProcessContext) -> LocationTable:
     """Return the location table: the shared one, or a private cache in sql-only mode."""
     if child.config.storage.mode == SQL_ONLY:
         return create_private_location(child.config, f"worker-{child.index + 1}")
     return child.tables.location
 
 
-def build_home_nodes(child: Child, signer: Signer) -> HomeNodes | None:
+def build_home_nodes(child: ChildProcessContext, signer: Signer) -> HomeNodeRouter | None:
     """Build the home node mapping, or return None if every node can reach every contact."""
     own, others = b"", {}
     for cluster in child.config.cluster.clusters:
@@ -448,10 +453,10 @@ def build_home_nodes(child: Child, signer: Signer) -> HomeNodes | None:
                 own = address.encode()
             else:
                 others.update(dict.fromkeys(nodes, address.encode()))
-    return HomeNodes(signer, own, others) if others else None
+    return HomeNodeRouter(signer, own, others) if others else None
 
 
-def _find_draining_workers(child: Child) -> list[DrainingWorker]:
+def _find_draining_workers(child: ChildProcessContext) -> list[DrainingWorker]:
     """Return the older workers that may still be draining calls."""
     inboxes, kept = child.tables.inboxes, child.tables.kept
     return [
@@ -461,13 +466,13 @@ def _find_draining_workers(child: Child) -> list[DrainingWorker]:
     ]
 
 
-def _retry_after_header(child: Child) -> bytes:
+def _retry_after_header(child: ChildProcessContext) -> bytes:
     """Return the Retry-After header for requests rejected while waiting for the database."""
     return b"Retry-After: %d\r\n" % max(1, child.config.registrar.retry_after)
 
 
 def _setup_sql_only_client(
-    child: Child, worker: WorkerContext, questions: StorageClient
+    child: ChildProcessContext, worker: WorkerContext, questions: StorageClient
 ) -> SqlOnlyClient | None:
     """Set up the database client for sql-only mode; return None in other modes."""
     if child.config.storage.mode != SQL_ONLY:
@@ -477,12 +482,14 @@ def _setup_sql_only_client(
     return remote
 
 
-def setup_delayed_responses(child: Child, worker: WorkerContext) -> DelayedResponses | None:
+def setup_delayed_responses(
+    child: ChildProcessContext, worker: WorkerContext
+) -> DelayedRegisterResponses | None:
     """Set up the queue of responses that wait for a database write; None if none need to."""
     settings = child.config.storage
     if settings.mode not in SYNCHRONOUS_MODES:
         return None
-    delayed_answers = DelayedResponses(
+    delayed_answers = DelayedRegisterResponses(
         child.tables.changes,
         READER_STORAGE,
         settings.wait_seconds,
@@ -492,12 +499,16 @@ def setup_delayed_responses(child: Child, worker: WorkerContext) -> DelayedRespo
         worker.clock,
         RejectedWrites(child.tables.refusals),
     )
-    worker.features[DelayedResponses] = delayed_answers
-    worker.internal_messages[int(InternalMessage.DURABLE)] = delayed_answers.send_durable
+    worker.features[DelayedRegisterResponses] = delayed_answers
+    worker.internal_messages[int(InternalMessage.DURABLE)] = (
+        delayed_answers.send_responses_once_stored
+    )
     return delayed_answers
 
 
-def create_http_lookups(child: Child, mailbox: Mailbox, worker: WorkerContext) -> HttpLookupClient:
+def create_http_lookups(
+    child: ChildProcessContext, mailbox: Mailbox, worker: WorkerContext
+) -> HttpLookupClient:
     """Create the client for HTTP lookups through the lookups process."""
     first = os.getpid() << 32
     lookups = HttpLookupClient(child.index, first, mailbox.put, worker.pendings, worker.counters)
@@ -505,11 +516,11 @@ def create_http_lookups(child: Child, mailbox: Mailbox, worker: WorkerContext) -
     return lookups
 
 
-def create_resolver(child: Child, watch: SocketWatcher) -> Resolver:
+def create_resolver(child: ChildProcessContext, watch: SocketWatcher) -> DnsResolver:
     """Create the DNS resolver for the address families and transports of the listeners."""
     settings = child.config.resolver
-    streams = () if child.streams is None else child.streams.addresses
-    return Resolver(
+    streams = () if child.stream_tables is None else child.stream_tables.listen_addresses
+    return DnsResolver(
         map(str, settings.nameservers),
         timeout=settings.timeout_seconds,
         families=sorted({6 if listener.is_v6 else 4 for listener in child.listeners}),
@@ -518,12 +529,12 @@ def create_resolver(child: Child, watch: SocketWatcher) -> Resolver:
     )
 
 
-def run(child: Child) -> int:
+def run(child: ChildProcessContext) -> int:
     """Run a UDP worker process and return its exit code."""
     memory.set_memory_limit(child.config.workers.memory_mb)
     worker = UdpWorker(child)
     gc.freeze()
     gc.disable()  # the core's objects form reference cycles only while a transaction exists
     priority.use_batch_scheduling()
-    await_storage(child)
+    wait_for_storage_ready(child)
     return worker.serve()

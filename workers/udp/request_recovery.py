@@ -10,25 +10,25 @@ from typing import TYPE_CHECKING, Final
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.stored_requests.request_store import RequestStore, StoredRequest
-from proxy.registrar.expire import ExpiryHorizon, standalone_horizon
+from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.runtime.internal_messages import find_call_owner
 
 if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
-    from workers.runtime.child import Child
+    from workers.runtime.child import ChildProcessContext
 
 SWEEP_S: Final = 10.0
 
 
-class RequestRecovery:
+class StoredRequestRecovery:
     """Resumes stored requests whose worker has crashed or whose node has failed.
 
     These are requests that were still waiting for a phone, for example after a push notification.
     """
 
-    def __init__(self, child: Child, core: ProxyCore, kept: RequestStore) -> None:
+    def __init__(self, child: ChildProcessContext, core: ProxyCore, kept: RequestStore) -> None:
         self.child = child
         self.core = core
         self.kept = kept
@@ -47,18 +47,18 @@ class RequestRecovery:
             return
         if self.cluster is not None and self.cluster.tag_change_count() != self.tags:
             self.tags = self.cluster.tag_change_count()
-            self.resume_orphaned()
+            self.resume_orphaned_requests()
         if self.core.worker.now >= self.swept_at + SWEEP_S:
             self.swept_at = self.core.worker.now
-            self.kept.sweep(self._horizon())
+            self.kept.delete_expired_requests(self._horizon())
 
-    def resume_orphaned(self) -> None:
+    def resume_orphaned_requests(self) -> None:
         """Reprocess the orphaned stored requests whose Call-ID this worker owns."""
         child, worker = self.child, self.core.worker
         worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
         left = [
             row
-            for row in self.kept.rows()
+            for row in self.kept.list_stored_requests()
             if self._is_orphaned(row)
             and find_call_owner(child, datagram_call_id_hash(row.data)) == child.index
         ]
@@ -69,16 +69,18 @@ class RequestRecovery:
         self.core.receive_batch([(row.listener, row.sockaddr, 0, row.data) for row in left])
 
     def _is_orphaned(self, row: StoredRequest) -> bool:
-        if row.origin == self.child.config.node.id:
-            return not _is_process_alive(row.process)
-        return self.cluster is not None and self.cluster.is_responsible_for(self.tag, row.origin)
+        if row.owner_node == self.child.config.node.id:
+            return not _is_process_alive(row.owner_pid)
+        return self.cluster is not None and self.cluster.is_responsible_for(
+            self.tag, row.owner_node
+        )
 
-    def _horizon(self) -> ExpiryHorizon:
+    def _horizon(self) -> BindingExpiryCutoffs:
         now = int(time.time())
         if self.cluster is None:
-            return standalone_horizon(self.child.config.node.id, now)
-        node, grace, before = self.cluster.expiry_horizon(self.tag)
-        return ExpiryHorizon(node, now, grace, before)
+            return standalone_expiry_cutoffs(self.child.config.node.id, now)
+        node, grace, before = self.cluster.expiry_cutoffs(self.tag)
+        return BindingExpiryCutoffs(node, now, grace, before)
 
 
 def _is_process_alive(process: int) -> bool:

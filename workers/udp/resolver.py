@@ -1,7 +1,7 @@
 """Non-blocking DNS for a worker: RFC 3263 lookups over c-ares, driven by its epoll loop.
 
-All callbacks run in the calling thread. c-ares reports which sockets to watch (`fds` or
-`on_socket`); the worker calls `process` when one is ready, and `expire` periodically.
+All callbacks run in the calling thread. c-ares reports which sockets to watch (`sockets_to_watch`
+or `on_socket`); the worker calls `process` when one is ready, and `process_timeouts` periodically.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from proxy.core.next_hop.locate import (
     is_dns_name,
     literal_address,
     literal_hop_address,
-    locate,
+    locate_sip_server,
     static_addresses,
 )
 from proxy.errors import ConfigError
 from proxy.limits.measures import SLOW_US
-from workers.settings.hosts_file import HOSTS_FILE, read_hosts
+from workers.settings.hosts_file import HOSTS_FILE, read_hosts_file
 
 DNS_PORT = 53
 UNKNOWN_TTL = 60  # c-ares does not report a TTL for every record type
@@ -100,7 +100,7 @@ class WatchedFile:
         return found.st_ino, found.st_mtime_ns, found.st_size
 
 
-class Resolver:
+class DnsResolver:
     """Resolves next hops by RFC 3263; each callback is called exactly once with the result."""
 
     def __init__(
@@ -129,7 +129,7 @@ class Resolver:
         self._transports = tuple(transports)
         self._on_socket = on_socket
         self._hosts_file = WatchedFile(hosts_file)
-        self._hosts = read_hosts(hosts_file)
+        self._hosts = read_hosts_file(hosts_file)
         self._servers_file = WatchedFile(servers_file)
         self._search_file = WatchedFile(servers_file)
         self._search = read_search_list(servers_file)
@@ -150,11 +150,11 @@ class Resolver:
         self.refused = 0
 
     @property
-    def outstanding(self) -> int:
+    def outstanding_query_count(self) -> int:
         """The number of DNS queries that are awaiting a response."""
         return len(self.waiting)
 
-    def fds(self) -> dict[int, tuple[bool, bool]]:
+    def sockets_to_watch(self) -> dict[int, tuple[bool, bool]]:
         """Return the sockets to watch, as descriptor -> (readable, writable)."""
         return dict(self._fds)
 
@@ -168,7 +168,7 @@ class Resolver:
             callback(NextHopResult((address,)))
             return
         if self._hosts_file.has_changed(self._clock()):
-            self._hosts = read_hosts(self._hosts_file.path)
+            self._hosts = read_hosts_file(self._hosts_file.path)
         listed = self._hosts.get(hop.host)
         if listed:
             callback(NextHopResult(static_addresses(hop, listed)))
@@ -183,7 +183,7 @@ class Resolver:
             self._search = read_search_list(self._search_file.path)
         name = host.lower()
         dots = name.count(b".")
-        if dots >= self._search.dots or name.endswith(b".") or not is_dns_name(name):
+        if dots >= self._search.ndots or name.endswith(b".") or not is_dns_name(name):
             return [name]
         longer = [name + b"." + domain for domain in self._search.domains]
         return [name, *longer] if dots else [*longer, name]
@@ -192,7 +192,7 @@ class Resolver:
         """Resolve `hops` in order and call back with the first one whose name exists."""
 
         def found(located: NextHopResult) -> None:
-            if located.failure == NO_SUCH_HOST:
+            if located.failure_reason == NO_SUCH_HOST:
                 self._find_first(hops[1:], callback)
             else:
                 callback(located)
@@ -208,20 +208,20 @@ class Resolver:
             self.refused += 1
             callback(NextHopResult((), DNS_QUEUE_FULL))
             return
-        search = locate(hop, self._uniform, self._families, self._transports)
+        search = locate_sip_server(hop, self._uniform, self._families, self._transports)
         running = _ActiveLookup(hop, search, self._clock() + self._deadline)
         running.callbacks.append(callback)
         self.running[hop] = running
         self._step(running, None, may_ask=len(self.waiting) < self._limit)
         self._deliver()
 
-    def process(self, fd: int, readable: bool, writable: bool) -> None:
+    def process_ready_socket(self, fd: int, readable: bool, writable: bool) -> None:
         """Process a ready c-ares socket and deliver any completed lookups."""
         if self._channel is not None and fd in self._fds:
             self._channel.process_fd(fd if readable else NO_SOCKET, fd if writable else NO_SOCKET)
             self._deliver()
 
-    def expire(self) -> None:
+    def process_timeouts(self) -> None:
         """Run c-ares's retries and timeouts, and fail lookups that are past their deadline."""
         if self._channel is not None:
             self._channel.process_fd(NO_SOCKET, NO_SOCKET)
@@ -304,7 +304,7 @@ class Resolver:
         if self._channel is None:
             self._channel = self._open()
             self._opened_at = self._clock()
-        self._channel.query(query.name.decode("ascii"), _TYPES[query.kind], arrived)
+        self._channel.query(query.name.decode("ascii"), _TYPES[query.record_type], arrived)
 
     def _close_channel(self) -> None:
         """Close the c-ares channel and its sockets, leaving open queries without a result."""
@@ -341,7 +341,7 @@ class Resolver:
         """Pass the results reported by c-ares to the lookups that are waiting for them."""
         while self._arrived:
             query, result, error = self._arrived.popleft()
-            answer = make_dns_answer(query.kind, result, error)
+            answer = make_dns_answer(query.record_type, result, error)
             now = self._clock()
             self.slow += now - self._asked_at.pop(query, now) > SLOW_S
             self.failures += answer.failed
@@ -360,21 +360,21 @@ class Resolver:
             callback(located)
 
 
-class SearchList(NamedTuple):
+class DnsSearchList(NamedTuple):
     """The resolv.conf search domains, and the `ndots` threshold for names that skip them."""
 
     domains: tuple[bytes, ...] = ()
-    dots: int = 1
+    ndots: int = 1
 
 
-def read_search_list(path: str) -> SearchList:
+def read_search_list(path: str) -> DnsSearchList:
     """Read the search list from a resolv.conf(5) file; it is empty if the file is unreadable."""
     domains: tuple[bytes, ...] = ()
     dots = 1
     try:
         lines = Path(path).read_bytes().splitlines()
     except OSError:
-        return SearchList()
+        return DnsSearchList()
     for line in lines:
         word, *values = line.split() or [b""]
         if word in (b"search", b"domain"):  # the last line wins
@@ -383,7 +383,7 @@ def read_search_list(path: str) -> SearchList:
         elif word == b"options":
             given = [value[6:] for value in values if value.startswith(b"ndots:")]
             dots = next((int(each) for each in given if each.isdigit()), dots)
-    return SearchList(domains, dots)
+    return DnsSearchList(domains, dots)
 
 
 def make_dns_answer(kind: str, result: Any, error: int | None) -> DnsAnswer:

@@ -12,8 +12,8 @@ from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.limits.counters import FLOOD_DISPLACED, FLOOD_STOPPED
 from proxy.shm.figures import PolicyCounters
 from proxy.shm.flood_guard import FloodGuard
-from workers.runtime.bans import Bans, create_bans
-from workers.runtime.dialogs import dialog_rules_of
+from workers.runtime.bans import SourceBanManager, create_ban_manager
+from workers.runtime.dialogs import dialog_rules_from_config
 from workers.settings.registrar_rules import (
     advertised_addresses,
     build_registrar_rules,
@@ -21,38 +21,38 @@ from workers.settings.registrar_rules import (
     local_host_names,
 )
 from workers.settings.routing_rules import (
-    apply_limits,
+    apply_worker_limits,
+    build_emergency_matcher,
     build_rate_limiter,
     build_script_tables,
-    emergency_names,
 )
 from workers.settings.stir_rules import apply_stir_settings
 from workers.udp.anycast import setup_anycast_router
 from workers.udp.authentication import apply_auth_settings
-from workers.udp.overload import overload_rules
-from workers.udp.routes import create_listener_routes
+from workers.udp.overload import build_overload_rules
+from workers.udp.routes import create_listener_selector
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
-    from workers.runtime.child import Child
+    from workers.runtime.child import ChildProcessContext
     from workers.settings.policy_script import RoutingScript
-    from workers.udp.event_loop import EventLoop
+    from workers.udp.event_loop import WorkerEventLoop
 
 
-class WorkerRevision:
+class WorkerConfigRevision:
     """A worker's policy and the objects built from one configuration revision."""
 
-    def __init__(self, child: Child, script: RoutingScript) -> None:
+    def __init__(self, child: ChildProcessContext, script: RoutingScript) -> None:
         self.child = child
         self.script = script
-        self.identity = build_identity(child)
+        self.identity = build_server_identity(child)
         self.rules = build_registrar_rules(child)
         counters = child.tables.slots.counters(child.slot)
         self.pipes = build_rate_limiter(child.config, child.tables.pipes, counters)
-        self.bans = create_bans(child)
+        self.bans = create_ban_manager(child)
         self.guard = create_flood_guard(child, self.bans)
 
-    def apply(self, worker: WorkerContext, loop: EventLoop) -> None:
+    def apply(self, worker: WorkerContext, loop: WorkerEventLoop) -> None:
         """Install this revision's settings and policy hooks in a worker and its event loop."""
         child, config = self.child, self.child.config
         worker.identity, worker.registrar.rules = self.identity, self.rules
@@ -65,12 +65,12 @@ class WorkerRevision:
             self.script.uses_topology_hiding,
             self.script.uses_transfers,
         )
-        worker.features[ProtectedAddresses].set_peers(_peer_hosts(child))
-        apply_limits(config, worker)
-        worker.shedder.apply_settings(overload_rules(config))
+        worker.features[ProtectedAddresses].set_cluster_hosts(_peer_hosts(child))
+        apply_worker_limits(config, worker)
+        worker.shedder.apply_settings(build_overload_rules(config))
         toolbox = worker.features[PolicyServices]
         toolbox.find_password = self.script.find_password
-        toolbox.owns_call_id = loop.dispatch.owns
+        toolbox.owns_call_id = loop.dispatch.owns_call_id
         toolbox.bans = self.bans
         toolbox.custom_counters = PolicyCounters(child.tables.figures, config.metrics.counters)
         toolbox.tables = build_script_tables(config, child.tables.scripts, worker)
@@ -79,23 +79,25 @@ class WorkerRevision:
         for sock in loop.sockets:
             sock.siblings = siblings
         if worker.dialogs is not None:
-            worker.dialogs.store.rules = dialog_rules_of(child)
+            worker.dialogs.store.rules = dialog_rules_from_config(child)
         apply_auth_settings(child, worker)
 
 
-def create_flood_guard(child: Child, bans: Bans | None) -> FloodGuard | None:
+def create_flood_guard(
+    child: ChildProcessContext, bans: SourceBanManager | None
+) -> FloodGuard | None:
     """Create the flood guard, or return None if `[flood]` does not enable it."""
     sources = child.tables.sources
     if sources is None or bans is None:
         return None
     counters = child.tables.slots.counters(child.slot)
-    urgent = emergency_names(child.config).matches_datagram
+    urgent = build_emergency_matcher(child.config).matches_datagram
     return FloodGuard(
         sources, counters, FLOOD_STOPPED, FLOOD_DISPLACED, bans.on_rate_exceeded, urgent
     )
 
 
-def _peer_hosts(child: Child) -> set[bytes]:
+def _peer_hosts(child: ChildProcessContext) -> set[bytes]:
     """Return the hosts of the other cluster nodes, the virtual IPs and the homes.
 
     This node's own hosts are left out, because only its listeners are protected there.
@@ -108,10 +110,10 @@ def _peer_hosts(child: Child) -> set[bytes]:
     return {host.encode() for host in hosts} - {each.host for each in child.listeners}
 
 
-def build_identity(child: Child) -> ServerIdentity:
+def build_server_identity(child: ChildProcessContext) -> ServerIdentity:
     """Build the server's `ServerIdentity` from its listeners, advertised addresses and domains."""
-    streams = () if child.streams is None else child.streams.addresses
-    ways = create_listener_routes(child.listeners, streams)
+    streams = () if child.stream_tables is None else child.stream_tables.listen_addresses
+    ways = create_listener_selector(child.listeners, streams)
     shown, hosts = advertised_addresses(child), local_host_names(child)
     node = child.config.node.id if child.config.cluster.anycast else 0
     return ServerIdentity(

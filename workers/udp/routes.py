@@ -17,8 +17,8 @@ from proxy.constants import FIRST_STREAM_LISTENER
 from proxy.sip.address import Address
 from workers.system.kernel_addresses import (
     NETLINK_ROUTE,
-    AddressTable,
-    AddressWatch,
+    LocalAddressTable,
+    NetlinkAddressWatcher,
     parse_netlink_attributes,
 )
 
@@ -42,11 +42,11 @@ IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 class KernelRoute(NamedTuple):
     """A kernel route: the outgoing interface index (0 if none) and the source address."""
 
-    interface: int = 0
-    source: IpAddress | None = None
+    interface_index: int = 0
+    source_address: IpAddress | None = None
 
 
-class ListenerRoutes:
+class ListenerSelector:
     """Maps a destination to a bitmask of the listeners that can reach it; 0 if unknown.
 
     A listener qualifies if its address is on the route's interface and not in a different network
@@ -58,14 +58,14 @@ class ListenerRoutes:
         self,
         listeners: Mapping[int, Address],
         way_to: Callable[[bytes], KernelRoute],
-        own_addresses: Callable[[], AddressTable],
+        own_addresses: Callable[[], LocalAddressTable],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._hosts = {number: _ip(one.host) for number, one in listeners.items()}
         self._way_to = way_to
         self._own_addresses = own_addresses
         self._clock = clock
-        self._own = AddressTable()
+        self._own = LocalAddressTable()
         self._known: dict[bytes, int] = {}
         self._until = 0.0
 
@@ -86,19 +86,20 @@ class ListenerRoutes:
         here = [
             number
             for number, host in self._hosts.items()
-            if way.interface and own.interface_of(host) == way.interface
+            if way.interface_index and own.interface_index_of_address(host) == way.interface_index
         ]
         near = [
             n
             for n in here
-            if way.source and not _in_different_networks(own, self._hosts[n], way.source)
+            if way.source_address
+            and not _in_different_networks(own, self._hosts[n], way.source_address)
         ]
         return sum(1 << number for number in near or here)
 
 
-def _in_different_networks(own: AddressTable, one: IpAddress, other: IpAddress) -> bool:
+def _in_different_networks(own: LocalAddressTable, one: IpAddress, other: IpAddress) -> bool:
     """Return True if two local addresses are in different networks; False for a /32 or /128."""
-    first, second = own.network_of(one), own.network_of(other)
+    first, second = own.network_of_address(one), own.network_of_address(other)
     if first is None or second is None or 1 in (first.num_addresses, second.num_addresses):
         return False
     return other not in first and one not in second
@@ -115,23 +116,23 @@ def query_kernel_route(host: bytes) -> KernelRoute:
     try:
         with socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE) as kernel:
             kernel.send(head + body)  # the response is ready when send() returns
-            return parse_route_response(kernel.recv(BUFFER))
+            return parse_netlink_route(kernel.recv(BUFFER))
     except OSError:
         return KernelRoute()
 
 
-def own_addresses() -> AddressTable:
+def read_local_addresses() -> LocalAddressTable:
     """Return this machine's addresses, or an empty table if netlink is unavailable."""
     try:
-        watch = AddressWatch()
+        watch = NetlinkAddressWatcher()
     except OSError:
-        return AddressTable()
-    watch.read_all()
+        return LocalAddressTable()
+    watch.read_until_complete()
     watch.close()
     return watch.table
 
 
-def parse_route_response(answer: bytes) -> KernelRoute:
+def parse_netlink_route(answer: bytes) -> KernelRoute:
     """Parse a netlink route response; return an empty `KernelRoute` for an error."""
     if len(answer) < _HEADER.size + _RTMSG.size:
         return KernelRoute()
@@ -146,9 +147,9 @@ def parse_route_response(answer: bytes) -> KernelRoute:
     )
 
 
-def create_listener_routes(
+def create_listener_selector(
     listeners: Sequence[Address], streams: Sequence[Address] = ()
-) -> ListenerRoutes | None:
+) -> ListenerSelector | None:
     """Create the object that selects the outgoing listener for a destination (multihoming).
 
     Return None if no address family has more than one listener IP address, so there is no choice.
@@ -158,7 +159,7 @@ def create_listener_routes(
     v6 = {listener.host for listener in ours.values() if listener.is_v6}
     if len(v4) < 2 and len(v6) < 2:
         return None
-    return ListenerRoutes(ours, query_kernel_route, own_addresses)
+    return ListenerSelector(ours, query_kernel_route, read_local_addresses)
 
 
 def _ip(host: bytes) -> IpAddress:

@@ -61,17 +61,17 @@ def build_shedding_filter(salt: int, below: int) -> list[bpf.Instruction]:
     return code
 
 
-def attach_filter(fd: int, code: Sequence[bpf.Instruction]) -> None:
+def attach_socket_filter(fd: int, code: Sequence[bpf.Instruction]) -> None:
     """Replace a socket's BPF filter.
 
     The old filter is removed first: each takes 11 KB, and Linux before 6.7 allows 20 KB of options
     per socket.
     """
-    detach_filter(fd)
-    bpf.attach_program(fd, bpf.SO_ATTACH_FILTER, code)
+    detach_socket_filter(fd)
+    bpf.attach_bpf_program(fd, bpf.SO_ATTACH_FILTER, code)
 
 
-def detach_filter(fd: int) -> None:
+def detach_socket_filter(fd: int) -> None:
     """Remove a socket's BPF filter, if it has one."""
     try:
         bpf.set_socket_option(fd, bpf.SO_DETACH_FILTER, 0)
@@ -80,7 +80,7 @@ def detach_filter(fd: int) -> None:
             raise
 
 
-class SocketFilter:
+class LoadSheddingSocketFilter:
     """Keeps the BPF filters on a worker's sockets in line with its load shedder.
 
     A draining worker no longer changes the filters of the sockets it has handed over.
@@ -110,7 +110,7 @@ class SocketFilter:
         self._looked_at = now
         self._count()
         shedder = self._shedder
-        below = int(shedder.threshold(REFRESH) * shedder.silent_drop_fraction)
+        below = int(shedder.shedding_threshold(REFRESH) * shedder.silent_drop_fraction)
         if below < MIN_FILTER_THRESHOLD:
             if self._below or self._reading() is not self._calmed:
                 self.remove_filters()
@@ -123,7 +123,7 @@ class SocketFilter:
         self._below = 0
         self._calmed = self._reading()
         for each in self._calmed:
-            detach_filter(each.fd)
+            detach_socket_filter(each.fd)
 
     def _attach_filters(self, below: int) -> None:
         if not self._below:
@@ -132,7 +132,7 @@ class SocketFilter:
         code = build_shedding_filter(self._shedder.salt, below)
         try:
             for each in self._reading():
-                attach_filter(each.fd, code)
+                attach_socket_filter(each.fd, code)
         except OSError as error:  # the worker then drops them itself, as time allows
             self._log.warning("cannot attach overload filter", reason=error)
 
@@ -144,4 +144,4 @@ class SocketFilter:
             self._counters.add(SHED_UNREAD, unread)
 
     def _dropped(self) -> int:
-        return sum(each.drops() for each in self._reading())
+        return sum(each.kernel_drop_count() for each in self._reading())

@@ -23,5 +23,5 @@ cdef class StreamSender:
     cpdef send_responses(self, list failed)
     @cython.locals(address=Address, left=Address, flow=uint64_t, place=int, outcome=int,
                    inbox=Inbox)
-    cdef push(self, tuple entry, list failed)
+    cdef queue_for_streams_process(self, tuple entry, list failed)
     cdef int _process_for_address(self, Address address) except -2

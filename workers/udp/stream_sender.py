@@ -33,7 +33,7 @@ class StreamSender:
     """
 
     def __init__(self, streams: StreamTables) -> None:
-        self.flows: FlowTables = streams.flows
+        self.flows: FlowTables = streams.flow_tables
         self.inboxes = [each.inbox for each in streams.mailboxes]
         self.eventfds = [each.eventfd for each in streams.mailboxes]
         self.processes_to_wake: dict[int, Inbox] = {}
@@ -54,7 +54,7 @@ class StreamSender:
             elif is_response(data):
                 self.responses.append(entry)
             else:
-                self.push(entry, failed)
+                self.queue_for_streams_process(entry, failed)
         return datagrams
 
     def send_responses(self, failed: list[Outgoing]) -> None:
@@ -63,10 +63,10 @@ class StreamSender:
         if answers:
             self.responses = []
             for entry in answers:
-                self.push(entry, failed)
+                self.queue_for_streams_process(entry, failed)
         wake_inbox_owners(self.processes_to_wake, self.eventfds)
 
-    def push(self, entry: Outgoing, failed: list[Outgoing]) -> None:
+    def queue_for_streams_process(self, entry: Outgoing, failed: list[Outgoing]) -> None:
         """Queue a message for the streams process that has, or will open, its connection."""
         address: Address = entry[1]
         flow = address.flow
@@ -84,7 +84,7 @@ class StreamSender:
         inbox: Inbox = self.inboxes[place]
         outcome = inbox.push(entry[2], address.sockaddr, 0, entry[0])
         if outcome == FULL:
-            outcome = inbox.push_waiting(entry[2], address.sockaddr, 0, entry[0])
+            outcome = inbox.push_with_long_timeout(entry[2], address.sockaddr, 0, entry[0])
         if outcome == FULL:
             failed.append(entry)
         elif outcome == WAKE:
@@ -111,6 +111,6 @@ class StreamSender:
 def on_request_unsent(worker: WorkerContext, data: bytes) -> None:
     """Signal a transport error to the client transaction of a request that could not be sent."""
     message = parse(data)
-    client = worker.layer.find_client(message.branch, message.method)
+    client = worker.layer.find_client_transaction(message.branch, message.method)
     if client is not None:
         worker.layer.run_transition(client, TRANSPORT_ERROR, None, worker.now)

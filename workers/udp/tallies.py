@@ -13,7 +13,7 @@ from proxy.registrar.binding import LocationErrorCounts
 from proxy.shm.process_table import Counters
 from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.states import TransactionStat
-from workers.udp.resolver import Resolver
+from workers.udp.resolver import DnsResolver
 
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
@@ -41,14 +41,14 @@ COUNTERS: Final = (*(counter for _, counter in TRANSACTION_COUNTERS), *OTHER_COU
 WRAP: Final = 1 << 32  # the kernel's per-socket drop counter wraps here
 
 
-class CounterCollector:
+class WorkerCounterPublisher:
     """Copies one worker's internal counts into its row of the shared counters."""
 
     def __init__(
         self,
         counters: Counters,
         transactions: TransactionLayer,
-        resolver: Resolver,
+        resolver: DnsResolver,
         faults: LocationErrorCounts,
         sockets: Sequence[DatagramSocket],
     ) -> None:
@@ -60,7 +60,7 @@ class CounterCollector:
         self._taken = [0] * len(COUNTERS)
         self._drops_before: int | None = None  # None while this worker does not own the sockets
 
-    def flush_counts(self) -> None:
+    def publish_counts(self) -> None:
         """Copy this worker's transaction, DNS, location and socket statistics to shared memory.
 
         Each counter is increased by the amount that has accumulated since the previous copy. Gauges
@@ -94,11 +94,11 @@ class CounterCollector:
 
     def stop_counting_drops(self) -> None:
         """Stop counting the sockets' drops, because another worker reads them now."""
-        self.flush_counts()
+        self.publish_counts()
         self._drops_before = None
 
     def _drops(self) -> int:
-        return sum(each.drops() for each in self._sockets)
+        return sum(each.kernel_drop_count() for each in self._sockets)
 
     def _counted(self) -> list[int]:
         tallies, faults = self._transactions.get_stats(), self._faults

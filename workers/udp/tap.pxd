@@ -17,9 +17,10 @@ cdef class TraceTap:
     cdef long long last_ns
     @cython.locals(listener=int, sockaddr=bytes, received_ns="long long", data=bytes, wanted=int,
                    dropped=int)
-    cpdef received(self, list batch)
+    cpdef trace_received(self, list batch)
     @cython.locals(address=Address, listener=int, now_ns="long long", data=bytes, wanted=int,
                    dropped=int)
-    cpdef sent(self, list outbox)
-    cpdef bint copy(self, int wanted, int listener, bytes other, long long moment_ns,
+    cpdef trace_sent(self, list outbox)
+    cpdef bint queue_copy_for_tracer(self, int wanted, int listener, bytes other,
+        long long moment_ns,
                     bytes data) except -1

@@ -37,7 +37,7 @@ class TraceTap:
         self.counters = counters
         self.last_ns = 0  # timestamp of the last copy
 
-    def received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
+    def trace_received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
         """Copy the matching messages of a received batch to the tracer.
 
         Messages without a timestamp were already received once and are skipped.
@@ -46,30 +46,34 @@ class TraceTap:
         for listener, sockaddr, received_ns, data in batch:
             if listener == INTERNAL_LISTENER or len(data) == 0 or data[0] < FIRST_LETTER:
                 continue
-            wanted = self.selection.matching_traces(data, sockaddr)
+            wanted = self.selection.matching_trace_mask(data, sockaddr)
             if wanted == 0 or received_ns == 0:
                 continue
-            if dropped or not self.copy(wanted, listener, sockaddr, received_ns, data):
+            if dropped or not self.queue_copy_for_tracer(
+                wanted, listener, sockaddr, received_ns, data
+            ):
                 dropped += 1
         self.counters.add(TRACE_DROPS, dropped)
 
-    def sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
+    def trace_sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
         """Copy the matching outgoing messages to the tracer."""
         dropped = 0
         now_ns = time.time_ns()
         for data, address, listener, _ in outbox:
             if data[0] < FIRST_LETTER:
                 continue
-            wanted = self.selection.matching_traces(data, address.sockaddr)
+            wanted = self.selection.matching_trace_mask(data, address.sockaddr)
             if wanted == 0:
                 continue
-            if dropped or not self.copy(
+            if dropped or not self.queue_copy_for_tracer(
                 wanted | OUTGOING_FLAG, listener, address.sockaddr, now_ns, data
             ):
                 dropped += 1
         self.counters.add(TRACE_DROPS, dropped)
 
-    def copy(self, wanted: int, listener: int, other: bytes, moment_ns: int, data: bytes) -> bool:
+    def queue_copy_for_tracer(
+        self, wanted: int, listener: int, other: bytes, moment_ns: int, data: bytes
+    ) -> bool:
         """Queue one copy for the tracer; return False if the ring is full.
 
         Timestamps are made strictly increasing, so that sorting by time gives the processing order:

@@ -12,14 +12,16 @@ from workers.udp.tap import TraceTap
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
     from proxy.core.local_names import ServerIdentity
-    from workers.runtime.child import Child
+    from workers.runtime.child import ChildProcessContext
     from workers.udp.traffic import TrafficStats
 
 
-class TraceFollower:
+class TraceTapInstaller:
     """Installs a tap on a worker's traffic while traces are active, and removes it afterwards."""
 
-    def __init__(self, child: Child, worker: WorkerContext, traffic: TrafficStats) -> None:
+    def __init__(
+        self, child: ChildProcessContext, worker: WorkerContext, traffic: TrafficStats
+    ) -> None:
         self.page, self.ring = child.tables.traces, child.tables.traced
         self.worker = worker
         self.traffic = traffic
@@ -33,15 +35,15 @@ class TraceFollower:
     def update_tap(self) -> None:
         """Rebuild the tap if the active traces or the listeners changed; called once a second."""
         identity = self.worker.identity
-        if self.seen == (self.page.serial, identity):
+        if self.seen == (self.page.change_serial, identity):
             return
-        self.seen = (self.page.serial, identity)
+        self.seen = (self.page.change_serial, identity)
         traces, before = decode_traces(self.page.read()), self.traffic.tap
         if not traces:
             self.traffic.tap = None
             return
         selection = TraceSelector(traces)
         if before is not None:
-            selection.inherit_calls(before.selection)
+            selection.inherit_followed_calls(before.selection)
         own = tuple(each.sockaddr[: 28 if each.is_v6 else 16] for each in identity.listeners)
         self.traffic.tap = TraceTap(self.ring, selection, own, self.traffic.counters)

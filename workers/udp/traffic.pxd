@@ -30,11 +30,11 @@ cdef class TrafficStats:
     cdef public TraceTap tap
     cdef int seen[5]
     @cython.locals(listener=int, data=bytes, code=int, method=int)
-    cpdef received(self, list batch)
+    cpdef count_received(self, list batch)
     @cython.locals(pong="long long")
-    cpdef count_pongs(self, list pongs)
+    cpdef count_keepalive_responses(self, list pongs)
     @cython.locals(data=bytes, code=int)
-    cpdef sent(self, list outbox)
+    cpdef count_sent(self, list outbox)
     @cython.locals(total=int, kind=int, count=int)
     cpdef record_latency(self, long long waited_ns, long long taken_ns)
     cdef _observe(self, int histogram, int count, long long time_us)

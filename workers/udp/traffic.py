@@ -92,7 +92,7 @@ class TrafficStats:
         for kind in range(CLASS_COUNT):
             self.seen[kind] = 0
 
-    def received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
+    def count_received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
         """Count a batch of received messages and pass it to the trace tap."""
         for listener, _, _, data in batch:
             code = status_code_of(data)
@@ -104,14 +104,14 @@ class TrafficStats:
                 self.counters.add(RECEIVED_METHOD + method, 1)
                 self.seen[CLASS_OF[method]] += 1
         if self.tap is not None:
-            self.tap.received(batch)
+            self.tap.trace_received(batch)
 
-    def count_pongs(self, pongs: list[int]) -> None:
+    def count_keepalive_responses(self, pongs: list[int]) -> None:
         """Count NAT keepalive responses; each entry has the status code in its upper 32 bits."""
         for pong in pongs:
             self.counters.add(RECEIVED_CODE + (pong >> 32), 1)
 
-    def sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
+    def count_sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
         """Count the outgoing messages and pass them to the trace tap."""
         for data, _, _, _ in outbox:
             code = status_code_of(data)
@@ -120,7 +120,7 @@ class TrafficStats:
             else:
                 self.counters.add(SENT_METHOD + method_index(data), 1)
         if self.tap is not None:
-            self.tap.sent(outbox)
+            self.tap.trace_sent(outbox)
 
     def record_latency(self, waited_ns: int, taken_ns: int) -> None:
         """Record the queueing and total latency of the messages of the finished loop iteration."""

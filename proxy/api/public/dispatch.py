@@ -14,7 +14,7 @@ from proxy.api.public.reply import wrap_reply
 from proxy.api.public.request import transfer_call, wrap_request
 from proxy.api.request import Request as InternalRequest
 from proxy.errors import BadMessage
-from proxy.features.blf.subscribe import watch
+from proxy.features.blf.subscribe import handle_blf_subscribe
 from proxy.sip.header_ids import ROUTE
 
 DIALOG_FORMING = ("INVITE", "SUBSCRIBE", "REFER")
@@ -93,7 +93,7 @@ class Dispatcher:
     def _route_initial(self, request: InternalRequest) -> Any:
         method = request.method
         handler = self._initial.get(method)
-        has_route = request.message.has(ROUTE) and len(request.relaying.routes()) > 0
+        has_route = request.message.has(ROUTE) and len(request.relaying.get_remaining_routes()) > 0
         if handler is None:
             is_ping = method == "OPTIONS" and not has_route and request.is_for_us
             if is_ping and not request._parsed_uri().user:
@@ -145,7 +145,7 @@ async def _run_in_dialog(handler: Callable[..., Any], request: InternalRequest) 
 
 async def _handle_unrouted(request: InternalRequest, accepts_quality_reports: bool) -> None:
     """Reject an in-dialog request without our signed Route, unless it is for the server itself."""
-    if request.method == "SUBSCRIBE" and await watch(request, False):
+    if request.method == "SUBSCRIBE" and await handle_blf_subscribe(request, False):
         return
     if not (accepts_quality_reports and request.take_report()):
         request.reply(404, "Not here")

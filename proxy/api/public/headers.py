@@ -131,7 +131,7 @@ class Headers:
         for index in range(message.header_count):
             value = edits.get(index, message.value(index))
             if value is not None:
-                _, start, end, _, _ = message.span(index)
+                _, start, end, _, _ = message.header_line_offsets(index)
                 lines.append([message.data[start:end].rstrip(b": \t\r\n"), value])
         return [(decode_text(name), decode_text(value.strip())) for name, value in lines]
 
@@ -195,7 +195,7 @@ class Headers:
             if header_name_key(added_name) == header_name_key(name):
                 found.append(added_value.strip())
         edits = dict(changes.edits)
-        for index in message.lines_named(name):
+        for index in message.header_indexes_by_name(name):
             value = edits.get(index, message.value(index))
             if value is not None:
                 found.append(value)

@@ -41,7 +41,7 @@ from proxy.dialog.validation import Validity
 from proxy.features.auth.address_groups import AddressRow
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.b2bua.parking import retrieve_parked_call
-from proxy.features.blf.subscribe import watch
+from proxy.features.blf.subscribe import handle_blf_subscribe
 from proxy.features.gateways.failover import TRY_NEXT, Gateways, has_free_channel
 from proxy.features.redirect.call_forwarding import follow_redirect
 from proxy.features.stir_shaken.verdict import Verdict
@@ -90,7 +90,7 @@ class Request(Server):
 
     @uri.setter
     def uri(self, uri: str | Uri) -> None:
-        self._request.redirect(unwrap_target(uri).uri)
+        self._request.set_request_uri(unwrap_target(uri).uri)
 
     @property
     def original_uri(self) -> Uri:
@@ -309,7 +309,7 @@ class Request(Server):
     @property
     def has_route(self) -> bool:
         """True if Route entries remain after this server's own were removed."""
-        return len(self._request.relaying.routes()) > 0
+        return len(self._request.relaying.get_remaining_routes()) > 0
 
     @property
     def next_hop(self) -> Uri:
@@ -380,7 +380,7 @@ class Request(Server):
             await request.relay_to("agents" if request.has_free_gateway("agents") else "voicemail")
         """
         installed = self._request.worker.features[Gateways]
-        members = gateways if isinstance(gateways, Routes) else installed.get_set(gateways)
+        members = gateways if isinstance(gateways, Routes) else installed.get_gateway_set(gateways)
         if resource and not isinstance(members, Routes):
             members = installed.filter_by_resource(members, resource)
         return any(has_free_channel(self._request, each, resource) for each in members.members)
@@ -988,7 +988,9 @@ class Request(Server):
             if not await request.accept_subscription():
                 request.reply(489)
         """
-        return CheckedAwaitable("accept_subscription", watch(self._request, other_domains))
+        return CheckedAwaitable(
+            "accept_subscription", handle_blf_subscribe(self._request, other_domains)
+        )
 
     def accept_quality_report(self) -> bool:
         """Store a phone's voice quality report (PUBLISH, RFC 6035) with its call, and reply 200.
@@ -1012,7 +1014,9 @@ class Request(Server):
         """Return From or To as it would be forwarded."""
         relay = self._request.relaying
         changed = b"" if relay.changes is None else relay.changes.changed_value(header)
-        return parse_name_addr(changed or relay.message.value(relay.message.first_of(header)))
+        return parse_name_addr(
+            changed or relay.message.value(relay.message.first_header_index(header))
+        )
 
 
 @cython.no_gc
@@ -1103,7 +1107,7 @@ def _with_route(
 
 def _fail_without_targets(request: InternalRequest) -> Outcome:
     """Return the outcome 480, which the caller gets only if the handler does nothing else."""
-    request.count_operation()
+    request.count_policy_operation()
     request.fallback_status = 480
     request.refuser = NO_PHONE
     outcome = Outcome()

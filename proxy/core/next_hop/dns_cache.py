@@ -19,7 +19,7 @@ class DnsQuery(NamedTuple):
     """A DNS query: a lower-case name without trailing dot, and "A", "AAAA", "SRV" or "NAPTR"."""
 
     name: bytes
-    kind: str
+    record_type: str
 
 
 class Naptr(NamedTuple):

@@ -9,13 +9,13 @@ from proxy.sip.uri cimport parse_uri
 
 
 @cython.locals(target=Target)
-cpdef list filter_reachable(WorkerContext worker, list targets)
+cpdef list filter_reachable_targets(WorkerContext worker, list targets)
 @cython.locals(flows=FlowTables, address=Address)
 cpdef bint is_reachable(WorkerContext worker, Target target) except -1
 @cython.locals(user=bytes, phones=list, phone=Target)
 cpdef switch_to_current_flow(WorkerContext worker, bytes aor, Target target)
 @cython.locals(target=Target)
-cpdef bytes current_received(WorkerContext worker, bytes aor, bytes contact, bytes reached)
+cpdef bytes current_received_address(WorkerContext worker, bytes aor, bytes contact, bytes reached)
 @cython.locals(flows=FlowTables, found=Address)
-cpdef Address current_address(WorkerContext worker, Message request, Address address)
-cpdef bytes flow_name(Address source)
+cpdef Address current_phone_address(WorkerContext worker, Message request, Address address)
+cpdef bytes format_connection_id(Address source)

@@ -18,7 +18,7 @@ from proxy.sip.patching import response_address
 from proxy.sip.uri import parse_uri
 
 
-def filter_reachable(worker: WorkerContext, targets: list[Target]) -> list[Target]:
+def filter_reachable_targets(worker: WorkerContext, targets: list[Target]) -> list[Target]:
     """Return the targets, omitting those whose connection has closed."""
     if worker.flows is None:
         return targets
@@ -45,7 +45,7 @@ def switch_to_current_flow(worker: WorkerContext, aor: bytes, target: Target) ->
     before = parse_uri(target.uri)
     user, is_alike = before.user, False
     phones = worker.registrar.lookup_targets(parse_uri(aor), "", worker.wall)
-    for phone in filter_reachable(worker, phones):
+    for phone in filter_reachable_targets(worker, phones):
         uri = parse_uri(phone.uri)
         if uri.user == user and (uri.transport == before.transport or not is_alike):
             is_alike = uri.transport == before.transport
@@ -54,7 +54,9 @@ def switch_to_current_flow(worker: WorkerContext, aor: bytes, target: Target) ->
             return
 
 
-def current_received(worker: WorkerContext, aor: bytes, contact: bytes, reached: bytes) -> bytes:
+def current_received_address(
+    worker: WorkerContext, aor: bytes, contact: bytes, reached: bytes
+) -> bytes:
     """Return the address at which a party of a call can be reached now.
 
     That is the stored address `reached`, unless its connection has closed and the phone has
@@ -67,7 +69,9 @@ def current_received(worker: WorkerContext, aor: bytes, contact: bytes, reached:
     return target.received
 
 
-def current_address(worker: WorkerContext, request: Message, address: Address) -> Address | None:
+def current_phone_address(
+    worker: WorkerContext, request: Message, address: Address
+) -> Address | None:
     """Return the current address of the phone to which `request` was sent at `address`.
 
     The phone may have reconnected since. The result is None if it is no longer connected.
@@ -75,7 +79,9 @@ def current_address(worker: WorkerContext, request: Message, address: Address) -
     flows: FlowTables | None = worker.flows
     if flows is None or not address.flow or flows.is_open(address.flow):
         return address
-    reach = current_received(worker, request.to_addr.uri, request.request_uri, address.uri_target)
+    reach = current_received_address(
+        worker, request.to_addr.uri, request.request_uri, address.uri_target
+    )
     if b";flow=" not in reach:
         place = parse_uri(b"sip:" + reach)
         return literal_address(place.host, place.port)
@@ -83,7 +89,7 @@ def current_address(worker: WorkerContext, request: Message, address: Address) -
     return None if found is None or not flows.is_open(found.flow) else found
 
 
-def flow_name(source: Address) -> bytes:
+def format_connection_id(source: Address) -> bytes:
     """Return the name of a connection, as used in the `i` parameter of our Via."""
     if not source.via_flow_text:
         way = source.uri_target[len(source.hostport) + len(b";transport=") :]

@@ -19,7 +19,7 @@ NO_TCP_CACHE_S: Final = 600.0
 NO_TCP_CACHE_SIZE: Final = 4_096
 
 
-class LargeRequests:
+class LargeRequestTcpSelector:
     """Selector of TCP instead of UDP for requests larger than `limit` bytes; one per worker."""
 
     def __init__(self, limit: int) -> None:
@@ -40,7 +40,7 @@ class LargeRequests:
             return None
         return address_with_transport(address, TCP)
 
-    def mark_no_tcp(self, address: Address, now: float) -> None:
+    def mark_tcp_unavailable(self, address: Address, now: float) -> None:
         """Remember that a next hop did not respond over TCP."""
         if len(self._no_tcp_until) >= NO_TCP_CACHE_SIZE:
             self._no_tcp_until.clear()

@@ -1,7 +1,8 @@
 """Locating SIP servers (RFC 3263): from a URI to an ordered list of addresses and transports.
 
-`locate` is a generator without I/O: it yields DNS queries, is sent their results in the same order,
-and returns the addresses. Resolving, caching and timeouts are left to the code that drives it.
+`locate_sip_server` is a generator without I/O: it yields DNS queries, is sent their results in the
+same order, and returns the addresses. Resolving, caching and timeouts are left to the code that
+drives it.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class NextHopResult(NamedTuple):
     """The result of a next-hop lookup: addresses in the order to try, or a failure reason."""
 
     targets: tuple[Address, ...]
-    failure: str = ""
+    failure_reason: str = ""
 
 
 Uniform: TypeAlias = Callable[[], float]
@@ -95,14 +96,16 @@ def literal_hop_address(hop: NextHop) -> Address | None:
         return literal_address(hop.host, hop.port)
     transport = TRANSPORT_NAMES.index(hop.transport)
     return _with_transport(
-        literal_address(hop.host, hop.port or TRANSPORT_SPECS[transport].port), transport, hop.host
+        literal_address(hop.host, hop.port or TRANSPORT_SPECS[transport].default_port),
+        transport,
+        hop.host,
     )
 
 
 def static_addresses(hop: NextHop, hosts: Sequence[bytes]) -> tuple[Address, ...]:
     """Return a next hop's addresses from a static list of hosts, without DNS."""
     transport = TRANSPORT_NAMES.index(hop.transport) if hop.transport else UDP
-    port = hop.port or TRANSPORT_SPECS[transport].port
+    port = hop.port or TRANSPORT_SPECS[transport].default_port
     found = [_with_transport(literal_address(host, port), transport, hop.host) for host in hosts]
     return tuple(address for address in found if address is not None)
 
@@ -129,7 +132,7 @@ def literal_address(host: bytes, port: int) -> Address | None:
     return address if address.is_unicast else None
 
 
-def locate(
+def locate_sip_server(
     hop: NextHop,
     uniform: Uniform,
     families: Sequence[int] = (4, 6),
@@ -200,13 +203,13 @@ def _select_srv_targets(
     if declined:
         raise NextHopLookupError(f"the domain offers no SIP over {declined}")
     transport = services[0][0]
-    return transport, [Srv(0, 0, TRANSPORT_SPECS[transport].port, name)]
+    return transport, [Srv(0, 0, TRANSPORT_SPECS[transport].default_port, name)]
 
 
 def _usable_srv_records(records: Sequence[Srv], uniform: Uniform) -> list[Srv]:
     offered = [record for record in records if record.port and is_dns_name(record.target)]
     offered.sort(key=_priority)
-    return srv_order(offered[:MAX_DNS_RECORDS], uniform)
+    return order_srv_records(offered[:MAX_DNS_RECORDS], uniform)
 
 
 def _priority(record: Srv) -> int:
@@ -236,7 +239,7 @@ def _naptr_rank(record: Naptr) -> tuple[int, int]:
     return record.order, record.preference
 
 
-def srv_order(records: Sequence[Srv], uniform: Uniform) -> list[Srv]:
+def order_srv_records(records: Sequence[Srv], uniform: Uniform) -> list[Srv]:
     """Order SRV records by priority, then by weighted random selection (RFC 2782)."""
     ordered: list[Srv] = []
     for priority in sorted({record.priority for record in records}):

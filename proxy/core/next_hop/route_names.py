@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from proxy.core.next_hop.locate import NextHop, NextHopResult, next_hop
 from proxy.core.pending import Pending
 from proxy.errors import LocateError
-from proxy.registrar.domains import is_address
+from proxy.registrar.domains import is_ip_address
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.uri import parse_uri
 
@@ -42,11 +42,11 @@ class RouteNameLookup(Pending):
 
 def _top_route_hostname(request: ServerRequest) -> NextHop | None:
     """Return the next hop of the top remaining Route if it is a host name without a user."""
-    routes = request.relaying.routes()
+    routes = request.relaying.get_remaining_routes()
     if not routes or RouteNameLookup.pending_count >= MAX_PENDING_LOOKUPS:
         return None
     uri = parse_uri(parse_name_addr(routes[0]).uri)
-    if uri.user or is_address(uri.host):
+    if uri.user or is_ip_address(uri.host):
         return None
     try:
         return next_hop(uri, request.worker.identity.transports)
@@ -57,7 +57,9 @@ def _top_route_hostname(request: ServerRequest) -> NextHop | None:
 def _pop_route_if_local(request: ServerRequest, located: Any) -> bool:
     """Remove the top Route and return True if it resolved to one of our listeners."""
     identity = request.worker.identity
-    if not located or not any(identity.is_listener(at.host, at.port) for at in located.targets):
+    if not located or not any(
+        identity.is_listening_address(at.host, at.port) for at in located.targets
+    ):
         return False
     relay = request.relaying
     relay.drop_routes += 1
@@ -88,7 +90,7 @@ async def resolve_routes_then_run(
     """Resolve and remove Route entries that name this server, then run the policy."""
     worker = request.worker
     while (question := pop_cached_local_routes(request)) is not None:
-        worker.pendings.begin(question, DNS_TIMEOUT_S, worker.now)
+        worker.pendings.start_operation(question, DNS_TIMEOUT_S, worker.now)
         if not _pop_route_if_local(request, await question):
             break
     await policy(request)

@@ -14,7 +14,7 @@ cdef BytesBuilder _draft
 cpdef bytes encrypt_token(Signer signer, bytes bound, list texts, bint packs=*)
 @cython.locals(known=tuple, whole=bytearray, found=bytes, mac="unsigned long long", texts=list)
 cpdef list decrypt_token(Signer signer, bytes bound, bytes text, bint packs=*)
-cpdef int cache_put(dict known, bytes name, object meaning) except -1
+cpdef int put_in_bounded_cache(dict known, bytes name, object meaning) except -1
 @cython.locals(at=Py_ssize_t)
 cdef int _apply_keystream(Signer signer, unsigned long long mac, bytearray whole) except -1
 @cython.locals(p="unsigned char *", i=Py_ssize_t)

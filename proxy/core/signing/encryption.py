@@ -53,7 +53,7 @@ def encrypt_token(signer: Signer, bound: bytes, texts: list[bytes], packs: bool 
     _xor_word(whole, 0, mac)
     _apply_keystream(signer, mac, whole)
     made: bytes = b2a_base64(whole, newline=False).translate(TO_URL).rstrip(b"=")
-    cache_put(signer.token_cache, made, (bound, texts))
+    put_in_bounded_cache(signer.token_cache, made, (bound, texts))
     return made
 
 
@@ -74,11 +74,11 @@ def decrypt_token(signer: Signer, bound: bytes, text: bytes, packs: bool = False
     if signer.token_mac(bound, found) != mac:
         return []
     texts = (_decompress_headers(found) if packs else found).split(b"\0")
-    cache_put(signer.token_cache, text, (bound, texts))
+    put_in_bounded_cache(signer.token_cache, text, (bound, texts))
     return texts
 
 
-def cache_put(known: dict[bytes, Any], name: bytes, meaning: Any) -> int:
+def put_in_bounded_cache(known: dict[bytes, Any], name: bytes, meaning: Any) -> int:
     """Store `meaning` under the key `name` in the size-limited cache `known`.
 
     A full cache is cleared first. The cache saves work for later messages of the same call.

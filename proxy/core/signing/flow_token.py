@@ -82,9 +82,9 @@ def _flow_token_mac(signer: Signer, call_id: bytes, contact: bytes, reach: bytes
         after = find_byte(p, end, size, ord(";"))
         port = scan_number(p, end + 1, after if after >= 0 else size, 65_535)
         if port > 0:
-            return signer.flow_mac(call_id, slice_bytes(contact, start, end), port, reach)
+            return signer.flow_token_mac(call_id, slice_bytes(contact, start, end), port, reach)
     uri = parse_uri(contact)
-    return signer.flow_mac(call_id, uri.host, uri.port or SIP_PORT, reach)
+    return signer.flow_token_mac(call_id, uri.host, uri.port or SIP_PORT, reach)
 
 
 def callee_token_edits(
@@ -95,7 +95,7 @@ def callee_token_edits(
     It applies only if our entry `route` is on top. A proxy may give each party a different
     Record-Route (RFC 3261 §16.7 step 8).
     """
-    index = response.first_of(RECORD_ROUTE)
+    index = response.first_header_index(RECORD_ROUTE)
     if index < 0 or not contact:
         return ()
     start = response.value_start[index]

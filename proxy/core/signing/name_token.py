@@ -16,7 +16,7 @@ NAMES_PARAM = b";names="
 CALLER_CONTACT_PARAM = b";caller-at="
 
 
-def names_token(
+def encode_from_to_token(
     signer: Signer, call_id: bytes, names: list[bytes], parameter: bytes = NAMES_PARAM
 ) -> bytes:
     """Return a Record-Route URI parameter that carries the values `names`, encrypted.
@@ -27,7 +27,7 @@ def names_token(
     return parameter + encrypt_token(signer, call_id, names)
 
 
-def decode_names_token(
+def decode_from_to_token(
     signer: Signer, call_id: bytes, tokens: bytes, parameter: bytes = NAMES_PARAM
 ) -> list[bytes]:
     """Decrypt the values of a token parameter in our Route; [] if it is missing or forged."""

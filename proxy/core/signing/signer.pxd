@@ -62,11 +62,11 @@ cdef class Signer:
         self, bytes uri, bytes received, bytes path, unsigned int attempt
     ) except? 0
     @cython.locals(suffix="unsigned long long")
-    cpdef bytes branch(
+    cpdef bytes make_via_branch(
         self, Message request, bytes origin, unsigned long long loop, unsigned long long aim
     )
     @cython.locals(suffix="unsigned long long")
-    cpdef bint verify_branch(
+    cpdef bint verify_via_branch(
         self, bytes branch, bytes next_branch, bytes origin, Message response
     ) except *
     @cython.locals(made=SipHash)
@@ -74,13 +74,13 @@ cdef class Signer:
         self, bytes branch, bytes origin, Message message, unsigned long long suffix
     ) except? 0
     cpdef bytes route_cookie(self, bytes call_id, bytes caller_tag, bytes did=*)
-    cpdef bint verify_cookie(
+    cpdef bint verify_route_cookie(
         self, bytes data, Py_ssize_t at, bytes call_id, bytes caller_tag, bytes did
     ) except -1
     @cython.locals(made=SipHash)
     cdef unsigned long long _cookie(self, bytes call_id, bytes caller_tag, bytes did) except? 0
     @cython.locals(made=SipHash)
-    cpdef unsigned long long flow_mac(
+    cpdef unsigned long long flow_token_mac(
         self, bytes call_id, bytes host, unsigned long long port, bytes reach
     ) except? 0
     @cython.locals(made=SipHash)
@@ -91,4 +91,4 @@ cdef class Signer:
     ) except? 0
     @cython.locals(made=SipHash)
     cpdef bytes local_to_tag(self, Message request)
-    cpdef bytes local_branch(self, bytes request)
+    cpdef bytes via_branch_for_own_request(self, bytes request)

@@ -73,29 +73,29 @@ class Signer:
         INVITE's branch.
         """
         made = _hash
-        made.begin(self.hash_key0, self.hash_key1, True)
+        made.reset_with_key(self.hash_key0, self.hash_key1, True)
         made.add_number(request.cseq | len(request_uri) << 32)
         made.add_number(len(routes) | len(request.from_tag) << 32)
-        made.add(request_uri)
+        made.add_bytes(request_uri)
         if routes:
-            made.add(routes)
-        made.add(request.from_tag)
-        made.add(request.call_id)
-        return made.end() & LOW_32_BITS
+            made.add_bytes(routes)
+        made.add_bytes(request.from_tag)
+        made.add_bytes(request.call_id)
+        return made.finalize() & LOW_32_BITS
 
     def target_hash(self, uri: bytes, received: bytes, path: bytes, attempt: int) -> int:
         """Return a 32-bit hash of a branch's target; `path` separates flows (RFC 5626)."""
         made = _hash
-        made.begin(self.hash_key1, self.hash_key0, True)
+        made.reset_with_key(self.hash_key1, self.hash_key0, True)
         made.add_number(attempt | len(uri) << 32)
-        made.add(uri)
+        made.add_bytes(uri)
         if received or path:
             made.add_number(len(received))
-            made.add(received)
-            made.add(path)
-        return made.end() & LOW_32_BITS
+            made.add_bytes(received)
+            made.add_bytes(path)
+        return made.finalize() & LOW_32_BITS
 
-    def branch(self, request: Message, origin: bytes, loop: int, aim: int) -> bytes:
+    def make_via_branch(self, request: Message, origin: bytes, loop: int, aim: int) -> bytes:
         """Return the signed Via branch parameter with which `request` is forwarded.
 
         `origin` identifies the source host, `loop` is the result of `loop_hash` and `aim` that of
@@ -105,7 +105,7 @@ class Signer:
         suffix = loop << 32 | aim
         return _format_branch(self._mac(request.branch, origin, request, suffix), suffix)
 
-    def verify_branch(
+    def verify_via_branch(
         self, branch: bytes, next_branch: bytes, origin: bytes, response: Message
     ) -> bool:
         """Return True if the top Via branch of a response carries this cluster's signature.
@@ -123,13 +123,13 @@ class Signer:
 
     def _mac(self, branch: bytes, origin: bytes, message: Message, suffix: int) -> int:
         made = _hash
-        made.begin(self.key0, self.key1, False)
+        made.reset_with_key(self.key0, self.key1, False)
         made.add_number(message.cseq | len(branch) << 32 | len(origin) << 56)  # an IP address
         made.add_number(suffix)
-        made.add(branch)
-        made.add(origin)
-        made.add(message.call_id)
-        return made.end()
+        made.add_bytes(branch)
+        made.add_bytes(origin)
+        made.add_bytes(message.call_id)
+        return made.finalize()
 
     def route_cookie(self, call_id: bytes, caller_tag: bytes, did: bytes = b"") -> bytes:
         """Return the Record-Route cookie that lets only the dialog's parties use the route.
@@ -138,7 +138,7 @@ class Signer:
         """
         return _hex16(self._cookie(call_id, caller_tag, did))
 
-    def verify_cookie(
+    def verify_route_cookie(
         self, data: bytes, at: int, call_id: bytes, caller_tag: bytes, did: bytes
     ) -> bool:
         """Return True if the sixteen characters at offset `at` are the dialog's Route cookie."""
@@ -146,35 +146,35 @@ class Signer:
 
     def _cookie(self, call_id: bytes, caller_tag: bytes, did: bytes) -> int:
         made = _hash
-        made.begin(self.key0, self.key1, False)
+        made.reset_with_key(self.key0, self.key1, False)
         made.add_number(ROUTE_COOKIE | len(call_id) | len(caller_tag) << 24)
-        made.add(call_id)
-        made.add(caller_tag)
+        made.add_bytes(call_id)
+        made.add_bytes(caller_tag)
         if did:
-            made.add(did)
-        return made.end()
+            made.add_bytes(did)
+        return made.finalize()
 
-    def flow_mac(self, call_id: bytes, host: bytes, port: int, reach: bytes) -> int:
+    def flow_token_mac(self, call_id: bytes, host: bytes, port: int, reach: bytes) -> int:
         """Return the MAC that signs a flow token.
 
         It binds a Contact's host and port to the party's real address `reach`, for one Call-ID.
         """
         made = _hash
-        made.begin(self.key0, self.key1, False)
+        made.reset_with_key(self.key0, self.key1, False)
         made.add_number(FLOW | port | len(call_id) << 16 | len(host) << 40)
-        made.add(call_id)
-        made.add(host)
-        made.add(reach)
-        return made.end()
+        made.add_bytes(call_id)
+        made.add_bytes(host)
+        made.add_bytes(reach)
+        return made.finalize()
 
     def token_mac(self, call_id: bytes, names: bytes) -> int:
         """Return the MAC of a token's plaintext, which also selects its keystream."""
         made = _hash
-        made.begin(self.key0, self.key1, False)
+        made.reset_with_key(self.key0, self.key1, False)
         made.add_number(NAMES | len(call_id) | len(names) << 24)
-        made.add(call_id)
-        made.add(names)
-        return made.end()
+        made.add_bytes(call_id)
+        made.add_bytes(names)
+        return made.finalize()
 
     def token_keystream(self, mac: int, at: int) -> int:
         """Return eight bytes of the keystream that encrypts a token, as an integer.
@@ -182,10 +182,10 @@ class Signer:
         The keystream is derived from the token's MAC. `at` selects the block within it.
         """
         made = _hash
-        made.begin(self.key0, self.key1, False)
+        made.reset_with_key(self.key0, self.key1, False)
         made.add_number(NAMES_KEY | at)
         made.add_number(mac)
-        return made.end()
+        return made.finalize()
 
     def local_to_tag(self, request: Message) -> bytes:
         """Return the To tag for a stateless response; an INVITE's ACK is recognised by it.
@@ -194,18 +194,18 @@ class Signer:
         """
         made = _hash
         if request.data[request.start] != ord("I") and request.data[request.start] != ord("A"):
-            made.begin(self.hash_key0, self.hash_key1, True)
+            made.reset_with_key(self.hash_key0, self.hash_key1, True)
             made.add_number(OWN_TAG | len(request.call_id))
-            made.add(request.call_id)
-            return _hex16(made.end())
-        made.begin(self.key0, self.key1, False)
+            made.add_bytes(request.call_id)
+            return _hex16(made.finalize())
+        made.reset_with_key(self.key0, self.key1, False)
         made.add_number(OWN_TAG | len(request.call_id) | len(request.from_tag) << 24)
-        made.add(request.call_id)
-        made.add(request.from_tag)
-        made.add(request.branch)
-        return _hex16(made.end())
+        made.add_bytes(request.call_id)
+        made.add_bytes(request.from_tag)
+        made.add_bytes(request.branch)
+        return _hex16(made.finalize())
 
-    def local_branch(self, request: bytes) -> bytes:
+    def via_branch_for_own_request(self, request: bytes) -> bytes:
         """Return the Via branch of a locally generated request, derived from the ID `request`.
 
         A request that is resent after a crash thus looks like a retransmission.

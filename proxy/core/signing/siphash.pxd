@@ -47,14 +47,16 @@ cdef class SipHash:
     cdef unsigned long long state[4]
     cdef bint lean
     @cython.locals(v="unsigned long long *")
-    cdef int begin(self, unsigned long long key0, unsigned long long key1, bint lean) noexcept
+    cdef int reset_with_key(
+        self, unsigned long long key0, unsigned long long key1, bint lean
+    ) noexcept
     cdef int add_number(self, unsigned long long number) noexcept
     @cython.locals(v="unsigned long long[4]", state="unsigned long long *",
                    p="const unsigned char *", size=Py_ssize_t, whole=Py_ssize_t,
                    at=Py_ssize_t, lean=bint)
-    cdef int add(self, bytes text) noexcept
+    cdef int add_bytes(self, bytes text) noexcept
     @cython.locals(v="unsigned long long *")
-    cdef unsigned long long end(self) noexcept
+    cdef unsigned long long finalize(self) noexcept
 
 cdef SipHash _hash
 

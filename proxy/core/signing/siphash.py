@@ -58,9 +58,9 @@ class SipHash:
     def __init__(self) -> None:
         if not cython.compiled:
             self.state = [0, 0, 0, 0]
-        self.begin(0, 0, False)
+        self.reset_with_key(0, 0, False)
 
-    def begin(self, key0: int, key1: int, lean: bool) -> int:
+    def reset_with_key(self, key0: int, key1: int, lean: bool) -> int:
         """Start a new hash: SipHash-2-4, or with `lean` the faster 1-3, which is not for MACs."""
         v = self.state
         v[0] = key0 ^ SIP0
@@ -75,7 +75,7 @@ class SipHash:
         _absorb_word(self.state, number, self.lean)
         return 0
 
-    def add(self, text: bytes) -> int:
+    def add_bytes(self, text: bytes) -> int:
         """Add a byte string to the hash."""
         state = self.state
         v = [state[0], state[1], state[2], state[3]]
@@ -92,7 +92,7 @@ class SipHash:
         state[3] = v[3]
         return 0
 
-    def end(self) -> int:
+    def finalize(self) -> int:
         """Finalise the hash and return its 64-bit value."""
         v = self.state
         v[2] ^= 0xFF
@@ -109,7 +109,7 @@ _hash = SipHash()
 
 def siphash(key0: int, key1: int, number: int, data: bytes) -> int:
     """Return SipHash-2-4 of `number` as eight little-endian bytes, followed by `data`."""
-    _hash.begin(key0, key1, False)
+    _hash.reset_with_key(key0, key1, False)
     _hash.add_number(number)
-    _hash.add(data)
-    return _hash.end()
+    _hash.add_bytes(data)
+    return _hash.finalize()

@@ -50,17 +50,17 @@ class AddressGroups(Feature):
 
     def is_trusted(self, address: Address) -> bool:
         """Return True if the address is in any group."""
-        return self.group_of(address.host.decode(), address.port) >= 0
+        return self.find_group_id(address.host.decode(), address.port) >= 0
 
-    def replace(self, rows: Iterable[Row]) -> None:
+    def replace_entries(self, rows: Iterable[Row]) -> None:
         """Replace all entries with `rows`, counting and skipping invalid rows.
 
         The columns are grp, ip, mask, port, proto, pattern and context_info.
         """
-        for _ in self.replace_in_steps(rows):
+        for _ in self.replace_rules_in_steps(rows):
             pass
 
-    def replace_in_steps(self, rows: Iterable[Row]) -> Iterator[None]:
+    def replace_rules_in_steps(self, rows: Iterable[Row]) -> Iterator[None]:
         """Replace all entries incrementally; the old entries apply until the last step."""
         prefixes: dict[tuple[int, int], dict[int, list[AddressRow]]] = {}
         entries: list[AddressRow] = []
@@ -86,7 +86,7 @@ class AddressGroups(Feature):
             for (mask, version), networks in sorted(prefixes.items(), reverse=True)
         ]
 
-    def check(
+    def find_matching_entry(
         self, group: int, ip: str, port: int = ANY_PORT, proto: str = ANY_PROTO, pattern: str = ""
     ) -> AddressRow | None:
         """Return the group's entry that matches an address, or None. Group or port 0 means any."""
@@ -100,7 +100,7 @@ class AddressGroups(Feature):
                 return entry
         return None
 
-    def group_of(self, ip: str, port: int) -> int:
+    def find_group_id(self, ip: str, port: int) -> int:
         """Return the group of the longest-prefix entry that matches an address, or -1."""
         for entry in self._matching_entries(ip):
             if entry.port in (ANY_PORT, port):
@@ -181,4 +181,4 @@ def source_group(request: ServerRequest) -> int:
     if request.forwarder is not None:
         return -1
     groups = request.worker.features[AddressGroups]
-    return groups.group_of(request.source.host.decode(), request.source.port)
+    return groups.find_group_id(request.source.host.decode(), request.source.port)

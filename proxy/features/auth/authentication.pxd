@@ -10,7 +10,7 @@ from proxy.core.request cimport ServerRequest
 from proxy.features.auth.user_lookup cimport UserLookup
 from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri
 from proxy.core.context cimport WorkerContext
-from proxy.features.auth.nonce cimport Nonces, nonce_serial
+from proxy.features.auth.nonce cimport DigestNonceIssuer, nonce_serial
 from proxy.shm.nonce_table cimport NonceTable
 from proxy.sip.credentials cimport Credentials, parse_credentials
 from proxy.sip.digest cimport DigestVerifier, build_challenge
@@ -35,7 +35,7 @@ cdef class AuthenticationRules:
 
 cdef class Authentication(Feature):
     cdef readonly AuthenticationRules rules
-    cdef readonly Nonces nonces
+    cdef readonly DigestNonceIssuer nonces
     cdef readonly NonceTable used_nonces
     cdef readonly UserLookup user_lookup
     cdef readonly DigestVerifier verifier
@@ -47,9 +47,9 @@ cdef class Authentication(Feature):
     cpdef bint is_challenge_response(
         self, Message request, Address source, long long now_ms) except -1
     @cython.locals(domains=Domains)
-    cpdef bytes realm_of(self, ServerRequest request, Uri uri)
+    cpdef bytes realm_for_uri(self, ServerRequest request, Uri uri)
     @cython.locals(domains=Domains)
-    cpdef bytes domain_of(self, ServerRequest request, Uri uri, bytes realm)
+    cpdef bytes subscriber_domain_for_uri(self, ServerRequest request, Uri uri, bytes realm)
     cpdef Credentials find_credentials(
         self, ServerRequest request, int header, bytes realm, Uri uri
     )
@@ -65,7 +65,7 @@ cdef class Authentication(Feature):
     cpdef bint verify_response(
         self, ServerRequest request, Credentials given, CachedResult answer) except *
     @cython.locals(twin="unsigned long long", worker=WorkerContext, verdict=int)
-    cpdef int use_nonce(
+    cpdef int record_nonce_use(
         self, ServerRequest request, Credentials given, long long issued_ms) except -2
     cpdef long long nonce_issued_ms(self, Credentials given, bytes realm, bytes source) except? 0
     cpdef SubscriberQuery subscriber_query(self, bytes name, bytes realm, bytes domain,
@@ -73,7 +73,7 @@ cdef class Authentication(Feature):
     @cython.locals(message=Message, index=int, given=Credentials)
     cpdef consume_credentials(self, ServerRequest request, bytes realm)
     cpdef bint _is_in_user_realm(self, ServerRequest request, User user, Uri uri) except *
-    cpdef bint is_own_uri(self, ServerRequest request, User user, Uri uri) except *
+    cpdef bint is_uri_of_user(self, ServerRequest request, User user, Uri uri) except *
 
 @cython.locals(message=Message)
 cpdef Uri _claimed_uri(ServerRequest request, bint www)

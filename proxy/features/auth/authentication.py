@@ -17,7 +17,7 @@ from proxy.core.request import ServerRequest
 from proxy.core.user import User
 from proxy.dialog.rejection_sources import DATABASE, OTHER_USER, PASSWORD
 from proxy.errors import BadMessage, LockTimeout
-from proxy.features.auth.nonce import Nonces, nonce_serial
+from proxy.features.auth.nonce import DigestNonceIssuer, nonce_serial
 from proxy.features.auth.result_cache import FOUND, CachedResult
 from proxy.features.auth.subscriber import get_ha1, has_ha1
 from proxy.features.auth.user_lookup import UserLookup
@@ -86,7 +86,7 @@ class Authentication(Feature):
     def __init__(
         self,
         rules: AuthenticationRules,
-        nonces: Nonces,
+        nonces: DigestNonceIssuer,
         used_nonces: NonceTable,
         user_lookup: UserLookup,
     ) -> None:
@@ -109,16 +109,18 @@ class Authentication(Feature):
 
         The realm is taken from the credentials, because the nonce is valid only for its realm.
         """
-        index = request.first_of(AUTHORIZATION)
+        index = request.first_header_index(AUTHORIZATION)
         given = parse_credentials(request.value(index)) if index >= 0 else None
         if given is None:
             return False
-        made_ms = self.nonces.issued_ms(given.nonce, given.realm, given.algorithm, source.host)
+        made_ms = self.nonces.verified_issue_time_ms(
+            given.nonce, given.realm, given.algorithm, source.host
+        )
         return made_ms > 0 and bool(self.nonces.is_fresh(made_ms, now_ms))
 
     # -- realm, credentials, challenge ----------------------------------------------------------
 
-    def realm_of(self, request: ServerRequest, uri: Uri) -> bytes:
+    def realm_for_uri(self, request: ServerRequest, uri: Uri) -> bytes:
         """Return the realm for a URI: the configured realm, else the URI's domain."""
         if self.rules.realm:
             return self.rules.realm
@@ -126,14 +128,14 @@ class Authentication(Feature):
         # Without `use_domain`, forged subdomains must not fill the cache.
         if not self.rules.use_domain and uri.host not in domains.served:
             return self.rules.default_realm
-        return domains.local_domain_of(uri.host) or self.rules.default_realm
+        return domains.local_domain_for_host(uri.host) or self.rules.default_realm
 
-    def domain_of(self, request: ServerRequest, uri: Uri, realm: bytes) -> bytes:
+    def subscriber_domain_for_uri(self, request: ServerRequest, uri: Uri, realm: bytes) -> bytes:
         """Return the domain under which the URI's user is stored in the database."""
         domains = request.worker.registrar.rules.domains
         if realm == uri.host or (not self.rules.use_domain and uri.host not in domains.served):
             return realm
-        return domains.local_domain_of(uri.host) or realm
+        return domains.local_domain_for_host(uri.host) or realm
 
     def find_credentials(
         self, request: ServerRequest, header: int, realm: bytes, uri: Uri
@@ -152,11 +154,11 @@ class Authentication(Feature):
         """
         if self.rules.realm or uri.host not in request.worker.identity.domains.domain_by_host:
             return False
-        return self.realm_of(request, uri) == realm
+        return self.realm_for_uri(request, uri) == realm
 
     def realm_for_request(self, request: ServerRequest, www: bool) -> bytes:
         """Return the realm of the To URI if `www` (registrar), else that of the caller's URI."""
-        return self.realm_of(request, _claimed_uri(request, www))
+        return self.realm_for_uri(request, _claimed_uri(request, www))
 
     def _credentials_for_realm(
         self, request: ServerRequest, header: int, realm: bytes
@@ -166,7 +168,7 @@ class Authentication(Feature):
         best: Credentials | None = None
         algorithms = self.rules.algorithms
         rank = len(algorithms)
-        index = message.first_of(header)
+        index = message.first_header_index(header)
         count = 0
         while index >= 0:
             count += 1
@@ -179,7 +181,7 @@ class Authentication(Feature):
                         best = given
                         rank = place
                         break
-            index = message.next_of(index)
+            index = message.next_header_index(index)
         return best
 
     def challenge(
@@ -272,15 +274,15 @@ class Authentication(Feature):
         except BadMessage:
             return False
         if request.own_route and request.relaying.hiding is not None:
-            return request.worker.identity.is_ours(uri)
+            return request.worker.identity.is_local_uri(uri)
         if not uri.is_sip or not asked.is_sip:
             return uri_equal(uri, asked)
         if asked.user and unescape_user(uri.user) != unescape_user(asked.user):
             return False
         domains = request.worker.registrar.rules.domains
         return uri.host == asked.host or (
-            domains.serves(uri.host)
-            and domains.local_domain_of(uri.host) == domains.local_domain_of(asked.host)
+            domains.is_local_host(uri.host)
+            and domains.local_domain_for_host(uri.host) == domains.local_domain_for_host(asked.host)
         )
 
     def nonce_issued_ms(self, given: Credentials, realm: bytes, source: bytes) -> int:
@@ -289,9 +291,11 @@ class Authentication(Feature):
         All algorithms are tried, because a phone without algorithm support uses the nonce of the
         first challenge with MD5.
         """
-        found = self.nonces.issued_ms(given.nonce, realm, given.algorithm, source)
+        found = self.nonces.verified_issue_time_ms(given.nonce, realm, given.algorithm, source)
         for algorithm in self.rules.algorithms if found == 0 else ():
-            found = found or self.nonces.issued_ms(given.nonce, realm, algorithm, source)
+            found = found or self.nonces.verified_issue_time_ms(
+                given.nonce, realm, algorithm, source
+            )
         return found
 
     def verify_response(
@@ -302,7 +306,7 @@ class Authentication(Feature):
         record = answer.body if answer.state == FOUND else b""
         method = request.method.encode()
         body = request.message.body if given.qop == 2 else b""
-        right = self.verifier.matches(given, method, body, get_ha1(record, kind))
+        right = self.verifier.is_response_correct(given, method, body, get_ha1(record, kind))
         if record and not has_ha1(record, kind):
             request.worker.counters.add(AUTH_NO_HASH, 1)
             return False
@@ -316,9 +320,9 @@ class Authentication(Feature):
         question = self.subscriber_query(given.username, given.realm, domain)
         tried = 0
         while True:
-            answer = self.user_lookup.cache.get_result(question.key)
+            answer = self.user_lookup.cache.get_result(question.cache_key)
             tried += 1
-            other = self.fallback_query(given, domain, tried)
+            other = self.next_subscriber_query(given, domain, tried)
             if other is None or (answer.state == FOUND and not question.full_name):
                 return answer
             question = other
@@ -326,9 +330,9 @@ class Authentication(Feature):
     def should_refetch_user(self, given: Credentials, domain: bytes) -> bool:
         """Return True if the database should be queried again for a new password or user."""
         answer = self._cached_subscriber(given, domain)
-        return not self._has_only_weaker_ha1(answer, given) and self.user_lookup.allow_refresh(
-            answer
-        )
+        return not self._has_only_weaker_ha1(
+            answer, given
+        ) and self.user_lookup.allow_early_refresh(answer)
 
     def _has_only_weaker_ha1(self, answer: CachedResult, given: Credentials) -> bool:
         """Return True if the user has no HA1 for the algorithm tried, but one for a weaker one."""
@@ -350,7 +354,7 @@ class Authentication(Feature):
         if not self._has_only_weaker_ha1(answer, given):
             bans = request.worker.features[PolicyServices].bans
             if bans is not None:
-                bans.note_wrong_password(request.source.host.decode())
+                bans.count_wrong_password(request.source.host.decode())
             request.worker.log.warning(
                 "login refused",
                 source=request.source.host,
@@ -359,7 +363,7 @@ class Authentication(Feature):
                 reason="wrong password" if answer.state == FOUND else "no such user",
             )
 
-    def use_nonce(self, request: ServerRequest, given: Credentials, issued_ms: int) -> int:
+    def record_nonce_use(self, request: ServerRequest, given: Credentials, issued_ms: int) -> int:
         """Record one use of a nonce. Return 1 if accepted, 0 for a replay, -1 on lock timeout."""
         worker = request.worker
         if not self.nonces.is_tracked_locally(given.nonce):
@@ -377,7 +381,7 @@ class Authentication(Feature):
             worker.counters.add(NONCES_EVICTED, 1)
         return 1 if verdict in (ACCEPTED, ACCEPTED_WITH_EVICTION) else 0
 
-    def fallback_query(
+    def next_subscriber_query(
         self, given: Credentials, domain: bytes, tried: int
     ) -> SubscriberQuery | None:
         """Return the next subscriber query after `tried` misses, or None if none is left.
@@ -411,12 +415,12 @@ class Authentication(Feature):
         """Remove the credentials for our realm from the request to be forwarded (§22.3)."""
         message = request.message
         for header in (AUTHORIZATION, PROXY_AUTHORIZATION):
-            index = message.first_of(header)
+            index = message.first_header_index(header)
             while index >= 0:
                 given = parse_credentials(message.value(index))
                 if given is not None and given.realm == realm:
-                    request.relaying.header_changes().edit(index, None)
-                index = message.next_of(index)
+                    request.relaying.header_changes().set_line_value(index, None)
+                index = message.next_header_index(index)
 
     # -- address ownership ----------------------------------------------------------------------
 
@@ -424,14 +428,14 @@ class Authentication(Feature):
         """Return True if a URI is in the user's domain, or in a domain with the same realm."""
         if uri.host == user.realm:
             return True
-        ours = request.worker.registrar.rules.domains.local_domain_of(uri.host) is not None
-        return ours and self.realm_of(request, uri) == user.realm
+        ours = request.worker.registrar.rules.domains.local_domain_for_host(uri.host) is not None
+        return ours and self.realm_for_uri(request, uri) == user.realm
 
-    def is_own_uri(self, request: ServerRequest, user: User, uri: Uri) -> bool:
+    def is_uri_of_user(self, request: ServerRequest, user: User, uri: Uri) -> bool:
         """Return True if a URI has the user's own name and domain (no alias lookup)."""
         return _user_part_equals(uri.user, user.name) and self._is_in_user_realm(request, user, uri)
 
-    async def owns_alias(self, request: ServerRequest, user: User, uri: Uri) -> bool | None:
+    async def user_owns_alias(self, request: ServerRequest, user: User, uri: Uri) -> bool | None:
         """Return True if the `dbaliases` or `uri` table allows `user` to use `uri`.
 
         The result is None if a database lookup failed.
@@ -483,7 +487,10 @@ def _challenge_or_reject(
     local_only: bool,
 ) -> None:
     """Send a challenge, or 404 if `local_only` is set and the URI's domain is not local."""
-    if local_only and request.worker.registrar.rules.domains.local_domain_of(uri.host) is None:
+    if (
+        local_only
+        and request.worker.registrar.rules.domains.local_domain_for_host(uri.host) is None
+    ):
         request.reject(404)  # after a challenge, the phone would report a wrong password
     else:
         auth.challenge(request, www, realm, False)
@@ -496,7 +503,7 @@ async def authorize(
     worker = request.worker
     uri = _claimed_uri(request, www)
     domain = realm or b""  # a realm named by the policy is also the domain of its users
-    realm = realm or auth.realm_of(request, uri)
+    realm = realm or auth.realm_for_uri(request, uri)
     header = AUTHORIZATION if www else PROXY_AUTHORIZATION
     given = auth.find_credentials(request, header, realm, uri)
     if given is None or not auth.is_acceptable_digest(request, given):
@@ -513,7 +520,7 @@ async def authorize(
         worker.counters.add(AUTH_STALE, 1)
         auth.challenge(request, www, realm, True)
         return None
-    domain = domain or auth.domain_of(request, uri, realm)
+    domain = domain or auth.subscriber_domain_for_uri(request, uri, realm)
     user = await _authenticate_user(request, auth, given, domain, False)
     if (
         user is None
@@ -527,7 +534,7 @@ async def authorize(
             auth.report_auth_failure(request, given, domain)
             auth.rechallenge(request, given, www, asked_in)
         return None
-    used = auth.use_nonce(request, given, issued_ms)
+    used = auth.record_nonce_use(request, given, issued_ms)
     if used < 0:
         _reply_auth_unavailable(request)
         return None
@@ -536,7 +543,7 @@ async def authorize(
         auth.challenge(request, www, realm, True)
         return None
     named = www or not is_anonymous_uri(uri)  # an anonymous caller has no address to own
-    foreign = own and named and not auth.is_own_uri(request, user, uri)
+    foreign = own and named and not auth.is_uri_of_user(request, user, uri)
     if foreign and not await _require_alias_owner(request, auth, user, uri):
         return None
     worker.counters.add(AUTH_ACCEPTED, 1)
@@ -574,7 +581,7 @@ async def _authenticate_user(
             return User(question.username, realm, question.domain)
         tried += 1
         found = answer.state == FOUND and not question.full_name
-        question = None if found else auth.fallback_query(given, domain, tried)
+        question = None if found else auth.next_subscriber_query(given, domain, tried)
     return None
 
 
@@ -584,7 +591,7 @@ async def _require_alias_owner(
     """Return True if the URI is an alias of the user; otherwise reject the request."""
     if not request.ensure_transaction():
         return False
-    owner = await auth.owns_alias(request, user, uri)
+    owner = await auth.user_owns_alias(request, user, uri)
     if owner is None:
         _reply_auth_unavailable(request)
     elif not owner:

@@ -13,7 +13,7 @@ from libc.string cimport memcmp, memcpy
 from proxy.features.auth.result_cache cimport UserCache
 from proxy.core.user cimport User
 from proxy.features.auth.authentication cimport Authentication
-from proxy.features.auth.nonce cimport Nonces
+from proxy.features.auth.nonce cimport DigestNonceIssuer
 from proxy.core.signing.signer cimport matches_hex16
 from proxy.core.request cimport ServerRequest
 from proxy.core.signing.siphash cimport siphash
@@ -292,7 +292,7 @@ cdef class DigestFastPath:
         self, ServerRequest request, Authentication auth, Parameters *found, int algorithm
     ):
         """Verify nonce and response, then record the nonce use; return the user or None."""
-        cdef Nonces nonces = auth.nonces
+        cdef DigestNonceIssuer nonces = auth.nonces
         cdef WorkerContext worker = request.worker
         cdef Bytes p = request.message.data
         cdef Bytes given = p + found.at[NONCE]

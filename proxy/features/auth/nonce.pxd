@@ -20,7 +20,7 @@ cdef SipHash _hash
 
 
 @cython.final
-cdef class Nonces:
+cdef class DigestNonceIssuer:
     cdef readonly unsigned long long key0
     cdef readonly unsigned long long key1
     cdef readonly unsigned long long origin
@@ -32,7 +32,7 @@ cdef class Nonces:
     @cython.locals(name=bytes, head=bytes, serial="unsigned long long")
     cpdef bytes generate(self, unsigned long long now_ms, bytes realm, int algorithm, bytes source)
     @cython.locals(head=bytes)
-    cpdef long long issued_ms(
+    cpdef long long verified_issue_time_ms(
         self, bytes nonce, bytes realm, int algorithm, bytes source
     ) except? 0
     @cython.locals(p="const unsigned char *", whole=Py_ssize_t, at=Py_ssize_t,

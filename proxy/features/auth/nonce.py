@@ -31,7 +31,7 @@ if not cython.compiled:
         return (a * b >> 64) ^ (a * b & 0xFFFFFFFFFFFFFFFF)
 
 
-class Nonces:
+class DigestNonceIssuer:
     """Generator for one worker's digest nonces, and validator for those of all workers."""
 
     def __init__(
@@ -63,7 +63,9 @@ class Nonces:
         head = hex_digits(now_ms, 12) + hex_digits(serial, 16)
         return head + hex_digits(self._mac(head, realm, algorithm, source), 16)
 
-    def issued_ms(self, nonce: bytes, realm: bytes, algorithm: int, source: bytes) -> int:
+    def verified_issue_time_ms(
+        self, nonce: bytes, realm: bytes, algorithm: int, source: bytes
+    ) -> int:
         """Verify a nonce and return the time at which it was issued, in milliseconds.
 
         Return 0 if the nonce was not issued by this cluster for this realm, algorithm and source.
@@ -94,11 +96,11 @@ class Nonces:
         mark = self.key0
         for at in range(0, whole, 16):  # a sixth of the cost of SipHash; the value is never exposed
             mark = folded(mark ^ word_at(p, at), self.key1 ^ word_at(p, at + 8))
-        _hash.begin(self.key0, self.key1, True)
+        _hash.reset_with_key(self.key0, self.key1, True)
         _hash.add_number(mark)
-        _hash.add(slice_bytes(data, whole, len(data)))
-        _hash.add(hostport)
-        return _hash.end()
+        _hash.add_bytes(slice_bytes(data, whole, len(data)))
+        _hash.add_bytes(hostport)
+        return _hash.finalize()
 
     def _mac(self, head: bytes, realm: bytes, algorithm: int, source: bytes) -> int:
         bound = head + b"\0" + realm

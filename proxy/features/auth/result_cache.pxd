@@ -32,4 +32,4 @@ cdef class UserCache:
     cpdef CachedResult get_result(self, bytes key)
     cpdef bint is_fresh(self, CachedResult answer, long long now) except *
     cpdef bint needs_refresh(self, CachedResult answer, long long now) except *
-    cpdef bint is_usable_stale(self, CachedResult answer, long long now) except *
+    cpdef bint is_usable_while_db_down(self, CachedResult answer, long long now) except *

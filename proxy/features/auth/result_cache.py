@@ -97,7 +97,7 @@ class UserCache:
             return False
         return now >= answer.queried_at + _QUERY_RETRY_SECONDS
 
-    def is_usable_stale(self, answer: CachedResult, now: int) -> bool:
+    def is_usable_while_db_down(self, answer: CachedResult, now: int) -> bool:
         """Return True if an expired positive result may be used while the database is down."""
         return answer.state == _FOUND and now < answer.fetched_at + self.stale_seconds
 
@@ -148,7 +148,7 @@ class UserCache:
         """Return True if the limit on negative results is reached (user names can be forged)."""
         if now != self._counted_at:
             self._counted_at = now
-            self._negative_count = self.table.units
+            self._negative_count = self.table.gauge_total
         return self._negative_count * NEGATIVE_LIMIT_DIVISOR >= self.table.capacity
 
     def _commit(

@@ -46,5 +46,5 @@ def _store_account(request: ProxyRequest, account: bytes) -> None:
 
 
 def _set_account(record: DialogRecord, account: bytes) -> bool:
-    record.hidden_account = account
+    record.caller_account = account
     return True

@@ -37,7 +37,7 @@ cdef class UserLookup:
     cpdef on_query_failed(self, bytes key, int why)
     cpdef _fail_waiters(self, bytes key, int why)
     cpdef on_worker_notification(self, bytes notification)
-    cpdef bint has_recent_result(self) except *
+    cpdef bint has_db_responded_recently(self) except *
     cpdef mark_db_down(self)
     cpdef mark_db_up(self)
     cpdef _resume_waiters(self, bytes key, CachedResult answer)

@@ -62,13 +62,13 @@ class PendingUserQuery(Pending):
         """Handle the query result or a timeout (LATE); a result may still follow a timeout."""
         was_late = self.done
         Pending.finish(self, result)
-        key = self.query.key
+        key = self.query.cache_key
         if isinstance(result, TimedOut):
             self.user_lookup.on_query_failed(
-                key, QUERY_SLOW if self.user_lookup.has_recent_result() else UNKNOWN
+                key, QUERY_SLOW if self.user_lookup.has_db_responded_recently() else UNKNOWN
             )
         elif result.status == QueryStatus.ANSWERED:
-            self.user_lookup.on_query_result(key, self.query.encode(result.rows))
+            self.user_lookup.on_query_result(key, self.query.encode_result_rows(result.rows))
         elif not was_late:
             self.user_lookup.on_query_failed(
                 key, QUERY_REJECTED if result.status == QueryStatus.FAILED else UNKNOWN
@@ -105,19 +105,19 @@ class UserLookup:
     def get_cached(self, question: UserQuery) -> CachedResult | None:
         """Return a usable cached result without waiting, or None if a query is needed."""
         now = self.worker.wall
-        answer = self.cache.get_result(question.key)
+        answer = self.cache.get_result(question.cache_key)
         if self.cache.is_fresh(answer, now):
             if self.cache.needs_refresh(answer, now) and self.worker.now >= self.paused_until:
                 self._query_if_unclaimed(question, answer)
             return answer
-        if self.is_db_down and self.cache.is_usable_stale(answer, now):
+        if self.is_db_down and self.cache.is_usable_while_db_down(answer, now):
             if self.worker.now >= self.paused_until:
                 self.mark_db_down()  # extend the pause: one background query probes the database
                 self._query_if_unclaimed(question, answer)
             return answer
         return None
 
-    def allow_refresh(self, answer: CachedResult) -> bool:
+    def allow_early_refresh(self, answer: CachedResult) -> bool:
         """Return True if a cached result may be refreshed early, e.g. after a wrong password.
 
         A very recent result is not refreshed, and a running refresh is awaited. Refreshes are
@@ -151,9 +151,9 @@ class UserLookup:
             answer = await self.wait_for_result(question)
             if answer is not None:
                 return answer
-        answer, now = self.cache.get_result(question.key), self.worker.wall
+        answer, now = self.cache.get_result(question.cache_key), self.worker.wall
         # Use another worker's result whose notification was lost, or else a stale result.
-        known = self.cache.is_fresh(answer, now) or self.cache.is_usable_stale(answer, now)
+        known = self.cache.is_fresh(answer, now) or self.cache.is_usable_while_db_down(answer, now)
         return answer if known else None
 
     async def wait_for_result(
@@ -164,12 +164,14 @@ class UserLookup:
         The querying worker announces the result or the failure. If neither arrives, that worker has
         crashed, and this one runs the query itself (`refresh`).
         """
-        key = question.key
+        key = question.cache_key
         waiting = self.waiters.get(key)
         if waiting is not None and len(waiting) >= MAX_WAITERS:
             return None
         pending = Pending()
-        if not self.worker.pendings.begin(pending, USER_FETCH_TIMEOUT_SECONDS, self.worker.now):
+        if not self.worker.pendings.start_operation(
+            pending, USER_FETCH_TIMEOUT_SECONDS, self.worker.now
+        ):
             return None
         self.worker.counters.add(AUTH_WAITS, 1)
         if waiting is None:
@@ -198,7 +200,7 @@ class UserLookup:
             if self.cache.is_fresh(known, self.worker.wall):
                 return known
             return await self.wait_for_result(question, True)
-        if result is TIMED_OUT and not self.has_recent_result():
+        if result is TIMED_OUT and not self.has_db_responded_recently():
             self.mark_db_down()
             # otherwise each worker would wait for its own timeout
             self.notify_workers(bytes((UNKNOWN,)) + key)
@@ -207,7 +209,7 @@ class UserLookup:
 
     def _query_if_unclaimed(self, question: UserQuery, answer: CachedResult) -> None:
         """Start a query unless another process on this node is already running it."""
-        if self.cache.claim_query(question.key, answer, self.worker.wall):
+        if self.cache.claim_query(question.cache_key, answer, self.worker.wall):
             self._start_query(question)
 
     def _claim_query(self, key: bytes) -> bool:
@@ -217,7 +219,9 @@ class UserLookup:
     def _start_query(self, question: UserQuery) -> None:
         """Send a query to storage unconditionally."""
         self.worker.counters.add(AUTH_FETCHES, 1)
-        self.send_query(question.kind, question.fields(), PendingUserQuery(self, question))
+        self.send_query(
+            question.kind, question.query_parameters(), PendingUserQuery(self, question)
+        )
 
     def on_query_result(self, key: bytes, body: bytes | None) -> None:
         """Cache a query result, resume the waiting requests and notify the other workers."""
@@ -259,7 +263,7 @@ class UserLookup:
                 key, answer if self.cache.is_fresh(answer, self.worker.wall) else None
             )
 
-    def has_recent_result(self) -> bool:
+    def has_db_responded_recently(self) -> bool:
         """Return True if the database has responded within USER_FETCH_TIMEOUT_SECONDS."""
         return self.worker.now < self.last_result_at + USER_FETCH_TIMEOUT_SECONDS
 

@@ -3,7 +3,7 @@ cimport cython
 
 cdef class UserQuery:
     cdef readonly bytes kind
-    cdef readonly bytes key
+    cdef readonly bytes cache_key
 
 
 @cython.final

@@ -25,13 +25,13 @@ class UserQuery:
     """Base class of user queries. `key` is the cache key; `kind` selects the SQL query."""
 
     kind: bytes
-    key: bytes
+    cache_key: bytes
 
-    def fields(self) -> list[Field]:
+    def query_parameters(self) -> list[Field]:
         """Return the query parameters for the storage process."""
         raise NotImplementedError
 
-    def encode(self, rows: Rows) -> bytes | None:
+    def encode_result_rows(self, rows: Rows) -> bytes | None:
         """Encode the result rows for the cache; return None if nothing was found."""
         raise NotImplementedError
 
@@ -54,7 +54,7 @@ class SubscriberQuery(UserQuery):
         full_name: bytes = b"",
     ) -> None:
         self.kind = SUBSCRIBER
-        self.key = subscriber_key(username, realm, domain, full_name)
+        self.cache_key = subscriber_cache_key(username, realm, domain, full_name)
         self.username = username
         self.realm = realm
         self.domain = domain or realm
@@ -62,11 +62,11 @@ class SubscriberQuery(UserQuery):
         self.calculate_ha1 = calculate_ha1
         self.full_name = full_name
 
-    def fields(self) -> list[Field]:
+    def query_parameters(self) -> list[Field]:
         """Return the username and, with `use_domain`, the domain."""
         return [self.username, self.domain if self.use_domain else None]
 
-    def encode(self, rows: Rows) -> bytes | None:
+    def encode_result_rows(self, rows: Rows) -> bytes | None:
         """Encode the user's HA1 values. Unlike the database, match the name case-sensitively."""
         found = [row for row in rows if row[0] == self.username]
         if not found:
@@ -80,7 +80,7 @@ class SubscriberQuery(UserQuery):
         return subscriber.encode(name, self.realm, row[_PASSWORD], columns, self.calculate_ha1)
 
 
-def subscriber_key(username: bytes, realm: bytes, domain: bytes, full_name: bytes) -> bytes:
+def subscriber_cache_key(username: bytes, realm: bytes, domain: bytes, full_name: bytes) -> bytes:
     """Return the cache key of a subscriber query."""
     key = b"s" + realm + b"\0" + username
     if domain and domain != realm:
@@ -94,15 +94,15 @@ class AliasQuery(UserQuery):
     def __init__(self, user: bytes, domain: bytes) -> None:
         domain = domain.removesuffix(b".")
         self.kind = ALIAS
-        self.key = b"a" + domain + b"\0" + user
+        self.cache_key = b"a" + domain + b"\0" + user
         self.user = user
         self.domain = domain
 
-    def fields(self) -> list[Field]:
+    def query_parameters(self) -> list[Field]:
         """Return the alias's user and domain."""
         return [self.user, self.domain]
 
-    def encode(self, rows: Rows) -> bytes | None:
+    def encode_result_rows(self, rows: Rows) -> bytes | None:
         """Encode the alias's owner as username, NUL, domain; return None if there is none."""
         for row in rows:
             if row[0] == self.user and row[2] and row[3]:
@@ -115,15 +115,15 @@ class UrisQuery(UserQuery):
 
     def __init__(self, username: bytes, domain: bytes) -> None:
         self.kind = URIS
-        self.key = b"u" + domain + b"\0" + username
+        self.cache_key = b"u" + domain + b"\0" + username
         self.username = username
         self.domain = domain
 
-    def fields(self) -> list[Field]:
+    def query_parameters(self) -> list[Field]:
         """Return the subscriber's username and domain."""
         return [self.username, self.domain]
 
-    def encode(self, rows: Rows) -> bytes | None:
+    def encode_result_rows(self, rows: Rows) -> bytes | None:
         """Encode the user's names, NUL-separated, matching the username case-sensitively."""
         names = b"\0".join(row[1] for row in rows if row[0] == self.username and row[1])
         return names or None

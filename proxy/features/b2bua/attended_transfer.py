@@ -16,20 +16,20 @@ from proxy.dialog.bridge import (
     STEP_OFFERING,
     CallEnd,
     TransferState,
-    is_own_leg,
+    is_leg_answered_by_server,
     read_parking_state,
     store_transfer_state,
 )
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import dialog_key, find_leg
+from proxy.dialog.record import dialog_key, find_leg_offset
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg
 from proxy.features.b2bua.reinvite import Reinvite, ignore_sdp
 from proxy.features.topology_hiding.b2bua_tags import parse_internal_replaces
-from proxy.features.uac.dialog_requests import plan_byes
+from proxy.features.uac.dialog_requests import mark_byes_pending
 from proxy.sip.message import Message
 from proxy.sip.sdp import NULL_ADDRESSES, extract_sdp, parse_sdp, with_sdp
 from proxy.subscriptions.user_calls import normalize_contact
@@ -54,15 +54,20 @@ def find_consultation_call(
     own = normalize_contact(remote_target(refer))
     asked_in = joints.tracker.match_dialog(refer)
     for caller_tag, callee_tag in ((other, one), (one, other)):
-        dialog = joints.open(dialog_key(call_id, caller_tag))
-        if dialog is None or find_leg(dialog.payload, callee_tag) < 0:
+        dialog = joints.load_dialog(dialog_key(call_id, caller_tag))
+        if dialog is None or find_leg_offset(dialog.encoded_record, callee_tag) < 0:
             continue
         # a call cannot be bridged with itself
         if asked_in is not None and asked_in.key == dialog.key:
             return None
         record = dialog.record()
         leg = record.find_callee(callee_tag)
-        if leg is None or leg.state == DialogState.DELETED or record.bridge or record.transfer:
+        if (
+            leg is None
+            or leg.state == DialogState.DELETED
+            or record.bridge_state
+            or record.transfer_state
+        ):
             return None
         places = normalize_contact(record.caller.contact), normalize_contact(leg.contact)
         if own in places:
@@ -76,10 +81,12 @@ def cancel_early_consultation(joints: BridgedCalls, end: CallEnd, record: Dialog
     The target is then called again on behalf of the transferee, because an early dialog can be
     neither bridged nor replaced at its UAS (RFC 3891 §3).
     """
-    dialog = joints.open(end.key)
+    dialog = joints.load_dialog(end.key)
     if dialog is not None:
-        dialog.edit_record(partial(plan_byes, reason=EndReason.CANCELLED, now=joints.worker.wall))
-        joints.notify_owner(end.key)
+        dialog.edit_record(
+            partial(mark_byes_pending, reason=EndReason.CANCELLED, now=joints.worker.wall)
+        )
+        joints.notify_owning_worker(end.key)
     return record.to_uri
 
 
@@ -91,15 +98,16 @@ def request_target_offer(
     `offer` is the transferee's SDP, for a target that makes no usable offer itself.
     Return False if that call has ended or is used by another transfer.
     """
-    other = joints.open(plan.target_call_key)
+    other = joints.load_dialog(plan.target_call_key)
 
     def ask(record: DialogRecord) -> bool:
-        if record.bridge or (
-            record.transfer and TransferState.decode(record.transfer).target_call_key != key
+        if record.bridge_state or (
+            record.transfer_state
+            and TransferState.decode(record.transfer_state).target_call_key != key
         ):
             return False
-        if record.transfer:
-            asked = TransferState.decode(record.transfer)
+        if record.transfer_state:
+            asked = TransferState.decode(record.transfer_state)
         else:
             asked = TransferState(
                 STEP_OFFERING,
@@ -108,15 +116,15 @@ def request_target_offer(
                 suppress_notify=1,
             )
             asked.target_call_key, asked.connected_line = key, connected_line
-        if not record.transfer or asked.renegotiations != plan.renegotiations:
+        if not record.transfer_state or asked.renegotiations != plan.renegotiations:
             asked.renegotiations, asked.transferee_updated_sdp = plan.renegotiations, offer
             asked.target_reinvite_cseq = 0
-            joints.store_plan(record, asked)
+            joints.store_transfer_and_schedule(record, asked)
         return True
 
     if other is None or not other.is_live or not other.edit_record(ask):
         return False
-    joints.notify_owner(plan.target_call_key)
+    joints.notify_owning_worker(plan.target_call_key)
     return True
 
 
@@ -139,7 +147,7 @@ class TargetOfferRequest(Reinvite):
             transfer.worker.now, FORGET_AFTER_TIMEOUTS * layer.transaction_timeout, self, 1
         )
 
-    def begin(self) -> None:
+    def send_reinvite(self) -> None:
         """Send the re-INVITE.
 
         The callback is set only now, to avoid a cycle if it is never sent.
@@ -147,7 +155,7 @@ class TargetOfferRequest(Reinvite):
         if not self.glare_retries:
             self.joints.offer_requests[self.end.key] = self
         self.on_sdp = self._on_target_offer
-        super().begin()
+        super().send_reinvite()
 
     def on_timer(self, timer: int, now: float) -> None:
         """Retry the re-INVITE (timer 0), or forget it once no response can arrive."""
@@ -158,7 +166,7 @@ class TargetOfferRequest(Reinvite):
 
     def _on_target_offer(self, raw_sdp: bytes, offer: bytes) -> None:
         """Pass the target's offer, via any media relay, or its failure on to the transfer."""
-        dialog, reply, self.on_sdp = self.transfer.dialog(), self.reply, ignore_sdp
+        dialog, reply, self.on_sdp = self.transfer.load_dialog(), self.reply, ignore_sdp
         if self.joints.offer_requests.get(self.end.key) is not self:
             if raw_sdp and not self.offer:  # the transfer has been abandoned
                 self.send_ack(inactive_sdp(raw_sdp))
@@ -183,21 +191,23 @@ class TargetOfferRequest(Reinvite):
     def _is_held(self, offer: bytes) -> bool:
         """Return True if the target's offer only continues the transferor's hold."""
         found = self.joints.find_party(self.end)
-        if found is None or (not self.end.is_caller and is_own_leg(found.record, found.leg)):
+        if found is None or (
+            not self.end.is_caller and is_leg_answered_by_server(found.record, found.leg)
+        ):
             return False
         return continues_hold(offer)
 
     def _retry_with_offer(self) -> bool:
         """Offer the transferee's SDP to the target; return False if that SDP is not known."""
-        _, plan = self.transfer.load_plan()
+        _, plan = self.transfer.load_dialog_and_state()
         found = self.joints.find_party(self.end)
         if plan is None or found is None or not plan.transferee_updated_sdp:
             return False
         if self.received_sdp:
             self.send_ack(inactive_sdp(self.received_sdp))
         plan.target_needs_offer = 1
-        self.transfer.set_plan_fields(target_needs_offer=1)
-        TargetOfferRequest(self.transfer, plan).begin()
+        self.transfer.set_stored_state_fields(target_needs_offer=1)
+        TargetOfferRequest(self.transfer, plan).send_reinvite()
         return True
 
     def close(self, plan: TransferState) -> None:
@@ -206,27 +216,33 @@ class TargetOfferRequest(Reinvite):
         If the transfer target has sent an SDP offer that is still unanswered, its 2xx gets an ACK.
         """
         self.joints.offer_requests.pop(self.end.key, None)
-        dialog = self.transfer.dialog()
+        dialog = self.transfer.load_dialog()
         if plan.target_needs_offer:  # the target must stop sending to the transferee
             held = inactive_sdp(plan.transferee_updated_sdp)
             if plan.transferee_sdp:
-                Reinvite(self.transfer, self.end, "transferor_hold_cseq", held, ignore_sdp).begin()
+                Reinvite(
+                    self.transfer, self.end, "transferor_hold_cseq", held, ignore_sdp
+                ).send_reinvite()
         elif plan.transferee_sdp:
             self.cseq = plan.transferee_reinvite_cseq
             self.send_ack(plan.transferee_sdp)
         if dialog is not None:
-            dialog.edit_record(partial(self.joints.store_plan, plan=None))
+            dialog.edit_record(partial(self.joints.store_transfer_and_schedule, plan=None))
             _release_target(self.joints, dialog)
 
     def _report_to_transfer(self, offer: bytes, outcome: bytes) -> None:
         """Store the offer or failure in the transfer's plan and notify that call's worker."""
-        _, plan = self.transfer.load_plan()
-        asking = None if plan is None else self.joints.open(plan.target_call_key)
+        _, plan = self.transfer.load_dialog_and_state()
+        asking = None if plan is None else self.joints.load_dialog(plan.target_call_key)
         if plan is None or asking is None:
             return
 
         def note(record: DialogRecord) -> bool:
-            wanted = TransferState.decode(record.transfer) if record.transfer else TransferState()
+            wanted = (
+                TransferState.decode(record.transfer_state)
+                if record.transfer_state
+                else TransferState()
+            )
             if wanted.step != STEP_AWAITING_OFFER or wanted.renegotiations != self.renegotiations:
                 return False
             wanted.sdp_offered_to_target = self.offer
@@ -235,22 +251,26 @@ class TargetOfferRequest(Reinvite):
             return True
 
         if asking.edit_record(note):
-            self.joints.notify_owner(plan.target_call_key)
+            self.joints.notify_owning_worker(plan.target_call_key)
 
 
 def restore_consultation(joints: BridgedCalls, plan: TransferState, status: bytes) -> None:
     """Return the transfer target to the consultation call after a failed transfer."""
-    dialog = joints.open(plan.target_call_key)
+    dialog = joints.load_dialog(plan.target_call_key)
     if dialog is None:
         return
 
     def close(record: DialogRecord) -> bool:
-        asked = TransferState.decode(record.transfer) if record.transfer else TransferState()
+        asked = (
+            TransferState.decode(record.transfer_state)
+            if record.transfer_state
+            else TransferState()
+        )
         asked.failure_reason, asked.transferee_sdp = status, inactive_sdp(plan.target_sdp)
-        return asked.step == STEP_OFFERING and joints.store_plan(record, asked)
+        return asked.step == STEP_OFFERING and joints.store_transfer_and_schedule(record, asked)
 
     if dialog.edit_record(close):
-        joints.notify_owner(plan.target_call_key)
+        joints.notify_owning_worker(plan.target_call_key)
     else:
         _release_target(joints, dialog)
 
@@ -261,7 +281,7 @@ def _release_target(joints: BridgedCalls, dialog: Dialog) -> None:
     Its call continues as before, unless it was made only to retrieve a parked call; that call is
     ended.
     """
-    parked = read_parking_state(dialog.payload)
+    parked = read_parking_state(dialog.encoded_record)
     if parked is not None and parked.retrieved_call_key:  # the server was its only peer
         joints.sender.end_call(dialog, EndReason.UPSTREAM_BYE)
 

@@ -11,7 +11,7 @@ from proxy.core.context import WorkerContext
 from proxy.dialog.bridge import (
     CallEnd,
     TransferState,
-    is_own_leg,
+    is_leg_answered_by_server,
     last_sent_cseq,
     store_transfer_state,
 )
@@ -22,7 +22,7 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG
 from proxy.dialog.local_requests import RequestContent, build_in_dialog_request
-from proxy.dialog.record import leg_string
+from proxy.dialog.record import read_leg_string
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
@@ -33,10 +33,10 @@ from proxy.features.b2bua.sdp_origin import continue_session
 from proxy.features.toll_fraud.destinations import own_request_may_reach
 from proxy.features.topology_hiding.b2bua_tags import externalize_request
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
-from proxy.features.uac.dialog_requests import InDialogSender, current_route
+from proxy.features.uac.dialog_requests import InDialogSender, current_routing_to_party
 
 
-class LegLookup(NamedTuple):
+class DialogWithLeg(NamedTuple):
     """A dialog with its decoded record and one callee leg."""
 
     dialog: Dialog
@@ -59,20 +59,20 @@ class BridgedCalls:
         # pending offer requests, by consultation dialog key
         self.offer_requests: dict[bytes, Any] = {}
 
-    def open(self, key: bytes) -> Dialog | None:
+    def load_dialog(self, key: bytes) -> Dialog | None:
         """Return the current state of the dialog under `key`, or None."""
         return self.tracker.get_dialog(key)
 
-    def find_party(self, end: CallEnd) -> LegLookup | None:
+    def find_party(self, end: CallEnd) -> DialogWithLeg | None:
         """Return the dialog, record and leg of a party, or None if they no longer exist."""
-        dialog = self.open(end.key)
+        dialog = self.load_dialog(end.key)
         record = None if dialog is None else dialog.record()
         leg = None if record is None else record.find_callee(end.tag)
         if dialog is None or record is None or leg is None:
             return None
-        return LegLookup(dialog, record, leg)
+        return DialogWithLeg(dialog, record, leg)
 
-    def store_plan(self, record: DialogRecord, plan: TransferState | None) -> bool:
+    def store_transfer_and_schedule(self, record: DialogRecord, plan: TransferState | None) -> bool:
         """Store the state of a transfer in a dialog record, and schedule the record's next
         check.
         """
@@ -82,27 +82,30 @@ class BridgedCalls:
 
     def final_status_line(self, key: bytes) -> bytes:
         """Return the final status and reason phrase of an ended call; empty if live or unknown."""
-        dialog = self.open(key)
+        dialog = self.load_dialog(key)
         if dialog is None or dialog.is_live:
             return b""
         record = dialog.record()
         if record.end_reason != EndReason.FAILED or record.end_code < 300:
             return b"487 Request Terminated"
-        return b"%d %b" % (record.end_code, record.phrase or reason_phrase(record.end_code))
+        return b"%d %b" % (
+            record.end_code,
+            record.rejection_phrase or reason_phrase(record.end_code),
+        )
 
-    def other_leg(self, dialog: Dialog) -> Dialog | None:
+    def find_bridged_dialog(self, dialog: Dialog) -> Dialog | None:
         """Return the dialog bridged with `dialog`, or None.
 
         Its direction is set as if the current message's sender had sent it in that dialog.
         """
         return bridged_dialog(self.tracker, dialog)
 
-    def notify_owner(self, key: bytes) -> None:
+    def notify_owning_worker(self, key: bytes) -> None:
         """Make the worker that owns a dialog run the dialog's due actions."""
-        if not self.send_to_owner(key, key):
+        if not self.send_to_owning_worker(key, key):
             self.sender.run_due_actions(key)
 
-    def send_to_owner(self, key: bytes, text: bytes) -> bool:
+    def send_to_owning_worker(self, key: bytes, text: bytes) -> bool:
         """Send `text` to the worker that owns a dialog; return False if that is this worker."""
         call_id, hand_over = key.partition(b"\0")[0], self.worker.hand_over
         data = b"\r\n".join([b"", b"Call-ID: " + call_id, b"", text])
@@ -111,7 +114,7 @@ class BridgedCalls:
 
     def end_call(self, key: bytes, reason: EndReason) -> None:
         """End the call under `key` if it is still live."""
-        dialog = self.open(key)
+        dialog = self.load_dialog(key)
         if dialog is not None and dialog.is_live:
             self.sender.end_call(dialog, reason)
 
@@ -132,12 +135,12 @@ class BridgedCalls:
             return None
         dialog, record, leg = found
         store_sent_sdp(dialog, end, body)
-        if not to_caller and is_own_leg(record, leg):
+        if not to_caller and is_leg_answered_by_server(record, leg):
             self.local_callee.on_local_request(record, leg, "ACK", number, body)
             return None
         body = self.continue_session(end, body)
         try:
-            way = current_route(self.worker, record, leg, to_caller)
+            way = current_routing_to_party(self.worker, record, leg, to_caller)
         except BadMessage:
             return None
 
@@ -150,7 +153,7 @@ class BridgedCalls:
 
         name = b"%b %b ACK %d" % (end.key, end.tag, number)
         made = AckRequest(self.worker, "ACK", name, build, ignore_status)
-        made.way = way
+        made.routing = way
         made.may_reach = partial(own_request_may_reach, self.worker, record, leg, to_caller, "ACK")
         return made
 
@@ -183,15 +186,17 @@ class BridgedCalls:
             if leg is None:
                 return False
             taken[0] = allocate_cseq(leg, False)
-            leg.state, leg.ended_ms = DialogState.DELETED, self.worker.wall_ms
+            leg.state, leg.ended_at_ms = DialogState.DELETED, self.worker.wall_ms
             leg.end_reason = EndReason.DOWNSTREAM_BYE
             return True
 
         if dialog.edit_record(close):
-            self.sender.send(record, leg, False, "BYE", taken[0], ignore_status, RequestContent())
+            self.sender.send_in_dialog_request(
+                record, leg, False, "BYE", taken[0], ignore_status, RequestContent()
+            )
         return ack
 
 
-def callee_tag_of(dialog: Dialog) -> bytes:
+def current_callee_tag(dialog: Dialog) -> bytes:
     """Return the callee's tag of the dialog's selected leg."""
-    return leg_string(dialog.payload, dialog.leg, LEG_TAG)
+    return read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG)

@@ -21,14 +21,14 @@ from proxy.dialog.bridge import (
 )
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG
-from proxy.dialog.record import leg_string
+from proxy.dialog.record import read_leg_string
 from proxy.features.b2bua.sdp_origin import store_relay_origins
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import (
     MediaAnchor,
     SdpRewriteCallback,
-    caller_tag_of,
-    is_anchored,
+    dialog_caller_tag,
+    is_media_anchored,
     load_media_session,
 )
 from proxy.sip.address import Address, address_from_uri_target, parse_address
@@ -75,11 +75,11 @@ def parse_stored_address(reach: bytes) -> Address | None:
 def _connecting_dialog(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
     """Return the dialog of the party that is being connected to this call, or None."""
     joints = worker.features[CallTracker].bridges
-    for each in (dialog, joints.other_leg(dialog)):
-        plan = None if each is None else read_transfer_state(each.payload)
+    for each in (dialog, joints.find_bridged_dialog(dialog)):
+        plan = None if each is None else read_transfer_state(each.encoded_record)
         if plan is not None and plan.step in SDP_EXCHANGE_STEPS:
-            found: Dialog | None = joints.open(plan.target_call_key)
-            return found and (joints.other_leg(found) or found)
+            found: Dialog | None = joints.load_dialog(plan.target_call_key)
+            return found and (joints.find_bridged_dialog(found) or found)
     return None
 
 
@@ -102,7 +102,7 @@ def _pass_through_relay(
 
 def has_media_relay(dialog: Dialog) -> bool:
     """Return True if this leg has its own media relay; the MEDIA flag covers both legs."""
-    return is_anchored(dialog) and load_media_session(dialog).engine != ""
+    return is_media_anchored(dialog) and load_media_session(dialog).engine != ""
 
 
 class BridgedMedia:
@@ -160,7 +160,10 @@ class BridgedMedia:
 
 def _with_dialog_tags(dialog: Dialog, message: Message) -> Message:
     """Return a message with the From and To tags of `dialog`, for that call's media relay."""
-    caller, callee = caller_tag_of(dialog), leg_string(dialog.payload, dialog.leg, LEG_TAG)
+    caller, callee = (
+        dialog_caller_tag(dialog),
+        read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG),
+    )
     tags = (caller, callee) if dialog.from_caller else (callee, caller)
     values = [b"<sip:side@invalid>;tag=" + tag for tag in tags]
     return with_header_values(message, dict(zip((FROM, TO), values, strict=True)))
@@ -169,7 +172,7 @@ def _with_dialog_tags(dialog: Dialog, message: Message) -> Message:
 def with_header_values(message: Message, values: dict[int, bytes]) -> Message:
     """Return a copy of a message with new values for the headers in `values`."""
     data = message.data
-    places = [message.span(message.first_of(name)) for name in values]
+    places = [message.header_line_offsets(message.first_header_index(name)) for name in values]
     for name, _, start, end, _ in sorted(places, key=lambda place: place[2], reverse=True):
         data = data[:start] + values[name] + data[end:]
     return parse(data)

@@ -44,12 +44,12 @@ from proxy.dialog.topology_hiding import (
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.validation import recipient_target_and_routes
 from proxy.features.b2bua.attended_transfer import TargetOfferRequest
-from proxy.features.b2bua.bridged_calls import BridgedCalls, callee_tag_of
+from proxy.features.b2bua.bridged_calls import BridgedCalls, current_callee_tag
 from proxy.features.b2bua.bridged_media import BridgedMedia, with_header_values
 from proxy.features.b2bua.local_leg import has_local_callee
 from proxy.features.b2bua.parking import run_parking_actions, start_recall
 from proxy.features.b2bua.recall import may_recall
-from proxy.features.b2bua.reinvite import RefreshHandler, record_reinvite_2xx
+from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler, record_reinvite_2xx
 from proxy.features.b2bua.sdp_origin import OriginRewriter, has_origins
 from proxy.features.b2bua.transfer import Transfer, bye_end_reason
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -64,8 +64,8 @@ from proxy.features.uac.dialog_requests import (
     END_HEADERS,
     InDialogSender,
     ResponseHandler,
-    branch_seed,
-    plan_byes,
+    mark_byes_pending,
+    via_branch_seed,
 )
 from proxy.shm.words import get_u32
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REASON, TO
@@ -95,7 +95,7 @@ class BridgeManager(BridgedCalls):
         super().__init__(worker, tracker, sender)
         self.resume: ResumeTransfer | None = None
 
-    def transfer(self, key: bytes) -> Transfer:
+    def get_or_create_transfer(self, key: bytes) -> Transfer:
         """Return a dialog's running transfer, or a new `Transfer` object for its stored plan."""
         found: Transfer = self.transfers.get(key) or Transfer(self, key)
         return found
@@ -108,14 +108,14 @@ class BridgeManager(BridgedCalls):
         Return `FORWARD_NORMALLY` if the request needs no special routing, `FORWARD_TO_OTHER_LEG` if
         it was rewritten for the other leg, or else the status code to reply with.
         """
-        joint, plan = read_bridge(dialog.payload), read_transfer_state(dialog.payload)
+        joint, plan = read_bridge(dialog.encoded_record), read_transfer_state(dialog.encoded_record)
         method = relay.message.method
         if joint is not None and bool(joint.is_caller_vacant) == dialog.from_caller:
             return self._on_replaced_party_request(dialog, method)
         if (
             joint is not None
             and joint.is_caller_vacant
-            and joint.callee_tag not in (b"", callee_tag_of(dialog))
+            and joint.callee_tag not in (b"", current_callee_tag(dialog))
         ):
             return _on_surplus_callee_request(dialog, relay.message)
         if method == "BYE":
@@ -123,7 +123,7 @@ class BridgeManager(BridgedCalls):
         ours = self.local_callee_dialog(dialog)
         if ours is not None:
             return self.local_callee.on_in_dialog_request(relay, dialog, ours)
-        partner = self.other_leg(dialog)
+        partner = self.find_bridged_dialog(dialog)
         if partner is None:
             is_moving = plan is not None and (
                 plan.step in RENEGOTIATING_STEPS
@@ -151,16 +151,18 @@ class BridgeManager(BridgedCalls):
         """Return the status for a request from a party that was replaced: 200 for BYE, else 481."""
         if method != "BYE":
             return 481
-        self.transfer(dialog.key).on_transferor_left()
+        self.get_or_create_transfer(dialog.key).on_transferor_left()
         return 200
 
     def _on_bye(self, bye: Message, dialog: Dialog, plan: TransferState | None) -> int:
         """Handle a BYE: end the other leg, or let a pending transfer or parking continue."""
         parked = (
-            None if plan is not None or dialog.from_caller else read_parking_state(dialog.payload)
+            None
+            if plan is not None or dialog.from_caller
+            else read_parking_state(dialog.encoded_record)
         )
         if parked is not None and not parked.local_tag and start_recall(self, dialog, parked):
-            self.transfer(dialog.key).on_transferor_left()
+            self.get_or_create_transfer(dialog.key).on_transferor_left()
             return 200
         if plan is not None and plan.step in (
             STEP_CALLING_TARGET,
@@ -169,30 +171,30 @@ class BridgeManager(BridgedCalls):
         ):
             has_asked = bool(plan.transferor_is_caller) == dialog.from_caller
             if has_asked and not plan.cancel_on_hangup:
-                self.transfer(dialog.key).on_transferor_left()
+                self.get_or_create_transfer(dialog.key).on_transferor_left()
                 return 200
             if has_asked:  # the transferor needs no final NOTIFY
-                self.transfer(dialog.key).set_plan_fields(suppress_notify=1)
-            self.transfer(dialog.key).cancel()
+                self.get_or_create_transfer(dialog.key).set_stored_state_fields(suppress_notify=1)
+            self.get_or_create_transfer(dialog.key).cancel()
         elif plan is not None and _is_bye_before_recall(dialog, plan):
-            self.transfer(dialog.key).on_transferor_left()
+            self.get_or_create_transfer(dialog.key).on_transferor_left()
             return 200
         elif plan is not None:
-            self.transfer(dialog.key).end_music_on_hold()
-        is_open = read_bridge(dialog.payload) is not None or has_local_callee(dialog)
+            self.get_or_create_transfer(dialog.key).end_music_on_hold()
+        is_open = read_bridge(dialog.encoded_record) is not None or has_local_callee(dialog)
         if not is_open and (plan is None or not plan.transferor_left):
             return FORWARD_NORMALLY
         partner = self._mark_other_leg_ended(dialog, headers=_reason_lines(bye))
         dialog.on_bye_response(bye.cseq, 200)
         if partner is not None:
-            self.notify_owner(partner.key)
+            self.notify_owning_worker(partner.key)
         return 200
 
     def end_other_leg(self, dialog: Dialog, reason: EndReason | None = None) -> None:
         """End the dialog that is bridged with `dialog`, if there is one."""
         partner = self._mark_other_leg_ended(dialog, reason)
         if partner is not None:
-            self.notify_owner(partner.key)
+            self.notify_owning_worker(partner.key)
 
     def _mark_other_leg_ended(
         self, dialog: Dialog, reason: EndReason | None = None, headers: bytes = b""
@@ -201,7 +203,7 @@ class BridgeManager(BridgedCalls):
 
         `headers` are extra header lines for that leg's BYE.
         """
-        partner = self.other_leg(dialog)
+        partner = self.find_bridged_dialog(dialog)
         if partner is None or not partner.is_live:
             return None
         why, wall = reason or bye_end_reason(partner.from_caller), self.worker.wall
@@ -209,7 +211,7 @@ class BridgeManager(BridgedCalls):
         def end(record: DialogRecord) -> bool:
             if headers:
                 record.variables.setdefault(END_HEADERS, headers)
-            return plan_byes(record, why, wall)
+            return mark_byes_pending(record, why, wall)
 
         partner.edit_record(end)
         return partner
@@ -220,7 +222,9 @@ class BridgeManager(BridgedCalls):
         That may be `dialog` or the dialog bridged to it. The result is None if it is neither.
         """
         found = (
-            each for each in (dialog, self.other_leg(dialog)) if each and has_local_callee(each)
+            each
+            for each in (dialog, self.find_bridged_dialog(dialog))
+            if each and has_local_callee(each)
         )
         return next(found, None)
 
@@ -233,8 +237,8 @@ class BridgeManager(BridgedCalls):
 
     def bridge_ack_or_cancel(self, relay: Relay, dialog: Dialog) -> bool:
         """Redirect an ACK or CANCEL to the other leg; return False if it does not go there."""
-        partner = self.other_leg(dialog)
-        joint = read_bridge(dialog.payload)
+        partner = self.find_bridged_dialog(dialog)
+        joint = read_bridge(dialog.encoded_record)
         if partner is None or joint is None or bool(joint.is_caller_vacant) == dialog.from_caller:
             return False
         self._redirect_to_other_leg(relay, partner)
@@ -243,7 +247,7 @@ class BridgeManager(BridgedCalls):
     def _redirect_to_other_leg(self, relay: Relay, partner: Dialog) -> None:
         """Rewrite a request so that it is forwarded in the other leg's dialog."""
         record = partner.record()
-        leg = record.find_callee(callee_tag_of(partner)) or Leg()
+        leg = record.find_callee(current_callee_tag(partner)) or Leg()
         partner.on_in_dialog_request(relay.message)
         sender, receiver = from_and_to_values(record, leg, not partner.from_caller)
         relay.rewrite_dialog_header(FROM, sender)
@@ -268,18 +272,20 @@ class BridgeManager(BridgedCalls):
         Return None if the response does not belong to a bridged call.
         """
         dialog = self.tracker.match_dialog(response)
-        if dialog is None or not has_bridge_state(dialog.payload):
+        if dialog is None or not has_bridge_state(dialog.encoded_record):
             return None
-        if response.cseq == get_u32(dialog.payload, AT_INVITE_CSEQ) and dialog.from_caller:
+        if response.cseq == get_u32(dialog.encoded_record, AT_INVITE_CSEQ) and dialog.from_caller:
             return None  # a response to the initial INVITE
-        partner, joint = self.other_leg(dialog), read_bridge(dialog.payload)
+        partner, joint = self.find_bridged_dialog(dialog), read_bridge(dialog.encoded_record)
         if partner is None or joint is None or bool(joint.is_caller_vacant) != dialog.from_caller:
             return None
         record = partner.record()
         asked_by_caller = not partner.from_caller
-        leg = record.find_callee(callee_tag_of(partner)) or Leg()
+        leg = record.find_callee(current_callee_tag(partner)) or Leg()
         other, own = from_and_to_values(record, leg, asked_by_caller)
-        number = original_cseq(dialog.payload, dialog.leg, not dialog.from_caller, response.cseq)
+        number = original_cseq(
+            dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, response.cseq
+        )
         values = {FROM: own, TO: other, CSEQ: b"%d %b" % (number, response.cseq_method.encode())}
         if record.call_id == response.call_id:
             return with_header_values(response, values)
@@ -292,12 +298,14 @@ class BridgeManager(BridgedCalls):
     def sdp_handler(self, dialog: Dialog, may_be_transferred: bool) -> Any:
         """Return the object that rewrites in-dialog SDP like a `MediaAnchor`; None if none does.
 
-        `dialog` is the sender's leg, or the receiving leg as returned by `other_leg`.
+        `dialog` is the sender's leg, or the receiving leg as returned by `find_bridged_dialog`.
         """
         media: Any = self.worker.features.get(MediaAnchor)
-        if not (may_be_transferred or has_bridge_state(dialog.payload) or has_origins(dialog)):
+        if not (
+            may_be_transferred or has_bridge_state(dialog.encoded_record) or has_origins(dialog)
+        ):
             return media
-        joint, other = read_bridge(dialog.payload), self.other_leg(dialog)
+        joint, other = read_bridge(dialog.encoded_record), self.find_bridged_dialog(dialog)
         if joint is None or other is None:
             return OriginRewriter(self.tracker, media, dialog, dialog)
         sender, receiver = dialog, other
@@ -309,67 +317,69 @@ class BridgeManager(BridgedCalls):
 
     def on_target_refresh(self, dialog: Dialog, contact: bytes, reached: bytes) -> None:
         """Apply a party's target refresh, seen on the other leg, to that party's own dialog."""
-        partner = self.other_leg(dialog)
+        partner = self.find_bridged_dialog(dialog)
         if partner is not None:
             partner.from_caller = not partner.from_caller
             partner.on_target_refresh(contact, reached, b"", b"")
 
     def store_exchanged_sdp(self, dialog: Dialog, request: Message, answer: Message) -> None:
         """Store the SDP that each party received in a bridged request and its 2xx."""
-        partner = self.other_leg(dialog)
+        partner = self.find_bridged_dialog(dialog)
         if partner is not None:
             for call, is_caller, message in (
                 (dialog, not dialog.from_caller, request),
                 (partner, not partner.from_caller, answer),
             ):
-                end = CallEnd(call.key, call.did, callee_tag_of(call), is_caller)
+                end = CallEnd(call.key, call.did, current_callee_tag(call), is_caller)
                 store_sent_sdp(call, end, extract_sdp(message))
 
     def is_being_transferred(self, key: bytes) -> bool:
         """Return True if a transfer on the other leg is re-INVITEing this leg's party."""
-        dialog = self.open(key)
-        partner = None if dialog is None else self.other_leg(dialog)
-        plan = None if partner is None else read_transfer_state(partner.payload)
+        dialog = self.load_dialog(key)
+        partner = None if dialog is None else self.find_bridged_dialog(dialog)
+        plan = None if partner is None else read_transfer_state(partner.encoded_record)
         return plan is not None and plan.step in RENEGOTIATING_STEPS
 
     # -- server-initiated actions -----------------------------------------------------------------
 
     def refresh_response_handler(self, end: CallEnd) -> ResponseHandler:
         """Return the response handler for a re-INVITE or UPDATE ping to one party."""
-        return RefreshHandler(self, end).on_response
+        return SessionRefreshResponseHandler(self, end).on_response
 
     def run_due_actions(self, dialog: Dialog) -> None:
         """Run a call's due transfer or parking step, e.g. after a command or a worker crash."""
-        plan = read_transfer_state(dialog.payload)
+        plan = read_transfer_state(dialog.encoded_record)
         transfer = self.transfers.get(dialog.key)
         if plan is None:
-            parked = read_parking_state(dialog.payload)
+            parked = read_parking_state(dialog.encoded_record)
             if parked is not None:
                 run_parking_actions(self, dialog, parked)
             return
         if plan.step == STEP_OFFERING:
             self._negotiate_with_target(dialog.key, plan)
             return
-        has_to_call = self.must_call_target(plan)
+        has_to_call = self.needs_invite_to_target(plan)
         if (
             plan.step in (STEP_AWAITING_OFFER, STEP_MOVING_TRANSFEREE, STEP_UPDATING_TARGET)
             and not has_to_call
         ):
             if transfer is None:
                 transfer = Transfer(self, dialog.key)
-                transfer.register()
-            transfer.set_plan_fields()
-            transfer.continue_attended()
+                transfer.mark_running_on_worker()
+            transfer.set_stored_state_fields()
+            transfer.continue_attended_transfer()
             return
         if transfer is not None:
-            transfer.keep_alive()
+            transfer.mark_still_in_progress()
             return
         if has_to_call and plan.attempts < MAX_RESUME_ATTEMPTS and self.resume is not None:
-            self.transfer(dialog.key).set_plan_fields(attempts=plan.attempts + 1)
+            self.get_or_create_transfer(dialog.key).set_stored_state_fields(
+                attempts=plan.attempts + 1
+            )
             self.resume(dialog, plan)
             return
         transfer = Transfer(self, dialog.key)
-        transfer.register()
+        transfer.mark_running_on_worker()
         if plan.step == STEP_BRIDGING:
             transfer.bridge_calls()
         elif plan.step == STEP_BRIDGED:
@@ -378,7 +388,7 @@ class BridgeManager(BridgedCalls):
             if question is not None:  # its 2xx may be retransmitted
                 question.acknowledgement = transfer.acknowledgement
         elif plan.step == STEP_FAILED:
-            transfer.notify_transferor(plan.failure_reason, transfer.clean_up_failed)
+            transfer.notify_transferor(plan.failure_reason, transfer.clean_up_after_failure)
         else:
             transfer.fail(
                 self.final_status_line(plan.target_call_key) or b"500 Server Internal Error"
@@ -388,11 +398,11 @@ class BridgeManager(BridgedCalls):
         """Send the re-INVITE that an attended transfer needs in the consultation call `key`."""
         running = self.offer_requests.get(key)
         if plan.failure_reason:
-            (running or TargetOfferRequest(self.transfer(key), plan)).close(plan)
+            (running or TargetOfferRequest(self.get_or_create_transfer(key), plan)).close(plan)
         elif running is None or running.renegotiations != plan.renegotiations:
-            TargetOfferRequest(self.transfer(key), plan).begin()
+            TargetOfferRequest(self.get_or_create_transfer(key), plan).send_reinvite()
 
-    def must_call_target(self, plan: TransferState) -> bool:
+    def needs_invite_to_target(self, plan: TransferState) -> bool:
         """Return True if the transfer target's INVITE must be sent, or resent after a crash."""
         if (
             plan.step not in (STEP_STARTING, STEP_CALLING_TARGET, STEP_MOVING_TRANSFEREE)
@@ -406,7 +416,7 @@ class BridgeManager(BridgedCalls):
         """Handle another worker's message: a dialog key to check, or a response to our request."""
         said = data.split(b"\r\n", 3)[3]
         if said.startswith(RESPONSE_PREFIX):
-            self.worker.layer.receive(parse(said), self.worker.now)
+            self.worker.layer.match_received_message(parse(said), self.worker.now)
         else:
             self.sender.run_due_actions(said)
 
@@ -421,7 +431,7 @@ class BridgeManager(BridgedCalls):
         if call_id != answer.call_id:
             answer = with_header_values(answer, {CALL_ID: call_id})
         dialog = self.tracker.match_dialog(answer)
-        joint = None if dialog is None else read_bridge(dialog.payload)
+        joint = None if dialog is None else read_bridge(dialog.encoded_record)
         if (
             dialog is not None
             and joint is not None
@@ -435,7 +445,7 @@ class BridgeManager(BridgedCalls):
         if (
             joint is not None
             and joint.partner_key
-            and self.send_to_owner(joint.partner_key, response.data)
+            and self.send_to_owning_worker(joint.partner_key, response.data)
         ):
             return True
         return dialog is not None and self._ack_orphaned_2xx(answer, dialog)
@@ -457,22 +467,23 @@ class BridgeManager(BridgedCalls):
         The sending worker may have crashed before the ACK left. An UPDATE needs no ACK, but the
         session timer and Contact of its 2xx are stored too.
         """
-        hidden = read_hiding_state(dialog.payload, dialog.leg)
+        hidden = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
         number = answer.cseq + (0 if hidden is None else hidden.cseq_offset(dialog.from_caller))
-        is_first = dialog.from_caller and number == get_u32(dialog.payload, AT_INVITE_CSEQ)
+        is_first = dialog.from_caller and number == get_u32(dialog.encoded_record, AT_INVITE_CSEQ)
         method = answer.cseq_method
         if method not in SESSION_METHODS or not 200 <= answer.status < 300 or is_first:
             return False
-        calls = [each for each in (dialog, self.other_leg(dialog)) if each is not None]
-        plans = [read_transfer_state(each.payload) for each in calls]
+        calls = [each for each in (dialog, self.find_bridged_dialog(dialog)) if each is not None]
+        plans = [read_transfer_state(each.encoded_record) for each in calls]
         if method == "INVITE" and any(
             plan is not None and plan.step != STEP_BRIDGED for plan in plans
         ):
             return False
-        end = CallEnd(dialog.key, dialog.did, callee_tag_of(dialog), not dialog.from_caller)
+        end = CallEnd(dialog.key, dialog.did, current_callee_tag(dialog), not dialog.from_caller)
         leg = dialog.record().find_callee(end.tag) or Leg()
-        last = branch_seed(end, method, last_sent_cseq(leg, end.is_caller))
-        if answer.branch == self.worker.signer.local_branch(last):  # otherwise it is late or forged
+        last = via_branch_seed(end, method, last_sent_cseq(leg, end.is_caller))
+        # otherwise it is late or forged
+        if answer.branch == self.worker.signer.via_branch_for_own_request(last):
             record_reinvite_2xx(self, end, answer)
         return method == "UPDATE" or self.send_ack(end, number, b"") is not None
 
@@ -488,15 +499,19 @@ class BridgeManager(BridgedCalls):
 
     def is_transfer_active(self, key: bytes, asked_in: bytes) -> bool:
         """Return True if the transfer for which the call `key` was made is still in progress."""
-        asking = self.open(asked_in) if asked_in else None
-        plan = None if asking is None or not asking.is_live else read_transfer_state(asking.payload)
+        asking = self.load_dialog(asked_in) if asked_in else None
+        plan = (
+            None
+            if asking is None or not asking.is_live
+            else read_transfer_state(asking.encoded_record)
+        )
         if plan is None or plan.step in (STEP_BRIDGED, STEP_FAILED):
             return False
         return key in (asked_in, plan.target_call_key, plan.moh_call_key)
 
     def on_call_ended(self, dialog: Dialog, reason: EndReason) -> None:
         """After the server ended a call, cancel its transfer and end its other leg."""
-        self.transfer(dialog.key).cancel()
+        self.get_or_create_transfer(dialog.key).cancel()
         self.end_other_leg(dialog, reason)
 
 
@@ -514,7 +529,10 @@ def _reason_lines(bye: Message) -> bytes:
 
 def _is_late_2xx(answer: Message, dialog: Dialog, joint: Bridge) -> bool:
     """Return True for a 2xx to a server INVITE from a callee other than the bridged one."""
-    is_other = bool(joint.is_caller_vacant) and joint.callee_tag not in (b"", callee_tag_of(dialog))
+    is_other = bool(joint.is_caller_vacant) and joint.callee_tag not in (
+        b"",
+        current_callee_tag(dialog),
+    )
     is_taken = answer.cseq_method == "INVITE" and 200 <= answer.status < 300
     return is_other and is_taken and dialog.from_caller
 

@@ -61,26 +61,26 @@ class ClickToCall(Transfer):
         elif response.status >= 200:
             self.on_2xx(response)
 
-    def heartbeat(self) -> None:
+    def refresh_liveness_mark(self) -> None:
         """Update the dialog record to show that this worker is still handling the call.
 
         This repeats every second while the first party rings. If it stops, another worker resends
         the INVITE.
         """
-        if self.bridges.transfers.get(self.key) is self and self.set_plan_fields():
+        if self.bridges.transfers.get(self.key) is self and self.set_stored_state_fields():
             self.worker.layer.timers.start(self.worker.now, HEARTBEAT_S, self, HEARTBEAT_TIMER)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Handle the heartbeat timer or one of the transfer's timers."""
         if timer == HEARTBEAT_TIMER:
-            self.keep_alive()
-            self.heartbeat()
+            self.mark_still_in_progress()
+            self.refresh_liveness_mark()
         else:
             super().on_timer(timer, now)
 
     def on_2xx(self, response: Message) -> None:
         """Handle the first party's 2xx: put it on hold until the second party answers."""
-        tag, dialog = response.to_tag, self.dialog()
+        tag, dialog = response.to_tag, self.load_dialog()
         if self.target_tag:
             demand = None if self.second_call is None else self.second_call.offer_request
             if tag != self.target_tag:
@@ -98,7 +98,7 @@ class ClickToCall(Transfer):
             self.close()
             return
         number, offer = last_sent_cseq(leg, False), storable_sdp(response)
-        plan = read_transfer_state(dialog.payload)
+        plan = read_transfer_state(dialog.encoded_record)
         if plan is not None and plan.needs_transferee_offer and offer:
             self._call_second_party(number, b"", offer)
             return
@@ -118,15 +118,15 @@ class ClickToCall(Transfer):
         The second party gets the first one's `offer`, because many carriers reject an INVITE
         without SDP.
         """
-        dialog, tag = self.dialog(), self.target_tag
+        dialog, tag = self.load_dialog(), self.target_tag
         if dialog is None:
             return
 
         def follow(record: DialogRecord) -> bool:
             leg = record.find_callee(tag)
-            if leg is None or not record.transfer:
+            if leg is None or not record.transfer_state:
                 return False
-            plan = TransferState.decode(TransferState.decode(record.transfer).next_transfer)
+            plan = TransferState.decode(TransferState.decode(record.transfer_state).next_transfer)
             plan.callee_tag, plan.interim_answer_sdp, plan.interim_ack_cseq = tag, answer, number
             leg.sdp = offer
             confirm_leg(leg, record)
@@ -139,7 +139,7 @@ class ClickToCall(Transfer):
             if answer:
                 end = CallEnd(self.key, b"", tag, False)
                 self.acknowledgement = self.bridges.build_ack(end, number, answer)
-            self.retire()
+            self.stop_running_on_worker()
             self.bridges.sender.run_due_actions(self.key)
             self.second_call = self.bridges.transfers.get(self.key)
 
@@ -152,18 +152,18 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, plan: TransferState) ->
     invite = with_header_values(wanted, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (here, wanted.branch)})
     user, nowhere = _first_local_user(worker, wanted), parse_address(b"127.0.0.1", 0)
     started = ClickToCall(joints, dialog.key)
-    started.register()
+    started.mark_running_on_worker()
     call = make_billed_request(worker, invite, nowhere, 0, user)
     AcceptedTransfer(started, plan, invite, user, nowhere).inject_invite(call)
     call.run(core.policy)
-    started.heartbeat()
+    started.refresh_liveness_mark()
 
 
 def _first_local_user(worker: WorkerContext, invite: Message) -> User | None:
     """Return the first local user among an INVITE's Request-URI and From, or None."""
     for each in (invite.request_uri, invite.from_uri):
         uri = parse_uri(each)
-        home = worker.registrar.rules.domains.local_domain_of(uri.host)
+        home = worker.registrar.rules.domains.local_domain_for_host(uri.host)
         if home is not None and uri.user:
             return User(unescape_user(uri.user), home, home)
     return None

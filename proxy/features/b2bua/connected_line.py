@@ -13,11 +13,11 @@ from proxy.dialog.bridged import bridged_dialog
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG
-from proxy.dialog.record import leg_string
+from proxy.dialog.record import read_leg_string
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.b2bua.refer import transferee_name_addr
 from proxy.features.dialog_tracking.identity import is_restricted, stored_identity
-from proxy.features.toll_fraud.parties import party_at
+from proxy.features.toll_fraud.parties import find_dialog_party
 from proxy.sip.message import parse
 
 
@@ -31,7 +31,7 @@ def connected_line_header(tracker: DialogTracker, party: CallEnd, refer: bytes =
     if dialog is not None and not is_party_present(dialog.record(), party.is_caller):
         dialog = bridged_dialog(tracker, dialog)
         if dialog is not None:
-            tag = leg_string(dialog.payload, dialog.leg, LEG_TAG)
+            tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG)
             party = CallEnd(dialog.key, dialog.did, tag, not dialog.from_caller)
     if dialog is None:
         return b""
@@ -53,4 +53,4 @@ def shows_connected_line(
     worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: bool
 ) -> bool:
     """Return True if a party is a registered phone, and so gets connected line updates."""
-    return party_at(worker, record, leg, is_caller).binding is not None
+    return find_dialog_party(worker, record, leg, is_caller).binding is not None

@@ -31,8 +31,8 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.states import EndReason
 from proxy.features.b2bua.attended_transfer import SDP_DIRECTION, inactive_sdp
 from proxy.features.b2bua.messages import AckRequest
-from proxy.features.b2bua.offer_answer import is_sdp_compatible, reusable_offer
-from proxy.features.b2bua.refer import party_leg
+from proxy.features.b2bua.offer_answer import is_sdp_compatible, reusable_sdp_offer
+from proxy.features.b2bua.refer import find_party_leg
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback, ignore_sdp
 from proxy.features.b2bua.session_refresh import SessionRefreshReinvite
 from proxy.features.media.music_on_hold import start_music
@@ -68,13 +68,13 @@ class MusicOnHold(TimerOwner):
         # asks the transferor for an offer after a failure
         self.transferor_reinvite: Reinvite | None = None
 
-    def defer_if_pending(self, step: Callable[[], None]) -> bool:
+    def defer_if_reinvite_pending(self, step: Callable[[], None]) -> bool:
         """Defer `step` and return True if a re-INVITE to the transferee is pending."""
         if self.is_reinvite_pending:
             self.deferred_steps.append(step)
         return self.is_reinvite_pending
 
-    def detach(self) -> None:
+    def detach_from_media_server(self) -> None:
         """Stop handling responses from the media server."""
         self.transferor_reinvite = None
         if self.call is not None:
@@ -100,10 +100,10 @@ class MusicOnHold(TimerOwner):
         if self.media_server_tag:
             self._reject_late_2xx(response)
             return
-        if self.defer_if_pending(partial(self._on_media_server_2xx, response)):
+        if self.defer_if_reinvite_pending(partial(self._on_media_server_2xx, response)):
             return
         self.media_server_tag = response.to_tag
-        _, plan = self.transfer.load_plan()
+        _, plan = self.transfer.load_dialog_and_state()
         said, connect = extract_sdp(response), partial(self._connect_media_server, response)
         if (
             plan is None
@@ -128,7 +128,7 @@ class MusicOnHold(TimerOwner):
 
     def _connect_media_server(self, response: Message, raw_sdp: bytes, answer: bytes) -> None:
         """Send the transferee's SDP answer in the media server's ACK; hang up if there is none."""
-        dialog = self.joints.open(self.key)
+        dialog = self.joints.load_dialog(self.key)
         if dialog is None:
             return
         if not raw_sdp:
@@ -152,12 +152,12 @@ class MusicOnHold(TimerOwner):
 
     def skip_media_server(self) -> None:
         """Continue without the media server, using the media relay's music if it has any."""
-        if self.transfer.hold_open_offer(self.skip_media_server):
+        if self.transfer.answer_open_offer_with_hold(self.skip_media_server):
             return
-        _, plan = self.transfer.load_plan()
+        _, plan = self.transfer.load_dialog_and_state()
         if plan is None or plan.step != STEP_CALLING_TARGET:
             return
-        self.transfer.set_plan_fields(moh_uri=b"", moh_reinvite_cseq=plan.interim_ack_cseq)
+        self.transfer.set_stored_state_fields(moh_uri=b"", moh_reinvite_cseq=plan.interim_ack_cseq)
         if plan.transferor_left and not plan.interim_answer_sdp:
             self.transfer.control_relay_music(self.transferee, start_music)
 
@@ -167,13 +167,13 @@ class MusicOnHold(TimerOwner):
         """Ask the transferee for an offer, then call `invite` with it (empty if it has none)."""
 
         def offered(said: bytes, offer: bytes) -> None:
-            _, plan = self.transfer.load_plan()
+            _, plan = self.transfer.load_dialog_and_state()
             if plan is None:
                 return
             is_new = offer != b"" and not is_sdp_compatible(
                 plan.sdp_offered_to_target, offer, offer
             )
-            self.transfer.set_plan_fields(
+            self.transfer.set_stored_state_fields(
                 needs_transferee_offer=int(is_new),
                 interim_ack_cseq=plan.interim_ack_cseq if offer else 0,
             )
@@ -187,7 +187,7 @@ class MusicOnHold(TimerOwner):
 
         def note(said: bytes, answer: bytes) -> None:
             if said:
-                self.transfer.set_plan_fields(moh_offer_sdp=offer)
+                self.transfer.set_stored_state_fields(moh_offer_sdp=offer)
             then(said, answer)
 
         self._reinvite_transferee("moh_reinvite_cseq", offer, note)
@@ -197,7 +197,7 @@ class MusicOnHold(TimerOwner):
         if not self.is_reinvite_pending:
             SessionRefreshReinvite(
                 self.transfer, self.transferee, plan, text, self._block_steps_until(ignore_sdp)
-            ).begin()
+            ).send_reinvite()
 
     def _reinvite_transferee(self, cseq_field: str, offer: bytes, then: SdpCallback) -> None:
         """Send the transferee a re-INVITE with the SDP `offer`.
@@ -206,7 +206,7 @@ class MusicOnHold(TimerOwner):
         """
         Reinvite(
             self.transfer, self.transferee, cseq_field, offer, self._block_steps_until(then)
-        ).begin()
+        ).send_reinvite()
 
     def _block_steps_until(self, then: SdpCallback) -> SdpCallback:
         """Defer further transfer steps until the returned wrapper of `then` is called."""
@@ -223,13 +223,13 @@ class MusicOnHold(TimerOwner):
 
     def on_timer(self, timer: int, now: float) -> None:
         """Put the transferor on hold if it is still in the call."""
-        _, plan = self.transfer.load_plan()
+        _, plan = self.transfer.load_dialog_and_state()
         if plan is not None and plan.step == STEP_CALLING_TARGET and plan.has_both_parties:
             leaver, held = plan.transferor_end(self.transfer.key), inactive_sdp(self.transferee_sdp)
             self.transfer.is_hold_pending = True
             Reinvite(
                 self.transfer, leaver, "transferor_hold_cseq", held, self._on_transferor_held
-            ).begin()
+            ).send_reinvite()
 
     def _on_transferor_held(self, raw_sdp: bytes, answer: bytes) -> None:
         """Note that the transferor's hold re-INVITE has completed, whether accepted or not."""
@@ -243,7 +243,7 @@ class MusicOnHold(TimerOwner):
         self.transferor_reinvite = Reinvite(
             self.transfer, leaver, "transferor_reinvite_cseq", b"", self._on_transferor_offer
         )
-        self.transferor_reinvite.begin()
+        self.transferor_reinvite.send_reinvite()
 
     def _on_transferor_offer(self, raw_sdp: bytes, offer: bytes) -> None:
         """Pass the transferor's offer on to the transferee; end the call if there is none."""
@@ -256,12 +256,12 @@ class MusicOnHold(TimerOwner):
 
     def _offer_to_transferor(self) -> bool:
         """Send the transferee's SDP to a transferor that makes no offer; False if it is unknown."""
-        _, plan = self.transfer.load_plan()
+        _, plan = self.transfer.load_dialog_and_state()
         found = self.joints.find_party(self.transferee)
         if plan is None or found is None:
             return False
-        offer = reusable_offer(found.dialog, self.transferee)
-        side = party_leg(found.record, self.transferee)
+        offer = reusable_sdp_offer(found.dialog, self.transferee)
+        side = find_party_leg(found.record, self.transferee)
         if offer and side is not None and self.transferee.key == self.transfer.key:
             offer = SDP_DIRECTION.sub(b"", side.sdp)  # it has yet to pass this call's media relay
         if not offer:
@@ -269,7 +269,7 @@ class MusicOnHold(TimerOwner):
         leaver, self.transferor_reinvite = plan.transferor_end(self.transfer.key), None
         Reinvite(
             self.transfer, leaver, "transferor_offer_cseq", offer, self._on_transferor_answer
-        ).begin()
+        ).send_reinvite()
         return True
 
     def _on_transferor_answer(self, raw_sdp: bytes, answer: bytes) -> None:

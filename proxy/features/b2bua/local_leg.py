@@ -20,18 +20,18 @@ from proxy.dialog.bridge import (
     read_parking_state,
     update_bridge_flag,
 )
-from proxy.dialog.deadlines import TRANSFER_RECHECK_S, lacks_ack
+from proxy.dialog.deadlines import TRANSFER_RECHECK_S, is_parked_call_unacked
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG
 from proxy.dialog.profiles import PARKED
-from proxy.dialog.record import leg_string
+from proxy.dialog.record import read_leg_string
 from proxy.features.b2bua.messages import request_for_media_relay
 from proxy.features.b2bua.sdp_origin import with_next_version
-from proxy.features.media.anchoring import MediaAnchor, caller_tag_of, is_anchored
+from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag, is_media_anchored
 from proxy.features.media.music_on_hold import start_music, stop_music
 from proxy.features.media.session import MediaSession
-from proxy.features.media.stateless_sdp import media_handler_for
+from proxy.features.media.stateless_sdp import get_sdp_rewriter
 from proxy.features.topology_hiding.responses import hide_response, unhide_response
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
 from proxy.registrar.lookup import target_for
@@ -41,7 +41,7 @@ from proxy.sip.patching import build_forwarded_response, build_response
 from proxy.sip.placeholder_sdp import build_placeholder_sdp
 from proxy.sip.sdp import extract_sdp
 from proxy.transaction.layer import Transaction
-from proxy.transaction.matching import server_key
+from proxy.transaction.matching import server_transaction_key
 from proxy.transaction.timers import TimerOwner
 
 if TYPE_CHECKING:
@@ -66,11 +66,11 @@ class LocalCallee:
     def answer_call(self, request: ServerRequest, dialog: Dialog, parked: ParkingState) -> None:
         """Answer the initial INVITE of a call that is parked or waits."""
         relay, media = request.relaying, self.worker.features.get(MediaAnchor)
-        parked.local_tag = self.worker.signer.local_branch(b"waits " + dialog.key)[
+        parked.local_tag = self.worker.signer.via_branch_for_own_request(b"waits " + dialog.key)[
             len(BRANCH_COOKIE) :
         ]
-        dialog.edit_record(partial(store_parked, parked=parked))
-        if media is not None and media.music and parked.slot and not is_anchored(dialog):
+        dialog.edit_record(partial(store_parking_state, parked=parked))
+        if media is not None and media.music and parked.slot and not is_media_anchored(dialog):
             media.anchor_call(dialog, MediaSession())
         listener: Address = self.worker.identity.listeners[relay.listener]
 
@@ -93,12 +93,12 @@ class LocalCallee:
             return 405
         if message.method not in ("INVITE", "UPDATE"):
             return 200
-        server = self.worker.layer.servers.find(message.method, server_key(message))
+        server = self.worker.layer.servers.find(message.method, server_transaction_key(message))
         request = None if server is None else server.user
         if not isinstance(request, ServerRequest):
             return 500
         dialog.on_in_dialog_request(message)
-        media, send = media_handler_for(self.worker, dialog), partial(self._send_200, request)
+        media, send = get_sdp_rewriter(self.worker, dialog), partial(self._send_200, request)
         self._accept_request(request, dialog, ours, media, send)
         return 200
 
@@ -117,30 +117,32 @@ class LocalCallee:
             return
         request.answered = 200  # prevents another response meanwhile
         target = target_for(b"sip:" + identity.contact_address(relay.listener, b""))
-        built = parse(relay.build(target, relay.branch(target, 0), relay.listener, 0))
+        built = parse(
+            relay.build_branch_request(target, relay.make_via_branch(target, 0), relay.listener, 0)
+        )
 
         def reply(seen: Message) -> None:
             said = self._build_200(built, extract_sdp(seen), ours, relay.listener)
             _via_media_relay(media, dialog, unhide_response(self.worker, said), tell)
 
         def tell(said: Message) -> None:
-            is_caller = said.from_tag == caller_tag_of(dialog)
+            is_caller = said.from_tag == dialog_caller_tag(dialog)
             tag = said.to_tag if is_caller else said.from_tag
             party = CallEnd(dialog.key, dialog.did, tag, is_caller)
             respond(with_next_version(self.calls.tracker, party, said))
-            if (call := self.calls.open(dialog.key)) is not None:
+            if (call := self.calls.load_dialog(dialog.key)) is not None:
                 store_sent_sdp(call, party, extract_sdp(said))
 
         _via_media_relay(media, dialog, request.message, reply)
 
     def _build_200(self, request: Message, offer: bytes, ours: Dialog, listener: int) -> Message:
         """Build the 200 response to a request, with SDP where one is required."""
-        parked = read_parking_state(ours.payload) or ParkingState()
+        parked = read_parking_state(ours.encoded_record) or ParkingState()
         identity, media = self.worker.identity, self.worker.features.get(MediaAnchor)
         headers, body = b"Contact: <sip:%b>\r\n" % identity.contact_address(listener, b""), b""
         headers += parked.connected_line
         if offer or request.method == "INVITE":
-            has_music = media is not None and bool(media.music) and is_anchored(ours)
+            has_music = media is not None and bool(media.music) and is_media_anchored(ours)
             # a retrieving party gets audio soon
             is_heard = has_music or bool(parked.retrieved_call_key)
             body = build_placeholder_sdp(
@@ -160,7 +162,7 @@ class LocalCallee:
         if server is None:
             return
         datagram = hide_response(self.worker, ok_response, build_forwarded_response(ok_response))
-        server.respond(200, datagram, self.worker.now)
+        server.send_response(200, datagram, self.worker.now)
         if ok_response.cseq_method == "INVITE" and server.listener != LOCAL_LISTENER:
             name = _invite_key(request.message)
             repetition = self.retransmissions[name] = Retransmitted2xx(
@@ -172,15 +174,17 @@ class LocalCallee:
         """Handle the caller's ACK: stop retransmitting the 2xx and start the wait."""
         self.retransmissions.pop(_invite_key(ack), None)
         dialog.on_ack(True)
-        self.start_waiting(dialog)
+        self.start_music_or_retrieval(dialog)
 
     def has_missed_ack(self, dialog: Dialog, parked: ParkingState) -> bool:
         """Return True if a call's ACK was lost in a worker crash and no 2xx is being resent."""
         record = dialog.record()
-        name = b"%b %b %d" % (record.call_id, caller_tag_of(dialog), record.invite_cseq)
+        name = b"%b %b %d" % (record.call_id, dialog_caller_tag(dialog), record.invite_cseq)
         since_s = (self.worker.wall_ms - record.answered_ms) / 1000
         is_late = TRANSFER_RECHECK_S <= since_s < self.worker.layer.transaction_timeout
-        return lacks_ack(record, parked) and is_late and name not in self.retransmissions
+        return (
+            is_parked_call_unacked(record, parked) and is_late and name not in self.retransmissions
+        )
 
     # -- server-generated requests to the built-in UAS --------------------------------------------
 
@@ -196,31 +200,31 @@ class LocalCallee:
         """Handle a server-generated request to the built-in UAS; `on_response` receives the
         response.
         """
-        dialog = self.calls.open(record.key)
-        parked = None if dialog is None else read_parking_state(dialog.payload)
+        dialog = self.calls.load_dialog(record.key)
+        parked = None if dialog is None else read_parking_state(dialog.encoded_record)
         if dialog is None or parked is None:
             return
         if method == "ACK":
-            self.start_waiting(dialog)
+            self.start_music_or_retrieval(dialog)
         elif method == "INVITE" and on_response is not None:
             asked = request_for_media_relay(record, leg, False, method, number, body)
             on_response(self._build_200(asked, body, dialog, 0))
         elif method == "BYE" and dialog.is_live:
             if MediaAnchor in self.worker.features:
-                stop_music(self.worker.features[MediaAnchor], dialog, caller_tag_of(dialog))
+                stop_music(self.worker.features[MediaAnchor], dialog, dialog_caller_tag(dialog))
             free_parking_slot(dialog)
 
-    def start_waiting(self, dialog: Dialog) -> None:
+    def start_music_or_retrieval(self, dialog: Dialog) -> None:
         """Start what a caller waits for after the built-in UAS has answered its call.
 
         A parked caller gets music on hold. For a caller who is retrieving a parked call, the
         retrieval continues.
         """
-        parked = read_parking_state(dialog.payload)
+        parked = read_parking_state(dialog.encoded_record)
         if parked is not None and parked.retrieved_call_key:
             self.calls.sender.run_due_actions(dialog.key)
         elif MediaAnchor in self.worker.features:
-            start_music(self.worker.features[MediaAnchor], dialog, caller_tag_of(dialog))
+            start_music(self.worker.features[MediaAnchor], dialog, dialog_caller_tag(dialog))
 
 
 class Retransmitted2xx(TimerOwner):
@@ -274,16 +278,16 @@ def _invite_key(message: Message) -> bytes:
     return b"%b %b %d" % (message.call_id, message.from_tag, message.cseq)
 
 
-def store_parked(record: DialogRecord, parked: ParkingState | None) -> bool:
+def store_parking_state(record: DialogRecord, parked: ParkingState | None) -> bool:
     """Store the parking state in a dialog record; None clears it."""
-    record.parked = b"" if parked is None else parked.encode()
+    record.parking_state = b"" if parked is None else parked.encode()
     update_bridge_flag(record)
     return True
 
 
 def free_parking_slot(dialog: Dialog) -> None:
     """Clear a dialog's parking state and free its slot."""
-    dialog.edit_record(partial(store_parked, parked=None))
+    dialog.edit_record(partial(store_parking_state, parked=None))
     for name, value in dialog.profiles():
         if name == PARKED:
             dialog.leave_profile(name, value)
@@ -291,7 +295,11 @@ def free_parking_slot(dialog: Dialog) -> None:
 
 def has_local_callee(dialog: Dialog) -> bool:
     """Return True if the caller's in-dialog requests are addressed to the built-in UAS."""
-    parked = read_parking_state(dialog.payload) if dialog.from_caller else None
-    if parked is None or leg_string(dialog.payload, dialog.leg, LEG_TAG) != parked.local_tag:
+    parked = read_parking_state(dialog.encoded_record) if dialog.from_caller else None
+    if (
+        parked is None
+        or read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG)
+        != parked.local_tag
+    ):
         return False
     return is_party_present(dialog.record(), False)

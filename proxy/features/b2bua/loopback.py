@@ -45,9 +45,11 @@ class Loopback(TimerOwner):
     ) -> None:
         """Create a server transaction for a local request; responses are built for `receiver`."""
         message, relay = request.message, request.relaying
-        relay.top_via = message.value(message.first_of(VIA))
+        relay.top_via = message.value(message.first_header_index(VIA))
         relay.origin = message.via.host
-        request.server = self.worker.layer.create_server(message, receiver, LOCAL_LISTENER, request)
+        request.server = self.worker.layer.create_server_transaction(
+            message, receiver, LOCAL_LISTENER, request
+        )
         self.handlers[message.branch] = handler
 
     def ack_failure(self, request: ServerRequest) -> None:

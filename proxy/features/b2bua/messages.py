@@ -35,11 +35,11 @@ def request_for_media_relay(
 class AckRequest(ClientRequest):
     """The ACK for a 2xx, which is resent for each retransmission of the 2xx."""
 
-    way: DialogRouting
+    routing: DialogRouting
 
     def send(self) -> None:
         """Send or resend the ACK."""
-        self.send_to(self.way.next_hop, self.way.socket)
+        self.send_to(self.routing.next_hop, self.routing.socket)
 
     def _send(self, address: Address) -> None:
         identity = self.worker.identity

@@ -22,10 +22,10 @@ from proxy.features.b2bua.attended_transfer import SDP_DIRECTION, continues_hold
 from proxy.features.b2bua.bridged_media import has_media_relay, rewrite_sdp_for_leg
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.messages import request_for_media_relay
-from proxy.features.b2bua.refer import party_leg
+from proxy.features.b2bua.refer import find_party_leg
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
 from proxy.features.b2bua.states import TransferEvent
-from proxy.features.media.anchoring import caller_tag_of, load_media_session
+from proxy.features.media.anchoring import dialog_caller_tag, load_media_session
 from proxy.features.media.session import PartySdp
 from proxy.sip.message import Message
 from proxy.sip.sdp import NULL_ADDRESSES, extract_sdp, parse_sdp
@@ -39,14 +39,14 @@ REQUEST_PENDING: Final = 491
 MAX_RENEGOTIATIONS: Final = 4  # two parties may each change their port in every answer
 
 
-def reusable_offer(dialog: Dialog, end: CallEnd) -> bytes:
+def reusable_sdp_offer(dialog: Dialog, end: CallEnd) -> bytes:
     """Return a party's latest SDP as an offer for another call; empty if it is not reusable."""
     record = dialog.record()
     if has_media_relay(dialog):
-        tag = caller_tag_of(dialog) if end.is_caller else end.tag
+        tag = dialog_caller_tag(dialog) if end.is_caller else end.tag
         text = load_media_session(dialog).sides.get(tag, PartySdp()).sent
     else:
-        side = party_leg(record, end)
+        side = find_party_leg(record, end)
         text = b"" if side is None else side.sdp
     places = parse_sdp(text).addresses
     if (
@@ -78,7 +78,7 @@ def is_sdp_compatible(current: bytes, offered: bytes, chosen: bytes) -> bool:
     return True
 
 
-def is_valid_answer(sdp: bytes, offer: bytes) -> bool:
+def is_valid_sdp_answer(sdp: bytes, offer: bytes) -> bool:
     """Return True if an SDP can serve as the answer to `offer`: same streams and codecs.
 
     Payload types must match too, because some phones receive only those that they send.
@@ -90,7 +90,7 @@ def is_valid_answer(sdp: bytes, offer: bytes) -> bool:
     return taken == offered != [] and {*RTPMAP.findall(sdp)} == {*RTPMAP.findall(offer)}
 
 
-def has_media_moved(sdp: bytes, before: bytes) -> bool:
+def has_media_address_changed(sdp: bytes, before: bytes) -> bool:
     """Return True if two SDPs differ in any media address or port."""
     places = [
         [(stream.port, stream.address) for stream in parse_sdp(each).streams]
@@ -133,7 +133,9 @@ class TransfereeOfferRequest(Reinvite):
 
     def send_ack(self, answer: bytes) -> None:
         """Store the SDP answer in the plan, then send the ACK."""
-        if self.transfer.set_plan_fields(interim_answer_sdp=answer, moh_reinvite_cseq=self.cseq):
+        if self.transfer.set_stored_state_fields(
+            interim_answer_sdp=answer, moh_reinvite_cseq=self.cseq
+        ):
             super().send_ack(answer)
 
 
@@ -153,7 +155,7 @@ def on_transferee_offer(transfer: Transfer, raw_sdp: bytes, offer: bytes) -> Non
 
 def _offer_to_transferee(transfer: Transfer, **values: int) -> None:
     """Re-INVITE the transferee with the target's SDP, instead of asking for an offer."""
-    transfer.set_plan_fields(needs_transferee_offer=0, transferee_reinvite_cseq=0, **values)
+    transfer.set_stored_state_fields(needs_transferee_offer=0, transferee_reinvite_cseq=0, **values)
     transfer.retry_transferee_reinvite()
 
 
@@ -204,7 +206,7 @@ class TargetReinvite(Reinvite):
 
     def on_final_status(self, status: int) -> None:
         """Handle the final status; after glare, back off and retry."""
-        _, plan = self.transfer.load_plan()
+        _, plan = self.transfer.load_dialog_and_state()
         if plan is None or plan.step != STEP_UPDATING_TARGET:
             return
         if status != REQUEST_PENDING:
@@ -217,12 +219,12 @@ class TargetReinvite(Reinvite):
 
 def update_target_sdp(transfer: Transfer, text: bytes) -> None:
     """Send the transferee's changed SDP to the target; if attended, request a new offer."""
-    _, plan = transfer.load_plan()
+    _, plan = transfer.load_dialog_and_state()
     if plan is not None and plan.renegotiations >= MAX_RENEGOTIATIONS:
-        transfer.set_plan_fields(moh_reinvite_cseq=plan.transferee_reinvite_cseq)
+        transfer.set_stored_state_fields(moh_reinvite_cseq=plan.transferee_reinvite_cseq)
         transfer.abort_after_answer(b"488 Not Acceptable Here")
     elif plan is not None and plan.is_attended:
-        transfer.advance(
+        transfer.advance_state_machine(
             TransferEvent.TARGET_OFFER_NEEDED,
             target_sdp=b"",
             sdp_offered_to_target=b"",
@@ -231,21 +233,21 @@ def update_target_sdp(transfer: Transfer, text: bytes) -> None:
             renegotiations=plan.renegotiations + 1,
         )
         transfer.target_tag = b""
-        transfer.continue_attended()
+        transfer.continue_attended_transfer()
     elif plan is not None:
         plan.transferee_updated_sdp = text
-        transfer.advance(
+        transfer.advance_state_machine(
             TransferEvent.TRANSFEREE_CHANGED_SDP,
             transferee_updated_sdp=text,
             target_reinvite_cseq=0,
             renegotiations=plan.renegotiations + 1,
         )
-        TargetReinvite(transfer, plan).begin()
+        TargetReinvite(transfer, plan).send_reinvite()
 
 
 def _on_target_answer(transfer: Transfer, raw_sdp: bytes, answer: bytes) -> None:
     """Handle the target's answer: bridge the calls, or renegotiate if its media moved."""
-    _, plan = transfer.load_plan()
+    _, plan = transfer.load_dialog_and_state()
     if plan is None:
         return
     join = partial(transfer.start_bridging, plan.target_ack_cseq, b"")
@@ -253,8 +255,8 @@ def _on_target_answer(transfer: Transfer, raw_sdp: bytes, answer: bytes) -> None
         transfer.abort_after_answer(b"488 Not Acceptable Here")
     elif transfer.answer_open_offer(answer, join):
         return
-    elif has_media_moved(answer, plan.target_sdp):
-        transfer.advance(
+    elif has_media_address_changed(answer, plan.target_sdp):
+        transfer.advance_state_machine(
             TransferEvent.TARGET_CHANGED_SDP,
             transferee_reinvite_cseq=0,
             needs_transferee_offer=1,

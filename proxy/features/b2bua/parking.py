@@ -27,7 +27,7 @@ from proxy.dialog.bridge import (
     read_transfer_state,
     store_transfer_state,
 )
-from proxy.dialog.deadlines import presume_ack
+from proxy.dialog.deadlines import confirm_without_ack
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import caller_account
@@ -38,12 +38,12 @@ from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.transitions import storable_sdp
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.b2bua.connected_line import connected_line_header
-from proxy.features.b2bua.local_leg import store_parked
-from proxy.features.b2bua.offer_answer import is_valid_answer, reusable_offer
-from proxy.features.b2bua.refer import is_sip_uri, synthetic_transfer_plan
+from proxy.features.b2bua.local_leg import store_parking_state
+from proxy.features.b2bua.offer_answer import is_valid_sdp_answer, reusable_sdp_offer
+from proxy.features.b2bua.refer import is_sip_uri, make_server_initiated_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.identity import store_caller_identity
-from proxy.features.media.anchoring import is_anchored
+from proxy.features.media.anchoring import is_media_anchored
 from proxy.features.pickup.call_pickup import reject_unauthorized_pickup
 from proxy.sip.uri import parse_uri, uri_with
 
@@ -76,8 +76,8 @@ def park(request: ProxyRequest, place: bytes, seconds: int, back_to: bytes, musi
     until = request.worker.wall + seconds
     parked = ParkingState(b"", aor, seconds, until, back_to)
     if music:
-        dialog.edit_record(partial(store_parked, parked=parked))
-        request.redirect(music)
+        dialog.edit_record(partial(store_parking_state, parked=parked))
+        request.set_request_uri(music)
         request.relay(request.lookup() if request.is_for_us else None)
     else:
         _require_call_tracker(request).bridges.local_callee.answer_call(request, dialog, parked)
@@ -95,7 +95,7 @@ def redirect_on_hang_up(request: ProxyRequest, uri: bytes) -> None:
             expires_at=request.worker.wall + NO_TIMEOUT_S,
             recall_uri=uri,
         )
-        dialog.edit_record(partial(store_parked, parked=parked))
+        dialog.edit_record(partial(store_parking_state, parked=parked))
 
 
 async def retrieve_parked_call(request: ProxyRequest, place: bytes, strangers: bool) -> bool:
@@ -112,7 +112,7 @@ async def retrieve_parked_call(request: ProxyRequest, place: bytes, strangers: b
         return True
     wanted = ParkingState(expires_at=request.worker.wall, retrieved_call_key=waiting.key)
     offer, told = storable_sdp(message), _parked_party_sdp(waiting)
-    if not is_anchored(dialog) and is_valid_answer(told, offer):
+    if not is_media_anchored(dialog) and is_valid_sdp_answer(told, offer):
         wanted.offer_sdp, wanted.answer_sdp = offer, told
     if request.is_from_us:
         parked_party = CallEnd(waiting.key, waiting.did, b"", True)
@@ -136,7 +136,7 @@ def _create_waiting_dialog(request: ProxyRequest) -> Dialog | None:
         raise ValueError(
             "only an initial INVITE can be parked; park an established call by a transfer"
         )
-    request.ensure_owner()
+    request.ensure_worker_owns_request()
     relay.record_route = True
     if not calls.create_dialog(relay, 0, 0, b"") or relay.dialog is None:
         request.reject(503)
@@ -147,22 +147,26 @@ def _create_waiting_dialog(request: ProxyRequest) -> Dialog | None:
 def _slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
     """Return a parking slot's AoR in the called domain."""
     domains = request.worker.registrar.rules.domains
-    return domains.aor(parse_uri(uri_with(request.uri, slot, None, None)))
+    return domains.aor_key_for_uri(parse_uri(uri_with(request.uri, slot, None, None)))
 
 
 def _find_parked_call(joints: BridgeManager, slot: bytes) -> Dialog | None:
     """Return the call parked in a slot, unless it is being retrieved or is on another node."""
     store = joints.tracker.store
-    key = store.profiles.key(PARKED, slot)
+    key = store.profiles.make_table_key(PARKED, slot)
     for hash32 in store.profiles.table.list_dialog_hashes(key):
         for name, _, _ in store.table.bucket_records(hash32):
-            found = joints.open(name)
-            if found is None or not found.is_live or not store.is_responsible_for(found.payload):
+            found = joints.load_dialog(name)
+            if (
+                found is None
+                or not found.is_live
+                or not store.is_responsible_for(found.encoded_record)
+            ):
                 continue
-            parked = read_parking_state(found.payload)
+            parked = read_parking_state(found.encoded_record)
             if parked is None or parked.slot != slot:
                 continue
-            plan = read_transfer_state(found.payload)
+            plan = read_transfer_state(found.encoded_record)
             if plan is not None and not plan.is_caller_replaced(name):
                 continue
             # otherwise it is still ringing at the media server
@@ -173,7 +177,7 @@ def _find_parked_call(joints: BridgeManager, slot: bytes) -> Dialog | None:
 
 def _is_parking_in_progress(joints: BridgeManager, dialog: Dialog) -> bool:
     """Return True while the transfer that parks a call is still in progress."""
-    plan, joint = read_transfer_state(dialog.payload), read_bridge(dialog.payload)
+    plan, joint = read_transfer_state(dialog.encoded_record), read_bridge(dialog.encoded_record)
     if plan is not None:
         return plan.is_caller_replaced(dialog.key)
     if joint is None:
@@ -185,16 +189,16 @@ def _is_parking_in_progress(joints: BridgeManager, dialog: Dialog) -> bool:
 
 def _parked_party_sdp(waiting: Dialog) -> bytes:
     """Return the parked party's latest SDP, or empty bytes if it is not reusable."""
-    parked = read_parking_state(waiting.payload) or ParkingState()
+    parked = read_parking_state(waiting.encoded_record) or ParkingState()
     tag = _waiting_callee_tag(waiting.record(), parked)
-    return reusable_offer(waiting, CallEnd(waiting.key, waiting.did, tag, True))
+    return reusable_sdp_offer(waiting, CallEnd(waiting.key, waiting.did, tag, True))
 
 
 def run_parking_actions(joints: BridgeManager, dialog: Dialog, parked: ParkingState) -> None:
     """Run a waiting call's due action: assume a lost ACK, retrieve, or recall on timeout."""
     if joints.local_callee.has_missed_ack(dialog, parked):
         dialog.edit_record(_confirm_without_ack)
-        joints.local_callee.start_waiting(dialog)
+        joints.local_callee.start_music_or_retrieval(dialog)
     elif parked.retrieved_call_key:
         if dialog.state == DialogState.CONFIRMED:
             _bridge_parked_call(joints, dialog, parked)
@@ -206,25 +210,25 @@ def run_parking_actions(joints: BridgeManager, dialog: Dialog, parked: ParkingSt
 
 def _confirm_without_ack(record: DialogRecord) -> bool:
     """Mark a dialog as confirmed although its ACK was never seen."""
-    presume_ack(record)
+    confirm_without_ack(record)
     return True
 
 
 def start_recall(joints: BridgeManager, dialog: Dialog, parked: ParkingState) -> bool:
     """Transfer a waiting caller to its recall target; return False if there is none."""
-    target, wall = parked.recall_uri or parker_uri(dialog.record()), joints.worker.wall
+    target, wall = parked.recall_uri or parking_user_uri(dialog.record()), joints.worker.wall
     if not target:
         return False
     name = b"parked %b %d" % (dialog.key, parked.expires_at)
-    chance = joints.worker.signer.local_branch(name)[len(BRANCH_COOKIE) :]
+    chance = joints.worker.signer.via_branch_for_own_request(name)[len(BRANCH_COOKIE) :]
     leaver = CallEnd(dialog.key, dialog.did, _waiting_callee_tag(dialog.record(), parked), False)
-    plan = synthetic_transfer_plan(leaver, target, chance, parked.slot or ON_HANG_UP_ORIGIN)
+    plan = make_server_initiated_transfer(leaver, target, chance, parked.slot or ON_HANG_UP_ORIGIN)
     parked.expires_at = wall + parked.recall_after_s
 
     def call(record: DialogRecord) -> bool:
-        if record.transfer or not record.parked:
+        if record.transfer_state or not record.parking_state:
             return False
-        record.parked, record.next_check_at = parked.encode(), wall
+        record.parking_state, record.next_check_at = parked.encode(), wall
         store_transfer_state(record, plan)
         return True
 
@@ -238,7 +242,7 @@ def _waiting_callee_tag(record: DialogRecord, parked: ParkingState) -> bytes:
     return parked.local_tag or next((leg.tag for leg in record.callees if leg.is_confirmed), b"")
 
 
-def parker_uri(record: DialogRecord) -> bytes:
+def parking_user_uri(record: DialogRecord) -> bytes:
     """Return the URI of the user who parked a call; empty if unknown or parked by a command."""
     if record.transferred_by:
         return b"sip:" + record.transferred_by if b"@" in record.transferred_by else b""
@@ -251,8 +255,8 @@ def parker_uri(record: DialogRecord) -> bytes:
 
 def _bridge_parked_call(joints: BridgeManager, dialog: Dialog, parked: ParkingState) -> None:
     """Start bridging the parked call to the retrieving call, or end the latter if too late."""
-    waiting = joints.open(parked.retrieved_call_key)
-    there = None if waiting is None else read_parking_state(waiting.payload)
+    waiting = joints.load_dialog(parked.retrieved_call_key)
+    there = None if waiting is None else read_parking_state(waiting.encoded_record)
     if waiting is not None and waiting.is_live and there is not None:
         if _is_parking_in_progress(joints, waiting):
             return  # the retrieving call stays due and is retried
@@ -268,13 +272,13 @@ def _bridge_parked_call(joints: BridgeManager, dialog: Dialog, parked: ParkingSt
         plan.target_sdp, plan.sdp_offered_to_target = parked.offer_sdp, parked.answer_sdp
 
         def want(record: DialogRecord) -> bool:
-            if record.transfer:
-                return TransferState.decode(record.transfer).target_call_key == dialog.key
+            if record.transfer_state:
+                return TransferState.decode(record.transfer_state).target_call_key == dialog.key
             record.next_check_at = joints.worker.wall
             store_transfer_state(record, plan)
             return True
 
         if waiting.edit_record(want):
-            joints.notify_owner(waiting.key)
+            joints.notify_owning_worker(waiting.key)
             return
     joints.sender.end_call(dialog, EndReason.UPSTREAM_BYE)

@@ -11,7 +11,7 @@ from typing import Final
 from proxy.constants import BRANCH_COOKIE
 from proxy.core.signing.signer import Signer
 from proxy.dialog.bridge import TransferState
-from proxy.features.b2bua.refer import decode_billed_user, synthetic_transfer_plan, user_uri
+from proxy.features.b2bua.refer import decode_billed_user, make_server_initiated_transfer, user_uri
 from proxy.sip.header_ids import TO
 from proxy.sip.message import parse
 
@@ -38,9 +38,11 @@ def recall_plan(signer: Signer, key: bytes, failed: TransferState) -> TransferSt
     """Build the plan that follows `failed` in the dialog `key`; music on hold keeps playing."""
     user = decode_billed_user(failed.billed_user)
     assert user is not None
-    token = signer.local_branch(b"recall " + failed.target_call_key)[len(BRANCH_COOKIE) :]
+    token = signer.via_branch_for_own_request(b"recall " + failed.target_call_key)[
+        len(BRANCH_COOKIE) :
+    ]
     shown = parse(failed.refer).header(TO) or b""
-    plan = synthetic_transfer_plan(
+    plan = make_server_initiated_transfer(
         failed.transferor_end(key), user_uri(user), token, RECALL_ORIGIN, shown
     )
     plan.billed_user, plan.transferor_left = failed.billed_user, 1

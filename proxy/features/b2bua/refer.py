@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from proxy.constants import ALLOW
-from proxy.core.header_changes import check_value
+from proxy.core.header_changes import validate_header_value
 from proxy.core.privacy import is_anonymous_uri, withholds_identity
 from proxy.core.user import User
 from proxy.dialog.bridge import STEP_CALLING_TARGET, CallEnd, TransferState
@@ -73,8 +73,8 @@ def _local_sender_uri(refer: Message, domains: Domains, user: User | None) -> Ur
     A callee's From repeats the To of the INVITE, where a carrier may have put any URI.
     """
     sender = parse_uri(refer.from_uri)
-    home = domains.local_domain_of(sender.host) if sender.is_sip else None
-    if user is not None and home != user.domain and domains.serves(user.domain):
+    home = domains.local_domain_for_host(sender.host) if sender.is_sip else None
+    if user is not None and home != user.domain and domains.is_local_host(user.domain):
         return parse_uri(user_uri(user))
     return sender if home else None
 
@@ -82,7 +82,7 @@ def _local_sender_uri(refer: Message, domains: Domains, user: User | None) -> Ur
 def _default_uri(refer: Message, domains: Domains) -> Uri | None:
     """Return a URI in the transferee's local domain, else in the first one; None without any."""
     transferee = parse_uri(refer.to_addr.uri)
-    host = domains.local_domain_of(transferee.host) if transferee.is_sip else None
+    host = domains.local_domain_for_host(transferee.host) if transferee.is_sip else None
     host = host or domains.default_domain or b"".join(domains.configured[:1])
     return parse_uri(b"sip:" + _bracketed(host)) if host else None
 
@@ -109,7 +109,7 @@ def transferor_headers(refer: Message, user: User | None, domains: Domains) -> b
     """
     sender = parse_uri(refer.from_uri)
     is_anonymous = sender.is_sip and is_anonymous_uri(sender)
-    is_own_from = is_anonymous or (sender.is_sip and domains.serves(sender.host))
+    is_own_from = is_anonymous or (sender.is_sip and domains.is_local_host(sender.host))
     own = refer.from_uri if user is None else user_uri(user)
     referrer = refer.header(REFERRED_BY) or b"<%b>" % (refer.from_uri if is_own_from else own)
     is_private = is_anonymous or withholds_identity(refer, None)
@@ -158,7 +158,7 @@ def _replaces_from_uri_headers(headers: bytes) -> bytes:
         name, _, value = each.partition(b"=")
         if name.lower() == b"replaces":
             plain = unquote_to_bytes(value)
-            check_value(plain)
+            validate_header_value(plain)
             return plain
     return b""
 
@@ -208,7 +208,7 @@ def build_target_invite(
     return b"".join(lines)
 
 
-def synthetic_transfer_plan(
+def make_server_initiated_transfer(
     transferor: CallEnd, target: bytes, token: bytes, command: bytes, transferee_from: bytes = b""
 ) -> TransferState:
     """Build the plan for a server-initiated transfer, with a synthetic REFER.
@@ -246,7 +246,7 @@ def refer_notify_content(number: int, status: bytes, is_last: bool) -> tuple[byt
     return headers, b"SIP/2.0 %b\r\n" % status
 
 
-def party_leg(record: DialogRecord, end: CallEnd) -> Leg | None:
+def find_party_leg(record: DialogRecord, end: CallEnd) -> Leg | None:
     """Return the leg of the party that `end` identifies, or None if it no longer exists."""
     leg = record.find_callee(end.tag)
     return record.caller if leg is not None and end.is_caller else leg

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from proxy.constants import BRANCH_COOKIE
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
-from proxy.core.privacy import without_identity
+from proxy.core.privacy import strip_identity_headers
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
 from proxy.dialog.bridge import (
@@ -35,7 +35,7 @@ from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import (
     FLAG_B2BUA,
     FLAG_KEEP_USER,
-    HidingState,
+    TopologyHidingState,
     hiding_state_of_leg,
 )
 from proxy.features.auth.address_groups import source_group
@@ -46,21 +46,21 @@ from proxy.features.b2bua.attended_transfer import (
     find_consultation_call,
     inactive_sdp,
 )
-from proxy.features.b2bua.bridged_calls import callee_tag_of
+from proxy.features.b2bua.bridged_calls import current_callee_tag
 from proxy.features.b2bua.bridged_media import has_media_relay, parse_stored_address
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.hold_music import MusicOnHold
-from proxy.features.b2bua.offer_answer import reusable_offer
+from proxy.features.b2bua.offer_answer import reusable_sdp_offer
 from proxy.features.b2bua.refer import (
     ReferTarget,
     build_target_invite,
     decode_billed_user,
     diversion_line,
+    find_party_leg,
     has_refer_sub_false,
     is_sip_uri,
     new_call_key,
     parse_refer_to,
-    party_leg,
     transferee_name_addr,
     transferor_headers,
     user_uri,
@@ -69,9 +69,9 @@ from proxy.features.b2bua.transfer import OPEN_OFFER_TIMEOUT_S, Transfer, transf
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.identity import is_restricted, stored_identity
 from proxy.features.gateways.failover import sending_gateway
-from proxy.features.toll_fraud.parties import local_aor, parties_of, party_at
-from proxy.features.toll_fraud.payers import user_with
-from proxy.features.toll_fraud.refer import UNKNOWN_SENDER, is_exempt, reject_refer
+from proxy.features.toll_fraud.parties import find_dialog_party, find_sender_and_receiver, local_aor
+from proxy.features.toll_fraud.payers import user_for_aor
+from proxy.features.toll_fraud.refer import UNKNOWN_SENDER, is_refer_sender_exempt, reject_refer
 from proxy.limits.counters import TRANSFERS
 from proxy.sip.address import Address, parse_address
 from proxy.sip.header_ids import REFER_TO
@@ -133,7 +133,7 @@ class AcceptedTransfer:
     def _hold_transferee(self) -> None:
         """Put the transferee on hold, if its SDP is known."""
         transfer, plan = self.transfer, self.plan
-        dialog = transfer.dialog()
+        dialog = transfer.load_dialog()
         if dialog is not None and plan.sdp_offered_to_target:
             waits = transfer.music_on_hold = MusicOnHold(transfer, transferee_party(dialog, plan))
             waits.send_hold_offer(
@@ -146,9 +146,9 @@ class AcceptedTransfer:
         joints, plan, worker = self.transfer.bridges, self.plan, self.transfer.worker
         tag = _tag_from_refer(worker, b"music", parse(plan.refer))
         key = plan.moh_call_key or new_call_key(self.transfer.key, tag)
-        dialog, known = joints.open(self.transfer.key), joints.open(key)
+        dialog, known = joints.load_dialog(self.transfer.key), joints.load_dialog(key)
         moved = None if dialog is None else transferee_party(dialog, plan)
-        other = None if moved is None else joints.open(moved.key)
+        other = None if moved is None else joints.load_dialog(moved.key)
         if (
             moved is None
             or other is None
@@ -162,7 +162,7 @@ class AcceptedTransfer:
             if not plan.moh_reinvite_cseq:
                 waits.skip_media_server()
             return
-        self.transfer.set_plan_fields(moh_call_key=key)
+        self.transfer.set_stored_state_fields(moh_call_key=key)
         record = other.record()
         self.transfer.music_on_hold = waits
 
@@ -245,22 +245,22 @@ async def billed_user(request: ProxyRequest) -> User | None:
     if request.relaying.account:  # the dialog knows the user, although From does not name one
         return await _authorize_party(request)
     if not request.is_from_us:
-        if not is_exempt(request.relaying):
+        if not is_refer_sender_exempt(request.relaying):
             reject_refer(request, UNKNOWN_SENDER)
             return None
         return _registered_sender(request)
     uri = parse_uri(request.message.from_uri)
-    home = request.worker.registrar.rules.domains.local_domain_of(uri.host) or uri.host
+    home = request.worker.registrar.rules.domains.local_domain_for_host(uri.host) or uri.host
     return User(unescape_user(uri.user), home, home)
 
 
 def _registered_sender(request: ProxyRequest) -> User | None:
     """Return the user whose registered phone is the sender's end of the dialog, or None."""
     dialog = request.dialog
-    if dialog is None or dialog.leg < 0:
+    if dialog is None or dialog.callee_leg_offset < 0:
         return None
-    aor = parties_of(request.worker, dialog)[0].aor
-    return user_with(request.worker, aor) if aor else None
+    aor = find_sender_and_receiver(request.worker, dialog)[0].aor
+    return user_for_aor(request.worker, aor) if aor else None
 
 
 async def _authorize_party(request: ProxyRequest) -> User | None:
@@ -270,7 +270,7 @@ async def _authorize_party(request: ProxyRequest) -> User | None:
     """
     auth = request.worker.features.get(Authentication)
     assert auth is not None
-    realm = user_with(request.worker, request.relaying.account).realm
+    realm = user_for_aor(request.worker, request.relaying.account).realm
     return await authenticate(request, None if auth.rules.realm else realm, own=False)
 
 
@@ -291,31 +291,33 @@ def _start_transfer(
     if dialog is None or not dialog.is_live:
         request.reply(481)
         return None
-    joint = read_bridge(dialog.payload)
+    joint = read_bridge(dialog.encoded_record)
     if joint is not None and bool(joint.is_caller_vacant) == dialog.from_caller:
         request.reply(202)  # already done, but the worker crashed before replying
         return None
-    plan = read_transfer_state(dialog.payload)
+    plan = read_transfer_state(dialog.encoded_record)
     if plan is not None and plan.refer != refer.data:
         request.reply(491)
         return None
     if plan is None:
         plan = wanted
         _fill_plan_from_refer(plan, request, dialog, wish, user, end)
-        if not dialog.edit_record(partial(joints.store_plan, plan=plan)):
+        if not dialog.edit_record(partial(joints.store_transfer_and_schedule, plan=plan)):
             request.reply(503)
             return None
         worker.counters.add(TRANSFERS, 1)
-    has_to_call = joints.must_call_target(plan)
+    has_to_call = joints.needs_invite_to_target(plan)
     accepted = prepare_target_call(joints, dialog, plan, user) if has_to_call else None
     if accepted is None and has_to_call:
         request.reply(481)
         return None
     request.reply(202, headers=b"Refer-Sub: false\r\n" if has_refer_sub_false(refer) else b"")
     if plan.release_transferor:
-        joints.transfer(dialog.key).release_transferor_early()
+        joints.get_or_create_transfer(dialog.key).release_transferor_early()
     elif plan.step not in (STEP_BRIDGED, STEP_FAILED):
-        joints.transfer(dialog.key).notify_transferor(plan.notified_status or b"100 Trying")
+        joints.get_or_create_transfer(dialog.key).notify_transferor(
+            plan.notified_status or b"100 Trying"
+        )
     if not has_to_call:
         joints.sender.run_due_actions(dialog.key)
     return accepted
@@ -333,7 +335,7 @@ def _fill_plan_from_refer(
     refer = request.message
     plan.step, plan.refer, plan.refer_cseq = STEP_CALLING_TARGET, refer.data, refer.cseq
     plan.source, plan.listener = request.source.sockaddr, request.listener
-    plan.callee_tag, plan.transferor_is_caller = callee_tag_of(dialog), int(dialog.from_caller)
+    plan.callee_tag, plan.transferor_is_caller = current_callee_tag(dialog), int(dialog.from_caller)
     plan.billed_user = b"" if user is None else b"\0".join([user.name, user.realm, user.domain])
     plan.suppress_notify = int(has_refer_sub_false(refer))
     plan.transferor_left = plan.release_transferor  # the transferor is about to get a BYE
@@ -349,19 +351,19 @@ def prepare_target_call(
 ) -> AcceptedTransfer | None:
     """Build the INVITE to the transfer target; it is identical when rebuilt after a crash."""
     moved = transferee_party(dialog, plan)
-    other = joints.open(moved.key)
+    other = joints.load_dialog(moved.key)
     record = None if other is None else other.record()
-    side = None if record is None else party_leg(record, moved)
+    side = None if record is None else find_party_leg(record, moved)
     if other is None or record is None or side is None:
         return None
     if plan.interim_answer_sdp:
         joints.send_ack(moved, plan.interim_ack_cseq, plan.interim_answer_sdp)
     transfer = Transfer(joints, dialog.key)
-    transfer.register()
+    transfer.mark_running_on_worker()
     # otherwise the INVITE may already have been sent
-    if not plan.sdp_offered_to_target and joints.open(plan.target_call_key) is None:
-        plan.sdp_offered_to_target = reusable_offer(other, moved)
-        transfer.set_plan_fields(sdp_offered_to_target=plan.sdp_offered_to_target)
+    if not plan.sdp_offered_to_target and joints.load_dialog(plan.target_call_key) is None:
+        plan.sdp_offered_to_target = reusable_sdp_offer(other, moved)
+        transfer.set_stored_state_fields(sdp_offered_to_target=plan.sdp_offered_to_target)
     wish = ReferTarget(plan.target, plan.replaces)
     key, offer = plan.target_call_key, plan.sdp_offered_to_target
     headers = _diverter_headers(joints.worker, plan, user, record, moved)
@@ -389,7 +391,7 @@ def _diverter_headers(
         return b""
     caller = record.from_uri if transferee.is_caller else record.to_uri
     leg = record.find_callee(transferee.tag) or Leg()
-    own = party_at(worker, record, leg, transferee.is_caller).aor
+    own = find_dialog_party(worker, record, leg, transferee.is_caller).aor
     is_party = user.aor in (own, local_aor(worker, caller), local_aor(worker, plan.target))
     return b"" if is_party else diversion_line(user_uri(user))
 
@@ -408,8 +410,8 @@ def _build_transfer_invite(
     refer, record = parse(plan.refer), dialog.record()
     identity = stored_identity(dialog, transferee)
     # Otherwise a transferor could learn a restricted number at a server of its own choice.
-    if is_restricted(identity) and not worker.identity.is_ours(parse_uri(wish.uri)):
-        identity = without_identity(identity)
+    if is_restricted(identity) and not worker.identity.is_local_uri(parse_uri(wish.uri)):
+        identity = strip_identity_headers(identity)
     if key != plan.target_call_key:  # music on hold
         identity = b""
     here = worker.identity.contact_address(plan.listener, b"").partition(b";")[0]
@@ -417,17 +419,17 @@ def _build_transfer_invite(
         worker, refer, b"transfer " if key == plan.target_call_key else b"music "
     )
     via = b"Via: SIP/2.0/UDP %b;branch=%b\r\n" % (here, branch)
-    side = party_leg(record, transferee) or Leg()
+    side = find_party_leg(record, transferee) or Leg()
     name = transferee_name_addr(refer, record, transferee)
     return parse(build_target_invite(wish, key, name, headers + identity, side.contact, via, offer))
 
 
-def _inherited_hiding(record: DialogRecord, end: CallEnd) -> HidingState | None:
+def _inherited_hiding(record: DialogRecord, end: CallEnd) -> TopologyHidingState | None:
     """Return the topology hiding settings that a party's new call inherits, or None."""
     hidden = hiding_state_of_leg(record, record.find_callee(end.tag) or Leg())
     if hidden is None:
         return None
-    return HidingState(
+    return TopologyHidingState(
         bytes(each for each in hidden.flags if each in FLAG_KEEP_USER + FLAG_B2BUA),
         hidden.call_id_prefix,
     )
@@ -440,13 +442,15 @@ async def _relay_to_request_uri(call: ProxyRequest) -> None:
 
 def _branch_from_refer(worker: WorkerContext, refer: Message, what: bytes) -> bytes:
     """Return the Via branch for an INVITE that results from a REFER."""
-    return worker.signer.local_branch(what + refer.branch + refer.call_id + refer.from_tag)
+    return worker.signer.via_branch_for_own_request(
+        what + refer.branch + refer.call_id + refer.from_tag
+    )
 
 
 def _tag_from_refer(worker: WorkerContext, what: bytes, refer: Message) -> bytes:
     """Return a local tag that is derived from a REFER."""
     said = b"%b %b %b %d" % (what, refer.call_id, refer.from_tag, refer.cseq)
-    return worker.signer.local_branch(said)[len(BRANCH_COOKIE) :]
+    return worker.signer.via_branch_for_own_request(said)[len(BRANCH_COOKIE) :]
 
 
 def _track_transfer_call(
@@ -476,7 +480,7 @@ def _track_transfer_call(
 
 def _dialog_transfer_plan(dialog: Dialog | None) -> TransferState | None:
     """Return the plan of the transfer in progress in a dialog, or None."""
-    return None if dialog is None else read_transfer_state(dialog.payload)
+    return None if dialog is None else read_transfer_state(dialog.encoded_record)
 
 
 class PolicyHandover(Pending):

@@ -16,7 +16,7 @@ from proxy.errors import BadMessage
 from proxy.features.b2bua.bridged_media import parse_stored_address, rewrite_sdp_for_leg
 from proxy.features.b2bua.connected_line import shows_connected_line
 from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, request_for_media_relay
-from proxy.features.b2bua.refer import party_leg
+from proxy.features.b2bua.refer import find_party_leg
 from proxy.features.topology_hiding.session_timers import (
     on_own_refresh_2xx,
     reinvite_timer_headers,
@@ -74,9 +74,9 @@ class Reinvite(TimerOwner):
             return False
         return reply.status not in UNRELATED_TO_OFFER
 
-    def begin(self) -> None:
+    def send_reinvite(self) -> None:
         """Send the re-INVITE; after a worker crash, resend it with the stored CSeq."""
-        _, plan = self.transfer.load_plan()
+        _, plan = self.transfer.load_dialog_and_state()
         self.cseq = 0 if plan is None else getattr(plan, self.cseq_field) or self.allocate_cseq()
         found = self.transfer.bridges.find_party(self.end)
         if found is None or not self.cseq:
@@ -96,7 +96,7 @@ class Reinvite(TimerOwner):
                 headers += self.connected_line
             content = RequestContent(headers, self.sent_sdp)
             what = ("INVITE", self.cseq, self.on_final_status, content)
-            self.transfer.sender.send(
+            self.transfer.sender.send_in_dialog_request(
                 record, leg, self.end.is_caller, *what, None, self.on_response
             )
 
@@ -114,10 +114,12 @@ class Reinvite(TimerOwner):
             taken[0] = 0 if leg is None else allocate_cseq(leg, self.end.is_caller)
             return taken[0] > 0
 
-        dialog = self.transfer.bridges.open(self.end.key)
+        dialog = self.transfer.bridges.load_dialog(self.end.key)
         if dialog is None or not dialog.is_live or not dialog.edit_record(take):
             return 0
-        return taken[0] if self.transfer.set_plan_fields(**{self.cseq_field: taken[0]}) else 0
+        return (
+            taken[0] if self.transfer.set_stored_state_fields(**{self.cseq_field: taken[0]}) else 0
+        )
 
     def on_response(self, response: Message) -> bool:
         """Handle a final response; return True if this object sends the ACK itself."""
@@ -126,7 +128,7 @@ class Reinvite(TimerOwner):
         # it was resent with credentials
         if is_new and response.status < 300 and response.cseq > self.cseq:
             self.cseq = response.cseq
-            self.transfer.set_plan_fields(**{self.cseq_field: self.cseq})
+            self.transfer.set_stored_state_fields(**{self.cseq_field: self.cseq})
         waits = not self.offer and self.received_sdp != b""
         joints = self.transfer.bridges
         has_moved = is_new and record_reinvite_2xx(joints, self.end, response, self.sent_sdp)
@@ -143,7 +145,7 @@ class Reinvite(TimerOwner):
     def on_final_status(self, status: int) -> None:
         """Handle the final status: retry after glare, else pass the SDP to `on_sdp`."""
         worker, said = self.transfer.worker, self.received_sdp
-        dialog = self.transfer.bridges.open(self.end.key)
+        dialog = self.transfer.bridges.load_dialog(self.end.key)
         if status in GLARE_STATUSES and self.glare_retries < MAX_GLARE_RETRIES:
             self.glare_retries += 1
             worker.layer.timers.start(worker.now, GLARE_BACKOFF_S, self, 0)
@@ -160,12 +162,12 @@ class Reinvite(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Retry the re-INVITE with a new CSeq after glare."""
         if self.allocate_cseq():
-            self.begin()
+            self.send_reinvite()
         else:
             self.on_sdp(b"", b"")
 
 
-class RefreshHandler:
+class SessionRefreshResponseHandler:
     """Response handler for a re-INVITE or UPDATE sent as a ping or session refresh."""
 
     def __init__(self, joints: BridgedCalls, end: CallEnd) -> None:
@@ -197,7 +199,7 @@ def record_reinvite_2xx(
     That is the session timer, the party's Contact and the accepted SDP offer. Return True if the
     Contact changed.
     """
-    dialog = joints.open(end.key) if response.status < 300 else None
+    dialog = joints.load_dialog(end.key) if response.status < 300 else None
     if dialog is None or not dialog.is_live:
         return False
     on_own_refresh_2xx(joints.worker, dialog, end.is_caller, response)
@@ -209,7 +211,7 @@ def record_reinvite_2xx(
 
 def update_remote_target(record: DialogRecord, end: CallEnd, contact: bytes) -> bool:
     """Store a party's new Contact from a 2xx (RFC 3261 §12.2.1.2); False if the old one stays."""
-    side = party_leg(record, end)
+    side = find_party_leg(record, end)
     if side is None or contact in (b"", side.contact):
         return False
     try:
@@ -217,10 +219,10 @@ def update_remote_target(record: DialogRecord, end: CallEnd, contact: bytes) -> 
         is_hidden &= not is_private_address(parse_uri(side.contact).host)
     except BadMessage:
         return False
-    seen = parse_stored_address(side.reached)
+    seen = parse_stored_address(side.real_address)
     if seen is not None:
-        side.reached = real_address_for_contact(contact, side.contact, seen)
-    elif is_hidden and not side.routes:  # a policy may have stored the real address
+        side.real_address = real_address_for_contact(contact, side.contact, seen)
+    elif is_hidden and not side.route_set:  # a policy may have stored the real address
         return False
     side.contact = contact
     return True

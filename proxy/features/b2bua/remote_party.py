@@ -9,9 +9,9 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import DialogState
 from proxy.features.b2bua.refer import parse_refer_to
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.toll_fraud.destinations import is_trusted
-from proxy.features.toll_fraud.parties import parties_of
-from proxy.features.toll_fraud.refer import objection_to
+from proxy.features.toll_fraud.destinations import is_trusted_source
+from proxy.features.toll_fraud.parties import find_sender_and_receiver
+from proxy.features.toll_fraud.refer import refer_denial_reason
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD
 
 
@@ -36,16 +36,21 @@ class OtherSide:
         it out. A relayed REFER would come back as an unrelated call by the transferee.
         """
         dialog = self.dialog
-        if dialog is None or dialog.leg < 0:
+        if dialog is None or dialog.callee_leg_offset < 0:
             return True
         record = dialog.record()
-        calls = self.worker.features.get(CallTracker) if has_bridge_state(dialog.payload) else None
+        calls = (
+            self.worker.features.get(CallTracker)
+            if has_bridge_state(dialog.encoded_record)
+            else None
+        )
         if calls is not None and calls.bridges.local_callee_dialog(dialog) is not None:
             return True  # the other party is this server, which rejects it itself
-        if record.bridge or record.transfer:  # the server already performs this call's transfers
+        # the server already performs this call's transfers
+        if record.bridge_state or record.transfer_state:
             return False
-        receiver = parties_of(self.worker, dialog)[1]
-        if method == "REFER" and self.relay is not None and objection_to(self.relay, None):
+        receiver = find_sender_and_receiver(self.worker, dialog)[1]
+        if method == "REFER" and self.relay is not None and refer_denial_reason(self.relay, None):
             return False  # transfer() then bills the transferor, or rejects an unknown one
         if method == "REFER" and self._is_transfer_by_phone(dialog):
             return False
@@ -61,6 +66,6 @@ class OtherSide:
         relay, calls = self.relay, self.worker.features.get(CallTracker)
         if relay is None or calls is None or not calls.stores_sdp:
             return False
-        if dialog.state == DialogState.EARLY or is_trusted(self.worker, relay.source):
+        if dialog.state == DialogState.EARLY or is_trusted_source(self.worker, relay.source):
             return False
         return parse_refer_to(relay.message, self.worker.registrar.rules.domains) is not None

@@ -19,12 +19,12 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.b2bua.bridged_media import parse_stored_address
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.click_to_dial import start_click_to_call
-from proxy.features.b2bua.refer import decode_billed_user, party_leg
+from proxy.features.b2bua.refer import decode_billed_user, find_party_leg
 from proxy.features.b2bua.refer_handler import prepare_target_call
 from proxy.features.b2bua.transfer import transferee_party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.toll_fraud.parties import local_aor, party_at
-from proxy.features.toll_fraud.payers import recall_payer, user_with
+from proxy.features.toll_fraud.parties import find_dialog_party, local_aor
+from proxy.features.toll_fraud.payers import user_billed_for_recall, user_for_aor
 from proxy.limits.counters import TRANSFERS
 from proxy.sip.address import address_from_sockaddr, parse_address
 
@@ -51,19 +51,19 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, plan: TransferState) 
     worker = core.worker
     joints: BridgeManager = worker.features[CallTracker].bridges
     moved, leaver = transferee_party(dialog, plan), plan.transferor_end(dialog.key)
-    other, record = joints.open(moved.key), dialog.record()
-    side = party_leg(record, leaver)
+    other, record = joints.load_dialog(moved.key), dialog.record()
+    side = find_party_leg(record, leaver)
     talkers = [(record, leaver)] + ([] if other is None else [(other.record(), moved)])
     plan.listener = 0 if side is None else worker.identity.sockets.get(side.socket, 0)
     recalls = _is_recall(dialog, plan)
     user = decode_billed_user(plan.billed_user) or (
-        recall_payer(worker, record, plan.target)
+        user_billed_for_recall(worker, record, plan.target)
         if recalls
         else existing_call_payer(worker, talkers)
     )
     accepted = prepare_target_call(joints, dialog, plan, user)
     if accepted is None or side is None:
-        joints.transfer(dialog.key).fail(b"481 Call/Transaction Does Not Exist")
+        joints.get_or_create_transfer(dialog.key).fail(b"481 Call/Transaction Does Not Exist")
         return
     seen = parse_stored_address(record.source if leaver.is_caller or recalls else side.destination)
     source = seen or parse_address(b"127.0.0.1", 0)
@@ -87,15 +87,15 @@ def existing_call_payer(worker: WorkerContext, talkers: list[CallParty]) -> User
         leg = record.find_callee(end.tag)
         if leg is None:
             continue
-        aor = party_at(worker, record, leg, end.is_caller).aor
+        aor = find_dialog_party(worker, record, leg, end.is_caller).aor
         if not aor and Authentication not in worker.features:  # then From and To are taken on trust
             aor = local_aor(worker, record.from_uri if end.is_caller else record.to_uri)
         if aor:
-            return user_with(worker, aor)
+            return user_for_aor(worker, aor)
     return None
 
 
 def _is_recall(dialog: Dialog, plan: TransferState) -> bool:
     """Return True if a plan recalls the party that parked the call, rather than `back_to`."""
-    parked = read_parking_state(dialog.payload)
+    parked = read_parking_state(dialog.encoded_record)
     return parked is not None and not parked.recall_uri and plan.command == parked.slot

@@ -18,12 +18,12 @@ from typing import Final, NamedTuple
 from proxy.dialog.bridge import CallEnd, has_bridge_state, read_extension_field
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG
-from proxy.dialog.record import leg_string
+from proxy.dialog.record import read_leg_string
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.media.anchoring import (
     MediaAnchor,
     SdpRewriteCallback,
-    is_anchored,
+    is_media_anchored,
     load_media_session,
 )
 from proxy.shm.named_values import decode_pairs, encode_pairs
@@ -80,7 +80,7 @@ def _stored_origins(payload: bytes) -> dict[bytes, bytes]:
 
 def has_origins(dialog: Dialog) -> bool:
     """Return True if a dialog's record has an origin for any party."""
-    return read_extension_field(dialog.payload, FIELD) != b""
+    return read_extension_field(dialog.encoded_record, FIELD) != b""
 
 
 def continue_session(tracker: DialogTracker, party: CallEnd, sdp: bytes) -> bytes:
@@ -112,14 +112,14 @@ def _initial_origin(dialog: Dialog, party: CallEnd) -> Origin | None:
     """Return the origin that a party received during call setup, unless a relay rewrote it."""
     record = dialog.record()
     leg = record.find_callee(party.tag)
-    if leg is None or (is_anchored(dialog) and load_media_session(dialog).engine):
+    if leg is None or (is_media_anchored(dialog) and load_media_session(dialog).engine):
         return None
     return parse_origin(leg.sdp if party.is_caller else record.caller.sdp)
 
 
 def store_relay_origins(dialog: Dialog) -> None:
     """Store the origins that the media relay has sent, before a new SDP replaces them there."""
-    if not is_anchored(dialog):
+    if not is_media_anchored(dialog):
         return
     record, sides = dialog.record(), load_media_session(dialog).sides
     sent = {}
@@ -196,5 +196,5 @@ def with_next_version(tracker: DialogTracker, party: CallEnd, message: Message) 
 
 
 def _party_in(dialog: Dialog, is_caller: bool) -> CallEnd:
-    tag = leg_string(dialog.payload, dialog.leg, LEG_TAG)
+    tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG)
     return CallEnd(dialog.key, dialog.did, tag, is_caller)

@@ -13,7 +13,7 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.session_timers import active_session_timers, record_session_refresh
 from proxy.dialog.states import EndReason
-from proxy.features.b2bua.refer import party_leg
+from proxy.features.b2bua.refer import find_party_leg
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
 from proxy.features.topology_hiding.session_timers import reinvite_timer_headers
 from proxy.features.uac.dialog_requests import DIALOG_GONE_STATUSES, GLARE_RETRY_S, GLARE_STATUSES
@@ -34,7 +34,7 @@ def due_refresh_sdp(record: DialogRecord, plan: TransferState, now: int) -> byte
         return b""
     if plan.moh_reinvite_cseq or plan.interim_ack_cseq:
         return plan.interim_answer_sdp or plan.moh_offer_sdp
-    other = party_leg(record, plan.transferor_end(record.key))
+    other = find_party_leg(record, plan.transferor_end(record.key))
     return b"" if other is None else other.sdp
 
 
@@ -54,10 +54,10 @@ class SessionRefreshReinvite(Reinvite):
         # other SDPs are stored as the media relay rewrote them
         self.uses_media_relay = not plan.interim_answer_sdp and plan.moh_reinvite_cseq > 0
 
-    def begin(self) -> None:
+    def send_reinvite(self) -> None:
         """Send the refresh; after a worker crash, resend it with the stored CSeq."""
         if self.uses_media_relay:
-            super().begin()
+            super().send_reinvite()
             return
         self.cseq = self.cseq or self.allocate_cseq()
         found, to_caller = self.transfer.bridges.find_party(self.end), self.end.is_caller
@@ -66,7 +66,7 @@ class SessionRefreshReinvite(Reinvite):
             return
         what = "INVITE", self.cseq, self.on_final_status
         content = RequestContent(reinvite_timer_headers(found.record, to_caller), self.offer)
-        self.transfer.sender.send(
+        self.transfer.sender.send_in_dialog_request(
             found.record, found.leg, to_caller, *what, content, None, self.on_response
         )
 
@@ -79,7 +79,7 @@ class SessionRefreshReinvite(Reinvite):
             record_session_refresh(record, self.end.is_caller, transfer.worker.wall, soon)
             return True
 
-        transfer.update_plan(note)
+        transfer.update_stored_state(note)
         if status in DIALOG_GONE_STATUSES:
             transfer.bridges.end_call(self.end.key, EndReason.REINVITE_PING_TIMEOUT)
         if self.uses_media_relay and status not in GLARE_STATUSES:

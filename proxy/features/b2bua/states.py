@@ -73,6 +73,6 @@ TRANSITIONS: Final[dict[bytes, dict[TransferEvent, bytes]]] = {
 }
 
 
-def next_step(step: bytes, event: TransferEvent) -> bytes | None:
+def next_transfer_step(step: bytes, event: TransferEvent) -> bytes | None:
     """Return the step that follows an event; None if the event is ignored at this step."""
     return TRANSITIONS.get(step, {}).get(event)

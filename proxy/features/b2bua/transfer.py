@@ -62,18 +62,18 @@ from proxy.features.b2bua.offer_answer import (
     TargetReinvite,
     TransfereeOfferRequest,
     TransfereeReinvite,
-    has_media_moved,
+    has_media_address_changed,
     is_sdp_compatible,
     on_transferee_offer,
-    reusable_offer,
+    reusable_sdp_offer,
     update_target_sdp,
 )
 from proxy.features.b2bua.recall import may_recall, recall_plan
 from proxy.features.b2bua.refer import refer_notify_content
 from proxy.features.b2bua.reinvite import MAX_GLARE_RETRIES, SdpCallback, ignore_sdp
 from proxy.features.b2bua.session_refresh import due_refresh_sdp
-from proxy.features.b2bua.states import TransferEvent, next_step
-from proxy.features.media.anchoring import MediaAnchor, caller_tag_of, is_anchored
+from proxy.features.b2bua.states import TransferEvent, next_transfer_step
+from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag, is_media_anchored
 from proxy.features.media.music_on_hold import start_music, stop_music
 from proxy.features.topology_hiding.session_timers import store_session_timers as note_timers
 from proxy.features.uac.dialog_requests import OneShotCallback, mark_bye_done
@@ -103,9 +103,9 @@ class BridgeEndpoint(NamedTuple):
     flags that both calls share.
     """
 
-    end: CallEnd
-    call: bytes
-    flags: int
+    vacant_end: CallEnd
+    cdr_call_id: bytes
+    shared_dialog_flags: int
 
 
 class Transfer(TimerOwner):
@@ -149,14 +149,14 @@ class Transfer(TimerOwner):
 
     def on_2xx(self, response: Message) -> None:
         """Handle the transfer target's 2xx: pass its SDP on to the transferee."""
-        dialog, plan = self.load_plan()
+        dialog, plan = self.load_dialog_and_state()
         if dialog is None or plan is None or plan.step in (STEP_BRIDGED, STEP_FAILED):
             if response.to_tag == self.target_tag:
                 self._ack_target()  # the ACK was lost
             else:
                 self.reject_late_2xx(response, self.invite)
             return
-        if self.music_on_hold is not None and self.music_on_hold.defer_if_pending(
+        if self.music_on_hold is not None and self.music_on_hold.defer_if_reinvite_pending(
             partial(self.on_2xx, response)
         ):
             return
@@ -205,14 +205,14 @@ class Transfer(TimerOwner):
 
     def _last_target_cseq(self, plan: TransferState) -> int:
         """Return the last CSeq sent to the transfer target, or 0 if its leg is gone."""
-        new = self.bridges.open(plan.target_call_key)
+        new = self.bridges.load_dialog(plan.target_call_key)
         leg = None if new is None else new.record().find_callee(plan.target_call_tag)
         return 0 if leg is None else last_sent_cseq(leg, bool(plan.target_is_caller))
 
     def _start_moving_transferee(self, plan: TransferState) -> None:
         """Store the target's SDP, enter step MOVING and re-INVITE the transferee."""
         number = plan.transferee_reinvite_cseq if plan.step == STEP_MOVING_TRANSFEREE else 0
-        if self.advance(
+        if self.advance_state_machine(
             TransferEvent.TARGET_SDP,
             target_call_tag=plan.target_call_tag,
             target_sdp=plan.target_sdp,
@@ -222,17 +222,19 @@ class Transfer(TimerOwner):
             self._ack_target()
             self._reinvite_transferee()
 
-    def continue_attended(self) -> None:
+    def continue_attended_transfer(self) -> None:
         """Continue an attended transfer: request the target's SDP offer, or act on the result."""
-        dialog, plan = self.load_plan()
+        dialog, plan = self.load_dialog_and_state()
         if dialog is None or plan is None:
             return
         if plan.failure_reason:
             self.abort_after_answer(plan.failure_reason)
         elif not plan.target_sdp:
             moved = transferee_party(dialog, plan)
-            other = self.bridges.open(moved.key)
-            offer = plan.transferee_updated_sdp or (reusable_offer(other, moved) if other else b"")
+            other = self.bridges.load_dialog(moved.key)
+            offer = plan.transferee_updated_sdp or (
+                reusable_sdp_offer(other, moved) if other else b""
+            )
             name = connected_line_header(self.bridges.tracker, moved, plan.refer)
             if not request_target_offer(self.bridges, self.key, plan, offer, name):
                 self.fail(b"481 Call/Transaction Does Not Exist")
@@ -242,13 +244,13 @@ class Transfer(TimerOwner):
                 self._start_moving_transferee(plan)
                 return
             self._ack_target()  # the ACK may not have been sent before a crash
-            TargetReinvite(self, plan).begin()
+            TargetReinvite(self, plan).send_reinvite()
 
     # -- the transferee ---------------------------------------------------------------------------
 
     def _reinvite_transferee(self) -> None:
         """Send the transfer target's SDP to the transferee, or ask the transferee for an offer."""
-        dialog, plan = self.load_plan()
+        dialog, plan = self.load_dialog_and_state()
         if dialog is None or plan is None:
             return
         moved = transferee_party(dialog, plan)
@@ -265,11 +267,11 @@ class Transfer(TimerOwner):
         ):
             return  # the target's SDP answered the transferee's open offer
         elif not self.answer_open_offer(b"", self._reinvite_transferee):
-            TransfereeReinvite(self, moved, plan).begin()
+            TransfereeReinvite(self, moved, plan).send_reinvite()
 
     def request_transferee_offer(self, then: SdpCallback) -> None:
         """Get an SDP offer from the transferee, reusing an open one, and pass it to `then`."""
-        dialog, plan = self.load_plan()
+        dialog, plan = self.load_dialog_and_state()
         if dialog is None or plan is None:
             return
         if (
@@ -281,12 +283,12 @@ class Transfer(TimerOwner):
             return
         if plan.interim_answer_sdp:
             # the previous offer has been answered
-            self.set_plan_fields(interim_answer_sdp=b"", interim_ack_cseq=0)
+            self.set_stored_state_fields(interim_answer_sdp=b"", interim_ack_cseq=0)
         self.offer_request = TransfereeOfferRequest(self, transferee_party(dialog, plan), then)
         if plan.target_call_tag:
             name = connected_line_header(self.bridges.tracker, plan.target_end)
             self.offer_request.connected_line = name
-        self.offer_request.begin()
+        self.offer_request.send_reinvite()
 
     def answer_open_offer(self, answer: bytes, then: Callable[[], None]) -> bool:
         """Send an ACK with the answer to the transferee's unanswered SDP offer.
@@ -294,7 +296,7 @@ class Transfer(TimerOwner):
         If `answer` is empty, the transferee is put on hold. Return False if no offer is waiting for
         an answer.
         """
-        dialog, plan = self.load_plan()
+        dialog, plan = self.load_dialog_and_state()
         if dialog is None or plan is None or plan.interim_answer_sdp or not plan.interim_ack_cseq:
             return False
         self.offer_request = self.offer_request or TransfereeOfferRequest(
@@ -303,12 +305,12 @@ class Transfer(TimerOwner):
         self.offer_request.cseq = plan.interim_ack_cseq
         return self.offer_request.send_answer(answer, then)
 
-    def hold_open_offer(self, then: Callable[[], None]) -> bool:
+    def answer_open_offer_with_hold(self, then: Callable[[], None]) -> bool:
         """Answer the transferee's pending SDP offer with hold, because the target still rings.
 
         Return False if no offer is waiting for an answer.
         """
-        _, plan = self.load_plan()
+        _, plan = self.load_dialog_and_state()
         return (
             plan is not None
             and plan.step == STEP_CALLING_TARGET
@@ -325,25 +327,27 @@ class Transfer(TimerOwner):
         if self.glare_retries > MAX_GLARE_RETRIES:
             self.abort_after_answer(b"491 Request Pending")
             return
-        self.is_backing_off = self.advance(TransferEvent.GLARE, transferee_reinvite_cseq=0)
+        self.is_backing_off = self.advance_state_machine(
+            TransferEvent.GLARE, transferee_reinvite_cseq=0
+        )
         self.worker.layer.timers.start(self.worker.now, GLARE_BACKOFF_S, self, GLARE_TIMER)
 
     def retry_transferee_reinvite(self) -> None:
         """Re-INVITE the transferee again with a new CSeq."""
         self.is_backing_off = False
-        _, plan = self.load_plan()
+        _, plan = self.load_dialog_and_state()
         if plan is not None and plan.step == STEP_MOVING_TRANSFEREE:
             self._reinvite_transferee()
 
     def pass_sdp_to_target(self, response: Message) -> None:
         """Pass the transferee's SDP through both calls' media relays to the transfer target."""
-        dialog, plan = self.load_plan()
+        dialog, plan = self.load_dialog_and_state()
         if dialog is None or plan is None:
             return
         found = self.bridges.find_party(plan.target_end)
-        other = self.bridges.open(transferee_party(dialog, plan).key)
+        other = self.bridges.load_dialog(transferee_party(dialog, plan).key)
         if found is None or other is None or not found.dialog.is_live:
-            self.set_plan_fields(moh_reinvite_cseq=plan.transferee_reinvite_cseq)
+            self.set_stored_state_fields(moh_reinvite_cseq=plan.transferee_reinvite_cseq)
             self.abort_after_answer(b"487 Request Terminated")
             return
         new, record, leg = found
@@ -377,7 +381,7 @@ class Transfer(TimerOwner):
         If the target sends its own offer after the glare, the calls are bridged at once and the
         result is True.
         """
-        _, plan = self.load_plan()
+        _, plan = self.load_dialog_and_state()
         if (
             not self.is_backing_off
             or plan is None
@@ -396,16 +400,18 @@ class Transfer(TimerOwner):
 
         `number` and `answer` are the CSeq and the SDP for the ACK to the transfer target.
         """
-        if self.advance(TransferEvent.SDP_AGREED, transferee_sdp=answer, target_ack_cseq=number):
+        if self.advance_state_machine(
+            TransferEvent.SDP_AGREED, transferee_sdp=answer, target_ack_cseq=number
+        ):
             self.bridge_calls()
 
     def bridge_calls(self) -> None:
         """Bridge the transferee's and the target's dialog records; this is idempotent."""
-        dialog, plan = self.load_plan()
+        dialog, plan = self.load_dialog_and_state()
         if dialog is None or plan is None:
             return
-        moved, new = transferee_party(dialog, plan), self.bridges.open(plan.target_call_key)
-        other = self.bridges.open(moved.key)
+        moved, new = transferee_party(dialog, plan), self.bridges.load_dialog(plan.target_call_key)
+        other = self.bridges.load_dialog(moved.key)
         if new is None or other is None or not (new.is_live and other.is_live):
             self.target_tag = plan.target_call_tag
             self.abort_after_answer(b"487 Request Terminated")
@@ -416,7 +422,7 @@ class Transfer(TimerOwner):
             _last_cseqs(other, moved.tag, moved.is_caller),
             _last_cseqs(new, plan.target_call_tag, is_caller),
         )
-        flags = MEDIA if is_anchored(new) or is_anchored(other) else 0
+        flags = MEDIA if is_media_anchored(new) or is_media_anchored(other) else 0
         there = BridgeEndpoint(ours, new.record().unique_did.encode(), flags)
         here = BridgeEndpoint(moved.opposite, other.record().unique_did.encode(), flags)
         new.edit_record(partial(self._link_record, end=ours, partner=here, counts=counts[::-1]))
@@ -438,14 +444,16 @@ class Transfer(TimerOwner):
                 self._link_record(record, gone, there, counts)
             else:
                 vacate_end(
-                    record, gone.opposite, call=Bridge.decode(record.bridge).partner_unique_did
+                    record,
+                    gone.opposite,
+                    call=Bridge.decode(record.bridge_state).partner_unique_did,
                 )
             return True
 
-        if self.update_plan(note):
+        if self.update_stored_state(note):
             self.worker.counters.add(TRANSFERS_JOINED, 1)
         if plan.is_attended:
-            self.bridges.notify_owner(plan.target_call_key)
+            self.bridges.notify_owning_worker(plan.target_call_key)
         self.complete_transfer()
 
     def _link_record(
@@ -459,8 +467,8 @@ class Transfer(TimerOwner):
         if leg is None:
             return False
         rebase_cseq(leg, not end.is_caller, counts[0][0], counts[1][1])
-        vacate_end(record, end, partner.end, partner.call)
-        record.flags |= partner.flags
+        vacate_end(record, end, partner.vacant_end, partner.cdr_call_id)
+        record.flags |= partner.shared_dialog_flags
         if end.is_caller:
             confirm_leg(leg, record)
         record.next_check_at = next_check_time(record, self.worker.wall, self.sender.intervals)
@@ -476,7 +484,7 @@ class Transfer(TimerOwner):
     def _ack_target(self) -> None:
         """Send the ACK for the transfer target's 2xx, or resend it for a retransmission."""
         if self.acknowledgement is None:
-            _, plan = self.load_plan()
+            _, plan = self.load_dialog_and_state()
             if plan is None or not plan.target_ack_cseq:
                 return
             self.acknowledgement = self.bridges.build_target_ack(plan)
@@ -485,10 +493,10 @@ class Transfer(TimerOwner):
 
     def release_transferor(self) -> None:
         """Send BYE to the transferor after the final NOTIFY of a successful transfer."""
-        dialog, plan = self.load_plan()
+        dialog, plan = self.load_dialog_and_state()
         if dialog is None or plan is None:
             return
-        joint = read_bridge(dialog.payload)
+        joint = read_bridge(dialog.encoded_record)
         if joint is None or joint.partner is None:
             if plan.transferor_left:
                 dialog.edit_record(
@@ -497,22 +505,22 @@ class Transfer(TimerOwner):
             self.close()
             self.sender.end_call(dialog, bye_end_reason(bool(plan.transferor_is_caller)))
             return
-        parked = read_parking_state(dialog.payload)
+        parked = read_parking_state(dialog.encoded_record)
         parted = OneShotCallback(self.close)
         # the newly parked party must become retrievable soon
         if parked is not None and plan.is_caller_replaced(self.key):
             self.worker.layer.timers.start(self.worker.now, RESPONSE_WAIT_S, parted, 0)
         elif parked is not None and not parked.local_tag:  # the call was parked at a media server
             free_parking_slot(dialog)
-        if plan.transferor_left or not self._send_bye_to_transferor(parted.report):
-            parted.report(0)
+        if plan.transferor_left or not self._send_bye_to_transferor(parted.on_final_status):
+            parted.on_final_status(0)
 
     def release_transferor_early(self) -> None:
         """Send BYE to the transferor before the transfer's outcome is known."""
-        _, asked = self.load_plan()
+        _, asked = self.load_dialog_and_state()
 
         def report(status: int) -> None:
-            _, plan = self.load_plan()
+            _, plan = self.load_dialog_and_state()
             if asked is not None and plan is not None and plan.refer == asked.refer:
                 self.on_transferor_left()  # otherwise another transfer has started meanwhile
 
@@ -537,7 +545,7 @@ class Transfer(TimerOwner):
             ]
             return True
 
-        return self.update_plan(take) and self._send_to_transferor(
+        return self.update_stored_state(take) and self._send_to_transferor(
             "BYE", taken[0], report, RequestContent()
         )
 
@@ -545,21 +553,21 @@ class Transfer(TimerOwner):
         self, method: str, number: int, report: Callable[[int], None], content: RequestContent
     ) -> bool:
         """Send an in-dialog request to the transferor; return False if its leg is gone."""
-        _, plan = self.load_plan()
+        _, plan = self.load_dialog_and_state()
         found = None if plan is None else self.bridges.find_party(plan.transferor_end(self.key))
         if plan is None or found is None:
             return False
         to = found.record, found.leg, bool(plan.transferor_is_caller)
-        self.sender.send(*to, method, number, report, content)
+        self.sender.send_in_dialog_request(*to, method, number, report, content)
         return True
 
     # -- failure ----------------------------------------------------------------------------------
 
     def abort_after_answer(self, status: bytes) -> None:
         """Fail a transfer whose target has already answered, and release the target."""
-        _, plan = self.load_plan()
+        _, plan = self.load_dialog_and_state()
         if plan is not None and plan.step == STEP_UPDATING_TARGET:
-            self.set_plan_fields(moh_reinvite_cseq=plan.transferee_reinvite_cseq)
+            self.set_stored_state_fields(moh_reinvite_cseq=plan.transferee_reinvite_cseq)
         if plan is not None and plan.is_attended:
             restore_consultation(self.bridges, plan, status)
         elif plan is not None and self.target_tag:
@@ -568,14 +576,14 @@ class Transfer(TimerOwner):
 
     def fail(self, status: bytes) -> None:
         """Enter step FAILED and notify the transferor, which keeps the call."""
-        if self.advance(TransferEvent.FAILURE, failure_reason=status):
+        if self.advance_state_machine(TransferEvent.FAILURE, failure_reason=status):
             self.worker.counters.add(TRANSFERS_FAILED, 1)
             self._log_failure(status)
-            self.notify_transferor(status, self.clean_up_failed)
+            self.notify_transferor(status, self.clean_up_after_failure)
 
     def _log_failure(self, status: bytes) -> None:
         """Log a failed transfer; as a warning if the call was challenged or forbidden."""
-        _, plan = self.load_plan()
+        _, plan = self.load_dialog_and_state()
         log = self.worker.log
         write = log.warning if status[:3] in (b"401", b"403", b"407") else log.info
         target = b"" if plan is None else plan.target
@@ -585,31 +593,33 @@ class Transfer(TimerOwner):
         """Replace a failed transfer by a call to its transferor; return False if none is due."""
 
         def replace(record: DialogRecord) -> bool:
-            failed = TransferState.decode(record.transfer)
+            failed = TransferState.decode(record.transfer_state)
             if record.state == DialogState.DELETED or record.flags & END_REQUESTED:
                 return False
             if not failed.transferor_left or not may_recall(failed):
                 return False
             plan = recall_plan(self.worker.signer, self.key, failed)
             plan.step = failed.step
-            return _take_step(plan, TransferEvent.RECALL) and self.bridges.store_plan(record, plan)
+            return _take_step(
+                plan, TransferEvent.RECALL
+            ) and self.bridges.store_transfer_and_schedule(record, plan)
 
-        dialog = self.dialog()
+        dialog = self.load_dialog()
         if dialog is None or self.is_retired or not dialog.edit_record(replace):
             return False
-        self.retire()
+        self.stop_running_on_worker()
         self.sender.run_due_actions(self.key)
         return True
 
-    def clean_up_failed(self) -> None:
+    def clean_up_after_failure(self) -> None:
         """Clean up after the failure NOTIFY: restore the call, recall the transferor, or end it."""
-        if self.music_on_hold is not None and self.music_on_hold.defer_if_pending(
-            self.clean_up_failed
+        if self.music_on_hold is not None and self.music_on_hold.defer_if_reinvite_pending(
+            self.clean_up_after_failure
         ):
             return
-        if self.answer_open_offer(b"", self.clean_up_failed) or self._recall_transferor():
+        if self.answer_open_offer(b"", self.clean_up_after_failure) or self._recall_transferor():
             return
-        dialog, plan = self.load_plan()
+        dialog, plan = self.load_dialog_and_state()
         if (
             dialog is not None
             and plan is not None
@@ -624,7 +634,7 @@ class Transfer(TimerOwner):
         left: list[TransferState] = []
 
         def leave(record: DialogRecord, plan: TransferState) -> bool:
-            if plan.transferor_left and not record.bridge:
+            if plan.transferor_left and not record.bridge_state:
                 vacate_end(record, plan.transferor_end(record.key))
             # the transferee is in another dialog
             elif plan.transferor_left and is_party_present(record, bool(plan.transferor_is_caller)):
@@ -632,7 +642,7 @@ class Transfer(TimerOwner):
             left[:] = [plan] if plan.transferor_left else []
             return True
 
-        self.update_plan(leave)
+        self.update_stored_state(leave)
         self.close()
         if left:
             self.bridges.end_call(self.key, bye_end_reason(bool(left[0].transferor_is_caller)))
@@ -661,22 +671,22 @@ class Transfer(TimerOwner):
             return True
 
         once = OneShotCallback(then)
-        if not self.update_plan(take):
-            once.report(0)
+        if not self.update_stored_state(take):
+            once.on_final_status(0)
             return
         headers, body = refer_notify_content(taken[1], status, then is not None)
         if then is not None:
             self.worker.layer.timers.start(self.worker.now, RESPONSE_WAIT_S, once, 0)
         self._send_to_transferor(
-            "NOTIFY", taken[0], once.report, RequestContent(headers, body, SIPFRAG)
+            "NOTIFY", taken[0], once.on_final_status, RequestContent(headers, body, SIPFRAG)
         )
 
     # -- hang-ups ---------------------------------------------------------------------------------
 
     def on_transferor_left(self) -> None:
         """Continue the transfer after the transferor's BYE, with music for the transferee."""
-        self.set_plan_fields(transferor_left=1)
-        dialog, plan = self.load_plan()
+        self.set_stored_state_fields(transferor_left=1)
+        dialog, plan = self.load_dialog_and_state()
         if dialog is None or plan is None:
             return
         # the transferor's session timer ends
@@ -692,16 +702,21 @@ class Transfer(TimerOwner):
         `action` is the function that starts or stops it. Nothing happens if the call has no media
         relay.
         """
-        other, media = self.bridges.open(transferee.key), self.worker.features.get(MediaAnchor)
+        other, media = (
+            self.bridges.load_dialog(transferee.key),
+            self.worker.features.get(MediaAnchor),
+        )
         if other is not None and media is not None:
-            action(media, other, caller_tag_of(other) if transferee.is_caller else transferee.tag)
+            action(
+                media, other, dialog_caller_tag(other) if transferee.is_caller else transferee.tag
+            )
 
     def cancel(self) -> None:
         """Cancel the transfer because the original call is ending."""
         self.end_music_on_hold()
-        dialog, plan = self.load_plan()
+        dialog, plan = self.load_dialog_and_state()
         if dialog is not None and dialog.is_live:  # no re-INVITE may follow a BYE (§15.1.1)
-            self.set_plan_fields(bye_pending=1)
+            self.set_stored_state_fields(bye_pending=1)
         if plan is not None and plan.is_attended:
             if plan.step in (STEP_AWAITING_OFFER, STEP_MOVING_TRANSFEREE):
                 self.abort_after_answer(b"487 Request Terminated")
@@ -712,9 +727,11 @@ class Transfer(TimerOwner):
 
     def end_music_on_hold(self) -> None:
         """End the call to the music-on-hold server, if there is one."""
-        _, plan = self.load_plan()
+        _, plan = self.load_dialog_and_state()
         dialog = (
-            self.bridges.open(plan.moh_call_key) if plan is not None and plan.moh_call_key else None
+            self.bridges.load_dialog(plan.moh_call_key)
+            if plan is not None and plan.moh_call_key
+            else None
         )
         if dialog is None or not dialog.is_live:
             return
@@ -727,36 +744,36 @@ class Transfer(TimerOwner):
 
     # -- stored state and timers ------------------------------------------------------------------
 
-    def dialog(self) -> Dialog | None:
+    def load_dialog(self) -> Dialog | None:
         """Return the current state of the dialog in which the transfer was requested."""
-        return self.bridges.open(self.key)
+        return self.bridges.load_dialog(self.key)
 
-    def load_plan(self) -> tuple[Dialog | None, TransferState | None]:
+    def load_dialog_and_state(self) -> tuple[Dialog | None, TransferState | None]:
         """Return the dialog of this transfer and the `TransferState` stored in it.
 
         Either is None if it no longer exists.
         """
-        dialog = self.dialog()
+        dialog = self.load_dialog()
         return dialog, None if dialog is None or self.is_retired else read_transfer_state(
-            dialog.payload
+            dialog.encoded_record
         )
 
-    def update_plan(self, change: PlanUpdate) -> bool:
+    def update_stored_state(self, change: PlanUpdate) -> bool:
         """Apply `change` atomically to the stored `TransferState` and its dialog record.
 
         Return False if nothing changed.
         """
-        dialog = self.dialog()
+        dialog = self.load_dialog()
 
         def edit(record: DialogRecord) -> bool:
-            if not record.transfer:
+            if not record.transfer_state:
                 return False
-            plan = TransferState.decode(record.transfer)
-            return change(record, plan) and self.bridges.store_plan(record, plan)
+            plan = TransferState.decode(record.transfer_state)
+            return change(record, plan) and self.bridges.store_transfer_and_schedule(record, plan)
 
         return dialog is not None and not self.is_retired and dialog.edit_record(edit)
 
-    def set_plan_fields(self, **values: bytes | int) -> bool:
+    def set_stored_state_fields(self, **values: bytes | int) -> bool:
         """Set fields of the `TransferState` that is stored in the dialog record.
 
         Without arguments, only record that a worker is still handling the transfer.
@@ -767,9 +784,9 @@ class Transfer(TimerOwner):
                 setattr(plan, name, value)
             return True
 
-        return self.update_plan(put)
+        return self.update_stored_state(put)
 
-    def advance(self, event: TransferEvent, **values: bytes | int) -> bool:
+    def advance_state_machine(self, event: TransferEvent, **values: bytes | int) -> bool:
         """Apply an event to the transfer's state machine and store the new step.
 
         `values` are `TransferState` fields to store with it. Return False if the event is ignored
@@ -783,17 +800,17 @@ class Transfer(TimerOwner):
                 setattr(plan, name, value)
             return True
 
-        return self.update_plan(put)
+        return self.update_stored_state(put)
 
-    def keep_alive(self) -> None:
+    def mark_still_in_progress(self) -> None:
         """Record that the transfer is still in progress, so that no other worker restarts it.
 
         This also resets its restart count and sends a session refresh if one is due.
         """
-        dialog, plan = self.load_plan()
+        dialog, plan = self.load_dialog_and_state()
         if dialog is None or plan is None:
             return
-        self.set_plan_fields(attempts=min(plan.attempts, 1))
+        self.set_stored_state_fields(attempts=min(plan.attempts, 1))
         if text := due_refresh_sdp(dialog.record(), plan, self.worker.wall):
             self.music_on_hold = self.music_on_hold or MusicOnHold(
                 self, transferee_party(dialog, plan)
@@ -804,18 +821,18 @@ class Transfer(TimerOwner):
         """End the transfer: remove its state from the dialog record and stop running it."""
 
         def edit(record: DialogRecord) -> bool:
-            plan = TransferState.decode(record.transfer)
+            plan = TransferState.decode(record.transfer_state)
             bit = BYE_TO_CALLER if plan.transferor_is_caller else BYE_TO_CALLEE
             mark_bye_done(record, plan.callee_tag, bit, self.worker.wall, self.sender.intervals)
-            return self.bridges.store_plan(record, None)
+            return self.bridges.store_transfer_and_schedule(record, None)
 
         self.end_music_on_hold()
-        dialog, plan = self.load_plan()
+        dialog, plan = self.load_dialog_and_state()
         if dialog is not None and plan is not None:
             dialog.edit_record(edit)
-        self.retire()
+        self.stop_running_on_worker()
 
-    def register(self) -> None:
+    def mark_running_on_worker(self) -> None:
         """Register the transfer as running on this worker."""
         self.bridges.transfers[self.key] = self
         self._start_timer(WATCHDOG_TIMER)
@@ -824,14 +841,14 @@ class Transfer(TimerOwner):
         """Stop running the transfer if its stored state is gone and no INVITE is pending."""
         if self.bridges.transfers.get(self.key) is not self:
             return
-        _, plan = self.load_plan()
+        _, plan = self.load_dialog_and_state()
         server = None if self.target_request is None else self.target_request.server
         if plan is None and (server is None or server.state > TransactionState.PROCEEDING):
-            self.retire()
+            self.stop_running_on_worker()
         else:
             self._start_timer(WATCHDOG_TIMER)
 
-    def retire(self) -> None:
+    def stop_running_on_worker(self) -> None:
         """Remove the transfer from this worker's running transfers.
 
         The object remains for another 64*T1, only to handle retransmissions.
@@ -851,7 +868,7 @@ class Transfer(TimerOwner):
         """Handle one of the transfer's timers."""
         if timer == GLARE_TIMER:
             self.retry_transferee_reinvite()
-        elif timer == OFFER_TIMER and self.hold_open_offer(lambda: None):
+        elif timer == OFFER_TIMER and self.answer_open_offer_with_hold(lambda: None):
             self.end_music_on_hold()
         elif timer == WATCHDOG_TIMER:
             self._retire_if_orphaned()
@@ -860,13 +877,13 @@ class Transfer(TimerOwner):
                 self.bridges.loopback.handlers.pop(self.invite.branch, None)
             self.acknowledgement = self.offer_request = None
             if self.music_on_hold is not None:
-                self.music_on_hold.detach()
+                self.music_on_hold.detach_from_media_server()
                 self.music_on_hold = None
 
 
 def _take_step(plan: TransferState, event: TransferEvent) -> bool:
     """Apply an event to the step of a transfer; return False if it is ignored."""
-    step = next_step(plan.step, event)
+    step = next_transfer_step(plan.step, event)
     if step is not None:
         plan.step = step
     return step is not None
@@ -876,12 +893,12 @@ def _has_transferee_accepted_target(plan: TransferState) -> bool:
     """Return True if a consulted target has accepted the transferee's answer without moving."""
     if not plan.accepted_target_sdp or not plan.sdp_offered_to_target:
         return False
-    return not has_media_moved(plan.target_sdp, plan.accepted_target_sdp)
+    return not has_media_address_changed(plan.target_sdp, plan.accepted_target_sdp)
 
 
 def transferee_party(dialog: Dialog, plan: TransferState) -> CallEnd:
     """Return the transferee: the transferor's peer, which may be in a bridged dialog."""
-    joint = read_bridge(dialog.payload)
+    joint = read_bridge(dialog.encoded_record)
     if (
         joint is not None
         and joint.partner is not None
@@ -913,7 +930,7 @@ def _mark_leg_ended(record: DialogRecord, tag: bytes, now_ms: int) -> bool:
     """Mark a leg as ended so that it gets no BYE; return False if it does not exist."""
     leg = record.find_callee(tag)
     if leg is not None:
-        leg.state, leg.ended_ms = DialogState.DELETED, now_ms
+        leg.state, leg.ended_at_ms = DialogState.DELETED, now_ms
     return leg is not None
 
 

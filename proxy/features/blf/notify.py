@@ -6,7 +6,7 @@ from functools import partial
 
 from proxy.core.client_request import STATUS_TIMEOUT, ClientRequest
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.flows import current_received
+from proxy.core.next_hop.flows import current_received_address
 from proxy.errors import BadMessage, ShmError
 from proxy.limits.counters import LOCK_TIMEOUTS, NOTIFIES
 from proxy.shm.named_values import decode_pairs
@@ -35,7 +35,7 @@ class NotifySender:
         """Update the set of watchers that have reached their subscription limit."""
         self.subscriptions.watchers_at_limit = frozenset(name for _, name in decode_pairs(data))
 
-    def send(self, data: bytes) -> None:
+    def send_or_queue_notify(self, data: bytes) -> None:
         """Send a NOTIFY, or queue it until the subscription's previous NOTIFY completes."""
         notice = Notification.decode(data)
         if notice.watcher.instance in self.in_flight:
@@ -49,7 +49,7 @@ class NotifySender:
         user = watcher.extensions.get(WATCHER_URI_FIELD, b"")
         try:
             way = notice.routing(
-                current_received(self.worker, user, watcher.contact, watcher.received)
+                current_received_address(self.worker, user, watcher.contact, watcher.received)
             )
         except BadMessage:
             return
@@ -89,5 +89,5 @@ class NotifyRequest(ClientRequest):
     def on_timer(self, timer: int, now: float) -> None:
         """Abandon an initial NOTIFY that got no response, and report 408."""
         if not self.finished and self.client is not None:
-            self.worker.layer.abandon(self.client)
-            self.finish(STATUS_TIMEOUT)
+            self.worker.layer.abandon_transaction(self.client)
+            self.report_final_status(STATUS_TIMEOUT)

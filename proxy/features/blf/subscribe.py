@@ -1,4 +1,6 @@
-"""BLF and presence subscriptions (RFC 6665, RFC 4235, RFC 3856): `request.watch()`."""
+"""BLF and presence subscriptions (RFC 6665, RFC 4235, RFC 3856):
+`request.handle_blf_subscribe()`.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ from proxy.sip.message import Message
 from proxy.sip.uri import aor_key, parse_uri, unescape_user
 from proxy.subscriptions import subscriptions as fields
 from proxy.subscriptions.subscriptions import Subscriptions, parse_event_package, subscription_id
-from proxy.subscriptions.user_calls import host_in
+from proxy.subscriptions.user_calls import extract_host
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
 MAX_EXPIRES_S: Final = 3_600  # also the default without Expires (RFC 4235 §3.4)
 
 
-async def watch(request: ProxyRequest, strangers: bool) -> bool:
+async def handle_blf_subscribe(request: ProxyRequest, strangers: bool) -> bool:
     """Handle a SUBSCRIBE for a local user's state; return False for any other request.
 
     An in-dialog SUBSCRIBE is not challenged, because it has to know the dialog's tags.
@@ -44,7 +46,11 @@ async def watch(request: ProxyRequest, strangers: bool) -> bool:
     domains, wall = request.worker.registrar.rules.domains, request.worker.wall
     watched = parse_uri(message.to_uri)
     # A refresh is addressed to our Contact, so only To has the domain.
-    home = domains.local_domain_of(watched.host) or domains.local_domain_of(request.uri.host) or b""
+    home = (
+        domains.local_domain_for_host(watched.host)
+        or domains.local_domain_for_host(request.uri.host)
+        or b""
+    )
     aor, name = aor_key(request.uri, home), subscription_id(message.call_id, message.from_tag)
     known = subscriptions.find_subscription(aor, name)
     if known is None:
@@ -114,12 +120,12 @@ async def _resolve_watched_aor(request: ProxyRequest, aor: bytes) -> bytes | Non
     uri = parse_uri(b"sip:" + aor)
     user = await resolve_alias(users, uri)
     if user is not None:
-        return domains.aor(parse_uri(user))
+        return domains.aor_key_for_uri(parse_uri(user))
     auth = worker.features.get(Authentication)
     if auth is None:
         return aor
-    realm = auth.realm_of(request, uri)
-    domain = auth.domain_of(request, uri, realm)
+    realm = auth.realm_for_uri(request, uri)
+    domain = auth.subscriber_domain_for_uri(request, uri, realm)
     found = await users.lookup(auth.subscriber_query(unescape_user(uri.user), realm, domain))
     return aor if found is None or found.state == FOUND else None
 
@@ -131,7 +137,7 @@ def _is_same_phone(old: Binding, new: Binding) -> bool:
     """
     return (
         old.is_live(new.methods)
-        and host_in(old.received) == host_in(new.received)
+        and extract_host(old.received) == extract_host(new.received)
         and old.extensions.get(fields.EVENT_FIELD) == new.extensions[fields.EVENT_FIELD]
         and old.extensions.get(fields.WATCHER_URI_FIELD) == new.extensions[fields.WATCHER_URI_FIELD]
         and _watched_name(old) == _watched_name(new)
@@ -194,6 +200,8 @@ def _build_subscription(request: ProxyRequest, known: Binding | None, expires: i
         fields.LOCAL_TAG_FIELD: message.to_tag or worker.signer.local_to_tag(message),
         fields.WATCHED_URI_FIELD: message.to_uri,
         fields.WATCHER_URI_FIELD: message.from_uri,
-        fields.WATCHER_AOR_FIELD: worker.registrar.rules.domains.aor(parse_uri(message.from_uri)),
+        fields.WATCHER_AOR_FIELD: worker.registrar.rules.domains.aor_key_for_uri(
+            parse_uri(message.from_uri)
+        ),
     }
     return watcher

@@ -5,13 +5,13 @@ from proxy.core.hooks cimport DialogObserver
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.ended_call cimport user_at_host
 from proxy.dialog.nat cimport caller_real_address, real_address_for_contact, sender_real_address
-from proxy.dialog.record cimport did_text, leg_string, dialog_string
+from proxy.dialog.record cimport format_dialog_id, read_leg_string, read_dialog_string
 from proxy.dialog.route_set cimport remote_target
-from proxy.dialog.rules cimport DialogRules
+from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.dialog.store cimport DialogStore
 from proxy.dialog.transitions cimport storable_sdp
 from proxy.dialog.tracker cimport DialogTracker
-from proxy.dialog.validation cimport recipient_target_and_routes, recipient_target
+from proxy.dialog.validation cimport recipient_target_and_routes, recipient_contact
 from proxy.registrar.domains cimport Domains
 from proxy.registrar.lookup cimport Target
 from proxy.features.dialog_tracking.cseq cimport (
@@ -19,8 +19,8 @@ from proxy.features.dialog_tracking.cseq cimport (
     shift_request_cseq,
     restore_response_cseq,
 )
-from proxy.core.branch cimport Branch, BranchUser
-from proxy.core.header_changes cimport HeaderChanges, policy_contact
+from proxy.core.branch cimport Branch, BranchOwner
+from proxy.core.header_changes cimport HeaderChanges, contact_set_by_policy
 from proxy.core.privacy cimport has_privacy_header, is_anonymous_uri, withholds_identity
 from proxy.core.relay cimport Relay
 from proxy.core.loop_detection cimport first_pass_branch
@@ -48,7 +48,7 @@ cdef class CallTracker(DialogObserver):
     cdef ProtectedAddresses protected
     cdef public object bridges
     cdef public bint stores_sdp
-    @cython.locals(rules=DialogRules, dialog=Dialog)
+    @cython.locals(rules=DialogTrackingSettings, dialog=Dialog)
     cdef int before_forward(self, Relay relay) except -1
     @cython.locals(message=Message, source=Address, outer=Dialog, dialog=Dialog, came_with=bytes,
                    reached=bytes, listener=Address, account=bytes)
@@ -63,24 +63,24 @@ cdef class CallTracker(DialogObserver):
     @cython.locals(dialog=Dialog)
     cdef on_rejected(self, Relay relay, int status)
     @cython.locals(dialog=Dialog)
-    cdef on_branch_sent(self, BranchUser fork)
+    cdef on_branch_sent(self, BranchOwner fork)
     @cython.locals(dialog=Dialog, store=DialogStore, found=bytes)
     cdef bint is_handled_elsewhere(self, Relay relay, bint heard, list unheard) except *
     @cython.locals(relay=Relay, client=Transaction, dialog=Dialog, seen=Address, contact=bytes,
                    listener=Address, socket=bytes, flags=int)
-    cdef on_response(self, BranchUser fork, int status, Message message, Branch branch)
+    cdef on_response(self, BranchOwner fork, int status, Message message, Branch branch)
     cdef _record_callee(self, Dialog dialog, Relay relay, Target target, Address seen, int flags)
     cdef on_bye_response(self, Dialog dialog, unsigned int cseq, int status)
     @cython.locals(dialog=Dialog, asking=bytes, asking_reached=bytes)
     cdef _apply_target_refresh(self, Relay relay, bytes contact, bytes reached)
     @cython.locals(found=Dialog)
-    cdef Dialog reopen_dialog(self, BranchUser fork)
+    cdef Dialog reopen_dialog(self, BranchOwner fork)
     @cython.locals(dialog=Dialog)
-    cdef on_fork_succeeded(self, BranchUser fork)
+    cdef on_fork_succeeded(self, BranchOwner fork)
     @cython.locals(relay=Relay, dialog=Dialog, status=int)
-    cdef on_fork_failed(self, BranchUser fork, Branch chosen)
+    cdef on_fork_failed(self, BranchOwner fork, Branch chosen)
     @cython.locals(dialog=Dialog)
-    cdef on_branch_ended(self, BranchUser fork, Branch branch, Message message)
+    cdef on_branch_ended(self, BranchOwner fork, Branch branch, Message message)
     @cython.locals(dialog=Dialog)
     cdef bint before_stateless_request(self, Relay relay) except -1
     @cython.locals(dialog=Dialog)
@@ -93,7 +93,7 @@ cdef class CallTracker(DialogObserver):
     cdef _track_in_dialog_response(self, Message response, Address source)
     @cython.locals(found=Dialog)
     cdef Dialog _find_initial_dialog(self, Message response)
-    cpdef bint repair_route(self, Relay relay) except *
+    cpdef bint restore_route_from_dialog(self, Relay relay) except *
 
 @cython.locals(uri=bytes)
 cdef int _from_identity_flags(Relay relay) except -1

@@ -11,9 +11,9 @@ from typing import Any
 
 import cython
 
-from proxy.core.branch import Branch, BranchUser
+from proxy.core.branch import Branch, BranchOwner
 from proxy.core.context import WorkerContext
-from proxy.core.header_changes import policy_contact
+from proxy.core.header_changes import contact_set_by_policy
 from proxy.core.hooks import DialogObserver
 from proxy.core.loop_detection import first_pass_branch
 from proxy.core.privacy import has_privacy_header, is_anonymous_uri, withholds_identity
@@ -42,16 +42,16 @@ from proxy.dialog.layout import (
     STORE_CALLER_SDP,
 )
 from proxy.dialog.nat import caller_real_address, real_address_for_contact, sender_real_address
-from proxy.dialog.record import dialog_string, did_text, leg_string
+from proxy.dialog.record import format_dialog_id, read_dialog_string, read_leg_string
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import storable_sdp
 from proxy.dialog.validation import (
     Validity,
-    recipient_target,
+    recipient_contact,
     recipient_target_and_routes,
-    validate,
+    validate_in_dialog_request,
 )
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.cseq import (
@@ -152,7 +152,7 @@ class CallTracker(DialogObserver):
                 return True
         listener: Address = self.worker.identity.listeners[relay.listener]
         reached = caller_real_address(message, source)
-        if source.name and self.protected.trusts(source):
+        if source.name and self.protected.is_trusted_source(source):
             flags |= CALLER_CERTIFIED
         account = relay.account
         if account:
@@ -176,7 +176,7 @@ class CallTracker(DialogObserver):
         changes, dialog = relay.changes, relay.dialog
         if changes is None or dialog is None:
             return
-        contact = policy_contact(changes, self.worker.identity)
+        contact = contact_set_by_policy(changes, self.worker.identity)
         uris = [
             parse_name_addr(changes.changed_value(header)).uri
             if header in relay.originals
@@ -204,9 +204,12 @@ class CallTracker(DialogObserver):
         if relay.hiding is not None and relay.hiding.is_b2bua:
             reply_locally_if_needed(relay, dialog)
         method = relay.message.method
-        if method == "NOTIFY" and dialog.leg >= 0:
+        if method == "NOTIFY" and dialog.callee_leg_offset >= 0:
             restore_refer_event_id(relay, dialog)
-        if get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE and dialog.leg >= 0:
+        if (
+            get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE
+            and dialog.callee_leg_offset >= 0
+        ):
             status: int = self.bridges.on_in_dialog_request(relay, dialog)
             if status != FORWARD_NORMALLY:
                 return status
@@ -217,7 +220,7 @@ class CallTracker(DialogObserver):
             dialog.on_in_dialog_request(relay.message)
         else:
             return 481
-        if dialog.leg >= 0:
+        if dialog.callee_leg_offset >= 0:
             shift_request_cseq(relay, dialog)
         return 0
 
@@ -230,10 +233,10 @@ class CallTracker(DialogObserver):
 
     # -- fork events ------------------------------------------------------------------------------
 
-    def on_branch_sent(self, fork: BranchUser) -> None:
+    def on_branch_sent(self, fork: BranchOwner) -> None:
         """Keep the unconfirmed dialog from expiring when a new branch of its INVITE is sent."""
         dialog = fork.relay.dialog
-        if dialog is not None and dialog.leg < 0:
+        if dialog is not None and dialog.callee_leg_offset < 0:
             dialog.extend_setup_deadline()
 
     def is_handled_elsewhere(self, relay: Relay, heard: bool, unheard: list[Branch]) -> bool:
@@ -244,10 +247,10 @@ class CallTracker(DialogObserver):
         the `unheard` branches.
         """
         dialog, store = relay.dialog, self.tracker.store
-        if dialog is None or dialog.leg >= 0 or not store.rules.anycast:
+        if dialog is None or dialog.callee_leg_offset >= 0 or not store.rules.anycast:
             return False
-        found = store.read(dialog.key)[0]
-        if found is None or did_text(found) != dialog.did:
+        found = store.read_record(dialog.key)[0]
+        if found is None or format_dialog_id(found) != dialog.did:
             return False
         if get_u64(found, AT_ANSWERED) > 0:
             return True
@@ -264,7 +267,7 @@ class CallTracker(DialogObserver):
             dialog.edit_record(_mark_legs_lost)
 
     def on_response(
-        self, fork: BranchUser, status: int, message: Message | None, branch: Branch
+        self, fork: BranchOwner, status: int, message: Message | None, branch: Branch
     ) -> None:
         """Update the dialog from a response that is forwarded upstream.
 
@@ -278,12 +281,12 @@ class CallTracker(DialogObserver):
         dialog = self.reopen_dialog(fork) if relay is None else relay.dialog
         if dialog is None or client is None:
             return
-        if dialog.leg >= 0 and message.cseq_method == "BYE":
+        if dialog.callee_leg_offset >= 0 and message.cseq_method == "BYE":
             self.on_bye_response(dialog, message.cseq, message.status)
             return
         seen = client.address
-        contact = NOTHING if fork.rewriter is None else fork.rewriter.contact
-        if dialog.leg < 0:
+        contact = NOTHING if fork.response_rewriter is None else fork.response_rewriter.contact
+        if dialog.callee_leg_offset < 0:
             listener: Address = self.worker.identity.listeners[client.listener]
             socket = listener.uri_target
             flags = LEG_NOT_REGISTERED if _is_external_target(relay, branch.target) else 0
@@ -309,13 +312,13 @@ class CallTracker(DialogObserver):
                 )
         if message.status < 200 or relay is None:
             return
-        if dialog.leg >= 0:
+        if dialog.callee_leg_offset >= 0:
             self._apply_target_refresh(
                 relay, contact or remote_target(message), branch.responder_address
             )
-            if get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE:
+            if get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE:
                 self.bridges.store_exchanged_sdp(dialog, relay.message, message)
-        if not get_u32(dialog.payload, AT_FLAGS) & NEEDS_SDP_FLAGS:
+        if not get_u32(dialog.encoded_record, AT_FLAGS) & NEEDS_SDP_FLAGS:
             return
         if dialog.from_caller:
             _store_dialog_sdp(dialog, message.to_tag, relay.message, message)
@@ -337,7 +340,7 @@ class CallTracker(DialogObserver):
         """Handle a BYE's final response, and end the other leg if the call is bridged."""
         if (
             dialog.on_bye_response(cseq, status)
-            and get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE
+            and get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE
         ):
             self.bridges.end_other_leg(dialog)
 
@@ -348,35 +351,35 @@ class CallTracker(DialogObserver):
             return
         asking = remote_target(relay.message)
         asking_reached = sender_real_address(asking, relay.message, relay.source)
-        asking = policy_contact(relay.changes, self.worker.identity) or asking
+        asking = contact_set_by_policy(relay.changes, self.worker.identity) or asking
         dialog.on_target_refresh(asking, asking_reached, contact, reached)
-        if get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE:
+        if get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE:
             self.bridges.on_target_refresh(dialog, asking, asking_reached)
 
-    def on_fork_succeeded(self, fork: BranchUser) -> None:
+    def on_fork_succeeded(self, fork: BranchOwner) -> None:
         """Release the dialog handle of a fork after its first 2xx.
 
         Only the dialog's key and ID are kept, for further 2xx responses within 64*T1.
         """
         dialog = fork.relay.dialog
-        if dialog is not None and dialog.leg < 0:
-            fork.dialog_key, fork.did = dialog.key, dialog.did
+        if dialog is not None and dialog.callee_leg_offset < 0:
+            fork.dialog_key, fork.dialog_id = dialog.key, dialog.did
 
-    def reopen_dialog(self, fork: BranchUser) -> Dialog | None:
+    def reopen_dialog(self, fork: BranchOwner) -> Dialog | None:
         """Reopen the dialog for a further 2xx to an INVITE; None if its record is gone."""
         found = self.tracker.get_dialog(fork.dialog_key) if fork.dialog_key else None
-        if found is None or found.did != fork.did:
+        if found is None or found.did != fork.dialog_id:
             return None
         found.cancelled = fork.cancelled
         return found
 
-    def on_fork_failed(self, fork: BranchUser, chosen: Branch | None) -> None:
+    def on_fork_failed(self, fork: BranchOwner, chosen: Branch | None) -> None:
         """Record the failure of an initial INVITE or a BYE; `chosen` has the best response."""
         relay = fork.relay
         dialog = relay.dialog
         if dialog is None:
             return
-        if dialog.leg < 0:
+        if dialog.callee_leg_offset < 0:
             if dialog.pending_extensions is None and chosen is not None and not fork.cancelled:
                 dialog.pending_extensions = record_branch_failure(relay, chosen)
             dialog.on_failure(fork.final_status)
@@ -384,17 +387,17 @@ class CallTracker(DialogObserver):
             status = 408 if chosen.response is None else chosen.status
             self.on_bye_response(dialog, relay.message.cseq, status)
 
-    def on_branch_ended(self, fork: BranchUser, branch: Branch, message: Message | None) -> None:
+    def on_branch_ended(self, fork: BranchOwner, branch: Branch, message: Message | None) -> None:
         """End the early dialog of a rejected or cancelled branch while the fork continues.
 
         BLF and call pickup depend on this.
         """
         dialog = fork.relay.dialog
-        if dialog is None or dialog.leg >= 0 or not dialog.payload[AT_LEGS]:
+        if dialog is None or dialog.callee_leg_offset >= 0 or not dialog.encoded_record[AT_LEGS]:
             return
         store = dialog.store
         if store.rules.anycast and message is None and not branch.has_provisional:
-            found = store.read(dialog.key)[0]
+            found = store.read_record(dialog.key)[0]
             if found is not None and _is_ringing_on_peer(decode(dialog.key, found), [branch]):
                 return
         tag = NOTHING if message is None else message.to_tag
@@ -406,8 +409,8 @@ class CallTracker(DialogObserver):
     def before_stateless_request(self, relay: Relay) -> bool:
         """Track an ACK or CANCEL before forwarding; return False if it was consumed locally."""
         dialog = self.find_dialog(relay)
-        if dialog is not None and dialog.leg >= 0:
-            if get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE:
+        if dialog is not None and dialog.callee_leg_offset >= 0:
+            if get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE:
                 if self.bridges.consume_ack_or_cancel(relay, dialog):
                     return False
                 if self.bridges.bridge_ack_or_cancel(relay, dialog):
@@ -425,7 +428,8 @@ class CallTracker(DialogObserver):
         if dialog is None:
             return
         dialog.on_ack(len(relay.did) > 0)
-        if get_u32(dialog.payload, AT_FLAGS) & NEEDS_SDP_FLAGS and relay.message.body:  # SDP answer
+        # SDP answer
+        if get_u32(dialog.encoded_record, AT_FLAGS) & NEEDS_SDP_FLAGS and relay.message.body:
             if dialog.from_caller:
                 _store_dialog_sdp(dialog, relay.message.to_tag, relay.message, None)
             else:
@@ -491,14 +495,16 @@ class CallTracker(DialogObserver):
 
     # -- policy functions -------------------------------------------------------------------------
 
-    def validate_in_dialog(self, relay: Relay) -> Validity:
+    def validate_in_dialog_request(self, relay: Relay) -> Validity:
         """Validate an in-dialog request against the stored dialog state."""
         dialog = self.find_dialog(relay)
         if dialog is None or not relay.message.to_tag:
             return Validity.NO_DIALOG
-        return validate(dialog, relay.message, relay.request_uri, relay.routes())
+        return validate_in_dialog_request(
+            dialog, relay.message, relay.request_uri, relay.get_remaining_routes()
+        )
 
-    def repair_route(self, relay: Relay) -> bool:
+    def restore_route_from_dialog(self, relay: Relay) -> bool:
         """Set a request's Request-URI and Route from its dialog; return False if there is none."""
         dialog = self.find_dialog(relay)
         if dialog is None or not relay.message.to_tag:
@@ -515,9 +521,9 @@ class CallTracker(DialogObserver):
 
 def _merge_dialog_options(record: DialogRecord, flags: int, lifetime: int, tag: bytes) -> bool:
     """Add flags, lifetime and sharing tag to a dialog record; return True if it changed."""
-    before = record.flags, record.lifetime, record.sharing_tag
-    wanted = record.flags | flags, lifetime or record.lifetime, tag or record.sharing_tag
-    record.flags, record.lifetime, record.sharing_tag = wanted
+    before = record.flags, record.lifetime_s, record.sharing_tag
+    wanted = record.flags | flags, lifetime or record.lifetime_s, tag or record.sharing_tag
+    record.flags, record.lifetime_s, record.sharing_tag = wanted
     return wanted != before
 
 
@@ -543,7 +549,7 @@ def _is_named_by_to(relay: Relay, aor: bytes) -> bool:
         return True
     domains = relay.worker.registrar.rules.domains
     try:
-        return domains.aor(parse_uri(uri)) == aor
+        return domains.aor_key_for_uri(parse_uri(uri)) == aor
     except BadMessage:
         return False
 
@@ -558,10 +564,10 @@ def _is_external_target(relay: Relay | None, target: Target) -> bool:
 def _previous_nat_contact(dialog: Dialog) -> bytes:
     """Return the other party's current Contact if it is behind NAT, else empty bytes."""
     if dialog.from_caller:
-        hidden = leg_string(dialog.payload, dialog.leg, LEG_REAL_ADDRESS)
+        hidden = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_REAL_ADDRESS)
     else:
-        hidden = dialog_string(dialog.payload, REAL_ADDRESS)
-    return recipient_target(dialog) if hidden else NOTHING
+        hidden = read_dialog_string(dialog.encoded_record, REAL_ADDRESS)
+    return recipient_contact(dialog) if hidden else NOTHING
 
 
 def _branch_endpoint(branch: Branch) -> tuple[bytes, bytes]:
@@ -601,7 +607,7 @@ def end_early_legs(
         if leg.tag == tag or (normalize_contact(leg.contact), leg.destination) == phone
     ]
     for leg in over:
-        leg.state, leg.ended_ms, leg.end_reason = DialogState.DELETED, now_ms, FAILED
+        leg.state, leg.ended_at_ms, leg.end_reason = DialogState.DELETED, now_ms, FAILED
     return len(over) > 0
 
 

@@ -21,23 +21,31 @@ from proxy.sip.references import SAME_DIRECTION_METHODS, shift_cseq_references
 def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
     """Shift an in-dialog request's CSeq to the number that its receiver expects."""
     message = relay.message
-    number = forwarded_cseq(dialog.payload, dialog.leg, not dialog.from_caller, message.cseq)
+    number = forwarded_cseq(
+        dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, message.cseq
+    )
     if number == message.cseq or relay.original_cseq:
         return
     relay.original_cseq = message.cseq
     changes = relay.header_changes()
-    changes.edit(message.first_of(CSEQ), b"%d %b" % (number, message.method.encode()))
+    changes.set_line_value(
+        message.first_header_index(CSEQ), b"%d %b" % (number, message.method.encode())
+    )
     if message.method in SAME_DIRECTION_METHODS:
-        as_sent = partial(forwarded_cseq, dialog.payload, dialog.leg, not dialog.from_caller)
+        as_sent = partial(
+            forwarded_cseq, dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller
+        )
         for index, value in shift_cseq_references(message, as_sent).items():
-            changes.edit(index, value)
+            changes.set_line_value(index, value)
 
 
 def restore_refer_event_id(relay: Relay, dialog: Dialog) -> None:
     """Restore the REFER's original CSeq in a NOTIFY's Event id; `dialog` is the sender's."""
-    as_came = partial(original_cseq, dialog.payload, dialog.leg, dialog.from_caller)
+    as_came = partial(
+        original_cseq, dialog.encoded_record, dialog.callee_leg_offset, dialog.from_caller
+    )
     for index, value in shift_cseq_references(relay.message, as_came).items():
-        relay.header_changes().edit(index, value)
+        relay.header_changes().set_line_value(index, value)
 
 
 def restore_response_cseq(tracker: DialogTracker, response: Message) -> Message:
@@ -45,5 +53,7 @@ def restore_response_cseq(tracker: DialogTracker, response: Message) -> Message:
     dialog = tracker.match_dialog(response)
     if dialog is None:
         return response
-    number = original_cseq(dialog.payload, dialog.leg, not dialog.from_caller, response.cseq)
+    number = original_cseq(
+        dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, response.cseq
+    )
     return response if number == response.cseq else response_with_cseq(response, number)

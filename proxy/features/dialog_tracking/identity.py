@@ -49,7 +49,7 @@ def store_callee_privacy(dialog: Dialog, answer: Message) -> None:
 
 def stored_identity(dialog: Dialog, party: CallEnd) -> bytes:
     """Return the stored header lines of a party; empty if it has none."""
-    known = dict(decode_pairs(read_extension_field(dialog.payload, FIELD)))
+    known = dict(decode_pairs(read_extension_field(dialog.encoded_record, FIELD)))
     return known.get(b"" if party.is_caller else party.tag[:MAX_TAG_BYTES], b"")
 
 

@@ -7,7 +7,7 @@ from proxy.features.dialog_tracking.call_tracker cimport CallTracker
 
 cdef bytes LIMIT, OVERLOAD
 
-cpdef CallTracker call_tracker_of(WorkerContext worker)
+cpdef CallTracker require_call_tracker(WorkerContext worker)
 @cython.locals(calls=CallTracker, relay=Relay)
 cpdef bint track_call(ProxyRequest request, str flags=*, int timeout=*, object tag=*) except *
 @cython.locals(dialog=Dialog)

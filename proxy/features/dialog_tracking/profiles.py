@@ -6,12 +6,12 @@ from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.runner import Text
 from proxy.dialog.rejection_sources import LIMIT, OVERLOAD
-from proxy.dialog.rules import flag_bits
+from proxy.dialog.rules import parse_dialog_flag_letters
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.sip.grammar import as_bytes, as_text
 
 
-def call_tracker_of(worker: WorkerContext) -> CallTracker:
+def require_call_tracker(worker: WorkerContext) -> CallTracker:
     """Return the call tracker of a worker; raise RuntimeError if dialog tracking is off."""
     calls = worker.features.get(CallTracker)
     if calls is None:
@@ -23,13 +23,13 @@ def track_call(request: ProxyRequest, flags: str = "", timeout: int = 0, tag: Te
     """Track the dialogs that an initial INVITE creates; return False if the table is full."""
     if request.method != "INVITE" or request.in_dialog:
         raise ValueError("only an initial INVITE can create a dialog")
-    calls, relay = call_tracker_of(request.worker), request.relaying
+    calls, relay = require_call_tracker(request.worker), request.relaying
     cluster = calls.tracker.store.cluster
     tag = as_bytes(tag)
     if tag and cluster is not None and not cluster.has_tag(tag):
         raise ValueError(f"[cluster] tags has no {as_text(tag)}")
     request.record_route()
-    if not calls.create_dialog(relay, flag_bits(flags), timeout, tag):
+    if not calls.create_dialog(relay, parse_dialog_flag_letters(flags), timeout, tag):
         request.refuser = OVERLOAD
         return False
     if relay.dialog is not None:

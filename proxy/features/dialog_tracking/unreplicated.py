@@ -52,8 +52,8 @@ def _callee_leg_from_request(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
     """Build a callee leg from a request; the caller's requests supply contact and route set."""
     leg = Leg(tag, state=DialogState.EARLY)
     if by_caller:
-        leg.contact, leg.routes = relay.request_uri, b",".join(relay.routes())
-        leg.reached = relay.other_party_address(leg.contact) if relay.tokens else b""
+        leg.contact, leg.route_set = relay.request_uri, b",".join(relay.get_remaining_routes())
+        leg.real_address = relay.other_party_address(leg.contact) if relay.tokens else b""
     return leg
 
 

@@ -63,5 +63,5 @@ class GatewayAddresses:
 
     def _on_resolved(self, gateways: Gateways, gateway: Gateway, located: NextHopResult) -> None:
         """Store a gateway's resolved addresses; keep the old ones if DNS did not respond."""
-        if located.failure not in TEMPORARY_DNS_FAILURES:
+        if located.failure_reason not in TEMPORARY_DNS_FAILURES:
             gateways.sources.set_addresses(gateway, located.targets)

@@ -20,7 +20,7 @@ def is_user_affine(members: GatewaySet, method: str) -> bool:
     """Return True if a set keeps each user on one gateway for requests with this method.
 
     A set with `keep_uri` consists of registrars, which expect a user's calls where that user has
-    registered. The order `listed` needs no key, and `free` asks for balancing by load.
+    registered. The order `listed` needs no key, and `free_slots` asks for balancing by load.
     """
     if members.order == LISTED or not members.members:
         return False

@@ -29,7 +29,7 @@ from proxy.features.gateways.trunk_auth import (
     retry_with_trunk_auth,
 )
 from proxy.features.policy_tools.ratelimit import Ratelimit
-from proxy.features.toll_fraud.protected import ProtectedAddresses, host_in
+from proxy.features.toll_fraud.protected import ProtectedAddresses, canonical_uri_host
 from proxy.gateways import health
 from proxy.gateways.choice import GatewaySelector
 from proxy.gateways.gateway import Gateway, GatewaySet, gateway_profile_value
@@ -74,11 +74,11 @@ LOAD_RECOUNT_MS = 200  # interval between recounts of a gateway's calls for load
 class GatewayLoad:
     """A gateway's estimated call count: the last count plus the calls routed to it since."""
 
-    __slots__ = ("calls", "counted_ms")
+    __slots__ = ("counted_at_ms", "estimated_calls")
 
-    def __init__(self, calls: int, counted_ms: int) -> None:
-        self.calls = calls
-        self.counted_ms = counted_ms
+    def __init__(self, estimated_calls: int, counted_at_ms: int) -> None:
+        self.estimated_calls = estimated_calls
+        self.counted_at_ms = counted_at_ms
 
 
 class FailoverTimeouts(NamedTuple):
@@ -144,7 +144,8 @@ class Gateways(Feature):
         self.sources = GatewaySources(each for group in sets.values() for each in group.members)
         self.challengers = Challengers()
         uris = {each.uri for group in sets.values() for each in group.members}
-        self.host_names = frozenset(map(host_in, uris))  # as configured, before any DNS lookup
+        # as configured, before any DNS lookup
+        self.host_names = frozenset(map(canonical_uri_host, uris))
         self.loads: dict[tuple[int, str], GatewayLoad] = {}
         self._resource_sets: dict[tuple[int, str], GatewaySet] = {}
 
@@ -174,7 +175,7 @@ class Gateways(Feature):
             if each.table == "dr_gateways":
                 self.timeouts[PREFIX_ROUTING_KEY] = timeouts
 
-    def get_set(self, name: str) -> GatewaySet:
+    def get_gateway_set(self, name: str) -> GatewaySet:
         """Return the gateway set with this name; a group missing from its table is an empty set."""
         found = self.sets.get(name)
         title, _, group = name.partition(":")
@@ -190,14 +191,16 @@ class Gateways(Feature):
         if found is None:
             made = [
                 Gateway(each.entry._replace(calls=calls[resource]), each.row, each.keeps_uri)
-                for each, calls in ((each, each.entry.resources) for each in members.members)
+                for each, calls in (
+                    (each, each.entry.call_limits_by_resource) for each in members.members
+                )
                 if resource in calls
             ]
             found = GatewaySet(made, members.order, members.first_ignores_priority)
             self._resource_sets[id(members), resource] = found
         return found
 
-    def select(
+    def create_gateway_selector(
         self, members: GatewaySet, worker: WorkerContext, key: str | bytes | None, resource: str
     ) -> GatewaySelector:
         """Return the iterator that selects gateways from a set for one request."""
@@ -208,10 +211,10 @@ class Gateways(Feature):
     def estimated_calls(self, worker: WorkerContext, resource: str, gateway: Gateway) -> int:
         """Return a gateway's approximate call count, for load balancing but not for limits."""
         load = self.loads.get((gateway.row, resource))
-        if load is None or not 0 <= worker.wall_ms - load.counted_ms < LOAD_RECOUNT_MS:
+        if load is None or not 0 <= worker.wall_ms - load.counted_at_ms < LOAD_RECOUNT_MS:
             load = GatewayLoad(_active_call_count(worker, gateway, resource), worker.wall_ms)
             self.loads[gateway.row, resource] = load
-        return load.calls
+        return load.estimated_calls
 
     def gateway(self, name: str) -> Gateway | None:
         """Return the gateway with this name, or None."""
@@ -232,8 +235,8 @@ class GatewayResult:
     def set_best_failure(self, context: Fork) -> None:
         """Set `status` and `response` to the best failure of all attempts."""
         first = context.branches.index(self.attempts[0][1])
-        self.status = context.best_status(first)
-        self.response = context.best_branch(first).response
+        self.status = context.best_failure_status(first)
+        self.response = context.best_failed_branch(first).response
 
     def accepting_gateway(self, context: Fork) -> Gateway:
         """Return the gateway that responded with 2xx."""
@@ -265,11 +268,11 @@ async def relay_to(
         return await _relay_in_dialog(request, timeout, silence)
     if resource and isinstance(where, Routes):
         raise ValueError("resource cannot be used with routes from dr_rules")
-    members = where if isinstance(where, Routes) else gateways.get_set(where)
+    members = where if isinstance(where, Routes) else gateways.get_gateway_set(where)
     if resource and not isinstance(members, Routes):
         members = gateways.filter_by_resource(members, resource)
     key = key or _default_key(request, members)
-    selection = gateways.select(members, worker, key, resource)
+    selection = gateways.create_gateway_selector(members, worker, key, resource)
     title = PREFIX_ROUTING_KEY if isinstance(where, Routes) else where.partition(":")[0]
     timeouts = gateways.timeouts.get(title, FailoverTimeouts())
     if silence is not None:
@@ -292,7 +295,7 @@ async def relay_to(
         if none_tried and may_wait and _is_quota_exhausted(request, members, resource):
             may_wait = False
             await request.pause(QUOTA_WAIT_S)
-            selection = gateways.select(members, worker, key, resource)
+            selection = gateways.create_gateway_selector(members, worker, key, resource)
             continue
         if gateway is None or (at_most and len(result.tried) >= at_most):
             break
@@ -323,7 +326,11 @@ def _next_gateway(
     wall_ms, table = request.worker.wall_ms, gateways.table
     if not selection.tried:
         gateway = gateways.challengers.pop(request.message.call_id, members)
-        if gateway and not table.is_disabled(gateway.row) and table.is_ready(gateway.row, wall_ms):
+        if (
+            gateway
+            and not table.is_disabled(gateway.row)
+            and table.is_gateway_available(gateway.row, wall_ms)
+        ):
             selection.tried.append(gateway)
             return gateway
     return selection.next_gateway(wall_ms)
@@ -423,7 +430,10 @@ def _is_transferred_back(request: ProxyRequest) -> bool:
     server = request.server
     if server is None or server.listener != LOCAL_LISTENER or request.forwarder is not None:
         return False
-    is_named = host_in(request.relaying.request_uri) in request.worker.features[Gateways].host_names
+    is_named = (
+        canonical_uri_host(request.relaying.request_uri)
+        in request.worker.features[Gateways].host_names
+    )
     return is_named and sending_gateway(request) is not None
 
 
@@ -446,8 +456,8 @@ def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | No
     router = gateways.router
     if group is None:
         user, host = (part.decode("utf-8", "replace") for part in (caller.user, caller.host))
-        group = router.group_of(user, host)
-    return router.routes(number, group, gateways.uniform)
+        group = router.find_caller_group(user, host)
+    return router.select_gateways(number, group, gateways.uniform)
 
 
 # -- gateway channels ---------------------------------------------------------------------------
@@ -458,7 +468,7 @@ def _active_call_count(worker: WorkerContext, gateway: Gateway, resource: str) -
     if worker.dialogs is None:
         return 0
     name = gateway_profile_value(gateway.name, resource).encode()
-    return worker.dialogs.store.profiles.size(GATEWAY, name, worker.wall)
+    return worker.dialogs.store.profiles.count_dialogs(GATEWAY, name, worker.wall)
 
 
 def _capacity_row(table: GatewayTable, gateway: Gateway, resource: str) -> int:
@@ -480,7 +490,9 @@ def _call_limit(table: GatewayTable, gateway: Gateway, resource: str) -> int | N
 def has_free_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> bool:
     """Return True if a gateway is enabled, ready and probably below its call limit."""
     worker, table = request.worker, request.worker.features[Gateways].table
-    if table.is_disabled(gateway.row) or not table.is_ready(gateway.row, worker.wall_ms):
+    if table.is_disabled(gateway.row) or not table.is_gateway_available(
+        gateway.row, worker.wall_ms
+    ):
         return False
     limit = _call_limit(table, gateway, resource)
     return (
@@ -531,13 +543,15 @@ def _acquire_channel(
             add_to_profile(request, GATEWAY_PROFILE, gateway.name, None)
     if limited and gateway.per_second and Ratelimit in worker.features:
         pipe = f"{GATEWAY_PROFILE}:{gateway.name}"
-        if not worker.features[Ratelimit].check(pipe, gateway.per_second, "SECOND", worker.now):
+        if not worker.features[Ratelimit].admit_request(
+            pipe, gateway.per_second, "SECOND", worker.now
+        ):
             _release_channel(request, gateway, resource)
             table.increment_counter(gateway.row, OVER_CPS_LIMIT)
             return False
     load = worker.features[Gateways].loads.get((gateway.row, resource))
     if load is not None:
-        load.calls += 1
+        load.estimated_calls += 1
     return True
 
 
@@ -570,14 +584,14 @@ def _record_gateway_result(
         or (response is not None and status != UNAVAILABLE)
         or branch.has_provisional
     ):
-        turned = health.record_success(table, row, now_ms, wall_ms)
+        turned = health.record_gateway_success(table, row, now_ms, wall_ms)
     elif response is not None:
-        turned = health.record_failure(table, row, b"503 " + response.reason, wall_ms)
+        turned = health.record_gateway_failure(table, row, b"503 " + response.reason, wall_ms)
     elif request.cancelled:
         return  # the caller cancelled before the timeout
     else:
         table.increment_counter(row, RESPONSE_TIMEOUTS)
-        turned = health.record_failure(table, row, failure_reason(branch), wall_ms)
+        turned = health.record_gateway_failure(table, row, no_response_reason(branch), wall_ms)
     if response is not None and status == UNAVAILABLE:
         for value in response.named(b"Retry-After"):
             health.suspend_gateway(table, row, health.parse_retry_after(value), wall_ms)
@@ -602,7 +616,7 @@ def _count_gateway_call(
         )
 
 
-def failure_reason(branch: Branch) -> bytes:
+def no_response_reason(branch: Branch) -> bytes:
     """Return the failure reason for a branch that got no response from its gateway."""
     if branch.status != UNAVAILABLE:
         return NO_ANSWER

@@ -35,7 +35,7 @@ class GatewayProber:
         gateway = None if gateways is None else gateways.gateway(name.decode())
         if gateway is None:
             return
-        GatewayProbe(self.worker, gateway.name, call_id).send(gateway)
+        GatewayProbe(self.worker, gateway.name, call_id).send_options_ping(gateway)
 
 
 class GatewayProbe(TimerOwner):
@@ -48,11 +48,11 @@ class GatewayProbe(TimerOwner):
         self.done = False
         self.request: ClientRequest | None = None
 
-    def send(
+    def send_options_ping(
         self, gateway: Gateway, addresses: tuple[Address, ...] = (), address_index: int = 0
     ) -> None:
         """Send an OPTIONS to one of the gateway's addresses and start the timeout."""
-        build = partial(build_options, gateway.uri, self.call_id)
+        build = partial(build_options_ping, gateway.uri, self.call_id)
         name, report = (
             b"%b %d" % (self.call_id, address_index),
             partial(self._on_result, address_index),
@@ -81,20 +81,24 @@ class GatewayProbe(TimerOwner):
         is_alive = status not in (0, UNAVAILABLE)
         # as a call would (RFC 3263 §4.3)
         if not is_alive and address_index + 1 < len(request.addresses):
-            self.send(gateway, request.addresses, address_index + 1)
+            self.send_options_ping(gateway, request.addresses, address_index + 1)
             return
         self.done = True
         now_ms, wall_ms = int(self.worker.now * 1_000), self.worker.wall_ms
         if is_alive:
-            turned = health.record_success(gateways.table, gateway.row, now_ms, wall_ms, True)
+            turned = health.record_gateway_success(
+                gateways.table, gateway.row, now_ms, wall_ms, True
+            )
         else:
             reason = NO_ANSWER if request.client is not None or not status else NO_ADDRESS
-            turned = health.record_failure(gateways.table, gateway.row, reason, wall_ms, True)
+            turned = health.record_gateway_failure(
+                gateways.table, gateway.row, reason, wall_ms, True
+            )
         if turned:
             log_gateway_state(self.worker, gateway)
 
 
-def build_options(uri: bytes, call_id: bytes, method: str, via: bytes, here: bytes) -> bytes:
+def build_options_ping(uri: bytes, call_id: bytes, method: str, via: bytes, here: bytes) -> bytes:
     """Build the OPTIONS request of a health check."""
     return (
         b"%b %b SIP/2.0\r\n%bMax-Forwards: 70\r\nFrom: <sip:probe@%b>;tag=%b\r\nTo: <%b>\r\n"

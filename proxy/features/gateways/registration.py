@@ -56,14 +56,14 @@ class GatewayRegistration(NamedTuple):
     entry: GatewayEntry  # the gateway, including its registrar
 
     @classmethod
-    def read(cls, data: bytes) -> GatewayRegistration:
+    def decode(cls, data: bytes) -> GatewayRegistration:
         """Decode a registration request from the timekeeper."""
         call_id, cseq, name, attempt, *account = orjson.loads(data)
         entry = GatewayEntry(name, **dict(zip(REGISTRATION_FIELDS, account, strict=True)))
         return cls(call_id, cseq, attempt, entry)
 
     @property
-    def message(self) -> bytes:
+    def encoded_message(self) -> bytes:
         """The encoded form in which the timekeeper sends this request to a worker."""
         return orjson.dumps(
             (
@@ -76,7 +76,7 @@ class GatewayRegistration(NamedTuple):
         )
 
     @property
-    def binding(self) -> tuple[str, str, str]:
+    def binding_identity(self) -> tuple[str, str, str]:
         """The registrar, AoR and contact that identify this binding."""
         return self.entry.registrar, self.entry.aor, self.entry.contact
 
@@ -111,7 +111,7 @@ class TrunkRegistration:
                 AUTHENTICATING_UNREGISTER if self.login.challenge_count else UNREGISTERING
             )
         name = f"{self.spec.call_id} {self.cseq}".encode()
-        request = RegisterRequest(self.worker, "REGISTER", name, self.build, ignore_status)
+        request = RegisterRequest(self.worker, "REGISTER", name, self.build_register, ignore_status)
         request.registration = self
         request.addresses, request.address_index = addresses, self.spec.attempt - 1
         request.send_to(self.entry.uri.encode(), self.entry.socket.encode())
@@ -121,7 +121,7 @@ class TrunkRegistration:
         """The CSeq number of the current REGISTER."""
         return self.spec.cseq + self.retries
 
-    def build(self, method: str, via: bytes, here: bytes) -> bytes:
+    def build_register(self, method: str, via: bytes, here: bytes) -> bytes:
         """Build the REGISTER request."""
         entry, call_id = self.entry, self.spec.call_id
         self.contact = entry.contact or f"sip:{aor_user_part(entry.aor)}@{here.decode()}"
@@ -200,7 +200,7 @@ class TrunkRegistration:
         if until:
             gateways.table.write_u64(gateway.row, REGISTERED_UNTIL, until)
             now_ms = int(self.worker.now * 1_000)
-            health.record_success(gateways.table, gateway.row, now_ms, self.worker.wall_ms)
+            health.record_gateway_success(gateways.table, gateway.row, now_ms, self.worker.wall_ms)
 
 
 class RegisterRequest(ClientRequest):
@@ -210,11 +210,11 @@ class RegisterRequest(ClientRequest):
     response: Message | None = None
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """Store the response for `finish`."""
+        """Store the response for `report_final_status`."""
         self.response = response
         super().on_response_received(client, response, now)
 
-    def finish(self, status: int) -> None:
+    def report_final_status(self, status: int) -> None:
         """Pass the final status and response to the registration, at most once."""
         if not self.finished:
             self.finished = True

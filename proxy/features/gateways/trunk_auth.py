@@ -13,7 +13,7 @@ from typing import Any
 from proxy.core.branch import Branch, suppress_challenge
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import increase_cseq
-from proxy.core.fork import Fork, ForkUser
+from proxy.core.fork import Fork, ForkOwner
 from proxy.core.policy_errors import should_log_occurrence
 from proxy.core.relay import Relay
 from proxy.core.targets import target_for_request_uri
@@ -22,8 +22,8 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG
 from proxy.dialog.profiles import GATEWAY
-from proxy.dialog.record import leg_string
-from proxy.dialog.validation import Validity, recipient_target, validate
+from proxy.dialog.record import read_leg_string
+from proxy.dialog.validation import Validity, recipient_contact, validate_in_dialog_request
 from proxy.gateways.gateway import Gateway
 from proxy.registrar.lookup import Target
 from proxy.shm.named_values import NameValuePairs
@@ -84,7 +84,7 @@ class TrunkAuthentication:
         """
         relay, message = self.relay, self.relay.message
         dialog = relay.dialog
-        if dialog is not None and dialog.leg >= 0:
+        if dialog is not None and dialog.callee_leg_offset >= 0:
             return _allocate_retry_cseq(dialog, message.cseq) or message.cseq
         is_last = message.to_tag and message.method == "BYE"
         is_alone = not message.to_tag and message.method not in DIALOG_CREATING_METHODS
@@ -92,10 +92,10 @@ class TrunkAuthentication:
         return message.cseq + self.login.challenge_count * bool(is_last or is_alone or is_followed)
 
 
-class InDialogAuthRetry(ForkUser):
+class InDialogAuthRetry(ForkOwner):
     """Wrapper for a fork's owner that retries a challenged in-dialog request with credentials."""
 
-    def __init__(self, user: ForkUser, login: TrunkAuthentication) -> None:
+    def __init__(self, user: ForkOwner, login: TrunkAuthentication) -> None:
         self.user = user
         self.login = login
 
@@ -121,7 +121,7 @@ class InDialogAuthRetry(ForkUser):
         self.user.on_fork_succeeded(context, now)
 
 
-def retry_with_trunk_auth(gateways: Any, user: ForkUser, context: Fork, now: float) -> bool:
+def retry_with_trunk_auth(gateways: Any, user: ForkOwner, context: Fork, now: float) -> bool:
     """Handle a gateway's challenge to an in-dialog request; False if that does not apply."""
     branch: Branch = context.branches[-1]
     worker, client = context.worker, branch.client
@@ -151,9 +151,11 @@ def retry_with_trunk_auth(gateways: Any, user: ForkUser, context: Fork, now: flo
 def _follows_dialog_route(relay: Relay, target: Target) -> bool:
     """Return True if a request follows its dialog's route, unchanged by policy or caller."""
     dialog = relay.dialog
-    if dialog is None or not recipient_target(dialog):
+    if dialog is None or not recipient_contact(dialog):
         return False
-    validity = validate(dialog, relay.message, target.uri, relay.routes())
+    validity = validate_in_dialog_request(
+        dialog, relay.message, target.uri, relay.get_remaining_routes()
+    )
     usual = target_for_request_uri(relay)
     ways = [(each.received, each.path, each.next_hop) for each in (target, usual)]
     return validity in (Validity.VALID, Validity.BAD_CSEQ) and ways[0] == ways[1]
@@ -180,7 +182,10 @@ def _allocate_retry_cseq(dialog: Dialog, number: int) -> int:
     `number` is the CSeq with which the request was received. Return 0 on failure.
     """
     taken = 0
-    tag, to_caller = leg_string(dialog.payload, dialog.leg, LEG_TAG), not dialog.from_caller
+    tag, to_caller = (
+        read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG),
+        not dialog.from_caller,
+    )
 
     def take(record: DialogRecord) -> bool:
         nonlocal taken

@@ -13,9 +13,9 @@ cdef double HOME_NODE_TIMEOUT_S
 
 
 @cython.locals(phone=Target)
-cpdef list live_bindings(WorkerContext worker, list phones)
+cpdef list filter_reachable_bindings(WorkerContext worker, list phones)
 
-cdef class HomeNodes(Feature):
+cdef class HomeNodeRouter(Feature):
     cdef readonly Signer signer
     cdef readonly bytes own
     cdef readonly dict others
@@ -24,7 +24,7 @@ cdef class HomeNodes(Feature):
     @cython.locals(best=dict, here=list, target=Target, home=bytes, q=int)
     cpdef list select_contacts(self, object request, bytes called, list contacts)
     @cython.locals(home=bytes)
-    cpdef Target target_for_woken(self, Message message, bytes called, Target phone)
+    cpdef Target remote_target_after_push(self, Message message, bytes called, Target phone)
     @cython.locals(target=Target)
     cdef Target _home_target(self, bytes home, int q, object message, bytes called)
     @cython.locals(wanted=bytes)

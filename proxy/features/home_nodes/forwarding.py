@@ -27,7 +27,7 @@ TRACKED_ELSEWHERE = b"0"  # matches no dialog, so in-dialog requests are not tra
 HOME_NODE_TIMEOUT_S = 2.0  # seconds; a live home node sends 100 Trying within 200 ms
 
 
-class HomeNodes(Feature):
+class HomeNodeRouter(Feature):
     """Routing of requests to the cluster node through which a phone has registered.
 
     Only that home node can reach a phone behind NAT or on a connection. `own` is this node's
@@ -68,7 +68,9 @@ class HomeNodes(Feature):
         here.sort(key=_preference)
         return here
 
-    def target_for_woken(self, message: Message, called: bytes, phone: Target) -> Target | None:
+    def remote_target_after_push(
+        self, message: Message, called: bytes, phone: Target
+    ) -> Target | None:
         """Return the target for a phone that re-registered at another node after a push.
 
         The result is None if this node can reach the phone itself.
@@ -100,9 +102,9 @@ class HomeNodes(Feature):
         return self.signer.route_cookie(message.call_id, message.from_tag, b"home:" + home)
 
 
-def live_bindings(worker: WorkerContext, phones: list[Target]) -> list[Target]:
+def filter_reachable_bindings(worker: WorkerContext, phones: list[Target]) -> list[Target]:
     """Return the bindings that are reachable locally, via a home node or by push."""
-    homes = worker.features.get(HomeNodes)
+    homes = worker.features.get(HomeNodeRouter)
     others = {} if homes is None else homes.others
     return [
         phone

@@ -64,9 +64,9 @@ class HttpResult:
 class HttpLookupRequest:
     """An HTTP request for the `lookups` process: GET without a body, else POST."""
 
-    number: int
-    worker: int
-    milliseconds: int
+    lookup_id: int
+    worker_index: int
+    timeout_ms: int
     url: str
     content_type: str = ""
     body: bytes | None = None
@@ -76,7 +76,7 @@ class HttpLookupRequest:
         url, kind = self.url.encode(), self.content_type.encode()
         has_body = self.body is not None
         head = _REQUEST_HEADER.pack(
-            self.number, self.worker, self.milliseconds, len(url), len(kind), has_body
+            self.lookup_id, self.worker_index, self.timeout_ms, len(url), len(kind), has_body
         )
         return head + url + kind + (self.body or b"")
 
@@ -144,7 +144,9 @@ class HttpLookupClient:
             self.last_id, self.worker, max(1, round(seconds * 1_000)), url, content_type, body
         )
         self.counters.add(LOOKUPS, 1)
-        if not self.pendings.begin(lookup, seconds, now) or not self.send(question.encode()):
+        if not self.pendings.start_operation(lookup, seconds, now) or not self.send(
+            question.encode()
+        ):
             self._complete_lookup(lookup, failed_http_result(TOO_MANY))
         else:
             self.pending[self.last_id] = lookup

@@ -112,7 +112,7 @@ class PendingSqlQuery(Pending):
         return answer
 
 
-class SqlQueries:
+class PolicySqlClient:
     """One worker's SQL client for policies; `send_request` sends a request to the storage
     process.
     """
@@ -121,20 +121,22 @@ class SqlQueries:
         self.send_request = send_request
         self.counters = counters
 
-    def query(
+    def start_query(
         self, statement: str, values: dict[str, Value], seconds: float, is_typed: bool = False
     ) -> PendingSqlQuery:
         """Start a read-only query; the returned object completes within `seconds`."""
-        fields = encode_query(statement, values, seconds)
+        fields = encode_sql_query(statement, values, seconds)
         self.counters.add(SQL_QUERIES, 1)
         asked = PendingSqlQuery(self.counters)
         kind = QueryKind.TYPED_QUERY if is_typed else QueryKind.QUERY
         self.send_request(int(kind), fields, asked, seconds)
         return asked
 
-    def change(self, statement: str, values: dict[str, Value], seconds: float) -> PendingSqlChange:
+    def start_write(
+        self, statement: str, values: dict[str, Value], seconds: float
+    ) -> PendingSqlChange:
         """Start an SQL write; the returned object completes within `seconds`."""
-        fields = encode_change(statement, values, seconds)
+        fields = encode_sql_write(statement, values, seconds)
         self.counters.add(SQL_QUERIES, 1)
         asked = PendingSqlChange(self.counters)
         self.send_request(int(QueryKind.CHANGE), fields, asked, seconds)
@@ -152,12 +154,12 @@ def to_sql_result(result: Any) -> SqlResult:
     return SqlResult(rows)
 
 
-def encode_change(statement: str, values: dict[str, Value], seconds: float) -> Fields:
+def encode_sql_write(statement: str, values: dict[str, Value], seconds: float) -> Fields:
     """Validate and encode an INSERT, UPDATE, DELETE or REPLACE statement and its values."""
-    return encode_query(statement, values, seconds, _WRITE_VERBS)
+    return encode_sql_query(statement, values, seconds, _WRITE_VERBS)
 
 
-def encode_query(
+def encode_sql_query(
     statement: str, values: dict[str, Value], seconds: float, verbs: re.Pattern[str] = _READ_VERBS
 ) -> Fields:
     """Validate and encode a statement for the storage process; raise ValueError if invalid."""
@@ -209,7 +211,7 @@ def _encode_value(value: Value) -> bytes | None:
     return kind + text
 
 
-def decode_query(fields: Fields) -> tuple[float, str, dict[str, Value]]:
+def decode_sql_query(fields: Fields) -> tuple[float, str, dict[str, Value]]:
     """Decode a query into (timeout in seconds, statement, values), or raise ValueError."""
     if len(fields) < 2 or len(fields) % 2 or fields[0] is None or fields[1] is None:
         raise ValueError("truncated query")

@@ -18,7 +18,7 @@ from proxy.errors import BadMessage
 from proxy.features.media.anchoring import SDP_METHODS, MediaAnchor, load_media_session
 from proxy.features.media.profiles import WEBSOCKET_TRANSPORTS
 from proxy.features.media.session import MediaSession
-from proxy.features.media.stateless_sdp import media_handler_for
+from proxy.features.media.stateless_sdp import get_sdp_rewriter
 from proxy.features.topology_hiding.responses import unhide_response
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS
 from proxy.sip.address import Address
@@ -27,7 +27,7 @@ from proxy.sip.message import Message
 
 def create_anchored_fork(relay: Relay, dialog: Dialog) -> Fork:
     """Create the fork for a request of an anchored call; a plain one if it needs no relay."""
-    media = media_handler_for(relay.worker, dialog)
+    media = get_sdp_rewriter(relay.worker, dialog)
     if media is None or relay.message.method not in SDP_METHODS:
         return Fork.__new__(Fork)
     made = AnchoredFork.__new__(AnchoredFork)
@@ -88,7 +88,7 @@ class AnchoredFork(Fork):
         ):
             return b""
         attempt = branch.attempt + MAX_RESOLVED_TARGETS * self.count_earlier_attempts(branch)
-        return self.relay.branch(branch.target, attempt)
+        return self.relay.make_via_branch(branch.target, attempt)
 
     def _on_offer_rewritten(self, name: bytes, offer: Message | None) -> None:
         """Send the branches that waited for a rewritten offer; with None, fail them with 503."""

@@ -19,12 +19,12 @@ from proxy.features.media.profiles import (
     NO_ENDPOINT_LEARNING,
     callee_codec_options,
     caller_codec_options,
-    profile_options,
+    media_profile_options,
 )
 from proxy.features.media.quality import (
     QualityStats,
-    add_stored_packets,
-    merge_quality,
+    add_earlier_packet_counts,
+    merge_quality_stats,
     parse_relay_quality,
 )
 from proxy.features.media.relays import MediaRelayClient, NgResponse, ignore_response
@@ -45,9 +45,9 @@ MAX_RELAY_ATTEMPTS: Final = 3  # attempts if there is no other relay, because it
 SDP_METHODS: Final = ("INVITE", "UPDATE", "PRACK", "ACK")
 
 
-def is_anchored(dialog: Dialog) -> bool:
+def is_media_anchored(dialog: Dialog) -> bool:
     """Return True if a call's media is anchored at a media relay."""
-    return get_u32(dialog.payload, AT_FLAGS) & MEDIA != 0
+    return get_u32(dialog.encoded_record, AT_FLAGS) & MEDIA != 0
 
 
 class MediaAnchor:
@@ -86,7 +86,7 @@ class MediaAnchor:
         `is_exact`, the relay uses the SDP's address and does not learn another from incoming RTP.
         """
         current = self.reopen_dialog(dialog)
-        if current is None or not is_anchored(current):
+        if current is None or not is_media_anchored(current):
             return False
         session = load_media_session(current)
         text = extract_sdp(message)
@@ -97,7 +97,7 @@ class MediaAnchor:
             callback(with_sdp(message, known))
         else:
             what = (message, text, callback, receiver, branch, is_exact)
-            SdpRewrite(self, current, *what).begin(session)
+            SdpRewrite(self, current, *what).send_sdp_to_relay(session)
         return True
 
     def _on_message_without_sdp(
@@ -137,7 +137,7 @@ class MediaAnchor:
             current is None
             or session.offerer != by
             or not session.before
-            or not session.has_sdp_of(to)
+            or not session.has_sdp_for_tags(to)
         ):
             return
         before, session.before, session.answerer = session.before, b"", to
@@ -145,7 +145,7 @@ class MediaAnchor:
         name = relay_call_id(current, session.number)
         if session.former:
             self.engines.deferred_deletes.append((session.engine, name))
-            session.revert_move()
+            session.revert_to_previous_relay()
         else:
             answer = _answer_command(name, by, to, session.sides[to].received)
             ask = partial(self.engines.send_command, session.engine, answer, ignore_response)
@@ -157,10 +157,10 @@ class MediaAnchor:
     def release_old_session(self, dialog: Dialog, engine: str, name: bytes) -> None:
         """Delete a call's session on its previous media relay after the call has moved."""
         done = partial(self._on_old_session_deleted, dialog, engine, name)
-        if self.engines.is_down(engine):
+        if self.engines.is_relay_down(engine):
             done(None)
         else:
-            self.engines.release(engine, name, done, caller_tag_of(dialog))
+            self.engines.delete_session(engine, name, done, dialog_caller_tag(dialog))
 
     def _on_old_session_deleted(
         self, dialog: Dialog, engine: str, name: bytes, answer: NgResponse | None
@@ -172,22 +172,22 @@ class MediaAnchor:
         elif current is not None:
             current.edit_record(
                 partial(
-                    add_relay_quality, found=parse_relay_quality(answer, caller_tag_of(current))
+                    add_relay_quality, found=parse_relay_quality(answer, dialog_caller_tag(current))
                 )
             )
 
-    def release(self, dialog: Dialog) -> None:
+    def release_relay_sessions(self, dialog: Dialog) -> None:
         """Delete an ended call's media relay sessions; this is idempotent."""
         session = load_media_session(dialog)
         name = relay_call_id(dialog, session.number)
         if not session.engine:
             self.on_session_deleted(dialog, name, {})
-        elif name not in self.pending_deletes and not self.engines.is_down(session.engine):
+        elif name not in self.pending_deletes and not self.engines.is_relay_down(session.engine):
             self.pending_deletes.add(name)
             done = partial(self.on_session_deleted, dialog, name)
-            self.engines.release(session.engine, name, done, caller_tag_of(dialog))
+            self.engines.delete_session(session.engine, name, done, dialog_caller_tag(dialog))
             if session.former:
-                session.revert_move()
+                session.revert_to_previous_relay()
                 self.release_old_session(
                     dialog, session.engine, relay_call_id(dialog, session.number)
                 )
@@ -199,8 +199,8 @@ class MediaAnchor:
         if current is None or answer is None or current.is_live:
             return
         record = current.record()
-        found = add_stored_packets(
-            record.media_stats, parse_relay_quality(answer, caller_tag_of(current))
+        found = add_earlier_packet_counts(
+            record.media_stats, parse_relay_quality(answer, dialog_caller_tag(current))
         )
         silent = [side for side, heard in found.items() if not heard["packets"]]
         if silent and record.answered_ms:
@@ -239,22 +239,22 @@ class SdpRewrite:
         self.selection: GatewaySelector | None = None  # relays left to fail over to
         self.modifies_session = False  # True for a new offer in an established session
 
-    def begin(self, session: MediaSession) -> None:
+    def send_sdp_to_relay(self, session: MediaSession) -> None:
         """Send the SDP to the call's media relay, selecting one if it has none or it is down."""
         engines = self.anchoring.engines
         self.engine = session.engine
-        self.modifies_session = session.has_sdp_of(
+        self.modifies_session = session.has_sdp_for_tags(
             *sender_receiver_tags(self.message)
-        ) and not session.is_answer(self.message)
+        ) and not session.carries_sdp_answer(self.message)
         if self.modifies_session or not session.engine:
             name = relay_call_id(self.dialog, session.number)
             self.selection = engines.select_relays(name, session.relay_set)
         if not session.engine and not self._select_next_relay(session):
             self._fail()
             return
-        if self.modifies_session and engines.is_down(session.engine):
+        if self.modifies_session and engines.is_relay_down(session.engine):
             self._select_next_relay(session)
-        elif self.modifies_session and session.would_lose_keys(self.message, self.sdp):
+        elif self.modifies_session and session.would_lose_srtp_keys(self.message, self.sdp):
             self._assign_relay(session.engine, session)
         self.send_command(session)
 
@@ -290,20 +290,20 @@ class SdpRewrite:
     def _build_command(self, session: MediaSession) -> dict[str, BencodeValue]:
         """Build the ng command. An offer has all options, because the relay may have restarted."""
         by, to = sender_receiver_tags(self.message)
-        caller = caller_tag_of(self.dialog)
+        caller = dialog_caller_tag(self.dialog)
         name = relay_call_id(self.dialog, session.number)
         profile = session.caller if to == caller else session.callee
         transport = self.receiver.transport if self.receiver else UDP
-        asked = profile_options(profile, transport, self.sdp) | (
+        asked = media_profile_options(profile, transport, self.sdp) | (
             NO_ENDPOINT_LEARNING if self.is_exact else {}
         )
-        if session.is_answer(self.message):
+        if session.carries_sdp_answer(self.message):
             asked = asked | _answer_command(name, to, by, self.sdp)
             if self.message.branch in session.branches.split():
                 asked["via-branch"] = self.message.branch
             return asked
         asked = asked | _offer_command(name, by, to, self.sdp)
-        family = session.family_of(to, self.receiver)
+        family = session.media_address_family(to, self.receiver)
         if family:
             asked["address-family"] = family
         if self.branch:
@@ -313,7 +313,7 @@ class SdpRewrite:
             asked["direction"] = networks if by == caller else networks[::-1]
         if session.codecs and to != caller:
             asked |= callee_codec_options(session.codecs)
-        elif session.codecs and session.has_sdp_of(to):
+        elif session.codecs and session.has_sdp_for_tags(to):
             asked |= caller_codec_options(session.codecs, session.sides[to].received)
         if session.records:
             asked["record-call"] = session.records
@@ -347,7 +347,7 @@ class SdpRewrite:
         elif answer is not None or self.attempts >= MAX_RELAY_ATTEMPTS:
             if self.modifies_session and not is_home:
                 engines.deferred_deletes.append(asked)
-                session.revert_move()
+                session.revert_to_previous_relay()
                 _store_media_session(self.dialog, session)
             return False
         self.send_command(session)
@@ -416,14 +416,14 @@ def _sdp_command(command: str, name: bytes, offerer: bytes, text: bytes) -> dict
 # -- state in the dialog record -------------------------------------------------------------------
 
 
-def caller_tag_of(dialog: Dialog) -> bytes:
+def dialog_caller_tag(dialog: Dialog) -> bytes:
     """Return the caller's tag from a dialog's key."""
     return dialog.key.split(b"\0", 2)[1]
 
 
 def load_media_session(dialog: Dialog) -> MediaSession:
     """Decode the media session stored in a dialog's record."""
-    return MediaSession.decode(dialog.record().media)
+    return MediaSession.decode(dialog.record().media_relay_state)
 
 
 def _store_media_session(dialog: Dialog, session: MediaSession) -> None:
@@ -433,7 +433,7 @@ def _store_media_session(dialog: Dialog, session: MediaSession) -> None:
 
 def _write_media_session(record: DialogRecord, session: MediaSession, flag: int) -> bool:
     """Write a media session into a dialog record and set `flag`."""
-    record.media = session.encode()
+    record.media_relay_state = session.encode()
     record.flags |= flag
     return True
 
@@ -442,14 +442,17 @@ def add_relay_quality(record: DialogRecord, found: QualityStats) -> bool:
     """Add a media relay's call quality statistics to the record of a live call."""
     if not found or record.flags & CDR_STARTED:
         return False
-    record.media_stats = merge_quality(
-        record.media_stats, add_stored_packets(record.media_stats, found)
+    record.media_stats = merge_quality_stats(
+        record.media_stats, add_earlier_packet_counts(record.media_stats, found)
     )
     return True
 
 
 def _clear_media_session(record: DialogRecord, found: QualityStats) -> bool:
     """Clear a record's media session and store the final call quality `found`."""
-    record.media, record.media_stats = b"", merge_quality(record.media_stats, found)
+    record.media_relay_state, record.media_stats = (
+        b"",
+        merge_quality_stats(record.media_stats, found),
+    )
     record.flags &= ~MEDIA
     return True

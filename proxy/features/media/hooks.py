@@ -32,10 +32,12 @@ class MediaHooks(Feature):
         dialog = relay.dialog
         if dialog is None:
             return None
-        if get_u32(dialog.payload, AT_FLAGS) & MEDIA:
+        if get_u32(dialog.encoded_record, AT_FLAGS) & MEDIA:
             return create_anchored_fork(relay, dialog)
         message = relay.message
-        if dialog.leg >= 0 and (relay.invite or message.body_end > message.body_start):
+        if dialog.callee_leg_offset >= 0 and (
+            relay.invite or message.body_end > message.body_start
+        ):
             return create_anchored_fork(relay, dialog)
         return None
 

@@ -54,7 +54,7 @@ def caller_codec_options(codecs: str, caller_sdp: bytes) -> dict[str, BencodeVal
     return {} if is_understood else {"codec": {"transcode": known[:1]}}
 
 
-def profile_options(profile: str, transport: int, text: bytes) -> dict[str, BencodeValue]:
+def media_profile_options(profile: str, transport: int, text: bytes) -> dict[str, BencodeValue]:
     """Return the relay options for an SDP's receiver, by its profile or else its transport.
 
     Only browsers use SIP over WebSocket, and only they need the WebRTC options.

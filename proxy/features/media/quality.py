@@ -59,16 +59,16 @@ def _rtcp_averages(report: Any) -> QualityStats:
     return found
 
 
-def add_stored_packets(stored: bytes, found: QualityStats) -> QualityStats:
+def add_earlier_packet_counts(stored: bytes, found: QualityStats) -> QualityStats:
     """Return a relay's statistics with the packet counts stored from earlier relays added."""
-    known = decode_quality(stored)
+    known = decode_quality_stats(stored)
     return {
         side: {**said, "packets": said["packets"] + known.get(side, {}).get("packets", 0)}
         for side, said in found.items()
     }
 
 
-def decode_quality(stored: bytes) -> QualityStats:
+def decode_quality_stats(stored: bytes) -> QualityStats:
     """Decode the call quality statistics stored in a dialog record."""
     with suppress(orjson.JSONDecodeError):  # a cluster peer may have sent invalid data
         found: QualityStats = orjson.loads(stored or b"{}")
@@ -76,9 +76,9 @@ def decode_quality(stored: bytes) -> QualityStats:
     return {}
 
 
-def merge_quality(stored: bytes, found: QualityStats) -> bytes:
+def merge_quality_stats(stored: bytes, found: QualityStats) -> bytes:
     """Merge new statistics into the stored JSON and return the result."""
-    known = decode_quality(stored)
+    known = decode_quality_stats(stored)
     for name, said in found.items():
         known[name] = known.get(name, {}) | said if isinstance(said, dict) else said
     return orjson.dumps(known) if known else b""

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final
 from proxy.core.signing.signer import Signer
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import CDR_STARTED
-from proxy.dialog.record import dialog_key, find_leg
+from proxy.dialog.record import dialog_key, find_leg_offset
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.blf.subscribe import event_package, requested_expires
-from proxy.features.media.quality import QualityStats, merge_quality
+from proxy.features.media.quality import QualityStats, merge_quality_stats
 from proxy.features.topology_hiding.b2bua_tags import internal_tag
 from proxy.features.topology_hiding.call_ids import internal_call_id
 from proxy.sip.message import Message
@@ -54,7 +54,7 @@ def _store_quality_report(tracker: DialogTracker, signer: Signer, message: Messa
     one, other = (internal_tag(signer, tag) for tag in named.groups()[1:])
     for caller, callee in ((other, one), (one, other)):  # some phones swap the tags
         dialog = tracker.get_dialog(dialog_key(call_id, caller))
-        if dialog is not None and find_leg(dialog.payload, callee) >= 0:
+        if dialog is not None and find_leg_offset(dialog.encoded_record, callee) >= 0:
             dialog.edit_record(
                 partial(
                     _add_reported_quality, reporter=_uri_user_part(message.from_uri), found=found
@@ -79,7 +79,7 @@ def _add_reported_quality(record: DialogRecord, reporter: bytes, found: QualityS
     if record.flags & CDR_STARTED:
         return False
     heard = "callee" if _uri_user_part(record.from_uri) == reporter else "caller"
-    record.media_stats = merge_quality(record.media_stats, {heard: found})
+    record.media_stats = merge_quality_stats(record.media_stats, {heard: found})
     return True
 
 

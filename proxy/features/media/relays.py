@@ -129,7 +129,7 @@ class MediaRelayClient:
         question = self.pending.pop(cookie, None)
         if question is None:
             return
-        self.set_health(question.engine, False)
+        self.set_relay_health(question.engine, False)
         answer = parse_ng_response(body)
         if answer.get(b"result") == b"error" and not question.may_fail:
             self.worker.counters.add(MEDIA_ERRORS, 1)
@@ -143,24 +143,24 @@ class MediaRelayClient:
         """Fail a command that has timed out, and mark its relay as down."""
         del self.pending[question.cookie]
         self.worker.counters.add(MEDIA_SILENCES, 1)
-        self.set_health(question.engine, True)
+        self.set_relay_health(question.engine, True)
         question.callback(None)
 
-    def set_health(self, engine: str, down: bool) -> None:
+    def set_relay_health(self, engine: str, down: bool) -> None:
         """Publish a relay's up or down state to all workers, and log a change."""
         member = self.members.get(engine)
         if member is None or self.table.read_u32(member.row, DOWN) == down:
             return
-        if health.set_health(self.table, member.row, down, b"silent", self.worker.wall_ms):
+        if health.set_gateway_health(self.table, member.row, down, b"silent", self.worker.wall_ms):
             event = "media relay is down" if down else "media relay is up again"
             self.worker.log.warning(event, engine=engine)
 
-    def is_down(self, engine: str) -> bool:
+    def is_relay_down(self, engine: str) -> bool:
         """Return True if a media relay is marked as down."""
         member = self.members.get(engine)
         return member is not None and self.table.read_u32(member.row, DOWN) != 0
 
-    def release(self, engine: str, call: bytes, done: NgCallback, tag: bytes = b"") -> None:
+    def delete_session(self, engine: str, call: bytes, done: NgCallback, tag: bytes = b"") -> None:
         """Delete a call's session on a relay; with a party's `tag`, statistics are returned."""
         command: dict[str, BencodeValue] = {"command": "delete", "call-id": call}
         if tag:
@@ -174,14 +174,14 @@ class MediaRelayClient:
         relays.
         """
         for name in self.members:
-            if self.is_down(name):
+            if self.is_relay_down(name):
                 self.send_command(name, {"command": "ping"}, ignore_response)
         for _ in range(min(len(self.deferred_deletes), MAX_DELETES_PER_TICK)):
             engine, call = self.deferred_deletes.popleft()
-            if self.is_down(engine):
+            if self.is_relay_down(engine):
                 self.deferred_deletes.append((engine, call))
             else:
-                self.release(engine, call, ignore_response)
+                self.delete_session(engine, call, ignore_response)
 
 
 def parse_ng_response(body: bytes) -> NgResponse:

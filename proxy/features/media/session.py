@@ -95,11 +95,11 @@ class MediaSession:
         """The number of the relay set that this call may use."""
         return int(self.group) if self.group.isdecimal() else 0
 
-    def has_sdp_of(self, *tags: bytes) -> bool:
+    def has_sdp_for_tags(self, *tags: bytes) -> bool:
         """Return True if an SDP is stored for each of the tags."""
         return all(tag in self.sides for tag in tags)
 
-    def family_of(self, tag: bytes, receiver: Address | None) -> str:
+    def media_address_family(self, tag: bytes, receiver: Address | None) -> str:
         """Return "IP4" or "IP6" for a party's media, from its SDP or else its signalling
         address.
         """
@@ -108,7 +108,7 @@ class MediaSession:
             return found[1].decode()
         return "" if receiver is None else "IP6" if receiver.is_v6 else "IP4"
 
-    def would_lose_keys(self, message: Message, text: bytes) -> bool:
+    def would_lose_srtp_keys(self, message: Message, text: bytes) -> bool:
         """Return True if this T.38 offer would make the relay drop the receiver's SRTP keys.
 
         The phone keeps using those keys if the offer is rejected.
@@ -122,12 +122,12 @@ class MediaSession:
         self.former = self.former or f"{self.engine} {self.number}"
         self.engine, self.number = engine, str(number)
 
-    def revert_move(self) -> None:
+    def revert_to_previous_relay(self) -> None:
         """Switch back to the previous relay session after an offer has failed."""
         self.engine, _, self.number = self.former.partition(" ")
         self.former = ""
 
-    def is_answer(self, message: Message) -> bool:
+    def carries_sdp_answer(self, message: Message) -> bool:
         """Return True if a message's SDP is the answer to the other party's offer."""
         by, to = sender_receiver_tags(message)
         if self.offerer != to or not to:
@@ -142,18 +142,18 @@ class MediaSession:
         side = self.sides.get(by)
         if side is None or self.answerer != by or side.received != text:
             return b""
-        return side.sent if self.is_answer(message) else b""
+        return side.sent if self.carries_sdp_answer(message) else b""
 
     def record_sdp(self, message: Message, received: bytes, sent: bytes) -> None:
         """Update the offer/answer state with an SDP as `received` and as rewritten (`sent`)."""
         by, to = sender_receiver_tags(message)
-        if self.is_answer(message):
+        if self.carries_sdp_answer(message):
             self.answerer = by
             self.before = b""
             if message.status >= 200:  # drop the other early dialogs
                 self.sides = {tag: self.sides[tag] for tag in (by, to) if tag in self.sides}
         else:
-            crosses = self.offerer == to and self.before != b"" and self.has_sdp_of(by, to)
+            crosses = self.offerer == to and self.before != b"" and self.has_sdp_for_tags(by, to)
             if crosses:  # glare: both offers will be rejected (RFC 3261 §14.2)
                 self.sides[to].received = self.before
             if crosses or (self.answerer and by in self.sides):

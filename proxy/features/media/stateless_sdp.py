@@ -29,7 +29,7 @@ def rewrite_stateless_sdp(
     if (media is None and not message.body) or message.method not in SDP_METHODS:
         return False
     dialog = _find_message_dialog(worker, message)
-    media = None if dialog is None else media_handler_for(worker, dialog)
+    media = None if dialog is None else get_sdp_rewriter(worker, dialog)
     if dialog is None or media is None:
         return False
     if message.status >= 300:
@@ -40,10 +40,10 @@ def rewrite_stateless_sdp(
     )
 
 
-def media_handler_for(worker: WorkerContext, dialog: Dialog) -> MediaAnchor | None:
+def get_sdp_rewriter(worker: WorkerContext, dialog: Dialog) -> MediaAnchor | None:
     """Return the object that rewrites a call's SDP; for bridged calls it covers both relays."""
     calls = worker.features.get(CallTracker)
-    if calls is None or calls.bridges is None or dialog.leg < 0:
+    if calls is None or calls.bridges is None or dialog.callee_leg_offset < 0:
         return worker.features.get(MediaAnchor)
     handler: MediaAnchor | None = calls.bridges.sdp_handler(dialog, calls.stores_sdp)
     return handler

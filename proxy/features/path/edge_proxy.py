@@ -24,7 +24,7 @@ from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
 from proxy.core.relay import Relay
 from proxy.core.signing.flow_token import flow_token, flow_token_address
-from proxy.core.targets import update_closed_flow
+from proxy.core.targets import retarget_if_flow_closed
 from proxy.errors import BadMessage, RequestRejected
 from proxy.features.path.granted_bindings import register_as_granted, unrestricted_registrar
 from proxy.registrar.layout import BINDING_URI
@@ -89,14 +89,14 @@ class EdgeProxy(Feature):
         target = _target_from_token(relay)
         if target.received == relay.source.uri_target:
             return None  # the phone itself uses the Path as its route (RFC 5626 §5.3)
-        if relay.routes():
-            return _target_behind_proxy(target, relay.routes()[0])
+        if relay.get_remaining_routes():
+            return _target_behind_proxy(target, relay.get_remaining_routes()[0])
         if not target.received:
-            if relay.worker.identity.is_ours(parse_uri(target.uri)):
+            if relay.worker.identity.is_local_uri(parse_uri(target.uri)):
                 raise RequestRejected("Flow Failed", FLOW_FAILED)
             return None
         target.methods = ALL_METHODS  # like a local contact, so a large request does not try TCP
-        update_closed_flow(relay, target)
+        retarget_if_flow_closed(relay, target)
         if not is_reachable(relay.worker, target):
             raise RequestRejected("Flow Failed", FLOW_FAILED)
         return target

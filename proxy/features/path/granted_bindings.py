@@ -10,7 +10,7 @@ from typing import Final
 
 from proxy.errors import BadMessage
 from proxy.limits.bounds import MAX_EXPIRES_SECONDS
-from proxy.registrar.registration import reg_id_of
+from proxy.registrar.registration import contact_reg_id
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import Registrar
 from proxy.sip.header_ids import (
@@ -111,7 +111,7 @@ def _contact_with_expiry(contact: ContactValue, seconds: int) -> bytes:
     value = b"<%b>" % contact.uri
     if contact.instance:
         value += b';+sip.instance="%b"' % contact.instance
-    if reg_id_of(contact):
+    if contact_reg_id(contact):
         value += b";reg-id=%d" % contact.reg_id
     if contact.q >= 0:
         value += b";q=%d.%03d" % divmod(contact.q, 1_000)

@@ -26,8 +26,8 @@ from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import hiding_state_of_leg
 from proxy.features.auth.sender import authenticate, needs_authentication
-from proxy.features.toll_fraud.destinations import is_trusted
-from proxy.features.toll_fraud.protected import host_in
+from proxy.features.toll_fraud.destinations import is_trusted_source
+from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.features.topology_hiding.b2bua_tags import external_dialog_ref
 from proxy.features.uac.dialog_requests import find_initial_invites
 from proxy.registrar.layout import REFERRED
@@ -57,8 +57,10 @@ async def pick_up(request: ProxyRequest, user: bytes, strangers: bool) -> bool:
     domains = worker.registrar.rules.domains
     calls = UserCalls(worker.dialogs.store.table, worker.registrar.table, domains)
     await _scan_early_dialogs(request, calls, worker.dialogs.store.table)
-    aor = domains.aor(parse_uri(uri_with(request.uri, user, None, None)))
-    found = next(iter(calls.calls_of(aor, calls.registered_phones(aor, worker.wall))), None)
+    aor = domains.aor_key_for_uri(parse_uri(uri_with(request.uri, user, None, None)))
+    found = next(
+        iter(calls.find_calls_of_user(aor, calls.registered_phones(aor, worker.wall))), None
+    )
     if found is None or found.leg is None or not found.is_ringing:
         return False
     call, caller = found.call, found.call.caller
@@ -97,7 +99,7 @@ def _may_pick_up(request: ProxyRequest, pickup_user: User | None) -> bool:
     if pickup_user is None or request.is_from_colleague:
         return request.is_from_colleague
     domains = request.worker.registrar.rules.domains
-    home = domains.local_domain_of(request.uri.host) or b""
+    home = domains.local_domain_for_host(request.uri.host) or b""
     return is_same_tenant(request.worker, parse_uri(b"sip:" + pickup_user.aor), home)
 
 
@@ -138,8 +140,11 @@ async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user
     replacing = REPLACES_HEADERS % (message.call_id, message.from_tag, tag)
     contact = remote_target(message)
     reached = caller_real_address(message, request.source)
-    if not reached and is_trusted(worker, request.source):  # a PBX may be called at its address
-        reached = request.source.uri_target if host_in(contact) == request.source.host else b""
+    # a PBX may be called at its address
+    if not reached and is_trusted_source(worker, request.source):
+        reached = (
+            request.source.uri_target if canonical_uri_host(contact) == request.source.host else b""
+        )
     await request.pause(PAUSE_S)  # the phone must have its early dialog before it is replaced
     # The message is routed to the call's worker by Call-ID, like a datagram (R3).
     socket = worker.identity.listeners[request.listener].uri_target

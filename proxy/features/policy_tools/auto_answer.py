@@ -21,10 +21,10 @@ def remove_auto_answer(changes: HeaderChanges) -> int:
     removed = sum(changes.remove(name) for name in AUTO_ANSWER_HEADERS)
     edits = dict(changes.edits)
     for name in HINT_HEADERS:
-        for index in changes.message.lines_named(name):
+        for index in changes.message.header_indexes_by_name(name):
             values = split_commas(edits.get(index, changes.message.value(index)) or b"")
             kept = [value for value in values if not AUTO_ANSWER_PATTERN.search(value)]
             if len(kept) < len(values):
-                changes.edit(index, b", ".join(kept) or None)
+                changes.set_line_value(index, b", ".join(kept) or None)
                 removed += 1
     return removed

@@ -53,18 +53,18 @@ class DialplanRule(NamedTuple):
     """One `dialplan` row; of two matching rules, the one with the lower `rank` wins."""
 
     rank: tuple[int, int]
-    match: str
-    pattern: re.Pattern[str] | None  # None: the number must equal `match`
+    match_expression: str
+    pattern: re.Pattern[str] | None  # None: the number must equal `match_expression`
     is_case_sensitive: bool
-    subst: re.Pattern[str] | None
+    substitution_pattern: re.Pattern[str] | None
     replacement: str
     attrs: str
 
     def apply(self, number: str) -> Translation | None:
-        """Return the translated number, or None if `subst` does not match it."""
+        """Return the translated number, or None if `substitution_pattern` does not match it."""
         made = self.replacement or number
-        if self.subst is not None and self.replacement:
-            found = self.subst.search(number)
+        if self.substitution_pattern is not None and self.replacement:
+            found = self.substitution_pattern.search(number)
             if found is None:
                 return None
             made = _GROUP.sub(lambda group: found[int(group[1])] or "", made)
@@ -85,9 +85,9 @@ class DialplanRuleSet:
         if rule.pattern is not None:
             self.patterns.append(rule)
             return
-        rules, text = self.exact_rules, rule.match
+        rules, text = self.exact_rules, rule.match_expression
         if not rule.is_case_sensitive:
-            rules, text = self.caseless_rules, rule.match.lower()
+            rules, text = self.caseless_rules, rule.match_expression.lower()
         rules[text] = min(rule, rules.get(text, rule))
 
     def find_rule(self, number: str) -> DialplanRule | None:
@@ -107,12 +107,12 @@ class Dialplan:
         self.errors: list[str] = []  # error messages for the first invalid rows
         self._plans: dict[int, DialplanRuleSet] = {}
 
-    def replace(self, rows: Iterable[Row]) -> None:
+    def replace_rules(self, rows: Iterable[Row]) -> None:
         """Replace all rules with `rows` (in COLUMNS order), counting and skipping invalid rows."""
-        for _ in self.replace_in_steps(rows):
+        for _ in self.replace_rules_in_steps(rows):
             pass
 
-    def replace_in_steps(self, rows: Iterable[Row]) -> Iterator[None]:
+    def replace_rules_in_steps(self, rows: Iterable[Row]) -> Iterator[None]:
         """Replace all rules incrementally; the old rules apply until the last step."""
         plans: dict[int, DialplanRuleSet] = {}
         bad = 0

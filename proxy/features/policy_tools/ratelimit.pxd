@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.shm.pipes cimport PipeTable
+from proxy.shm.pipes cimport RateLimitTable
 from proxy.shm.process_table cimport Counters
 
 cdef int PIPE_REFUSALS, PIPES_FULL, _ADMITTED, _TABLE_FULL
@@ -8,10 +8,10 @@ cdef int PIPE_REFUSALS, PIPES_FULL, _ADMITTED, _TABLE_FULL
 
 @cython.final
 cdef class Ratelimit:
-    cdef readonly PipeTable pipes
+    cdef readonly RateLimitTable pipes
     cdef readonly Counters counters
     cdef dict _declared
     cdef readonly int _default
 
     @cython.locals(chosen=int, verdict=int, key=bytes)
-    cpdef bint check(self, str name, object limit, str algorithm, double now) except *
+    cpdef bint admit_request(self, str name, object limit, str algorithm, double now) except *

@@ -6,14 +6,14 @@ from typing import NamedTuple
 
 from proxy.limits import algorithms, bounds
 from proxy.limits.counters import PIPE_REFUSALS, PIPES_FULL
-from proxy.shm.pipes import PipeTable
+from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import Counters
 
 _ADMITTED = 1
 _TABLE_FULL = 2
 
 
-class PipeConfig(NamedTuple):
+class RateLimitPipeConfig(NamedTuple):
     """The configured limit and algorithm of a rate limit pipe."""
 
     limit: int
@@ -25,17 +25,19 @@ class Ratelimit:
 
     def __init__(
         self,
-        pipes: PipeTable,
-        declared: dict[str, PipeConfig],
+        pipes: RateLimitTable,
+        declared: dict[str, RateLimitPipeConfig],
         default_algorithm: str,
         counters: Counters,
     ) -> None:
         self.pipes = pipes
         self.counters = counters
         self._declared = declared
-        self._default = algorithms.algorithm_id(default_algorithm)
+        self._default = algorithms.rate_limit_algorithm_id(default_algorithm)
 
-    def check(self, name: str, limit: int | None, algorithm: str | None, now: float) -> bool:
+    def admit_request(
+        self, name: str, limit: int | None, algorithm: str | None, now: float
+    ) -> bool:
         """Return True if a pipe admits one more request; raise ValueError if it has no limit."""
         chosen = self._default
         declared = self._declared.get(name)
@@ -48,9 +50,9 @@ class Ratelimit:
         if not 0 <= limit <= bounds.MAX_PIPE_LIMIT:
             raise ValueError(f"limit must be 0 to {bounds.MAX_PIPE_LIMIT}, not {limit}")
         if algorithm is not None:
-            chosen = algorithms.algorithm_id(algorithm)
+            chosen = algorithms.rate_limit_algorithm_id(algorithm)
         key = name.encode("utf-8", "surrogateescape")  # the name may come from non-UTF-8 bytes
-        verdict = self.pipes.check(key, limit, chosen, int(now * 1000))
+        verdict = self.pipes.check_request(key, limit, chosen, int(now * 1000))
         if verdict == _ADMITTED:
             return True
         self.counters.add(PIPES_FULL if verdict == _TABLE_FULL else PIPE_REFUSALS, 1)

@@ -15,7 +15,7 @@ class BanList(Protocol):
     def ban(self, address: str, seconds: float) -> bool:
         """Make all nodes drop an address's traffic for `seconds`; False if it is trusted."""
 
-    def note_wrong_password(self, address: str) -> None:
+    def count_wrong_password(self, address: str) -> None:
         """Count a wrong password from an address, and ban it after too many."""
 
 

@@ -22,7 +22,7 @@ from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
 from proxy.core.privacy import is_anonymous_uri, withholds_identity
 from proxy.errors import ShmError
-from proxy.features.home_nodes.forwarding import HomeNodes
+from proxy.features.home_nodes.forwarding import HomeNodeRouter
 from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookupClient, HttpResult
 from proxy.features.stored_requests.request_store import RequestStore, stored_request_key
 from proxy.limits import counters as ids
@@ -54,7 +54,7 @@ UNKNOWN_TOKEN: Final = 410
 MAX_CALLER_CHARS: Final = 256  # limit on caller URI and name; APNs allows 4,096 bytes in all
 
 
-class PushWait(TimerOwner):
+class BranchAwaitingPush(TimerOwner):
     """A branch of a fork that may have to wait until a push notification wakes its phone.
 
     `key` identifies the request as stored for crash recovery. It is empty until the push is sent.
@@ -116,7 +116,7 @@ class PushNotifier(Feature):
         request, sleeper = context.relay.message, branch.target.sleeper
         if sleeper is None or not self.can_wake(request.method):
             return False
-        one = PushWait(self, branch, sleeper, request, now)
+        one = BranchAwaitingPush(self, branch, sleeper, request, now)
         is_awake = not sleeper.is_unreachable and is_reachable(self.worker, branch.target)
         if not is_awake and not self._store_and_push(one, now):
             self._close_waiting_branch(one, now)
@@ -146,7 +146,7 @@ class PushNotifier(Feature):
         context.open_branches += 1
         context.start_branch(target, branch.breadth, now)
 
-    def _store_and_push(self, one: PushWait, now: float) -> bool:
+    def _store_and_push(self, one: BranchAwaitingPush, now: float) -> bool:
         """Store the request and send the push; return False if it cannot be stored."""
         relay, now_s = cast("Fork", one.branch.context).relay, self.worker.wall
         push = self.worker.registrar.rules.push
@@ -163,13 +163,13 @@ class PushNotifier(Feature):
             self._send_push(one, PUSH_EVENTS[one.request.method])
         return True
 
-    def _send_push(self, one: PushWait, event: str) -> None:
+    def _send_push(self, one: BranchAwaitingPush, event: str) -> None:
         """Send a push notification for `event` without waiting for the result."""
         worker = self.worker
         if HttpLookupClient not in worker.features:
             return
         call_id = one.request.call_id.decode("utf-8", "replace")
-        push = {"event": event, **one.push_contact.destination(event), "call_id": call_id}
+        push = {"event": event, **one.push_contact.push_parameters(event), "call_id": call_id}
         body = orjson.dumps(push | one.caller)
         worker.counters.add(ids.PUSHES_SENT, 1)
         answer = worker.features[HttpLookupClient].start_lookup(
@@ -180,7 +180,7 @@ class PushNotifier(Feature):
         else:
             answer.waiter = one
 
-    def on_push_response(self, one: PushWait, answer: HttpResult) -> None:
+    def on_push_response(self, one: BranchAwaitingPush, answer: HttpResult) -> None:
         """Handle the push service's response; on 410, remove the token and end the branch."""
         if answer.ok:
             return
@@ -199,7 +199,7 @@ class PushNotifier(Feature):
 
     # -- waiting for phones ------------------------------------------------------------------
 
-    def poll_registration(self, one: PushWait, now: float) -> bool:
+    def poll_registration(self, one: BranchAwaitingPush, now: float) -> bool:
         """Check whether the phone of a branch that waits for a push has re-registered.
 
         Return True if the branch has to keep waiting.
@@ -226,7 +226,7 @@ class PushNotifier(Feature):
             return self._store_and_push(one, now)
         return True
 
-    def _reregistered_target(self, one: PushWait) -> Target | None:
+    def _reregistered_target(self, one: BranchAwaitingPush) -> Target | None:
         """Return the phone's target if it has re-registered and is reachable, else None."""
         worker, sleeper = self.worker, one.push_contact
         table = worker.registrar.table
@@ -244,17 +244,19 @@ class PushNotifier(Feature):
                 return self._route_to_phone(one, target)
         return None
 
-    def _route_to_phone(self, one: PushWait, phone: Target) -> Target | None:
+    def _route_to_phone(self, one: BranchAwaitingPush, phone: Target) -> Target | None:
         """Return the target for a re-registered phone, directly or via its home node, or None."""
         worker, context = self.worker, cast("Fork", one.branch.context)
-        if HomeNodes in worker.features:
+        if HomeNodeRouter in worker.features:
             called = context.relay.request_uri
-            elsewhere = worker.features[HomeNodes].target_for_woken(one.request, called, phone)
+            elsewhere = worker.features[HomeNodeRouter].remote_target_after_push(
+                one.request, called, phone
+            )
             if elsewhere is not None:
                 return elsewhere
         return phone if is_reachable(worker, phone) else None
 
-    def _call_woken_phone(self, one: PushWait, phone: Target, now: float) -> None:
+    def _call_woken_phone(self, one: BranchAwaitingPush, phone: Target, now: float) -> None:
         """Replace a waiting branch with one to the re-registered phone."""
         self.worker.counters.add(ids.PHONES_WOKEN, 1)
         branch, client = one.branch, one.branch.client
@@ -276,18 +278,18 @@ class PushNotifier(Feature):
         context.on_response_timeout(branch, now)
         branch.status = STATUS_NOT_WOKEN
 
-    def _close_waiting_branch(self, one: PushWait, now: float) -> None:
+    def _close_waiting_branch(self, one: BranchAwaitingPush, now: float) -> None:
         """Close a waiting branch whose phone did not register or got a new branch."""
         context = cast("Fork", one.branch.context)
         one.branch.target.sleeper = None
         context.close_branch(one.branch, STATUS_NOT_WOKEN, None, now)
 
-    def _send_cancel_push(self, one: PushWait) -> None:
+    def _send_cancel_push(self, one: BranchAwaitingPush) -> None:
         """Send a "cancel" push for an INVITE that is no longer ringing."""
         if one.request.method == "INVITE":
             self._send_push(one, "cancel")
 
-    def _remove_stored_request(self, one: PushWait) -> bool:
+    def _remove_stored_request(self, one: BranchAwaitingPush) -> bool:
         """Remove a waiting branch's stored request; always return False."""
         if one.key:
             self.request_store.remove(one.key)
@@ -298,7 +300,7 @@ def push_caller_fields(relay: Relay) -> dict[str, str]:
     """Return the caller's URI and display name for a push; empty if they are withheld."""
     message, changes = relay.message, relay.changes
     given = changes.changed_value(FROM) if changes is not None else b""
-    address = parse_name_addr(given or message.value(message.first_of(FROM)))
+    address = parse_name_addr(given or message.value(message.first_header_index(FROM)))
     if withholds_identity(message, changes) or is_anonymous_uri(parse_uri(address.uri)):
         return {"caller": "", "name": ""}
     caller, name = (

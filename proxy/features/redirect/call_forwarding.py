@@ -10,7 +10,7 @@ from proxy.core.request import Outcome
 from proxy.dialog.decoded import DialogRecord
 from proxy.errors import BadMessage
 from proxy.features.media.anchored_fork import AnchoredFork
-from proxy.features.toll_fraud.payers import user_with
+from proxy.features.toll_fraud.payers import user_for_aor
 from proxy.registrar.domains import Domains
 from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import CONTACT
@@ -37,7 +37,7 @@ async def follow_redirect(
     called, response, been = request.uri, outcome.response, request.visited_aors
     if been is None:
         been = request.visited_aors = []
-    been.append(domains.aor(called))
+    been.append(domains.aor_key_for_uri(called))
     place = b""
     if phone is not None and len(been) <= at_most:
         place = _next_redirect_uri(response, phone, called, domains, been)
@@ -61,10 +61,10 @@ async def _route_redirected(
     # a copy of the current header changes
     changes = None if changes is None else changes.copy_without(())
     referred_uri, relay.referred_uri = relay.referred_uri, new_uri
-    request.forwarder = user_with(request.worker, owner)
+    request.forwarder = user_for_aor(request.worker, owner)
     _record_forwarder(request, owner)
     relay.header_changes().add(b"Diversion", diversion_header)
-    request.redirect(new_uri)
+    request.set_request_uri(new_uri)
     request.fallback_status, was_tracked = 0, request.dialog is not None
     try:
         assert request.policy is not None
@@ -82,7 +82,7 @@ async def _route_redirected(
         request.forwarder, relay.referred_uri = forwarder, referred_uri
     if last.status >= 300:
         _record_forwarder(request, b"" if forwarder is None else forwarder.aor)
-        request.redirect(uri)
+        request.set_request_uri(uri)
         relay.changes, relay.message = changes, message
         # Rewritten headers stay in `originals`, because late responses still carry them.
         for header, value in [*relay.originals.items()]:
@@ -131,7 +131,7 @@ def _next_redirect_uri(
             uri = parse_uri(contact.uri.partition(b"?")[0])
             if uri.scheme == b"tel" or uri.host == own:
                 uri = parse_uri(uri_with(called, uri.user, None, None))
-            if domains.aor(uri) not in visited:
+            if domains.aor_key_for_uri(uri) not in visited:
                 return uri.raw
         except (BadMessage, ValueError):
             continue
@@ -157,7 +157,7 @@ def _consume_redirects(context: Fork | None, first: int) -> Target | None:
     """
     if context is None:
         return None
-    chosen = context.best_branch(first)
+    chosen = context.best_failed_branch(first)
     is_new = 300 <= chosen.status < 400
     for branch in context.branches:
         if 300 <= branch.status < 400:

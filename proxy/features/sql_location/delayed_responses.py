@@ -32,7 +32,7 @@ class CommittedTable(Protocol):
         """Return an AoR's record and its stamp."""
 
 
-class DelayedResponses(Feature):
+class DelayedRegisterResponses(Feature):
     """One worker's queue of delayed REGISTER responses, limited in length and time."""
 
     def __init__(
@@ -71,12 +71,12 @@ class DelayedResponses(Feature):
         once. A REGISTER that changed nothing may repeat one that is not yet written, so it waits
         for all earlier changes.
         """
-        if result.changed:
+        if result.is_record_changed:
             position, version = table.last_change_position, self.clock.last_version
         else:
-            position, version = self.ring.head, _last_version(request, result, table)
-        if self.ring.done_position(self.reader) >= position:
-            return self.refusals.refresh() and self._reject_if_not_stored(
+            position, version = self.ring.head_position, _last_version(request, result, table)
+        if self.ring.processed_position(self.reader) >= position:
+            return self.refusals.reload_if_changed() and self._reject_if_not_stored(
                 request, result, position, version
             )
         if len(self.queue) >= self.limit:
@@ -88,11 +88,11 @@ class DelayedResponses(Feature):
         self.queue.append((position, now + self.wait_s, request, result, version))
         return True
 
-    def send_durable(self, data: bytes = b"") -> None:
+    def send_responses_once_stored(self, data: bytes = b"") -> None:
         """Send the responses whose changes the database has stored."""
-        done = self.ring.done_position(self.reader)
+        done = self.ring.processed_position(self.reader)
         # read after `done`, so it has all rejections up to there
-        is_doubtful = self.refusals.refresh()
+        is_doubtful = self.refusals.reload_if_changed()
         queue = self.queue
         while queue and queue[0][0] <= done:
             position, _, request, result, version = queue.popleft()
@@ -101,12 +101,12 @@ class DelayedResponses(Feature):
             ):
                 request.send_response(result.status, result.reason, result.headers, b"")
 
-    def expire(self, now: float) -> None:
+    def reject_timed_out_registers(self, now: float) -> None:
         """Reply 503 to the REGISTERs that have waited too long; the phones will retry."""
         queue = self.queue
         if not queue or queue[0][1] > now:
             return
-        self.send_durable()
+        self.send_responses_once_stored()
         while queue and queue[0][1] <= now:
             self.counters.add(STORAGE_PARKED_LATE, 1)
             self._reply_503(queue.popleft()[2])

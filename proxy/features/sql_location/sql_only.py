@@ -17,7 +17,7 @@ from proxy.core.hooks import Feature, Handler
 from proxy.core.pending import Pending
 from proxy.errors import BadMessage, ShmError
 from proxy.limits.counters import STORAGE_PARKED_LATE
-from proxy.registrar.commit import commit_record
+from proxy.registrar.commit import commit_location_record
 from proxy.registrar.record import binding_count
 from proxy.sip.uri import parse_uri
 from proxy.storage.queries import Fields, QueryKind
@@ -85,10 +85,10 @@ class SqlOnlyClient(Feature):
 
     def save_registration(self, request: Any) -> bool:
         """Pass every REGISTER to the storage process."""
-        self.register(request)
+        self.pass_register_to_storage(request)
         return True
 
-    def register(self, request: ServerRequest) -> None:
+    def pass_register_to_storage(self, request: ServerRequest) -> None:
         """Pass a REGISTER to the storage process; the response is sent without the policy."""
         if not request.ensure_transaction():
             return
@@ -106,9 +106,9 @@ class SqlOnlyClient(Feature):
             return False
         try:
             uri = parse_uri(request.message.request_uri)
-            if not self.worker.identity.is_ours(uri):
+            if not self.worker.identity.is_local_uri(uri):
                 return False
-            key = self.worker.registrar.rules.domains.aor(uri)
+            key = self.worker.registrar.rules.domains.aor_key_for_uri(uri)
         except BadMessage:
             return False
         if not uri.user:
@@ -130,11 +130,11 @@ class SqlOnlyClient(Feature):
             self.cached_until[key] = self.worker.now + RECORD_CACHE_SECONDS
             self.cached_until.move_to_end(key)
         try:
-            commit_record(table, key, table.read_with_stamp(key)[1], payload)
+            commit_location_record(table, key, table.read_with_stamp(key)[1], payload)
         except ShmError:
             self.worker.registrar.error_counts.full += 1
 
-    def expire(self, now: float) -> None:
+    def expire_fetched_records(self, now: float) -> None:
         """Remove the location records that were fetched a while ago from the worker's local
         table.
         """

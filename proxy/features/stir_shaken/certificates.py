@@ -76,7 +76,7 @@ class CredentialCache:
 
     async def fetch(self, request: ProxyRequest, url: str) -> Credential:
         """Get the credential for a URL from `lookups`; raise VerificationError if that fails."""
-        request.count_operation()
+        request.count_policy_operation()
         response: HttpResult = await self._start_lookup(CERTIFICATE_LOOKUP + url)
         if response.failure:
             detail = f"the certificate cannot be fetched: {response.failure}"

@@ -37,7 +37,7 @@ def set_verstat(relay: Relay, number: str, verstat: str) -> None:
     gets no `verstat`, because the result does not apply to it.
     """
     changes, message = relay.header_changes(), relay.message
-    current = changes.changed_value(FROM) or message.value(message.first_of(FROM))
+    current = changes.changed_value(FROM) or message.value(message.first_header_index(FROM))
     sender = current
     if changes.lines or changes.edits or _may_contain_verstat(message.data):
         sender = without_verstat(current)

@@ -15,7 +15,7 @@ from proxy.core.hooks import Feature
 from proxy.errors import ShmError
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.expire import ExpiryHorizon, expire_bindings
+from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings
 from proxy.registrar.record import binding_count
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.location_table import LocationTable
@@ -35,9 +35,9 @@ class StoredRequest(NamedTuple):
     It is encoded like a registrar binding, so that the same code replicates it.
     """
 
-    until: int  # wall-clock seconds
-    origin: int  # ID of the owning node
-    process: int  # PID of the owning worker
+    expires_at: int  # wall-clock seconds
+    owner_node: int  # ID of the owning node
+    owner_pid: int  # PID of the owning worker
     listener: int
     sockaddr: bytes
     data: bytes
@@ -45,9 +45,9 @@ class StoredRequest(NamedTuple):
     def to_binding(self) -> Binding:
         """Encode the stored request as a binding for the table."""
         made = Binding(PLACEHOLDER_CONTACT)
-        made.expires, made.origin = self.until, self.origin
+        made.expires, made.origin = self.expires_at, self.owner_node
         made.extensions = {
-            b"by": b"%d %d" % (self.process, self.listener),
+            b"by": b"%d %d" % (self.owner_pid, self.listener),
             b"data": self.data,
             b"from": self.sockaddr,
         }
@@ -88,7 +88,7 @@ class RequestStore(Feature):
     def stored_until(self, key: bytes) -> int:
         """Return the expiry time of an already stored request, or 0 if it is not stored."""
         row = _decode_stored_request(self.table.read_with_stamp(key)[0])
-        return row.until if row is not None else 0
+        return row.expires_at if row is not None else 0
 
     def store(self, key: bytes, relay: Relay, until: int) -> bool:
         """Store a request until the wall-clock second `until`; return False if that fails."""
@@ -106,13 +106,13 @@ class RequestStore(Feature):
 
     def _write(self, key: bytes, binding: Binding) -> bool:
         """Write a row with a new version; return False on failure."""
-        binding.version = self.worker.clock.tick(self.worker.wall_ms, 0)
+        binding.version = self.worker.clock.next_version(self.worker.wall_ms, 0)
         try:
             return commit_bindings(self.table, key, self.table.read_with_stamp(key)[1], [binding])
         except ShmError:
             return False
 
-    def sweep(self, horizon: ExpiryHorizon) -> None:
+    def delete_expired_requests(self, horizon: BindingExpiryCutoffs) -> None:
         """Delete expired rows from the table."""
         for keys in iter_batches(partial(self.table.scan_expired, horizon.now), SCAN_BATCH_ROWS):
             for key in keys:
@@ -121,12 +121,14 @@ class RequestStore(Feature):
                 except ShmError:
                     continue
 
-    def rows(self) -> list[StoredRequest]:
+    def list_stored_requests(self) -> list[StoredRequest]:
         """Return the unexpired stored requests of all nodes."""
         rows: list[StoredRequest] = []
         for found in iter_batches(self.table.scan, SCAN_BATCH_ROWS):
             waiting = [_decode_stored_request(payload) for _, payload in found]
-            rows += [row for row in waiting if row is not None and row.until > self.worker.wall]
+            rows += [
+                row for row in waiting if row is not None and row.expires_at > self.worker.wall
+            ]
         return rows
 
 

@@ -19,12 +19,17 @@ from proxy.core.next_hop.locate import literal_address
 from proxy.core.relay import Relay
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import CALLER_CERTIFIED, LEG_TAG
-from proxy.dialog.record import leg_string
+from proxy.dialog.record import read_leg_string
 from proxy.dialog.rejection_sources import FORBIDDEN_TARGET
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.home_nodes.forwarding import TRACKED_ELSEWHERE
-from proxy.features.toll_fraud.protected import ProtectedAddresses, canonical_host, host_in, host_of
+from proxy.features.toll_fraud.protected import (
+    ProtectedAddresses,
+    canonical_address_host,
+    canonical_host,
+    canonical_uri_host,
+)
 from proxy.features.toll_fraud.reporting import report_denial
 from proxy.limits.counters import FORBIDDEN_TARGETS
 from proxy.registrar.layout import BINDING_URI, DENIED, IN_DIALOG, REFERRED, UNROUTED
@@ -42,20 +47,22 @@ TRUSTED_CALLEE: Final = b";callee-trusted="
 NUMBER: Final = re.compile(rb"(?:\d[^a-zA-Z\d]*){3}")
 
 
-def is_allowed(relay: Relay, target: Target, address: Address) -> bool:
+def is_destination_allowed(relay: Relay, target: Target, address: Address) -> bool:
     """Return True if toll fraud protection allows the request to be sent to `address`.
 
     If not, the denial is logged and counted, and `target` is marked as denied.
     """
     worker = relay.worker
-    if not is_protected(worker, address) and not _names_gateway(worker, relay.next_hop(target).raw):
+    if not is_protected_address(worker, address) and not _names_gateway(
+        worker, relay.next_hop(target).raw
+    ):
         return True
     if target.provenance == BINDING_URI:
         allowed, origin = _binding_may_reach(worker, target, address), "registered contact"
     elif target.provenance == IN_DIALOG:
         allowed, origin = _dialog_may_reach(relay, target, address), "in-dialog target"
     elif target.provenance == UNROUTED:
-        is_known = bool(relay.account) or is_trusted(worker, relay.source)
+        is_known = bool(relay.account) or is_trusted_source(worker, relay.source)
         allowed, origin = is_known or relay.message.method not in CHARGEABLE, "in-dialog target"
     else:
         allowed, origin = False, "redirect or transfer target"
@@ -75,14 +82,14 @@ def denial_status(target: Target) -> int:
     return UNAVAILABLE if target.provenance & BINDING_URI else FORBIDDEN
 
 
-def is_protected(worker: WorkerContext, address: Address) -> bool:
+def is_protected_address(worker: WorkerContext, address: Address) -> bool:
     """Return True if `address` is a gateway, a trusted address, this node or a cluster peer."""
     return worker.features[ProtectedAddresses].contains(worker.identity, address)
 
 
-def is_trusted(worker: WorkerContext, source: Address) -> bool:
+def is_trusted_source(worker: WorkerContext, source: Address) -> bool:
     """Return True if requests from `source` come from a gateway or a trusted address."""
-    return worker.features[ProtectedAddresses].trusts(source)
+    return worker.features[ProtectedAddresses].is_trusted_source(source)
 
 
 def _is_gateway_host(worker: WorkerContext, host: bytes) -> bool:
@@ -93,7 +100,7 @@ def _is_gateway_host(worker: WorkerContext, host: bytes) -> bool:
 def _names_gateway(worker: WorkerContext, uri: bytes) -> bool:
     """Return True if a URI has the host name of a gateway, whatever DNS returns for it now."""
     gateways = worker.features[ProtectedAddresses].gateways
-    return gateways is not None and host_in(uri) in gateways.host_names
+    return gateways is not None and canonical_uri_host(uri) in gateways.host_names
 
 
 def address_in_uri(uri: bytes) -> Address | None:
@@ -105,12 +112,14 @@ def address_in_uri(uri: bytes) -> Address | None:
     return literal_address(parsed.maddr or parsed.host, parsed.port or SIP_PORT)
 
 
-def mark_referred(relay: Relay, target: Target) -> None:
+def mark_target_as_referred(relay: Relay, target: Target) -> None:
     """Mark a target that came from a 3xx Contact or a Refer-To for toll fraud checks.
 
     A target whose host the policy has replaced is not marked.
     """
-    if not target.provenance and host_in(target.uri) == host_in(relay.referred_uri):
+    if not target.provenance and canonical_uri_host(target.uri) == canonical_uri_host(
+        relay.referred_uri
+    ):
         target.provenance = REFERRED
 
 
@@ -121,7 +130,7 @@ def _binding_may_reach(worker: WorkerContext, binding: Target, address: Address)
     """Return True if a binding may be reached through the protected next hop `address`."""
     if binding.next_hop:  # set by the policy
         return True
-    hosts, host = proven_hosts(worker, binding), host_of(address)
+    hosts, host = verified_register_hosts(worker, binding), canonical_address_host(address)
     if not binding.path:
         return host in hosts
     if host != hosts[0] and not _are_one_system(worker, hosts[0], host):
@@ -130,12 +139,13 @@ def _binding_may_reach(worker: WorkerContext, binding: Target, address: Address)
     later = [parse_name_addr(value).uri for value in split_commas(binding.path)[1:]]
     hops = [(uri, [host, *hosts]) for uri in later] + [(binding.uri, hosts[-1:])]
     return not any(
-        host_in(uri) not in own and _is_gateway_behind_edge(worker, uri, hosts[0], uri in later)
+        canonical_uri_host(uri) not in own
+        and _is_gateway_behind_edge(worker, uri, hosts[0], uri in later)
         for uri, own in hops
     )
 
 
-def proven_hosts(worker: WorkerContext, binding: Target) -> list[bytes]:
+def verified_register_hosts(worker: WorkerContext, binding: Target) -> list[bytes]:
     """Return the hosts that the REGISTER is known to have passed, the nearest first.
 
     The first is its source. A further Via counts only if a trusted proxy has recorded it.
@@ -152,7 +162,7 @@ def proven_hosts(worker: WorkerContext, binding: Target) -> list[bytes]:
 def _is_protected_host(worker: WorkerContext, address: Address) -> bool:
     """Return True if any port of this host is protected."""
     own = any(address.host == host for host, _ in worker.identity.hosts)
-    return own or is_protected(worker, address)
+    return own or is_protected_address(worker, address)
 
 
 def _is_gateway_behind_edge(worker: WorkerContext, uri: bytes, edge: bytes, is_path: bool) -> bool:
@@ -163,14 +173,14 @@ def _is_gateway_behind_edge(worker: WorkerContext, uri: bytes, edge: bytes, is_p
     address = address_in_uri(uri)
     if address is None:
         return _names_gateway(worker, uri)
-    if not is_protected(worker, address):
+    if not is_protected_address(worker, address):
         return False
-    host = host_of(address)
+    host = canonical_address_host(address)
     if is_path and _are_one_system(worker, edge, host):  # a second interface of the edge proxy
         return False
     if _is_gateway_host(worker, host):
         return True
-    row = worker.features[AddressGroups].check(0, host.decode())
+    row = worker.features[AddressGroups].find_matching_entry(0, host.decode())
     return row is None or row.mask == (128 if b":" in host else 32)
 
 
@@ -178,11 +188,14 @@ def _are_one_system(worker: WorkerContext, one: bytes, other: bytes) -> bool:
     """Return True if two hosts share a gateway set, or a group of `address` without a gateway."""
     gateways = worker.features[ProtectedAddresses].gateways
     if gateways is not None and other in gateways.sources.hosts:
-        ours, theirs = gateways.sources.at(one), gateways.sources.at(other)
+        ours, theirs = (
+            gateways.sources.gateways_at_host(one),
+            gateways.sources.gateways_at_host(other),
+        )
         sets = (set(each.members) for each in gateways.sets.values())
         return any(members & ours and members & theirs for members in sets)
-    group = worker.features[ProtectedAddresses].group_of(one)
-    return group >= 0 and group == worker.features[ProtectedAddresses].group_of(other)
+    group = worker.features[ProtectedAddresses].address_group_id(one)
+    return group >= 0 and group == worker.features[ProtectedAddresses].address_group_id(other)
 
 
 # -- dialogs ---------------------------------------------------------------------------------------
@@ -191,9 +204,14 @@ def _are_one_system(worker: WorkerContext, one: bytes, other: bytes) -> bool:
 def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
     """Return True if an in-dialog request may go to the protected next hop `address`."""
     dialog, method = relay.dialog, relay.message.method
-    if dialog is not None and dialog.leg >= 0:
+    if dialog is not None and dialog.callee_leg_offset >= 0:
         record = dialog.record()
-        leg = record.find_callee(leg_string(dialog.payload, dialog.leg, LEG_TAG)) or Leg()
+        leg = (
+            record.find_callee(
+                read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG)
+            )
+            or Leg()
+        )
         to_caller = not dialog.from_caller
         if not record.source or to_caller or leg.destination:
             is_party = _party_may_reach(relay.worker, record, leg, to_caller, address, method)
@@ -203,9 +221,12 @@ def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
             return method != "INVITE" or not _dials(target.uri, party.contact, record.sent_number)
     if method not in CHARGEABLE:
         return True
-    if relay.routes() and host_of(address) in relay.worker.features[ProtectedAddresses].peers:
+    if (
+        relay.get_remaining_routes()
+        and canonical_address_host(address) in relay.worker.features[ProtectedAddresses].peers
+    ):
         return True  # that node checks the next hop
-    if lacks_record(relay):
+    if is_dialog_record_missing(relay):
         return method != "REFER" and not _dials(target.uri, b"", b"")
     return _has_party_token(relay)
 
@@ -221,7 +242,7 @@ def _has_party_token(relay: Relay) -> bool:
     return _party_token(relay, name, caller_tag) in relay.tokens
 
 
-def lacks_record(relay: Relay) -> bool:
+def is_dialog_record_missing(relay: Relay) -> bool:
     """Return True if an in-dialog request has no dialog record although it should have one.
 
     The call has ended, the request has an invented tag, or the record was lost in a failover.
@@ -248,12 +269,12 @@ def _party_may_reach(
     seen = address_in_uri(b"sip:" + (record.source if to_caller else leg.destination))
     if seen is None:
         return method not in CHARGEABLE
-    host = host_of(seen)
-    if host == host_of(address):
+    host = canonical_address_host(seen)
+    if host == canonical_address_host(address):
         return True
-    if not is_protected(worker, seen):
+    if not is_protected_address(worker, seen):
         return False
-    return method not in CHARGEABLE or _may_hand_over(worker, host, host_of(address))
+    return method not in CHARGEABLE or _may_hand_over(worker, host, canonical_address_host(address))
 
 
 def _may_hand_over(worker: WorkerContext, party: bytes, other: bytes) -> bool:
@@ -264,7 +285,7 @@ def _may_hand_over(worker: WorkerContext, party: bytes, other: bytes) -> bool:
     if _is_gateway_host(worker, party):
         return not _is_gateway_host(worker, other) or _are_one_system(worker, party, other)
     protected = worker.features[ProtectedAddresses]
-    is_cluster_node = party in protected.peers or protected.group_of(party) < 0
+    is_cluster_node = party in protected.peers or protected.address_group_id(party) < 0
     return is_cluster_node or _are_one_system(worker, party, other)
 
 
@@ -280,7 +301,7 @@ def _dials(request_uri: bytes, contact: bytes, number: bytes) -> bool:
     return not contact or user != parse_uri(contact).user
 
 
-def party_tokens(relay: Relay, caller: bool, callee: bool) -> bytes:
+def protected_party_tokens(relay: Relay, caller: bool, callee: bool) -> bytes:
     """Return the Record-Route parameters that certify which parties are at protected addresses."""
     message = relay.message
     if message.to_tag:
@@ -310,7 +331,7 @@ def own_request_may_reach(
     address: Address,
 ) -> bool:
     """Return True if the server's own in-dialog request may go to `address`; log a denial."""
-    if not is_protected(worker, address):
+    if not is_protected_address(worker, address):
         return True
     allowed = _party_may_reach(worker, record, leg, to_caller, address, method)
     return allowed or _deny_own_request(worker, method, address)
@@ -320,7 +341,7 @@ def own_request_may_reach_binding(
     worker: WorkerContext, binding: Target, method: str, address: Address
 ) -> bool:
     """Return True if the server's own request to a binding may go to `address`; log a denial."""
-    if not binding.provenance or not is_protected(worker, address):
+    if not binding.provenance or not is_protected_address(worker, address):
         return True
     return _binding_may_reach(worker, binding, address) or _deny_own_request(
         worker, method, address

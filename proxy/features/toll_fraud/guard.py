@@ -14,12 +14,12 @@ from proxy.core.relay import Relay
 from proxy.core.request import ServerRequest
 from proxy.features.toll_fraud.destinations import (
     denial_status,
-    is_allowed,
-    mark_referred,
-    party_tokens,
+    is_destination_allowed,
+    mark_target_as_referred,
+    protected_party_tokens,
 )
 from proxy.features.toll_fraud.protected import ProtectedAddresses
-from proxy.features.toll_fraud.refer import identify_sender, screen_refer
+from proxy.features.toll_fraud.refer import identify_refer_sender, reject_refer_if_unauthorized
 from proxy.registrar.layout import UNROUTED
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
@@ -34,18 +34,18 @@ class TollFraudGuard(Feature):
 
     def on_in_dialog_request(self, relay: Relay, policy: Handler) -> Handler:
         """Identify the sender of a REFER before the policy runs."""
-        return partial(identify_sender, policy) if _is_refer(relay.message) else policy
+        return partial(identify_refer_sender, policy) if _is_refer(relay.message) else policy
 
     def before_relay(self, request: Any, targets: list[Target] | None) -> None:
         """Reject a REFER whose sender may not send it to these targets."""
         received: ServerRequest = request
         if _is_refer(received.message) and not received.is_from_peer_node:
-            screen_refer(request, targets)
+            reject_refer_if_unauthorized(request, targets)
 
     def on_default_target(self, relay: Relay, target: Target, own_route: bool) -> None:
         """Record that a user agent, and not the policy, has chosen the target."""
         if relay.referred_uri:
-            mark_referred(relay, target)
+            mark_target_as_referred(relay, target)
         elif not own_route and len(relay.message.to_tag) > 0:
             target.provenance = UNROUTED
 
@@ -58,14 +58,14 @@ class TollFraudGuard(Feature):
         """
         protected, identity = self.protected, relay.worker.identity
         is_suspect = target.provenance != 0 and (by_dns or protected.contains(identity, address))
-        if is_suspect and not is_allowed(relay, target, address):
+        if is_suspect and not is_destination_allowed(relay, target, address):
             return denial_status(target)
         if relay.invite and relay.record_route and relay.dialog is None:
             to_protected = protected.contains(identity, address)
-            from_trusted = protected.trusts(relay.source)
+            from_trusted = protected.is_trusted_source(relay.source)
             relay.party_tokens = b""
             if to_protected or from_trusted:
-                relay.party_tokens = party_tokens(relay, from_trusted, to_protected)
+                relay.party_tokens = protected_party_tokens(relay, from_trusted, to_protected)
         return 0
 
 

@@ -14,19 +14,23 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import caller_account
 from proxy.dialog.layout import LEG_NOT_REGISTERED, LEG_TAG
-from proxy.dialog.record import leg_string
+from proxy.dialog.record import read_leg_string
 from proxy.errors import BadMessage
 from proxy.features.auth.authentication import Authentication
-from proxy.features.home_nodes.forwarding import HomeNodes
-from proxy.features.toll_fraud.destinations import address_in_uri, is_protected, proven_hosts
-from proxy.features.toll_fraud.protected import host_in
+from proxy.features.home_nodes.forwarding import HomeNodeRouter
+from proxy.features.toll_fraud.destinations import (
+    address_in_uri,
+    is_protected_address,
+    verified_register_hosts,
+)
+from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.registrar.lookup import Target, lookup
 from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.uri import parse_uri
 from proxy.subscriptions.user_calls import normalize_contact
 
 
-class Party(NamedTuple):
+class DialogParty(NamedTuple):
     """The caller or callee of a dialog, as far as the server can verify its identity."""
 
     aor: bytes  # user@domain; empty unless it is known to be a local user
@@ -34,29 +38,41 @@ class Party(NamedTuple):
     binding: Target | None  # the registered contact at that end, if there is one
 
 
-def parties_of(worker: WorkerContext, dialog: Dialog) -> tuple[Party, Party]:
+def find_sender_and_receiver(
+    worker: WorkerContext, dialog: Dialog
+) -> tuple[DialogParty, DialogParty]:
     """Return the sender and the receiver of the request for which `dialog` was found."""
     record = dialog.record()
-    leg = record.find_callee(leg_string(dialog.payload, dialog.leg, LEG_TAG)) or Leg()
-    caller, callee = party_at(worker, record, leg, True), party_at(worker, record, leg, False)
+    leg = (
+        record.find_callee(
+            read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG)
+        )
+        or Leg()
+    )
+    caller, callee = (
+        find_dialog_party(worker, record, leg, True),
+        find_dialog_party(worker, record, leg, False),
+    )
     return (caller, callee) if dialog.from_caller else (callee, caller)
 
 
-def party_at(worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: bool) -> Party:
+def find_dialog_party(
+    worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: bool
+) -> DialogParty:
     """Return the caller of a dialog, or its callee `leg`."""
     seen = record.source if is_caller else leg.destination
-    host = host_in(b"sip:" + seen) if seen else b""
+    host = canonical_uri_host(b"sip:" + seen) if seen else b""
     if not is_party_present(record, is_caller):
-        return Party(b"", host, None)
+        return DialogParty(b"", host, None)
     if not is_caller:
         aor = record.answered_by or local_aor(worker, record.to_uri)
         binding = _binding_at(worker, aor, leg.contact, host, bool(leg.flags & LEG_NOT_REGISTERED))
-        return Party(aor if binding is not None else b"", host, binding)
+        return DialogParty(aor if binding is not None else b"", host, binding)
     account, claimed = caller_account(record), local_aor(worker, record.from_uri)
     binding = _binding_at(worker, account or claimed, record.caller.contact, host, True)
     if account and binding is None:  # the password has proven the user, wherever the phone is now
-        binding = matching(bindings_of(worker, account), record.caller.contact)
-    return Party(
+        binding = find_binding_by_contact(get_live_bindings(worker, account), record.caller.contact)
+    return DialogParty(
         account if account or Authentication in worker.features else claimed,
         host,
         binding,
@@ -67,18 +83,18 @@ def _binding_at(
     worker: WorkerContext, aor: bytes, contact: bytes, host: bytes, needs_contact: bool
 ) -> Target | None:
     """Return the binding of `aor` that is reached at `host`, preferring one with this Contact."""
-    there = [each for each in bindings_of(worker, aor) if _is_reached_at(worker, each, host)]
-    found = matching(there, contact)
+    there = [each for each in get_live_bindings(worker, aor) if _is_reached_at(worker, each, host)]
+    found = find_binding_by_contact(there, contact)
     return found if found is not None or needs_contact else next(iter(there), None)
 
 
-def bindings_of(worker: WorkerContext, aor: bytes) -> list[Target]:
+def get_live_bindings(worker: WorkerContext, aor: bytes) -> list[Target]:
     """Return the live bindings of an AoR; none for an empty one."""
     registrar = worker.registrar
     return lookup(registrar.table, aor, "", worker.wall, registrar.error_counts) if aor else []
 
 
-def matching(bindings: list[Target], contact: bytes) -> Target | None:
+def find_binding_by_contact(bindings: list[Target], contact: bytes) -> Target | None:
     """Return the binding that has this Contact."""
     return next(
         (each for each in bindings if normalize_contact(each.uri) == normalize_contact(contact)),
@@ -88,21 +104,21 @@ def matching(bindings: list[Target], contact: bytes) -> Target | None:
 
 def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
     """Return True if requests for a binding are sent to `host`, or come from there."""
-    homes = worker.features.get(HomeNodes)
+    homes = worker.features.get(HomeNodeRouter)
     home = b"" if homes is None else homes.others.get(binding.origin, b"")
-    if home and host_in(b"sip:" + home) == host:
+    if home and canonical_uri_host(b"sip:" + home) == host:
         return True
-    if host in proven_hosts(worker, binding):
+    if host in verified_register_hosts(worker, binding):
         return True
     if binding.path:
         hop = parse_name_addr(split_commas(binding.path)[0]).uri
     else:
         hop = b"sip:" + binding.received if binding.received else binding.uri
-    if host_in(hop) != host:
+    if canonical_uri_host(hop) != host:
         return False
     # Any user can register a Contact or a Path at a gateway's address.
     address = address_in_uri(hop)
-    return not binding.provenance or address is None or not is_protected(worker, address)
+    return not binding.provenance or address is None or not is_protected_address(worker, address)
 
 
 def local_aor(worker: WorkerContext, uri: bytes) -> bytes:
@@ -110,12 +126,16 @@ def local_aor(worker: WorkerContext, uri: bytes) -> bytes:
     domains = worker.registrar.rules.domains
     try:
         parsed = parse_uri(uri)
-        return domains.aor(parsed) if parsed.user and domains.serves(parsed.host) else b""
+        return (
+            domains.aor_key_for_uri(parsed)
+            if parsed.user and domains.is_local_host(parsed.host)
+            else b""
+        )
     except BadMessage:
         return b""
 
 
-def are_colleagues(worker: WorkerContext, one: bytes, other: bytes) -> bool:
+def are_in_same_tenant(worker: WorkerContext, one: bytes, other: bytes) -> bool:
     """Return True if two AoRs are in the same domain, or domains do not separate users."""
     same = one.rpartition(b"@")[2] == other.rpartition(b"@")[2]
     return same or not worker.registrar.rules.domains.has_separate_users

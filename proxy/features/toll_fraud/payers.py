@@ -7,10 +7,10 @@ from proxy.core.user import User
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.ended_call import caller_account
 from proxy.features.auth.authentication import Authentication
-from proxy.features.toll_fraud.parties import bindings_of, local_aor
+from proxy.features.toll_fraud.parties import get_live_bindings, local_aor
 
 
-def user_with(worker: WorkerContext, aor: bytes) -> User:
+def user_for_aor(worker: WorkerContext, aor: bytes) -> User:
     """Return the user who owns an AoR."""
     name, _, domain = aor.rpartition(b"@")
     auth = worker.features.get(Authentication)
@@ -21,7 +21,9 @@ def user_with(worker: WorkerContext, aor: bytes) -> User:
     return User(name, realm, domain)
 
 
-def recall_payer(worker: WorkerContext, record: DialogRecord, target: bytes) -> User | None:
+def user_billed_for_recall(
+    worker: WorkerContext, record: DialogRecord, target: bytes
+) -> User | None:
     """Return the user to bill when a parked call is recalled to `target`.
 
     That is always the recalled user. The result is None if the target is only the From of a PBX or
@@ -32,4 +34,6 @@ def recall_payer(worker: WorkerContext, record: DialogRecord, target: bytes) -> 
         aor in (record.forwarded_by, caller_account(record))
         or Authentication not in worker.features
     )
-    return user_with(worker, aor) if aor and (is_proven or bindings_of(worker, aor)) else None
+    return (
+        user_for_aor(worker, aor) if aor and (is_proven or get_live_bindings(worker, aor)) else None
+    )

@@ -13,8 +13,8 @@ cdef class ProtectedAddresses:
     cdef dict _groups
     @cython.locals(host=bytes)
     cpdef bint contains(self, ServerIdentity identity, Address address) except -1
-    cpdef int group_of(self, bytes host) except -2
-    cpdef bint trusts(self, Address source) except -1
+    cpdef int address_group_id(self, bytes host) except -2
+    cpdef bint is_trusted_source(self, Address source) except -1
 
 
-cpdef bytes host_of(Address address)
+cpdef bytes canonical_address_host(Address address)

@@ -45,20 +45,20 @@ class ProtectedAddresses:
         """
         self.gateways = None
 
-    def set_peers(self, hosts: Iterable[bytes]) -> None:
+    def set_cluster_hosts(self, hosts: Iterable[bytes]) -> None:
         """Replace the hosts of the other cluster nodes and of the virtual IPs."""
         self.peers = frozenset([canonical_host(host) for host in hosts])
 
     def contains(self, identity: ServerIdentity, address: Address) -> bool:
         """Return True if `address` is a gateway, a trusted address, this node or a cluster peer."""
-        host, gateways = host_of(address), self.gateways
+        host, gateways = canonical_address_host(address), self.gateways
         if gateways is not None and host in gateways.sources.hosts:
             return True
         if address.port in identity.ports and (host, address.port) in identity.hosts:
             return True
-        return (len(self.peers) > 0 and host in self.peers) or self.group_of(host) >= 0
+        return (len(self.peers) > 0 and host in self.peers) or self.address_group_id(host) >= 0
 
-    def group_of(self, host: bytes) -> int:
+    def address_group_id(self, host: bytes) -> int:
         """Return the group of a host in the `address` table, on any port; -1 if it has none."""
         if not self._entries:
             return -1
@@ -66,11 +66,11 @@ class ProtectedAddresses:
             self._revision, self._groups = self.table.revision, {}
         group = self._groups.get(host)
         if group is None:
-            row = self.table.check(ANY_GROUP, host.decode("ascii", "replace"))
+            row = self.table.find_matching_entry(ANY_GROUP, host.decode("ascii", "replace"))
             group = self._groups[host] = -1 if row is None else row.group
         return group
 
-    def trusts(self, source: Address) -> bool:
+    def is_trusted_source(self, source: Address) -> bool:
         """Return True if a request from `source` comes from a gateway or a trusted address.
 
         A gateway that is configured by name is also recognised by its verified TLS certificate.
@@ -81,12 +81,12 @@ class ProtectedAddresses:
                 return True
             if source.name and not gateways.host_names.isdisjoint(source.name.split(b",")):
                 return True
-        if self.group_of(source.host) < 0:
+        if self.address_group_id(source.host) < 0:
             return False
-        return self.table.group_of(source.host.decode(), source.port) >= 0
+        return self.table.find_group_id(source.host.decode(), source.port) >= 0
 
 
-def host_of(address: Address) -> bytes:
+def canonical_address_host(address: Address) -> bytes:
     """Return the host of an address, as IPv4 if it is an IPv4 address embedded in IPv6."""
     if address.is_v6 and address.sockaddr[8:20] in IPV4_PREFIXES:
         return b"%d.%d.%d.%d" % tuple(address.sockaddr[20:24])
@@ -96,12 +96,12 @@ def host_of(address: Address) -> bytes:
 def canonical_host(host: bytes) -> bytes:
     """Return the spelling by which an IP address or a host name is compared."""
     try:
-        return host_of(parse_address(host, 0))
+        return canonical_address_host(parse_address(host, 0))
     except ValueError:
         return normalize_domain(host)
 
 
-def host_in(uri: bytes) -> bytes:
+def canonical_uri_host(uri: bytes) -> bytes:
     """Return the canonical host that a URI leads to, honouring maddr; empty if it is malformed."""
     try:
         parsed = parse_uri(uri)

@@ -17,9 +17,13 @@ from proxy.dialog.rejection_sources import FORBIDDEN_REFER
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate
 from proxy.features.home_nodes.forwarding import TRACKED_ELSEWHERE
-from proxy.features.toll_fraud.destinations import is_trusted, lacks_record
-from proxy.features.toll_fraud.parties import Party, are_colleagues, parties_of
-from proxy.features.toll_fraud.protected import ProtectedAddresses, host_of
+from proxy.features.toll_fraud.destinations import is_dialog_record_missing, is_trusted_source
+from proxy.features.toll_fraud.parties import (
+    DialogParty,
+    are_in_same_tenant,
+    find_sender_and_receiver,
+)
+from proxy.features.toll_fraud.protected import ProtectedAddresses, canonical_address_host
 from proxy.features.toll_fraud.reporting import report_denial
 from proxy.limits.counters import FORBIDDEN_REFERS
 from proxy.registrar.lookup import Target
@@ -30,7 +34,7 @@ UNKNOWN_DIALOG: Final = b"the dialog is not known"
 OTHER_DOMAIN: Final = b"the recipient belongs to another domain"
 
 
-async def identify_sender(
+async def identify_refer_sender(
     policy: Callable[[Any], Coroutine[Any, Any, None]], request: ProxyRequest
 ) -> None:
     """Store the user who sent an in-dialog REFER in `relay.account`, then run the policy.
@@ -39,9 +43,9 @@ async def identify_sender(
     only if the REFER comes from that party's host. Otherwise a local From is challenged.
     """
     relay: Relay = request.relaying
-    if not is_exempt(relay) and not _is_checked_by_peer(relay):
+    if not is_refer_sender_exempt(relay) and not _is_checked_by_peer(relay):
         dialog = request.dialog
-        plan = None if dialog is None else read_transfer_state(dialog.payload)
+        plan = None if dialog is None else read_transfer_state(dialog.encoded_record)
         parties = _tracked_parties(relay)
         if plan is not None and plan.refer == request.message.data:  # accepted by a dead worker
             relay.account = b"@".join(plan.billed_user.split(b"\0")[::2])
@@ -52,10 +56,12 @@ async def identify_sender(
     await policy(request)
 
 
-def _is_sent_by_user(relay: Relay, sender: Party) -> bool:
+def _is_sent_by_user(relay: Relay, sender: DialogParty) -> bool:
     """Return True if a request comes from the local user that its tags name as the sender."""
     has_direction = relay.message.from_tag != relay.message.to_tag  # a callee can copy the tag
-    return has_direction and bool(sender.aor) and sender.host == host_of(relay.source)
+    return (
+        has_direction and bool(sender.aor) and sender.host == canonical_address_host(relay.source)
+    )
 
 
 def _is_checked_by_peer(relay: Relay) -> bool:
@@ -71,39 +77,46 @@ def _is_checked_by_peer(relay: Relay) -> bool:
     )
 
 
-def is_exempt(relay: Relay) -> bool:
+def is_refer_sender_exempt(relay: Relay) -> bool:
     """Return True if the sender needs no identity: it is trusted, or `[auth]` is off."""
-    return Authentication not in relay.worker.features or is_trusted(relay.worker, relay.source)
+    return Authentication not in relay.worker.features or is_trusted_source(
+        relay.worker, relay.source
+    )
 
 
-def _tracked_parties(relay: Relay) -> tuple[Party, Party] | None:
+def _tracked_parties(relay: Relay) -> tuple[DialogParty, DialogParty] | None:
     """Return the sender and the receiver of an in-dialog request; None if it is not tracked."""
     calls = relay.worker.features.dialogs
     dialog = None if calls is None or not relay.message.to_tag else calls.find_dialog(relay)
-    return None if dialog is None or dialog.leg < 0 else parties_of(relay.worker, dialog)
+    return (
+        None
+        if dialog is None or dialog.callee_leg_offset < 0
+        else find_sender_and_receiver(relay.worker, dialog)
+    )
 
 
-def objection_to(relay: Relay, targets: list[Target] | None) -> bytes:
+def refer_denial_reason(relay: Relay, targets: list[Target] | None) -> bytes:
     """Return why a REFER may not be relayed to `targets`, or along its route; empty if it may."""
-    if is_exempt(relay) or _is_checked_by_peer(relay):
+    if is_refer_sender_exempt(relay) or _is_checked_by_peer(relay):
         return b""
     if not relay.account:
         return UNKNOWN_SENDER
     parties = _tracked_parties(relay)
-    if parties is None and lacks_record(relay):
+    if parties is None and is_dialog_record_missing(relay):
         return UNKNOWN_DIALOG
     recipients = [each.aor for each in targets or ()] + ([parties[1].aor] if parties else [])
-    if all(are_colleagues(relay.worker, relay.account, aor) for aor in recipients if aor):
+    if all(are_in_same_tenant(relay.worker, relay.account, aor) for aor in recipients if aor):
         return b""
     return OTHER_DOMAIN
 
 
-def screen_refer(request: ProxyRequest, targets: list[Target] | None) -> None:
+def reject_refer_if_unauthorized(request: ProxyRequest, targets: list[Target] | None) -> None:
     """Reject a REFER that the policy is about to relay, unless its sender may send it."""
     relay: Relay = request.relaying
-    if not request.in_dialog and not is_exempt(relay):  # nor may a user address one to a gateway
+    # nor may a user address one to a gateway
+    if not request.in_dialog and not is_refer_sender_exempt(relay):
         relay.referred_uri = request.message.request_uri
-    objection = objection_to(relay, targets)
+    objection = refer_denial_reason(relay, targets)
     if objection and not request.answered:
         reject_refer(request, objection)
 

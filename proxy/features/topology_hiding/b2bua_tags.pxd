@@ -1,8 +1,8 @@
 cimport cython
 
-from proxy.dialog.topology_hiding cimport HidingState
+from proxy.dialog.topology_hiding cimport TopologyHidingState
 from proxy.features.topology_hiding.call_ids cimport internal_call_id, external_call_id
-from proxy.core.signing.encryption cimport decrypt_token, cache_put, encrypt_token
+from proxy.core.signing.encryption cimport decrypt_token, put_in_bounded_cache, encrypt_token
 from proxy.features.topology_hiding.external_headers cimport rewrite_message
 from proxy.core.signing.signer cimport Signer
 from proxy.sip.grammar cimport slice_bytes, contains_text
@@ -13,27 +13,31 @@ cdef int CALL_ID, CSEQ, FROM, REPLACES, TAG_BYTES, TO
 
 
 @cython.final
-cdef class DecodedTag:
+cdef class DecodedB2buaTag:
     cdef readonly bytes side, did, tag
 
 
 @cython.locals(texts=list)
-cpdef DecodedTag decode_tag(Signer signer, bytes tag)
-@cython.locals(party=DecodedTag)
+cpdef DecodedB2buaTag decode_b2bua_tag(Signer signer, bytes tag)
+@cython.locals(party=DecodedB2buaTag)
 cpdef bytes internal_tag(Signer signer, bytes tag)
 @cython.locals(did=bytes, name=bytes, made=bytes)
-cpdef bytes external_tag(Signer signer, HidingState hidden, bytes side, bytes tag)
+cpdef bytes external_tag(Signer signer, TopologyHidingState hidden, bytes side, bytes tag)
 @cython.locals(changes=dict, caller=bytes)
-cpdef dict external_id_changes(Signer signer, HidingState hidden, bint to_callee, Message message)
+cpdef dict external_id_changes(
+    Signer signer, TopologyHidingState hidden, bint to_callee, Message message
+)
 @cython.locals(changes=dict, header=int, tag=bytes, shift="long long")
-cpdef dict _b2bua_id_changes(Signer signer, HidingState hidden, bint to_callee, Message message)
+cpdef dict _b2bua_id_changes(
+    Signer signer, TopologyHidingState hidden, bint to_callee, Message message
+)
 @cython.locals(ways=bytes)
-cpdef bytes encode_translation(HidingState hidden, bint to_callee)
+cpdef bytes encode_id_translation(TopologyHidingState hidden, bint to_callee)
 @cython.locals(changes=dict, header=int, tag=bytes, shift="long long")
 cpdef dict internal_id_changes(Signer signer, Message message, bytes translation)
 @cython.locals(changes=dict, header=int, tag=bytes)
 cpdef Message internalize_response(Signer signer, Message response)
 @cython.locals(at="int *", index=int)
-cpdef dict tag_change(Message message, int header, bytes tag)
+cpdef dict header_changes_for_tag(Message message, int header, bytes tag)
 @cython.locals(changes=dict, index=int)
 cpdef dict cseq_shift_changes(Message message, long long by)

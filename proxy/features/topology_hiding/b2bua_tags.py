@@ -14,10 +14,15 @@ from operator import add
 
 import cython
 
-from proxy.core.signing.encryption import cache_put, decrypt_token, encrypt_token
+from proxy.core.signing.encryption import decrypt_token, encrypt_token, put_in_bounded_cache
 from proxy.core.signing.signer import Signer
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.topology_hiding import TO_CALLEE, TO_CALLER, HidingState, hiding_state_of_leg
+from proxy.dialog.topology_hiding import (
+    TO_CALLEE,
+    TO_CALLER,
+    TopologyHidingState,
+    hiding_state_of_leg,
+)
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.call_ids import external_call_id, internal_call_id
 from proxy.features.topology_hiding.external_headers import Changes, rewrite_message
@@ -28,7 +33,7 @@ from proxy.sip.references import (
     DIALOG_TAG_PARAM,
     SAME_DIRECTION_METHODS,
     shift_cseq_references,
-    split_dialog_ref,
+    split_replaces_value,
 )
 
 if not cython.compiled:
@@ -43,7 +48,7 @@ TAG_PARAM = re.compile(rb"(?i)(;\s*tag\s*=\s*)[^;\s]*")
 RECEIVER_TAG_NAMES = (b"to", b"local")  # the receiver's own tag in Replaces, Join or Target-Dialog
 
 
-class DecodedTag:
+class DecodedB2buaTag:
     """The decrypted content of a B2BUA tag: the party, its dialog ID and its real tag."""
 
     def __init__(self, side: bytes, did: bytes, tag: bytes) -> None:
@@ -52,32 +57,32 @@ class DecodedTag:
         self.tag = tag
 
 
-def decode_tag(signer: Signer, tag: bytes) -> DecodedTag | None:
+def decode_b2bua_tag(signer: Signer, tag: bytes) -> DecodedB2buaTag | None:
     """Decrypt a B2BUA tag; return None if this server did not generate it."""
     if not tag.startswith(TAG_PREFIX):
         return None
     texts = decrypt_token(signer, TAG_CONTEXT, tag[len(TAG_PREFIX) :])
-    return DecodedTag(*texts) if texts else None
+    return DecodedB2buaTag(*texts) if texts else None
 
 
 def internal_tag(signer: Signer, tag: bytes) -> bytes:
     """Return the real tag behind a B2BUA tag; any other tag is returned unchanged."""
-    party = decode_tag(signer, tag)
+    party = decode_b2bua_tag(signer, tag)
     return tag if party is None else party.tag
 
 
-def external_tag(signer: Signer, hidden: HidingState, side: bytes, tag: bytes) -> bytes:
+def external_tag(signer: Signer, hidden: TopologyHidingState, side: bytes, tag: bytes) -> bytes:
     """Return the From or To tag that the other party sees in place of `tag` of party `side`."""
     if not hidden.is_b2bua or not tag:
         return tag
-    did = hidden.did()
+    did = hidden.dialog_id()
     name = side + b"\0" + did + b"\0" + tag
     made = signer.external_id_cache.get(name)
     if made is None:
         made = TAG_PREFIX + encrypt_token(signer, TAG_CONTEXT, [side, did, tag])
         if len(made) > TAG_BYTES:
             raise BadMessage("Tag too long for B2BUA mode")
-        cache_put(signer.external_id_cache, name, made)
+        put_in_bounded_cache(signer.external_id_cache, name, made)
     return made
 
 
@@ -85,28 +90,28 @@ def external_tag(signer: Signer, hidden: HidingState, side: bytes, tag: bytes) -
 
 
 def external_id_changes(
-    signer: Signer, hidden: HidingState, to_callee: bool, message: Message
+    signer: Signer, hidden: TopologyHidingState, to_callee: bool, message: Message
 ) -> Changes:
     """Return the Call-ID, tag and CSeq changes that hide one party from the other."""
     changes: Changes = {}
     if to_callee and hidden.call_id_prefix:
         caller = message.from_tag if message.is_request else message.to_tag
         shown = external_call_id(signer, hidden.call_id_prefix, message.call_id, caller)
-        changes[message.first_of(CALL_ID)] = shown
+        changes[message.first_header_index(CALL_ID)] = shown
     if hidden.is_b2bua:
         changes |= _b2bua_id_changes(signer, hidden, to_callee, message)
     return changes
 
 
 def _b2bua_id_changes(
-    signer: Signer, hidden: HidingState, to_callee: bool, message: Message
+    signer: Signer, hidden: TopologyHidingState, to_callee: bool, message: Message
 ) -> Changes:
     """Return the tag and CSeq changes for B2BUA mode; none in other modes."""
     if not hidden.is_b2bua:
         return {}
     speaker = TO_CALLER if to_callee else TO_CALLEE
     header, tag = (FROM, message.from_tag) if message.is_request else (TO, message.to_tag)
-    changes = tag_change(message, header, external_tag(signer, hidden, speaker, tag))
+    changes = header_changes_for_tag(message, header, external_tag(signer, hidden, speaker, tag))
     shift = hidden.cseq_offset(to_callee) if message.is_request else 0
     if shift > message.cseq:  # below the sender's first CSeq: out of order (RFC 3261 §12.2.2)
         raise BadMessage("CSeq: lower than before", 500)
@@ -124,7 +129,7 @@ def externalize_request(
     return rewrite_message(message, _b2bua_id_changes(signer, hidden, not to_caller, message))
 
 
-def encode_translation(hidden: HidingState, to_callee: bool) -> bytes:
+def encode_id_translation(hidden: TopologyHidingState, to_callee: bool) -> bytes:
     """Encode how topology hiding changes a request's Call-ID, tag and CSeq.
 
     The result holds flags and the CSeq offset. `internal_id_changes` uses it to undo the changes in
@@ -141,9 +146,9 @@ def internal_id_changes(signer: Signer, message: Message, translation: bytes) ->
     changes: Changes = {}
     if contains_text(translation, TRANSLATE_TAGS):
         header, tag = (TO, message.to_tag) if message.is_request else (FROM, message.from_tag)
-        changes |= tag_change(message, header, internal_tag(signer, tag))
+        changes |= header_changes_for_tag(message, header, internal_tag(signer, tag))
     if contains_text(translation, TRANSLATE_CALL_ID):
-        changes[message.first_of(CALL_ID)] = internal_call_id(signer, message.call_id)
+        changes[message.first_header_index(CALL_ID)] = internal_call_id(signer, message.call_id)
     shift = int(translation.strip(TRANSLATE_CALL_ID + TRANSLATE_TAGS) or 0)
     return changes | (cseq_shift_changes(message, shift) if shift else {})
 
@@ -153,13 +158,13 @@ def internalize_response(signer: Signer, response: Message) -> Message:
     changes: Changes = {}
     for header, tag in ((FROM, response.from_tag), (TO, response.to_tag)):
         if tag.startswith(TAG_PREFIX):
-            changes |= tag_change(response, header, internal_tag(signer, tag))
+            changes |= header_changes_for_tag(response, header, internal_tag(signer, tag))
     return parse(rewrite_message(response, changes)) if changes else response
 
 
-def tag_change(message: Message, header: int, tag: bytes) -> Changes:
+def header_changes_for_tag(message: Message, header: int, tag: bytes) -> Changes:
     """Return the change that sets the tag of a message's From or To header."""
-    index = message.first_of(header)
+    index = message.first_header_index(header)
     at = message.from_at
     if header == TO:
         at = message.to_at
@@ -177,7 +182,9 @@ def _with_tag(value: bytes, tag: bytes) -> bytes:
 def cseq_shift_changes(message: Message, by: int) -> Changes:
     """Return the changes that add `by` to the CSeq and to references to it, such as RAck."""
     method = message.method if message.is_request else message.cseq_method
-    changes: Changes = {message.first_of(CSEQ): b"%d %b" % (message.cseq + by, method.encode())}
+    changes: Changes = {
+        message.first_header_index(CSEQ): b"%d %b" % (message.cseq + by, method.encode())
+    }
     if message.is_request and method in SAME_DIRECTION_METHODS:
         changes |= shift_cseq_references(message, partial(add, by))
     return changes
@@ -197,11 +204,11 @@ def internal_dialog_ref(signer: Signer, value: bytes) -> bytes:
 
 def parse_internal_replaces(signer: Signer, replaces: bytes) -> tuple[bytes, bytes, bytes]:
     """Return the internal Call-ID, to-tag (the receiver's) and from-tag of a Replaces value."""
-    return split_dialog_ref(internal_dialog_ref(signer, replaces))
+    return split_replaces_value(internal_dialog_ref(signer, replaces))
 
 
 def external_dialog_ref(
-    signer: Signer, hidden: HidingState, to_callee: bool, value: bytes
+    signer: Signer, hidden: TopologyHidingState, to_callee: bool, value: bytes
 ) -> bytes:
     """Translate a Replaces, Join or Target-Dialog value to the identifiers one party sees."""
     speaker = TO_CALLER if to_callee else TO_CALLEE
@@ -222,7 +229,7 @@ def external_dialog_ref(
     return call_id + semicolon + DIALOG_TAG_PARAM.sub(show, tags)
 
 
-def replaced_tag(request: Message) -> bytes:
+def to_tag_from_replaces(request: Message) -> bytes:
     """Return the receiver's tag from Replaces; in B2BUA mode only this identifies the target."""
     for found in DIALOG_TAG_PARAM.finditer(request.header(REPLACES) or b""):
         if found[1].lower() in RECEIVER_TAG_NAMES:

@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.core.signing.encryption cimport decrypt_token, cache_put, encrypt_token
+from proxy.core.signing.encryption cimport decrypt_token, put_in_bounded_cache, encrypt_token
 from proxy.core.signing.signer cimport Signer
 from proxy.sip.grammar cimport Bytes, find_byte
 from proxy.sip.scanner cimport hash_call_id

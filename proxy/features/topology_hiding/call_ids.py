@@ -12,7 +12,7 @@ from __future__ import annotations
 import cython
 
 from proxy.constants import FNV_PRIME
-from proxy.core.signing.encryption import cache_put, decrypt_token, encrypt_token
+from proxy.core.signing.encryption import decrypt_token, encrypt_token, put_in_bounded_cache
 from proxy.core.signing.signer import Signer
 from proxy.limits.bounds import CALL_ID_BYTES
 from proxy.shm.shards import SHARDS
@@ -43,7 +43,7 @@ def external_call_id(signer: Signer, prefix: bytes, call_id: bytes, caller: byte
         if len(made) + 3 > CALL_ID_BYTES:
             return call_id
         made += _shard_suffix(hash_call_id(made), hash_call_id(call_id))
-        cache_put(signer.external_id_cache, name, made)
+        put_in_bounded_cache(signer.external_id_cache, name, made)
     return made
 
 

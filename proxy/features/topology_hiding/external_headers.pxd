@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.dialog.topology_hiding cimport HidingState, build_hiding_contact
+from proxy.dialog.topology_hiding cimport TopologyHidingState, build_hiding_contact
 from proxy.core.signing.encryption cimport encrypt_token
 from proxy.core.signing.signer cimport Signer
 from proxy.sip.draft cimport BytesBuilder
@@ -11,9 +11,11 @@ cdef int CONTACT
 cdef BytesBuilder _draft
 
 @cython.locals(info=bytes)
-cpdef bytes _external_contact(Signer signer, HidingState hidden, bytes side, bytes contact)
+cpdef bytes _external_contact(Signer signer, TopologyHidingState hidden, bytes side, bytes contact)
 @cython.locals(changes=dict, contact=bytes)
-cpdef dict external_contact_changes(Signer signer, HidingState hidden, bytes side, Message message)
+cpdef dict external_contact_changes(
+    Signer signer, TopologyHidingState hidden, bytes side, Message message
+)
 @cython.locals(data=bytes, draft=BytesBuilder, at=int, index=int, changed=bytes)
 cpdef bytes rewrite_message(Message message, dict changes, bytes lines=*)
 @cython.locals(index=int, found=list)

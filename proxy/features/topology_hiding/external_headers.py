@@ -6,7 +6,7 @@ import re
 
 from proxy.core.signing.encryption import encrypt_token
 from proxy.core.signing.signer import Signer
-from proxy.dialog.topology_hiding import HidingState, build_hiding_contact
+from proxy.dialog.topology_hiding import TopologyHidingState, build_hiding_contact
 from proxy.sip.draft import BytesBuilder
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri
@@ -20,7 +20,9 @@ _draft = BytesBuilder()
 Changes = dict[int, bytes | None]  # new header values by line index; None removes the line
 
 
-def _external_contact(signer: Signer, hidden: HidingState, side: bytes, contact: bytes) -> bytes:
+def _external_contact(
+    signer: Signer, hidden: TopologyHidingState, side: bytes, contact: bytes
+) -> bytes:
     """Return the masked Contact that leads through this server to `contact` of `side`."""
     if hidden.is_tracked:
         return build_hiding_contact(hidden, side, contact)
@@ -31,7 +33,7 @@ def _external_contact(signer: Signer, hidden: HidingState, side: bytes, contact:
 
 
 def external_contact_changes(
-    signer: Signer, hidden: HidingState, side: bytes, message: Message
+    signer: Signer, hidden: TopologyHidingState, side: bytes, message: Message
 ) -> Changes:
     """Return the header changes that replace a message's Contacts with this server's.
 
@@ -70,8 +72,8 @@ def rewrite_message(message: Message, changes: Changes, lines: bytes = b"") -> b
 def header_line_indexes(message: Message, header: int) -> list[int]:
     """Return the indexes of all lines of a header."""
     found = []
-    index = message.first_of(header)
+    index = message.first_header_index(header)
     while index >= 0:
         found.append(index)
-        index = message.next_of(index)
+        index = message.next_header_index(index)
     return found

@@ -6,9 +6,9 @@ from proxy.core.context import WorkerContext
 from proxy.core.hooks import TopologyFilter
 from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.topology_hiding import HidingState
+from proxy.dialog.topology_hiding import TopologyHidingState
 from proxy.features.topology_hiding.b2bua_tags import internal_dialog_ref
-from proxy.features.topology_hiding.outgoing import build_hidden_request, hiding_of_invite
+from proxy.features.topology_hiding.outgoing import build_hidden_request, find_invite_hiding_state
 from proxy.features.topology_hiding.requests import unhide_request
 from proxy.features.topology_hiding.responses import (
     apply_stateless_refresh,
@@ -30,7 +30,9 @@ class TopologyHiding(TopologyFilter):
         self.worker = worker
         self.used_by_policy = False  # the policy calls hide() or stand_between() somewhere
 
-    def restore_request(self, request: Message) -> tuple[Message, HidingState | None] | None:
+    def restore_request(
+        self, request: Message
+    ) -> tuple[Message, TopologyHidingState | None] | None:
         """Undo topology hiding in a request that is addressed to a Contact issued by this
         server.
         """
@@ -44,14 +46,14 @@ class TopologyHiding(TopologyFilter):
         """Return a Replaces value with the internal Call-ID and tags."""
         return internal_dialog_ref(self.worker.signer, value)
 
-    def state_of_invite(self, request: Message) -> HidingState | None:
+    def state_of_invite(self, request: Message) -> TopologyHidingState | None:
         """Return the topology hiding state of the INVITE that an ACK or CANCEL belongs to.
 
         It is read from the dialog record. Without a record, the default state applies if the policy
         uses topology hiding.
         """
-        known = hiding_of_invite(self.worker, request)
-        return HidingState() if known is None and self.used_by_policy else known
+        known = find_invite_hiding_state(self.worker, request)
+        return TopologyHidingState() if known is None and self.used_by_policy else known
 
     def build_request(
         self, relay: Relay, target: Target, branch: bytes, listener: int, breadth: int

@@ -42,7 +42,7 @@ def _check_reinvite_glare(relay: Relay, dialog: Dialog) -> None:
     worker = relay.worker
     layer = worker.layer
     own = layer.find_cancelled_invite(relay.message)
-    other = layer.servers.find("INVITE", read_extension_field(dialog.payload, b"asked"))
+    other = layer.servers.find("INVITE", read_extension_field(dialog.encoded_record, b"asked"))
     if other is not None and other is not own and other.state < TransactionState.COMPLETED:
         status = 500 if other.user.relaying.from_caller == relay.from_caller else 491
         raise RequestRejected(

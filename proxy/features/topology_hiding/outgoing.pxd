@@ -2,10 +2,10 @@ cimport cython
 
 from proxy.core.relay cimport Relay
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.topology_hiding cimport HidingState, read_hiding_state
+from proxy.dialog.topology_hiding cimport TopologyHidingState, read_hiding_state
 from proxy.dialog.record cimport dialog_key
 from proxy.dialog.route_set cimport remote_target
-from proxy.features.topology_hiding.b2bua_tags cimport external_id_changes, encode_translation
+from proxy.features.topology_hiding.b2bua_tags cimport external_id_changes, encode_id_translation
 from proxy.features.topology_hiding.external_headers cimport (
     external_contact_changes,
     header_line_indexes,
@@ -19,13 +19,16 @@ from proxy.sip.message cimport Message, parse
 
 cdef int AT_FLAGS, AT_LEGS, HEADER_BYTES, HAS_BRIDGE_STATE, RECORD_ROUTE, VIA
 
-@cython.locals(hidden=HidingState, there=HidingState, message=Message, came=Message, dialog=Dialog,
+@cython.locals(hidden=TopologyHidingState, there=TopologyHidingState, message=Message, came=Message,
+               dialog=Dialog,
                signer=Signer, from_caller=bint, to_callee=bint, side=bytes, kind=bytes, vias=list,
                changes=dict, below=bytes, asker=bytes, asked=bytes, secret=bytes, lines=bytes,
                texts=list, back=bytes)
 cpdef bytes build_hidden_request(
     Relay relay, object target, bytes branch, int listener, int breadth
 )
-cdef HidingState _outgoing_leg_hiding(Dialog dialog, HidingState hidden)
+cdef TopologyHidingState _outgoing_leg_hiding(Dialog dialog, TopologyHidingState hidden)
 @cython.locals(routes=list, flags=bytes, own=int, ours=bytes, to_caller=bytes, cseq="long long")
-cdef HidingState _hiding_from_request(Message request, HidingState hidden, Relay relay)
+cdef TopologyHidingState _hiding_from_request(
+    Message request, TopologyHidingState hidden, Relay relay
+)

@@ -21,11 +21,11 @@ from proxy.dialog.topology_hiding import (
     FLAG_TRACKED,
     TO_CALLEE,
     TO_CALLER,
-    HidingState,
+    TopologyHidingState,
     hiding_state_for_bridge,
     read_hiding_state,
 )
-from proxy.features.topology_hiding.b2bua_tags import encode_translation, external_id_changes
+from proxy.features.topology_hiding.b2bua_tags import encode_id_translation, external_id_changes
 from proxy.features.topology_hiding.external_headers import (
     Changes,
     external_contact_changes,
@@ -35,7 +35,7 @@ from proxy.features.topology_hiding.external_headers import (
 from proxy.features.topology_hiding.session_timers import (
     REFRESH_METHODS,
     parse_session_timer,
-    request_timer_changes,
+    session_timer_request_changes,
 )
 from proxy.sip.header_ids import RECORD_ROUTE, VIA
 from proxy.sip.message import Message, parse
@@ -56,7 +56,8 @@ INITIAL_REQUEST = b"n"  # an initial or out-of-dialog request
 def build_hidden_request(
     relay: Relay, target: Target, branch: bytes, listener: int, breadth: int
 ) -> bytes:
-    """Build a branch's request like `Relay.build`, then remove the topology information.
+    """Build a branch's request like `Relay.build_branch_request`, then remove the topology
+    information.
 
     The removed data is encrypted into our Via and comes back in the response.
     """
@@ -64,7 +65,7 @@ def build_hidden_request(
     assert hidden is not None
     relay.hiding = None
     try:
-        message = parse(relay.build(target, branch, listener, breadth))
+        message = parse(relay.build_branch_request(target, branch, listener, breadth))
     finally:
         relay.hiding = hidden
     signer, came, dialog = relay.worker.signer, relay.message, relay.dialog
@@ -76,7 +77,7 @@ def build_hidden_request(
         hidden = _hiding_from_request(message, hidden, relay)
     elif not from_caller and not hidden.routes_to_callee and not hidden.is_tracked:
         back = _route_back_to_callee(came, relay.source)
-        hidden = HidingState(
+        hidden = TopologyHidingState(
             hidden.flags, hidden.call_id_prefix, hidden.own_routes, hidden.routes_to_caller, back
         )
     vias = header_line_indexes(message, VIA)
@@ -90,7 +91,7 @@ def build_hidden_request(
         timer = parse_session_timer(came, b"uas") if hidden.has_timers else None
         asked = b"" if timer is None else timer.encode()
         texts = [
-            kind + encode_translation(there, to_callee),
+            kind + encode_id_translation(there, to_callee),
             below,
             asker,
             asked,
@@ -104,19 +105,26 @@ def build_hidden_request(
     )
     lines = b""
     if (hidden.has_timers or there.has_timers) and message.method in REFRESH_METHODS:
-        timed, lines = request_timer_changes(message, dialog, there, to_callee)
+        timed, lines = session_timer_request_changes(message, dialog, there, to_callee)
         changes |= timed
     return rewrite_message(message, changes, lines)
 
 
-def _outgoing_leg_hiding(dialog: Dialog, hidden: HidingState) -> HidingState:
+def _outgoing_leg_hiding(dialog: Dialog, hidden: TopologyHidingState) -> TopologyHidingState:
     """Return the hiding state of the outgoing leg, which after a transfer is another dialog."""
-    if not get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE or dialog.leg < 0:
+    if (
+        not get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE
+        or dialog.callee_leg_offset < 0
+    ):
         return hidden
-    return read_hiding_state(dialog.payload, dialog.leg) or hiding_state_for_bridge(hidden)
+    return read_hiding_state(
+        dialog.encoded_record, dialog.callee_leg_offset
+    ) or hiding_state_for_bridge(hidden)
 
 
-def _hiding_from_request(request: Message, hidden: HidingState, relay: Relay) -> HidingState:
+def _hiding_from_request(
+    request: Message, hidden: TopologyHidingState, relay: Relay
+) -> TopologyHidingState:
     """Build the hiding state from an initial request that has our Record-Route on top."""
     routes, flags = request.values(RECORD_ROUTE), hidden.flags
     own = 2 if routes and contains_text(routes[0], b";r2=on") else 1
@@ -126,7 +134,9 @@ def _hiding_from_request(request: Message, hidden: HidingState, relay: Relay) ->
             cseq = relay.message.cseq  # signed when compiled, because it may be 0
             flags += b"%d" % (cseq - 1)
     ours, to_caller = b", ".join(routes[:own]), b", ".join(routes[own:])
-    return HidingState(flags, hidden.call_id_prefix, ours, to_caller, hidden.routes_to_callee)
+    return TopologyHidingState(
+        flags, hidden.call_id_prefix, ours, to_caller, hidden.routes_to_callee
+    )
 
 
 def _sender_target(relay: Relay) -> bytes:
@@ -137,16 +147,16 @@ def _sender_target(relay: Relay) -> bytes:
     return contact + b" " + sender_real_address(contact, relay.message, relay.source)
 
 
-def hiding_of_invite(worker: WorkerContext, request: Message) -> HidingState | None:
+def find_invite_hiding_state(worker: WorkerContext, request: Message) -> TopologyHidingState | None:
     """Return the hiding state of the INVITE behind an ACK or CANCEL; None if not hidden."""
     key = dialog_key(request.call_id, request.from_tag)
     dialog = None if worker.dialogs is None else worker.dialogs.get_dialog(key)
     known = None
-    if dialog is not None and dialog.payload[AT_LEGS]:
-        known = read_hiding_state(dialog.payload, HEADER_BYTES)
+    if dialog is not None and dialog.encoded_record[AT_LEGS]:
+        known = read_hiding_state(dialog.encoded_record, HEADER_BYTES)
     if known is None:
         return None
-    return HidingState(known.flags, known.call_id_prefix, known.own_routes)
+    return TopologyHidingState(known.flags, known.call_id_prefix, known.own_routes)
 
 
 def _route_back_to_callee(request: Message, source: Address) -> bytes:

@@ -9,13 +9,13 @@ from typing import Any, Final
 
 from proxy.core.signing.signer import Signer
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import dialog_key, find_leg
-from proxy.dialog.topology_hiding import HidingState, hiding_state_of_leg
+from proxy.dialog.record import dialog_key, find_leg_offset
+from proxy.dialog.topology_hiding import TopologyHidingState, hiding_state_of_leg
 from proxy.features.topology_hiding.b2bua_tags import external_dialog_ref, internal_dialog_ref
 from proxy.features.topology_hiding.external_headers import rewrite_message
 from proxy.sip.header_ids import REPLACES
 from proxy.sip.message import Message, parse
-from proxy.sip.references import DIALOG_TAG_PARAM, split_dialog_ref
+from proxy.sip.references import DIALOG_TAG_PARAM, split_replaces_value
 
 DIALOG_REF_HEADERS: Final = (b"Replaces", b"Target-Dialog", b"Join")
 
@@ -30,15 +30,15 @@ def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog 
                 dialog: Dialog | None = worker.dialogs.get_dialog(key)
                 if dialog is None or dialog.did != did:
                     continue
-                legs = [find_leg(dialog.payload, other) for other in tags]
-                dialog.leg = max(legs)
-                if dialog.leg >= 0:
+                legs = [find_leg_offset(dialog.encoded_record, other) for other in tags]
+                dialog.callee_leg_offset = max(legs)
+                if dialog.callee_leg_offset >= 0:
                     return dialog
     return None
 
 
 def dialog_ref_changes(
-    signer: Signer, request: Message, hidden: HidingState, to_callee: bool
+    signer: Signer, request: Message, hidden: TopologyHidingState, to_callee: bool
 ) -> dict[int, bytes | None]:
     """Return the changes that translate a request's dialog references for its receiver."""
     changes: dict[int, bytes | None] = {}
@@ -57,10 +57,10 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
     """
     if worker.dialogs is None:
         return None
-    index = request.first_of(REPLACES)
+    index = request.first_header_index(REPLACES)
     written = request.value(index)
     shown = meant = internal_dialog_ref(worker.signer, written)
-    call_id, own, other = split_dialog_ref(meant)
+    call_id, own, other = split_replaces_value(meant)
     for caller, callee in ((other, own), (own, other)):
         dialog = worker.dialogs.get_dialog(dialog_key(call_id, caller))
         record = None if dialog is None else dialog.record()
@@ -73,4 +73,4 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
 
 def _dialog_ref_lines(request: Message) -> list[int]:
     """Return the indexes of all Replaces, Target-Dialog and Join lines."""
-    return [index for name in DIALOG_REF_HEADERS for index in request.lines_named(name)]
+    return [index for name in DIALOG_REF_HEADERS for index in request.header_indexes_by_name(name)]

@@ -1,13 +1,17 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.topology_hiding cimport HidingState, read_hiding_state, restore_hiding_parameters
-from proxy.dialog.record cimport leg_string, dialog_string
+from proxy.dialog.topology_hiding cimport (
+    TopologyHidingState,
+    read_hiding_state,
+    restore_hiding_parameters,
+)
+from proxy.dialog.record cimport read_leg_string, read_dialog_string
 from proxy.features.topology_hiding.b2bua_tags cimport (
-    DecodedTag,
+    DecodedB2buaTag,
     internal_id_changes,
-    decode_tag,
-    encode_translation,
+    decode_b2bua_tag,
+    encode_id_translation,
 )
 from proxy.features.topology_hiding.external_headers cimport header_line_indexes, rewrite_message
 from proxy.core.signing.encryption cimport decrypt_token
@@ -19,17 +23,19 @@ from proxy.sip.uri cimport Uri, parse_uri
 
 cdef int CONTACT, LEG_CONTACT, REPLACES, ROUTE
 
-@cython.locals(party=DecodedTag, shown=bytes, uri=Uri, ways=bytes, meant=Message, from_callee=bint)
+@cython.locals(party=DecodedB2buaTag, shown=bytes, uri=Uri, ways=bytes, meant=Message,
+               from_callee=bint)
 cpdef tuple unhide_request(object worker, Message request)
-cdef bint _is_b2bua_contact(Uri uri, HidingState hidden) except -1
+cdef bint _is_b2bua_contact(Uri uri, TopologyHidingState hidden) except -1
 cdef Message _with_internal_ids(Signer signer, Message request, bytes ways)
-@cython.locals(lines=bytes, within=HidingState, changes=dict, first=bytes, data=bytes)
+@cython.locals(lines=bytes, within=TopologyHidingState, changes=dict, first=bytes, data=bytes)
 cdef tuple _restore_target_and_route(
-    Signer signer, Message request, bytes side, bytes contact, HidingState hidden
+    Signer signer, Message request, bytes side, bytes contact, TopologyHidingState hidden
 )
 cdef tuple _state_from_contact(object worker, Uri uri)
-@cython.locals(dialog=Dialog, hidden=HidingState, is_caller=bint, payload=bytes, leg=Py_ssize_t,
+@cython.locals(dialog=Dialog, hidden=TopologyHidingState, is_caller=bint, payload=bytes,
+               leg=Py_ssize_t,
                contact=bytes)
 cdef tuple _state_from_dialog(object worker, Message request, bytes did, bytes side)
 @cython.locals(ours=bytes, behind=bytes)
-cdef bytes _unhidden_route(HidingState hidden, bytes side)
+cdef bytes _unhidden_route(TopologyHidingState hidden, bytes side)

@@ -14,14 +14,14 @@ import cython
 from proxy.core.signing.encryption import decrypt_token
 from proxy.core.signing.signer import Signer
 from proxy.dialog.layout import CONTACT, LEG_CONTACT
-from proxy.dialog.record import dialog_string, leg_string
+from proxy.dialog.record import read_dialog_string, read_leg_string
 from proxy.dialog.topology_hiding import (
     FLAG_KEEP_USER,
     HIDING_FIELD_COUNT,
     TO_CALLEE,
     TO_CALLER,
-    HidingState,
-    cseq_offset_update,
+    TopologyHidingState,
+    cseq_offset_extension_fields,
     read_hiding_state,
     restore_hiding_parameters,
 )
@@ -29,10 +29,10 @@ from proxy.errors import BadMessage
 from proxy.features.topology_hiding.b2bua_tags import (
     TRANSLATE_CALL_ID,
     TRANSLATE_TAGS,
-    decode_tag,
-    encode_translation,
+    decode_b2bua_tag,
+    encode_id_translation,
     internal_id_changes,
-    replaced_tag,
+    to_tag_from_replaces,
 )
 from proxy.features.topology_hiding.external_headers import (
     NO_CALL_CONTEXT,
@@ -60,13 +60,13 @@ if TYPE_CHECKING:
 
 def unhide_request(
     worker: WorkerContext, request: Message
-) -> tuple[Message, HidingState | None] | None:
+) -> tuple[Message, TopologyHidingState | None] | None:
     """Undo topology hiding on a request to a masked Contact; return None for other requests.
 
     The result is the restored request and, for an in-dialog request, its hiding state.
     """
     signer = worker.signer
-    party = decode_tag(signer, request.to_tag or replaced_tag(request))
+    party = decode_b2bua_tag(signer, request.to_tag or to_tag_from_replaces(request))
     shown = request.request_uri
     if party is None and not contains_text(shown, b";th=") and not contains_text(shown, b".th."):
         is_new = not request.to_tag and request.has(REPLACES)
@@ -75,12 +75,12 @@ def unhide_request(
     side, did = uri.param(b"th"), uri.param(b"did")
     if side is None and party is not None:
         side, did, ways = party.side, party.did, TRANSLATE_TAGS
-    if side not in (TO_CALLER, TO_CALLEE) or not worker.identity.is_ours(uri):
+    if side not in (TO_CALLER, TO_CALLEE) or not worker.identity.is_local_uri(uri):
         return None
     from_callee = side == TO_CALLER
     found = _state_from_contact(worker, uri)
     if found is not None:
-        meant = _with_internal_ids(signer, request, encode_translation(found[1], from_callee))
+        meant = _with_internal_ids(signer, request, encode_id_translation(found[1], from_callee))
         return _restore_target_and_route(signer, meant, side, found[0], found[1])
     # In a spiral, the internal Call-ID may itself be a masked one.
     for names in (ways + TRANSLATE_CALL_ID, ways) if from_callee else (ways,):
@@ -97,7 +97,7 @@ def _unhide_replaces(worker: WorkerContext, request: Message) -> tuple[Message, 
     return None if message is None else (message, None)
 
 
-def _is_b2bua_contact(uri: Uri, hidden: HidingState) -> bool:
+def _is_b2bua_contact(uri: Uri, hidden: TopologyHidingState) -> bool:
     """Return True if a URI can be our B2BUA Contact; a non-2xx ACK names the callee instead."""
     return not uri.user or contains_text(hidden.flags, FLAG_KEEP_USER)
 
@@ -105,7 +105,7 @@ def _is_b2bua_contact(uri: Uri, hidden: HidingState) -> bool:
 def _with_internal_ids(signer: Signer, request: Message, ways: bytes) -> Message:
     """Return an in-dialog request with its original Call-ID, tag and CSeq restored.
 
-    `ways` describes how they were changed; see `encode_translation`.
+    `ways` describes how they were changed; see `encode_id_translation`.
     """
     if not request.to_tag or not ways:
         return request
@@ -113,8 +113,8 @@ def _with_internal_ids(signer: Signer, request: Message, ways: bytes) -> Message
 
 
 def _restore_target_and_route(
-    signer: Signer, request: Message, side: bytes, contact: bytes, hidden: HidingState
-) -> tuple[Message, HidingState | None]:
+    signer: Signer, request: Message, side: bytes, contact: bytes, hidden: TopologyHidingState
+) -> tuple[Message, TopologyHidingState | None]:
     """Rebuild a request with the party's real Contact as Request-URI and the full Route."""
     lines, within = b"", None
     if request.to_tag:
@@ -132,18 +132,18 @@ def _restore_target_and_route(
     return parse(first + data[request.first_line_end - request.start :]), within
 
 
-def _state_from_contact(worker: Any, uri: Uri) -> tuple[bytes, HidingState] | None:
+def _state_from_contact(worker: Any, uri: Uri) -> tuple[bytes, TopologyHidingState] | None:
     """Decrypt the real Contact and hiding state from a URI's `thinfo` parameter, or None."""
     text = uri.param(b"thinfo")
     texts = decrypt_token(worker.signer, NO_CALL_CONTEXT, text, True) if text else []
     if len(texts) != 2 + HIDING_FIELD_COUNT or texts[0] != uri.param(b"th"):
         return None
-    return texts[1], HidingState(*texts[2:])
+    return texts[1], TopologyHidingState(*texts[2:])
 
 
 def _state_from_dialog(
     worker: WorkerContext, request: Message, did: bytes | None, side: bytes
-) -> tuple[bytes, HidingState] | None:
+) -> tuple[bytes, TopologyHidingState] | None:
     """Return a party's real Contact and the hiding state from the dialog record, or None."""
     if worker.dialogs is None or not did:
         return None
@@ -154,19 +154,26 @@ def _state_from_dialog(
     )
     if dialog is None or dialog.did != did:
         return None
-    hidden, is_caller = read_hiding_state(dialog.payload, dialog.leg), side == TO_CALLER
+    hidden, is_caller = (
+        read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset),
+        side == TO_CALLER,
+    )
     if is_caller and request.to_tag and hidden is not None and hidden.needs_callee_cseq_offset():
         dialog.on_in_dialog_request(request)  # server-generated requests continue from this CSeq
-        dialog.update_extensions(partial(cseq_offset_update, leg=dialog.leg, number=request.cseq))
-        hidden = read_hiding_state(dialog.payload, dialog.leg)
-    payload, leg = dialog.payload, dialog.leg
+        dialog.update_extensions(
+            partial(cseq_offset_extension_fields, leg=dialog.callee_leg_offset, number=request.cseq)
+        )
+        hidden = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
+    payload, leg = dialog.encoded_record, dialog.callee_leg_offset
     contact = (
-        dialog_string(payload, CONTACT) if is_caller else leg_string(payload, leg, LEG_CONTACT)
+        read_dialog_string(payload, CONTACT)
+        if is_caller
+        else read_leg_string(payload, leg, LEG_CONTACT)
     )
     return (contact, hidden) if contact and hidden is not None else None
 
 
-def _unhidden_route(hidden: HidingState, side: bytes) -> bytes:
+def _unhidden_route(hidden: TopologyHidingState, side: bytes) -> bytes:
     """Return the Route value that a request to `side` would have without topology hiding."""
     if not hidden.own_routes:
         raise BadMessage("Topology-hidden Contact without our Route")

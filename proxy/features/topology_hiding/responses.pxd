@@ -1,7 +1,11 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.topology_hiding cimport HidingState, build_hiding_contact, find_parameter_value
+from proxy.dialog.topology_hiding cimport (
+    TopologyHidingState,
+    build_hiding_contact,
+    find_parameter_value,
+)
 from proxy.features.topology_hiding.b2bua_tags cimport internal_id_changes, external_id_changes
 from proxy.features.topology_hiding.call_ids cimport external_call_id
 from proxy.core.signing.encryption cimport decrypt_token
@@ -19,15 +23,17 @@ cdef int CONTACT, RECORD_ROUTE, VIA, VIA_TOKEN_FIELDS
 
 @cython.locals(at="int *", value=bytes, texts=list)
 cdef list _decrypt_via_token(object worker, Message response)
-@cython.locals(found=list, kind=bytes, ways=bytes, below=bytes, hidden=HidingState, top=int,
+@cython.locals(found=list, kind=bytes, ways=bytes, below=bytes, hidden=TopologyHidingState, top=int,
                changes=dict, lines=bytes)
 cpdef Message unhide_response(object worker, Message response)
-@cython.locals(found=list, kind=bytes, hidden=HidingState, message=Message, routes=list,
+@cython.locals(found=list, kind=bytes, hidden=TopologyHidingState, message=Message, routes=list,
                changes=dict, lines=bytes, side=bytes)
 cpdef bytes hide_response(object worker, Message response, bytes datagram, Dialog dialog=*)
 @cython.locals(below=Via)
-cpdef Dialog _find_response_dialog(object worker, Message response, HidingState hidden, bint is_new)
+cpdef Dialog _find_response_dialog(
+    object worker, Message response, TopologyHidingState hidden, bint is_new
+)
 @cython.locals(start=Py_ssize_t, end=Py_ssize_t, above=list, ours=bytes, to_callee=bytes)
-cdef HidingState _with_callee_routes(HidingState hidden, list routes)
+cdef TopologyHidingState _with_callee_routes(TopologyHidingState hidden, list routes)
 @cython.locals(shown=bytes, call_id=bytes)
-cdef _store_hiding_state(Signer signer, Message response, HidingState hidden, Dialog dialog)
+cdef _store_hiding_state(Signer signer, Message response, TopologyHidingState hidden, Dialog dialog)

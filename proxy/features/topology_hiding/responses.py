@@ -15,10 +15,10 @@ from proxy.dialog.topology_hiding import (
     HIDING_FIELD_COUNT,
     TO_CALLEE,
     TO_CALLER,
-    HidingState,
+    TopologyHidingState,
     build_hiding_contact,
     find_parameter_value,
-    hiding_state_update,
+    hiding_state_extension_fields,
 )
 from proxy.features.topology_hiding.b2bua_tags import (
     TRANSLATE_TAGS,
@@ -33,7 +33,7 @@ from proxy.features.topology_hiding.external_headers import (
     rewrite_message,
 )
 from proxy.features.topology_hiding.outgoing import INITIAL_REQUEST
-from proxy.features.topology_hiding.session_timers import REFRESH_METHODS, response_timer_changes
+from proxy.features.topology_hiding.session_timers import REFRESH_METHODS, session_timer_2xx_changes
 from proxy.sip.header_ids import CONTACT, RECORD_ROUTE, VIA
 from proxy.sip.headers import parse_via, split_commas
 from proxy.sip.message import Message, parse
@@ -60,8 +60,13 @@ def unhide_response(worker: Any, response: Message) -> Message:
     found = _decrypt_via_token(worker, response)
     if found is None:
         return response
-    kind, ways, below, hidden = found[0][:1], found[0][1:], found[1], HidingState(*found[4:])
-    top = response.first_of(VIA)
+    kind, ways, below, hidden = (
+        found[0][:1],
+        found[0][1:],
+        found[1],
+        TopologyHidingState(*found[4:]),
+    )
+    top = response.first_header_index(VIA)
     changes = internal_id_changes(worker.signer, response, ways)
     changes[top] = response.value(top) + b"\r\nVia: " + below
     lines = b""
@@ -81,7 +86,7 @@ def hide_response(
     found = _decrypt_via_token(worker, response)
     if found is None:
         return datagram
-    kind, hidden = found[0][:1], HidingState(*found[4:])
+    kind, hidden = found[0][:1], TopologyHidingState(*found[4:])
     message = parse(datagram)
     routes = header_line_indexes(message, RECORD_ROUTE)
     changes: Changes = dict.fromkeys(routes)
@@ -103,7 +108,7 @@ def hide_response(
             hidden.is_tracked and contains_text(found[0], TRANSLATE_TAGS)
         )
         if has_timers and message.status >= 200 and message.cseq_method in REFRESH_METHODS:
-            timed, lines = response_timer_changes(
+            timed, lines = session_timer_2xx_changes(
                 worker, dialog, message, found[3], kind != TO_CALLEE
             )
             changes |= timed
@@ -111,19 +116,23 @@ def hide_response(
 
 
 def _find_response_dialog(
-    worker: Any, response: Message, hidden: HidingState, is_new: bool
+    worker: Any, response: Message, hidden: TopologyHidingState, is_new: bool
 ) -> Dialog | None:
     """Return the tracked dialog that a response belongs to, or None."""
     if worker.dialogs is None:
         return None
     if is_new:
         below = parse_via(response.values(VIA)[1])
-        found: Dialog | None = worker.dialogs.match_invite(response, below.branch, hidden.did())
+        found: Dialog | None = worker.dialogs.match_invite(
+            response, below.branch, hidden.dialog_id()
+        )
     else:
-        found = worker.dialogs.match_dialog(response, hidden.did())
+        found = worker.dialogs.match_dialog(response, hidden.dialog_id())
         if found is None:  # the request may come from a bridged leg without hiding
             asking = worker.dialogs.match_dialog(response)
-            found = asking if asking is not None and has_bridge_state(asking.payload) else None
+            found = (
+                asking if asking is not None and has_bridge_state(asking.encoded_record) else None
+            )
     return found
 
 
@@ -131,16 +140,18 @@ def apply_stateless_refresh(worker: Any, response: Message) -> None:
     """Apply the target refresh of a request that this worker never saw, from its 2xx."""
     found = _decrypt_via_token(worker, response) if 200 <= response.status < 300 else None
     if found is not None and found[2]:
-        dialog = _find_response_dialog(worker, response, HidingState(*found[4:]), is_new=False)
+        dialog = _find_response_dialog(
+            worker, response, TopologyHidingState(*found[4:]), is_new=False
+        )
         if dialog is not None:
             contact, _, reached = found[2].partition(b" ")
             dialog.on_target_refresh(contact, reached, b"", b"")
 
 
-def _with_callee_routes(hidden: HidingState, routes: list[bytes]) -> HidingState:
+def _with_callee_routes(hidden: TopologyHidingState, routes: list[bytes]) -> TopologyHidingState:
     """Return the hiding state with the callee's route set from a response's Record-Route."""
     if len(routes) == 1:
-        return HidingState(
+        return TopologyHidingState(
             hidden.flags, hidden.call_id_prefix, routes[0], hidden.routes_to_caller, b""
         )
     end = len(routes) - len(split_commas(hidden.routes_to_caller))
@@ -148,19 +159,19 @@ def _with_callee_routes(hidden: HidingState, routes: list[bytes]) -> HidingState
     above = routes[:start]
     above.reverse()
     ours, to_callee = b", ".join(routes[start:end]), b", ".join(above)
-    return HidingState(
+    return TopologyHidingState(
         hidden.flags, hidden.call_id_prefix, ours, hidden.routes_to_caller, to_callee
     )
 
 
 def _store_hiding_state(
-    signer: Signer, response: Message, hidden: HidingState, dialog: Dialog
+    signer: Signer, response: Message, hidden: TopologyHidingState, dialog: Dialog
 ) -> None:
     """Store a callee's hiding state (route set and masked Call-ID) in the dialog record."""
     shown = external_call_id(signer, hidden.call_id_prefix, response.call_id, response.from_tag)
     call_id = b"" if shown == response.call_id else shown
     dialog.update_extensions(
-        partial(hiding_state_update, tag=response.to_tag, hidden=hidden, call_id=call_id)
+        partial(hiding_state_extension_fields, tag=response.to_tag, hidden=hidden, call_id=call_id)
     )
 
 

@@ -23,7 +23,7 @@ from proxy.dialog.session_timers import (
     decode_session_timers,
     encode_session_timers,
 )
-from proxy.dialog.topology_hiding import HidingState, is_b2bua_record
+from proxy.dialog.topology_hiding import TopologyHidingState, is_b2bua_record
 from proxy.errors import RequestRejected
 from proxy.features.topology_hiding.external_headers import Changes, header_line_indexes
 from proxy.limits.bounds import DIALOG_SDP_BYTES
@@ -81,8 +81,8 @@ def strip_timer_headers(message: Message) -> Changes:
 # -- requests -------------------------------------------------------------------------------------
 
 
-def request_timer_changes(
-    request: Message, dialog: Dialog | None, there: HidingState, to_callee: bool
+def session_timer_request_changes(
+    request: Message, dialog: Dialog | None, there: TopologyHidingState, to_callee: bool
 ) -> tuple[Changes, bytes]:
     """Return the header changes and new lines for a forwarded session refresh request.
 
@@ -93,10 +93,10 @@ def request_timer_changes(
     timers = (
         {}
         if dialog is None
-        else decode_session_timers(read_extension_field(dialog.payload, b"timers"))
+        else decode_session_timers(read_extension_field(dialog.encoded_record, b"timers"))
     )
     timer = timers.get(not to_callee)
-    session = b"" if timer is None else timer.header_line(b"uac", b"uas")
+    session = b"" if timer is None else timer.session_expires_line(b"uac", b"uas")
     return strip_timer_headers(request), b"Supported: timer\r\n" + session
 
 
@@ -106,7 +106,11 @@ def reinvite_timer_headers(record: DialogRecord, to_caller: bool) -> bytes:
     A re-INVITE without them would turn the session timer off (RFC 4028 §7.2).
     """
     timer = active_session_timers(record).get(to_caller)
-    return b"" if timer is None else b"Supported: timer\r\n" + timer.header_line(b"uac", b"uas")
+    return (
+        b""
+        if timer is None
+        else b"Supported: timer\r\n" + timer.session_expires_line(b"uac", b"uas")
+    )
 
 
 def check_session_interval(request: Message) -> None:
@@ -144,12 +148,12 @@ def reply_to_session_refresh(relay: Relay, dialog: Dialog) -> None:
 
 def _granted_timer_headers(timer: SessionTimer) -> bytes:
     """Return the session timer header lines for a 2xx to the party that asked for a timer."""
-    return timer.header_line(b"uas", b"uac") + (
+    return timer.session_expires_line(b"uas", b"uac") + (
         b"" if timer.refresh_method else b"Require: timer\r\n"
     )
 
 
-def response_timer_changes(
+def session_timer_2xx_changes(
     worker: Any, dialog: Dialog | None, answer: Message, asked: bytes, by_caller: bool
 ) -> tuple[Changes, bytes]:
     """Store both legs' timers from a 2xx, and return its header changes and new lines.
@@ -160,7 +164,7 @@ def response_timer_changes(
         decode_session_timer(asked) if asked else None,
         parse_session_timer(answer, b"uac"),
     )
-    joint = None if dialog is None else read_bridge(dialog.payload)
+    joint = None if dialog is None else read_bridge(dialog.encoded_record)
     if dialog is not None and joint is None:
         store_session_timers(worker, dialog, {by_caller: asking, not by_caller: answering})
     elif dialog is not None and joint is not None:
@@ -186,8 +190,8 @@ def _store_bridged_leg_timer(
     worker: Any, dialog: Dialog | None, timer: SessionTimer | None
 ) -> None:
     """Store the session timer of a bridged leg's party; the other leg stores its own."""
-    joint = None if dialog is None else read_bridge(dialog.payload)
-    if dialog is not None and joint is not None and is_b2bua_record(dialog.payload):
+    joint = None if dialog is None else read_bridge(dialog.encoded_record)
+    if dialog is not None and joint is not None and is_b2bua_record(dialog.encoded_record):
         store_session_timers(worker, dialog, {not joint.is_caller_vacant: timer})
 
 
@@ -197,12 +201,12 @@ def store_session_timers(
     """Store session timers in the dialog, keyed by "is caller"; None removes a timer."""
 
     def edit(record: DialogRecord) -> bool:
-        timers = decode_session_timers(record.timers)
+        timers = decode_session_timers(record.session_timers)
         for side, timer in sides.items():
             timers.pop(side, None)
             if timer is not None:
                 timers[side] = timer._replace(refreshed_at=worker.wall)
-        record.timers = encode_session_timers(timers)
+        record.session_timers = encode_session_timers(timers)
         record.flags = (
             record.flags | HAS_SESSION_TIMER if timers else record.flags & ~HAS_SESSION_TIMER
         )
@@ -212,7 +216,7 @@ def store_session_timers(
             )
         return True
 
-    if any(sides.values()) or get_u32(dialog.payload, AT_FLAGS) & HAS_SESSION_TIMER:
+    if any(sides.values()) or get_u32(dialog.encoded_record, AT_FLAGS) & HAS_SESSION_TIMER:
         dialog.edit_record(edit)
 
 
@@ -229,5 +233,5 @@ def store_sent_sdp(dialog: Dialog, end: CallEnd, text: bytes) -> None:
             (leg if end.is_caller else record.caller).sdp = kept
         return leg is not None
 
-    if text and is_b2bua_record(dialog.payload):
+    if text and is_b2bua_record(dialog.encoded_record):
         dialog.edit_record(edit)

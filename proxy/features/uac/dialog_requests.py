@@ -14,26 +14,26 @@ from typing import Any
 
 from proxy.core.client_request import STATUS_UNREACHABLE, ClientRequest, ignore_status
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.flows import current_received
+from proxy.core.next_hop.flows import current_received_address
 from proxy.core.request import ServerRequest
 from proxy.dialog import layout as at
 from proxy.dialog.bridge import (
     STEP_CALLING_TARGET,
     CallEnd,
-    is_own_leg,
+    is_caller_end_vacant,
+    is_leg_answered_by_server,
     is_party_present,
     read_transfer_state,
-    vacant_end,
 )
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.deadlines import (
-    DialogIntervals,
     DialogPing,
+    DialogTimerSettings,
+    confirm_without_ack,
     due_end_reason,
-    is_parking_due,
+    is_parked_call_check_due,
     next_check_time,
     pings_due,
-    presume_ack,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
@@ -109,16 +109,16 @@ class InDialogSender:
             if record.flags & at.BYES_PENDING:
                 self._send_byes(record)
             if record.flags & at.MEDIA and MediaAnchor in self.worker.features:
-                self.worker.features[MediaAnchor].release(dialog)
-            if record.bridge:
+                self.worker.features[MediaAnchor].release_relay_sessions(dialog)
+            if record.bridge_state:
                 self.bridges.on_call_ended(dialog, EndReason(record.end_reason))
             return
-        if record.owner != self.tracker.store.rules.node:
-            presume_ack(record)
+        if record.owner_node != self.tracker.store.rules.node:
+            confirm_without_ack(record)
         reason = due_end_reason(record, self.worker.wall, self.intervals)
         if reason:
             self.end_call(dialog, reason)
-        elif record.transfer or is_parking_due(record, self.worker.wall):
+        elif record.transfer_state or is_parked_call_check_due(record, self.worker.wall):
             self._refresh_during_transfer(
                 dialog, pings_due(record, self.worker.wall, self.intervals)
             )
@@ -129,7 +129,7 @@ class InDialogSender:
     def _open(self, key: bytes) -> Dialog | None:
         """Open the dialog under `key`; return None unless this node is active for it."""
         dialog = self.tracker.get_dialog(key)
-        if dialog is None or not self.tracker.store.is_responsible_for(dialog.payload):
+        if dialog is None or not self.tracker.store.is_responsible_for(dialog.encoded_record):
             return None
         return dialog
 
@@ -141,14 +141,14 @@ class InDialogSender:
             dialog.end(DialogEvent.TERMINATE, reason, CODE_OF_CANCELLED)
             self._cancel(dialog.key)
             return
-        dialog.edit_record(partial(plan_byes, reason=reason, now=self.worker.wall))
+        dialog.edit_record(partial(mark_byes_pending, reason=reason, now=self.worker.wall))
         event = (
             DialogEvent.TIMEOUT if reason == EndReason.LIFETIME_TIMEOUT else DialogEvent.TERMINATE
         )
         if dialog.end(event, reason, 0, at.BYES_PENDING):
             record = dialog.record()
             self._send_byes(record)
-            if record.bridge or record.transfer:
+            if record.bridge_state or record.transfer_state:
                 self.bridges.on_call_ended(dialog, reason)
 
     def _cancel(self, key: bytes) -> None:
@@ -166,7 +166,7 @@ class InDialogSender:
                 if leg.flags & bit:
                     number = leg.caller_generated_cseq if to_caller else leg.generated_cseq
                     report = partial(self._on_bye_result, record.key, leg.tag, bit)
-                    self.send(
+                    self.send_in_dialog_request(
                         record, leg, to_caller, "BYE", number, report, RequestContent(headers)
                     )
 
@@ -187,8 +187,8 @@ class InDialogSender:
 
         def take(record: DialogRecord) -> bool:
             taken.clear()
-            if record.owner != self.tracker.store.rules.node:
-                presume_ack(record)
+            if record.owner_node != self.tracker.store.rules.node:
+                confirm_without_ack(record)
             for ping in pings:
                 for leg in record.callees:
                     if leg.state == DialogState.CONFIRMED and (
@@ -203,7 +203,7 @@ class InDialogSender:
         if not dialog.edit_record(take):
             return
         record = dialog.record()
-        since = self.tracker.store.sharing_tag_epoch(dialog.payload)
+        since = self.tracker.store.sharing_tag_epoch(dialog.encoded_record)
         for ping, tag, number in taken:
             leg = record.find_callee(tag)
             if leg is not None:
@@ -216,7 +216,7 @@ class InDialogSender:
         re-INVITE is a step of the transfer, and the transferor gets one only while no other is
         pending.
         """
-        plan = read_transfer_state(dialog.payload)
+        plan = read_transfer_state(dialog.encoded_record)
         if plan is None or not pings:
             return
         wanted, asker = (
@@ -228,7 +228,7 @@ class InDialogSender:
             wanted.append(DialogPing(asker, "UPDATE"))
             if (
                 plan.step == STEP_CALLING_TARGET
-                and not self.bridges.transfer(dialog.key).is_hold_pending
+                and not self.bridges.get_or_create_transfer(dialog.key).is_hold_pending
             ):
                 wanted.append(DialogPing(asker, "INVITE"))
         if due := [ping for ping in pings if ping in wanted]:
@@ -240,12 +240,12 @@ class InDialogSender:
         method, timer = ping.method, active_session_timers(record).get(ping.to_caller)
         headers = sdp = b""
         if method != "OPTIONS" and timer is not None:
-            headers = b"Supported: timer\r\n" + timer.header_line(b"uac", b"uas")
+            headers = b"Supported: timer\r\n" + timer.session_expires_line(b"uac", b"uas")
         # In bridged calls the last SDP is known only for legs with a session timer
         # (`store_sent_sdp`).
-        if method == "INVITE" and (timer is not None or not record.bridge):
+        if method == "INVITE" and (timer is not None or not record.bridge_state):
             # would undo the transfer
-            if record.bridge and self.bridges.is_being_transferred(record.key):
+            if record.bridge_state and self.bridges.is_being_transferred(record.key):
                 self._on_refresh_result(record.key, ping.to_caller, ignore_status, REQUEST_PENDING)
                 return
             sdp = leg.sdp if ping.to_caller else record.caller.sdp
@@ -260,11 +260,13 @@ class InDialogSender:
         if timer is not None and headers:
             report = partial(self._on_refresh_result, record.key, ping.to_caller, report)
         hear = None
-        if method != "OPTIONS" and (ping.to_caller or not is_own_leg(record, leg)):
+        if method != "OPTIONS" and (ping.to_caller or not is_leg_answered_by_server(record, leg)):
             hear = self.bridges.refresh_response_handler(
                 CallEnd(record.key, b"", leg.tag, ping.to_caller)
             )
-        self.send(record, leg, ping.to_caller, method, number, report, content, None, hear)
+        self.send_in_dialog_request(
+            record, leg, ping.to_caller, method, number, report, content, None, hear
+        )
 
     def _on_refresh_result(
         self, key: bytes, to_caller: bool, report: Callable[[int], None], status: int
@@ -293,15 +295,15 @@ class InDialogSender:
         dialog = self._open(key) if status in DIALOG_GONE_STATUSES else None
         if dialog is None or not dialog.is_live or not is_party_present(dialog.record(), to_caller):
             return
-        if self.tracker.store.sharing_tag_epoch(dialog.payload) != since:
+        if self.tracker.store.sharing_tag_epoch(dialog.encoded_record) != since:
             return
-        plan = read_transfer_state(dialog.payload)
+        plan = read_transfer_state(dialog.encoded_record)
         if (
             plan is not None
             and bool(plan.transferor_is_caller) == to_caller
             and not plan.cancel_on_hangup
         ):
-            self.bridges.transfer(key).on_transferor_left()
+            self.bridges.get_or_create_transfer(key).on_transferor_left()
         else:
             self.end_call(dialog, reason)
 
@@ -314,7 +316,7 @@ class InDialogSender:
         dialog = self._open(key)
         if dialog is None or dialog.state not in (DialogState.CONFIRMED_NA, DialogState.CONFIRMED):
             return
-        if vacant_end(dialog.record()) is to_caller:
+        if is_caller_end_vacant(dialog.record()) is to_caller:
             to_caller = not to_caller
         asked: list[tuple[bytes, int]] = []
 
@@ -328,22 +330,24 @@ class InDialogSender:
         record, (tag, number) = dialog.record(), asked[0]
         leg = record.find_callee(tag)
         if leg is not None and number:
-            since = self.tracker.store.sharing_tag_epoch(dialog.payload)
+            since = self.tracker.store.sharing_tag_epoch(dialog.encoded_record)
             report = partial(self._on_probe_result, key, to_caller, since)
-            self.send(record, leg, to_caller, "OPTIONS", number, report, RequestContent())
+            self.send_in_dialog_request(
+                record, leg, to_caller, "OPTIONS", number, report, RequestContent()
+            )
 
     def _on_probe_result(self, key: bytes, to_caller: bool, since: int, status: int) -> None:
         if status != NO_SUCH_DIALOG:
             return
         dialog = self._open(key)
-        if to_caller or (dialog is not None and vacant_end(dialog.record())):
+        if to_caller or (dialog is not None and is_caller_end_vacant(dialog.record())):
             self._on_ping_result(key, to_caller, EndReason.PING_TIMEOUT, since, status)
         else:
             self.probe_dialog(key, to_caller=True)
 
     # -- sending ------------------------------------------------------------------------------
 
-    def send(
+    def send_in_dialog_request(
         self,
         record: DialogRecord,
         leg: Leg,
@@ -360,13 +364,13 @@ class InDialogSender:
         `on_response` receives the final response, with the tags and CSeq of the dialog record,
         before `report` receives its status.
         """
-        if not to_caller and is_own_leg(record, leg):
+        if not to_caller and is_leg_answered_by_server(record, leg):
             self._send_to_local_leg(record, leg, method, number, report, content, on_response)
             return
         party = CallEnd(record.key, b"", leg.tag, to_caller)
-        name = branch_seed(party, method, number)
+        name = via_branch_seed(party, method, number)
         try:
-            way = current_route(self.worker, record, leg, to_caller)
+            way = current_routing_to_party(self.worker, record, leg, to_caller)
         except BadMessage:
             report(0)
             return
@@ -384,7 +388,7 @@ class InDialogSender:
             return externalize_request(self.worker.signer, record, leg, to_caller, made)
 
         request = InDialogRequest(self.worker, method, name, build, report)
-        request.on_response, request.number = on_response, number
+        request.on_response, request.internal_cseq = on_response, number
         request.may_reach = partial(
             own_request_may_reach, self.worker, record, leg, to_caller, method
         )
@@ -481,7 +485,9 @@ class InDialogSender:
         record = dialog.record()
         leg = record.find_callee(tag)
         if leg is not None:
-            self.send(record, leg, to_caller, method, taken[0], report, content, login, on_response)
+            self.send_in_dialog_request(
+                record, leg, to_caller, method, taken[0], report, content, login, on_response
+            )
         return leg is not None
 
 
@@ -491,7 +497,7 @@ class OneShotCallback(TimerOwner):
     def __init__(self, callback: Callable[[], None] | None) -> None:
         self.callback = callback
 
-    def report(self, status: int) -> None:
+    def on_final_status(self, status: int) -> None:
         """Run the callback if it has not run yet."""
         then, self.callback = self.callback, None
         if then is not None:
@@ -499,7 +505,7 @@ class OneShotCallback(TimerOwner):
 
     def on_timer(self, timer: int, now: float) -> None:
         """Run the callback because the timer expired."""
-        self.report(0)
+        self.on_final_status(0)
 
 
 class InDialogRequest(ClientRequest):
@@ -507,7 +513,7 @@ class InDialogRequest(ClientRequest):
 
     on_challenge: Callable[[Message, Transaction], bool]
     on_response: ResponseHandler | None
-    number: int  # CSeq in the dialog record; a B2BUA leg sees a different one
+    internal_cseq: int  # CSeq in the dialog record; a B2BUA leg sees a different one
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
         """Handle a response; after a challenge, a request with credentials replaces this one."""
@@ -522,30 +528,30 @@ class InDialogRequest(ClientRequest):
 
     def _to_internal(self, response: Message) -> Message:
         answer = internalize_response(self.worker.signer, response)
-        shift = self.number - answer.cseq
+        shift = self.internal_cseq - answer.cseq
         return (
             parse(rewrite_message(answer, cseq_shift_changes(answer, shift))) if shift else answer
         )
 
 
-def branch_seed(end: CallEnd, method: str, number: int) -> bytes:
+def via_branch_seed(end: CallEnd, method: str, number: int) -> bytes:
     """Return the string from which the Via branch of an in-dialog request is derived."""
     return b"%b %b %d %b %d" % (end.key, end.tag, end.is_caller, method.encode(), number)
 
 
-def current_route(
+def current_routing_to_party(
     worker: WorkerContext, record: DialogRecord, leg: Leg, to_caller: bool
 ) -> DialogRouting:
     """Return the route to one party over its current connection, or raise BadMessage."""
     side = record.caller if to_caller else leg
     aor = record.from_uri if to_caller else record.to_uri
-    side.reached = current_received(worker, aor, side.contact, side.reached)
+    side.real_address = current_received_address(worker, aor, side.contact, side.real_address)
     return routing_to_party(side)
 
 
 def find_initial_invites(worker: WorkerContext, key: bytes) -> list[ServerRequest]:
     """Return the initial INVITEs of the dialog under `key` that this worker received."""
-    users = [server.user for server in worker.layer.servers.with_method("INVITE")]
+    users = [server.user for server in worker.layer.servers.list_by_method("INVITE")]
     return [
         each
         for each in users
@@ -559,7 +565,7 @@ def _is_initial_invite_of(incoming: ServerRequest, key: bytes) -> bool:
     return dialog is not None and dialog.key == key and not incoming.message.to_tag
 
 
-def plan_byes(record: DialogRecord, reason: EndReason, now: int) -> bool:
+def mark_byes_pending(record: DialogRecord, reason: EndReason, now: int) -> bool:
     """Mark the BYEs needed to end a live call in its record; return False if unchanged."""
     if record.state == DialogState.DELETED:
         return False
@@ -582,7 +588,7 @@ def plan_byes(record: DialogRecord, reason: EndReason, now: int) -> bool:
 
 
 def mark_bye_done(
-    record: DialogRecord, tag: bytes, bit: int, now: int, intervals: DialogIntervals
+    record: DialogRecord, tag: bytes, bit: int, now: int, intervals: DialogTimerSettings
 ) -> bool:
     """Clear one pending BYE in the dialog record; return False if it was not pending."""
     leg = record.find_callee(tag)

@@ -46,4 +46,4 @@ class Call:
     def records(self) -> list[DialogRecord]:
         """Return the dialog records in order of creation."""
         found = self.kit.world.dialog_table.scan(0, 100)[0]
-        return sorted((decode(*each) for each in found), key=lambda record: record.did_number)
+        return sorted((decode(*each) for each in found), key=lambda record: record.dialog_id_number)

@@ -22,7 +22,7 @@ class ParkRetrieval(Office):
         self.call(self.carrier, said)
         ((key, _),) = self.world.dialog_table.scan(0, 9)[0]
         # the call keeps counting against its gateway
-        assert self.world.joints.open(key).join_profile(GATEWAY, b"carrier", 0)
+        assert self.world.joints.load_dialog(key).join_profile(GATEWAY, b"carrier", 0)
         self.call(self.desk, own)
 
     def call(self, phone, said: str) -> None:

@@ -87,7 +87,7 @@ class Mixture(BlindTransfer):
 
     def sweep(self) -> None:
         """Run the timekeeper's sweep and deliver the resulting messages."""
-        NotifyingSweep(self.world.joints).sweep()
+        NotifyingSweep(self.world.joints).process_due_dialogs()
         self.hand_out(self.world.collect())
 
     def look(self) -> None:
@@ -127,7 +127,9 @@ class Mixture(BlindTransfer):
             self.send(phone, refer)
         elif what == "is ended":
             key, _ = self.world.dialog_table.scan(0, 9)[0][-1]
-            self.world.joints.sender.end_call(self.world.joints.open(key), EndReason.MI_TERMINATION)
+            self.world.joints.sender.end_call(
+                self.world.joints.load_dialog(key), EndReason.MI_TERMINATION
+            )
         else:
             return ""
         self.turn()

@@ -57,8 +57,8 @@ def request(
 def relay_of(world: World, message: Message, listener: int = 0) -> Relay:
     """Return a `Relay` with its top Via already fixed, as the core does before forwarding."""
     relay = Relay.__new__(Relay)
-    relay.begin(world.worker, message, CALLER, listener)
-    relay.fix_via()
+    relay.init_relay(world.worker, message, CALLER, listener)
+    relay.top_via_with_received()
     return relay
 
 
@@ -75,7 +75,7 @@ def world(folder: Path, *listeners: str) -> World:
 def fill_pending_slots(pendings: PendingOperations) -> None:
     """Fill all slots for suspended policies."""
     while pendings.count < MAX_PENDING_LOOKUPS:
-        assert pendings.begin(Pending(), 300, 0)
+        assert pendings.start_operation(Pending(), 300, 0)
 
 
 def registered(here: World, contact: str, source: str = "", path: str = "") -> Target:
@@ -92,7 +92,7 @@ KINDS = (OPTIONS, REGISTER, INVITE, OTHER, REFRESH)
 def press(world: World, refreshes: bool = True) -> None:
     """Overload a node so that it sheds all new requests, and refreshes too if `refreshes`."""
     shedder = world.worker.shedder
-    shedder.apply_settings(OverloadRules(target_delay=0.0))
+    shedder.apply_settings(OverloadRules(target_delay_s=0.0))
     # allows for the decay with an empty queue
     shedder.pressure = (1.0 if refreshes else 0.5) / 0.93
     for _ in range(100):
@@ -101,9 +101,9 @@ def press(world: World, refreshes: bool = True) -> None:
         for _ in range(11):  # as much load as all other kinds together
             shedder.decide_admission(REFRESH, 0xFFFFFFFF)
     shedder.shed_count = 0
-    shedder.observe_delay(0.0, 0.0, world.now)
-    assert shedder.threshold(INVITE) == 65_536
-    assert shedder.threshold(REFRESH) == (65_536 if refreshes else 0)
+    shedder.observe_queue_delay(0.0, 0.0, world.now)
+    assert shedder.shedding_threshold(INVITE) == 65_536
+    assert shedder.shedding_threshold(REFRESH) == (65_536 if refreshes else 0)
 
 
 def raises(error: BaseException) -> Callable[[Request], object]:

@@ -63,17 +63,17 @@ from functools import partial
 from pathlib import Path
 
 from proxy.constants import FIRST_STREAM_LISTENER, TCP
-from proxy.dialog.deadlines import may_be_removed
+from proxy.dialog.deadlines import is_dialog_removable
 from proxy.dialog.decoded import DialogRecord, Leg, decode
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import AT_DUE, AT_STATE
-from proxy.dialog.record import gauge_units
+from proxy.dialog.record import dialog_gauge_weight
 from proxy.dialog.states import DialogState
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.dialog_requests import InDialogSender
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.named_values import decode_pairs
 from proxy.shm.words import get_u32
@@ -92,9 +92,18 @@ DID = re.compile(rb";did=([0-9a-f.]+)")
 OUR_BRANCH = re.compile(rb"branch=(z9hG4bK[0-9a-f]{32})\b")
 SIGNED = re.compile(rb"(;k=|;tag=)[0-9a-f]{16}\b")
 LISTENERS = "192.0.2.100:5060"
-OMITTED_FIELDS = {"key", "tag", "version", "did_number", "branch", "caller", "callees", "media"}
+OMITTED_FIELDS = {
+    "key",
+    "tag",
+    "version",
+    "dialog_id_number",
+    "invite_branch_hash",
+    "caller",
+    "callees",
+    "media_relay_state",
+}
 # fields with name/value pairs
-LISTS = {"topology_hiding", "bridge", "parked", "transfer", "timers"}
+LISTS = {"topology_hiding", "bridge_state", "parking_state", "transfer_state", "session_timers"}
 UNREADABLE = {b"refer", b"source"}  # a whole message, and a sockaddr
 
 
@@ -110,7 +119,7 @@ class CollectingSweep(DialogSweep):
 
     def on_ended_dialog_due(self, dialog: Dialog) -> None:
         store = self.tracker.store
-        if may_be_removed(dialog.record(), store.wall, store.rules.intervals):
+        if is_dialog_removable(dialog.record(), store.wall, store.rules.intervals):
             super().on_ended_dialog_due(dialog)
         else:
             self.due_keys.append(dialog.key)
@@ -122,7 +131,7 @@ class Flow:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._world: World | None = None
-        self.page: ClusterPage | None = None
+        self.page: SharedClusterState | None = None
         self.phones: dict[str, Telephone] = {}
         self.listener_of: dict[str, int] = {}
         self.connections: FlowTable | None = None
@@ -266,7 +275,7 @@ class Flow:
         capacity = int(options.pop("capacity", "1000"))
         dialogs = dialog_settings(options)
         if dialogs is not None and dialogs.sharing_tag:
-            self.page = ClusterPage.create(None, 1, (dialogs.sharing_tag,))
+            self.page = SharedClusterState.create(None, 1, (dialogs.sharing_tag,))
         waits = options.pop("dns", "") == "waits"
         rules = {name: int(value) for name, value in options.items()}
         self._world = World(
@@ -309,9 +318,11 @@ class Flow:
             self.connections = FlowTable.create(0, 7)
             self.connections.reset()
         if phone.at.flow:
-            self.connections.close(place)
+            self.connections.mark_connection_closed(place)
         at = address(phone.address)
-        flow = self.connections.open(place, FIRST_STREAM_LISTENER, TCP, False, 0, at.sockaddr)
+        flow = self.connections.add_connection(
+            place, FIRST_STREAM_LISTENER, TCP, False, 0, at.sockaddr
+        )
         phone.at, self.listener_of[name] = (
             address_with_transport(at, TCP, flow),
             FIRST_STREAM_LISTENER,
@@ -353,7 +364,7 @@ class Flow:
             _, stamp = table.read_with_stamp(key)
             assert table.commit(key, stamp, None, 0, 0)
         for key, payload in self.known_elsewhere:
-            units = gauge_units(payload[AT_STATE])
+            units = dialog_gauge_weight(payload[AT_STATE])
             assert table.commit(key, 0, payload, get_u32(payload, AT_DUE), units)
         self.world.node += 1
         self.world.start_worker()
@@ -386,7 +397,7 @@ class Flow:
             for leg in record.callees:
                 line += f" | {leg.tag.decode()} {DialogState(leg.state).name}"
             lines.append(line)
-        early, active = self.world.dialog_table.gauges()
+        early, active = self.world.dialog_table.count_early_and_active()
         return [*sorted(lines), f"early {early}, active {active}"]
 
     def records(self) -> list[str]:
@@ -405,24 +416,28 @@ class Flow:
     def profile(self, name: str, value: str = "") -> list[str]:
         tracker = self.world.worker.dialogs
         assert tracker is not None
-        size = tracker.store.profiles.size(name.encode(), value.encode(), tracker.store.wall)
+        size = tracker.store.profiles.count_dialogs(
+            name.encode(), value.encode(), tracker.store.wall
+        )
         return [f"{name} {value}".rstrip() + f": {size}"]
 
     def tag(self, name: str, state: str) -> list[str]:
         """Set the state of a sharing tag, as the clusterer would."""
         assert self.page is not None
-        self.page.set_tag(name.encode(), self.page.tag_epoch(name.encode()) + 1, state == "active")
+        self.page.set_sharing_tag_state(
+            name.encode(), self.page.tag_epoch(name.encode()) + 1, state == "active"
+        )
         return []
 
     def sweep(self) -> list[str]:
         """Run the timekeeper's once-per-second sweep and the worker's follow-up actions."""
         assert self.world.worker.dialogs is not None
         sweep = CollectingSweep(self.world.worker.dialogs)
-        due = sweep.sweep()
+        due = sweep.process_due_dialogs()
         agent = InDialogSender(self.world.worker, self.world.worker.dialogs)
         for key in sweep.due_keys:
             agent.run_due_actions(key)
-        removed = sweep.sweep_profiles()
+        removed = sweep.remove_stale_profile_members()
         return [f"due {due}, members removed {removed}", *self.describe(self.world.collect())]
 
     def end(self, call_id: str) -> list[str]:

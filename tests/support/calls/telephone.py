@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from loadtests.phones.wire import hop_by_hop
+from loadtests.phones.wire import build_cancel_or_failure_ack
 from proxy.sip.address import Address
 from proxy.sip.header_ids import CONTACT, FROM, RECORD_ROUTE, TO, VIA
 from proxy.sip.headers import parse_contacts, split_commas
@@ -20,7 +20,7 @@ class Telephone:
         self.contact = f"sip:{user or name}@{self.address}"
         self.serial = 0
         self.cseq = 0
-        self.history: list[bytes] = []  # everything sent, for `again`
+        self.history: list[bytes] = []  # everything sent, for `is_restart_after_kill`
         self.invite: Message | None = None  # the last INVITE sent
         self.received: list[Message] = []
         self.routes: list[str] = []
@@ -93,7 +93,7 @@ class Telephone:
 
     def _in_transaction(self, method: str, to: bytes = b"") -> bytes:
         assert self.invite is not None
-        text = hop_by_hop(self, method, self.invite.data.decode(), to.decode())
+        text = build_cancel_or_failure_ack(self, method, self.invite.data.decode(), to.decode())
         self.history.append(text.encode())
         return self.history[-1]
 

@@ -139,7 +139,7 @@ class Transcript:
         worker = self.kit.world.worker
         assert worker.dialogs is not None
         profiles = worker.dialogs.store.profiles
-        return [str(profiles.size(profile.encode(), value.encode(), worker.wall))]
+        return [str(profiles.count_dialogs(profile.encode(), value.encode(), worker.wall))]
 
     def do_log(self) -> list[str]:
         return self.kit.log

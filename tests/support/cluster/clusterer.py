@@ -13,8 +13,8 @@ from proxy.cluster.frames import decode
 from proxy.cluster.messages import FrameKind
 from workers.clusterer import messengers, saved_state
 from workers.clusterer.nodes import configured_nodes
-from workers.clusterer.operator_commands import OperatorCommands
-from workers.clusterer.topology import Topology
+from workers.clusterer.operator_commands import ClusterCommandExecutor
+from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.sections import Config
 
@@ -52,11 +52,11 @@ class Clusterer:
             drain_rejecting_peers=list,
         )
         memory = saved_state.load_saved_state(child, WALL)
-        self.topology = Topology(child, self.bus, memory, lambda: None)
-        self.rows = messengers.RowMessenger(self.topology)
-        self.events = messengers.EventMessenger(self.topology)
+        self.topology = ClusterTopology(child, self.bus, memory, lambda: None)
+        self.rows = messengers.ProvisioningSyncRelay(self.topology)
+        self.events = messengers.HistoryEventRelay(self.topology)
         self.activated: list[tuple[Any, str]] = []
-        self.orders = OperatorCommands(
+        self.orders = ClusterCommandExecutor(
             self.topology, lambda *tag: self.activated.append(tag), lambda: None
         )
         self.topology.set_nodes(configured_nodes(child.config))
@@ -81,5 +81,5 @@ class Clusterer:
     def order(self, name: str, **arguments: object) -> str:
         self.number = getattr(self, "number", 0) + 1
         order = {"number": self.number, "name": name, "arguments": arguments}
-        self.orders.receive(bytes((InternalMessage.CLUSTER_COMMAND,)) + orjson.dumps(order))
+        self.orders.on_message(bytes((InternalMessage.CLUSTER_COMMAND,)) + orjson.dumps(order))
         return self.orders.results[str(self.number)]

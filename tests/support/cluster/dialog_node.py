@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from proxy.cluster.store import ReplicationHorizon
+from proxy.cluster.store import ExpiryCutoffs
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.profiles import Profiles
+from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import dialog_key
 from proxy.dialog.replica import is_dialog_tombstone
-from proxy.dialog.rules import DialogRules
+from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.store import DialogStore
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
@@ -37,8 +37,8 @@ class Node:
         self.table.begin_id_epoch(WALL_MS // 1000)
         self.members = ProfileTable.create(None, 64, 256, seed=number)
         self.slots = ProcessTable.create(None, 2, ids.COUNT)
-        profiles = Profiles(self.members, ("caller",), ("all",))
-        rules = DialogRules(node=number, replicated=True)
+        profiles = DialogProfiles(self.members, ("caller",), ("all",))
+        rules = DialogTrackingSettings(node=number, replicated=True)
         counters = self.slots.counters(0)
         self.store = DialogStore(self.table, profiles, rules, HybridClock(), counters)
         self.store.set_time(WALL_MS + lead_ms)
@@ -50,11 +50,13 @@ class Node:
 
     def body(self, key: bytes = KEY) -> bytes | None:
         payload, _ = self.table.read_with_stamp(key)
-        return None if payload is None else self.adapter.replicated_body(key, payload)
+        return None if payload is None else self.adapter.body_to_replicate(key, payload)
 
     def take(self, key: bytes, body: bytes, before: int = 0) -> bool:
-        """Merge `body` as `ReplicatedTableStore.apply` does; return True if the record changed."""
-        horizon = ReplicationHorizon(self.number, self.store.wall, 5, before)
+        """Merge `body` as `ReplicatedTableStore.merge_peer_record` does; return True if the record
+        changed.
+        """
+        horizon = ExpiryCutoffs(self.number, self.store.wall, 5, before)
         payload, stamp = self.table.read_with_stamp(key)
         merged = merge_peer_record(self.adapter.codec, payload, body, horizon)
         return merged is not None and self.adapter.commit(key, stamp, payload, merged)
@@ -77,5 +79,5 @@ class Node:
 
     def bury(self, key: bytes = KEY) -> None:
         self.pass_time(10_000)
-        DialogSweep(self.tracker).sweep()
-        assert is_dialog_tombstone(self.dialog(key).payload)
+        DialogSweep(self.tracker).process_due_dialogs()
+        assert is_dialog_tombstone(self.dialog(key).encoded_record)

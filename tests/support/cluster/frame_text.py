@@ -3,7 +3,15 @@
 from __future__ import annotations
 
 from proxy.cluster.frames import Frame, decode_records
-from proxy.cluster.messages import DATA_HEAD, Ack, CountsReport, FrameKind, Hello, SyncAck, Welcome
+from proxy.cluster.messages import (
+    DATA_HEAD,
+    CountsReport,
+    FrameKind,
+    Hello,
+    ReplicationAck,
+    SyncAck,
+    Welcome,
+)
 from proxy.cluster.quota_messages import QuotaAssignmentMessage, QuotaReportMessage
 
 
@@ -17,28 +25,35 @@ def describe_frame(frame: Frame) -> str:
     match frame.kind:
         case FrameKind.HELLO:
             hello = Hello.decode(frame.body)
-            return f"{name} {hello.epoch}.{hello.position}" + " with places" * hello.supports_quotas
+            return (
+                f"{name} {hello.epoch}.{hello.stream_position}"
+                + " with places" * hello.supports_quotas
+            )
         case FrameKind.WELCOME:
             welcome = Welcome.decode(frame.body)
-            return f"{name} {welcome.position}" + " resumed" * welcome.resumed
+            return f"{name} {welcome.stream_position}" + " resumed" * welcome.is_stream_resumed
         case FrameKind.DATA | FrameKind.SNAPSHOT:
             return f"{name} {len(decode_records(frame.body, DATA_HEAD.size))}"
         case FrameKind.ACK:
-            ack = Ack.decode(frame.body)
-            return f"{name} {frame.sequence}" + " gap" * ack.gap + " whole" * ack.synced
+            ack = ReplicationAck.decode(frame.body)
+            return (
+                f"{name} {frame.sequence}"
+                + " gap" * ack.has_missing_changes
+                + " whole" * ack.is_synced
+            )
         case FrameKind.SYNC_ACK:
-            return name + " gap" * SyncAck.decode(frame.body).gap
+            return name + " gap" * SyncAck.decode(frame.body).has_missing_frames
         case FrameKind.COUNTS:
             counts = CountsReport.decode(frame.body).counts
             return f"{name} {' '.join(str(count) for _, _, count in counts)}"
         case FrameKind.PLACES:
             told = QuotaReportMessage.decode(frame.body)
-            shares = {each.name: each.demand.quota for each in told.gateways}
+            shares = {each.gateway_name: each.demand.quota for each in told.gateways}
             of_all = f" among {told.gateway_count}" if told.gateway_count else ""
             return f"{name} of {told.leader} {listed(shares)}".strip() + of_all
         case FrameKind.BYE:
             return name + " idle" * (frame.body == b"\1")
         case FrameKind.ALLOT:
             orders = QuotaAssignmentMessage.decode(frame.body).assignments
-            return f"{name} {listed({each.name: each.quota for each in orders})}"
+            return f"{name} {listed({each.gateway_name: each.quota for each in orders})}"
     return name

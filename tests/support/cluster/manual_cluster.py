@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.frames import Frame, decode, encode
-from proxy.cluster.merge import encode_live_record, tombstone
+from proxy.cluster.merge import encode_live_record, encode_tombstone
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.versions.hlc import HybridClock
@@ -58,7 +58,7 @@ class ManualCluster:
 
     def leave(self, number: int, idle: bool = False) -> None:
         """Make a node send its BYE frames and remove it."""
-        self.clusters[number].leave(idle)
+        self.clusters[number].announce_shutdown(idle)
         for hop, _, data in self.clusters.pop(number).drain_outbox():
             self.carry(number, hop, data)
 
@@ -95,7 +95,7 @@ class ManualCluster:
         body = (
             encode_live_record(version, number, payload)
             if payload is not None
-            else tombstone(version, number)
+            else encode_tombstone(version, number)
         )
         self.stores[number].commit(DESTINATIONS, key, body, "edge")
         return version

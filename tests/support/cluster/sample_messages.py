@@ -6,10 +6,10 @@ from typing import Any
 
 from proxy.cluster.digests import BUCKETS
 from proxy.cluster.messages import (
-    Ack,
     ClusterHeartbeat,
     CountsReport,
     Hello,
+    ReplicationAck,
     SnapshotEnd,
     SyncAck,
     SyncRequest,
@@ -29,7 +29,7 @@ BEAT = ClusterHeartbeat(
 MESSAGES: list[Any] = [
     Hello(1, 2, 3, 4, (1, 2), b"mark of a secret"),
     Welcome(9, 10, True),
-    Ack(7, 32, True, False),
+    ReplicationAck(7, 32, True, False),
     SyncRequest(4, bytes(range(256)) * (8 * BUCKETS // 256)),
     SnapshotEnd(1, 2, 2**64 - 1),
     SyncAck(1, True),

@@ -14,7 +14,7 @@ from proxy.dialog.layout import (
     CDR_STARTED,
     NEVER,
 )
-from proxy.dialog.record import draft_with_leg, new_dialog_record
+from proxy.dialog.record import mutable_copy_with_added_leg, new_dialog_record
 from proxy.dialog.replica import is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.states import DialogState
 from proxy.shm.words import get_u32, get_u64, put_u16, put_u32, put_u64
@@ -65,7 +65,7 @@ def _ringing(before: bytes | None, version: int, node: int, did: bytes) -> bytes
     if before is not None:
         created = max(created, get_u64(before, AT_CREATED) + 1)
     body = new_dialog_record(did, version, node, created, NEVER, 0, 0, 1, 0, TEXTS)
-    draft = draft_with_leg(body, DialogState.EARLY, 1, 0, *CALLEE)
+    draft = mutable_copy_with_added_leg(body, DialogState.EARLY, 1, 0, *CALLEE)
     draft[AT_STATE] = DialogState.EARLY
     return bytes(draft)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.frames import Record
 from proxy.cluster.merge import WholeRecordCodec
-from proxy.cluster.store import CHANGES_LOST, ReplicationHorizon
+from proxy.cluster.store import CHANGES_LOST, ExpiryCutoffs
 from proxy.dialog.replica import DialogCodec
 from proxy.registrar.replica import BindingsCodec
 from proxy.versions.record_codec import RecordCodec, merge_peer_record
@@ -34,7 +34,7 @@ class MemoryStore:
         self.ring = ring
         self.notes: list[tuple[int, bytes]] = []
         self.overrun = False
-        self.previous_body: bytes | None = None
+        self.body_before_merge: bytes | None = None
         self.watch: Callable[[int, bytes, bytes | None, bytes | None, str], None] | None = None
         self._order: list[tuple[int, bytes]] = []
         self.hidden: set[int] = set()
@@ -68,22 +68,22 @@ class MemoryStore:
                 encoder.add_record_state(self.records.get(note))
         return len(taken)
 
-    def fetch(self, table: int, key: bytes) -> bytes | None:
+    def read_record(self, table: int, key: bytes) -> bytes | None:
         return self.records.get((table, key))
 
     def prefetch(self, records: list[Record]) -> int:
         return 0
 
-    def apply(
-        self, table: int, key: bytes, body: bytes, horizon: ReplicationHorizon
+    def merge_peer_record(
+        self, table: int, key: bytes, body: bytes, horizon: ExpiryCutoffs
     ) -> bytes | None:
-        self.previous_body = self.records.get((table, key))
-        merged = merge_peer_record(self.codecs[table], self.previous_body, body, horizon)
+        self.body_before_merge = self.records.get((table, key))
+        merged = merge_peer_record(self.codecs[table], self.body_before_merge, body, horizon)
         if merged is not None:
             self.commit(table, key, merged, "applied")
         return merged
 
-    def scan(self, cursor: int, limit: int) -> tuple[list[Record], int]:
+    def scan_records(self, cursor: int, limit: int) -> tuple[list[Record], int]:
         if cursor == 0:
             self._order = list(self.records)
         names = self._order[cursor : cursor + limit]

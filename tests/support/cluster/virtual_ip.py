@@ -17,8 +17,8 @@ class Kernel:
         self.fd = 99
         self.table = self
 
-    def has(self, address: object) -> bool:
+    def has_address(self, address: object) -> bool:
         return address in self.here
 
-    def read(self) -> None:
+    def read_pending_messages(self) -> None:
         pass

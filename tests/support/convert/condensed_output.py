@@ -38,7 +38,8 @@ def said(folder: Path, title: str, lines: str, width: int = WIDTH) -> str:
     made = convert_text(folder, script, "x.cfg")
     rows = script.split("\n")
     out = [
-        f"! {each.entry.cost}: {each.entry.text}   <- {rows[each.line.number - 1].strip()}"
+        f"! {each.entry.severity}: {each.entry.explanation}   <- "
+        f"{rows[each.line.number - 1].strip()}"
         for each in made.line_reports
         if each.entry.verdict == "to decide"
     ]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from workers.convert.conversion import ConversionResult, convert
-from workers.settings.file import load
+from workers.convert.conversion import ConversionResult, convert_script
+from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script, run_script
 from workers.settings.script_lint import lint_script
 
@@ -18,7 +18,7 @@ def convert_text(
     """Convert a script text, write the output files next to it and return the result."""
     script = folder / name
     script.write_bytes(text if isinstance(text, bytes) else text.encode())
-    made = convert(script, defined)
+    made = convert_script(script, defined)
     for file, content in made.files.items():
         (folder / file).write_text(content)
     return made
@@ -26,7 +26,7 @@ def convert_text(
 
 def lint_errors(folder: Path) -> list[str]:
     """Return the lint errors that `sipherd check` would report."""
-    settings = load(folder / "sipherd.toml")
+    settings = load_config(folder / "sipherd.toml")
     script = settings.routing.script
     code = compile_script(script)
     return lint_script(code, run_script(code, script), script, settings)

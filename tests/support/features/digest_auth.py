@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from proxy.core.pending import TIMED_OUT, Pending
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
-from proxy.features.auth.nonce import Nonces
+from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import UserCache
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER, URIS
@@ -110,7 +110,7 @@ class AuthWorld(World):
             )
             if name in options
         }
-        self.nonces = Nonces(SECRET, 1, lifetime_ms=LIFETIME_MS)
+        self.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS)
         self.used = NonceTable.create(None, 1000, LIFETIME_MS, WALL_MS - 1_000_000)
         self.table = QueryCacheTable.create(str(folder / "answers.table"), 1000)
         self.database = Database()

@@ -70,7 +70,7 @@ def said(sent: Sent) -> dict[bytes, bytes]:
 def calls_on(kit: PolicyKit, name: str) -> int:
     tracker = kit.world.worker.dialogs
     assert tracker is not None
-    return tracker.store.profiles.size(GATEWAY, name.encode(), kit.world.worker.wall)
+    return tracker.store.profiles.count_dialogs(GATEWAY, name.encode(), kit.world.worker.wall)
 
 
 def callee_sends(

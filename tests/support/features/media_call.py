@@ -75,7 +75,7 @@ class Call:
         self.stage.wait(seconds)
         tracker = self.stage.world.worker.dialogs
         sweep = CollectingSweep(tracker)
-        sweep.sweep()
+        sweep.process_due_dialogs()
         for key in sweep.due_keys:
             InDialogSender(self.stage.world.worker, tracker).run_due_actions(key)
 

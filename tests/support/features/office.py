@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 from proxy.features.blf.notify import NotifySender
 from proxy.features.uac.dialog_requests import InDialogSender
-from proxy.registrar.expire import standalone_horizon
+from proxy.registrar.expire import standalone_expiry_cutoffs
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import ChangeRing
 from proxy.shm.table_ids import DIALOGS, LOCATION, SUBSCRIPTIONS
@@ -100,7 +100,7 @@ class Office:
         assert worker.dialogs is not None
         domains = worker.registrar.rules.domains
         calls = UserCalls(self.world.dialog_table, self.world.location, domains)
-        horizon = lambda wall: standalone_horizon(1, wall)  # noqa: E731
+        horizon = lambda wall: standalone_expiry_cutoffs(1, wall)  # noqa: E731
         self.acts, self.works = True, True
         self.notifying = NotifySender(worker, worker.dialogs.subscriptions)
         ways = (lambda _: self.acts, self.tell, self.ask, horizon)
@@ -114,7 +114,7 @@ class Office:
 
     def tell(self, notice: Notification) -> bool:
         if self.works:
-            self.notifying.send(notice.encode())
+            self.notifying.send_or_queue_notify(notice.encode())
         return self.works
 
     def ask(self, key: bytes) -> bool:

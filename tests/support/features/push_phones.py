@@ -58,7 +58,9 @@ class Phones:
         self.slot += 1
         if connects:
             place = address(f"203.0.113.9:{40_000 + self.slot}")
-            flow = self.open.open(self.slot, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr)
+            flow = self.open.add_connection(
+                self.slot, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr
+            )
             self.way = address_with_transport(place, TCP, flow)
         text = f"""
             REGISTER sip:example.com SIP/2.0
@@ -79,12 +81,12 @@ class Phones:
 
     def sleep(self) -> None:
         """Close the mobile phone's connection."""
-        self.open.close(self.slot)
+        self.open.mark_connection_closed(self.slot)
 
     @property
     def waiting(self) -> int:
         """The number of stored requests that are waiting for a phone."""
-        return len(self.kit.world.worker.features[RequestStore].rows())
+        return len(self.kit.world.worker.features[RequestStore].list_stored_requests())
 
     @property
     def pushes(self) -> list[dict[str, str]]:

@@ -16,16 +16,16 @@ from dataclasses import replace
 from pathlib import Path
 
 from proxy.errors import ConfigError, SipherdError
-from workers.cli.roles import child_specs
+from workers.cli.roles import build_child_specs
 from workers.cli.start import serve
-from workers.runtime.child import Child
-from workers.settings.file import load
+from workers.runtime.child import ChildProcessContext
+from workers.settings.file import load_config
 from workers.udp import process as udp_worker
 
 BEAT_MS = 100
 
 
-def echo(child: Child) -> int:
+def echo(child: ChildProcessContext) -> int:
     """Reply to each datagram with this process's PID, or misbehave as it requests."""
     member = socket.socket(fileno=child.sockets[0][0])
     poll = select.poll()
@@ -42,7 +42,7 @@ def echo(child: Child) -> int:
                 member.sendto(answer, source)
 
 
-def obey(child: Child, data: bytes) -> bytes:
+def obey(child: ChildProcessContext, data: bytes) -> bytes:
     if data == b"crash":
         raise ZeroDivisionError("told to")
     if data == b"segv":
@@ -57,18 +57,18 @@ def obey(child: Child, data: bytes) -> bytes:
     return str(os.getpid()).encode()
 
 
-def deaf(child: Child) -> int:
+def deaf(child: ChildProcessContext) -> int:
     """Keep sending heartbeats and ignore the request to stop."""
     while True:
         child.heartbeat()
         select.poll().poll(BEAT_MS)
 
 
-def refuse(child: Child) -> int:
+def refuse(child: ChildProcessContext) -> int:
     raise SipherdError("the policy does not compile.")
 
 
-def never_up(child: Child) -> int:
+def never_up(child: ChildProcessContext) -> int:
     os.kill(os.getpid(), signal.SIGKILL)
     return 0
 
@@ -84,10 +84,10 @@ WORKERS = {
 
 def main(file: str, worker: str) -> int:
     try:
-        config = load(Path(file))
+        config = load_config(Path(file))
         specs = [
             replace(spec, target=WORKERS[worker]) if spec.reads_sockets else spec
-            for spec in child_specs(config)
+            for spec in build_child_specs(config)
         ]
         return serve(config, specs)
     except (ConfigError, SipherdError) as error:

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from typing import Any
 
-from loadtests.nodes.servers import ROOT, json_line
+from loadtests.nodes.servers import ROOT, parse_last_json_line
 
 PATIENCE_S = 600  # a safety timeout, not a performance target
 
@@ -23,6 +23,6 @@ def run(script: str, *options: object) -> dict[str, Any]:
         check=False,
     )
     assert "{" in done.stdout, f"{script}: {done.stdout}\n{done.stderr[-4000:]}"
-    report: dict[str, Any] = json_line(done.stdout)
+    report: dict[str, Any] = parse_last_json_line(done.stdout)
     assert done.returncode == 0, json.dumps(report, indent=1) + done.stderr[-2000:]
     return report

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Self
 
 import workers
-from loadtests.machine.processes import alive as is_alive  # noqa: F401
+from loadtests.machine.processes import is_process_alive as is_alive  # noqa: F401
 from loadtests.nodes.servers import NO_LOAD_SHEDDING, wait_for
-from loadtests.nodes.warm_start import PATIENCE_S, START_S, WarmServer, starter  # noqa: F401
+from loadtests.nodes.warm_start import PATIENCE_S, START_S, WarmServer, shared_fork_server  # noqa: F401
 
 HERE = Path(__file__).parent
 SOURCES = Path(workers.__file__).parent.parent
@@ -37,7 +37,7 @@ class Server(WarmServer):
         words = [str(HERE / "echo_server.py"), str(self.file), self.worker]
         environment = {**os.environ, "PYTHONPATH": str(self.program)}
         if self.program == SOURCES:
-            self.process = starter().start(words, self.log_path, environment)
+            self.process = shared_fork_server().start(words, self.log_path, environment)
             return self
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen([sys.executable, *words], stderr=log, env=environment)

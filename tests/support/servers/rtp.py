@@ -77,7 +77,7 @@ def establish_media_call(
     callee.respond(asked, 200, "OK", body=other.sdp)
     answer = caller.expect(200, "INVITE")
     one.set_remote_from_sdp(answer)
-    caller.send(caller.in_dialog("ACK", invite, answer, cseq=caller.cseq))
+    caller.send(caller.build_in_dialog_request("ACK", invite, answer, cseq=caller.cseq))
     callee.expect(method="ACK")
     assert has_two_way_audio(one, other)
     return invite, asked, answer
@@ -93,4 +93,4 @@ def relay_settings(*engines: Rtpengine) -> str:
 
 def are_relays_idle(engines: list[Rtpengine]) -> bool:
     """Return True if no media relay has any call."""
-    return not any(engine.calls() for engine in engines)
+    return not any(engine.active_call_ids() for engine in engines)

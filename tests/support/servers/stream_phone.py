@@ -11,7 +11,7 @@ from wsproto.events import Message, Ping, Request, TextMessage
 
 from loadtests.phones.phone import Phone
 from loadtests.phones.streaming import insecure_tls_context
-from proxy.streams.framing import Framer
+from proxy.streams.framing import SipStreamFramer
 
 
 class StreamPhone(Phone):
@@ -21,7 +21,7 @@ class StreamPhone(Phone):
         super().__init__(user, server)
         self.sock.close()
         self.transport = transport
-        self.framer = Framer()
+        self.framer = SipStreamFramer()
         self.waiting: deque[bytes] = deque()
         self.address = f"{user}.invalid"
         self.contact = f"<sip:{user}@{self.address};transport={transport.lower()}>"

@@ -11,13 +11,13 @@ from loadtests.phones.phone import PATIENCE_S
 
 def are_replaced(server: Sipherd, workers: list[int]) -> bool:
     """Return True if all these workers have been replaced."""
-    found = server.workers_alive()
+    found = server.worker_pids()
     return len(found) == len(workers) and not set(found) & set(workers)
 
 
 def replace_workers(server: Sipherd) -> None:
     """Kill all workers and wait for their replacements."""
-    workers = server.workers_alive()
+    workers = server.worker_pids()
     for worker in workers:
         os.kill(worker, signal.SIGKILL)
     assert wait_until(lambda: are_replaced(server, workers), PATIENCE_S)

@@ -113,5 +113,5 @@ def child_processes(*actions: Callable[[], object]) -> Iterator[list[int]]:
 def colliding_keys(table: SharedHashTable, count: int, bucket: int = 5) -> list[bytes]:
     """Return `count` keys that all hash to the same bucket."""
     keys = (b"u%d@example.com" % number for number in range(1_000_000))
-    alike = (key for key in keys if table.hash_of(key) & table.bucket_mask == bucket)
+    alike = (key for key in keys if table.hash_key(key) & table.bucket_mask == bucket)
     return list(islice(alike, count))

@@ -17,7 +17,7 @@ def slot_of(table: LocationTable, key: bytes) -> int:
 
 def restarted(table: LocationTable) -> LocationTable:
     table.close()
-    return LocationTable.attach(table.arena.path)
+    return LocationTable.open_and_recover(table.arena.path)
 
 
 def fill(table: LocationTable, payload: bytes) -> int:

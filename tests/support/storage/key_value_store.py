@@ -8,8 +8,16 @@ from collections.abc import Sequence
 
 from proxy.registrar.binding import Binding, encode
 from tests.support.storage.sharing import LOG
-from workers.storage.documents import document_version, encode_document, read_document_version
-from workers.storage.record_store import ChangeFeedBatch, DocumentReplacement, RecordStore
+from workers.storage.documents import (
+    compute_document_version,
+    encode_location_document,
+    read_document_version,
+)
+from workers.storage.record_store import (
+    ChangeFeedBatch,
+    ConditionalDocumentWrite,
+    KeyValueLocationStore,
+)
 
 ALICE = b"alice@example.com"
 
@@ -37,10 +45,10 @@ class Server:
         self.serving = Contents(self.replica)
 
 
-class MemoryStore(RecordStore):
+class MemoryStore(KeyValueLocationStore):
     """One node's connection to the fake store."""
 
-    errors = (ConnectionError,)
+    unavailable_exceptions = (ConnectionError,)
 
     def __init__(self, server: Server) -> None:
         super().__init__("redis://memory", LOG)
@@ -67,12 +75,12 @@ class MemoryStore(RecordStore):
             raise ConnectionError("cut off")
         return self.server.serving
 
-    def compare_and_set(self, changes: Sequence[DocumentReplacement]) -> dict[bytes, bytes]:
+    def compare_and_set(self, changes: Sequence[ConditionalDocumentWrite]) -> dict[bytes, bytes]:
         held, others = self.contents(), {}
         for aor, before, document in changes:
             found = held.documents.get(aor, b"")
             if read_document_version(found) == before:
-                held.documents[aor] = document.text
+                held.documents[aor] = document.json_text
                 held.written.append((aor, document.version))
             else:
                 others[aor] = found
@@ -88,19 +96,19 @@ class MemoryStore(RecordStore):
         keys, start = sorted(self.contents().documents), int(cursor or 0)
         return keys[start : start + 2], str(start + 2) if start + 2 < len(keys) else ""
 
-    def feed_position(self) -> str:
+    def change_feed_end_position(self) -> str:
         return str(len(self.contents().written))
 
     def last_write_time(self) -> int:
         return len(self.contents().written)
 
-    def read_feed(self, place: str) -> ChangeFeedBatch:
+    def read_change_feed(self, place: str) -> ChangeFeedBatch:
         written = self.contents().written[: int(place) + self.most_news]
         news = dict(written[int(place) :]) if self.has_news else {}
         return ChangeFeedBatch(news, str(len(written)), self.has_news)
 
     @classmethod
-    def check_server(cls, url: str) -> list[str]:
+    def find_unsafe_server_settings(cls, url: str) -> list[str]:
         return []
 
     def probe(self) -> str:
@@ -118,6 +126,6 @@ def contact(name: bytes, age_s: int, left_s: int, flags: int = 0) -> Binding:
 def put(server: Server, *bindings: Binding, key: bytes = ALICE) -> None:
     """Write a document to the store as another node would."""
     record = encode([*bindings])
-    document = encode_document(record, document_version(record), 7_200)
-    server.serving.documents[key] = document.text
+    document = encode_location_document(record, compute_document_version(record), 7_200)
+    server.serving.documents[key] = document.json_text
     server.serving.written.append((key, document.version))

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.storage.sharing import LOG, Connect, Network
-from workers.storage.circuit_breaker import Unavailable
+from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database
-from workers.storage.location_mirror import LocationMirror
+from workers.storage.location_mirror import LocationSqlMirror
 from workers.storage.setup import create_tables
 
 
@@ -18,18 +18,18 @@ class CutDatabase(Database):
 
     is_cut = False
 
-    def transaction(self, work: Any, read_only: bool = False) -> Any:
+    def run_in_transaction(self, work: Any, read_only: bool = False) -> Any:
         if self.is_cut:
-            raise Unavailable("cut off")
-        return super().transaction(work, read_only)
+            raise DatabaseUnavailable("cut off")
+        return super().run_in_transaction(work, read_only)
 
 
 def rows_in(url: str) -> Connect:
     """Return a connect function for nodes that share the SQL database at `url`."""
 
-    def connect(child: Any) -> tuple[CutDatabase, LocationMirror]:
+    def connect(child: Any) -> tuple[CutDatabase, LocationSqlMirror]:
         database = CutDatabase(url, LOG)
-        return database, LocationMirror(child, database)
+        return database, LocationSqlMirror(child, database)
 
     return connect
 

@@ -18,7 +18,7 @@ from proxy.shm.location_table import LocationTable
 from proxy.sip.address import Address
 from proxy.sip.message import parse
 from proxy.versions.hlc import HybridClock
-from workers.storage.circuit_breaker import Unavailable
+from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.mirrored_table import MirroredTable
 
 USERS = [f"u{number}" for number in range(4)]
@@ -63,12 +63,13 @@ class Node:
             node=SimpleNamespace(id=self.number, domains=["example.com"]),
             listen=SimpleNamespace(udp=[SimpleNamespace(host="127.0.0.1")]),
             storage=SimpleNamespace(use_domain=True),
-            replicates=lambda _: False,
+            is_content_replicated=lambda _: False,
         )
         tables = SimpleNamespace(
             location=self.table,
             slots=SimpleNamespace(
-                counters=lambda _: counters, row=lambda _: SimpleNamespace(started_at=time.time())
+                counters=lambda _: counters,
+                read_row=lambda _: SimpleNamespace(started_at=time.time()),
             ),
         )
         alive = {
@@ -88,9 +89,9 @@ class Node:
                 self.mirror.poll_remote_changes()
                 self.finish_scan()
             else:
-                self.mirror.reconcile()
+                self.mirror.reconcile_with_database()
             self.mirror.flush()
-        except Unavailable:
+        except DatabaseUnavailable:
             return False
         return True
 
@@ -145,7 +146,7 @@ class Network:
         result = registrar.save(message, source, b"h:1", now_ms)
         assert result.status == 200
         if node.mirror.is_in_sync:  # simulate the change ring
-            node.mirror.queue_keys([f"{user}@example.com".encode()])
+            node.mirror.queue_changed_keys([f"{user}@example.com".encode()])
         if not self.through or node.write():
             self.told[user] = {comes}
         else:

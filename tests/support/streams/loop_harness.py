@@ -23,10 +23,10 @@ from workers.settings.certificates import TlsContexts
 from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.value_types import Endpoint
 from workers.streams.event_loop import StreamLoop
-from workers.streams.handshake import Handshaker
+from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.socket_calls import wait_epoll
 from workers.streams.worker_dispatch import WorkerDispatcher
-from workers.system.stream_listeners import StreamListener, open_socket
+from workers.system.stream_listeners import StreamListener, open_listening_socket
 
 REQUEST = (
     b"OPTIONS sip:example.com SIP/2.0\r\nVia: SIP/2.0/TCP 192.0.2.9;branch=z9hG4bK%d\r\n"
@@ -124,7 +124,7 @@ class Harness:
         self.flows = FlowTable.create(0, 7)
         self.flows.reset()
         self.mailbox = Mailbox.open(1 << 20)
-        sock = open_socket(transport, Endpoint(host, 0))
+        sock = open_listening_socket(transport, Endpoint(host, 0))
         self.port = sock.getsockname()[1]
         listener = StreamListener(FIRST_STREAM_LISTENER, transport, Endpoint(host, self.port), sock)
         bounds = StreamLimits(
@@ -144,7 +144,7 @@ class Harness:
             self.workers.delivery,
             (listener,),
             ConnectionAdmission(bounds),
-            Handshaker(values, None if tls is None else TlsContexts(tls)),
+            ConnectionHandshaker(values, None if tls is None else TlsContexts(tls)),
             self.counters,
             self.log,
         )

@@ -11,12 +11,12 @@ from contextlib import contextmanager
 
 import pytest
 
-from workers.runtime.child import Child
-from workers.runtime.log_levels import LogLevels
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log, LogStyle
-from workers.runtime.revision import RevisionBoard
+from workers.runtime.revision import ConfigRevisionBoard
 from workers.settings.sections import Config
-from workers.tables.shared_files import open_tables
+from workers.tables.shared_files import open_shared_tables
 
 
 class Lines(list[str]):
@@ -51,19 +51,19 @@ def lines() -> Lines:
 
 @pytest.fixture
 def log(lines: Lines) -> Iterator[Log]:
-    levels = LogLevels("debug")
+    levels = SharedLogLevels("debug")
     yield Log(LogStyle("test", 0, False), levels, lines.take)
     os.close(levels.fd)
 
 
 @pytest.fixture
-def child(config: Config, log: Log) -> Iterator[Child]:
-    page, board = LogLevels(), RevisionBoard()
+def child(config: Config, log: Log) -> Iterator[ChildProcessContext]:
+    page, board = SharedLogLevels(), ConfigRevisionBoard()
     bell = os.eventfd(0, os.EFD_NONBLOCK)
-    tables = open_tables(config, log)
+    tables = open_shared_tables(config, log)
     tables.slots.claim_row(0, os.getpid(), "supervisor", 1_000)
     tables.slots.claim_row(3, 4_242, "udp worker 1", 1_001)
-    yield Child(
+    yield ChildProcessContext(
         ready=lambda: None,
         config=config,
         role="control",
@@ -84,9 +84,9 @@ def child(config: Config, log: Log) -> Iterator[Child]:
         log_levels=page,
         revision_board=board,
         previous_heartbeat_at=0.0,
-        script=b"",
-        streams=None,
-        clusterer=None,
+        policy_bytecode=b"",
+        stream_tables=None,
+        clusterer_mailbox=None,
     )
     tables.close(clean=True)
     for fd in (page.fd, board.fd, bell):

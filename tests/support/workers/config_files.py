@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ConfigError
-from workers.settings.file import load
+from workers.settings.file import load_config
 from workers.settings.sections import Config
 
 
@@ -15,7 +15,7 @@ def mistakes(tmp_path: Path, text: str) -> list[str]:
     file = tmp_path / "s.toml"
     file.write_text(text)
     with pytest.raises(ConfigError) as caught:
-        load(file)
+        load_config(file)
     assert all(each.startswith(f"{file}:") and each.endswith(".") for each in caught.value.errors)
     return [each.removeprefix(f"{file}:").removesuffix(".") for each in caught.value.errors]
 
@@ -23,4 +23,4 @@ def mistakes(tmp_path: Path, text: str) -> list[str]:
 def loaded(tmp_path: Path, text: str) -> Config:
     file = tmp_path / "s.toml"
     file.write_text(text)
-    return load(file)
+    return load_config(file)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from workers import cli
-from workers.control.connections import BufferedStream
+from workers.control.connections import BufferedSocketStream
 from workers.control.metrics import MetricsEndpoint
 from workers.settings.value_types import Endpoint
 
@@ -37,7 +37,7 @@ def said_to(endpoint: MetricsEndpoint, request: bytes, source: str = "") -> byte
         ours, theirs = socket.socketpair()
         with ours, theirs:
             theirs.sendall(request)
-            stream = BufferedStream(ours)
+            stream = BufferedSocketStream(ours)
             stream.source = source
             await endpoint.handle_connection(stream)
             return theirs.recv(1 << 20)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from proxy.registrar.binding import Binding, encode
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 
 
-def put(child: Child, key: bytes, *expires: int) -> None:
+def put(child: ChildProcessContext, key: bytes, *expires: int) -> None:
     bindings = []
     for number, at in enumerate(expires):
         binding = Binding(b"sip:%d@192.0.2.1" % number)

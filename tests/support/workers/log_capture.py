@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from workers.runtime.log_levels import LogLevels
+from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log, LogStyle
 
 
@@ -11,4 +11,4 @@ def log(lines: list[bytes], *, level: str = "info", json: bool = False) -> Log:
         lines.append(line)
         return True
 
-    return Log(LogStyle("udp worker 1", 3, json), LogLevels(level), write)
+    return Log(LogStyle("udp worker 1", 3, json), SharedLogLevels(level), write)

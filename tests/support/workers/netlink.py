@@ -7,7 +7,7 @@ import socket
 import struct
 
 from workers.system import kernel_addresses as module
-from workers.system.kernel_addresses import AddressTable
+from workers.system.kernel_addresses import LocalAddressTable
 
 RUNNING = module.UP_AND_RUNNING
 
@@ -40,14 +40,14 @@ def address(
     return message(kind, body + local + attributes)
 
 
-def completed(*messages: bytes) -> AddressTable:
+def completed(*messages: bytes) -> LocalAddressTable:
     """Return an address table after a complete dump that contains `messages`."""
-    table = AddressTable()
+    table = LocalAddressTable()
     assert not table.is_complete
     table.start_dump()
     assert not table.is_complete
-    assert table.feed(b"".join(messages) + message(module.NLMSG_DONE, bytes(4), 1))
-    table.request()
-    assert not table.feed(message(module.NLMSG_DONE, bytes(4), 1))
+    assert table.feed_netlink_datagram(b"".join(messages) + message(module.NLMSG_DONE, bytes(4), 1))
+    table.build_dump_request()
+    assert not table.feed_netlink_datagram(message(module.NLMSG_DONE, bytes(4), 1))
     assert table.is_complete
     return table

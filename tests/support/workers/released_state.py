@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from loadtests.machine.ports import free_port
-from workers.runtime.revision import RevisionBoard
-from workers.settings.file import load
+from workers.runtime.revision import ConfigRevisionBoard
+from workers.settings.file import load_config
 from workers.supervisor.upgrade_state import UpgradeState
 
 RECORDED = Path(__file__).parents[2] / "released"
@@ -34,7 +34,7 @@ class Running:
         for name in ("sipherd.toml", "state.json"):
             text = (folder / name).read_text().replace(FOLDER, str(folder))
             (folder / name).write_text(text.replace(f":{PORT}", f":{self.port}"))
-        self.config = load(folder / "sipherd.toml")
+        self.config = load_config(folder / "sipherd.toml")
         self.form = json.loads((folder / "state.json").read_text())
         self.state = UpgradeState.model_validate(self.with_descriptors(dict(self.form)))
 
@@ -51,7 +51,7 @@ class Running:
             "events": events,
             "pipes": {name: os.pipe2(os.O_NONBLOCK) for name in form["pipes"]},
             "children": children,
-            "before": form["before"] | {"area": RevisionBoard().fd},
+            "before": form["before"] | {"area": ConfigRevisionBoard().fd},
         }
 
     def open(self, name: str) -> int:
@@ -67,5 +67,5 @@ class Running:
         return made.detach()
 
     def close(self) -> None:
-        for fd in chain(*self.state.descriptors().values()):
+        for fd in chain(*self.state.fds_to_keep_open().values()):
             os.close(fd)

@@ -7,13 +7,13 @@ import os
 from types import SimpleNamespace
 from typing import Any
 
-from proxy.shm.page import SharedPage
-from workers.runtime.child import RevisionFollower
-from workers.runtime.revision import ConfigRevision, RevisionBoard
+from proxy.shm.page import SharedByteString
+from workers.runtime.child import ConfigReloadFollower
+from workers.runtime.revision import ConfigRevision, ConfigRevisionBoard
 from workers.settings.sections import Config
-from workers.supervisor.process import ChangeScheduler
+from workers.supervisor.process import ReloadUpgradeScheduler
 from workers.supervisor.slots import FOREVER, ChildSlot, ProcessExit
-from workers.supervisor.systemd import ServiceManager
+from workers.supervisor.systemd import SystemdNotifier
 from workers.supervisor.upgrade_state import ProgramHistory
 
 OLD = Config()
@@ -25,10 +25,10 @@ class World:
     """The supervisor's reload logic with two fake children and a fake OS."""
 
     def __init__(self) -> None:
-        self.revision_board = RevisionBoard()
+        self.revision_board = ConfigRevisionBoard()
         self.config = OLD
         self.script = CODE
-        self.manager = ServiceManager()
+        self.manager = SystemdNotifier()
         self.said: list[tuple[str, dict[str, object]]] = []
         self.killed: list[int] = []
         self.hurried: list[int] = []
@@ -38,7 +38,7 @@ class World:
         self.log = SimpleNamespace(notice=say, warning=say, error=say)
         count = SimpleNamespace(add=lambda column: None)
         self.tables = SimpleNamespace(
-            reloads=SharedPage.create(), slots=SimpleNamespace(counters=lambda row: count)
+            reloads=SharedByteString.create(), slots=SimpleNamespace(counters=lambda row: count)
         )
         self.slots = [slot(1), slot(2)]
         self.children = [Process(self.revision_board, 1), Process(self.revision_board, 2)]
@@ -50,9 +50,9 @@ class World:
             serving=SimpleNamespace(slots=self.slots, endpoints=OLD.listen.udp),
             next_deadline=lambda now: FOREVER,
             tick=lambda now: None,
-            apply_target_count=lambda: None,
+            apply_target_worker_count=lambda: None,
         )
-        self.changes = ChangeScheduler(self, self, self.generations, self.slots)  # type: ignore[arg-type]
+        self.changes = ReloadUpgradeScheduler(self, self, self.generations, self.slots)  # type: ignore[arg-type]
         self.now = 0.0
         self.trials = 0
         self.said_by_trial = -1
@@ -90,7 +90,7 @@ class World:
 
     def tried(self, found: ConfigRevision | None, status: int = 0, said: bytes = b"") -> None:
         """Request a reload whose trial run ends with this result."""
-        self.changes.reload()
+        self.changes.queue_reload()
         self.tick()
         if found is not None:
             self.revision_board.store_revision(found)
@@ -108,9 +108,9 @@ class World:
 
 
 class Process:
-    """Fake child process, as its `RevisionFollower` sees it."""
+    """Fake child process, as its `ConfigReloadFollower` sees it."""
 
-    def __init__(self, board: RevisionBoard, row: int) -> None:
+    def __init__(self, board: ConfigRevisionBoard, row: int) -> None:
         self.config = OLD
         self.script = CODE
         self.row = row
@@ -118,7 +118,7 @@ class Process:
         self.is_busy = False
         self.commits = 0
         self.log = SimpleNamespace(error=lambda event, **fields: None)
-        self.taker = RevisionFollower(board, row)
+        self.taker = ConfigReloadFollower(board, row)
 
     def prepare(self, candidate: Any) -> Any:
         assert candidate.config is not self.config
@@ -134,5 +134,5 @@ class Process:
 
 
 def slot(row: int) -> ChildSlot:
-    spec = SimpleNamespace(title=lambda index: f"process {row}")
+    spec = SimpleNamespace(process_title=lambda index: f"process {row}")
     return ChildSlot(spec, 0, row, image=1, pid=row)  # type: ignore[arg-type]

@@ -6,12 +6,12 @@ import os
 import socket
 from contextlib import ExitStack, suppress
 
-from loadtests.phones.wire import register
+from loadtests.phones.wire import build_register
 from proxy.limits import counters as ids
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.settings.policy_script import compile_script
 from workers.udp.process import UdpWorker
 
@@ -19,7 +19,7 @@ from workers.udp.process import UdpWorker
 class Office:
     """UDP worker 1 of two, with a phone socket connected to it."""
 
-    def __init__(self, child: Child, open: ExitStack, listeners: int = 1) -> None:
+    def __init__(self, child: ChildProcessContext, open: ExitStack, listeners: int = 1) -> None:
         self.phone, *ours = (
             open.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
             for _ in range(1 + listeners)
@@ -28,14 +28,18 @@ class Office:
             each.setblocking(False)
             each.bind(("127.0.0.1", 0))
         self.phone.connect(ours[0].getsockname())
-        child.index, child.slot, child.lookups = 0, 3, getattr(child, "lookups", None)
+        child.index, child.slot, child.lookups_mailbox = (
+            0,
+            3,
+            getattr(child, "lookups_mailbox", None),
+        )
         child.sockets, child.neighbours = [[each.fileno()] for each in ours], [[]]
         child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
         child.inbox_eventfds[0] = os.eventfd(0, os.EFD_NONBLOCK)
         for fd in (child.stop_fd, child.parent_fd, child.inbox_eventfds[0]):
             open.callback(os.close, fd)
         child.listeners = [Address.parse(b"127.0.0.1", each.getsockname()[1]) for each in ours]
-        child.script = compile_script(child.config.routing.script)
+        child.policy_bytecode = compile_script(child.config.routing.script)
         self.child, self.places = child, child.tables.places
         self.worker = UdpWorker(child)
         self.users = 0
@@ -51,7 +55,7 @@ class Office:
         """Send `request`, or a REGISTER for a new user; return the messages the phone receives."""
         self.users += 1
         own = self.phone.getsockname()[1]
-        self.phone.send(request or register(f"u{self.users}", own, domain="example.com"))
+        self.phone.send(request or build_register(f"u{self.users}", own, domain="example.com"))
         self.worker.loop.run_iteration()
         self.worker.lifecycle.poll_command()
         answers = []
@@ -63,8 +67,8 @@ class Office:
     def statistics(self) -> dict[str, int]:
         """Advance one second and return all non-zero statistics."""
         self.worker.loop.run_timers(self.worker.worker.now + 1.0)
-        totals = self.child.tables.slots.totals(ids.COUNT)
+        totals = self.child.tables.slots.counter_totals(ids.COUNT)
         return {name: count for name, count in zip(ids.NAMES, totals, strict=True) if count}
 
     def counted(self, column: int) -> int:
-        return self.child.tables.slots.total(column)
+        return self.child.tables.slots.counter_total(column)

@@ -138,7 +138,7 @@ def test_username_with_domain_gets_all_hashes():
     names = b"alice", b"office", b"example.com"
     full = b"alice@example.com"
     question = SubscriberQuery(*names, use_domain=True, calculate_ha1=False, full_name=full)
-    assert question.encode(subscriber_rows(question, "pw")) == pack_ha1s(
+    assert question.encode_result_rows(subscriber_rows(question, "pw")) == pack_ha1s(
         compute_all_ha1s(full, b"office", b"pw")
     )
 

@@ -7,7 +7,7 @@ import pytest
 from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.errors import ConfigError
 from proxy.features.policy_tools.toolbox import PolicyServices
-from proxy.shm.named_words import NamedWords
+from proxy.shm.named_words import NamedSharedIntegers
 from proxy.shm.timed_runs import PeriodicTaskRuns
 from tests.support.shm.processes import killed_at
 from workers.settings.policy_script import load_policy
@@ -53,7 +53,7 @@ def test_task_runs_at_its_interval(kit):
 
 def test_only_node_active_for_tag_runs_task(kit, tmp_path):
     tags = set()
-    worker, runs = kit.world.worker, PeriodicTaskRuns(NamedWords.create(None, 4), 1)
+    worker, runs = kit.world.worker, PeriodicTaskRuns(NamedSharedIntegers.create(None, 4), 1)
     works = PeriodicJobs(worker, runs, lambda row: True, tags.__contains__)
     works.set_jobs(load_policy(tmp_path / "policy.py").periodic_tasks)
     begun = worker.features[PolicyServices].tables["begun"]
@@ -65,7 +65,7 @@ def test_only_node_active_for_tag_runs_task(kit, tmp_path):
 
 
 def test_task_of_crashed_worker_is_rerun_until_removed_from_policy(kit, tmp_path):
-    worker, words, there = kit.world.worker, NamedWords.create(None, 4), {1, 2}
+    worker, words, there = kit.world.worker, NamedSharedIntegers.create(None, 4), {1, 2}
     both = [
         PeriodicJobs(worker, PeriodicTaskRuns(words, row), there.__contains__, bool)
         for row in (1, 2)
@@ -112,7 +112,7 @@ def test_invalid_task_definition_is_rejected(tmp_path, text, told):
 
 
 def test_running_task_is_released_when_its_process_exits():
-    words, there = NamedWords.create(None, 4), {1, 2}
+    words, there = NamedSharedIntegers.create(None, 4), {1, 2}
     runs = {row: PeriodicTaskRuns(words, row) for row in there}
 
     def begins(row, now_ms, name=b"x"):
@@ -136,7 +136,7 @@ def test_crash_at_any_memory_write_starts_run_atomically():
     store, survived = 0, False
     while not survived:
         store += 1
-        words = NamedWords.create(None, 4)
+        words = NamedSharedIntegers.create(None, 4)
         dying, living = PeriodicTaskRuns(words, 1), PeriodicTaskRuns(words, 2)
         survived = not killed_at(store, dying.try_begin_run, b"x", 1_000, 5_000, lambda row: True)
         begun = not living.try_begin_run(b"x", 1_000, 5_001, lambda row: False)

@@ -929,7 +929,7 @@ def test_address_entry_matches_transport_and_pattern(
         f"request.reply(299, str(request.check_source_address(1, {pattern!r}) is not None))"
     )
     row = [b"1", b"192.0.2.1", b"32", b"0", b"tls", b"alice*", b""]
-    office.world.worker.features[AddressGroups].replace([row])
+    office.world.worker.features[AddressGroups].replace_entries([row])
     source = address("192.0.2.1:5061")
     if transport == TLS:
         source = address_with_transport(source, TLS, 7, b"")

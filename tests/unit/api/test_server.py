@@ -12,7 +12,7 @@ from proxy.api.server import Server, Task, every
 from proxy.core.pending import Pending
 from proxy.features.lookups.http_lookup import HttpLookupClient, HttpResult
 from proxy.features.policy_tools.toolbox import PolicyServices
-from proxy.shm.named_words import NamedWords
+from proxy.shm.named_words import NamedSharedIntegers
 from proxy.shm.timed_runs import PeriodicTaskRuns
 from tests.support.calls import policies
 from tests.support.calls.telephone import Telephone
@@ -91,7 +91,7 @@ def test_server_log_lines_have_no_call_id(kit):
 
 def test_two_tasks_cannot_await_same_pending(kit):
     shared = Pending()
-    kit.world.worker.pendings.begin(shared, 2.0, kit.world.now)
+    kit.world.worker.pendings.start_operation(shared, 2.0, kit.world.now)
 
     async def work(server: Server) -> object:
         return await shared
@@ -119,7 +119,7 @@ def test_task_for_another_node_does_not_block_other_tasks(kit):
     async def ours(server: Server) -> None:
         server.count("ours", 2)
 
-    runs = PeriodicTaskRuns(NamedWords.create(None, 4), 1)
+    runs = PeriodicTaskRuns(NamedSharedIntegers.create(None, 4), 1)
     works = PeriodicJobs(kit.world.worker, runs, lambda row: True, lambda tag: False)
     works.set_jobs([every(1, "vip")(theirs), ours])
     for passed, counted in ((2.4, 2), (0.2, 2), (0, 4)):

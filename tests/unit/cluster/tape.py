@@ -14,7 +14,7 @@ from pathlib import Path
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import PROFILE
 from proxy.cluster.frames import HEADER_BYTES, decode
-from proxy.cluster.merge import encode_live_record, tombstone
+from proxy.cluster.merge import encode_live_record, encode_tombstone
 from proxy.cluster.messages import DATA_HEAD, FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings, make_secret_fingerprint
 from proxy.registrar.binding import Binding, encode
@@ -84,7 +84,7 @@ class Recorder(ManualCluster):
         self.call(name + b"-is-forgotten", (0.0, 0.9, 0.3, 0.9))
         version = (WALL + self.now) << 16
         self.commit(DESTINATIONS, b"1 " + name, encode_live_record(version, 1, b"up"))
-        self.commit(DESTINATIONS, b"2 " + name, tombstone(version, 1))
+        self.commit(DESTINATIONS, b"2 " + name, encode_tombstone(version, 1))
 
 
 def record() -> tuple[list[bytes], str]:
@@ -96,9 +96,9 @@ def record() -> tuple[list[bytes], str]:
     pair.run(1_000)
     cluster = pair.clusters[1]
     cluster.activate_tag("vip", pair.now, WALL + pair.now)
-    cluster.counts.set_local(PROFILE, b"trunk\0alice", 4)
+    cluster.counts.set_local_count(PROFILE, b"trunk\0alice", 4)
     pair.run(400)
-    cluster.leave()
+    cluster.announce_shutdown()
     pair.run(20)
     assert cluster.replication.digests.root == pair.clusters[2].replication.digests.root
     return fewer_beats(pair.kept), result(pair.clusters[2])
@@ -122,7 +122,10 @@ def result(cluster: Cluster) -> str:
     """Return a node's state: root digest, record and tombstone counts, tag holder and epoch."""
     sums = cluster.replication.digests
     tag = cluster.tags.get("vip")
-    return f"{sums.root:016x} {sums.count} {sums.tombstones} {tag.holder} {tag.epoch}"
+    return (
+        f"{sums.root:016x} {sums.live_record_count} {sums.tombstone_record_count} "
+        f"{tag.active_node} {tag.epoch}"
+    )
 
 
 class Player:
@@ -153,7 +156,7 @@ class Player:
                 self.beat = b""
             self.cluster.on_frame(self.answering(data), self.now, WALL + self.now)
             self.counted = max(
-                self.counted, self.cluster.counts.total(PROFILE, b"trunk\0alice", self.now)
+                self.counted, self.cluster.counts.cluster_total(PROFILE, b"trunk\0alice", self.now)
             )
             self.pass_time()
         return len(frames)

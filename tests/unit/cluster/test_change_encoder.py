@@ -6,7 +6,7 @@ from zlib import crc32
 
 from proxy.cluster.backlog import decode_backlog_entries
 from proxy.cluster.change_encoder import ChangeEncoder
-from proxy.cluster.digests import Digests
+from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import Frame, Record, decode_records
 from proxy.cluster.merge import encode_live_record
 from proxy.cluster.messages import DATA_HEAD, FrameKind
@@ -23,13 +23,13 @@ def key_of(number: int) -> bytes:
 
 def telling_of(states: list[tuple[int, bytes, bytes | None]], start: int = 2**40) -> ChangeEncoder:
     """Return an encoder that has been given `states` in one iteration."""
-    telling = ChangeEncoder(Digests(), FORMS, set())
+    telling = ChangeEncoder(AntiEntropyDigests(), FORMS, set())
     take(telling, states, start)
     return telling
 
 
 def take(telling: ChangeEncoder, states: list[tuple[int, bytes, bytes | None]], start: int) -> None:
-    telling.begin(start)
+    telling.begin_iteration(start)
     for table, key, body in states:
         telling.select_record(table, key)
         telling.add_record_state(body)
@@ -62,7 +62,7 @@ def test_new_changes_are_encoded_in_order_and_logged():
     bodies = [encode_live_record(number, 1, b"state") for number in range(1, 5)]
     states = [(DESTINATIONS, key_of(n), body) for n, body in enumerate(bodies)]
     telling = telling_of([*states, states[0], states[3]])
-    notes = telling.end()
+    notes = telling.finish_iteration()
     assert told(telling) == states
     assert telling.count == 4
     assert decode_backlog_entries(notes, 0, 9) == [
@@ -74,7 +74,7 @@ def test_new_changes_are_encoded_in_order_and_logged():
 def test_purged_record_is_not_replicated():
     telling = telling_of([(DESTINATIONS, key_of(1), encode_live_record(5, 1, b"state"))])
     take(telling, [(DESTINATIONS, key_of(1), None)], 8)
-    assert (telling.end(), telling.count, telling.batches) == (b"", 0, {})
+    assert (telling.finish_iteration(), telling.count, telling.batches) == (b"", 0, {})
     assert telling.digests.root == 0
 
 
@@ -84,7 +84,7 @@ def test_batch_is_limited_to_batch_records():
         for n in range(1, bounds.MAX_BATCH_RECORDS + 2)
     ]
     telling = telling_of(list(states))
-    telling.end()
+    telling.finish_iteration()
     ends = [batch[0] - telling.start for batch in telling.batches.values()]
     assert ends == [bounds.MAX_BATCH_RECORDS, bounds.MAX_BATCH_RECORDS + 1]
     assert told(telling) == states
@@ -95,19 +95,19 @@ def test_a_batch_ends_with_the_record_that_fills_it():
     large = bytes((bounds.BATCH_BYTES - 12) // 2 - heads)  # two records fill a batch exactly
     states = [(DESTINATIONS, key_of(n), encode_live_record(n, 1, large)) for n in range(1, 6)]
     telling = telling_of(list(states))
-    telling.end()
+    telling.finish_iteration()
     assert [batch[3] for batch in telling.batches.values()] == [2, 2, 1]
     assert told(telling) == states
 
 
 def test_disabled_table_advances_the_position_but_sends_no_records():
-    telling = ChangeEncoder(Digests(), FORMS, {DESTINATIONS})
+    telling = ChangeEncoder(AntiEntropyDigests(), FORMS, {DESTINATIONS})
     states = [
         (DESTINATIONS, key_of(1), encode_live_record(5, 1, b"state")),
         (LOCATION, b"alice@example.com", phone(5)),
     ]
     take(telling, list(states), 0)
-    telling.end()
+    telling.finish_iteration()
     assert telling.count == 2
     assert told(telling) == states[1:]
 
@@ -115,11 +115,11 @@ def test_disabled_table_advances_the_position_but_sends_no_records():
 def test_refresh_is_brief_once_its_strings_were_sent():
     alice = b"alice@example.com"
     telling = telling_of([(LOCATION, alice, phone(5))])
-    telling.end()
+    telling.finish_iteration()
     assert [body[0] == DELTA_FORMAT for _, _, body in told(telling)] == [False]
     for version, call_id, brief in ((6, b"c", True), (7, b"d", False), (8, b"d", True)):
         take(telling, [(LOCATION, alice, phone(version, call_id))], version)
-        telling.end()
+        telling.finish_iteration()
         assert [body[0] == DELTA_FORMAT for _, _, body in told(telling)] == [brief]
         assert [batch[4] for batch in telling.batches.values()] == [brief]
 
@@ -127,11 +127,11 @@ def test_refresh_is_brief_once_its_strings_were_sent():
 def test_a_brief_record_is_counted_with_the_batch_that_it_fills():
     users = [b"%d@example.com" % number for number in range(bounds.MAX_BATCH_RECORDS + 1)]
     disabled: set[int] = set()
-    telling, counted = ChangeEncoder(Digests(), FORMS, disabled), []
+    telling, counted = ChangeEncoder(AntiEntropyDigests(), FORMS, disabled), []
     for version in (5, 6, 7):
         disabled |= {LOCATION} if version == 7 else set()
         take(telling, [(LOCATION, user, phone(version)) for user in users], 0)
-        telling.end()
+        telling.finish_iteration()
         counted.append([batch[4] for batch in telling.batches.values()])
     assert counted == [[0, 0], [bounds.MAX_BATCH_RECORDS, 1], [0, 0]]
 
@@ -259,7 +259,7 @@ def test_brief_record_in_a_snapshot_is_rejected(pair):
     link, cluster = pair.clusters[2].links[1], pair.clusters[2]
     form = pair.stores[1].codecs[LOCATION]
     whole = here(pair, 1)
-    brief = form.to_delta(whole, form.static_hash(whole))
+    brief = form.encode_delta(whole, form.hash_static_part(whole))
     assert (
         cluster.replication.apply_records(
             link, [(LOCATION, b"bob@example.com", brief)], pair.wall(2)

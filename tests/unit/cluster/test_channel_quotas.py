@@ -12,7 +12,11 @@ import pytest
 
 from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.quota_division import ChannelDemand, grantable_quotas, target_quotas
+from proxy.cluster.quota_division import (
+    ChannelDemand,
+    compute_grantable_quotas,
+    compute_target_quotas,
+)
 from proxy.cluster.quota_leader import PeerQuotaState
 from proxy.cluster.quota_messages import (
     GatewayQuotaReport,
@@ -174,7 +178,7 @@ def test_lowest_of_three_leaders_is_followed_at_once():
         cluster.say(FrameKind.PLACES, number, 3, told.encode())
     cluster.run(100, 50)
     followed = [
-        what for event, what in third.drain_events() if event == "gateway quota leader changed"
+        what for event, what in third.drain_log_events() if event == "gateway quota leader changed"
     ]
     assert followed == ["node 3 assigns the quotas", "node 1 assigns the quotas"]
 
@@ -200,7 +204,7 @@ def test_quotas_of_several_unreachable_nodes_add_up():
     assert sum(cluster.shares()) == PLACES
     assert ("gateway quota leader changed", "node 1 assigns the quotas") in cluster.clusters[
         3
-    ].drain_events()
+    ].drain_log_events()
 
 
 def test_calls_of_a_removed_leader_keep_their_channels():
@@ -385,25 +389,30 @@ def test_peer_is_not_a_follower_until_it_has_reported_all_gateways():
     peer.on_report(QuotaReportMessage(1, 7, 1, 2, (one,)))
     peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one,)))  # stale report
     assert not peer.follows_leader(1, 7)
-    peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one._replace(name=b"south"),)))
+    peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one._replace(gateway_name=b"south"),)))
     assert [peer.follows_leader(*who) for who in ((1, 7), (1, 8), (2, 7))] == [True, False, False]
     peer.assignments[NORTH] = QuotaAssignment(NORTH, 4, 9)
     assert (peer.has_pending_assignment(NORTH), peer.reserved_channels(NORTH)) == (True, 9)
-    peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one._replace(serial=2),)))  # stale report
-    assert peer.reports[NORTH].serial == 3
+    # stale report
+    peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one._replace(assignment_serial=2),)))
+    assert peer.reports[NORTH].assignment_serial == 3
     peer.on_report(
-        QuotaReportMessage(1, 7, 1, 1, (one._replace(serial=4, demand=ChannelDemand(9, 4, 0)),))
+        QuotaReportMessage(
+            1, 7, 1, 1, (one._replace(assignment_serial=4, demand=ChannelDemand(9, 4, 0)),)
+        )
     )
     assert (peer.has_pending_assignment(NORTH), peer.reserved_channels(NORTH)) == (False, 9)
     peer.on_report(
-        QuotaReportMessage(1, 7, 1, 1, (one._replace(serial=5, demand=ChannelDemand(2, 4, 0)),))
+        QuotaReportMessage(
+            1, 7, 1, 1, (one._replace(assignment_serial=5, demand=ChannelDemand(2, 4, 0)),)
+        )
     )
     assert peer.reserved_channels(NORTH) == 4, "its calls, and no order that is done"
 
 
 def test_gateways_per_peer_are_limited():
     peer, one = PeerQuotaState(1), GatewayQuotaReport(b"0", 3, 30, ChannelDemand(5, 4, 0), 0)
-    many = [one._replace(name=b"%d" % number) for number in range(MAX_GATEWAYS + 1)]
+    many = [one._replace(gateway_name=b"%d" % number) for number in range(MAX_GATEWAYS + 1)]
     peer.on_report(
         QuotaReportMessage(1, 7, 1, len(many), (*many, one._replace(demand=ChannelDemand(6, 4, 0))))
     )
@@ -476,13 +485,13 @@ def test_node_without_gateways_takes_no_part(number):
     ],
 )
 def test_channels_are_divided_by_demand(places, needs, shares):
-    assert target_quotas(places, needs) == shares
+    assert compute_target_quotas(places, needs) == shares
 
 
 def test_channels_still_held_by_others_are_not_assigned():
-    assert grantable_quotas(30, [ChannelDemand(15, 15), ChannelDemand(15, 1)]) == [15, 8]
-    assert grantable_quotas(30, [ChannelDemand(15, 15), ChannelDemand(8, 1)]) == [22, 8]
-    assert grantable_quotas(10, [ChannelDemand(15, 15), ChannelDemand(15, 5)]) == [7, 2]
+    assert compute_grantable_quotas(30, [ChannelDemand(15, 15), ChannelDemand(15, 1)]) == [15, 8]
+    assert compute_grantable_quotas(30, [ChannelDemand(15, 15), ChannelDemand(8, 1)]) == [22, 8]
+    assert compute_grantable_quotas(10, [ChannelDemand(15, 15), ChannelDemand(15, 5)]) == [7, 2]
 
 
 def test_quotas_never_exceed_the_limit_for_random_demand():
@@ -493,8 +502,11 @@ def test_quotas_never_exceed_the_limit_for_random_demand():
             for _ in range(chance.randint(1, 5))
         ]
         places = chance.randrange(50)
-        shares, given = target_quotas(places, needs), grantable_quotas(places, needs)
-        calls = [need.calls for need in needs]
+        shares, given = (
+            compute_target_quotas(places, needs),
+            compute_grantable_quotas(places, needs),
+        )
+        calls = [need.active_calls for need in needs]
         if sum(calls) <= places:
             assert sum(map(max, shares, calls)) == places
         assert sum(shares) <= places

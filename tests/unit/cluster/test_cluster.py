@@ -17,10 +17,10 @@ from proxy.cluster.merge import encode_live_record
 from proxy.cluster.messages import (
     DATA_HEAD,
     SNAPSHOT_HEAD,
-    Ack,
     CountsReport,
     FrameKind,
     Hello,
+    ReplicationAck,
     SnapshotEnd,
     SyncAck,
     SyncRequest,
@@ -45,21 +45,28 @@ def test_tombstone_retention_horizon():
     pair.run(7_000, 50)
     replication, wall, pace = pair.clusters[1].replication, pair.wall(1), ClusterTimers()
     before = (wall - 1_000 * pace.min_tombstone_age_s) << 16
-    assert tuple(replication.expiry_horizon(wall)) == (1, wall // 1_000, pace.grace_s + 3, before)
-    settled = replication.stable_version()
+    assert tuple(replication.compute_expiry_cutoffs(wall)) == (
+        1,
+        wall // 1_000,
+        pace.grace_s + 3,
+        before,
+    )
+    settled = replication.fully_replicated_version()
     assert before < settled
     lead = replication.settings.max_lead_ms
     assert lead <= wall - (settled >> 16) <= lead + pace.heartbeat_ms + 50
     replication.is_low_on_space = True
-    assert replication.tombstone_cutoff(wall) == settled
+    assert replication.tombstone_cutoff_version(wall) == settled
     replication.is_low_on_space = False
-    assert replication.tombstone_cutoff(wall + 2_000_000) == settled, "there is no later news"
+    assert replication.tombstone_cutoff_version(wall + 2_000_000) == settled, (
+        "there is no later news"
+    )
     wall += 100_000_000
     left = wall - 1_000 * (pace.max_record_lifetime_s + pace.grace_s) - 2 * lead
-    assert replication.tombstone_cutoff(wall) == left << 16
+    assert replication.tombstone_cutoff_version(wall) == left << 16
     # with 0, records may live forever
     for_ever = ManualCluster(timers=ClusterTimers(max_record_lifetime_s=0)).clusters[1]
-    assert for_ever.replication.tombstone_cutoff(wall) == 0
+    assert for_ever.replication.tombstone_cutoff_version(wall) == 0
 
 
 def test_change_is_acknowledged_after_the_commit(pair):
@@ -80,7 +87,7 @@ def test_short_peer_timeout_keeps_the_heartbeat_rate_when_idle():
     assert len(pair.sent(FrameKind.BEAT, 1)) >= 17
 
 
-@pytest.mark.parametrize("lie", ["records", "digest"])
+@pytest.mark.parametrize("lie", ["record_count", "digest"])
 def test_snapshot_with_wrong_count_or_digest_is_incomplete(lie):
     pair = ManualCluster()
     del pair.clusters[2]
@@ -137,10 +144,10 @@ def test_interrupted_snapshot_still_completes(happens):
         trio.put(1, b"call%d" % number, bytes(1000))
     trio.run(6000, 50)
     joiner = trio.boot(2)
-    while joiner.anti_entropy.incoming is None or not joiner.anti_entropy.incoming.count:
+    while joiner.anti_entropy.incoming is None or not joiner.anti_entropy.incoming.record_count:
         trio.run(2, 2)
-    donor = joiner.anti_entropy.incoming.donor
-    count = joiner.anti_entropy.incoming.count
+    donor = joiner.anti_entropy.incoming.source_node
+    count = joiner.anti_entropy.incoming.record_count
     assert (
         joiner.anti_entropy.describe_sync_state()
         == f"a snapshot of node {donor} is coming: {count} records"
@@ -150,7 +157,10 @@ def test_interrupted_snapshot_still_completes(happens):
     assert trio.clusters[2].anti_entropy.is_synced()
     assert len(trio.stores[2].records) == 300
     for cluster in trio.clusters.values():
-        assert (cluster.anti_entropy.incoming, cluster.anti_entropy.snapshot_load(trio.now)) == (
+        assert (
+            cluster.anti_entropy.incoming,
+            cluster.anti_entropy.count_snapshots_to_serve(trio.now),
+        ) == (
             None,
             0,
         )
@@ -213,41 +223,41 @@ def test_replication_resumes_after_one_way_loss_unnoticed_by_the_peer(pair):
 
 def test_frames_for_an_earlier_sync_request_are_ignored():
     pair, donor, joiner = with_much_to_tell()
-    while donor.outgoing is None or joiner.incoming is None or not joiner.incoming.count:
+    while donor.outgoing is None or joiner.incoming is None or not joiner.incoming.record_count:
         pair.run(2, 2)
     pull, serving = joiner.incoming, donor.outgoing
-    before = replace(pull), serving.next_frame, len(serving.frames_in_flight)
+    before = replace(pull), serving.next_frame_number, len(serving.frames_in_flight)
     old = pull.request_id - 1
     head = SNAPSHOT_HEAD.pack(old)
     pair.say(FrameKind.SYNC_LATER, 1, 2, head)
-    pair.say(FrameKind.SNAPSHOT, 1, 2, encode_records(head, []), pull.next_frame)
-    end = SnapshotEnd(old, pull.count, pull.digest)
-    pair.say(FrameKind.SNAPSHOT_END, 1, 2, end.encode(), pull.next_frame)
+    pair.say(FrameKind.SNAPSHOT, 1, 2, encode_records(head, []), pull.next_frame_number)
+    end = SnapshotEnd(old, pull.record_count, pull.digest)
+    pair.say(FrameKind.SNAPSHOT_END, 1, 2, end.encode(), pull.next_frame_number)
     pair.say(FrameKind.SYNC_ASK, 2, 1, SyncRequest(old, bytes(CHECKSUMS_BYTES)).encode())
-    pair.say(FrameKind.SYNC_ACK, 2, 1, SyncAck(old, False).encode(), serving.next_frame)
+    pair.say(FrameKind.SYNC_ACK, 2, 1, SyncAck(old, False).encode(), serving.next_frame_number)
     assert joiner.incoming is pull
     assert donor.outgoing is serving
-    assert (pull, serving.next_frame, len(serving.frames_in_flight)) == before
-    assert joiner.is_transferring
-    assert donor.is_transferring
+    assert (pull, serving.next_frame_number, len(serving.frames_in_flight)) == before
+    assert joiner.is_transferring_snapshot
+    assert donor.is_transferring_snapshot
     pair.run(1_500)
     assert joiner.is_synced()
     assert len(pair.stores[2].records) == 300
-    assert not joiner.is_transferring
-    assert not donor.is_transferring
+    assert not joiner.is_transferring_snapshot
+    assert not donor.is_transferring_snapshot
 
 
 @pytest.mark.parametrize("how", ["ring overrun", "table out"])
 def test_change_missed_during_a_snapshot_is_fetched_by_the_next(how):
     """The current snapshot has already passed the record."""
     pair, _, joiner = with_much_to_tell()
-    while joiner.incoming is None or not joiner.incoming.count:
+    while joiner.incoming is None or not joiner.incoming.record_count:
         pair.run(2, 2)
     pair.stores[1].overrun = how == "ring overrun"
-    pair.clusters[2].set_capability(DESTINATIONS, how != "table out", pair.now)
+    pair.clusters[2].set_table_replication(DESTINATIONS, how != "table out", pair.now)
     pair.put(1, b"call0", b"new")
     pair.run(2, 2)
-    pair.clusters[2].set_capability(DESTINATIONS, True, pair.now)
+    pair.clusters[2].set_table_replication(DESTINATIONS, True, pair.now)
     for _ in range(100):
         pair.run(20)
         assert not joiner.is_synced() or pair.stores[2].records == pair.stores[1].records
@@ -271,7 +281,7 @@ def test_removed_peer_gets_no_snapshot(pair):
     pair.say(FrameKind.SYNC_ASK, 2, 1, SyncRequest(1 << 60, bytes(CHECKSUMS_BYTES)).encode())
     pair.clusters[1].set_peers((), {})
     pair.run(100)
-    assert not pair.clusters[1].anti_entropy.is_transferring
+    assert not pair.clusters[1].anti_entropy.is_transferring_snapshot
 
 
 @pytest.mark.parametrize(("has", "answer"), [(0, FrameKind.WELCOME), (1, FrameKind.DATA)])
@@ -282,7 +292,7 @@ def test_peer_behind_the_backlog_must_resync(has, answer):
     for key in (b"a", b"b", b"c"):
         pair.put(1, key)
         pair.run(10)
-    pair.say(FrameKind.ACK, 2, 1, Ack(pair.epochs[1], 32, True, False).encode(), has)
+    pair.say(FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, True, False).encode(), has)
     pair.clusters[1].replication.process_local_changes(pair.now, pair.wall(1))
     assert [decode(data).kind for _, _, data in pair.clusters[1].drain_outbox()] == [answer]
 
@@ -300,7 +310,8 @@ def test_resync_notice_is_repeated_until_the_peer_is_in_sync(pair, why, lost):
     pair.run(500, 50)
     pair.keep = lambda source, target, frame: frame.kind != lost
     pair.run(2_500, 50)
-    pair.say(FrameKind.ACK, 2, 1, Ack(pair.epochs[1], 32, False, True).encode(), 0)  # a stale ACK
+    # a stale ACK
+    pair.say(FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, False, True).encode(), 0)
     assert describe_peer_status(one, one.links[2], pair.now) == "compares, catching up"
     pair.keep = deliver_all
     pair.run(1_500, 50)
@@ -314,16 +325,16 @@ def test_resync_notice_is_repeated_until_the_peer_is_in_sync(pair, why, lost):
 def test_disabled_table_stays_disabled_and_other_tables_replicate(pair):
     cluster = pair.clusters[2]
     for enabled in (True, False, False):
-        cluster.set_capability(DESTINATIONS, enabled, pair.now)
+        cluster.set_table_replication(DESTINATIONS, enabled, pair.now)
         assert cluster.anti_entropy.is_synced()
     phone = Binding(b"sip:alice@192.0.2.1", b"c", 1)
     phone.version, phone.origin = pair.put(1, b"call"), 1
     pair.stores[1].commit(LOCATION, b"alice", encode_bindings([phone]), "edge")
     pair.run(50)
     assert [*pair.stores[2].records] == [(LOCATION, b"alice")]
-    cluster.set_capability(DESTINATIONS, True, pair.now)
+    cluster.set_table_replication(DESTINATIONS, True, pair.now)
     assert cluster.anti_entropy.describe_sync_state() == "comparing with node 1"
-    cluster.set_capability(LOCATION, True, pair.now)
+    cluster.set_table_replication(LOCATION, True, pair.now)
     assert cluster.replication.disabled == set()
 
 
@@ -337,15 +348,15 @@ def test_tombstone_is_kept_until_a_node_with_the_table_disabled_has_it(remover):
     def may_forget() -> list[bool]:
         pair.run(2_000, 50)
         both = pair.clusters.values()
-        return [each.replication.tombstone_cutoff(pair.wall(1)) > removed for each in both]
+        return [each.replication.tombstone_cutoff_version(pair.wall(1)) > removed for each in both]
 
     pair.put(1, b"call")
     pair.run(2_000, 50)
-    pair.clusters[2].set_capability(DESTINATIONS, False, pair.now)
+    pair.clusters[2].set_table_replication(DESTINATIONS, False, pair.now)
     removed = pair.put(remover, b"call", None)
     assert may_forget() == [False, False]
     pair.keep = lambda source, target, frame: (frame.kind, target) != (FrameKind.SYNC_ASK, remover)
-    pair.clusters[2].set_capability(DESTINATIONS, True, pair.now)
+    pair.clusters[2].set_table_replication(DESTINATIONS, True, pair.now)
     assert may_forget() == [False, False], "the other one has yet to compare"
     pair.keep = deliver_all
     assert may_forget() == [True, True]
@@ -401,7 +412,11 @@ def test_frames_are_accepted_relayed_or_rejected_by_their_header(
     bad, relayed = (node.wire.counters[each] for each in ("bad_frames", "relayed"))
     frame = Frame(kind, cluster, 2, target, trio.epochs[2], 10**6, CountsReport(()).encode(), hops)
     node.on_frame(encode(frame), trio.now, trio.wall(1))
-    passed = [decode(data).hops for _, _, data in node.drain_outbox() if decode(data).sender == 2]
+    passed = [
+        decode(data).relay_hop_count
+        for _, _, data in node.drain_outbox()
+        if decode(data).sender == 2
+    ]
     assert passed == [1] * (is_taken and target == 3)
     assert node.wire.counters["bad_frames"] - bad == (not is_taken)
     assert node.wire.counters["relayed"] - relayed == (is_taken and target == 3)
@@ -416,12 +431,12 @@ def test_starting_node_scans_its_tables_before_reporting_drained():
     for number in range(3_000):
         pair.put(1, b"call%d" % number)
     replication = pair.boot(1, keep_tables=True).replication
-    while not replication.is_scanned:
+    while not replication.are_digests_complete:
         assert not replication.is_drained
         pair.run(10)
     pair.run(10)
     assert replication.is_drained
-    assert replication.digests.count == 3_000
+    assert replication.digests.live_record_count == 3_000
 
 
 def test_peer_without_a_hello_hides_no_table():
@@ -488,7 +503,7 @@ def test_cluster_events_are_reported_for_logging(pair):
 
     def told(ms: int = 0) -> list[str]:
         pair.run(ms, 50)
-        return [f"{event}: {what}" for event, what in one.drain_events()]
+        return [f"{event}: {what}" for event, what in one.drain_log_events()]
 
     up = ["next hop: node 2 is reached via 2", "node up: node 2"]
     assert told() == [*up, "synced: a seed, and no node was synced"]
@@ -532,7 +547,7 @@ def test_frames_are_not_relayed_through_a_disabled_node():
     assert trio.clusters[1].links[2].next_hop == 4
     assert trio.holds(2, b"call")
     assert not trio.holds(3, b"call")
-    assert trio.clusters[3].membership.is_alive(1, trio.now), "it knows who is there"
+    assert trio.clusters[3].membership.is_peer_alive(1, trio.now), "it knows who is there"
 
 
 def test_quarantine_ends_when_its_records_arrive_by_another_path():
@@ -597,9 +612,9 @@ def test_operations_apply_to_every_tag_and_peer():
     for tag, node in (("vip", 2), ("other", 3)):
         trio.clusters[node].activate_tag(tag, trio.now, trio.wall(node))
     trio.run(2_000, 50)
-    assert [one.tags.get(tag).holder for tag in one.tags.names] == [2, 3]
+    assert [one.tags.get(tag).active_node for tag in one.tags.names] == [2, 3]
     for enabled in (False, True):
-        one.set_capability(DESTINATIONS, enabled, trio.now)
+        one.set_table_replication(DESTINATIONS, enabled, trio.now)
     assert one.anti_entropy.describe_sync_state() == "comparing with node 2, 3"
     one.set_peers((), {})
     assert (one.links, one.anti_entropy.is_synced()) == ({}, True)
@@ -610,7 +625,7 @@ def test_rejected_peer_is_logged_once_a_minute():
     hello = encode(Frame(FrameKind.HELLO, 1, 2, 1, 1, 0, Hello(1, 0, 0, 0, (1,)).encode()))
     for now in (0, 59_999, 60_000):
         one.on_frame(hello, now, WALL + now)
-        logged.append([event for event, _ in one.drain_events()])
+        logged.append([event for event, _ in one.drain_log_events()])
     assert logged == [["node rejected"], [], ["node rejected"]]
 
 
@@ -627,12 +642,12 @@ def test_relayed_version_from_the_future_is_rejected(pair):
 
 def test_full_table_is_reported(pair):
     store = pair.stores[2]
-    apply = MemoryStore.apply
+    apply = MemoryStore.merge_peer_record
 
     def full(*arguments: object) -> None:
         raise TableFull("the table holds its 1 records")
 
-    store.apply = full  # type: ignore[method-assign,assignment]
+    store.merge_peer_record = full  # type: ignore[method-assign,assignment]
     for key in (b"other", b"call"):
         pair.put(1, key)
         pair.run(50)
@@ -641,7 +656,7 @@ def test_full_table_is_reported(pair):
     assert not cluster.anti_entropy.is_synced()
     assert "holds its 1 records" in cluster.anti_entropy.describe_sync_state()
     assert not pair.sent(FrameKind.SYNC_ASK, 2), "there is no room for a snapshot either"
-    store.apply = apply.__get__(store)  # type: ignore[method-assign]
+    store.merge_peer_record = apply.__get__(store)  # type: ignore[method-assign]
     pair.run(6_000, 50)
     assert pair.holds(2, b"call")
     assert cluster.anti_entropy.is_synced()
@@ -696,7 +711,7 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
     assert len({cluster.replication.digests.root for cluster in trio.clusters.values()}) == 1
 
     assert not is_shown()
-    trio.clusters[3].leave()
+    trio.clusters[3].announce_shutdown()
     trio.settings["optional_tables"] = (LATER,)
     trio.boot(3, keep_tables=True)
     trio.run(8_000)
@@ -742,7 +757,7 @@ def test_heartbeats_use_their_own_channel_and_frames_carry_the_cluster_id():
     one.on_frame(encode(Frame(FrameKind.COUNTS, 7, 2, 3, 1, 0)), trio.now, WALL)
     trio.put(1, b"call")
     one.tick(trio.now + 500, WALL)
-    one.leave()
+    one.announce_shutdown()
     left = {(FrameKind(decode(data).kind).name, channel) for _, channel, data in one.drain_outbox()}
     assert left == {("COUNTS", 0), ("DATA", 0), ("BEAT", 1), ("BYE", 1)}
     assert {frame.cluster for _, _, frame in trio.frames} == {7}
@@ -757,7 +772,7 @@ def test_disabled_node_neither_accepts_nor_relays_frames():
     one.set_enabled(False)
     for target in (1, 3):
         one.on_frame(encode(Frame(FrameKind.COUNTS, 1, 2, target, 1, 99, told)), trio.now, WALL)
-    assert (one.drain_outbox(), one.counts.total(1, b"trunk", trio.now)) == ([], 0)
+    assert (one.drain_outbox(), one.counts.cluster_total(1, b"trunk", trio.now)) == ([], 0)
 
 
 def test_cluster_honours_its_settings():
@@ -768,11 +783,11 @@ def test_cluster_honours_its_settings():
     trio.run(900, 50)
     one = trio.clusters[1]
     assert [(link.next_hop, link.stall_reason) for link in one.links.values()] == [(2, ""), (0, "")]
-    assert Hello.decode(trio.sent(FrameKind.HELLO)[0].body).tables == (1, 3)
-    assert one.tags.get("vip").holder == 0
+    assert Hello.decode(trio.sent(FrameKind.HELLO)[0].body).replicated_tables == (1, 3)
+    assert one.tags.get("vip").active_node == 0
     trio.skew_ms[2] = 300
     trio.run(500, 50)
-    assert one.tags.get("vip").holder == 2, "its clock is good enough now"
+    assert one.tags.get("vip").active_node == 2, "its clock is good enough now"
 
 
 @pytest.mark.parametrize(("epoch", "position"), [(2, 0), (1, 2)], ids=["of another", "to come"])
@@ -791,7 +806,7 @@ def test_smaller_of_send_window_and_credit_applies(credit, frames):
     pair = ManualCluster(window=3)
     pair.run(1_500, 50)
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.ACK
-    pair.say(FrameKind.ACK, 2, 1, Ack(1, credit, False, True).encode())
+    pair.say(FrameKind.ACK, 2, 1, ReplicationAck(1, credit, False, True).encode())
     for number in range(5):
         pair.put(1, b"%d" % number)
         pair.run(10)
@@ -810,10 +825,10 @@ def test_settled_version_follows_the_slowest_node():
     for key in (b"third", b"fourth"):
         trio.run(400, 50)
         trio.put(1, key)
-    assert one.stable_version() <= version
-    assert two.stable_version() == version
+    assert one.fully_replicated_version() <= version
+    assert two.fully_replicated_version() == version
     trio.clusters[2].set_peers((1, 3, 4), {})
-    assert two.stable_version() == 0, "nobody knows what a new node has"
+    assert two.fully_replicated_version() == 0, "nobody knows what a new node has"
 
 
 def test_a_change_is_stable_once_it_is_confirmed_though_later_ones_are_not():
@@ -823,7 +838,7 @@ def test_a_change_is_stable_once_it_is_confirmed_though_later_ones_are_not():
     for key in (b"first", b"second"):
         versions.append(pair.put(1, key))
         pair.run(20)
-    pair.say(FrameKind.ACK, 2, 1, Ack(pair.epochs[1], 32, False, True).encode(), 1)
+    pair.say(FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, False, True).encode(), 1)
     pair.run(10)
     assert versions[0] < pair.clusters[1].replication.stable_ms << 16 <= versions[1]
 
@@ -836,7 +851,10 @@ def test_tick_is_due_immediately_while_changes_are_pending(pair):
     for has_more in (True, True, False):
         assert (one.tick(pair.now, 2 * WALL) == pair.now) == has_more
         assert (one.replication.stable_ms < 2 * WALL) == has_more
-    assert (one.replication.digests.count, one.replication.digests.tombstones) == (550, 550)
+    assert (
+        one.replication.digests.live_record_count,
+        one.replication.digests.tombstone_record_count,
+    ) == (550, 550)
 
 
 def test_change_from_a_peer_is_not_sent_back(pair):
@@ -851,14 +869,14 @@ def test_change_from_a_peer_is_not_sent_back(pair):
 
 def test_change_missed_between_hello_and_welcome_prevents_resuming(pair):
     cluster, following = pair.clusters[2], pair.clusters[2].links[1].receiver
-    cluster.set_capability(DESTINATIONS, False, pair.now)
+    cluster.set_table_replication(DESTINATIONS, False, pair.now)
     pair.keep = lambda source, target, frame: False
     pair.run(2_000, 100)
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.WELCOME
     pair.run(1_000, 50)
     pair.say(FrameKind.WELCOME, 1, 2, Welcome(0, 9, False).encode())
     assert following.position == 0, "it has not been answered"
-    cluster.set_capability(DESTINATIONS, True, pair.now)
+    cluster.set_table_replication(DESTINATIONS, True, pair.now)
     pair.say(FrameKind.WELCOME, 1, 2, Welcome(following.hello_id, 0, True).encode())
     assert following.state == LinkState.CATCHING_UP
 

@@ -17,11 +17,11 @@ from proxy.cluster.destinations import (
     state_record_key,
     sweep_tombstones,
 )
-from proxy.cluster.digests import Digests
+from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import decode_records
-from proxy.cluster.merge import tombstone
+from proxy.cluster.merge import encode_tombstone
 from proxy.cluster.messages import DATA_HEAD
-from proxy.cluster.store import ReplicationHorizon
+from proxy.cluster.store import ExpiryCutoffs
 from proxy.errors import TableFull
 from proxy.limits import bounds
 from proxy.shm.changes import ChangeRing
@@ -34,7 +34,7 @@ from workers.clusterer.store import ReplicatedTableStore
 NORTH = b"berlin\0north"
 UP, DOWN = b"\0", b"\1no answer"
 NOW = 1_700_000_000_000
-AT_ONCE = ReplicationHorizon(1, 0, 0, 0)
+AT_ONCE = ExpiryCutoffs(1, 0, 0, 0)
 
 
 class Side:
@@ -49,12 +49,12 @@ class Side:
 
     def tell(self, other: Side) -> int:
         """Replicate the local changes to `other`; return how many were new there."""
-        telling = ChangeEncoder(Digests(), self.store.codecs, set())
-        telling.begin(0)
+        telling = ChangeEncoder(AntiEntropyDigests(), self.store.codecs, set())
+        telling.begin_iteration(0)
         assert self.store.read_changes(100, 0, telling) >= 0
-        telling.end()
+        telling.finish_iteration()
         return sum(
-            other.store.apply(*record, AT_ONCE) is not None
+            other.store.merge_peer_record(*record, AT_ONCE) is not None
             for batch in telling.batches.values()
             for record in decode_records(batch[1], DATA_HEAD.size)
         )
@@ -71,11 +71,11 @@ def pair(tmp_path: Path) -> Iterator[tuple[Side, Side]]:
 def test_state_is_stored_and_unchanged_state_is_not_rewritten(pair):
     one, _ = pair
     assert one.known.get(HEALTH_RECORD, NORTH) is None
-    assert one.known.put(HEALTH_RECORD, NORTH, DOWN, NOW)
-    assert not one.known.put(HEALTH_RECORD, NORTH, DOWN, NOW + 1)
+    assert one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW)
+    assert not one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW + 1)
     found = one.known.get(HEALTH_RECORD, NORTH)
     assert found is not None
-    assert (found.subject, found.payload, found.node) == ((b"berlin", b"north"), DOWN, 1)
+    assert (found.subject, found.payload, found.writer_node) == ((b"berlin", b"north"), DOWN, 1)
     assert found.written_at_ms == NOW
     assert list(one.known.records_of_kind(HEALTH_RECORD)) == [found]
     assert (
@@ -84,17 +84,17 @@ def test_state_is_stored_and_unchanged_state_is_not_rewritten(pair):
         == []
     )
     assert not one.table.scan_expired(2**32 - 1, 0, 99)[0]
-    assert (one.table.count, one.table.units) == (1, 1)
+    assert (one.table.count, one.table.gauge_total) == (1, 1)
 
 
 def test_last_writer_wins_on_both_nodes(pair):
     one, two = pair
-    one.known.put(HEALTH_RECORD, NORTH, DOWN, NOW)
-    two.known.put(HEALTH_RECORD, NORTH, UP, NOW + 5)
+    one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW)
+    two.known.write_state(HEALTH_RECORD, NORTH, UP, NOW + 5)
     assert one.tell(two) == 0
     assert two.tell(one) == 1
     assert one.known.get(HEALTH_RECORD, NORTH) == two.known.get(HEALTH_RECORD, NORTH)
-    assert one.known.put(HEALTH_RECORD, NORTH, DOWN, NOW - 60_000)  # the clock is behind
+    assert one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW - 60_000)  # the clock is behind
     assert one.tell(two) == 1
     assert [each.payload for each in two.known.records_of_kind(HEALTH_RECORD)] == [DOWN]
 
@@ -103,18 +103,18 @@ def test_write_is_retried_after_a_concurrent_write(pair):
     one, _ = pair
 
     class Slow:
-        def tick(self, now_ms: int, floor: int) -> int:
-            one.known.put(HEALTH_RECORD, NORTH, UP, NOW)
+        def next_version(self, now_ms: int, floor: int) -> int:
+            one.known.write_state(HEALTH_RECORD, NORTH, UP, NOW)
             return floor + 1
 
-    assert GatewayStateStore(one.table, 1, Slow()).put(HEALTH_RECORD, NORTH, DOWN, NOW)  # type: ignore[arg-type]
+    assert GatewayStateStore(one.table, 1, Slow()).write_state(HEALTH_RECORD, NORTH, DOWN, NOW)  # type: ignore[arg-type]
     assert [each.payload for each in one.known.records_of_kind(HEALTH_RECORD)] == [DOWN]
 
 
 def test_each_site_has_its_own_gateway_state(pair):
     one, two = pair
-    one.known.put(HEALTH_RECORD, NORTH, DOWN, NOW)
-    two.known.put(HEALTH_RECORD, b"munich\0north", UP, NOW + 5)
+    one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW)
+    two.known.write_state(HEALTH_RECORD, b"munich\0north", UP, NOW + 5)
     one.tell(two)
     two.tell(one)
     found = {each.subject[0]: each.payload for each in one.known.records_of_kind(HEALTH_RECORD)}
@@ -123,11 +123,11 @@ def test_each_site_has_its_own_gateway_state(pair):
 
 def test_removed_state_is_not_resurrected(pair):
     one, two = pair
-    one.known.put(HEALTH_RECORD, NORTH, DOWN, NOW)
+    one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW)
     late = one.table.read_with_stamp(state_record_key(HEALTH_RECORD, NORTH))[0]
     one.tell(two)
-    assert two.known.remove(HEALTH_RECORD, NORTH, NOW + 1)
-    assert not two.known.remove(HEALTH_RECORD, NORTH, NOW + 2)
+    assert two.known.remove_state(HEALTH_RECORD, NORTH, NOW + 1)
+    assert not two.known.remove_state(HEALTH_RECORD, NORTH, NOW + 2)
     two.tell(one)
     assert (
         list(one.known.records_of_kind(HEALTH_RECORD))
@@ -136,12 +136,15 @@ def test_removed_state_is_not_resurrected(pair):
     )
     assert late is not None
     assert (
-        one.store.apply(DESTINATIONS, state_record_key(HEALTH_RECORD, NORTH), late, AT_ONCE) is None
+        one.store.merge_peer_record(
+            DESTINATIONS, state_record_key(HEALTH_RECORD, NORTH), late, AT_ONCE
+        )
+        is None
     )
-    assert two.table.read_with_stamp(state_record_key(HEALTH_RECORD, NORTH))[0] == tombstone(
+    assert two.table.read_with_stamp(state_record_key(HEALTH_RECORD, NORTH))[0] == encode_tombstone(
         NOW + 1 << 16, 2
     )
-    assert (two.table.count, two.table.units) == (1, 0)
+    assert (two.table.count, two.table.gauge_total) == (1, 0)
     later = (NOW + 1) // 1_000 + TOMBSTONE_S
     assert sweep_tombstones(one.table, later - 1, 2**64 - 1) == 0
     assert sweep_tombstones(one.table, later, 0) == 0
@@ -153,12 +156,12 @@ def test_listing_and_sweep_span_several_scan_steps(pair, monkeypatch):
     monkeypatch.setattr("proxy.cluster.destinations.SCAN_BATCH_SIZE", 2)
     (one, _), names = pair, [b"%02d" % number for number in range(40)]
     for name in names:
-        one.known.put(ADMIN_STATE_RECORD, name, UP, NOW)
+        one.known.write_state(ADMIN_STATE_RECORD, name, UP, NOW)
     assert (
         sorted(each.subject[0] for each in one.known.records_of_kind(ADMIN_STATE_RECORD)) == names
     )
     for name in names:
-        one.known.remove(ADMIN_STATE_RECORD, name, NOW)
+        one.known.remove_state(ADMIN_STATE_RECORD, name, NOW)
     assert (sweep_tombstones(one.table, 2**32 - 1, 2**64 - 1), one.table.count) == (40, 0)
 
 
@@ -167,20 +170,20 @@ def test_corrupt_record_is_treated_as_absent(pair):
     key = state_record_key(HEALTH_RECORD, NORTH)
     assert decode_state_record(key, b"garbage") is None
     one.table.commit(key, 0, b"garbage", 0, 1)
-    assert one.known.put(HEALTH_RECORD, NORTH, UP, NOW)
+    assert one.known.write_state(HEALTH_RECORD, NORTH, UP, NOW)
 
 
 def test_long_names_are_truncated_and_a_full_table_accepts_updates(pair):
     one, _ = pair
-    assert one.known.put(HEALTH_RECORD, b"x" * 1_000, b"r" * 1_000, NOW)
+    assert one.known.write_state(HEALTH_RECORD, b"x" * 1_000, b"r" * 1_000, NOW)
     (found,) = one.known.records_of_kind(HEALTH_RECORD)
     assert len(found.subject[0]) == bounds.DESTINATION_URI_BYTES
     assert len(found.payload) == bounds.DESTINATION_REASON_BYTES
 
     def fill() -> None:
         for number in range(1_000):
-            one.known.put(HEALTH_RECORD, b"%d" % number, UP, NOW)
+            one.known.write_state(HEALTH_RECORD, b"%d" % number, UP, NOW)
 
     with pytest.raises(TableFull):
         fill()
-    assert one.known.put(HEALTH_RECORD, b"x" * 1_000, DOWN, NOW)
+    assert one.known.write_state(HEALTH_RECORD, b"x" * 1_000, DOWN, NOW)

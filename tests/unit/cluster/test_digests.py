@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from proxy.cluster import digests
-from proxy.cluster.digests import BUCKETS, Digests
+from proxy.cluster.digests import BUCKETS, AntiEntropyDigests
 from proxy.cluster.fingerprints import FingerprintTable
 from proxy.shm.mixing import fnv1a, fnv1a_slice, mix64
 
@@ -25,10 +25,10 @@ def test_key_hash_matches_the_fnv1a_test_vectors():
     assert fnv1a(b"foobar", 0) == fnv1a_slice(b"<foobar>", 1, 7, 0) == 0x85944171F73967E8
 
 
-def summed(changes: list[tuple[int, bytes, int, int]]) -> Digests:
-    made = Digests()
+def summed(changes: list[tuple[int, bytes, int, int]]) -> AntiEntropyDigests:
+    made = AntiEntropyDigests()
     for change in changes:
-        made.update(*change)
+        made.update_record(*change)
     return made
 
 
@@ -37,65 +37,68 @@ def test_digests_depend_only_on_the_current_records(changes):
     last = {(table, key): (table, key, live, dead) for table, key, live, dead in changes}
     walked = summed(changes)
     direct = summed(list(last.values())[::-1])
-    assert walked.checksums == direct.checksums
-    assert walked.root == direct.root == sum(array("Q", walked.checksums)) % 2**64
-    assert walked.count == sum(live != 0 for _, _, live, _ in last.values())
-    assert walked.tombstones == sum(dead != 0 for _, _, _, dead in last.values())
+    assert walked.bucket_checksums == direct.bucket_checksums
+    assert walked.root == direct.root == sum(array("Q", walked.bucket_checksums)) % 2**64
+    assert walked.live_record_count == sum(live != 0 for _, _, live, _ in last.values())
+    assert walked.tombstone_record_count == sum(dead != 0 for _, _, _, dead in last.values())
 
 
 def test_known_stamps_are_not_reported_as_a_change():
-    made = Digests()
-    assert made.update(1, b"a", 5, 0)
-    assert not made.update(1, b"a", 5, 0)
-    assert made.update(1, b"a", 5, 6)
-    known = [made.is_unchanged(1, b"a", *stamps) for stamps in ((5, 6), (5, 0), (4, 6))]
+    made = AntiEntropyDigests()
+    assert made.update_record(1, b"a", 5, 0)
+    assert not made.update_record(1, b"a", 5, 0)
+    assert made.update_record(1, b"a", 5, 6)
+    known = [made.is_record_unchanged(1, b"a", *stamps) for stamps in ((5, 6), (5, 0), (4, 6))]
     assert known == [True, False, False]
-    assert made.update(1, b"a", 0, 6)
-    assert made.update(1, b"a", 0, 0)
-    assert not made.update(1, b"a", 0, 0)
+    assert made.update_record(1, b"a", 0, 6)
+    assert made.update_record(1, b"a", 0, 0)
+    assert not made.update_record(1, b"a", 0, 0)
     assert made.root == 0
 
 
 def test_unchanged_strings_are_recognized_until_a_peer_writes():
-    made = Digests()
-    assert made.update(1, b"a", 5, 0, 77) == digests.CHANGED
-    assert made.update(1, b"a", 6, 0, 77) == digests.SAME_STATIC_PART
-    assert made.update(1, b"a", 6, 0, 77) == 0
-    assert made.update(1, b"a", 7, 0, 78) == digests.CHANGED
+    made = AntiEntropyDigests()
+    assert made.update_record(1, b"a", 5, 0, 77) == digests.CHANGED
+    assert made.update_record(1, b"a", 6, 0, 77) == digests.SAME_STATIC_PART
+    assert made.update_record(1, b"a", 6, 0, 77) == 0
+    assert made.update_record(1, b"a", 7, 0, 78) == digests.CHANGED
     # written by a peer, so not every node may have it
-    assert made.update(1, b"a", 8, 0) == digests.CHANGED
-    assert made.update(1, b"a", 9, 0, 78) == digests.CHANGED
-    assert made.update(1, b"a", 0, 0) == digests.CHANGED
-    assert made.update(1, b"a", 9, 0, 78) == digests.CHANGED
+    assert made.update_record(1, b"a", 8, 0) == digests.CHANGED
+    assert made.update_record(1, b"a", 9, 0, 78) == digests.CHANGED
+    assert made.update_record(1, b"a", 0, 0) == digests.CHANGED
+    assert made.update_record(1, b"a", 9, 0, 78) == digests.CHANGED
 
 
 def test_one_differing_record_marks_one_bucket():
-    ours, theirs = Digests(), Digests()
+    ours, theirs = AntiEntropyDigests(), AntiEntropyDigests()
     for number in range(500):
-        ours.update(1, b"%d" % number, number + 1, 0)
-        theirs.update(1, b"%d" % number, number + 1, 0)
-    assert ours.differing_buckets(theirs.checksums) == bytes(BUCKETS)
-    theirs.update(1, b"77", 1, 0)
-    wanted = ours.differing_buckets(theirs.checksums)
-    assert [bucket for bucket in range(BUCKETS) if wanted[bucket]] == [digests.bucket_of(1, b"77")]
-    assert Digests().differing_buckets((bytes(7) + b"\1") * BUCKETS) == b"\1" * BUCKETS
+        ours.update_record(1, b"%d" % number, number + 1, 0)
+        theirs.update_record(1, b"%d" % number, number + 1, 0)
+    assert ours.differing_buckets(theirs.bucket_checksums) == bytes(BUCKETS)
+    theirs.update_record(1, b"77", 1, 0)
+    wanted = ours.differing_buckets(theirs.bucket_checksums)
+    assert [bucket for bucket in range(BUCKETS) if wanted[bucket]] == [
+        digests.digest_bucket_index(1, b"77")
+    ]
+    assert AntiEntropyDigests().differing_buckets((bytes(7) + b"\1") * BUCKETS) == b"\1" * BUCKETS
 
 
 def test_tombstone_changes_the_digest():
-    ours, theirs = Digests(), Digests()
-    ours.update(1, b"a", 0, 9)
-    assert any(ours.differing_buckets(theirs.checksums))
+    ours, theirs = AntiEntropyDigests(), AntiEntropyDigests()
+    ours.update_record(1, b"a", 0, 9)
+    assert any(ours.differing_buckets(theirs.bucket_checksums))
 
 
 def test_digests_of_the_wrong_size_are_rejected():
     for size in (0, 8 * BUCKETS - 1, 8 * BUCKETS + 8):
         with pytest.raises(ValueError, match=f"{size} bytes"):
-            Digests().differing_buckets(bytes(size))
+            AntiEntropyDigests().differing_buckets(bytes(size))
 
 
 def test_keys_spread_over_the_buckets():
     filled = {
-        digests.bucket_of(1, b"user%06d@example.com" % number) for number in range(4 * BUCKETS)
+        digests.digest_bucket_index(1, b"user%06d@example.com" % number)
+        for number in range(4 * BUCKETS)
     }
     assert len(filled) > 0.95 * BUCKETS
 
@@ -118,7 +121,12 @@ def test_table_id_does_not_collide_with_the_first_key_byte():
 def test_clear_resets_all_digests():
     made = summed([(1, b"a", 5, 6)])
     made.clear()
-    assert (made.root, made.count, made.tombstones, set(made.checksums)) == (0, 0, 0, {0})
+    assert (
+        made.root,
+        made.live_record_count,
+        made.tombstone_record_count,
+        set(made.bucket_checksums),
+    ) == (0, 0, 0, {0})
 
 
 # -- The Stamps hash table behaves like a dict ----------------------------------------------------
@@ -139,44 +147,44 @@ def test_stamps_behave_like_a_dict(changes):
     made, model = FingerprintTable(), {}
     for name, value in changes:
         name = name or 1
-        made.put(name, value)
+        made.set_fingerprint(name, value)
         if value:
             model[name] = value
         else:
             model.pop(name, None)
         assert made.count == len(model)
     for name in {name or 1 for name, _ in changes}:
-        assert made.get(name) == model.get(name, 0)
+        assert made.get_fingerprint(name) == model.get(name, 0)
 
 
 def test_stamps_hold_many_entries():
     made = FingerprintTable()
     names = [(number * 0x9E3779B97F4A7C15 + 1) & LAST for number in range(20_000)]
     for name in names:
-        made.put(name, name)
+        made.set_fingerprint(name, name)
     assert made.count == len(names)
-    assert all(made.get(name) == name for name in names)
+    assert all(made.get_fingerprint(name) == name for name in names)
     for name in names[::2]:
-        made.put(name, 0)
-    assert [made.get(name) for name in names[:4]] == [0, names[1], 0, names[3]]
+        made.set_fingerprint(name, 0)
+    assert [made.get_fingerprint(name) for name in names[:4]] == [0, names[1], 0, names[3]]
     assert made.count == len(names) // 2
 
 
 def test_stamps_keep_the_extra_value_with_its_entry():
     made = FingerprintTable()
     for name in range(1, 1_000):
-        made.put(name << 3, name, name + 7)
-    made.put(16, 5, 9)
-    made.put(8, 0)
+        made.set_fingerprint(name << 3, name, name + 7)
+    made.set_fingerprint(16, 5, 9)
+    made.set_fingerprint(8, 0)
     places = {name: made.find_cell(name << 3) for name in (1, 2, 3, 999)}
-    assert [made.static_hash_at(at) for at in places.values()] == [0, 9, 10, 1_006]
-    assert [made.value_at(at) for at in places.values()] == [0, 5, 3, 999]
+    assert [made.static_hash_in_cell(at) for at in places.values()] == [0, 9, 10, 1_006]
+    assert [made.fingerprint_in_cell(at) for at in places.values()] == [0, 5, 3, 999]
 
 
 def test_stamps_accept_zero_as_a_key():
     made = FingerprintTable()
-    assert made.get(0) == 0
-    made.put(0, 5)
-    assert (made.get(0), made.count) == (5, 1)
-    made.put(0, 0)
-    assert (made.get(0), made.count) == (0, 0)
+    assert made.get_fingerprint(0) == 0
+    made.set_fingerprint(0, 5)
+    assert (made.get_fingerprint(0), made.count) == (5, 1)
+    made.set_fingerprint(0, 0)
+    assert (made.get_fingerprint(0), made.count) == (0, 0)

@@ -36,7 +36,16 @@ from proxy.limits import bounds
 from tests.support.cluster.sample_messages import BEAT, MESSAGES
 
 RECORD_HEAD = 12  # bytes of a record before its key
-FIELDS = ("kind", "cluster", "sender", "destination", "epoch", "sequence", "body", "hops")
+FIELDS = (
+    "kind",
+    "cluster",
+    "sender",
+    "destination",
+    "epoch",
+    "sequence",
+    "body",
+    "relay_hop_count",
+)
 RECORDS = st.lists(
     st.tuples(st.integers(0, 255), st.binary(max_size=40), st.binary(max_size=200)), max_size=20
 )
@@ -208,13 +217,13 @@ def test_heartbeat_size_limits():
     neighbours = tuple((number, True) for number in range(1, bounds.MAX_CLUSTER_NODES + 1))
     tags = tuple((f"tag{number}", number, 0) for number in range(bounds.MAX_SHARING_TAGS))
     tags = (*tags[1:], ("é" * (bounds.TAG_NAME_BYTES // 2), 1, 0))
-    full = BEAT._replace(neighbours=neighbours, tags=tags)
+    full = BEAT._replace(live_peers=neighbours, sharing_tags=tags)
     assert ClusterHeartbeat.decode(full.encode()) == full
     for wrong in (
-        full._replace(neighbours=(*neighbours, (99, True))),
-        full._replace(tags=(*tags, ("one more", 1, 0))),
-        BEAT._replace(tags=(("", 1, 0),)),
-        BEAT._replace(tags=(("x" * (bounds.TAG_NAME_BYTES + 1), 1, 0),)),
+        full._replace(live_peers=(*neighbours, (99, True))),
+        full._replace(sharing_tags=(*tags, ("one more", 1, 0))),
+        BEAT._replace(sharing_tags=(("", 1, 0),)),
+        BEAT._replace(sharing_tags=(("x" * (bounds.TAG_NAME_BYTES + 1), 1, 0),)),
     ):
         with pytest.raises(BadFrame):
             ClusterHeartbeat.decode(wrong.encode())

@@ -13,7 +13,11 @@ WALLS = st.integers(0, 2**48 - 2)
 
 def test_a_version_is_milliseconds_and_counter():
     clock = HybridClock()
-    first, second, third = clock.tick(1000), clock.tick(1000), clock.tick(1001)
+    first, second, third = (
+        clock.next_version(1000),
+        clock.next_version(1000),
+        clock.next_version(1001),
+    )
     assert (version_milliseconds(first), version_counter(first)) == (1000, 0)
     assert (version_milliseconds(second), version_counter(second)) == (1000, 1)
     assert (version_milliseconds(third), version_counter(third)) == (1001, 0)
@@ -21,23 +25,23 @@ def test_a_version_is_milliseconds_and_counter():
 
 def test_wall_clock_going_back_only_increments_the_counter():
     clock = HybridClock()
-    before = clock.tick(5_000)
-    assert clock.tick(10) == before + 1
+    before = clock.next_version(5_000)
+    assert clock.next_version(10) == before + 1
 
 
 def test_a_full_counter_carries_into_the_milliseconds():
     clock = HybridClock()
-    clock.observe(7 << 16 | 0xFFFF, 7)
+    clock.observe_peer_version(7 << 16 | 0xFFFF, 7)
     assert version_counter(clock.last_version) == 0xFFFF
-    version = clock.tick(7)
+    version = clock.next_version(7)
     assert (version_milliseconds(version), version_counter(version)) == (8, 0)
 
 
 def test_tick_exceeds_the_floor_even_with_a_slow_clock():
     clock = HybridClock()
     floor = 9_000 << 16 | 5
-    assert clock.tick(1_000, floor) == floor + 1
-    assert clock.tick(1_000) == floor + 2
+    assert clock.next_version(1_000, floor) == floor + 1
+    assert clock.next_version(1_000) == floor + 2
 
 
 @pytest.mark.parametrize(
@@ -45,30 +49,30 @@ def test_tick_exceeds_the_floor_even_with_a_slow_clock():
 )
 def test_peer_version_is_adopted_only_within_max_lead(lead, adopted):
     clock = HybridClock(max_lead_ms=60_000)
-    mine = clock.tick(1_000)
+    mine = clock.next_version(1_000)
     theirs = (1_000 + lead) << 16 | 3
-    assert clock.observe(theirs, 1_000) is adopted
+    assert clock.observe_peer_version(theirs, 1_000) is adopted
     assert clock.last_version == (max(mine, theirs) if adopted else mine)
 
 
 def test_an_older_version_changes_nothing():
     clock = HybridClock()
-    mine = clock.tick(1_000)
-    assert clock.observe(5, 1_000)
+    mine = clock.next_version(1_000)
+    assert clock.observe_peer_version(5, 1_000)
     assert clock.last_version == mine
 
 
 def test_tick_after_the_last_version_raises():
     clock = HybridClock()
-    assert clock.tick(1, LAST - 1) == LAST
+    assert clock.next_version(1, LAST - 1) == LAST
     with pytest.raises(ClockExhausted):
-        clock.tick(1)
+        clock.next_version(1)
 
 
 def test_negative_max_lead_is_rejected():
     with pytest.raises((ValueError, OverflowError)):
         HybridClock(max_lead_ms=-1)
-    assert HybridClock(max_lead_ms=0).observe(7 << 16, 7)
+    assert HybridClock(max_lead_ms=0).observe_peer_version(7 << 16, 7)
 
 
 @given(st.lists(st.tuples(WALLS, st.integers(0, 2**63)), min_size=1, max_size=50))
@@ -76,7 +80,7 @@ def test_tick_exceeds_previous_version_floor_and_wall_clock(steps):
     clock = HybridClock()
     previous = 0
     for wall, floor in steps:
-        version = clock.tick(wall, floor)
+        version = clock.next_version(wall, floor)
         assert version > previous
         assert version > floor
         assert version >= wall << 16
@@ -89,10 +93,10 @@ def test_tick_exceeds_every_observed_version(steps):
     seen = 0
     for observes, wall, theirs in steps:
         if observes:
-            if clock.observe(theirs << 16, wall):
+            if clock.observe_peer_version(theirs << 16, wall):
                 seen = max(seen, theirs << 16)
                 assert theirs <= wall + clock.max_lead_ms
         else:
-            version = clock.tick(wall)
+            version = clock.next_version(wall)
             assert version > seen
             seen = version

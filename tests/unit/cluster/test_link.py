@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.cluster.backlog import Backlog, encode_backlog_entry
+from proxy.cluster.backlog import ReplicationBacklog, encode_backlog_entry
 from proxy.cluster.link import LINK_TRANSITIONS, LinkEvent, LinkReceiver, LinkSender, LinkState
 from proxy.cluster.settings import ClusterTimers
 
@@ -69,7 +69,7 @@ def test_batch_is_classified_as_next_duplicate_or_early(after, upto, verdict):
 
 def started(window: int = 2) -> LinkSender:
     sending = LinkSender(PACE, window)
-    sending.begin(0, 0)
+    sending.start_sending(0, 0)
     return sending
 
 
@@ -94,7 +94,7 @@ def test_unacknowledged_frames_are_resent_with_backoff():
     waits = []
     for _ in range(6):
         assert sending.check_retransmit_timeout(now)
-        sending.rewind(sending.acked, now)
+        sending.rewind_for_retransmit(sending.acked, now)
         sending.on_frame_sent(1, now)
         waits.append(sending.retransmit_timeout_ms)
         now += sending.retransmit_timeout_ms
@@ -113,13 +113,13 @@ def test_ack_wait_is_measured_from_the_first_unacknowledged_frame():
     assert sending.ack_wait_ms(1_000) == 900
     sending.on_ack(1, 4, False, 1_100)
     assert sending.ack_wait_ms(1_110) == 10
-    assert sending.rewind(1, 1_400)
+    assert sending.rewind_for_retransmit(1, 1_400)
     sending.on_frame_sent(2, 1_500)
     assert sending.ack_wait_ms(1_600) == 500, "however often it is sent"
     sending.on_ack(2, 4, True, 1_700)
     assert sending.ack_wait_ms(9_000) == 0
     sending.on_frame_sent(3, 2_000)
-    assert sending.rewind(5, 2_100)  # the peer received more by another path
+    assert sending.rewind_for_retransmit(5, 2_100)  # the peer received more by another path
     assert sending.ack_wait_ms(9_000) == 0
 
 
@@ -130,12 +130,12 @@ def test_begin_resets_all_sending_state():
     known.on_frame_sent(3, 6)
     assert known.check_retransmit_timeout(6 + PACE.retransmit_ms)
     for each in (known, new):
-        each.begin(7, 900)
+        each.start_sending(7, 900)
     assert vars(known) == vars(new)
     known.on_frame_sent(8, 901)
     known.on_ack(8, 2, True, 902)
     known.on_frame_sent(9, 903)
-    known.stop()
+    known.stop_sending()
     assert not known.may_send(10)
     assert (known.ack_wait_ms(9_000), known.frames_in_flight, known.is_peer_synced) == (0, 0, False)
 
@@ -146,7 +146,7 @@ def test_late_ack_cancels_a_pending_retransmission():
         sending.on_frame_sent(upto, 0)
     sending.on_ack(1, 4, False, PACE.retransmit_ms - 1)
     assert not sending.check_retransmit_timeout(PACE.retransmit_ms), "something comes"
-    assert sending.rewind(1, 2_000)
+    assert sending.rewind_for_retransmit(1, 2_000)
     sending.on_ack(3, 4, True, 2_001)
     assert not sending.may_send(3)
 
@@ -154,12 +154,12 @@ def test_late_ack_cancels_a_pending_retransmission():
 def test_repeated_nacks_rewind_only_once():
     sending = started()
     sending.on_frame_sent(4, 1000)
-    assert sending.rewind(0, 1000)
+    assert sending.rewind_for_retransmit(0, 1000)
     sending.on_frame_sent(4, 1000)
-    assert not sending.rewind(0, 1001)
-    assert sending.rewind(0, 1100)
+    assert not sending.rewind_for_retransmit(0, 1001)
+    assert sending.rewind_for_retransmit(0, 1100)
     sending.on_frame_sent(4, 1100)
-    assert sending.rewind(2, 1101), "this is another one"
+    assert sending.rewind_for_retransmit(2, 1101), "this is another one"
 
 
 def test_an_old_acknowledgement_changes_nothing():
@@ -175,7 +175,7 @@ def test_an_old_acknowledgement_changes_nothing():
 
 @given(st.integers(1, 9), st.integers(0, 40), st.data())
 def test_backlog_behaves_like_the_tail_of_a_list(most, length, data):
-    backlog = Backlog(most)
+    backlog = ReplicationBacklog(most)
     notes = [(1, b"%d" % number) for number in range(length)]
     for note in notes:
         backlog.add(*note)
@@ -186,7 +186,7 @@ def test_backlog_behaves_like_the_tail_of_a_list(most, length, data):
 
 
 def test_backlog_frees_evicted_entries():
-    backlog, notes = Backlog(1_500), [(1, b"%0200d" % number) for number in range(700)]
+    backlog, notes = ReplicationBacklog(1_500), [(1, b"%0200d" % number) for number in range(700)]
     many = b"".join(encode_backlog_entry(*note) for note in notes)
     tracemalloc.start()
     for _ in range(50):
@@ -199,7 +199,7 @@ def test_backlog_frees_evicted_entries():
 
 
 def test_reading_an_evicted_position_raises():
-    backlog = Backlog(2)
+    backlog = ReplicationBacklog(2)
     for _ in range(3):
         backlog.add(1, b"a")
     with pytest.raises(IndexError, match="position 0 has left"):
@@ -207,9 +207,9 @@ def test_reading_an_evicted_position_raises():
 
 
 def test_skip_empties_the_backlog():
-    backlog = Backlog(4)
+    backlog = ReplicationBacklog(4)
     backlog.add(1, b"a")
-    backlog.mark_gap()
+    backlog.mark_changes_lost()
     assert backlog.tail == backlog.head == 2
     backlog.add(1, b"long" * 256)
     assert (backlog.tail, backlog.changes_since(2, 9)) == (2, [(1, b"long" * 256)])

@@ -53,9 +53,9 @@ def test_peer_times_out_without_heartbeats():
     known = members()
     known.on_heartbeat(2, 1, beat((1, True)), 1000, 0)
     known.set_peers((2, 3), {3: 9})
-    assert known.is_alive(2, 2499)
-    assert not known.is_alive(2, 2500)
-    assert not known.is_alive(3, 0)
+    assert known.is_peer_alive(2, 2499)
+    assert not known.is_peer_alive(2, 2500)
+    assert not known.is_peer_alive(3, 0)
 
 
 def test_next_hop_is_chosen_by_priority_then_lowest_node_id():
@@ -83,8 +83,8 @@ def test_clock_offsets_of_peers_are_tracked():
     known = members()
     known.on_heartbeat(2, 1, beat(wall=5_000), 0, 8_000)
     known.on_heartbeat(3, 1, beat(wall=8_100), 0, 8_000)
-    assert known.peers[2].offset_ms == -3_000
-    assert (known.worst_offset_ms(3), known.worst_offset_ms(77)) == (100, 3_000)
+    assert known.peers[2].clock_offset_ms == -3_000
+    assert (known.worst_clock_offset_ms(3), known.worst_clock_offset_ms(77)) == (100, 3_000)
     assert [known.allowed_clock_lead_ms(node, 99) for node in (2, 3, 4)] == [3_600_000, 99, 99]
     assert known.allowed_clock_lead_ms(2, 9_000_000) == 9_000_000
 
@@ -100,7 +100,7 @@ def test_clusterer_commands_use_the_opensips_format():
         {"name": "dialog-dlg-repl", "state": "not synced", "enabled": "yes"},
     ]
     trio.run(7000)
-    cluster.set_capability(3, False, trio.now)
+    cluster.set_table_replication(3, False, trio.now)
     cluster.activate_tag("vip", trio.now, WALL + trio.now)
     assert status.clusterer_list(cluster, trio.now) == {
         "cluster_id": 1,

@@ -5,8 +5,13 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.cluster.merge import WholeRecordCodec, encode_live_record, payload_of, tombstone
-from proxy.cluster.store import ReplicationHorizon
+from proxy.cluster.merge import (
+    WholeRecordCodec,
+    encode_live_record,
+    encode_tombstone,
+    extract_record_payload,
+)
+from proxy.cluster.store import ExpiryCutoffs
 from proxy.versions.record_codec import merge_peer_record
 
 FORM = WholeRecordCodec()
@@ -15,7 +20,7 @@ BODIES = st.one_of(
     st.builds(
         encode_live_record, VERSIONS, st.integers(1, 3), st.binary(max_size=2), st.integers(0, 3)
     ),
-    st.builds(tombstone, VERSIONS, st.integers(1, 3)),
+    st.builds(encode_tombstone, VERSIONS, st.integers(1, 3)),
 )
 
 
@@ -51,7 +56,7 @@ def test_merge_orders_by_version_origin_tombstone_then_bytes():
         encode_live_record(1, 2, b"z"),
         encode_live_record(1, 256, b"a"),
         encode_live_record(1, 256, b"b"),
-        tombstone(1, 256),
+        encode_tombstone(1, 256),
     ]
     for loser, winner in pairwise([*rising, encode_live_record(256, 1, b"")]):
         assert FORM.merge(loser, winner) == winner
@@ -60,10 +65,10 @@ def test_merge_orders_by_version_origin_tombstone_then_bytes():
 def test_tombstone_has_a_dead_stamp_and_no_payload():
     live, dead = FORM.fingerprints(encode_live_record(7, 1, b"x"))
     assert (live != 0, dead) == (True, 0)
-    live, dead = FORM.fingerprints(tombstone(7, 1))
+    live, dead = FORM.fingerprints(encode_tombstone(7, 1))
     assert (live, dead != 0) == (0, True)
-    assert payload_of(encode_live_record(7, 1, b"x")) == b"x"
-    assert payload_of(tombstone(7, 1)) is None
+    assert extract_record_payload(encode_live_record(7, 1, b"x")) == b"x"
+    assert extract_record_payload(encode_tombstone(7, 1)) is None
 
 
 def test_malformed_bodies_are_rejected():
@@ -72,28 +77,28 @@ def test_malformed_bodies_are_rejected():
         bytes(15),
         encode_live_record(0, 1, b""),
         encode_live_record(1, 0, b""),
-        tombstone(1, 1) + b"x",
+        encode_tombstone(1, 1) + b"x",
     ):
         assert not FORM.is_valid_body(body)
 
 
 def test_replica_expires_after_its_grace_period():
     body = encode_live_record(7, 1, b"x", expires=100)
-    assert FORM.prune(body, 1, 99, 5, 0) is body
-    assert FORM.prune(body, 1, 100, 5, 0) is None
-    assert FORM.prune(body, 2, 104, 5, 0) is body
-    assert FORM.prune(body, 2, 105, 5, 0) is None
-    assert FORM.prune(encode_live_record(7, 1, b"x"), 1, 10**9, 0, 10**9) is not None
+    assert FORM.remove_expired_parts(body, 1, 99, 5, 0) is body
+    assert FORM.remove_expired_parts(body, 1, 100, 5, 0) is None
+    assert FORM.remove_expired_parts(body, 2, 104, 5, 0) is body
+    assert FORM.remove_expired_parts(body, 2, 105, 5, 0) is None
+    assert FORM.remove_expired_parts(encode_live_record(7, 1, b"x"), 1, 10**9, 0, 10**9) is not None
 
 
 def test_old_tombstone_is_pruned():
-    body = tombstone(7, 1)
-    assert FORM.prune(body, 1, 10**9, 0, 7) is body
-    assert FORM.prune(body, 1, 10**9, 0, 8) is None
+    body = encode_tombstone(7, 1)
+    assert FORM.remove_expired_parts(body, 1, 10**9, 0, 7) is body
+    assert FORM.remove_expired_parts(body, 1, 10**9, 0, 8) is None
 
 
 def test_expired_record_is_not_inserted_but_replaces_an_older_one():
-    horizon = ReplicationHorizon(2, 200, 5, 0)
+    horizon = ExpiryCutoffs(2, 200, 5, 0)
     over = encode_live_record(7, 1, b"short", expires=100)
     assert merge_peer_record(FORM, None, over, horizon) is None
     assert (

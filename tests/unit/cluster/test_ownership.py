@@ -18,15 +18,15 @@ def test_tombstones_are_kept_until_all_nodes_have_them(pair):
     trio.run(10_000, 50)
     replication: Replication = trio.clusters[1].replication
     version = (WALL + made) << 16
-    assert replication.tombstone_cutoff(WALL + trio.now) < version
+    assert replication.tombstone_cutoff_version(WALL + trio.now) < version
     trio.boot(3)
     trio.run(4000, 50)
-    assert replication.tombstone_cutoff(WALL + trio.now) > version
+    assert replication.tombstone_cutoff_version(WALL + trio.now) > version
 
 
 def test_grace_period_grows_with_clock_offset(pair):
     replication = pair.clusters[1].replication
-    assert replication.grace_s(2) == 5
-    pair.clusters[1].membership.peers[2].offset_ms = -3_200
-    assert replication.grace_s(2) == 5 + 7
-    assert replication.grace_s(99) == 5 + 7
+    assert replication.replica_expiry_grace_s(2) == 5
+    pair.clusters[1].membership.peers[2].clock_offset_ms = -3_200
+    assert replication.replica_expiry_grace_s(2) == 5 + 7
+    assert replication.replica_expiry_grace_s(99) == 5 + 7

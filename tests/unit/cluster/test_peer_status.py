@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from proxy.cluster import status
-from proxy.cluster.backlog import Backlog
+from proxy.cluster.backlog import ReplicationBacklog
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.peer_status import describe_missing_changes
 from proxy.shm import table_ids
@@ -65,7 +65,7 @@ def test_link_counts_only_if_it_works_in_both_directions():
 
 
 def test_missing_changes_are_summarized_by_table():
-    backlog = Backlog(5_000)
+    backlog = ReplicationBacklog(5_000)
     for key in (b"a", b"b", b"a"):
         backlog.add(table_ids.LOCATION, key)
     backlog.add(table_ids.DIALOGS, b"a")
@@ -75,7 +75,7 @@ def test_missing_changes_are_summarized_by_table():
         backlog.add(table_ids.LOCATION, b"%d" % number)
     assert describe_missing_changes(backlog, 5) == "2000 changes"
     assert describe_missing_changes(backlog, 1_005) == "1000 contacts"
-    few = Backlog(2)
+    few = ReplicationBacklog(2)
     for key in (b"a", b"b", b"c"):
         few.add(table_ids.LOCATION, key)
     assert [describe_missing_changes(few, position) for position in (0, 1)] == [

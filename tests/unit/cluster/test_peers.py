@@ -12,8 +12,8 @@ from proxy.cluster.link import LinkState
 from proxy.cluster.messages import (
     DATA_HEAD,
     SNAPSHOT_HEAD,
-    Ack,
     FrameKind,
+    ReplicationAck,
     SnapshotEnd,
     SyncRequest,
 )
@@ -63,11 +63,11 @@ def hostile(pair: ManualCluster) -> list[Frame]:
         frame(FrameKind.DATA, b""),
         frame(FrameKind.SNAPSHOT, encode_records(SNAPSHOT_HEAD.pack(5), [good])),
         frame(FrameKind.SNAPSHOT_END, SnapshotEnd(5, 0, 0).encode(), 0),
-        frame(FrameKind.ACK, Ack(pair.epochs[2], 1, False, True).encode(), 2**40),
-        frame(FrameKind.ACK, Ack(77, 1, True, True).encode(), 0),
+        frame(FrameKind.ACK, ReplicationAck(pair.epochs[2], 1, False, True).encode(), 2**40),
+        frame(FrameKind.ACK, ReplicationAck(77, 1, True, True).encode(), 0),
         frame(
             FrameKind.SYNC_ASK,
-            SyncRequest(1, pair.clusters[1].replication.digests.checksums).encode()[:-1],
+            SyncRequest(1, pair.clusters[1].replication.digests.bucket_checksums).encode()[:-1],
         ),
         frame(FrameKind.HELLO, b"?"),
         frame(FrameKind.WELCOME, bytes(17)),
@@ -119,7 +119,7 @@ def test_nodes_with_different_secrets_do_not_sync_and_report_it():
         assert not cluster.anti_entropy.is_synced()
         assert "its [node] secret differs from ours" in cluster.anti_entropy.describe_sync_state()
         text = f"node {peer}: its [node] secret differs from ours"
-        assert [what for event, what in cluster.drain_events() if event == "node rejected"] == [
+        assert [what for event, what in cluster.drain_log_events() if event == "node rejected"] == [
             text
         ] * 3
         assert cluster.wire.counters["hellos_refused"] > 100
@@ -129,7 +129,7 @@ def test_nodes_with_different_secrets_do_not_sync_and_report_it():
     )
     pair.clusters[1].activate_tag("vip", pair.now, WALL + pair.now)
     pair.run(100)
-    assert pair.clusters[2].tags.get("vip").holder == 1, "tags are agreed upon all the same"
+    assert pair.clusters[2].tags.get("vip").active_node == 1, "tags are agreed upon all the same"
 
 
 @pytest.mark.parametrize("first", [b"", make_secret_fingerprint(b"one", 1)])
@@ -170,7 +170,7 @@ def test_recorded_stream_is_replayed_correctly(stream):
     following = cluster.links[1].receiver
     assert (following.state, cluster.anti_entropy.is_synced()) == (LinkState.FOLLOWING, True)
     assert player.play(frames[-1:]) == 1
-    assert not cluster.membership.is_alive(1, player.now), "it has said good-bye"
+    assert not cluster.membership.is_peer_alive(1, player.now), "it has said good-bye"
     assert result(cluster) == came_of_it
     assert player.counted == 4
     assert not cluster.wire.counters["bad_frames"]
@@ -192,7 +192,7 @@ def test_two_versions_share_a_cluster():
     pair.run(2_000)
     one, two = pair.clusters[1], pair.clusters[2]
     assert one.replication.digests.root == two.replication.digests.root
-    assert two.replication.digests.count == 899
+    assert two.replication.digests.live_record_count == 899
     assert two.links[1].receiver.state == LinkState.FOLLOWING
     assert two.anti_entropy.is_synced()
     assert not two.wire.counters["bad_frames"]

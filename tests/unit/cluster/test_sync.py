@@ -16,7 +16,11 @@ from proxy.cluster.messages import (
     SyncRequest,
 )
 from proxy.cluster.settings import ClusterTimers
-from proxy.cluster.sync import choose_donor, records_per_frame, snapshot_checksum
+from proxy.cluster.sync import (
+    choose_snapshot_source,
+    count_records_fitting_frame,
+    snapshot_checksum,
+)
 from proxy.errors import LockTimeout, TableFull
 from proxy.limits import bounds
 from tests.support.cluster.frame_text import describe_frame
@@ -27,24 +31,30 @@ ONE, OTHER = ((DESTINATIONS, key, encode_live_record(1, 2, b"")) for key in (b"o
 
 
 def test_joiner_chooses_the_least_loaded_synced_donor():
-    assert choose_donor(8, [1, 2], {2, 3}, {2: 1, 3: 0}, False) == 3
-    assert choose_donor(9, [1, 2], set(), {}, False) in (1, 2)
-    assert choose_donor(9, [], set(), {}, False) == 0
+    assert choose_snapshot_source(8, [1, 2], {2, 3}, {2: 1, 3: 0}, False) == 3
+    assert choose_snapshot_source(9, [1, 2], set(), {}, False) in (1, 2)
+    assert choose_snapshot_source(9, [], set(), {}, False) == 0
 
 
 def test_joiners_spread_across_donors():
-    assert {choose_donor(node, [], {1, 2, 3}, {}, False) for node in (4, 5, 6)} == {1, 2, 3}
+    assert {choose_snapshot_source(node, [], {1, 2, 3}, {}, False) for node in (4, 5, 6)} == {
+        1,
+        2,
+        3,
+    }
 
 
 def test_node_with_a_baseline_asks_only_peers_it_lacks_changes_from():
-    assert choose_donor(9, [5], {2, 3}, {}, True) == 5
-    assert choose_donor(9, [], {2, 3}, {}, True) == 0
+    assert choose_snapshot_source(9, [5], {2, 3}, {}, True) == 5
+    assert choose_snapshot_source(9, [], {2, 3}, {}, True) == 0
 
 
 def test_keys_count_towards_the_snapshot_frame_size():
     quarter = bytes(bounds.SNAPSHOT_BYTES // 4)
-    assert records_per_frame([(DESTINATIONS, quarter, quarter)] * 3) == 2
-    assert records_per_frame([(DESTINATIONS, b"", b"")] * 9_000) == bounds.MAX_BATCH_RECORDS
+    assert count_records_fitting_frame([(DESTINATIONS, quarter, quarter)] * 3) == 2
+    assert (
+        count_records_fitting_frame([(DESTINATIONS, b"", b"")] * 9_000) == bounds.MAX_BATCH_RECORDS
+    )
 
 
 class Scripted(ManualCluster):
@@ -79,7 +89,7 @@ class Scripted(ManualCluster):
         """Return node 1's current donor and the header that its snapshot frames must have."""
         pull = self.clusters[1].anti_entropy.incoming
         assert pull is not None
-        return pull.donor, SNAPSHOT_HEAD.pack(pull.request_id)
+        return pull.source_node, SNAPSHOT_HEAD.pack(pull.request_id)
 
     def give(self, number: int, *records: Record) -> None:
         donor, head = self.asked()
@@ -97,16 +107,16 @@ def test_donor_serves_one_joiner_until_it_acknowledges_the_end():
     nodes.put(1, b"call")
     nodes.ask(2, 2, 3, 4)
     assert nodes.answers() == ["3 SYNC_LATER", "4 SYNC_LATER", "2 SNAPSHOT 1"]
-    assert donor.snapshot_load(nodes.now) == 3
+    assert donor.count_snapshots_to_serve(nodes.now) == 3
     nodes.confirm(3, 1)
     assert nodes.answers() == []
     nodes.confirm(2, 1)
     assert nodes.answers() == ["2 SNAPSHOT_END"]
     nodes.confirm(2, 0)
     nodes.confirm(2, 1, gap=True)
-    assert (nodes.answers(), donor.is_transferring) == ([], True)
+    assert (nodes.answers(), donor.is_transferring_snapshot) == ([], True)
     nodes.confirm(2, 1)
-    assert (nodes.answers(), donor.is_transferring) == ([], False)
+    assert (nodes.answers(), donor.is_transferring_snapshot) == ([], False)
 
 
 def test_donor_reads_its_own_changes_before_comparing_digests():
@@ -193,8 +203,8 @@ def test_started_snapshot_is_not_requested_again_and_times_out_after_5_s():
     nodes.clusters[1].resync_now(nodes.now)
     nodes.answers()
     nodes.give(0, ONE)
-    assert (nodes.answers(4_950), taker.is_transferring) == (["2 SYNC_ACK"], True)
-    assert (nodes.answers(50), taker.is_transferring) == ([], False)
+    assert (nodes.answers(4_950), taker.is_transferring_snapshot) == (["2 SYNC_ACK"], True)
+    assert (nodes.answers(50), taker.is_transferring_snapshot) == ([], False)
 
 
 def test_complete_snapshot_ends_a_quarantine_even_if_empty():
@@ -227,7 +237,7 @@ def test_failed_repair_is_reported_and_retried_soon(error):
     def refuse(*record: object) -> None:
         raise error("no room")
 
-    nodes.stores[1].apply = refuse  # type: ignore[method-assign,assignment]
+    nodes.stores[1].merge_peer_record = refuse  # type: ignore[method-assign,assignment]
     nodes.give(0, ONE, OTHER)
     assert cluster.anti_entropy.describe_sync_state() == "comparing with node 2; no room"
     assert [cluster.wire.counters[each] for each in ("refused", "snapshots_failed")] == [1, 1]
@@ -267,4 +277,7 @@ def test_peer_restart_aborts_snapshots_and_quarantine():
     nodes.put(1, b"call")
     cluster.replication.process_local_changes(nodes.now, nodes.wall(1))
     assert cluster.drain_outbox() == []
-    assert (cluster.anti_entropy.is_transferring, link.receiver.quarantined_version) == (False, 0)
+    assert (cluster.anti_entropy.is_transferring_snapshot, link.receiver.quarantined_version) == (
+        False,
+        0,
+    )

@@ -69,11 +69,11 @@ def test_restarted_clusterer_resumes_its_old_epoch():
     before = SharingTags(1, ("vip",), 60_000)
     epoch = before.activate("vip", 1_000)
     after = SharingTags(1, ("vip",), 60_000)
-    after.restore("vip", epoch, 1)
-    after.restore("nobody's", epoch, 1)
+    after.restore_saved_state("vip", epoch, 1)
+    after.restore_saved_state("nobody's", epoch, 1)
     assert after.is_active("vip")
     assert after.get("vip").epoch == epoch
     other = SharingTags(2, ("vip",), 60_000)
     assert after.on_peer_tag("vip", other.activate("vip", 1_001), 2, 1_001)
-    after.restore("vip", epoch, 1)
+    after.restore_saved_state("vip", epoch, 1)
     assert not after.is_active("vip"), "somebody was activated meanwhile"

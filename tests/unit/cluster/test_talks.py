@@ -120,13 +120,19 @@ class TranscriptCluster(ManualCluster):
         now, news = {}, dict[str, list[str]]()
         for number, cluster in self.clusters.items():
             now[f"{number}"] = cluster.anti_entropy.describe_sync_state()
-            now[f"{number} of vip"] = f"held by {cluster.tags.get('vip').holder or 'nobody'}"
-            now[f"{number} of calls"] = str(cluster.counts.total(PROFILE, b"trunk", self.now))
+            now[f"{number} of vip"] = f"held by {cluster.tags.get('vip').active_node or 'nobody'}"
+            now[f"{number} of calls"] = str(
+                cluster.counts.cluster_total(PROFILE, b"trunk", self.now)
+            )
             if number in self.places:
                 now[f"{number} of places"] = listed(self.places[number].shares)
             for link in cluster.links.values():
-                beat = cluster.membership.peers[link.peer].heartbeat
-                serves = f", serves {beat.snapshot_load}" if beat and beat.snapshot_load else ""
+                beat = cluster.membership.peers[link.peer].last_heartbeat
+                serves = (
+                    f", serves {beat.snapshots_to_serve}"
+                    if beat and beat.snapshots_to_serve
+                    else ""
+                )
                 now[f"{number} of {link.peer}"] = (
                     describe_peer_status(cluster, link, self.now) + serves
                 )
@@ -161,11 +167,11 @@ COMMANDS: dict[str, Callable[..., object]] = {
     "retire": lambda talk, node: talk.clusters[node].deactivate_tag(
         "vip", talk.now, talk.wall(node)
     ),
-    "count": lambda talk, node, count: talk.clusters[node].counts.set_local(
+    "count": lambda talk, node, count: talk.clusters[node].counts.set_local_count(
         PROFILE, b"trunk", count
     ),
     "enable": lambda talk, node, on: talk.clusters[node].set_enabled(on > 0),
-    "table": lambda talk, node, on: talk.clusters[node].set_capability(
+    "table": lambda talk, node, on: talk.clusters[node].set_table_replication(
         DESTINATIONS, on > 0, talk.now
     ),
     "peers": lambda talk, node, *peers: talk.clusters[node].set_peers(peers, {}),

@@ -14,15 +14,15 @@ from workers.convert import command, generated_tests, preprocessor, reading
 from workers.convert.code import (
     BOOL,
     COMPARED,
-    Code,
+    PythonExpression,
     logical_and,
     logical_or,
-    negate,
-    quoted,
+    negate_expression,
+    quote_python_string,
     regex_literal,
-    split_top_level,
+    split_outside_brackets,
 )
-from workers.convert.layout import FunctionWriter, IfNode, LineNode, wrap_statement
+from workers.convert.layout import IfNode, LineNode, PythonFunctionWriter, wrap_statement
 from workers.convert.policy import HELPERS, IMPORTS
 from workers.convert.reading import MAX_SCRIPT_BYTES
 from workers.convert.scope import RESERVED_NAMES
@@ -124,8 +124,8 @@ def test_any_byte_is_read_and_only_line_ends_end_lines(tmp_path, head):
     (tmp_path / "x.cfg").write_bytes(head + b"\na\x81\x85\fb\nc")
     lines = reading.read_source_lines(tmp_path / "x.cfg", tmp_path)
     assert [line[1:] for line in lines[-2:]] == [(2, "a\x81\x85\fb"), (3, "c")]
-    assert reading.decode("ab".encode("utf-16")[:-1]) == "a\ufffd"
-    assert reading.decode("#!define".encode("utf-8-sig")) == "#!define"
+    assert reading.decode_script_bytes("ab".encode("utf-16")[:-1]) == "a\ufffd"
+    assert reading.decode_script_bytes("#!define".encode("utf-8-sig")) == "#!define"
 
 
 def test_oversized_script_is_rejected(tmp_path):
@@ -138,7 +138,7 @@ def test_oversized_script_is_rejected(tmp_path):
 def test_recursive_include_is_reported(tmp_path):
     made = convert_text(tmp_path, 'include_file "x.cfg"\n' + ROUTE.format("t_relay();"), "x.cfg")
     (decision,) = [each for each in made.line_reports if each.entry.verdict == "to decide"]
-    assert decision.entry.text == "x.cfg includes itself, or too many files"
+    assert decision.entry.explanation == "x.cfg includes itself, or too many files"
     assert body(made).strip() == "request.relay()"
 
 
@@ -150,10 +150,10 @@ def test_exponential_includes_are_limited(tmp_path, monkeypatch):
 
 def test_quoted_text_and_side_effects_are_not_simplified():
     def compared(text):
-        return Code(text, BOOL, COMPARED)
+        return PythonExpression(text, BOOL, COMPARED)
 
-    assert split_top_level("""a == b'"' or b""", (" or ",)) == ["""a == b'"'""", " or b"]
-    assert negate(compared('f("a == b") is x')).text == 'not f("a == b") is x'
+    assert split_outside_brackets("""a == b'"' or b""", (" or ",)) == ["""a == b'"'""", " or b"]
+    assert negate_expression(compared('f("a == b") is x')).text == 'not f("a == b") is x'
     assert (
         logical_or(compared("f(request) == 1"), compared("f(request) == 2")).text.count("f(") == 2
     )
@@ -218,9 +218,11 @@ def test_long_string_is_wrapped_at_spaces_or_at_the_line_limit(tmp_path):
 @pytest.mark.parametrize("length", range(78, 99))
 def test_code_that_fits_on_one_line_is_not_wrapped(length):
     word = "a" * length
-    writer = FunctionWriter({})
-    writer.write_body([IfNode(Code(f"{word} or b"), [LineNode(f"{word}()", "note")], [])], 1)
-    others = FunctionWriter({})
+    writer = PythonFunctionWriter({})
+    writer.write_body(
+        [IfNode(PythonExpression(f"{word} or b"), [LineNode(f"{word}()", "note")], [])], 1
+    )
+    others = PythonFunctionWriter({})
     others.write_body([LineNode(f"f({word})", comments=["# c", f"# {word[1:]} b"])], 1)
     assert (
         (f"    # {word[1:]} b" in others.out) == (f"    f({word})" in others.out) == (length <= 93)
@@ -234,16 +236,19 @@ def test_code_that_fits_on_one_line_is_not_wrapped(length):
 @pytest.mark.parametrize("text", ["ö".encode() * 40, b"a" + "ö".encode() * 40, b"'\")" * 30])
 def test_long_call_is_wrapped_without_changing_its_value(text):
     lines = wrap_statement(
-        f"max({quoted(text)}, b'')" if b")" in text else f"bytes({quoted(text)})", 0
+        f"max({quote_python_string(text)}, b'')"
+        if b")" in text
+        else f"bytes({quote_python_string(text)})",
+        0,
     )
     assert len(lines) > 2
     assert eval("\n".join(lines)) == text
 
 
 def test_long_condition_is_wrapped_with_correct_indentation():
-    word, writer = "a" * 92, FunctionWriter({})
+    word, writer = "a" * 92, PythonFunctionWriter({})
     for test in (f"{word} or {word}", f"bool({word})", f"any({word} or {word})"):
-        writer.write_body([IfNode(Code(test), [], [])], 1)
+        writer.write_body([IfNode(PythonExpression(test), [], [])], 1)
     assert "\n".join(writer.out).replace(word, "A").split("\n        pass") == [
         "    if (\n        A\n        or A\n    ):",
         "\n    if bool(\n        A\n    ):",

@@ -33,17 +33,17 @@ from workers.convert.comparison import (
     _run,
     compare_servers,
 )
-from workers.convert.conversion import convert
+from workers.convert.conversion import convert_script
 from workers.convert.preprocessor import Preprocessor
 from workers.convert.scenarios import (
     BOB,
     NAMES,
     PORT,
-    Datagram,
+    CapturedDatagram,
     ScenarioPlayer,
-    first_line,
-    invites,
+    iter_invites,
     play_scenarios,
+    summarize_start_line,
 )
 from workers.convert.stage import _error_summary, is_sip_message
 
@@ -56,16 +56,16 @@ class Server:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.found: list[Datagram] = []
+        self.found: list[CapturedDatagram] = []
         self.written: list[str] = []
 
     def send(self, source: str, data: bytes) -> None:
         self.written.append(f"\n{source}\n{SIGNED.sub('#', data.decode().strip())}")
         for sent in self.world.deliver(data, address(f"{source}:{PORT}"), 0):
             host, _, port = sent.to.hostport.decode().partition(":")
-            self.found.append(Datagram(host, int(port), sent.message.data))
+            self.found.append(CapturedDatagram(host, int(port), sent.message.data))
 
-    def received(self) -> list[Datagram]:
+    def collect_datagrams(self) -> list[CapturedDatagram]:
         found, self.found = self.found, []
         return found
 
@@ -119,7 +119,7 @@ def test_example_number_is_derived_from_a_pattern(pattern, number):
 def plan_of(folder: Path, script: str) -> dict[str, Any]:
     file = folder / "kamailio.cfg"
     file.write_text(script)
-    return _build_test_plan(convert(file, {}), Preprocessor(file, {}))
+    return _build_test_plan(convert_script(file, {}), Preprocessor(file, {}))
 
 
 def test_plan_covers_the_numbers_methods_and_addresses_of_the_script(tmp_path):
@@ -277,7 +277,9 @@ def test_phone_responds_to_a_401_and_acks_every_failure_response(tmp_path):
 
     server = Server(World(tmp_path, policy=policy))
     phones = ScenarioPlayer(server, "example.com")
-    phones.play("first call", phones.build_request("INVITE", "sip:alice@example.com", BOB), BOB)
+    phones.play_request_step(
+        "first call", phones.build_request("INVITE", "sip:alice@example.com", BOB), BOB
+    )
     assert phones.results == [("first call", ["bob < 300 Multiple Choices"])]
     assert [each.split()[:2] for each in server.written] == [[BOB, "INVITE"], [BOB, "ACK"]] * 2
     assert 'username="bob"' in server.written[2]
@@ -319,12 +321,14 @@ def test_in_dialog_request_uses_the_reversed_route_set_and_the_contact(tmp_path)
     assert re.findall(r"(?m)^(?:BYE|Route:) (\S+)", server.written[0]) == [
         *(f"sip:bob@{BOB}:5060", "<sip:127.0.0.7>", "<sip:127.0.0.8>")
     ]
-    phones.record_step("to 100", [Datagram("127.0.0.7", 5070, bye.replace(b"sip:a ", b"sip:100 "))])
-    assert phones.results[-1].lines == ["127.0.0.7:5070 < BYE sip:100"]
-    phones.respond("", parse(bye.replace(b"8>, ", b"8>\r\nRecord-Route: ")), "200 OK")
+    phones.record_step(
+        "to 100", [CapturedDatagram("127.0.0.7", 5070, bye.replace(b"sip:a ", b"sip:100 "))]
+    )
+    assert phones.results[-1].start_lines == ["127.0.0.7:5070 < BYE sip:100"]
+    phones.play_response_step("", parse(bye.replace(b"8>, ", b"8>\r\nRecord-Route: ")), "200 OK")
     assert re.findall(r"Record-Route: <sip:(.*)>", server.written[-1]) == ["127.0.0.8", "127.0.0.7"]
-    assert first_line(up) == "200 \ufffd"
-    assert not any(invites([Datagram(BOB, PORT, bye)]))
+    assert summarize_start_line(up) == "200 \ufffd"
+    assert not any(iter_invites([CapturedDatagram(BOB, PORT, bye)]))
 
 
 def test_keepalives_are_not_messages(tmp_path):
@@ -425,13 +429,13 @@ def test_stage_reports_each_message_once_with_its_receiver(server, monkeypatch):
         assert server.recvfrom(999) == (one, eve)
         for data, to in ((b"\r\n\r\n", eve), (one, eve), (one, eve), (two, gateway)):
             server.sendto(data, to)
-        assert sorted(world.received()) == [(*gateway, two), (*eve, one)]
+        assert sorted(world.collect_datagrams()) == [(*gateway, two), (*eve, one)]
         server.sendto(two, gateway)
-        assert world.received() == []
+        assert world.collect_datagrams() == []
         # a step ends even if messages keep arriving
         monkeypatch.setattr(stage, "MAX_RECEIVE_S", -1)
         server.sendto(one.replace(b"sip:1@", b"sip:3@"), eve)
-        assert world.received() == []
+        assert world.collect_datagrams() == []
 
 
 @pytest.mark.parametrize("answers", [False, True])

@@ -10,7 +10,7 @@ import pytest
 from proxy.errors import SipherdError
 from tests.support.convert.conversion import REFUSAL, ROUTE, body, convert_text, lint_errors, one
 from workers.convert import command
-from workers.convert.reading import decode, read_source_lines
+from workers.convert.reading import decode_script_bytes, read_source_lines
 from workers.policy_kit import PolicyKit
 
 OFFICE = Path(__file__).parent / "office.cfg"
@@ -98,7 +98,7 @@ REPORTED = [
 
 def test_report_gives_the_outcome_of_each_line(tmp_path):
     made = convert_text(tmp_path, "".join(f"{line}\n" for line, _ in REPORTED))
-    assert [each.entry.text for each in made.line_reports] == [said for _, said in REPORTED]
+    assert [each.entry.explanation for each in made.line_reports] == [said for _, said in REPORTED]
 
 
 @pytest.mark.parametrize(
@@ -156,7 +156,7 @@ def test_unknown_function_causes_a_500(tmp_path):
     assert kit.request("MESSAGE", "sip:bob@127.0.0.1")[-1].line == "500 Server Internal Error"
     assert 'opensips.cfg:2 moon_is_full("x")' in " ".join(kit.log)
     (decision,) = [each for each in made.line_reports if each.entry.verdict == "to decide"]
-    assert (decision.line.number, decision.entry.cost) == (2, "safety")
+    assert (decision.line.number, decision.entry.severity) == (2, "safety")
 
 
 def test_unparsable_block_raises_at_run_time(tmp_path):
@@ -215,7 +215,7 @@ def test_mid_registrar_in_mirror_mode(tmp_path, mode, insertion, ours, decisions
     )
     assert ours in body(made)
     assert [
-        each.entry.text for each in made.line_reports if each.entry.verdict == "to decide"
+        each.entry.explanation for each in made.line_reports if each.entry.verdict == "to decide"
     ] == decisions
 
 
@@ -388,7 +388,7 @@ def test_fallback_after_gateway_selection_is_reported(tmp_path):
         '\tif (ds_select_dst("1", "4")) return;\n\t$ru = "sip:desk@192.0.2.9";\n}\n',
     )
     (decision,) = [each for each in made.line_reports if each.entry.verdict == "to decide"]
-    assert "if no gateway is available" in decision.entry.text
+    assert "if no gateway is available" in decision.entry.explanation
 
 
 # -- real-world files -----------------------------------------------------------------------------
@@ -408,7 +408,7 @@ PLAIN = ROUTE.format('\tsend_reply(404, "Größe");')
     ],
 )
 def test_every_encoding_gives_the_same_result(tmp_path, data):
-    assert decode(data) == PLAIN
+    assert decode_script_bytes(data) == PLAIN
     assert body(convert_text(tmp_path, data)).strip() == 'request.reply(404, "Größe")'
 
 
@@ -420,7 +420,7 @@ def test_includes_are_followed_and_missing_ones_named(tmp_path):
     assert body(made).strip() == 'request.reply(404, "No")'
     assert f"  {tmp_path}/more.cfg:1  routing.py" in made.files["convert.txt"]
     (decision,) = [each for each in made.line_reports if each.entry.verdict == "to decide"]
-    assert decision.entry.text == "gone.cfg was not found: add it and convert again"
+    assert decision.entry.explanation == "gone.cfg was not found: add it and convert again"
 
 
 def test_command_line_defines_select_an_ifdef_branch(tmp_path):

@@ -113,7 +113,9 @@ EARLY = [(NOTE_RUNS_TOO_EARLY, "calls")]
 )
 def test_report_flags_actions_before_gateway_availability_is_known(tmp_path, text, told):
     entries = (each.entry for each in convert_text(tmp_path, ROUTE.format(text)).line_reports)
-    assert [(each.text, each.cost) for each in entries if each.verdict == "to decide"] == told
+    assert [
+        (each.explanation, each.severity) for each in entries if each.verdict == "to decide"
+    ] == told
 
 
 def test_report_flags_an_unchecked_gateway_selection(tmp_path):

@@ -8,7 +8,7 @@ from workers.convert import generated_tests
 
 def test_each_gateway_set_in_the_policy_gets_a_gateway():
     policy = 'relay_to("load_balancer:a-1.b"); relay_to(b"dispatcher:2", "dispatcher:2")'
-    assert generated_tests.placeholder_gateways(
+    assert generated_tests.make_placeholder_gateways(
         policy, {"gateways": {"dispatcher": {"keep_uri": True}}}
     ) == {
         "dispatcher:2": {"members": {"gateway-0": {"uri": "sip:192.0.2.50"}}, "keep_uri": True},

@@ -11,12 +11,12 @@ import pytest
 
 from proxy.constants import TCP, UDP
 from proxy.core.client_request import ClientRequest
-from proxy.dialog.deadlines import DialogIntervals
+from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, BYES_PENDING
 from proxy.dialog.states import DialogState, EndReason
-from proxy.features.gateways.health_check import build_options
-from proxy.features.uac.dialog_requests import mark_bye_done, plan_byes
+from proxy.features.gateways.health_check import build_options_ping
+from proxy.features.uac.dialog_requests import mark_bye_done, mark_byes_pending
 from tests.support.calls.telephone import Telephone
 from tests.support.calls.world import Sent, World, address
 
@@ -130,7 +130,9 @@ def test_cancel_uses_listener_of_its_invite(tmp_path):
 
 def test_options_ping_over_tcp_uses_our_name_in_all_headers(tmp_path):
     world, uri = World(tmp_path, streams=("tcp:192.0.2.100:5060",)), b"sip:192.0.2.2;transport=tcp"
-    asked = ClientRequest(world.worker, "OPTIONS", b"x", partial(build_options, uri, b"1@a"), print)
+    asked = ClientRequest(
+        world.worker, "OPTIONS", b"x", partial(build_options_ping, uri, b"1@a"), print
+    )
     asked.send_to(uri, b"", b"sbc.example.net:5060")
     (sent,) = world.collect()
     assert sent.message.via.host == b"sbc.example.net"
@@ -152,9 +154,9 @@ def test_byes_planned_again_after_crash_keep_their_cseq():
     """An identical BYE is a retransmission; with another CSeq it would be a second BYE."""
     leg = Leg(b"b", state=int(DialogState.CONFIRMED))
     record = DialogRecord(b"key", state=int(DialogState.CONFIRMED), callees=[leg])
-    assert plan_byes(record, EndReason.MI_TERMINATION, 7)
+    assert mark_byes_pending(record, EndReason.MI_TERMINATION, 7)
     planned = replace(leg)
-    assert not plan_byes(record, EndReason.LIFETIME_TIMEOUT, 9)
+    assert not mark_byes_pending(record, EndReason.LIFETIME_TIMEOUT, 9)
     assert (leg, record.next_check_at) == (planned, 7)
     assert leg.flags == BYE_TO_CALLEE | BYE_TO_CALLER
 
@@ -164,7 +166,7 @@ def test_byes_stay_pending_until_last_callee_completes(last):
     legs = [Leg(b"a", flags=BYE_TO_CALLEE), Leg(b"b", flags=last)]
     record = DialogRecord(b"key", state=int(DialogState.DELETED), flags=BYES_PENDING, callees=legs)
     for tag, bit, flags in ((b"a", BYE_TO_CALLEE, BYES_PENDING), (b"b", last, 0)):
-        assert mark_bye_done(record, tag, bit, 7, DialogIntervals())
+        assert mark_bye_done(record, tag, bit, 7, DialogTimerSettings())
         assert record.flags == flags
 
 

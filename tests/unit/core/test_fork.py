@@ -14,7 +14,7 @@ from proxy.core.branch import (
     address_after_rebinding,
     best_response_index,
     group_by_q,
-    merged_challenges,
+    merge_challenge_headers,
     responder_nat_address,
 )
 from proxy.core.targets import target_from_source
@@ -76,7 +76,7 @@ def is_called(flow: Flow, who: str, method: str) -> bool:
     Later responses are forwarded statelessly (R4).
     """
     requests = [one for one in flow.phones[who].received if one.is_request]
-    return any(flow.world.layer.find_client(one.branch, method) for one in requests)
+    return any(flow.world.layer.find_client_transaction(one.branch, method) for one in requests)
 
 
 @settings(
@@ -128,7 +128,7 @@ def test_the_best_response_follows_the_order_of_classes(statuses):
 @pytest.mark.parametrize("policy", ["", "policy=excuse"])
 def test_failure_responses_are_freed_before_timer_c(tmp_path, policy):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"), policy=policy)
-    servers = flow.world.layer.servers.with_method("INVITE")
+    servers = flow.world.layer.servers.list_by_method("INVITE")
     request = servers[0].user
     context = request.context  # type: ignore[union-attr]
     for phone in PHONES:
@@ -141,7 +141,7 @@ def test_failure_responses_are_freed_before_timer_c(tmp_path, policy):
 
 def test_messages_are_freed_once_a_branch_answers(tmp_path):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"))
-    request = flow.world.layer.servers.with_method("INVITE")[0].user
+    request = flow.world.layer.servers.list_by_method("INVITE")[0].user
     context = request.context
     flow.run(["reply bob 202", "reply bob2 487"])
     assert (request.context, context.relay, context.branches[0].datagram) == (None, None, b"")
@@ -156,7 +156,7 @@ def test_notify_forks_in_parallel_regardless_of_q(tmp_path):
 
 def test_ringing_time_starts_at_first_180(tmp_path):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"))
-    branch = flow.world.layer.servers.with_method("INVITE")[0].user.context.branches[0]
+    branch = flow.world.layer.servers.list_by_method("INVITE")[0].user.context.branches[0]
     for pause, status in (("0", "179"), ("1", "180"), ("3", "180")):
         flow.wait(pause)
         flow.reply("bob", status)
@@ -270,8 +270,8 @@ def test_challenges_are_merged_only_into_401_or_407():
     moved, one, other = (
         parse(build_response(request(), n, b"No", b"b", lines)) for n in (302, 401, 407)
     )
-    assert merged_challenges(one, [moved, one, other]) == lines
-    assert merged_challenges(moved, [moved, one, other]) == b""
+    assert merge_challenge_headers(one, [moved, one, other]) == lines
+    assert merge_challenge_headers(moved, [moved, one, other]) == b""
 
 
 # -- Forking controlled by a policy ---------------------------------------------------------------

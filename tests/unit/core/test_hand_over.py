@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from proxy.features.lookups.http_lookup import HttpLookupClient
-from proxy.features.lookups.sql_query import SqlQueries
+from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.policy_tools.toolbox import PolicyServices
 from tests.support.calls.telephone import Telephone
 from tests.support.calls.world import World, address
@@ -88,7 +88,7 @@ async def count_and_answer(request: Any) -> None:
 @pytest.mark.parametrize("uri", ["REGISTER sip:192.0.2.7", "OPTIONS sip:192.0.2.7"])
 def test_handed_over_request_has_no_local_effects(tmp_path, alice, policy, uri):
     world, changed = World(tmp_path, policy=policy, listeners=OURS), []
-    world.worker.features[SqlQueries] = SqlQueries(
+    world.worker.features[PolicySqlClient] = PolicySqlClient(
         lambda *asked: changed.append(asked), world.counters
     )
     world.worker.features[HttpLookupClient] = HttpLookupClient(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.core.header_changes import HeaderChanges, change_body, policy_contact
+from proxy.core.header_changes import HeaderChanges, change_body, contact_set_by_policy
 from proxy.core.local_names import ServerIdentity
 from proxy.limits.bounds import DIALOG_CONTACT_BYTES
 from proxy.sip.body import with_body
@@ -37,7 +37,7 @@ def test_contact_too_long_for_dialog_record_is_not_stored():
     longest = b"sip:a@b;".ljust(DIALOG_CONTACT_BYTES, b"x")
     for uri, kept in ((longest, longest), (longest + b"x", b"")):
         changes.replace(b"Contact", b"<%b>" % uri)
-        assert policy_contact(changes, ours) == kept
+        assert contact_set_by_policy(changes, ours) == kept
 
 
 def test_replaced_body_does_not_count_against_size_limit():

@@ -1,6 +1,6 @@
 """Features attach to the core through the registry."""
 
-from proxy.core.hooks import Feature, topology_of
+from proxy.core.hooks import Feature, get_topology_filter
 from proxy.core.registry import HOOKS, Features
 from proxy.features.topology_hiding.filter import TopologyHiding
 from tests.support.calls.bench import CALLER, request, world
@@ -63,5 +63,5 @@ def test_messages_pass_unchanged_without_a_topology_filter(tmp_path):
     worker = world(tmp_path).worker
     worker.features[TopologyHiding] = None
     message = request()
-    assert topology_of(worker).restore_request(message) is None
-    assert topology_of(worker).rewrite_response(message, b"datagram", None) == b"datagram"
+    assert get_topology_filter(worker).restore_request(message) is None
+    assert get_topology_filter(worker).rewrite_response(message, b"datagram", None) == b"datagram"

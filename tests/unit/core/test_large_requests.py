@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.constants import TCP, UDP
-from proxy.core.next_hop.large_requests import NO_TCP_CACHE_SIZE, LargeRequests
+from proxy.core.next_hop.large_requests import NO_TCP_CACHE_SIZE, LargeRequestTcpSelector
 from proxy.registrar.lookup import target_for
 from proxy.sip.address import address_with_transport
 from proxy.sip.patching import build_response
@@ -24,7 +24,7 @@ class Node(World):
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder, streams=("tcp:192.0.2.100:5060",))
-        self.worker.large_requests = LargeRequests(1_300)
+        self.worker.large_requests = LargeRequestTcpSelector(1_300)
         self.alice = Telephone("alice", ALICE)
 
     def ask(self, uri: str, body: str = LARGE, **options: str) -> list[Sent]:
@@ -65,7 +65,7 @@ def test_large_request_uses_tcp_unless_transport_is_fixed(node, uri, body, trans
 )
 def test_which_large_requests_stay_on_udp(to_tag, next_hop, by_tcp):
     target = target_for(b"sip:49301@192.0.2.50", next_hop)
-    way = LargeRequests(1_300).tcp_address(request(to_tag=to_tag), target, CARRIER, 0.0)
+    way = LargeRequestTcpSelector(1_300).tcp_address(request(to_tag=to_tag), target, CARRIER, 0.0)
     assert way == (address_with_transport(CARRIER, TCP) if by_tcp else None)
 
 
@@ -73,7 +73,7 @@ def test_request_of_exactly_the_limit_uses_udp(node):
     uri = "sip:49301@192.0.2.50"
     size = len(node.ask(uri)[0].data)
     for limit, transport in ((size, UDP), (size - 1, TCP)):
-        node.worker.large_requests = LargeRequests(limit)
+        node.worker.large_requests = LargeRequestTcpSelector(limit)
         assert node.ask(uri)[0].to.transport == transport
 
 
@@ -102,10 +102,10 @@ def test_tcp_failure_falls_back_to_udp_and_is_cached(node):
 
 
 def test_tcp_failure_cache_is_limited():
-    large, target = LargeRequests(1_300), target_for(b"sip:49301@192.0.2.50")
+    large, target = LargeRequestTcpSelector(1_300), target_for(b"sip:49301@192.0.2.50")
     hops = [address(f"192.0.2.50:{port + 1}") for port in range(NO_TCP_CACHE_SIZE + 1)]
     for hop in hops:
-        large.mark_no_tcp(hop, 0.0)
+        large.mark_tcp_unavailable(hop, 0.0)
     assert [large.tcp_address(request(), target, hops[at], 1.0) is None for at in (0, -1)] == [
         False,
         True,

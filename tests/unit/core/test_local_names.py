@@ -38,38 +38,40 @@ def identity(*listeners: str) -> ServerIdentity:
     ],
 )
 def test_is_ours(uri, ours):
-    assert identity().is_ours(parse_uri(uri.encode())) is ours
+    assert identity().is_local_uri(parse_uri(uri.encode())) is ours
 
 
 def test_domain_is_local_at_default_port_and_named_at_any_port():
     one = identity("198.51.100.1:5080")
     uris = [parse_uri(b"sip:bob@example.com:%d" % port) for port in (5060, 5070)]
-    assert [one.is_ours(uri) for uri in uris] == [True, False]
+    assert [one.is_local_uri(uri) for uri in uris] == [True, False]
     assert all(map(one.is_local_user_uri, uris))
 
 
 def test_own_host_name_is_local():
     one = ServerIdentity([address(each) for each in LISTENERS], (b"example.com",), hosts=[b"sip1"])
-    found = {port: one.is_ours(parse_uri(b"sip:sip1" + port)) for port in (b"", b":5080", b":5070")}
+    found = {
+        port: one.is_local_uri(parse_uri(b"sip:sip1" + port)) for port in (b"", b":5080", b":5070")
+    }
     assert found == {b"": True, b":5080": True, b":5070": False}
 
 
 def test_local_uri_cache_is_cleared_when_domains_change():
     one, uri = identity(), parse_uri(b"sip:example.org")
     one.domains.load_rows([[b"example.org", None, None]])
-    assert one.cached_uri(uri.raw) is None
-    one.cache_uri(uri)
-    assert one.cached_uri(uri.raw) is uri
+    assert one.get_cached_local_uri(uri.raw) is None
+    one.cache_local_uri(uri)
+    assert one.get_cached_local_uri(uri.raw) is uri
     one.domains.load_rows([])
-    assert one.cached_uri(uri.raw) is None
+    assert one.get_cached_local_uri(uri.raw) is None
 
 
 def test_local_uri_cache_is_limited():
     one, uris = identity(), [b"sip:example.com;n=%d" % number for number in range(65)]
     uris.append(b"sip:example.com;" + b"x" * 128)
     for uri in uris:
-        one.cache_uri(parse_uri(uri))
-    assert [uri for uri in uris if one.cached_uri(uri)] == [uris[64]]
+        one.cache_local_uri(parse_uri(uri))
+    assert [uri for uri in uris if one.get_cached_local_uri(uri)] == [uris[64]]
 
 
 @pytest.mark.parametrize(
@@ -83,14 +85,22 @@ def test_local_uri_cache_is_limited():
     ],
 )
 def test_listener_towards(to, preferred, listener):
-    assert identity().compatible_listener(address(to), preferred) == listener
+    assert identity().find_compatible_listener(address(to), preferred) == listener
 
 
 def test_no_listener_for_address_family_or_transport():
-    assert identity("192.0.2.100:5060").compatible_listener(address("[2001:db8::9]:5060"), 0) == -1
-    assert identity("[2001:db8::100]:5060").compatible_listener(address("192.0.2.9:5060"), 0) == -1
     assert (
-        identity().compatible_listener(address_with_transport(address("192.0.2.9:5060"), TLS), 0)
+        identity("192.0.2.100:5060").find_compatible_listener(address("[2001:db8::9]:5060"), 0)
+        == -1
+    )
+    assert (
+        identity("[2001:db8::100]:5060").find_compatible_listener(address("192.0.2.9:5060"), 0)
+        == -1
+    )
+    assert (
+        identity().find_compatible_listener(
+            address_with_transport(address("192.0.2.9:5060"), TLS), 0
+        )
         == -1
     )
 
@@ -108,14 +118,14 @@ def test_via_and_route_prefixes_are_prebuilt():
 def test_listener_with_route_to_destination_is_chosen(leading, preferred, listener):
     here = [address(one) for one in ("192.0.2.1:5060", "198.51.100.1:5070", "198.51.100.1:5060")]
     ours = ServerIdentity(here, (), (), here, lambda _: leading)
-    assert ours.routable_listener(address("203.0.113.9:5060"), preferred) == listener
+    assert ours.find_listener_with_route(address("203.0.113.9:5060"), preferred) == listener
 
 
 def test_advertised_address_is_local():
     ours = ServerIdentity([address("10.0.0.5:5060")], (), (), [address("203.0.113.5:5070")])
     for known in ("sip:10.0.0.5", "sip:bob@203.0.113.5:5070"):
-        assert ours.is_ours(parse_uri(known.encode()))
-    assert not ours.is_ours(parse_uri(b"sip:203.0.113.5"))
+        assert ours.is_local_uri(parse_uri(known.encode()))
+    assert not ours.is_local_uri(parse_uri(b"sip:203.0.113.5"))
     assert ours.vias[0].startswith(b"Via: SIP/2.0/UDP 203.0.113.5:5070;")
     assert ours.sockets == {b"203.0.113.5:5070": 0, b"10.0.0.5:5060": 0}
 
@@ -128,17 +138,21 @@ def test_multihomed_listener_choice_for_every_transport():
     outside = 0b10 | 0b1010 << FIRST_STREAM_LISTENER
     ours = ServerIdentity(here, (), streams, (), lambda _: outside)
     to = address("198.51.100.1:5060")
-    assert ours.routable_listener(to, 0) == 1
-    assert ours.routable_listener(address_with_transport(to, TCP), 0) == FIRST_STREAM_LISTENER + 1
+    assert ours.find_listener_with_route(to, 0) == 1
     assert (
-        ours.routable_listener(address_with_transport(to, TLS), FIRST_STREAM_LISTENER + 2)
+        ours.find_listener_with_route(address_with_transport(to, TCP), 0)
+        == FIRST_STREAM_LISTENER + 1
+    )
+    assert (
+        ours.find_listener_with_route(address_with_transport(to, TLS), FIRST_STREAM_LISTENER + 2)
         == FIRST_STREAM_LISTENER + 3
     )
     assert ours.select_listener(to, 0, 1) == 0  # an explicitly chosen listener
     both = tuple(address_with_transport(address(each), TCP) for each in LISTENERS[1::-1])
     mixed = ServerIdentity([address(each) for each in LISTENERS[:2]], (), both)
     assert (
-        mixed.compatible_listener(address_with_transport(to, TCP), 0) == FIRST_STREAM_LISTENER + 1
+        mixed.find_compatible_listener(address_with_transport(to, TCP), 0)
+        == FIRST_STREAM_LISTENER + 1
     )
 
 
@@ -160,8 +174,8 @@ def test_first_domain_is_default_domain():
 def test_preferred_listener_wins_if_it_has_a_route():
     here = [address("192.0.2.1:5060"), address("192.0.2.2:5060")]
     ours = ServerIdentity(here, (), (), here, lambda _: 0b11)
-    assert ours.routable_listener(address("203.0.113.9:5060"), 1) == 1
-    assert ours.routable_listener(address("[2001:db8::9]:5060"), 1) == -1
+    assert ours.find_listener_with_route(address("203.0.113.9:5060"), 1) == 1
+    assert ours.find_listener_with_route(address("[2001:db8::9]:5060"), 1) == -1
 
 
 def test_our_name_aliases_are_local():
@@ -173,24 +187,24 @@ def test_our_name_aliases_are_local():
     ours = ServerIdentity(
         [here], (b"example.com",), (*streams, address_with_transport(address("10.0.0.6:1"), TLS))
     )
-    ours.add_names([b"SBC.example.net:5071", b"plain.example.net"])
+    ours.add_host_names([b"SBC.example.net:5071", b"plain.example.net"])
     for uri, side in (
         (b"sip:sbc.example.net:5071;transport=tls;lr", FIRST_STREAM_LISTENER + 1),
         (b"sip:sbc.example.net:5071;transport=tcp;lr", FIRST_STREAM_LISTENER),
         (b"sip:sbc.example.net:5071;lr", -1),  # UDP: any listener with a route
         (b"sip:plain.example.net:5060;lr", -1),
     ):
-        assert ours.is_ours(parse_uri(uri))
+        assert ours.is_local_uri(parse_uri(uri))
         assert ours.listener_of_route(parse_uri(uri), 7) == side
-    assert ours.domains.aor(parse_uri(b"sip:bob@sbc.example.net")) == b"bob@example.com"
-    assert ours.is_listener(b"sbc.example.net", 5071)
+    assert ours.domains.aor_key_for_uri(parse_uri(b"sip:bob@sbc.example.net")) == b"bob@example.com"
+    assert ours.is_listening_address(b"sbc.example.net", 5071)
     assert sorted(ours.transports) == [b"tcp", b"tls", b"udp"]
     of_three = ServerIdentity([here], (), streams, node=3)
     vias = of_three.vias[0], of_three.vias[FIRST_STREAM_LISTENER]
     # needed by a node that does not have the connection
     assert [b";node=3;" in via for via in vias] == [True, False]
     assert ours.listener_of_route(parse_uri(b"sip:10.0.0.5;lr"), 7) == 0
-    assert ours.compatible_listener(streams[1], 0) == FIRST_STREAM_LISTENER + 1
+    assert ours.find_compatible_listener(streams[1], 0) == FIRST_STREAM_LISTENER + 1
     assert ours.contact_address(FIRST_STREAM_LISTENER + 1, b"sbc:1") == b"sbc:1;transport=tls"
     assert ours.via_prefix(FIRST_STREAM_LISTENER + 1, b"sbc:1") == b"Via: SIP/2.0/TLS sbc:1;branch="
     assert ours.via_prefix(0, b"sbc:1") == ours.vias[0]  # UDP responses are sent to the address
@@ -200,4 +214,4 @@ def test_listener_of_other_address_family_is_not_chosen():
     here = [address(one) for one in ("[2001:db8::1]:5060", "192.0.2.1:5070", "192.0.2.2:5060")]
     for leading, found in ((0b101, 2), (0b001, 1)):
         ours = ServerIdentity(here, (), (), here, lambda _, ways=leading: ways)
-        assert ours.routable_listener(address("203.0.113.9:5060"), 1) == found
+        assert ours.find_listener_with_route(address("203.0.113.9:5060"), 1) == found

@@ -16,9 +16,9 @@ from proxy.core.next_hop.locate import (
     NextHopResult,
     literal_address,
     literal_hop_address,
-    locate,
+    locate_sip_server,
     next_hop,
-    srv_order,
+    order_srv_records,
     static_addresses,
     with_default_transport,
 )
@@ -64,7 +64,7 @@ def test_zero_ttl_result_does_not_evict_cache_entry():
 def search(hop: NextHop, zone: Zone, **settings: Any) -> tuple[NextHopResult, list[DnsQuery]]:
     """Resolve `hop` against a fake zone; return the result and all queries in order."""
     asked: list[DnsQuery] = []
-    steps = locate(hop, settings.pop("uniform", first), **settings)
+    steps = locate_sip_server(hop, settings.pop("uniform", first), **settings)
     try:
         queries = next(steps)
         while True:
@@ -173,7 +173,7 @@ def test_without_naptr_and_srv_address_records_are_used_with_5060():
     zone = {(b"example.com", "A"): a(b"192.0.2.1"), (b"example.com", "AAAA"): a(b"2001:db8::1")}
     located, asked = search(NextHop(b"example.com", 0, b""), zone)
     assert found(located) == [b"192.0.2.1:5060", b"[2001:db8::1]:5060"]
-    assert [query.kind for query in asked] == ["NAPTR", "SRV", "A", "AAAA"]
+    assert [query.record_type for query in asked] == ["NAPTR", "SRV", "A", "AAAA"]
     located, asked = search(NextHop(b"example.com", 0, b""), zone, families=(6, 4))
     assert found(located) == [b"[2001:db8::1]:5060", b"192.0.2.1:5060"]
 
@@ -213,7 +213,7 @@ def test_unusable_naptr_falls_back_to_srv(answer):
     zone = {(b"example.com", "NAPTR"): answer, (b"example.com", "A"): a(b"192.0.2.1")}
     located, asked = search(NextHop(b"example.com", 0, b""), zone, transports=(UDP, TCP, WS))
     assert [each.transport for each in located.targets] == [UDP]
-    services = [query.name for query in asked if query.kind == "SRV"]
+    services = [query.name for query in asked if query.record_type == "SRV"]
     assert services == [b"_sip._udp.example.com", b"_sip._tcp.example.com"]
 
 
@@ -286,7 +286,7 @@ def test_srv_failover_order_with_ports():
 def test_resolution_failure_reasons(hop, zone, words):
     located, _ = search(hop, zone)
     assert located.targets == ()
-    assert words in located.failure
+    assert words in located.failure_reason
 
 
 def test_huge_dns_results_are_truncated():
@@ -304,7 +304,7 @@ def test_srv_weights_determine_traffic_shares():
     marks = [
         (number + 0.5) / 1_010 for number in range(1_010)
     ]  # RFC 2782: 0 to their sum, inclusive
-    firsts = Counter(srv_order(records, lambda mark=mark: mark)[0].target for mark in marks)
+    firsts = Counter(order_srv_records(records, lambda mark=mark: mark)[0].target for mark in marks)
     assert firsts == {b"a": 600, b"b": 300, b"c": 100, b"z": 10}
 
 
@@ -323,7 +323,7 @@ RECORDS = st.lists(
 @given(RECORDS, st.lists(st.floats(0, 1, exclude_max=True), min_size=8, max_size=8))
 def test_srv_order_is_permutation_sorted_by_priority(records, draws):
     marks = iter(draws)
-    ordered = srv_order(records, lambda: next(marks))
+    ordered = order_srv_records(records, lambda: next(marks))
     assert sorted(ordered) == sorted(records)
     assert [r.priority for r in ordered] == sorted(r.priority for r in records)
 

@@ -3,7 +3,11 @@
 import pytest
 
 from proxy.core.signing.encryption import decrypt_token, encrypt_token
-from proxy.core.signing.name_token import contact_with_host, decode_names_token, names_token
+from proxy.core.signing.name_token import (
+    contact_with_host,
+    decode_from_to_token,
+    encode_from_to_token,
+)
 from proxy.core.signing.signer import Signer
 from proxy.sip.uri import parse_uri
 
@@ -12,11 +16,11 @@ NAMES = [b"<sip:+49301111@example.com>", b'"Anonymous" <sip:anonymous@anonymous.
 
 
 def test_names_token_is_readable_only_with_secret():
-    token = names_token(SIGNER, b"call", NAMES)
+    token = encode_from_to_token(SIGNER, b"call", NAMES)
     assert parse_uri(b"sip:192.0.2.100;lr" + token).param(b"names")
     assert b"49301111" not in token
-    assert decode_names_token(SIGNER, b"call", b";callee=x" + token + b";x=y") == NAMES
-    assert decode_names_token(Signer(b"another one of sixteen"), b"call", token) == []
+    assert decode_from_to_token(SIGNER, b"call", b";callee=x" + token + b";x=y") == NAMES
+    assert decode_from_to_token(Signer(b"another one of sixteen"), b"call", token) == []
 
 
 def test_another_node_decrypts_any_bytes_for_same_call_only():
@@ -29,15 +33,15 @@ def test_token_cache_is_limited():
     signer = Signer(b"sixteen bytes or more")
     signer.token_cache.update(dict.fromkeys(range(16_383)))
     for call_id, size in ((b"one", 16_384), (b"another", 1)):
-        names_token(signer, call_id, NAMES)
+        encode_from_to_token(signer, call_id, NAMES)
         assert len(signer.token_cache) == size
 
 
 def test_foreign_or_corrupt_token_yields_nothing():
-    token = names_token(SIGNER, b"call", NAMES)
-    assert decode_names_token(SIGNER, b"another", token) == []
+    token = encode_from_to_token(SIGNER, b"call", NAMES)
+    assert decode_from_to_token(SIGNER, b"another", token) == []
     for other in (token[:-4] + b"AAAA", b"", b";names=", b";names=A", b";names=%%%%", token[:20]):
-        assert decode_names_token(SIGNER, b"call", other) == []
+        assert decode_from_to_token(SIGNER, b"call", other) == []
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.core.overload import retry_after_header, shedding_class
+from proxy.core.overload import classify_for_load_shedding, retry_after_header
 from proxy.limits.overload import (
     ESTABLISHED,
     INVITE,
@@ -66,10 +66,10 @@ def test_new_request_gets_503_with_random_retry_after(world, alice):
 
 def test_light_overload_sheds_only_some_requests(world, alice):
     shedder = world.worker.shedder
-    shedder.apply_settings(OverloadRules(target_delay=0.0))
+    shedder.apply_settings(OverloadRules(target_delay_s=0.0))
     shedder.pressure = 0.5
     shedder.decide_admission(OPTIONS, 0xFFFFFFFF)
-    shedder.observe_delay(0.0, 0.0, world.now)
+    shedder.observe_queue_delay(0.0, 0.0, world.now)
     asked = (alice.request("OPTIONS", "sip:example.com") for _ in range(40))
     told = {line for data in asked for line in lines(world, alice, data)}
     assert told == {"200 OK", "503 Service Unavailable"}
@@ -163,10 +163,10 @@ def test_requests_are_accepted_again_after_overload(world, alice):
 )
 def test_request_classification(world, alice, method, kind):
     new = parse(alice.request(method, "sip:example.com"))
-    assert shedding_class(world.worker, new, ALICE) == kind
+    assert classify_for_load_shedding(world.worker, new, ALICE) == kind
     within = parse(alice.request(method, "sip:example.com", to="<sip:b@example.com>;tag=x"))
     expected = REGISTER if method == "REGISTER" else ESTABLISHED  # a REGISTER is never in a dialog
-    assert shedding_class(world.worker, within, ALICE) == expected
+    assert classify_for_load_shedding(world.worker, within, ALICE) == expected
 
 
 def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
@@ -176,7 +176,9 @@ def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
     answering = phone.answering(given)
 
     def kind(headers: bytes) -> int:
-        return shedding_class(here.worker, parse(phone.text(b"REGISTER", headers)), PHONE)
+        return classify_for_load_shedding(
+            here.worker, parse(phone.text(b"REGISTER", headers)), PHONE
+        )
 
     assert kind(b"") == REGISTER
     assert kind(answering) == REFRESH

@@ -27,11 +27,11 @@ from proxy.features.lookups.http_lookup import (
 )
 from proxy.features.lookups.sql_query import (
     PendingSqlChange,
-    SqlQueries,
+    PolicySqlClient,
     SqlResult,
-    decode_query,
-    encode_change,
-    encode_query,
+    decode_sql_query,
+    encode_sql_query,
+    encode_sql_write,
     to_sql_result,
 )
 from proxy.limits import bounds
@@ -70,7 +70,7 @@ class AwaitingPolicy:
     async def __call__(self, request: Request) -> None:
         pending = Pending()
         self.asked.append(pending)
-        request.worker.pendings.begin(pending, 2.0, request.worker.now)
+        request.worker.pendings.start_operation(pending, 2.0, request.worker.now)
         self.told.append(await pending)
         request.reply(486 if self.told[-1] else 503)
 
@@ -110,7 +110,7 @@ def test_timeout_resumes_policy_with_late(tmp_path):
 def test_result_may_arrive_before_await(tmp_path):
     async def policy(request: Request) -> None:
         pending = Pending()
-        request.worker.pendings.begin(pending, 1.0, request.worker.now)
+        request.worker.pendings.start_operation(pending, 1.0, request.worker.now)
         pending.finish(486)
         request.reply(await pending)
 
@@ -150,7 +150,7 @@ def test_two_policies_cannot_await_same_pending(tmp_path):
 
     async def policy(request: Request) -> None:
         if not shared.in_progress:
-            request.worker.pendings.begin(shared, 2.0, request.worker.now)
+            request.worker.pendings.start_operation(shared, 2.0, request.worker.now)
         await shared
         request.reply(486)
 
@@ -214,10 +214,10 @@ def test_http_get_returns_matching_result_once(tmp_path):
     asking.world.deliver(invite(1), PHONE)
     (question,) = asking.questions
     assert question == HttpLookupRequest((7 << 32) + 1, 3, 500, URL)
-    asking.lookups.on_result(encode_http_result(question.number + 1, 200, ANSWERED, b"not ours"))
+    asking.lookups.on_result(encode_http_result(question.lookup_id + 1, 200, ANSWERED, b"not ours"))
     assert asking.answers == []
     for body in (b'{"x": 1}', b"again"):
-        asking.lookups.on_result(encode_http_result(question.number, 200, ANSWERED, body))
+        asking.lookups.on_result(encode_http_result(question.lookup_id, 200, ANSWERED, body))
     (answer,) = asking.answers
     assert (answer.ok, answer.json(), answer.failure) == (True, {"x": 1}, "")
     assert [sent.line for sent in asking.world.collect()] == ["486 Busy Here"]
@@ -242,7 +242,7 @@ def test_timeout_is_rounded_to_milliseconds_and_never_zero(tmp_path):
     asking = HttpGetScenario(tmp_path)
     for seconds in (1.001, 0.0001):
         asking.lookups.start_lookup(URL, None, "", seconds, asking.world.now)
-    assert [each.milliseconds for each in asking.questions] == [1_001, 1]
+    assert [each.timeout_ms for each in asking.questions] == [1_001, 1]
     assert round_timeout(bounds.MAX_LOOKUP_SECONDS + 1) == bounds.MAX_LOOKUP_SECONDS
 
 
@@ -255,7 +255,7 @@ def test_timed_out_lookup_is_discarded(tmp_path):
     assert asking.answers == [HttpResult(failure="no answer in time")]
     assert asking.lookups.pending == {}
     assert asking.world.count("sipherd:lookup_failures") == 1
-    asking.lookups.on_result(encode_http_result(asking.questions[0].number, 200, ANSWERED))
+    asking.lookups.on_result(encode_http_result(asking.questions[0].lookup_id, 200, ANSWERED))
 
 
 @pytest.mark.parametrize("what_is_full", ["the ring", "those who wait"])
@@ -280,7 +280,7 @@ def test_only_2xx_http_status_is_ok(status, ok):
 def test_lookup_failure_has_a_description(tmp_path):
     asking = HttpGetScenario(tmp_path)
     asking.world.deliver(invite(1), PHONE)
-    asking.lookups.on_result(encode_http_result(asking.questions[0].number, 0, TOO_LARGE))
+    asking.lookups.on_result(encode_http_result(asking.questions[0].lookup_id, 0, TOO_LARGE))
     (answer,) = asking.answers
     assert (answer.ok, answer.failure) == (False, FAILURES[TOO_LARGE])
     assert answer.json("nothing") == "nothing"
@@ -377,7 +377,9 @@ def test_policy_timeout_is_passed_to_database(kit):
         asked.append(question[3])
         office.database.ask(*question)
 
-    office.world.worker.features[SqlQueries] = SqlQueries(ask, office.world.worker.counters)
+    office.world.worker.features[PolicySqlClient] = PolicySqlClient(
+        ask, office.world.worker.counters
+    )
     for office.database.away, line in ((False, "299 3 "), (True, "299 0 no database can be asked")):
         assert office.request("OPTIONS", "sip:1@example.com")[-1].line == line
     assert asked == [2.5, 1.5] * 2
@@ -422,7 +424,7 @@ def test_invalid_sql_call_is_a_policy_error(kit, call):
 )
 def test_invalid_query_statement_is_rejected(statement, reason):
     with pytest.raises(ValueError, match=reason):
-        encode_query(statement, {}, 1.0)
+        encode_sql_query(statement, {}, 1.0)
 
 
 @pytest.mark.parametrize(
@@ -443,19 +445,23 @@ def test_invalid_query_statement_is_rejected(statement, reason):
 )
 def test_invalid_write_statement_is_rejected(statement, reason):
     with pytest.raises(ValueError, match=reason):
-        encode_change(statement, {}, 1.0)
+        encode_sql_write(statement, {}, 1.0)
 
 
 @pytest.mark.parametrize("verb", ["INSERT INTO", "replace into", " Update", "DELETE FROM"])
 def test_insert_replace_update_and_delete_are_accepted(verb):
     statement = f"{verb} routes … :a"
-    assert decode_query(encode_change(statement, {"a": 1}, 0.5)) == (0.5, statement, {"a": 1})
+    assert decode_sql_query(encode_sql_write(statement, {"a": 1}, 0.5)) == (
+        0.5,
+        statement,
+        {"a": 1},
+    )
 
 
 def test_write_that_fails_after_timeout_counts_as_one_failure(tmp_path):
     world = World(tmp_path)
     change = PendingSqlChange(world.worker.counters)
-    world.worker.pendings.begin(change, 1, world.now)
+    world.worker.pendings.start_operation(change, 1, world.now)
     world.wait(2)
     change.finish(StorageResult(QueryStatus.FAILED, []))
     assert change.outcome().failure == "no answer in time"
@@ -467,24 +473,26 @@ def test_number_of_query_parameters_is_limited():
         values = {f"a{n}": n for n in range(count)}
         statement = "SELECT " + ", ".join(f":{name}" for name in values)
         if count == MAX_SQL_PARAMS:
-            encode_query(statement, values, 1.0)
+            encode_sql_query(statement, values, 1.0)
     with pytest.raises(ValueError, match=f"characters and {MAX_SQL_PARAMS} values"):
-        encode_query(statement, values, 1.0)
+        encode_sql_query(statement, values, 1.0)
 
 
 def test_oversized_value_or_invalid_timeout_is_rejected():
     statement = "SELECT :a".ljust(SQL_STATEMENT_BYTES)
-    encode_query(statement, {"a": b"x" * SQL_PARAM_BYTES}, SQL_TIMEOUT_SECONDS)
+    encode_sql_query(statement, {"a": b"x" * SQL_PARAM_BYTES}, SQL_TIMEOUT_SECONDS)
     with pytest.raises(ValueError, match="must not exceed"):
-        encode_query("SELECT :a", {"a": b"x" * (SQL_PARAM_BYTES + 1)}, 1.0)
+        encode_sql_query("SELECT :a", {"a": b"x" * (SQL_PARAM_BYTES + 1)}, 1.0)
     for seconds in (0, -1, SQL_TIMEOUT_SECONDS + 1, float("nan")):
         with pytest.raises(ValueError, match="timeout must be"):
-            encode_query("SELECT 1", {}, seconds)
+            encode_sql_query("SELECT 1", {}, seconds)
 
 
 @pytest.mark.parametrize("value", ["é", b"abc", b"\xff", 17, -1, 0.1234567, None, "", b""])
 def test_query_parameter_round_trip(value):
-    seconds, statement, values = decode_query(encode_query("with x SELECT :a", {"a": value}, 1.001))
+    seconds, statement, values = decode_sql_query(
+        encode_sql_query("with x SELECT :a", {"a": value}, 1.001)
+    )
     found = values["a"]
     assert (seconds, statement) == (1.001, "with x SELECT :a")
     assert found == (value.decode("utf-8", "replace") if isinstance(value, bytes) else value)
@@ -492,16 +500,16 @@ def test_query_parameter_round_trip(value):
 
 
 def test_surrogate_bool_and_unused_parameters():
-    assert decode_query(encode_query("SELECT :a", {"a": "x\udcff"}, 1.0))[2] == {"a": "x?"}
+    assert decode_sql_query(encode_sql_query("SELECT :a", {"a": "x\udcff"}, 1.0))[2] == {"a": "x?"}
     with pytest.raises(TypeError, match="not True"):
-        encode_query("SELECT :a", {"a": True}, 1.0)
+        encode_sql_query("SELECT :a", {"a": True}, 1.0)
     with pytest.raises(ValueError, match="do not match: b"):
-        encode_query("SELECT :a", {"a": 1, "b": 2}, 1.0)
+        encode_sql_query("SELECT :a", {"a": 1, "b": 2}, 1.0)
 
 
 def test_enum_member_is_encoded_as_its_value():
     for member in (HTTPStatus.GONE, Enum("Tariff", {"FLAT": "flat"}, type=str).FLAT):
-        found = decode_query(encode_query("SELECT :a", {"a": member}, 1.0))[2]["a"]
+        found = decode_sql_query(encode_sql_query("SELECT :a", {"a": member}, 1.0))[2]["a"]
         assert (found, type(found)) == (member.value, type(member.value))
 
 
@@ -510,7 +518,7 @@ def test_enum_member_is_encoded_as_its_value():
 )
 def test_malformed_encoded_query_is_rejected(fields):
     with pytest.raises(ValueError, match=r"truncated query|invalid literal"):
-        decode_query(fields)
+        decode_sql_query(fields)
 
 
 def test_storage_result_is_converted_to_sql_result():

@@ -18,12 +18,12 @@ from proxy.core.policy_errors import (
     should_log_occurrence,
 )
 from proxy.features.gateways.failover import Gateways
-from proxy.features.lookups.sql_query import SqlQueries
+from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits.bounds import MAX_POLICY_ERROR_KINDS
 from proxy.registrar.lookup import target_for
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from tests.support.calls.bench import raises, with_policy
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
@@ -198,7 +198,7 @@ def test_unknown_sharing_tag_is_an_error(tmp_path: Path) -> None:
         request.create_dialog(tag="vip")
 
     dialogs = DialogSettings(enabled=True)
-    world = World(tmp_path, policy, dialogs=dialogs, cluster=ClusterPage.create(None, 1))
+    world = World(tmp_path, policy, dialogs=dialogs, cluster=SharedClusterState.create(None, 1))
     world.deliver(INVITE, PHONE)
     assert "[cluster] tags has no vip" in str(world.log.events)
 
@@ -207,7 +207,7 @@ def test_unknown_sharing_tag_is_an_error(tmp_path: Path) -> None:
 def test_use_of_disabled_feature_is_explained_in_log(tmp_path: Path, call: str) -> None:
     kit = told_of(tmp_path, call)
     worker = kit.world.worker
-    worker.features[SqlQueries] = worker.features[Ratelimit] = worker.features[Gateways] = None
+    worker.features[PolicySqlClient] = worker.features[Ratelimit] = worker.features[Gateways] = None
     worker.features[PolicyServices].bans = worker.features[PolicyServices].custom_counters = None
     assert kit.request("INVITE", "sip:bob@192.0.2.2")[-1].message.status == 500
     assert LACKING[call] in kit.log[-1]

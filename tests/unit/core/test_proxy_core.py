@@ -120,9 +120,9 @@ def test_register_with_locked_aor_is_dropped_until_retransmitted(tmp_path):
     here, phone = world(tmp_path), Telephone("alice", CALLER)
     table = here.location
     text = phone.register()
-    table.lock_stripe(table.hash_of(b"alice@example.com") & table.stripe_mask)
+    table.lock_stripe(table.hash_key(b"alice@example.com") & table.stripe_mask)
     assert here.deliver(text, CALLER) == []
-    table.arena.unlock(table.stripe_at(table.hash_of(b"alice@example.com")))
+    table.arena.unlock(table.stripe_lock_offset(table.hash_key(b"alice@example.com")))
     assert [one.message.status for one in here.deliver(text, CALLER)] == [200]
     assert here.count("sipherd:internal_errors") == 0
 
@@ -178,7 +178,7 @@ def test_batch_handles_responses_first_and_loses_nothing(tmp_path):
     here = world(tmp_path)
     registered(here, "sip:bob@192.0.2.2:5060")
     here.deliver(request("INVITE", uri="sip:bob@example.com").data, CALLER)
-    invite = here.worker.layer.clients.with_method("INVITE")[0].datagram
+    invite = here.worker.layer.clients.list_by_method("INVITE")[0].datagram
     vias = [line for line in invite.split(b"\r\n") if line.startswith(b"Via")]
     head = [b"SIP/2.0 180 Ringing", *vias, b"From: <sip:alice@example.com>;tag=a"]
     head += [b"To: <sip:bob@example.com>;tag=b", b"Call-ID: c1", b"CSeq: 1 INVITE", b"", b""]

@@ -122,7 +122,7 @@ class RandomScenario(Phones):
         A later response would be forwarded statelessly, as after a worker crash.
         """
         branch = asked.message.branch
-        client = self.world.layer.find_client(branch, asked.message.method)
+        client = self.world.layer.find_client_transaction(branch, asked.message.method)
         if not status or client is None or (branch in self.ended and not again):
             return []
         if status >= 200:

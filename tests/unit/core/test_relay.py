@@ -24,7 +24,7 @@ TARGET = target_for(b"sip:bob@192.0.2.2:5060")
 def test_forwarded_request_differs_only_where_required(tmp_path):
     message = request(headers="X-Odd:  Spaced \t,value |s: folded|x-odd: again", max_forwards="10")
     relay = relay_of(world(tmp_path), message)
-    sent = relay.build(TARGET, b"z9hG4bKx", 0, 0)
+    sent = relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)
     assert sent.startswith(
         b"INVITE sip:bob@192.0.2.2:5060 SIP/2.0\r\n"
         b"Via: SIP/2.0/UDP 192.0.2.100:5060;branch=z9hG4bKx\r\n"
@@ -47,7 +47,7 @@ def test_nated_contact_is_fixed_unless_policy_sets_another(tmp_path, methods, th
         message = request(method, headers="Contact: <sip:a@10.0.0.1>", to_tag="b")
         relay = relay_of(world(tmp_path), message)
         relay.header_changes().replace(b"Contact" if given else b"X-New", given)
-        relay.fix_moved_contact()
+        relay.fix_contact_after_nat_change()
         assert relay.header_changes().final_values(b"Contact") == [given or there]
 
 
@@ -60,7 +60,7 @@ def test_contact_is_not_rewritten_if_flow_token_matches_source(tmp_path, from_ca
     relay.from_caller, reach = from_caller, relay.source.uri_target
     for side, is_told in ((own, False), (other, True)):
         relay.tokens = flow_token(relay.worker.signer, side, b"c1", b"sip:a@10.0.0.1", reach)
-        relay.fix_moved_contact()
+        relay.fix_contact_after_nat_change()
         assert (relay.changes is not None) == is_told
 
 
@@ -70,7 +70,7 @@ def test_contact_is_not_rewritten_if_it_matches_source_again(tmp_path):
         relay.worker.signer, CALLER_PARAM, b"c1", b"sip:a@192.0.2.1", b"1.2.3.4:5"
     )
     relay.tokens += b";names=forged"
-    relay.fix_moved_contact()
+    relay.fix_contact_after_nat_change()
     relay.translate_from_to()
     assert relay.changes is None
 
@@ -99,17 +99,17 @@ def test_address_literal_cache_is_limited(tmp_path):
 
 def test_max_forwards_is_added_if_absent(tmp_path):
     relay = relay_of(world(tmp_path), request(max_forwards=""))
-    assert parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == 70
+    assert parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == 70
 
 
 def test_double_record_route_when_listeners_differ(tmp_path):
     both = world(tmp_path, "192.0.2.100:5060", "[2001:db8::100]:5060")
     relay = relay_of(both, request())
     relay.record_route = True
-    one = parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).values(RECORD_ROUTE)
+    one = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).values(RECORD_ROUTE)
     assert len(one) == 1
     assert one[0].startswith(b"<sip:192.0.2.100:5060;lr;k=")
-    out, back = parse(relay.build(TARGET, b"z9hG4bKx", 1, 0)).values(RECORD_ROUTE)
+    out, back = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 1, 0)).values(RECORD_ROUTE)
     assert out.startswith(b"<sip:[2001:db8::100]:5060;lr;r2=on;k=")
     assert back.startswith(b"<sip:192.0.2.100:5060;lr;r2=on;k=")
 
@@ -119,7 +119,7 @@ def test_path_precedes_remaining_route_entries(tmp_path):
     path = "<sip:192.0.2.50;lr>, <sip:10.0.0.9;lr>"
     target = registered(here, "sip:bob@10.0.0.2:5060", "192.0.2.50:5060", path)
     relay = relay_of(here, request(headers="Route: <sip:192.0.2.60;lr>"))
-    sent = parse(relay.build(target, b"z9hG4bKx", 0, 0))
+    sent = parse(relay.build_branch_request(target, b"z9hG4bKx", 0, 0))
     assert sent.values(ROUTE) == [
         b"<sip:192.0.2.50;lr>",
         b"<sip:10.0.0.9;lr>",
@@ -164,13 +164,13 @@ def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, trans
     here.worker.identity = ServerIdentity(here.listeners, here.domains, tuple(ours))
     relay = relay_of(here, request("BYE", to_tag="b"))
     target = target_for(uri)
-    relay.cache_address(target, here.listeners[0])
+    relay.cache_target_address(target, here.listeners[0])
     relay.outgoing_listener = listener
     assert relay.next_hop(target).transport == transport
-    assert (relay.cached_address(target) is None) == (listener > 0)
-    relay.cache_address(target, here.listeners[0])
+    assert (relay.get_cached_target_address(target) is None) == (listener > 0)
+    relay.cache_target_address(target, here.listeners[0])
     relay.outgoing_listener = FIRST_STREAM_LISTENER
-    assert (relay.cached_address(target) is None) == (listener != FIRST_STREAM_LISTENER)
+    assert (relay.get_cached_target_address(target) is None) == (listener != FIRST_STREAM_LISTENER)
 
 
 @pytest.mark.parametrize(
@@ -189,7 +189,7 @@ def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, trans
 def test_max_breadth(tmp_path, method, headers, given_breadth, stands):
     relay = relay_of(world(tmp_path), request(method, headers=f"X: 1|{headers}"))
     relay.header_changes().remove(b"X")
-    sent = parse(relay.build(TARGET, b"z9hG4bKx", 0, given_breadth))
+    sent = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, given_breadth))
     assert (sent.values(MAX_BREADTH), sent.named(b"X")) == (stands, [])
 
 
@@ -213,8 +213,8 @@ def test_each_address_and_path_has_its_own_branch(tmp_path):
     uri = TARGET.uri.decode()
     nat = registered(world(tmp_path), uri, "203.0.113.5:40001")
     edge = registered(world(tmp_path), uri, path="<sip:192.0.2.50;lr>")
-    branches = [relay.branch(TARGET, n) for n in range(3)]
-    branches += [relay.branch(nat, 0), relay.branch(edge, 0)]
+    branches = [relay.make_via_branch(TARGET, n) for n in range(3)]
+    branches += [relay.make_via_branch(nat, 0), relay.make_via_branch(edge, 0)]
     assert len(set(branches)) == 5
     assert len({branch[23:31] for branch in branches}) == 1  # one loop hash
 
@@ -223,21 +223,25 @@ def test_branch_depends_on_request_as_received(tmp_path):
     here = world(tmp_path)
     routes = [f"Route: <sip:192.0.2.60;lr>, <sip:192.0.2.{n};lr>" for n in (61, 61, 62)]
     first, redirected, routed = (relay_of(here, request(headers=each)) for each in routes)
-    redirected.redirect(b"sip:carol@example.com")
-    assert first.branch(TARGET, 0) == redirected.branch(TARGET, 0) != routed.branch(TARGET, 0)
+    redirected.set_request_uri(b"sip:carol@example.com")
+    assert (
+        first.make_via_branch(TARGET, 0)
+        == redirected.make_via_branch(TARGET, 0)
+        != routed.make_via_branch(TARGET, 0)
+    )
 
 
 def test_anonymised_from_gets_no_tag_if_original_had_none(tmp_path):
     relay = relay_of(world(tmp_path), parse(request().data.replace(b";tag=a", b"")))
     relay.anonymize_from()
-    shown = parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).named(b"From")
+    shown = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).named(b"From")
     assert shown == [b'"Anonymous" <sip:anonymous@anonymous.invalid>']
 
 
 def test_ack_and_cancel_get_the_branch_of_their_invite(tmp_path):
     here = world(tmp_path)
     branches = {
-        relay_of(here, request(method, to_tag=tag)).branch(TARGET, 0)
+        relay_of(here, request(method, to_tag=tag)).make_via_branch(TARGET, 0)
         for method, tag in (("INVITE", ""), ("CANCEL", ""), ("ACK", "b"))
     }
     assert len(branches) == 1
@@ -259,7 +263,7 @@ def test_any_route_set_is_forwarded_intact(tmp_path, lines):
     here = world(tmp_path)
     headers = "|".join("Route: " + ", ".join(line) for line in lines)
     relay = relay_of(here, request(headers=headers))
-    sent = parse(relay.build(TARGET, b"z9hG4bKx", 0, 0))
+    sent = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0))
     values = [value.encode() for line in lines for value in line]
     if b";lr" in values[0]:
         assert sent.request_uri == TARGET.uri
@@ -273,7 +277,7 @@ def test_any_route_set_is_forwarded_intact(tmp_path, lines):
 @pytest.mark.parametrize(("came", "goes"), [("1", 0), ("2", 1), ("", 70)])
 def test_max_forwards_is_decremented(tmp_path, came, goes):
     relay = relay_of(world(tmp_path), request(max_forwards=came))
-    assert parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == goes
+    assert parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == goes
 
 
 def test_host_name_is_resolved_with_its_port(tmp_path):

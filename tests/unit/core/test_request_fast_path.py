@@ -47,7 +47,7 @@ def test_forwarded_request_is_identical_on_both_paths(here, headers, hops, via, 
     expected = build_forwarded_request(
         message, URI, here.worker.identity.vias[0], relay.top_via, left, dropped, b"", (), BRANCH
     )
-    assert relay.build(target_for(URI), BRANCH, 0, 0) == expected
+    assert relay.build_branch_request(target_for(URI), BRANCH, 0, 0) == expected
 
 
 # -- The ACK fast path forwards what the general path would, or changes nothing --

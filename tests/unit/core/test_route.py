@@ -7,7 +7,7 @@ import re
 import pytest
 
 from proxy.core.loop_detection import first_pass_branch, has_looped, spiral_count
-from proxy.core.route import prepare_routes
+from proxy.core.route import remove_own_routes
 from proxy.core.signing.flow_token import (
     CALLEE_PARAM,
     CALLER_PARAM,
@@ -50,25 +50,25 @@ def cookie_of(here: World, message: Message) -> str:
 )
 def test_own_route_entries_are_removed_from_top(tmp_path, route, left):
     relay = relay_of(world(tmp_path), request(headers=f"Route: {route}"))
-    assert not prepare_routes(relay)
-    assert [value.decode() for value in relay.routes()] == left
+    assert not remove_own_routes(relay)
+    assert [value.decode() for value in relay.get_remaining_routes()] == left
 
 
 def test_route_cookie_is_valid_in_both_directions(tmp_path):
     here = world(tmp_path)
     cookie = cookie_of(here, request())
     ours = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
-    assert prepare_routes(relay_of(here, request("BYE", headers=ours, to_tag="b")))
+    assert remove_own_routes(relay_of(here, request("BYE", headers=ours, to_tag="b")))
     further = relay_of(here, request("BYE", headers=f"{ours}|Route: {OURS}, {THEIRS}", to_tag="b"))
-    assert prepare_routes(further)
-    assert further.routes() == [THEIRS.encode()]
+    assert remove_own_routes(further)
+    assert further.get_remaining_routes() == [THEIRS.encode()]
     turned = request("BYE", headers=ours, to_tag="b").data.replace(b"tag=a", b"tag=x")
     turned = turned.replace(b"tag=b", b"tag=a")
-    assert prepare_routes(relay_of(here, parse(turned)))
+    assert remove_own_routes(relay_of(here, parse(turned)))
     stranger = turned.replace(b"tag=a", b"tag=y")
-    assert not prepare_routes(relay_of(here, parse(stranger)))
+    assert not remove_own_routes(relay_of(here, parse(stranger)))
     other_call = request("BYE", headers=ours, to_tag="b").data.replace(b"c1", b"c2")
-    assert not prepare_routes(relay_of(here, parse(other_call)))
+    assert not remove_own_routes(relay_of(here, parse(other_call)))
 
 
 @pytest.mark.parametrize("value", ["", "k", "k=", "k=0123456789abcdef", "k={}0"])
@@ -76,7 +76,7 @@ def test_invalid_route_cookie_is_rejected(tmp_path, value):
     here = world(tmp_path)
     value = value.format(cookie_of(here, request()))
     headers = f"Route: <sip:192.0.2.100:5060;lr;{value}>" if value else f"Route: {OURS}"
-    assert not prepare_routes(relay_of(here, request("BYE", headers=headers)))
+    assert not remove_own_routes(relay_of(here, request("BYE", headers=headers)))
 
 
 def test_two_route_entries_in_one_line_both_contribute_tokens(tmp_path):
@@ -84,7 +84,7 @@ def test_two_route_entries_in_one_line_both_contribute_tokens(tmp_path):
     k = cookie_of(here, request())
     ours = f"<sip:192.0.2.100:5060;lr;caller=a>, <sip:192.0.2.100:5060;lr;callee=b;k={k}>"
     relay = relay_of(here, request("BYE", headers=f"Route: {ours}", to_tag="b"))
-    assert (prepare_routes(relay), relay.drop_routes) == (True, 2)
+    assert (remove_own_routes(relay), relay.drop_routes) == (True, 2)
     assert (b";caller=a" in relay.tokens, b";callee=b" in relay.tokens) == (True, True)
 
 
@@ -94,9 +94,9 @@ def test_last_route_from_strict_router_is_target_even_if_local(tmp_path, mark, h
     last = f"sip:192.0.2.{host}:5060;lr;k={cookie_of(here, request())}"
     uri = f"sip:192.0.2.100;lr;{mark}"
     relay = relay_of(here, request("BYE", uri=uri, headers=f"Route: <{last}>", to_tag="b"))
-    prepare_routes(relay)
+    remove_own_routes(relay)
     assert relay.request_uri == last.encode()
-    assert parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).named(b"Route") == []
+    assert parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).named(b"Route") == []
 
 
 def test_request_from_strict_router_is_restored(tmp_path):
@@ -104,9 +104,9 @@ def test_request_from_strict_router_is_restored(tmp_path):
     uri = f"sip:192.0.2.100:5060;lr;k={cookie_of(here, request())}"
     headers = f"Route: {THEIRS}, <sip:bob@192.0.2.2>"
     relay = relay_of(here, request("BYE", uri=uri, headers=headers, to_tag="b"))
-    assert prepare_routes(relay)
+    assert remove_own_routes(relay)
     assert relay.request_uri == b"sip:bob@192.0.2.2"
-    assert relay.routes() == [THEIRS.encode()]
+    assert relay.get_remaining_routes() == [THEIRS.encode()]
 
 
 @pytest.mark.parametrize(
@@ -114,26 +114,26 @@ def test_request_from_strict_router_is_restored(tmp_path):
 )
 def test_request_to_server_with_route_is_not_strict_routing(tmp_path, uri):
     relay = relay_of(world(tmp_path), request(uri=uri, headers=f"Route: {THEIRS}"))
-    assert not prepare_routes(relay)
+    assert not remove_own_routes(relay)
     assert relay.request_uri == uri.encode()
-    assert relay.routes() == [THEIRS.encode()]
+    assert relay.get_remaining_routes() == [THEIRS.encode()]
 
 
 def test_last_own_route_entry_selects_outgoing_listener(tmp_path):
     here = world(tmp_path, "192.0.2.100:5060", "198.51.100.1:5060")
     k = cookie_of(here, request())
     usual = relay_of(here, request(headers=f"Route: <sip:198.51.100.1:5060;lr;k={k}>"), listener=1)
-    prepare_routes(usual)
+    remove_own_routes(usual)
     assert usual.outgoing_listener == 1
     pair = f"Route: <sip:192.0.2.100;lr;r2=on;k={k}>, <sip:198.51.100.1:5060;lr;r2=on;k={k}>"
     relay = relay_of(here, request(headers=pair))
-    prepare_routes(relay)
+    remove_own_routes(relay)
     assert relay.outgoing_listener == 1
     relay = relay_of(here, request(headers=f"Route: <sip:example.com;lr;k={k}>"), listener=1)
-    prepare_routes(relay)
+    remove_own_routes(relay)
     assert relay.outgoing_listener == 1  # a domain names no listener, so the incoming one is used
     relay = relay_of(here, request(headers="Route: <sip:192.0.2.100;lr>"))
-    prepare_routes(relay)
+    remove_own_routes(relay)
     assert relay.outgoing_listener == -1  # a preloaded outbound proxy Route selects no listener
 
 
@@ -163,7 +163,7 @@ def test_call_is_matched_by_dialog_id_after_secret_change(tmp_path, side, from_c
     flow.run(["world dialogs=99", *phones, "invite alice bob", "reply bob 200", "ack alice"])
     bye = re.sub(rb";k=\w+>", f">, {OURS}".encode(), flow.phones[side].in_dialog("BYE"))
     relay = relay_of(flow.world, parse(bye))
-    assert prepare_routes(relay)
+    assert remove_own_routes(relay)
     assert (relay.did.decode(), relay.from_caller) == (flow.made["{did}"], from_caller)
 
 
@@ -178,7 +178,7 @@ def test_only_identical_request_from_same_sender_is_a_loop(tmp_path):
     here = world(tmp_path)
     first = relay_of(here, request())
     assert not has_looped(first, address("192.0.2.1:5060"))
-    ours = f"192.0.2.100:5060;branch={first.branch(TARGET, 0).decode()}"
+    ours = f"192.0.2.100:5060;branch={first.make_via_branch(TARGET, 0).decode()}"
     bob = "192.0.2.2;branch=z9hG4bKb"
 
     def loops(*vias: str, uri: str = "sip:bob@192.0.2.2", headers: str = "") -> bool:
@@ -212,7 +212,7 @@ def test_too_many_spirals_count_as_loop(tmp_path, times, looped):
 def test_spirals_are_counted_and_first_branch_is_found(tmp_path):
     here = world(tmp_path)
     first = relay_of(here, request(vias=("192.0.2.1;branch=z9hG4bKa",)))
-    ours = f"192.0.2.100:5060;branch={first.branch(TARGET, 0).decode()}"
+    ours = f"192.0.2.100:5060;branch={first.make_via_branch(TARGET, 0).decode()}"
     spiral = relay_of(
         here, request(vias=("192.0.2.2;branch=z9hG4bKb", ours, "192.0.2.1;branch=z9hG4bKa"))
     )
@@ -222,8 +222,8 @@ def test_spirals_are_counted_and_first_branch_is_found(tmp_path):
     assert spiral_count(spiral) == 1
     assert first_pass_branch(spiral) == b"z9hG4bKa"
     assert first_pass_branch(first) == b""
-    spiral.begin(here.worker, spiral.message, BOB, 0)
-    again = f"192.0.2.100:5060;branch={spiral.branch(TARGET, 0).decode()}"
+    spiral.init_relay(here.worker, spiral.message, BOB, 0)
+    again = f"192.0.2.100:5060;branch={spiral.make_via_branch(TARGET, 0).decode()}"
     before = ("192.0.2.2;branch=z9hG4bKb", ours, "192.0.2.1;branch=z9hG4bKa")
     third = relay_of(here, request(vias=("192.0.2.3;branch=z9hG4bKc", again, *before)))
     assert (spiral_count(third), first_pass_branch(third)) == (2, b"z9hG4bKa")
@@ -306,7 +306,7 @@ def test_contact_is_rewritten_to_reachable_address():
 def test_loop_is_detected_after_any_number_of_hops(tmp_path):
     here = world(tmp_path)
     first = relay_of(here, request())
-    ours = "192.0.2.100:5060;branch=" + first.branch(target_for(b"sip:a"), 0).decode()
+    ours = "192.0.2.100:5060;branch=" + first.make_via_branch(target_for(b"sip:a"), 0).decode()
     since = [f"192.0.2.{host};branch=z9hG4bK{host}" for host in (1, 7, 8)]
     again = relay_of(here, request(vias=(*since, ours, "192.0.2.1;branch=z9hG4bKa")))
     assert has_looped(again, again.source)

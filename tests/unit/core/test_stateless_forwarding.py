@@ -232,7 +232,10 @@ def test_late_failure_from_abandoned_address_is_dropped(tmp_path, first, method,
     assert kit.answer(slow, status) == []
     assert [each.line for each in kit.answer(second, 200)] == ["200 Answer"]
     assert kit.answer(slow, status) == []
-    assert (kit.count("core:drop_replies"), kit.world.dialog_table.gauges()[1]) == (2, seconds > 5)
+    assert (kit.count("core:drop_replies"), kit.world.dialog_table.count_early_and_active()[1]) == (
+        2,
+        seconds > 5,
+    )
 
 
 def test_topology_hidden_call_keeps_listener_of_each_party(tmp_path):

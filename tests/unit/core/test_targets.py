@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER, TCP
-from proxy.core.next_hop.flows import current_received
+from proxy.core.next_hop.flows import current_received_address
 from proxy.dialog.decoded import DialogRecord
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
@@ -55,7 +55,7 @@ def test_invite_with_replaces_reaches_party_of_that_dialog(kit, side, came_back)
         ((key, _),) = kit.world.dialog_table.scan(0, 10_000)[0]
 
         def lose(record: DialogRecord) -> bool:
-            (record.caller if side == "caller" else record.callees[0]).reached = CLOSED
+            (record.caller if side == "caller" else record.callees[0]).real_address = CLOSED
             return True
 
         assert worker.dialogs.get_dialog(key).edit_record(lose)
@@ -155,7 +155,7 @@ def test_reconnected_phone_is_matched_by_its_contact(kit, contact, reached):
         kit.register("sip:bob@example.com", f"sip:bob@10.0.0.{host}", source=place)
     worker = kit.world.worker
     worker.flows = FlowTables([FlowTable.create(0, 7)])
-    assert current_received(worker, b"sip:bob@example.com", contact, CLOSED) == reached
+    assert current_received_address(worker, b"sip:bob@example.com", contact, CLOSED) == reached
 
 
 def test_phone_is_reached_over_its_connection_until_it_closes(kit):
@@ -163,12 +163,12 @@ def test_phone_is_reached_over_its_connection_until_it_closes(kit):
     worker, table, place = kit.world.worker, FlowTable.create(0, 7), address("198.51.100.1:1")
     table.reset()
     worker.flows = FlowTables([table])
-    flow = table.open(1, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr)
+    flow = table.add_connection(1, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr)
     phone = (
         b"sip:bob@example.com",
         b"sip:bob@10.0.0.7",
         address_with_transport(place, TCP, flow).uri_target,
     )
-    assert current_received(worker, *phone) == phone[-1]
-    table.close(1)
-    assert current_received(worker, *phone) == OUTSIDE.encode()
+    assert current_received_address(worker, *phone) == phone[-1]
+    table.mark_connection_closed(1)
+    assert current_received_address(worker, *phone) == OUTSIDE.encode()

@@ -7,8 +7,8 @@ from proxy.core.signing.encryption import encrypt_token
 from proxy.core.signing.flow_token import CALLEE_PARAM, CALLER_PARAM, flow_token
 from proxy.core.signing.signer import Signer
 from proxy.core.signing.siphash import siphash
-from proxy.dialog.topology_hiding import TO_CALLER, HidingState
-from proxy.features.auth.nonce import Nonces
+from proxy.dialog.topology_hiding import TO_CALLER, TopologyHidingState
+from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.topology_hiding.b2bua_tags import external_tag
 from proxy.features.topology_hiding.call_ids import external_call_id
 from proxy.sip.message import Message, parse
@@ -54,7 +54,7 @@ def branch_of(
     signer: Signer, request: Message, target: bytes = b"sip:bob@192.0.2.2", origin: bytes = HOST
 ) -> bytes:
     loop = signer.loop_hash(request, request.request_uri, b"")
-    return signer.branch(request, origin, loop, signer.target_hash(target, b"", b"", 0))
+    return signer.make_via_branch(request, origin, loop, signer.target_hash(target, b"", b"", 0))
 
 
 def test_same_request_gets_same_branch_from_any_worker():
@@ -94,15 +94,17 @@ def test_another_request_target_or_secret_gets_another_branch():
 def test_only_our_own_responses_are_recognised():
     signer = Signer(b"a secret of the cluster")
     branch = branch_of(signer, invite())
-    assert signer.verify_branch(branch, b"z9hG4bKa", HOST, response(branch))
-    assert not signer.verify_branch(branch, b"z9hG4bKa", b"192.0.2.9", response(branch))
-    assert not signer.verify_branch(branch, b"z9hG4bKb", HOST, response(branch, below="z9hG4bKb"))
-    assert not signer.verify_branch(branch, b"z9hG4bKa", HOST, response(branch, call_id="c2"))
-    assert not signer.verify_branch(branch, b"z9hG4bKa", HOST, response(branch, cseq=2))
+    assert signer.verify_via_branch(branch, b"z9hG4bKa", HOST, response(branch))
+    assert not signer.verify_via_branch(branch, b"z9hG4bKa", b"192.0.2.9", response(branch))
+    assert not signer.verify_via_branch(
+        branch, b"z9hG4bKb", HOST, response(branch, below="z9hG4bKb")
+    )
+    assert not signer.verify_via_branch(branch, b"z9hG4bKa", HOST, response(branch, call_id="c2"))
+    assert not signer.verify_via_branch(branch, b"z9hG4bKa", HOST, response(branch, cseq=2))
     forged = branch[:-1] + (b"0" if branch[-1:] != b"0" else b"1")
-    assert not signer.verify_branch(forged, b"z9hG4bKa", HOST, response(forged))
+    assert not signer.verify_via_branch(forged, b"z9hG4bKa", HOST, response(forged))
     for odd in (b"z9hG4bK", branch[:-16] + b"-" + branch[-15:], branch[:-1] + b"x"):
-        assert not signer.verify_branch(odd, b"z9hG4bKa", HOST, response(odd))
+        assert not signer.verify_via_branch(odd, b"z9hG4bKa", HOST, response(odd))
 
 
 def test_signed_fields_have_unambiguous_boundaries():
@@ -142,8 +144,10 @@ def signed() -> dict[str, object]:
     """Return one sample of every signed value, computed with a fixed secret."""
     signer, call = Signer(b"a secret of the cluster"), b"c1"
     others = [parse(invite().data.replace(b"INVITE", each)) for each in (b"ACK", b"REGISTER")]
-    nonces = Nonces(b"a secret of the cluster", 1, lifetime_ms=1, binds_source=True, node=7)
-    hidden = HidingState(b"tb3", b"PBX", b"<sip:h;lr;did=1.2>")
+    nonces = DigestNonceIssuer(
+        b"a secret of the cluster", 1, lifetime_ms=1, binds_source=True, node=7
+    )
+    hidden = TopologyHidingState(b"tb3", b"PBX", b"<sip:h;lr;did=1.2>")
     reach = b"203.0.113.8:5062;transport=tcp;flow=1f"
     loop, aim = signer.loop_hash(invite(), b"sip:b@h", b"<sip:p;lr>"), (b"a", b"b", b"c", 1)
     return {
@@ -151,7 +155,7 @@ def signed() -> dict[str, object]:
         "hashes": (loop, signer.target_hash(*aim)),
         "cookies": [signer.route_cookie(call, b"a", did) for did in (b"", b"0123456789")],
         "tags": [signer.local_to_tag(each) for each in (invite(), *others)],
-        "own": signer.local_branch(b"BYE 1"),
+        "own": signer.via_branch_for_own_request(b"BYE 1"),
         "nonce": nonces.generate(1_700_000_000_000, b"example.com", 3, HOST),
         "twin": nonces.retransmission_hash(b"REGISTER sip:example.com", b"192.0.2.1:5060"),
         "flow": flow_token(signer, CALLEE_PARAM, call, b"sip:bob@10.0.0.1:5070;x", reach),

@@ -13,12 +13,16 @@ BEGAN = 1_700_000_000_000
 
 def call(**more: object) -> DialogRecord:
     """Return the record of a call that forked to two phones and ended after 61.5 s."""
-    record = DialogRecord(b"call\0from", node=17, epoch=26, did_number=0x99, created_ms=BEGAN)
+    record = DialogRecord(b"call\0from", node=17, epoch=26, dialog_id_number=0x99, created_ms=BEGAN)
     record.ended_ms, record.end_reason = BEGAN + 61_500, EndReason.DOWNSTREAM_BYE
     record.from_uri, record.to_uri, record.source = b"sip:a@x", b"sip:b@x", b"192.0.2.1:5060"
-    record.gateways, record.sent_number, record.rejected_by = b"one two", b"+49", b"policy"
-    record.phrase, record.end_code, record.profiles = b"No", 480, [(b"all", b"v"), (b"n", b"")]
-    record.hidden_account, record.forwarded_by, record.transferred_by = b"c@x", b"f@x", b"t@x"
+    record.gateways_tried, record.sent_number, record.rejected_by = b"one two", b"+49", b"policy"
+    record.rejection_phrase, record.end_code, record.profiles = (
+        b"No",
+        480,
+        [(b"all", b"v"), (b"n", b"")],
+    )
+    record.caller_account, record.forwarded_by, record.transferred_by = b"c@x", b"f@x", b"t@x"
     record.variables = {b"price": b"3", b"secret": b"4"}
     record.caller = Leg(b"from")
     record.callees = [Leg(b"late", destination=b"192.0.2.2:5060"), Leg(b"to", destination=b"d:1")]
@@ -55,7 +59,11 @@ def test_cdr_of_call_answered_by_two_forks():
     """The fork that answered first is recorded as the callee."""
     record = call(answered_ms=BEGAN + 1_500)
     late, first = record.callees
-    late.answered_ms, late.ended_ms, first.answered_ms = BEGAN + 2_000, BEGAN + 2_500, BEGAN + 1_500
+    late.answered_at_ms, late.ended_at_ms, first.answered_at_ms = (
+        BEGAN + 2_000,
+        BEGAN + 2_500,
+        BEGAN + 1_500,
+    )
     fork = {"callee_tag": "late", "destination": "192.0.2.2:5060"}
     assert build_cdr(record, [b"price", b"none"]) == ALWAYS | {
         "answer": 1_700_000_001.5,
@@ -69,10 +77,10 @@ def test_cdr_of_call_answered_by_two_forks():
         "forks": [fork | {"answer": 1_700_000_002.0, "end": 1_700_000_002.5}],
     }
     # as other nodes may write
-    late.ended_ms, record.media_stats, record.hidden_account = 0, b"{", b""
+    late.ended_at_ms, record.media_stats, record.caller_account = 0, b"{", b""
     detail = build_cdr(record, [])
     assert (detail["forks"][0]["end"], detail["account"]) == (None, ""), "he only says who he is"
-    record.callees.append(Leg(b"third", answered_ms=BEGAN + 3_000))
+    record.callees.append(Leg(b"third", answered_at_ms=BEGAN + 3_000))
     assert [fork["callee_tag"] for fork in build_cdr(record)["forks"]] == ["late", "third"]
 
 

@@ -15,23 +15,23 @@ from proxy.dialog import layout
 from proxy.dialog import layout as at
 from proxy.dialog.bridge import Bridge, ParkingState, TransferState
 from proxy.dialog.deadlines import (
-    DialogIntervals,
     DialogPing,
+    DialogTimerSettings,
+    confirm_without_ack,
     due_end_reason,
-    is_parking_due,
-    may_be_removed,
+    is_dialog_removable,
+    is_parked_call_check_due,
     next_check_time,
     pings_due,
-    presume_ack,
 )
 from proxy.dialog.decoded import DialogRecord, Leg, encode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.profiles import Profiles
-from proxy.dialog.record import did_of
-from proxy.dialog.record_checks import is_plausible_record
+from proxy.dialog.profiles import DialogProfiles
+from proxy.dialog.record import read_dialog_id
+from proxy.dialog.record_checks import is_valid_dialog_record
 from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.route_set import has_contact_uri
-from proxy.dialog.rules import DialogRules, flag_bits
+from proxy.dialog.rules import DialogTrackingSettings, parse_dialog_flag_letters
 from proxy.dialog.session_timers import SessionTimer, encode_session_timers
 from proxy.dialog.states import (
     END_REASON_TEXTS,
@@ -47,7 +47,7 @@ from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import storable_sdp
 from proxy.dialog.unreplicated import placeholder_dialog
-from proxy.dialog.validation import Validity, validate
+from proxy.dialog.validation import Validity, validate_in_dialog_request
 from proxy.errors import PolicyAborted, ProfileUnknown, TableFull
 from proxy.features.dialog_tracking.call_tracker import end_early_legs
 from proxy.limits import counters as ids
@@ -74,9 +74,11 @@ class TrackerPair:
         self.other = self.tracker(1, **rules)
 
     def tracker(self, row: int, **rules: Any) -> DialogTracker:
-        profiles = Profiles(self.members, ("caller",), ("all",))
+        profiles = DialogProfiles(self.members, ("caller",), ("all",))
         counters = self.slots.counters(row)
-        store = DialogStore(self.table, profiles, DialogRules(**rules), HybridClock(), counters)
+        store = DialogStore(
+            self.table, profiles, DialogTrackingSettings(**rules), HybridClock(), counters
+        )
         store.set_time(WALL_MS)
         return DialogTracker(store)
 
@@ -91,7 +93,7 @@ class TrackerPair:
         return dialog
 
     def count(self, name: str) -> int:
-        return self.slots.total(ids.NAMES.index(name))
+        return self.slots.counter_total(ids.NAMES.index(name))
 
 
 @pytest.fixture
@@ -106,10 +108,10 @@ def test_dialog_ids_are_never_reused(hands, tmp_path):
         # other header fields must not overlap the ID fields
         hands.table.set_legacy_timestamp(WALL_MS)
         for tracker in (hands.tracker(0), hands.tracker(1)):
-            seen |= {tracker.store.new_did() for _ in range(5_000)}
+            seen |= {tracker.store.new_dialog_id() for _ in range(5_000)}
         assert len(seen) == 10_000 * (round_ + 1)
     hands.table.close(clean=True)
-    again = DialogTable.attach(str(tmp_path / "dialogs.table"))
+    again = DialogTable.open_and_recover(str(tmp_path / "dialogs.table"))
     epoch = again.id_epoch()
     assert again.begin_id_epoch(5) == epoch + 1
     assert again.begin_id_epoch(2**31) == 2**31, "where a file is new, the time tells them apart"
@@ -119,9 +121,9 @@ def test_dialog_ids_are_never_reused(hands, tmp_path):
 def test_dialog_id_consists_of_counter_epoch_and_node(hands):
     """Each process allocates IDs from its own block of counter values."""
     store, epoch = hands.tracker(0, node=0xABCD).store, hands.table.id_epoch()
-    assert store.new_did()[8:] == epoch.to_bytes(4, "little") + b"\xcd\xab\0\0"
-    theirs = hands.other.store.new_did()
-    assert theirs[:8] not in {store.new_did()[:8] for _ in range(ID_BLOCK)}
+    assert store.new_dialog_id()[8:] == epoch.to_bytes(4, "little") + b"\xcd\xab\0\0"
+    theirs = hands.other.store.new_dialog_id()
+    assert theirs[:8] not in {store.new_dialog_id()[:8] for _ in range(ID_BLOCK)}
 
 
 def test_dialog_and_record_format_the_dialog_id_identically(hands):
@@ -130,38 +132,38 @@ def test_dialog_and_record_format_the_dialog_id_identically(hands):
 
 
 def test_new_record_contains_all_initial_call_data(hands):
-    hands.one.store.rules = DialogRules(tag=b"usual")
+    hands.one.store.rules = DialogTrackingSettings(tag=b"usual")
     flags, later = at.PING_CALLER | at.STORE_CALLER_SDP, encode_pairs([(b"account", b"a@x")])
     message = parse(invite(cseq=7).data.replace(b"\r\n\r\n", b"\r\nContent-Length: 3\r\n\r\nv=0"))
     places = b"s:1", flags, 20, b"192.0.2.1:5060", b"192.0.2.9:1"
     dialog = hands.one.create(message, *places, b"vip", later)
     record = dialog.record()
     caller = Leg(b"a", b"sip:a@192.0.2.1", b"", b"s:1", DialogState.UNCONFIRMED, sdp=b"v=0")
-    caller.reached = b"192.0.2.9:1"
+    caller.real_address = b"192.0.2.9:1"
     assert record == DialogRecord(
         dialog.key,
         node=1,
-        owner=1,
+        owner_node=1,
         epoch=record.epoch,
-        did_number=record.did_number,
+        dialog_id_number=record.dialog_id_number,
         version=record.version,
-        branch=record.branch,
+        invite_branch_hash=record.invite_branch_hash,
         created_ms=WALL_MS,
         next_check_at=WALL_MS // 1_000 + hands.one.store.rules.setup_seconds,
-        lifetime=20,
+        lifetime_s=20,
         flags=flags,
         invite_cseq=7,
         from_uri=b"sip:alice@example.com",
         to_uri=b"sip:bob@example.com",
         sharing_tag=b"vip",
         source=b"192.0.2.1:5060",
-        hidden_account=b"a@x",
+        caller_account=b"a@x",
         caller=caller,
     )
     dialog.pending_extensions = {b"phrase": b"Gone"}
     dialog.on_answer(response(200, cseq=7), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
-    assert (record.hidden_account, record.phrase, dialog.pending_extensions) == (
+    assert (record.caller_account, record.rejection_phrase, dialog.pending_extensions) == (
         b"a@x",
         b"Gone",
         None,
@@ -170,7 +172,10 @@ def test_new_record_contains_all_initial_call_data(hands):
     assert record.timeout_at == record.next_check_at == WALL_MS // 1_000 + 20
     dialog.update_extensions(lambda payload: {b"phrase": b"Back"})
     assert dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, at.BYES_PENDING)
-    assert (dialog.record().phrase, dialog.record().flags) == (b"Back", flags | at.BYES_PENDING)
+    assert (dialog.record().rejection_phrase, dialog.record().flags) == (
+        b"Back",
+        flags | at.BYES_PENDING,
+    )
 
 
 def test_large_cseq_and_lifetime_are_stored(hands):
@@ -192,14 +197,14 @@ def test_long_uris_and_routes_are_limited_to_what_peers_accept(hands):
     long = invite(contact=b"<%b>" % contact).data.replace(b"@example.com>", b"@%b>" % (b"h" * 600))
     long = long.replace(b"From:", b"Record-Route: <sip:%b;lr>\r\nFrom:" % (b"p" * 2_040))
     record = hands.one.create(parse(long), b"s:1").record()
-    assert record.caller.routes == b""
+    assert record.caller.route_set == b""
     assert (len(record.from_uri), len(record.to_uri), record.caller.contact) == (512, 512, contact)
 
 
 def test_flag_letters_match_opensips():
-    assert flag_bits("PpP") == at.PING_CALLER | at.PING_CALLEE
+    assert parse_dialog_flag_letters("PpP") == at.PING_CALLER | at.PING_CALLEE
     with pytest.raises(ValueError, match="not x"):
-        flag_bits("Px")
+        parse_dialog_flag_letters("Px")
 
 
 def test_watcher_is_notified_once_per_state_change(hands):
@@ -220,13 +225,13 @@ def test_second_call_with_same_key_has_later_creation_time(hands):
     assert first.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     second = hands.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1")
     assert second.record().created_ms > first.record().created_ms
-    assert hands.table.read(first.key + b"\0" + first.did) == first.payload
+    assert hands.table.read(first.key + b"\0" + first.did) == first.encoded_record
 
 
 def test_new_call_replaces_one_already_set_aside_by_crashed_worker(hands):
     first = hands.create()
     assert first.on_failure(407)
-    assert hands.one.store.write(first.key + b"\0" + first.did, 0, first.payload)
+    assert hands.one.store.commit_record(first.key + b"\0" + first.did, 0, first.encoded_record)
     assert hands.one.create(invite(cseq=2), b"s:1").key == first.key
 
 
@@ -274,7 +279,7 @@ def test_change_is_applied_to_latest_record(hands, change):
     hands.one.store.set_time(WALL_MS + 200_000)
     change(call)
     newest = hands.other.get_dialog(call.key)
-    assert (newest.payload, newest.variable(b"account")) == (call.payload, b"17")
+    assert (newest.encoded_record, newest.variable(b"account")) == (call.encoded_record, b"17")
     assert newest.record().version > elsewhere.record().version
 
 
@@ -315,7 +320,7 @@ def test_call_ends_on_bye_response_with_bye_arrival_as_end_time(hands, came, end
     assert found.on_bye_response(2, 200)
     record = found.record()
     (leg,) = record.callees
-    assert (record.ended_ms, leg.ended_ms) == (WALL_MS + ended, WALL_MS + ended)
+    assert (record.ended_ms, leg.ended_at_ms) == (WALL_MS + ended, WALL_MS + ended)
     assert record.end_reason == leg.end_reason == EndReason.DOWNSTREAM_BYE
     delay = hands.one.store.rules.delete_delay
     assert record.next_check_at == WALL_MS // 1_000 + 9 + delay, (
@@ -333,7 +338,7 @@ def test_2xx_after_bye_ends_call_only_if_replicated(tmp_path, replicated):
     found.request_received_ms = WALL_MS - 5
     assert not found.on_bye_response(2, 200)
     (leg,) = found.record().callees
-    assert (leg.ended_ms, leg.end_reason) == (WALL_MS - 5, EndReason.DOWNSTREAM_BYE)
+    assert (leg.ended_at_ms, leg.end_reason) == (WALL_MS - 5, EndReason.DOWNSTREAM_BYE)
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     found.on_ack(True)
     assert found.state == (DialogState.DELETED if replicated else DialogState.CONFIRMED)
@@ -378,7 +383,7 @@ def test_remaining_fork_keeps_its_ack_timeout(hands, lifetime, due):
     hands.one.store.set_time(WALL_MS + 9_000)
     last = hands.one.match_dialog(in_dialog_request(b"BYE", 2, b"a", b"c"))
     assert last.on_bye_response(2, 200)
-    assert [leg.ended_ms - WALL_MS for leg in last.record().callees] == [0, 9_000]
+    assert [leg.ended_at_ms - WALL_MS for leg in last.record().callees] == [0, 9_000]
 
 
 def test_rejected_bye_does_not_end_dialog(hands):
@@ -405,22 +410,22 @@ def test_bye_from_callee_implies_call_was_answered(hands, status, at_ms):
 def test_write_blocked_by_busy_lock_is_retried(hands):
     dialog = hands.create()
     store, table = hands.one.store, hands.table
-    stripe = table.hash_of(dialog.key) & table.stripe_mask
+    stripe = table.hash_key(dialog.key) & table.stripe_mask
 
     def blocked(change: Callable[[], object]) -> None:
         table.lock_stripe(stripe)
         change()
-        store.run_retries(0.0)
-        table.arena.unlock(table.stripe_at(table.hash_of(dialog.key)))
-        store.run_retries(0.1)
+        store.retry_failed_commits(0.0)
+        table.arena.unlock(table.stripe_lock_offset(table.hash_key(dialog.key)))
+        store.retry_failed_commits(0.1)
         assert len(store.retry_queue) == 1, "not so soon again"
-        store.run_retries(0.3)
+        store.retry_failed_commits(0.3)
         assert len(store.retry_queue) == 0
 
     where = b"s:2", b"192.0.2.2:5060", b"sip:there", b"192.0.2.7:1", at.LEG_NOT_REGISTERED
     blocked(lambda: dialog.on_answer(response(202), *where))
     (leg,) = dialog.record().callees
-    assert (leg.socket, leg.destination, leg.contact, leg.reached, leg.flags) == where
+    assert (leg.socket, leg.destination, leg.contact, leg.real_address, leg.flags) == where
     assert (dialog.state, dialog.record().end_code) == (DialogState.CONFIRMED_NA, 202)
     found = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
     store.next_retry_at = 0.0
@@ -438,13 +443,13 @@ def test_write_blocked_by_busy_lock_is_retried(hands):
     assert found.record().callees[0].caller_cseq == 3
     assert (found.record().ended_ms, hands.members.member_count(b"all\0", 0)) == (WALL_MS + 5, 0)
     other = hands.create(2)
-    stripe = table.hash_of(other.key) & table.stripe_mask
+    stripe = table.hash_key(other.key) & table.stripe_mask
     dialog = other
     store.next_retry_at = 0.0
     blocked(lambda: other.on_failure(486))
     assert (other.state, hands.count("dialog:failed_dialogs")) == (DialogState.DELETED, 1)
     dialog, store.next_retry_at = hands.create(3), 0.0
-    stripe = table.hash_of(dialog.key) & table.stripe_mask
+    stripe = table.hash_key(dialog.key) & table.stripe_mask
     blocked(
         lambda: dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 487, at.BYES_PENDING)
     )
@@ -462,10 +467,10 @@ def test_ended_call_is_not_removed_while_lock_is_busy(tmp_path, replicated):
     hands = TrackerPair(tmp_path, replicated=replicated)
     call = hands.create()
     assert call.on_failure(486)
-    table, hash32 = hands.table, hands.table.hash_of(call.key)
+    table, hash32 = hands.table, hands.table.hash_key(call.key)
     table.lock_stripe(hash32 & table.stripe_mask)
-    is_gone = hands.one.store.release_ended(call.key, call.stamp, call.payload)
-    table.arena.unlock(table.stripe_at(hash32))
+    is_gone = hands.one.store.release_ended_dialog(call.key, call.stamp, call.encoded_record)
+    table.arena.unlock(table.stripe_lock_offset(hash32))
     assert (is_gone, hands.count("sipherd:lock_timeouts")) == (False, 1)
 
 
@@ -479,7 +484,9 @@ def test_bye_waiting_for_replicated_record_changes_only_that_call(tmp_path):
     assert (leg.tag, leg.cseq, leg.caller_cseq) == (b"b", 2, 7)
     assert store.release_if_finished(call.key)
     waiting(call.did).on_bye_response(3, 200)
-    assert len(hands.one.get_dialog(call.key).payload) == at.HEADER_BYTES, "what is buried stays so"
+    assert len(hands.one.get_dialog(call.key).encoded_record) == at.HEADER_BYTES, (
+        "what is buried stays so"
+    )
     answers = [response(status, number=2).data.replace(b"INVITE", b"BYE") for status in (100, 200)]
     assert [hands.other.match_dialog(parse(each)) is None for each in answers] == [True, False]
 
@@ -489,7 +496,7 @@ def test_bye_waits_30_seconds_for_replicated_record(hands):
     assert not placeholder_dialog(store, b"call-1", b"a", b"b").on_bye_response(2, 200)
     for after_ms, waiting in ((29_999, 1), (30_000, 0)):
         store.set_time(WALL_MS + after_ms)
-        store.run_retries(after_ms)
+        store.retry_failed_commits(after_ms)
         assert len(store.replication_waiters) == waiting
 
 
@@ -498,7 +505,7 @@ def test_evicted_callee_leg_is_not_recreated(hands):
     found = hands.other.match_dialog(in_dialog_request(b"INFO", 2))
     assert call.edit_record(lambda record: not setattr(record.callees[0], "tag", b"c"))
     found.on_in_dialog_request(in_dialog_request(b"INFO", 2))
-    assert hands.one.get_dialog(call.key).payload == call.payload
+    assert hands.one.get_dialog(call.key).encoded_record == call.encoded_record
 
 
 def test_deferred_changes_stop_at_first_one_deferred_again(hands):
@@ -512,7 +519,7 @@ def test_deferred_changes_stop_at_first_one_deferred_again(hands):
     for name in "abc":
         store.queue_retry(partial(change, name))
     for now, names in ((0.0, "ab"), (0.25, "abcb")):
-        store.run_retries(now)
+        store.retry_failed_commits(now)
         assert "".join(tried) == names
 
 
@@ -523,7 +530,7 @@ def test_oldest_deferred_changes_are_dropped_when_queue_is_full(hands):
     assert [(len(each), each[0]()) for each in (store.retry_queue, store.replication_waiters)] == [
         (MAX_QUEUED_RETRIES, 1)
     ] * 2
-    store.run_retries(0.0)
+    store.retry_failed_commits(0.0)
     assert (len(store.retry_queue), len(store.replication_waiters)) == (
         0,
         MAX_QUEUED_RETRIES - RETRY_BATCH_SIZE,
@@ -548,7 +555,9 @@ def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
         b"caller\0elsewhere", 2, 1, 4, WALL_MS // 1_000 + 1, WALL_MS // 1_000
     )
     store.set_time(WALL_MS + 6_000)
-    removed = [(sweep.sweep_profiles(), sweep.sweep_tombstones(1 << 62)) for _ in range(200)]
+    removed = [
+        (sweep.remove_stale_profile_members(), sweep.sweep_tombstones(1 << 62)) for _ in range(200)
+    ]
     assert [*map(sum, zip(*removed, strict=True))] == [20, 20]
     assert not hands.members.has_group(b"caller\0elsewhere"), (
         "what another node has said has run out"
@@ -564,7 +573,7 @@ def test_sweep_yields_between_batches_of_calls(hands):
     for number in range(100):
         assert hands.create(number).on_failure(486)
     hands.other.store.set_time(WALL_MS + 60_000)
-    assert Breathing(hands.other).sweep() == 100
+    assert Breathing(hands.other).process_due_dialogs() == 100
     assert (0 < left[0] < 100, left[-1]) == (True, 0)
 
 
@@ -582,7 +591,7 @@ def test_full_table_is_not_counted_as_lock_timeout(hands):
 
 def test_removed_record_rejects_changes(hands):
     dialog = hands.confirmed()
-    hands.one.store.remove(dialog.key, dialog.stamp)
+    hands.one.store.remove_record(dialog.key, dialog.stamp)
     assert not dialog.set_variable(b"a", b"b")
     assert not dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     assert not dialog.join_profile(b"all", b"", 0)
@@ -592,10 +601,10 @@ def test_removed_record_rejects_changes(hands):
 
 def test_stale_dialog_handle_does_not_change_replacement_call(hands):
     dialog = hands.create()
-    hands.one.store.remove(dialog.key, dialog.stamp)
+    hands.one.store.remove_record(dialog.key, dialog.stamp)
     other = hands.create()
     assert not dialog.set_variable(b"a", b"b")
-    assert hands.one.get_dialog(other.key).payload == other.payload
+    assert hands.one.get_dialog(other.key).encoded_record == other.encoded_record
 
 
 @pytest.mark.parametrize(("of", "to"), [(b"a", b"b"), (b"b", b"a")])
@@ -605,7 +614,9 @@ def test_target_refresh_updates_both_parties(hands, of, to):
 
     def places() -> dict[bytes, tuple[bytes, bytes]]:
         record = found.record()
-        return {side.tag: (side.contact, side.reached) for side in (record.caller, *record.callees)}
+        return {
+            side.tag: (side.contact, side.real_address) for side in (record.caller, *record.callees)
+        }
 
     found.on_target_refresh(b"sip:own", b"own:1", b"sip:other", b"other:1")
     assert places() == {of: (b"sip:own", b"own:1"), to: (b"sip:other", b"other:1")}
@@ -705,7 +716,7 @@ def test_late_invite_creates_no_dialog_until_32_seconds_have_passed(hands, has_h
     assert hands.one.match_invite(response(180, cseq=2), b"z9hG4bKx", beside.did) is None
     assert hands.one.match_invite(response(180), b"z9hG4bKother") is None
     first = hands.one.get_dialog(dialog.key)
-    assert hands.one.store.remove(first.key, first.stamp), "the one beside it outlives it"
+    assert hands.one.store.remove_record(first.key, first.stamp), "the one beside it outlives it"
     (did,) = {dialog.did, beside.did} - {first.did}
     hands.one.match_invite(response(180), b"", did).on_provisional(response(180), b"s:2", b"d")
     assert hands.one.match_dialog(in_dialog_request(b"INFO", 2), did).did == did
@@ -738,15 +749,15 @@ def test_each_response_updates_callee_address(hands, reached, kept):
     leg = Leg(
         b"b", b"sip:here", b"", b"s:2", DialogState.EARLY, at.LEG_NOT_REGISTERED, caller_cseq=1
     )
-    leg.destination, leg.reached = b"192.0.2.2:5060", b"192.0.2.7:1"
+    leg.destination, leg.real_address = b"192.0.2.2:5060", b"192.0.2.7:1"
     assert dialog.record().callees == [leg]
     ours = b"Record-Route: <sip:p1;lr>\r\nRecord-Route: <sip:192.0.2.100;lr;did=%b;k=0>\r\n"
     answer = response(200, routes=ours % dialog.did)
     answer = parse(answer.data.replace(b"\r\n\r\n", b"\r\nContent-Length: 3\r\n\r\nv=0"))
     dialog.on_answer(answer, *where, b"sip:there", reached, at.LEG_STORE_SDP)
-    leg.contact, leg.routes, leg.reached = b"sip:there", b"<sip:p1;lr>", kept
+    leg.contact, leg.route_set, leg.real_address = b"sip:there", b"<sip:p1;lr>", kept
     leg.flags, leg.sdp = leg.flags | at.LEG_STORE_SDP, b"v=0"
-    leg.state, leg.answered_ms = DialogState.CONFIRMED_NA, WALL_MS
+    leg.state, leg.answered_at_ms = DialogState.CONFIRMED_NA, WALL_MS
     assert dialog.record().callees == [leg]
 
 
@@ -812,7 +823,11 @@ def test_2xx_is_tracked_when_early_legs_exceed_limit(hands):
     answer = response(200, b"b99", routes=routes)
     dialog.on_answer(answer, b"s:3", b"192.0.2.9:5060", b"", b"192.0.2.9:1")
     leg = Leg(b"b99", TARGET, b"<sip:p;lr>", b"s:3", DialogState.CONFIRMED_NA, caller_cseq=1)
-    leg.destination, leg.reached, leg.answered_ms = b"192.0.2.9:5060", b"192.0.2.9:1", WALL_MS
+    leg.destination, leg.real_address, leg.answered_at_ms = (
+        b"192.0.2.9:5060",
+        b"192.0.2.9:1",
+        WALL_MS,
+    )
     assert dialog.record().callees[-1] == leg
     assert dialog.state == DialogState.CONFIRMED_NA
     found = hands.other.match_dialog(in_dialog_request(b"BYE", 2, b"a", b"b99"))
@@ -837,7 +852,7 @@ def test_callee_route_set_contains_only_downstream_hops(hands):
     cases = routes, others, two % (longest, ours), two % (longest + b";", ours)
     for tag, each in zip((b"b", b"c", b"d", b"e"), cases, strict=True):
         dialog.on_answer(response(200, tag, routes=each), b"s:2", b"192.0.2.2:5060")
-    found = [leg.routes for leg in dialog.record().callees]
+    found = [leg.route_set for leg in dialog.record().callees]
     assert found == [b"<sip:p1;lr>, <sip:p2;lr>", b"", longest, b""], "nor what is too long"
 
 
@@ -847,7 +862,7 @@ def test_record_route_of_another_sipherd_is_not_mistaken_for_own(hands, text):
     text %= {b"did": dialog.did, b"other": b"x" * len(dialog.did)}
     theirs, ours = (b"<sip:p;lr%b;k=0123456789abcdef>" % t for t in (text, b";did=" + dialog.did))
     dialog.on_answer(response(200, routes=b"Record-Route: %b, %b\r\n" % (theirs, ours)), b"s", b"d")
-    assert dialog.record().callees[0].routes == theirs
+    assert dialog.record().callees[0].route_set == theirs
 
 
 @pytest.mark.parametrize("contact", [b"*", b"<nonsense", b"<sip:>", b"<sip:%b@h>" % (b"x" * 600)])
@@ -878,13 +893,16 @@ ROUTES = [b"<sip:p1;lr>", b"<sip:p2;lr>"]
 )
 def test_validate_checks_remote_target_and_route_set(hands, target, routes, found):
     dialog = hands.create()
-    assert validate(dialog, in_dialog_request(b"INFO", 2), TARGET, []) == Validity.NO_DIALOG
+    assert (
+        validate_in_dialog_request(dialog, in_dialog_request(b"INFO", 2), TARGET, [])
+        == Validity.NO_DIALOG
+    )
     ours = b"Record-Route: <sip:p2;lr>, <sip:p1;lr>, <sip:192.0.2.100;lr;did=%b;k=0>\r\n"
     dialog.on_answer(response(200, routes=ours % dialog.did), b"s:2", b"192.0.2.2:5060")
     request = in_dialog_request(b"INFO", 2)
     inside = hands.one.match_dialog(request)
     assert inside is not None
-    assert validate(inside, request, target, routes) == found
+    assert validate_in_dialog_request(inside, request, target, routes) == found
 
 
 @pytest.mark.parametrize(
@@ -903,14 +921,17 @@ def test_validate_requires_increasing_cseq_except_for_ack(hands, method, number,
     hands.one.match_dialog(earlier).on_in_dialog_request(earlier)
     request = in_dialog_request(method, number, *tags)
     target = TARGET if tags[0] == b"a" else b"sip:a@192.0.2.1"
-    assert validate(hands.one.match_dialog(request), request, target, []) == found
+    assert validate_in_dialog_request(hands.one.match_dialog(request), request, target, []) == found
 
 
 def test_validate_accepts_any_target_if_party_sent_no_contact(hands):
     dialog = hands.one.create(invite(contact=b"*"), b"s:1")
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     request = in_dialog_request(b"INFO", 1, b"b", b"a")
-    assert validate(hands.one.match_dialog(request), request, TARGET, []) == Validity.VALID
+    assert (
+        validate_in_dialog_request(hands.one.match_dialog(request), request, TARGET, [])
+        == Validity.VALID
+    )
 
 
 def test_dialog_variables_are_size_limited(hands):
@@ -931,7 +952,7 @@ def test_many_small_variables_keep_record_acceptable_to_peers(hands):
     assert dialog.set_variable(b"000", b"x" * (4_096 - 255 * 3))
     assert dialog.set_variable(b"000", b"x" * (4_096 - 256 * 3))
     assert not dialog.set_variable(b"255", b"")
-    assert is_plausible_record(dialog.payload)
+    assert is_valid_dialog_record(dialog.encoded_record)
 
 
 def test_oversized_rewritten_uri_is_not_stored(hands):
@@ -948,22 +969,26 @@ def test_dialogs_join_and_leave_profiles(hands):
     assert [one.join_profile(b"caller", b"alice", 3) for one in dialogs] == [True] * 3 + [False] * 2
     assert dialogs[0].join_profile(b"caller", b"alice", 1), "it is in it already"
     assert all(one.join_profile(b"all", b"", 0) for one in dialogs)
-    assert profiles.size(b"all", None, 0) == 5
-    assert profiles.size(b"caller", None, 0) == profiles.size(b"caller", b"alice", 0) == 3
-    assert profiles.values(b"caller", 0) == [(b"alice", 3)]
-    assert len(profiles.members(b"all", b"")) == 5
+    assert profiles.count_dialogs(b"all", None, 0) == 5
+    assert (
+        profiles.count_dialogs(b"caller", None, 0)
+        == profiles.count_dialogs(b"caller", b"alice", 0)
+        == 3
+    )
+    assert profiles.sizes_by_value(b"caller", 0) == [(b"alice", 3)]
+    assert len(profiles.local_dialog_ids(b"all", b"")) == 5
     hands.members.store_peer_count(b"caller\0bob", 2, 1, 4, 9, 0)  # on another node
     hands.members.store_peer_count(b"callers\0bob", 2, 1, 1, 9, 0)
-    assert profiles.size(b"caller", None, 0) == 7
-    assert profiles.values(b"caller", 0) == [(b"alice", 3), (b"bob", 4)]
+    assert profiles.count_dialogs(b"caller", None, 0) == 7
+    assert profiles.sizes_by_value(b"caller", 0) == [(b"alice", 3), (b"bob", 4)]
     hands.members.store_peer_count(b"caller\0bob", 2, 1, 0, 9, 0)
     assert dialogs[0].leave_profile(b"caller", b"alice")
     assert not dialogs[0].leave_profile(b"caller", b"alice")
-    assert is_plausible_record(dialogs[0].payload), "other nodes take it"
+    assert is_valid_dialog_record(dialogs[0].encoded_record), "other nodes take it"
     assert dialogs[1].end(DialogEvent.TIMEOUT, EndReason.LIFETIME_TIMEOUT, 0)
     assert not dialogs[1].join_profile(b"caller", b"bob", 0), "it has ended"
-    assert profiles.values(b"caller", 0) == [(b"alice", 1)]
-    assert profiles.size(b"all", None, 0) == 4
+    assert profiles.sizes_by_value(b"caller", 0) == [(b"alice", 1)]
+    assert profiles.count_dialogs(b"all", None, 0) == 4
     assert dialogs[2].profiles() == [(b"caller", b"alice"), (b"all", b"")]
 
 
@@ -974,7 +999,10 @@ def test_concurrent_profile_joins_cause_no_duplicates_and_stop_at_eight(hands, v
     elsewhere = hands.other.get_dialog(dialog.key)
     assert all(elsewhere.join_profile(*each, 0) for each in mine)
     assert dialog.join_profile(b"caller", value, 0) == is_in
-    assert (dialog.profiles(), hands.one.store.profiles.size(b"caller", None, 0)) == (mine, 8)
+    assert (dialog.profiles(), hands.one.store.profiles.count_dialogs(b"caller", None, 0)) == (
+        mine,
+        8,
+    )
 
 
 def test_invalid_profile_name_or_value_is_rejected(hands):
@@ -988,7 +1016,7 @@ def test_invalid_profile_name_or_value_is_rejected(hands):
         with pytest.raises(ProfileUnknown, match=why):
             dialog.join_profile(name, value, 0)
     with pytest.raises(ProfileUnknown):
-        hands.one.store.profiles.values(b"unknown", 0)
+        hands.one.store.profiles.sizes_by_value(b"unknown", 0)
     for value in (b"x" * 96, *(b"%d" % number for number in range(7))):
         assert dialog.join_profile(b"caller", value, 0)
     assert not dialog.join_profile(b"caller", b"one more", 0)
@@ -1012,17 +1040,17 @@ def test_locked_profile_rejects_joins_and_is_cleaned_up_by_sweep(hands):
     sweep, store = DialogSweep(hands.other), hands.other.store
     assert first.join_profile(b"all", b"", 0)
     assert first.join_profile(b"caller", b"alice", 0)
-    stripe_at = HEADER_BYTES + (members.hash_of(b"all\0") & 255) * CACHE_LINE_BYTES
+    stripe_at = HEADER_BYTES + (members.hash_group_key(b"all\0") & 255) * CACHE_LINE_BYTES
     members.arena.lock(stripe_at)
     assert (second.join_profile(b"all", b"", 5), second.profiles()) == (False, [])
     assert first.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     assert [members.member_count(key, 0) for key in (b"all\0", b"caller\0alice")] == [1, 0]
     store.set_time(WALL_MS + 5_000)
-    assert sweep.sweep_profiles() == 0
+    assert sweep.remove_stale_profile_members() == 0
     counted = ("lock_timeouts", "profile_refusals", "profiles_full", "dialog_commits_refused")
     assert [hands.count("sipherd:" + name) for name in counted] == [3, 0, 0, 0]
     members.arena.unlock(stripe_at)
-    assert sum(sweep.sweep_profiles() for _ in range(20)) == 1
+    assert sum(sweep.remove_stale_profile_members() for _ in range(20)) == 1
     assert members.member_count(b"all\0", 0) == 0
 
 
@@ -1054,7 +1082,7 @@ def test_expired_dialog_lifetime_is_counted(hands):
     dialog, store = hands.confirmed(), hands.other.store
     assert dialog.record().next_check_at == WALL_MS // 1_000 + 60
     store.set_time(WALL_MS + store.rules.default_timeout * 1_000)
-    assert DialogSweep(hands.other).sweep() == 1
+    assert DialogSweep(hands.other).process_due_dialogs() == 1
     assert dialog.end(DialogEvent.TIMEOUT, EndReason.LIFETIME_TIMEOUT, 0) is False
     found = hands.one.get_dialog(dialog.key)
     assert found.record().end_reason == EndReason.LIFETIME_TIMEOUT
@@ -1065,9 +1093,9 @@ def test_expired_dialog_lifetime_is_counted(hands):
 @pytest.mark.parametrize("plan", [b"", TransferState(b"calling").encode()])
 def test_sweep_leaves_timed_out_local_call_to_its_transfer_plan_if_any(hands, plan):
     call = hands.one.create(invite(), b"s:1", at.HAS_BRIDGE_STATE)
-    assert call.edit_record(lambda record: not setattr(record, "transfer", plan))
+    assert call.edit_record(lambda record: not setattr(record, "transfer_state", plan))
     hands.other.store.set_time(WALL_MS + 400_000)
-    assert DialogSweep(hands.other).sweep() == 1
+    assert DialogSweep(hands.other).process_due_dialogs() == 1
     assert hands.one.get_dialog(call.key).is_live == bool(plan)
 
 
@@ -1075,34 +1103,39 @@ def test_sweep_removes_profile_members_without_dialog(hands):
     kept, lost = hands.create(1), hands.create(2)
     for dialog in (kept, lost):
         assert dialog.join_profile(b"all", b"", 0)
-    hands.one.store.remove(lost.key, lost.stamp)  # its worker crashed before leaving the profile
+    # its worker crashed before leaving the profile
+    hands.one.store.remove_record(lost.key, lost.stamp)
     ended = hands.create(3)
     assert ended.on_failure(486)
-    hash32 = hands.table.hash_of(ended.key)
-    assert hands.members.join(b"all\0", did_of(ended.payload), hash32, 0, WALL_MS // 1_000)
+    hash32 = hands.table.hash_key(ended.key)
+    assert hands.members.join(
+        b"all\0", read_dialog_id(ended.encoded_record), hash32, 0, WALL_MS // 1_000
+    )
     assert hands.one.create(invite(3, cseq=2, branch=b"z9hG4bKnew"), b"s:1")  # the caller retries
     over = hands.create(4)
     assert over.on_failure(486)
-    place = did_of(over.payload), hands.table.hash_of(over.key)
+    place = read_dialog_id(over.encoded_record), hands.table.hash_key(over.key)
     assert hands.members.join(b"all\0", *place, 0, WALL_MS // 1_000)
     sweep = DialogSweep(hands.other)
-    assert sweep.sweep_profiles() == 0, "who has just joined is let be"
+    assert sweep.remove_stale_profile_members() == 0, "who has just joined is let be"
     hands.other.store.set_time(WALL_MS + 6_000)
-    assert sweep.sweep_profiles() == 3
-    assert hands.one.store.profiles.members(b"all", b"") == [did_of(kept.payload)]
+    assert sweep.remove_stale_profile_members() == 3
+    assert hands.one.store.profiles.local_dialog_ids(b"all", b"") == [
+        read_dialog_id(kept.encoded_record)
+    ]
     assert hands.count("sipherd:profile_members_swept") == 3
 
 
 def test_sweep_keeps_member_whose_dialog_shares_a_hash_bucket(hands):
     assert all(hands.create(number).join_profile(b"all", b"", 0) for number in range(90))
     hands.other.store.set_time(WALL_MS + 6_000)
-    assert DialogSweep(hands.other).sweep_profiles() == 0
+    assert DialogSweep(hands.other).remove_stale_profile_members() == 0
 
 
 def test_sweep_frees_member_slot_of_worker_that_crashed_during_join(hands):
     arena, first = hands.members.arena, hands.members.members_at
     arena.put_u32(first, 1 << 31 | 1)  # claimed for the first group
-    assert DialogSweep(hands.other).sweep_profiles() == 0
+    assert DialogSweep(hands.other).remove_stale_profile_members() == 0
     assert arena.u32(first) == 0
 
 
@@ -1111,10 +1144,10 @@ def test_corrupt_record_is_removed(hands):
     assert hands.one.get_dialog(b"x\0y") is None
     hands.table.commit(b"x\0z", 0, bytes([DialogState.DELETED]) * 9, 1, 0)
     assert DialogSweep(hands.one).sweep_tombstones(1 << 62) == 0
-    DialogSweep(hands.one).sweep()
+    DialogSweep(hands.one).process_due_dialogs()
     assert hands.table.count == 0
     assert hands.count("sipherd:corrupt_records") > 0
-    assert not hands.one.discard_corrupt(hands.create().key)
+    assert not hands.one.delete_record_if_corrupt(hands.create().key)
     assert hands.table.count == 1
 
 
@@ -1143,7 +1176,7 @@ def test_tombstone_version_exceeds_version_written_by_fast_clock(tmp_path):
     assert table.commit(dialog.key, dialog.stamp, encode(ahead), ahead.next_check_at, 0)
     assert hands.other.store.release_if_finished(dialog.key)
     left = hands.one.get_dialog(dialog.key)
-    assert is_dialog_tombstone(left.payload)
+    assert is_dialog_tombstone(left.encoded_record)
     assert left.record().version > ahead.version
     anew = hands.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1")
     assert anew.record().version > left.record().version
@@ -1183,16 +1216,16 @@ def test_unchanged_remote_target_is_recognised(line, is_it):
 
 def test_gauges_track_dialog_states(hands):
     dialogs = [hands.create(number) for number in range(20)]
-    assert hands.table.gauges() == (0, 0)
+    assert hands.table.count_early_and_active() == (0, 0)
     for number, dialog in enumerate(dialogs):
         dialog.on_provisional(response(180, number=number), b"s", b"d")
-    assert hands.table.gauges() == (20, 0)
+    assert hands.table.count_early_and_active() == (20, 0)
     for number, dialog in enumerate(dialogs[:15]):
         dialog.on_answer(response(200, number=number), b"s", b"d")
-    assert hands.table.gauges() == (5, 15)
+    assert hands.table.count_early_and_active() == (5, 15)
     for dialog in dialogs:
         dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    assert hands.table.gauges() == (0, 0)
+    assert hands.table.count_early_and_active() == (0, 0)
     assert hands.count("dialog:failed_dialogs") == 5
 
 
@@ -1235,7 +1268,12 @@ def test_every_end_reason_has_a_text():
 
 
 T0 = 1_700_000_000
-EVERY = DialogIntervals(options_ping=30, reinvite_ping=300, race_condition=5, delete_delay=7)
+EVERY = DialogTimerSettings(
+    options_ping_interval_s=30,
+    reinvite_ping_interval_s=300,
+    race_condition_timeout_s=5,
+    delete_delay=7,
+)
 
 
 def confirmed_record(flags: int = 0, lifetime: int = 3_600) -> DialogRecord:
@@ -1248,7 +1286,7 @@ def confirmed_record(flags: int = 0, lifetime: int = 3_600) -> DialogRecord:
 def test_each_callee_has_its_own_ack_timeout():
     """This also applies if the call was confirmed with a callee that has since hung up."""
     record, waits = confirmed_record(), DialogState.CONFIRMED_NA
-    record.callees = [Leg(b"%d" % s, state=waits, answered_ms=(T0 + s) * 1_000) for s in (0, 20)]
+    record.callees = [Leg(b"%d" % s, state=waits, answered_at_ms=(T0 + s) * 1_000) for s in (0, 20)]
     assert due_end_reason(record, T0 + 79, EVERY) == EndReason.NONE
     assert due_end_reason(record, T0 + 80, EVERY) == EndReason.SETUP_TIMEOUT
 
@@ -1256,14 +1294,14 @@ def test_each_callee_has_its_own_ack_timeout():
 def test_one_confirmed_callee_prevents_ack_timeout():
     record = confirmed_record()
     states = DialogState.CONFIRMED, DialogState.CONFIRMED_NA
-    record.callees = [Leg(b"%d" % s, state=s, answered_ms=T0 * 1_000) for s in states]
+    record.callees = [Leg(b"%d" % s, state=s, answered_at_ms=T0 * 1_000) for s in states]
     assert due_end_reason(record, T0 + 60, EVERY) == EndReason.NONE
 
 
 def test_bridged_end_of_dialog_is_not_pinged():
     """The transferor has left the call."""
     record = confirmed_record(at.PING_CALLER | at.PING_CALLEE)
-    record.bridge = Bridge(is_caller_vacant=1).encode()
+    record.bridge_state = Bridge(is_caller_vacant=1).encode()
     assert pings_due(record, T0 + 30, EVERY) == [DialogPing(False, "OPTIONS")]
 
 
@@ -1273,12 +1311,12 @@ def test_missing_session_refresh_ends_call():
     A party that has left the call need not refresh.
     """
     record, sides = confirmed_record(), (SessionTimer(600, T0, b"UPDATE"), SessionTimer(90, T0))
-    record.timers = encode_session_timers(dict(zip((True, False), sides, strict=True)))
+    record.session_timers = encode_session_timers(dict(zip((True, False), sides, strict=True)))
     record.next_check_at = next_check_time(record, T0, EVERY)
     assert (record.next_check_at, pings_due(record, record.next_check_at, EVERY)) == (T0 + 60, [])
     ends = [due_end_reason(record, T0 + seconds, EVERY) for seconds in (59, 60)]
     assert ends == [EndReason.NONE, EndReason.PING_TIMEOUT]
-    record.bridge = Bridge(b"to").encode()
+    record.bridge_state = Bridge(b"to").encode()
     record.next_check_at = next_check_time(record, T0, EVERY)
     assert (record.next_check_at, due_end_reason(record, record.next_check_at, EVERY)) == (
         T0 + 300,
@@ -1291,7 +1329,7 @@ def test_missing_session_refresh_ends_call():
 def test_options_ping_does_not_replace_session_refresh(method):
     """OPTIONS does not refresh a session (RFC 4028 §2), and both are often due together."""
     record = confirmed_record(at.PING_CALLER | at.PING_CALLEE)
-    record.timers = encode_session_timers({True: SessionTimer(600, T0, method.encode())})
+    record.session_timers = encode_session_timers({True: SessionTimer(600, T0, method.encode())})
     record.next_check_at = next_check_time(record, T0 + 270, EVERY)
     assert pings_due(record, T0 + 300, EVERY) == [
         DialogPing(True, method),
@@ -1312,12 +1350,15 @@ def test_options_ping_does_not_replace_session_refresh(method):
 )
 def test_next_due_time_of_parked_call(state, tag, until, more, due):
     record = replace(confirmed_record(), state=state, **more)
-    record.parked = ParkingState(tag, expires_at=T0 + until).encode() + encode_pairs(
+    record.parking_state = ParkingState(tag, expires_at=T0 + until).encode() + encode_pairs(
         [(b"later", b"x")]
     )
     assert next_check_time(record, T0, EVERY) == T0 + due
     if "transfer" not in more:
-        assert [is_parking_due(record, T0 + now) for now in (due - 1, due)] == [False, True]
+        assert [is_parked_call_check_due(record, T0 + now) for now in (due - 1, due)] == [
+            False,
+            True,
+        ]
 
 
 @pytest.mark.parametrize("state", [s for s in DialogState if s != DialogState.CONFIRMED_NA])
@@ -1369,13 +1410,15 @@ def test_unacknowledged_call_is_due_at_ack_timeout():
     record.state = DialogState.CONFIRMED_NA
     assert next_check_time(record, T0, EVERY) == T0 + 60
     record.callees = [Leg(b"a", state=DialogState.EARLY), Leg(b"b", state=DialogState.CONFIRMED_NA)]
-    presume_ack(record)
+    confirm_without_ack(record)
     assert [leg.state for leg in record.callees] == [DialogState.EARLY, DialogState.CONFIRMED]
     assert next_check_time(record, T0, EVERY) == record.timeout_at
 
 
 def test_dialog_timers_use_configured_intervals(tmp_path):
-    hands = TrackerPair(tmp_path, intervals=DialogIntervals(options_ping=17, delete_delay=9))
+    hands = TrackerPair(
+        tmp_path, intervals=DialogTimerSettings(options_ping_interval_s=17, delete_delay=9)
+    )
     made = hands.one.create(invite(), b"s:1", at.PING_CALLER)
     made.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     found = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
@@ -1422,8 +1465,8 @@ def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
     """For a bridged leg of a transfer, the pending work is the next check by a worker."""
     record = DialogRecord(b"call\0tag", state=DialogState.DELETED, ended_ms=T0 * 1000)
     assert next_check_time(record, T0, EVERY) == T0 + 7
-    assert [may_be_removed(record, T0 + now, EVERY) for now in (6, 7)] == [False, True]
-    at_once = DialogIntervals(delete_delay=0)
+    assert [is_dialog_removable(record, T0 + now, EVERY) for now in (6, 7)] == [False, True]
+    at_once = DialogTimerSettings(delete_delay=0)
     for flag, due, patience in (
         (at.BYES_PENDING, 12, 40),
         (at.MEDIA, 12, 300),
@@ -1432,7 +1475,7 @@ def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
         record.flags = flag
         assert next_check_time(record, T0 + 9, at_once) == T0 + due
         seconds = (patience - 1, patience)
-        assert [may_be_removed(record, T0 + now, at_once) for now in seconds] == [False, True]
+        assert [is_dialog_removable(record, T0 + now, at_once) for now in seconds] == [False, True]
 
 
 def test_nearly_full_table_keeps_live_calls_and_newest_tombstones(tmp_path):
@@ -1457,14 +1500,17 @@ def test_nearly_full_table_keeps_live_calls_and_newest_tombstones(tmp_path):
 
 def test_only_gateway_channels_are_divided_between_nodes(hands):
     """An operator's profile with the same name as a built-in one keeps its declared behaviour."""
-    profiles = Profiles(hands.members, ("user",), ("parked",), uses_quotas=True)
-    keys = [profiles.key(*each) for each in ((b"user", b"a"), (b"parked", b""), (b"gateway", b"a"))]
+    profiles = DialogProfiles(hands.members, ("user",), ("parked",), uses_quotas=True)
+    keys = [
+        profiles.make_table_key(*each)
+        for each in ((b"user", b"a"), (b"parked", b""), (b"gateway", b"a"))
+    ]
     assert [profiles.add_member(key, bytes(16), 1, 5, 0) for key in keys] == [True, True, False]
 
 
 def test_profile_values_exclude_profile_with_longer_name(hands):
-    profiles = Profiles(hands.members, ("user", "users"), ())
+    profiles = DialogProfiles(hands.members, ("user", "users"), ())
     for name in (b"user", b"users"):
-        assert profiles.add_member(profiles.key(name, b"of " + name), bytes(16), 1, 0, 0)
-    assert profiles.values(b"user", 0) == [(b"of user", 1)]
-    assert profiles.size(b"user", None, 0) == 1
+        assert profiles.add_member(profiles.make_table_key(name, b"of " + name), bytes(16), 1, 0, 0)
+    assert profiles.sizes_by_value(b"user", 0) == [(b"of user", 1)]
+    assert profiles.count_dialogs(b"user", None, 0) == 1

@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from proxy.dialog.decoded import DialogRecord, encode
-from proxy.dialog.ended_call import call_history_event, log_answered_call, user_at_host
+from proxy.dialog.ended_call import add_answered_call_to_history, call_history_event, user_at_host
 from proxy.dialog.layout import ANONYMOUS_FROM
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import MAX_TEXT_BYTES, EventKind, History, HistoryEvent
@@ -28,20 +28,20 @@ CALL_IDS = st.sampled_from([b"c1@x", b"+C1", b"c" * 119, b"c" * 200, b"@"])
 @given(URIS, URIS, SOURCES, CALL_IDS, st.integers(0, 1 << 33))
 @example(b"sip:a@x", b"sip:b@x", b"192.0.2.1:1", b"c", -1)  # ended by a node whose clock is behind
 def test_fast_path_and_general_path_store_same_event(caller, callee, source, call_id, talked_ms):
-    record = DialogRecord(call_id + b"\0tag", created_ms=1_700_000_000_000, owner=7)
+    record = DialogRecord(call_id + b"\0tag", created_ms=1_700_000_000_000, owner_node=7)
     record.answered_ms = record.created_ms + 5_000
     record.ended_ms = record.answered_ms + talked_ms
     record.from_uri, record.to_uri, record.source, record.state = caller, callee, source, 5
     short, general = (History.create(None, MIN_FILE_BYTES) for _ in range(2))
-    body = log_answered_call(short.ring, record.key, encode(record), 7)
+    body = add_answered_call_to_history(short.ring, record.key, encode(record), 7)
     event = call_history_event(record)._replace(node=7)
     assert HistoryEvent.decode(body) == HistoryEvent.decode(event.encode())
     assert general.add(event)
-    assert log_answered_call(short.ring, record.key, encode(record), 7) == body, (
+    assert add_answered_call_to_history(short.ring, record.key, encode(record), 7) == body, (
         "after a death: once"
     )
     record.created_ms += 1  # another call with the same key
-    assert log_answered_call(short.ring, record.key, encode(record), 7) != body
+    assert add_answered_call_to_history(short.ring, record.key, encode(record), 7) != body
     assert general.add(call_history_event(record)._replace(node=7))
     for name in event.search_keys:
         assert short.search(name, 9) == general.search(name, 9)
@@ -50,8 +50,8 @@ def test_fast_path_and_general_path_store_same_event(caller, callee, source, cal
 def test_event_names_rejecting_party_unless_call_was_answered():
     record = DialogRecord(b"c\0t", created_ms=1_000, ended_ms=9_000, end_code=480)
     record.from_uri, record.to_uri, record.source = b"sip:a@x", b"sip:b@x", b"192.0.2.1:5060"
-    record.rejected_by, record.phrase, record.hidden_account = b"policy", b"No", b"c@x"
-    record.gateways, record.sent_number, record.transferred_by = b"one two", b"+49", b"t@x"
+    record.rejected_by, record.rejection_phrase, record.caller_account = b"policy", b"No", b"c@x"
+    record.gateways_tried, record.sent_number, record.transferred_by = b"one two", b"+49", b"t@x"
     texts = b"a@x", b"b@x", b"192.0.2.1:5060", b"c", b"policy", b"No", b"one two", b"+49"
     event = HistoryEvent(EventKind.CALL, 1_000, *texts, 480, account=b"c@x", transferred_by=b"t@x")
     assert call_history_event(record) == event

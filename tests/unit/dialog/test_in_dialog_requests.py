@@ -10,7 +10,7 @@ from proxy.dialog import layout
 from proxy.dialog.bridge import (
     ParkingState,
     from_and_to_values,
-    is_own_leg,
+    is_leg_answered_by_server,
     last_received_cseq,
     last_sent_cseq,
     rebase_cseq,
@@ -29,7 +29,7 @@ from proxy.dialog.local_requests import (
     routing_to_party,
 )
 from proxy.dialog.record import dialog_key
-from proxy.dialog.record_checks import is_plausible_record
+from proxy.dialog.record_checks import is_valid_dialog_record
 from proxy.errors import BadMessage
 from proxy.shm.named_values import encode_pairs
 from proxy.sip.header_ids import CONTACT, ROUTE
@@ -110,7 +110,7 @@ def test_contact_in_topology_hidden_call_identifies_other_party(to_caller, user,
 
 def test_loose_routing_keeps_remote_target_as_request_uri():
     routes = [b"<sip:p%d.example.net;lr>" % number for number in (1, 2, 3)]
-    record = call(routes=b", ".join(routes))
+    record = call(route_set=b", ".join(routes))
     assert routing_to_party(record.callees[0]).next_hop == b"sip:p1.example.net;lr"
     bye = made(record, False, "BYE")
     assert bye.request_uri == b"sip:bob@192.0.2.2"
@@ -118,7 +118,7 @@ def test_loose_routing_keeps_remote_target_as_request_uri():
 
 
 def test_strict_router_becomes_request_uri():
-    record = call(routes=b"<sip:p1.example.net>,<sip:p2.example.net;lr>", socket=b"s:2")
+    record = call(route_set=b"<sip:p1.example.net>,<sip:p2.example.net;lr>", socket=b"s:2")
     way = routing_to_party(record.callees[0])
     assert (way.next_hop, way.socket) == (b"sip:p1.example.net", b"s:2")
     bye = made(record, False, "BYE")
@@ -135,8 +135,8 @@ def test_party_without_contact_is_unreachable():
 def test_external_music_server_of_parked_call_is_an_ordinary_callee():
     record = call()
     for tag, is_ours in ((b"b-tag", True), (b"", False)):
-        record.parked = ParkingState(tag, b"71@x").encode()
-        assert is_own_leg(record, record.callees[0]) == is_ours
+        record.parking_state = ParkingState(tag, b"71@x").encode()
+        assert is_leg_answered_by_server(record, record.callees[0]) == is_ours
 
 
 def test_rfc2543_party_has_no_tag():
@@ -252,7 +252,7 @@ def test_cseq_increases_for_any_mix_of_forwarded_and_generated(seed):
 def test_cseq_generation_stops_at_maximum(to_caller):
     leg = Leg(cseq=0x7FFFFFFE, caller_cseq=0x7FFFFFFE)
     assert [allocate_cseq(leg, to_caller) for _ in range(2)] == [0x7FFFFFFF, 0]
-    assert is_plausible_record(encode(DialogRecord(KEY, callees=[leg]))), "other nodes take it"
+    assert is_valid_dialog_record(encode(DialogRecord(KEY, callees=[leg]))), "other nodes take it"
 
 
 @pytest.mark.parametrize("to_caller", [True, False])
@@ -279,7 +279,7 @@ def test_cseq_offset_continues_from_renumbered_invite():
 @pytest.mark.parametrize("to_caller", [False, True])
 @pytest.mark.parametrize(("last", "since"), [(9, 4), (4, 9)])
 def test_new_peer_continues_above_last_cseq_the_party_received(to_caller, last, since):
-    leg = Leg(caller_cseq=2, cseq=3, previous_shift=5, caller_previous_shift=5)
+    leg = Leg(caller_cseq=2, cseq=3, previous_cseq_offset=5, caller_previous_cseq_offset=5)
     assert (last_received_cseq(leg, True), last_received_cseq(leg, False)) == (2, 3)
     assert last_sent_cseq(leg, to_caller) == last_received_cseq(leg, not to_caller)
     rebase_cseq(leg, to_caller, last, since)

@@ -13,19 +13,19 @@ from hypothesis import strategies as st
 from proxy.dialog import layout
 from proxy.dialog.decoded import DialogRecord, Leg, RecordLayout, decode, encode, extension_field
 from proxy.dialog.record import (
+    copy_with_added_leg,
+    copy_with_dialog_string,
+    copy_with_leg_string,
+    dialog_gauge_weight,
     dialog_key,
-    dialog_string,
-    did_text,
-    find_leg,
-    gauge_units,
-    is_well_formed,
-    leg_string,
+    find_leg_offset,
+    format_dialog_id,
+    is_record_well_formed,
     new_dialog_record,
-    with_leg,
-    with_leg_string,
-    with_string,
+    read_dialog_string,
+    read_leg_string,
 )
-from proxy.dialog.record_checks import is_plausible_record
+from proxy.dialog.record_checks import is_valid_dialog_record
 from proxy.dialog.replica import DialogCodec, make_dialog_tombstone
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds
@@ -39,15 +39,15 @@ def full() -> DialogRecord:
         key=KEY,
         node=7,
         epoch=0x68E4F2A1,
-        did_number=2**40 + 5,
+        dialog_id_number=2**40 + 5,
         state=4,
         version=2**63 + 1,
-        owner=8,
+        owner_node=8,
         created_ms=1_700_000_000_001,
         answered_ms=1_700_000_000_002,
         ended_ms=3,
         timeout_at=4,
-        lifetime=5,
+        lifetime_s=5,
         next_check_at=6,
         flags=7,
         user_flags=8,
@@ -70,10 +70,10 @@ def full() -> DialogRecord:
 def test_record_round_trip():
     record = full()
     payload = encode(record)
-    assert is_well_formed(payload)
+    assert is_record_well_formed(payload)
     assert decode(KEY, payload) == record
     assert record.did == "7.68e4f2a1.10000000005"
-    assert did_text(payload) == record.did.encode()
+    assert format_dialog_id(payload) == record.did.encode()
     assert record.call_id == b"a84b4c76e66710@pc33.example.com"
     assert record.end_reason_text == "Upstream BYE"
 
@@ -84,8 +84,8 @@ def test_dialog_id_text_is_same_from_payload_and_record(counter, epoch, node):
     """A counter with the highest bit set is an OpenSIPS `dlg_id`."""
     edges = 0x8000_0010_0000_0010, 0x8000_000F_0000_000F
     for number in (counter & ~(1 << 63), counter | 1 << 63, *edges):
-        record = DialogRecord(KEY, node=node, epoch=epoch, did_number=number, state=1)
-        assert did_text(encode(record)) == record.did.encode()
+        record = DialogRecord(KEY, node=node, epoch=epoch, dialog_id_number=number, state=1)
+        assert format_dialog_id(encode(record)) == record.did.encode()
 
 
 def test_new_payload_equals_encoded_record():
@@ -96,13 +96,13 @@ def test_new_payload_equals_encoded_record():
     payload = new_dialog_record(bytes(range(14)) + b"\0\0", *wide, *narrow, strings)
     record = decode(KEY, payload)
     assert encode(record) == payload
-    assert (record.state, record.version, record.owner, record.created_ms) == (1, *wide)
+    assert (record.state, record.version, record.owner_node, record.created_ms) == (1, *wide)
     assert [
         record.next_check_at,
-        record.lifetime,
+        record.lifetime_s,
         record.flags,
         record.invite_cseq,
-        record.branch,
+        record.invite_branch_hash,
     ] == narrow
     assert record.caller.contact == b"sip:a@h"
 
@@ -111,45 +111,47 @@ def test_legs_are_added_and_found():
     payload = new_dialog_record(
         bytes(16), 1, 1, 1, 1, 1, 0, 1, 0, (b"from", b"to", b"", b"", b"", b"", b"", b"")
     )
-    assert find_leg(payload, b"") == -1
+    assert find_leg_offset(payload, b"") == -1
     for number in range(5):
-        payload = with_leg(
+        payload = copy_with_added_leg(
             payload, 2, number, number, b"tag%d" % number, b"c", b"", b"s", b"d", b""
         )
-        assert is_well_formed(payload)
+        assert is_record_well_formed(payload)
     for number in range(5):
-        at = find_leg(payload, b"tag%d" % number)
+        at = find_leg_offset(payload, b"tag%d" % number)
         assert at == layout.HEADER_BYTES + number * layout.LEG_BYTES
-        assert leg_string(payload, at, layout.LEG_TAG) == b"tag%d" % number
-    assert find_leg(payload, b"tag") == find_leg(payload, b"tag55") == -1
-    assert dialog_string(payload, layout.TO_URI) == b"to"
+        assert read_leg_string(payload, at, layout.LEG_TAG) == b"tag%d" % number
+    assert find_leg_offset(payload, b"tag") == find_leg_offset(payload, b"tag55") == -1
+    assert read_dialog_string(payload, layout.TO_URI) == b"to"
 
 
 def test_record_may_exceed_64_kib():
     """16 callees with SDP exceed 64 KiB. Likewise, a CSeq may exceed 16 bits."""
     record = full()
-    record.callees = [Leg(b"t%d" % n, routes=b"r" * 999, sdp=b"s" * 4_096) for n in range(15)]
-    payload = with_leg(encode(record), 2, 2**31 - 1, 2**40, b"last", b"c", b"", b"s", b"d", b"")
-    last = Leg(b"last", b"c", b"", b"s", 2, caller_cseq=2**31 - 1, answered_ms=2**40)
+    record.callees = [Leg(b"t%d" % n, route_set=b"r" * 999, sdp=b"s" * 4_096) for n in range(15)]
+    payload = copy_with_added_leg(
+        encode(record), 2, 2**31 - 1, 2**40, b"last", b"c", b"", b"s", b"d", b""
+    )
+    last = Leg(b"last", b"c", b"", b"s", 2, caller_cseq=2**31 - 1, answered_at_ms=2**40)
     last.destination = b"d"
     record.callees.append(last)
     assert payload == encode(record)
-    leg = find_leg(payload, b"last")
+    leg = find_leg_offset(payload, b"last")
     assert leg == layout.HEADER_BYTES + 15 * layout.LEG_BYTES
     record.to_uri, last.contact = b"sip:x", b"sip:y"
-    payload = with_string(payload, layout.TO_URI, b"sip:x")
-    payload = with_leg_string(payload, leg, layout.LEG_CONTACT, b"sip:y")
+    payload = copy_with_dialog_string(payload, layout.TO_URI, b"sip:x")
+    payload = copy_with_leg_string(payload, leg, layout.LEG_CONTACT, b"sip:y")
     assert (payload, decode(KEY, payload)) == (encode(record), record)
-    assert is_plausible_record(payload)
+    assert is_valid_dialog_record(payload)
     last.contact = b"sip:\n"
-    assert not is_plausible_record(encode(record))
+    assert not is_valid_dialog_record(encode(record))
     beyond = bytearray(payload)
     beyond[leg + layout.LEG_AT_STRINGS + 2] += 1
-    assert not is_well_formed(bytes(beyond))
+    assert not is_record_well_formed(bytes(beyond))
     assert DialogCodec().is_valid_body(
         bytes(make_dialog_tombstone(encode(replace(record, state=5))))
     )
-    assert is_well_formed(
+    assert is_record_well_formed(
         new_dialog_record(bytes(16), 1, 1, 1, 1, 1, 0, 1, 0, (b"x" * 40_000,) * 2)
     )
 
@@ -170,14 +172,14 @@ def test_any_string_field_can_be_replaced_in_payload():
         payload = encode(record)
         if record.callees and draw.random() < 0.6:
             which = draw.randrange(len(record.callees))
-            field, name = draw.choice(((1, "contact"), (2, "routes"), (3, "socket")))
-            payload = with_leg_string(
+            field, name = draw.choice(((1, "contact"), (2, "route_set"), (3, "socket")))
+            payload = copy_with_leg_string(
                 payload, layout.HEADER_BYTES + which * layout.LEG_BYTES, field, value
             )
             setattr(record.callees[which], name, value)
         else:
             field, name = draw.choice(((0, "from_uri"), (1, "to_uri"), (5, "sharing_tag")))
-            payload = with_string(payload, field, value)
+            payload = copy_with_dialog_string(payload, field, value)
             setattr(record, name, value)
         assert decode(KEY, payload) == record
 
@@ -191,23 +193,27 @@ class NextLeg(Leg):
 
 def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
     form = RecordLayout(NextLeg, layout.LEG_STRING_COUNT)
-    texts = form.write(bytearray(layout.LEG_BYTES), NextLeg(b"bob", colour=b"red"))
+    texts = form.encode_fields(bytearray(layout.LEG_BYTES), NextLeg(b"bob", colour=b"red"))
     record = full()
     record.callees = [Leg(b"bob", unknown=decode_pairs(texts[-1]))]
     record.unknown = [(b"weather", b"\r\n" * 3_000), (b"wind", b"")]
-    payload = with_leg(encode(record), 2, 1, 1, b"carol", b"c", b"", b"s", b"d", b"")
-    payload = with_string(with_string(payload, layout.TO_URI, b"x" * 99), layout.SDP, b"")
-    assert is_plausible_record(payload)
+    payload = copy_with_added_leg(encode(record), 2, 1, 1, b"carol", b"c", b"", b"s", b"d", b"")
+    payload = copy_with_dialog_string(
+        copy_with_dialog_string(payload, layout.TO_URI, b"x" * 99), layout.SDP, b""
+    )
+    assert is_valid_dialog_record(payload)
     found = decode(KEY, payload)
     assert found.unknown == record.unknown
     assert [leg.unknown for leg in found.callees] == [[(b"colour", b"red")], []]
     assert decode(KEY, encode(found)) == found
-    read = form.read(
-        bytes(layout.LEG_BYTES), lambda at: leg_string(payload, layout.HEADER_BYTES, at)
+    read = form.decode_fields(
+        bytes(layout.LEG_BYTES), lambda at: read_leg_string(payload, layout.HEADER_BYTES, at)
     )
     assert NextLeg(**read).colour == b"red"
     for each in (payload, encode(DialogRecord(KEY))):
-        assert not is_plausible_record(with_string(each, layout.EXTENSIONS, b"no list"))
+        assert not is_valid_dialog_record(
+            copy_with_dialog_string(each, layout.EXTENSIONS, b"no list")
+        )
 
 
 def test_tombstone_written_by_0_1_0_is_read_as_ended():
@@ -217,16 +223,16 @@ def test_tombstone_written_by_0_1_0_is_read_as_ended():
     left[layout.AT_LENGTHS + 2 * layout.EXTENSIONS] = 11  # that version does not know this length
     assert DialogCodec().is_valid_body(bytes(left))
     assert decode(KEY, bytes(left)).unknown == []
-    assert dialog_string(bytes(left), layout.EXTENSIONS) == b""
+    assert read_dialog_string(bytes(left), layout.EXTENSIONS) == b""
 
 
 def test_corruption_is_detected():
     payload = encode(full())
     for size in range(len(payload)):
-        assert not is_well_formed(payload[:size])
+        assert not is_record_well_formed(payload[:size])
     for where in (layout.AT_STATE, layout.HEADER_BYTES + layout.LEG_BYTES + layout.LEG_STATE):
         states = [payload[:where] + bytes([state]) + payload[where + 1 :] for state in range(7)]
-        assert [*map(is_well_formed, states)] == [False, *[True] * 5, False]
+        assert [*map(is_record_well_formed, states)] == [False, *[True] * 5, False]
     draw = random.Random(4)
     for _ in range(3000):
         bad = bytearray(payload)
@@ -242,25 +248,27 @@ def test_corruption_is_detected():
 def test_legs_with_overlapping_strings_are_rejected():
     """Changing one leg's strings would corrupt those of the other leg."""
     payload = bytearray(encode(DialogRecord(KEY, callees=[Leg(b"a", state=2)] * 2)))
-    assert is_plausible_record(bytes(payload))
+    assert is_valid_dialog_record(bytes(payload))
     payload[layout.HEADER_BYTES + layout.LEG_AT_STRINGS] += 1
-    assert not is_plausible_record(bytes(payload))
+    assert not is_valid_dialog_record(bytes(payload))
 
 
 def test_oversized_fields_are_rejected():
     payload, long = encode(full()), b"x" * 0x10000
     for field in (layout.FROM_URI, layout.TO_URI):
-        grown = with_string(payload, field, long[1:])
-        assert (dialog_string(grown, field), decode(KEY, grown).callees) == (
+        grown = copy_with_dialog_string(payload, field, long[1:])
+        assert (read_dialog_string(grown, field), decode(KEY, grown).callees) == (
             long[1:],
             full().callees,
         )
         with pytest.raises(CorruptRecord, match="longer than 65535"):
-            with_string(payload, field, long)
+            copy_with_dialog_string(payload, field, long)
     assert decode(KEY, encode(DialogRecord(KEY, to_uri=long[1:]))).to_uri == long[1:]
-    assert is_well_formed(with_leg(payload, 2, 1, 1, b"tag", b"", long[1:], b"", b"", b""))
+    assert is_record_well_formed(
+        copy_with_added_leg(payload, 2, 1, 1, b"tag", b"", long[1:], b"", b"", b"")
+    )
     with pytest.raises(CorruptRecord, match="longer than 65535"):
-        with_leg(payload, 2, 1, 1, b"tag", b"", long, b"", b"", b"")
+        copy_with_added_leg(payload, 2, 1, 1, b"tag", b"", long, b"", b"", b"")
     for name, value in (("from_uri", long), ("profiles", [(b"p", b"%d" % n) for n in range(256)])):
         record = full()
         setattr(record, name, value)
@@ -293,8 +301,8 @@ def test_peers_accept_record_with_maximum_length_names():
         ((b"", value + b"v"), 0),
     ):
         record.profiles = [profile]
-        assert is_plausible_record(encode(record)) == is_taken
+        assert is_valid_dialog_record(encode(record)) == is_taken
 
 
 def test_gauge_units_per_dialog_state():
-    assert [gauge_units(state) for state in range(1, 6)] == [0, 1, 1 << 16, 1 << 16, 0]
+    assert [dialog_gauge_weight(state) for state in range(1, 6)] == [0, 1, 1 << 16, 1 << 16, 0]

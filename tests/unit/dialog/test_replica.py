@@ -11,22 +11,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.cluster.store import ReplicationHorizon
+from proxy.cluster.store import ExpiryCutoffs
 from proxy.dialog import layout as at
-from proxy.dialog.deadlines import DialogIntervals
+from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.profiles import Profiles
-from proxy.dialog.record_checks import is_plausible, is_plausible_key
+from proxy.dialog.profiles import DialogProfiles
+from proxy.dialog.record_checks import is_valid_dialog_entry, is_valid_dialog_key
 from proxy.dialog.replica import DialogCodec, is_dialog_tombstone, make_dialog_tombstone
-from proxy.dialog.rules import DialogRules
+from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
-from proxy.dialog.store import DialogStore, is_abandoned
+from proxy.dialog.store import DialogStore, is_dialog_long_overdue
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits import bounds
 from proxy.limits import counters as ids
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
@@ -47,10 +47,10 @@ def record(**more: Any) -> DialogRecord:
         KEY,
         node=1,
         epoch=7,
-        did_number=3,
+        dialog_id_number=3,
         state=DialogState.CONFIRMED,
         version=9 << 16,
-        owner=1,
+        owner_node=1,
         created_ms=CREATED,
         answered_ms=CREATED + 5_000,
         invite_cseq=3,
@@ -80,9 +80,9 @@ def record_of(
 ) -> bytes:
     made = body(
         version=version,
-        owner=owner,
+        owner_node=owner,
         created_ms=CREATED + created,
-        did_number=counter,
+        dialog_id_number=counter,
         answered_ms=CREATED + 9 if answered else 0,
         state=DialogState.DELETED if end else DialogState.CONFIRMED,
         flags=at.CDR_STARTED if end > 1 else 0,
@@ -134,7 +134,7 @@ def test_different_records_have_different_stamps(a, b):
     ("winner", "loser"),
     [
         (body(version=2), body(version=1)),
-        (body(owner=2), body(owner=1)),
+        (body(owner_node=2), body(owner_node=1)),
         (ended(version=2), body(version=1)),
         # a node partitioned during ringing gave up the call after another node saw it answered
         (body(version=1), ended(version=2, answered_ms=0)),
@@ -145,8 +145,8 @@ def test_different_records_have_different_stamps(a, b):
         (body(version=1, created_ms=CREATED + 1), bytes(make_dialog_tombstone(ended(version=2)))),
         # in the same millisecond, on two nodes
         (body(version=1, node=2, answered_ms=0), body(version=2)),
-        (body(version=1, did_number=4, answered_ms=0), body(version=2)),
-        (body(did_number=4), ended(callees=[Leg(b"to", state=5, flags=at.LEG_HAS_BYE)])),
+        (body(version=1, dialog_id_number=4, answered_ms=0), body(version=2)),
+        (body(dialog_id_number=4), ended(callees=[Leg(b"to", state=5, flags=at.LEG_HAS_BYE)])),
     ],
 )
 def test_merge_prefers_more_advanced_record(winner, loser):
@@ -158,7 +158,7 @@ ANSWERED, HUNG_UP = CREATED + 5_000, CREATED + 7_000
 
 
 def talking(state: DialogState = DialogState.CONFIRMED, **more: Any) -> Leg:
-    return Leg(b"to", b"sip:b@192.0.2.2", state=state, answered_ms=ANSWERED, **more)
+    return Leg(b"to", b"sip:b@192.0.2.2", state=state, answered_at_ms=ANSWERED, **more)
 
 
 def gone(flags: int = at.LEG_HAS_BYE, ended_ms: int = HUNG_UP) -> Leg:
@@ -170,7 +170,7 @@ def gone(flags: int = at.LEG_HAS_BYE, ended_ms: int = HUNG_UP) -> Leg:
 def test_call_end_survives_merge_with_higher_version(flags):
     ringing = Leg(b"x", state=DialogState.EARLY)
     live = body(version=9, callees=[ringing, talking()], user_flags=7)
-    over = ended(version=2, owner=2, callees=[gone(flags)])
+    over = ended(version=2, owner_node=2, callees=[gone(flags)])
     both = FORM.merge(live, over)
     assert both == FORM.merge(over, live)
     assert FORM.is_valid_body(both)
@@ -191,7 +191,7 @@ def test_merged_call_ends_with_its_last_callee(late):
     ends[late] += 2_000
     live = body(version=9, callees=[talking(), replace(talking(), tag=b"x")])
     legs = [gone(ended_ms=ends[0]), replace(gone(ended_ms=ends[1]), tag=b"x")]
-    found = decode(KEY, FORM.merge(live, body(version=2, owner=2, callees=legs)))
+    found = decode(KEY, FORM.merge(live, body(version=2, owner_node=2, callees=legs)))
     assert (found.state, found.ended_ms) == (DialogState.DELETED, HUNG_UP + 2_000)
 
 
@@ -200,8 +200,8 @@ CALLEES = st.builds(
         tag,
         state=state,
         flags=flags,
-        answered_ms=CREATED + answered if answered or state in (3, 4) else 0,
-        ended_ms=CREATED + answered + ended if state == DialogState.DELETED else 0,
+        answered_at_ms=CREATED + answered if answered or state in (3, 4) else 0,
+        ended_at_ms=CREATED + answered + ended if state == DialogState.DELETED else 0,
     ),
     st.sampled_from([b"one", b"two"]),
     st.integers(2, 5),
@@ -213,11 +213,11 @@ CALLEES = st.builds(
 
 def call_of(version: int, owner: int, callees: list[Leg]) -> bytes:
     states = [leg.state for leg in callees if leg.is_confirmed]
-    answered = min((leg.answered_ms for leg in callees if leg.answered_ms), default=0)
+    answered = min((leg.answered_at_ms for leg in callees if leg.answered_at_ms), default=0)
     state = max(states, default=DialogState.DELETED if answered else DialogState.EARLY)
     return body(
         version=version,
-        owner=owner,
+        owner_node=owner,
         state=state,
         answered_ms=answered,
         callees=callees,
@@ -238,9 +238,9 @@ def test_same_invite_on_two_anycast_nodes_gets_same_dialog_id(tmp_path):
     nodes.table.set_hash_size(4_096)
     dialogs = []
     for tracker in (nodes.one, nodes.two):
-        tracker.store.rules = DialogRules(node=tracker.store.rules.node, anycast=True)
+        tracker.store.rules = DialogTrackingSettings(node=tracker.store.rules.node, anycast=True)
         made = tracker.create(invite(), b"s:1")
-        dialogs.append((made.did, made.payload))
+        dialogs.append((made.did, made.encoded_record))
         nodes.table.commit(made.key, made.stamp, None, 0, 0)  # not yet replicated to the other node
     (did, first), (same, later) = dialogs
     assert did == same
@@ -293,7 +293,9 @@ def test_bye_that_overtakes_2xx_survives_merge(known):
 @pytest.mark.parametrize("others", [15, 16])
 def test_leg_known_only_to_losing_record_is_merged_up_to_leg_limit(others):
     ways = b"sip:b@h", b"<sip:p;lr>", OURS
-    leg = Leg(b"to", *ways, DialogState.EARLY, at.LEG_HAS_BYE, destination=b"d:1", reached=b"r:1")
+    leg = Leg(
+        b"to", *ways, DialogState.EARLY, at.LEG_HAS_BYE, destination=b"d:1", real_address=b"r:1"
+    )
     ringing = [Leg(b"%d" % number, state=DialogState.EARLY) for number in range(others)]
     early = partial(body, state=DialogState.EARLY, answered_ms=0)
     both = FORM.merge(early(version=9, callees=ringing), early(version=2, callees=[leg]))
@@ -301,16 +303,16 @@ def test_leg_known_only_to_losing_record_is_merged_up_to_leg_limit(others):
 
 
 def test_bye_wins_regardless_of_answer_time_on_other_node():
-    live = body(version=9, callees=[replace(talking(), answered_ms=ANSWERED + 1)])
+    live = body(version=9, callees=[replace(talking(), answered_at_ms=ANSWERED + 1)])
     both = FORM.merge(live, ended(version=2, callees=[gone()]))
     assert decode(KEY, both).state == DialogState.DELETED
 
 
 def test_2xx_after_end_of_call_survives_merge():
-    back = replace(talking(), answered_ms=HUNG_UP + 1)
+    back = replace(talking(), answered_at_ms=HUNG_UP + 1)
     live = body(version=9, callees=[back])
     assert FORM.merge(live, ended(version=2, callees=[gone(0)])) is live
-    other = Leg(b"y", state=DialogState.CONFIRMED, answered_ms=HUNG_UP + 1)
+    other = Leg(b"y", state=DialogState.CONFIRMED, answered_at_ms=HUNG_UP + 1)
     live = body(version=9, callees=[gone(), other])
     assert FORM.merge(live, ended(version=2, callees=[gone()])) is live
 
@@ -320,7 +322,7 @@ def test_codec_reports_record_version():
 
 
 def test_tombstone_keeps_only_identity_and_end_of_call():
-    full = ended(flags=at.RACE, branch=77)
+    full = ended(flags=at.RACE, invite_branch_hash=77)
     grave = bytes(make_dialog_tombstone(full))
     assert len(grave) == at.HEADER_BYTES
     assert FORM.is_valid_body(grave)
@@ -328,7 +330,7 @@ def test_tombstone_keeps_only_identity_and_end_of_call():
     assert not is_dialog_tombstone(full)
     left, was = decode(KEY, grave), decode(KEY, full)
     assert (left.did, left.version, left.created_ms) == (was.did, was.version, was.created_ms)
-    assert (left.answered_ms, left.end_reason, left.branch) == (was.answered_ms, 1, 77)
+    assert (left.answered_ms, left.end_reason, left.invite_branch_hash) == (was.answered_ms, 1, 77)
     assert left.flags == at.RACE | at.CDR_STARTED | at.CDR_WRITTEN
     assert (left.profiles, left.callees, left.from_uri) == ([], [], b"")
     assert left.next_check_at == at.NEVER
@@ -339,12 +341,14 @@ def test_tombstone_keeps_only_identity_and_end_of_call():
 def test_tombstone_is_pruned_once_all_nodes_have_it():
     grave = bytes(make_dialog_tombstone(ended(version=7)))
     for before, stays in ((7, True), (8, False)):
-        assert (FORM.prune(grave, 1, 10**9, 0, before) is grave) == stays
+        assert (FORM.remove_expired_parts(grave, 1, 10**9, 0, before) is grave) == stays
         assert (
-            merge_peer_record(FORM, None, grave, ReplicationHorizon(1, 0, 0, before)) is grave
+            merge_peer_record(FORM, None, grave, ExpiryCutoffs(1, 0, 0, before)) is grave
         ) == stays
     for other in (body(version=7), ended(version=7), ended(version=7, flags=at.CDR_STARTED)):
-        assert FORM.prune(other, 1, 10**9, 0, 8) is other, "somebody has to write its record"
+        assert FORM.remove_expired_parts(other, 1, 10**9, 0, 8) is other, (
+            "somebody has to write its record"
+        )
 
 
 def spoilt(where: int, value: int) -> bytes:
@@ -364,7 +368,7 @@ def leg_with(**more: Any) -> bytes:
         bytes(at.HEADER_BYTES),
         body()[:-1],
         body(version=0),
-        body(owner=0),
+        body(owner_node=0),
         body(node=0),
         body(created_ms=2**64 - 1),
         body(answered_ms=2**63),
@@ -385,13 +389,13 @@ def leg_with(**more: Any) -> bytes:
         spoilt(at.HEADER_BYTES + at.LEG_LENGTHS + 2 * at.LEG_EXTENSIONS, 9_999),
         # overlaps the strings of other fields
         spoilt(at.HEADER_BYTES + at.LEG_BYTES + at.LEG_AT_STRINGS, 0),
-        leg_with(routes=b"<sip:p;lr>\nRoute: <sip:q>"),
+        leg_with(route_set=b"<sip:p;lr>\nRoute: <sip:q>"),
         leg_with(tag=b"t" * (bounds.TAG_BYTES + 1)),
         leg_with(destination=b"\x7f"),
         leg_with(generated_cseq=2**32 - 1),
         leg_with(cseq=2**32 - 1),
-        leg_with(caller_shift_base_cseq=2**32 - 1),
-        leg_with(ended_ms=2**62),
+        leg_with(caller_offset_base_cseq=2**32 - 1),
+        leg_with(ended_at_ms=2**62),
         leg_with(end_reason=99),
         body(flags=at.CDR_WRITTEN | at.CDR_STARTED),
         body(flags=at.CDR_STARTED),
@@ -412,7 +416,7 @@ def test_record_with_maximum_values_is_accepted():
         "sdp": b"\r\n" + b"v" * 4_094,
     }
     numbers = dict.fromkeys(
-        ("cseq", "caller_cseq", "generated_cseq", "caller_previous_shift"), 2**31 - 1
+        ("cseq", "caller_cseq", "generated_cseq", "caller_previous_cseq_offset"), 2**31 - 1
     )
     times = {"answered_ms": last, "ended_ms": last, "end_reason": max(EndReason)}
     leg = Leg(b"t" * 255, state=DialogState.DELETED, destination=b"d" * 64, **sides, **numbers)
@@ -428,7 +432,9 @@ def test_record_with_maximum_values_is_accepted():
         callees=[replace(leg, **times)] * 16,
     )
     assert FORM.is_valid_body(most)
-    assert not is_abandoned(body(timeout_at=0), 2**31), "what has no end is never late for it"
+    assert not is_dialog_long_overdue(body(timeout_at=0), 2**31), (
+        "what has no end is never late for it"
+    )
 
 
 def test_unterminated_lists_are_rejected():
@@ -454,13 +460,13 @@ def test_leg_overlapping_extension_fields_of_another_is_rejected():
 
 def test_key_requires_call_id_and_tag():
     for key in (b"call\0from", b"call\0from\x001.2.3", b"c" * 255 + b"\0t"):
-        assert is_plausible_key(key)
-        assert is_plausible(key, body())
-        assert not is_plausible(key, b"")
+        assert is_valid_dialog_key(key)
+        assert is_valid_dialog_entry(key, body())
+        assert not is_valid_dialog_entry(key, b"")
     wrong = b"", b"call", b"call\0", b"\0tag", b"a\0b\0c\0d", b"a\r\nb\0c", b"c" * 256 + b"\0t"
     for key in wrong:
-        assert not is_plausible_key(key)
-        assert not is_plausible(key, body())
+        assert not is_valid_dialog_key(key)
+        assert not is_valid_dialog_entry(key, body())
 
 
 @given(st.integers(0, len(body()) - 4), st.integers(0, 2**32 - 1))
@@ -490,14 +496,14 @@ class TwoNodes:
         self.table.begin_id_epoch(WALL_MS // 1000)
         self.members = ProfileTable.create(None, 100, 1_000)
         self.slots = ProcessTable.create(None, 2, ids.COUNT)
-        self.pages = [ClusterPage.create(None, node, ("vip",)) for node in (1, 2)]
+        self.pages = [SharedClusterState.create(None, node, ("vip",)) for node in (1, 2)]
         self.one, self.two = (self.tracker(page, tag) for page in self.pages)
 
-    def tracker(self, page: ClusterPage, tag: str) -> DialogTracker:
-        rules = DialogRules(
-            node=page.node, tag=tag.encode(), intervals=DialogIntervals(delete_delay=5)
+    def tracker(self, page: SharedClusterState, tag: str) -> DialogTracker:
+        rules = DialogTrackingSettings(
+            node=page.node, tag=tag.encode(), intervals=DialogTimerSettings(delete_delay=5)
         )
-        profiles = Profiles(self.members, (), ())
+        profiles = DialogProfiles(self.members, (), ())
         counters = self.slots.counters(page.node - 1)
         store = DialogStore(self.table, profiles, rules, HybridClock(), counters, page)
         store.set_time(WALL_MS)
@@ -515,7 +521,7 @@ class TwoNodes:
         """
         tracker = self.one if node == 1 else self.two
         tracker.store.set_time(WALL_MS + after_s * 1000)
-        DialogSweep(tracker).sweep()
+        DialogSweep(tracker).process_due_dialogs()
         rows, _ = self.table.scan(0, 10)
         return rows[0][1][2] if rows else 0
 
@@ -534,19 +540,19 @@ def test_standalone_node_is_responsible_for_all_calls(tmp_path):
     nodes = TwoNodes(tmp_path)
     store = nodes.one.store
     alone = DialogStore(
-        store.table, store.profiles, DialogRules(node=9), HybridClock(), store.counters
+        store.table, store.profiles, DialogTrackingSettings(node=9), HybridClock(), store.counters
     )
-    assert alone.is_responsible_for(nodes.call().payload)
-    assert alone.is_responsible_for(nodes.call(b"vip").payload)
+    assert alone.is_responsible_for(nodes.call().encoded_record)
+    assert alone.is_responsible_for(nodes.call(b"vip").encoded_record)
 
 
 def test_last_writer_is_responsible_for_untagged_call(untagged):
     call, stores = untagged.call(), (untagged.one.store, untagged.two.store)
-    assert [store.is_responsible_for(call.payload) for store in stores] == [True, False]
+    assert [store.is_responsible_for(call.encoded_record) for store in stores] == [True, False]
     assert untagged.sweep(2, LIFETIME + 1) == DialogState.CONFIRMED_NA
     other = untagged.two.get_dialog(call.key)
     assert other.set_variable(b"account", b"17")
-    assert [store.is_responsible_for(other.payload) for store in stores] == [False, True]
+    assert [store.is_responsible_for(other.encoded_record) for store in stores] == [False, True]
     assert untagged.sweep(1, LIFETIME + 1) == DialogState.CONFIRMED_NA
     assert untagged.sweep(2, LIFETIME + 1) == DialogState.DELETED
 
@@ -555,47 +561,47 @@ def test_profile_with_only_remote_counts_expires(untagged):
     untagged.members.store_peer_count(b"all\0", 2, 1, 4, WALL_MS // 1_000 + 9, WALL_MS // 1_000)
     for seconds in (8, 9):
         untagged.one.store.set_time(WALL_MS + seconds * 1_000)
-        DialogSweep(untagged.one).sweep_profiles()
+        DialogSweep(untagged.one).remove_stale_profile_members()
         assert untagged.members.has_group(b"all\0") == (seconds == 8)
 
 
 def test_anycast_call_is_handled_by_its_creator_unless_overdue(untagged):
     stores = untagged.one.store, untagged.two.store
     for store in stores:
-        store.rules = DialogRules(node=store.rules.node, anycast=True)
+        store.rules = DialogTrackingSettings(node=store.rules.node, anycast=True)
     call = untagged.two.get_dialog(untagged.call().key)
-    call.leg = at.HEADER_BYTES
+    call.callee_leg_offset = at.HEADER_BYTES
     assert call.on_bye_response(2, 200)  # on node 2; node 1 may have seen the same BYE
-    assert [store.is_responsible_for(call.payload) for store in stores] == [True, False]
+    assert [store.is_responsible_for(call.encoded_record) for store in stores] == [True, False]
     for late, acts in ((9, [True, False]), (10, [False, True])):
         for store in stores:
             store.set_time(WALL_MS + (store.rules.delete_delay + late) * 1000)
-        assert [store.is_responsible_for(call.payload) for store in stores] == acts
-    sealed = bytearray(call.payload)
+        assert [store.is_responsible_for(call.encoded_record) for store in stores] == acts
+    sealed = bytearray(call.encoded_record)
     put_u32(sealed, at.AT_FLAGS, at.CDR_STARTED)
     stores[0].set_time(WALL_MS)
     assert not stores[0].is_responsible_for(bytes(sealed))
 
 
 def test_node_active_for_sharing_tag_is_responsible(tagged):
-    payload = tagged.call().payload
+    payload = tagged.call().encoded_record
     assert not tagged.one.store.is_responsible_for(payload)
-    tagged.pages[1].set_tag(b"vip", 1, active=True)
+    tagged.pages[1].set_sharing_tag_state(b"vip", 1, active=True)
     assert tagged.two.store.is_responsible_for(payload)
     assert not tagged.one.store.is_responsible_for(payload)
     assert tagged.sweep(1, LIFETIME + 1) == DialogState.CONFIRMED_NA
     assert tagged.sweep(2, LIFETIME + 1) == DialogState.DELETED
-    tagged.pages[1].set_tag(b"vip", 2, active=False)
+    tagged.pages[1].set_sharing_tag_state(b"vip", 2, active=False)
     assert tagged.sweep(2, LIFETIME + 30) == DialogState.DELETED
-    tagged.pages[0].set_tag(b"vip", 3, active=True)
+    tagged.pages[0].set_sharing_tag_state(b"vip", 3, active=True)
     assert tagged.sweep(1, LIFETIME + 30) == 0
 
 
 @pytest.mark.parametrize(("tag", "acts"), [(b"vip", [False, True]), (b"former", [True, False])])
 def test_call_may_have_its_own_sharing_tag(untagged, tag, acts):
     """A tag that is no longer configured is treated as no tag."""
-    payload = untagged.call(tag).payload
-    untagged.pages[1].set_tag(b"vip", 1, active=True)
+    payload = untagged.call(tag).encoded_record
+    untagged.pages[1].set_sharing_tag_state(b"vip", 1, active=True)
     assert [each.store.is_responsible_for(payload) for each in (untagged.one, untagged.two)] == acts
 
 
@@ -621,21 +627,23 @@ def test_call_is_adopted_when_overdue_for_ten_minutes(untagged, what, due_s):
     if what != "invited":
         made.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     if what == "up":
-        made.leg = at.HEADER_BYTES
+        made.callee_leg_offset = at.HEADER_BYTES
         made.on_ack()
     elif what == "ended":
         made.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
         assert not untagged.two.store.release_if_finished(made.key)
     assert what != "wanted" or made.edit_record(partial(mark_for_termination, now=wall))
-    assert [is_abandoned(made.payload, wall + due_s + late) for late in (599, 600)] == [False, True]
+    assert [
+        is_dialog_long_overdue(made.encoded_record, wall + due_s + late) for late in (599, 600)
+    ] == [False, True]
 
 
 def test_active_node_detects_intermediate_failover(tagged):
-    payload = tagged.call().payload
+    payload = tagged.call().encoded_record
     store = tagged.one.store
-    tagged.pages[0].set_tag(b"vip", 5, active=True)
+    tagged.pages[0].set_sharing_tag_state(b"vip", 5, active=True)
     since = store.sharing_tag_epoch(payload)
-    tagged.pages[0].set_tag(b"vip", 6, active=False)
-    tagged.pages[0].set_tag(b"vip", 7, active=True)
+    tagged.pages[0].set_sharing_tag_state(b"vip", 6, active=False)
+    tagged.pages[0].set_sharing_tag_state(b"vip", 7, active=True)
     assert store.is_responsible_for(payload)
     assert store.sharing_tag_epoch(payload) != since

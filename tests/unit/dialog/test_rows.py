@@ -19,7 +19,7 @@ from proxy.dialog.opensips_fields import (
     OPENSIPS_DATA_VARIABLE,
     encode_opensips_list,
     parse_opensips_list,
-    parse_typed_list,
+    parse_opensips_typed_list,
 )
 from proxy.dialog.rows import (
     COLUMN_WIDTHS,
@@ -27,10 +27,10 @@ from proxy.dialog.rows import (
     RECORD_VARIABLE,
     VARS_BYTES,
     ascii_only_row,
-    base_version_of,
+    dialog_record_from_row,
     dialog_row,
-    read_row,
-    version_of,
+    read_row_base_version,
+    read_row_version,
 )
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
@@ -50,14 +50,14 @@ def up(**more: Any) -> DialogRecord:
         key=b"call@host\0from",
         node=7,
         epoch=5,
-        did_number=2**40,
+        dialog_id_number=2**40,
         state=DialogState.CONFIRMED,
         version=(1_700_000_000_000 << 16) + 3,
-        owner=7,
+        owner_node=7,
         created_ms=1_699_999_990_001,
         answered_ms=1_699_999_995_002,
         timeout_at=1_700_040_000,
-        lifetime=40_000,
+        lifetime_s=40_000,
         next_check_at=1_700_000_030,
         flags=at.BYE_ON_TIMEOUT | at.REINVITE_PING_CALLEE,
         user_flags=8,
@@ -81,7 +81,7 @@ def up(**more: Any) -> DialogRecord:
 
 def stored(record: DialogRecord) -> DialogRecord:
     """Convert a record to a row and return the record read back from it."""
-    return read_row(dialog_row(record))
+    return dialog_record_from_row(dialog_row(record))
 
 
 def test_columns_match_opensips_schema():
@@ -97,8 +97,10 @@ def test_columns_match_opensips_schema():
     variables = b"|Cct#1#|cct#1#|account#1#1\\#7\\|\\\\|#1#\0|uCSDP#1#v=0\r\n|"
     assert row["vars"].endswith(variables), "what it needs for its pings included"
     assert 0 < row["dlg_id"] < 2**63
-    assert row["dlg_id"] == up(version=1).db_id != up(did_number=1).db_id
-    assert {up(did_number=n).db_id >> 32 for n in range(9)} == {opensips_hash(b"call@host") & 4_095}
+    assert row["dlg_id"] == up(version=1).db_id != up(dialog_id_number=1).db_id
+    assert {up(dialog_id_number=n).db_id >> 32 for n in range(9)} == {
+        opensips_hash(b"call@host") & 4_095
+    }
     silent = up(profiles=[], caller=Leg(b"from", socket=OURS), callees=[Leg(b"to", socket=OURS)])
     assert "" not in dialog_row(silent).values(), "what nobody has said is NULL"
     ringing = up(callees=[Leg(b"first", socket=b"192.0.2.8:5070"), Leg(b"second", socket=OURS)])
@@ -125,14 +127,17 @@ def test_long_text_is_truncated_to_column_width():
 
 def test_policy_variable_cannot_spoof_version():
     row = dialog_row(up(variables={b"_v": b"0" * 16}))
-    assert base_version_of(row) == up().version
+    assert read_row_base_version(row) == up().version
 
 
 def test_nul_is_replaced_and_trailing_blanks_may_be_stripped():
     assert dialog_row(up(profiles=[(b"n", b"a\0")]))["profiles"] == "n#1#a\ufffd|"
     record = up(variables={})
-    record.caller.routes += b" "
-    assert read_row(dialog_row(record) | {"caller_route_set": up().caller.routes}) == record
+    record.caller.route_set += b" "
+    assert (
+        dialog_record_from_row(dialog_row(record) | {"caller_route_set": up().caller.route_set})
+        == record
+    )
 
 
 def test_row_round_trip():
@@ -149,8 +154,8 @@ def test_row_round_trip_with_arbitrary_content(contact, uri, name, value, v):
     row = dialog_row(record)
     assert all(len(row[column] or "") <= width for column, width in COLUMN_WIDTHS.items())
     for each in (row, ascii_only_row(row), row | {"vars": memory(row["vars"])}):
-        assert read_row(each) == record
-        assert version_of(each) == v
+        assert dialog_record_from_row(each) == record
+        assert read_row_version(each) == v
 
 
 def memory(blob: bytes) -> bytes:
@@ -172,13 +177,13 @@ def test_column_changed_by_opensips_overrides_stored_record():
         "profiles": "caller/b#bob|",
         "flags": (1 << 5) | (1 << 17),
     }
-    found = read_row(dialog_row(up(variables={})) | changed)
+    found = dialog_record_from_row(dialog_row(up(variables={})) | changed)
     assert found.variables.pop(OPENSIPS_DATA_VARIABLE), "whose profile it is"
-    record = up(variables={}, version=0, state=5, timeout_at=1_800_000_000, lifetime=100_000_005)
+    record = up(variables={}, version=0, state=5, timeout_at=1_800_000_000, lifetime_s=100_000_005)
     record.profiles, record.flags = [(b"caller", b"bob")], at.PING_CALLER | at.RACE
     caller, leg = record.caller, record.callees[1]
-    caller.contact, caller.routes = b"sip:a@192.0.2.77", b"<sip:p8;lr>"
-    leg.contact, leg.routes, leg.state = b"sip:b@192.0.2.77", b"<sip:p9;lr>", 5
+    caller.contact, caller.route_set = b"sip:a@192.0.2.77", b"<sip:p8;lr>"
+    leg.contact, leg.route_set, leg.state = b"sip:b@192.0.2.77", b"<sip:p9;lr>", 5
     leg.cseq, leg.caller_cseq, leg.caller_generated_cseq, leg.generated_cseq = 30, 90, 31, 91
     assert found == record
 
@@ -189,8 +194,8 @@ def test_row_written_only_by_opensips_is_read():
         "caller_contact": "<sip:a@h>;x",
         "callee_contact": "<sip:b@h>",
     }
-    found = read_row(row)
-    assert (found.epoch, found.version, version_of(row)) == (0, 0, 0)
+    found = dialog_record_from_row(row)
+    assert (found.epoch, found.version, read_row_version(row)) == (0, 0, 0)
     assert (found.call_id, found.caller.tag, found.callees[0].tag) == (b"call@host", b"from", b"to")
     assert (found.caller.contact, found.callees[0].contact) == (b"sip:a@h", b"sip:b@h")
     assert found.variables == {b"account": b"4711"}
@@ -205,19 +210,19 @@ def test_all_fields_of_opensips_row_are_read():
         "flags": 1 << 11,
         "timeout": 0,
     }
-    found = read_row(row)
+    found = dialog_record_from_row(row)
     began = 1_699_999_995_000
     caller, callee = up().caller, up().callees[1]
-    caller.sdp, callee.sdp, callee.answered_ms = b"v=0 a", b"v=0 b", began
+    caller.sdp, callee.sdp, callee.answered_at_ms = b"v=0 a", b"v=0 b", began
     caller.state = found.caller.state
     assert found == DialogRecord(
         up().key,
-        did_number=at.OPENSIPS_DID_BIT | row["dlg_id"],
+        dialog_id_number=at.OPENSIPS_DID_BIT | row["dlg_id"],
         state=DialogState.CONFIRMED,
         created_ms=began,
         answered_ms=began,
         timeout_at=1,  # without a timeout the dialog would never expire
-        lifetime=1,
+        lifetime_s=1,
         flags=at.REINVITE_PING_CALLER,
         invite_cseq=9,
         from_uri=up().from_uri,
@@ -231,7 +236,7 @@ def test_all_fields_of_opensips_row_are_read():
         caller=caller,
         callees=[callee],
     )
-    again = {name: kind for name, kind, _ in parse_typed_list(dialog_row(found)["vars"])}
+    again = {name: kind for name, kind, _ in parse_opensips_typed_list(dialog_row(found)["vars"])}
     assert again[b"count"] == again[b"uCSDP"] == b"1", "it is no number, whatever it says"
 
 
@@ -239,28 +244,34 @@ def test_row_values_are_read_up_to_their_limits():
     longest = b"v" * bounds.DIALOG_SDP_BYTES
     row = dialog_row(up()) | {"flags": 1 << 12, "dlg_id": 2**64 - 1, "caller_cseq": "-1"}
     row |= {"vars": b"uCSDP#1#%b|ucSDP#1#%b0|" % (longest, longest), "callee_cseq": "9" * 10}
-    found = read_row(row)
+    found = dialog_record_from_row(row)
     (leg,) = found.callees
     assert (found.caller.sdp, leg.sdp) == (longest, b"")
-    assert (found.did_number, leg.cseq, leg.caller_cseq) == (
+    assert (found.dialog_id_number, leg.cseq, leg.caller_cseq) == (
         2 * at.OPENSIPS_DID_BIT - 1,
         0,
         bounds.MAX_CSEQ,
     )
-    assert read_row(row | {"flags": 0}).caller.sdp == b"", "nobody has kept it up to date"
+    assert dialog_record_from_row(row | {"flags": 0}).caller.sdp == b"", (
+        "nobody has kept it up to date"
+    )
     names = [b"n" * size for size in (255, 256)]
     row["vars"] = encode_opensips_list([(name, b"v") for name in names])
-    assert [*read_row(row).variables] == names[:1]
+    assert [*dialog_record_from_row(row).variables] == names[:1]
     row["vars"] = encode_opensips_list(
         [(b"all", b"v" * (bounds.DIALOG_VARIABLES_BYTES - 3)), (b"n", b"")]
     )
-    assert [*read_row(row).variables] == [b"all"]
+    assert [*dialog_record_from_row(row).variables] == [b"all"]
     names = [b"%016d" % number for number in range(256)]
     row["vars"] = encode_opensips_list([(name, b"") for name in names])
-    assert [*read_row(row).variables] == names[:255], "each takes some bytes of its own"
+    assert [*dialog_record_from_row(row).variables] == names[:255], (
+        "each takes some bytes of its own"
+    )
     uris = "from_uri", "to_uri", "mangled_from_uri", "mangled_to_uri"
     numbers = dict.fromkeys(("caller_cseq", "caller_ping_cseq", "callee_ping_cseq"), 2**32 - 1)
-    found = read_row(row | dict.fromkeys(uris, "u" * 999) | numbers | {"timeout": float("inf")})
+    found = dialog_record_from_row(
+        row | dict.fromkeys(uris, "u" * 999) | numbers | {"timeout": float("inf")}
+    )
     (leg,) = found.callees
     assert {len(getattr(found, name)) for name in uris} == {bounds.DIALOG_URI_BYTES}
     assert {leg.cseq, leg.caller_generated_cseq, leg.generated_cseq} == {bounds.MAX_CSEQ}
@@ -268,7 +279,7 @@ def test_row_values_are_read_up_to_their_limits():
 
 def test_oversized_variable_does_not_displace_later_ones():
     variables = [(b"big", b"x" * 5_000), (b"n" * 256, b"x" * 3_835), (b"account", b"17")]
-    found = read_row(
+    found = dialog_record_from_row(
         dialog_row(up()) | {"vars": encode_opensips_list(variables), "rt_on_hangup": "over"}
     )
     assert [*found.variables] == [b"account", OPENSIPS_DATA_VARIABLE]
@@ -282,10 +293,10 @@ def test_plain_row_contains_only_ascii():
 def test_profiles_are_read_up_to_their_limits():
     pairs = [(b"n" * size, b"v") for size in (31, 32)] + [(b"n", b"v" * size) for size in (96, 97)]
     row = dialog_row(up()) | {"vars": None, "profiles": encode_opensips_list(pairs).decode()}
-    assert read_row(row).profiles == pairs[::2]
+    assert dialog_record_from_row(row).profiles == pairs[::2]
     row["profiles"] = encode_opensips_list([(b"n", b"%d" % number) for number in range(9)]).decode()
-    assert len(read_row(row).profiles) == 8
-    assert read_row(row | {"profiles": "n#1#v|n/s/x#1#v|"}).profiles == [(b"n", b"v")]
+    assert len(dialog_record_from_row(row).profiles) == 8
+    assert dialog_record_from_row(row | {"profiles": "n#1#v|n/s/x#1#v|"}).profiles == [(b"n", b"v")]
 
 
 @pytest.mark.parametrize(
@@ -313,14 +324,14 @@ def test_profiles_are_read_up_to_their_limits():
 )
 def test_row_with_values_unsafe_for_sip_messages_is_rejected(hostile):
     row = dialog_row(up()) | {"vars": None}
-    assert read_row(row).state == DialogState.CONFIRMED
+    assert dialog_record_from_row(row).state == DialogState.CONFIRMED
     with pytest.raises(CorruptRecord):
-        read_row(row | hostile)
+        dialog_record_from_row(row | hostile)
 
 
 def test_record_embedded_in_vars_is_validated_like_columns():
     record = up()
-    record.callees[0].routes = b"<sip:p;lr>\r\nEvil: 1"
+    record.callees[0].route_set = b"<sip:p;lr>\r\nEvil: 1"
     with pytest.raises(CorruptRecord):
         stored(record)
     with pytest.raises(CorruptRecord):
@@ -338,7 +349,7 @@ def test_arbitrary_bytes_in_vars_are_tolerated(blob):
         None,
         "text",
     ):
-        found = read_row(row | {"vars": vars_})
+        found = dialog_record_from_row(row | {"vars": vars_})
         assert found.call_id == b"call@host"
         decode(found.key, encode(found))
 
@@ -349,7 +360,7 @@ def test_opensips_list_format_round_trip(pairs):
 
 
 def test_entries_without_name_or_opensips_type_are_skipped():
-    assert [*parse_typed_list(b"#x|#1#x|a#3#x|b#1#x#y|c|d#2#7|")] == [(b"d", b"2", b"7")]
+    assert [*parse_opensips_typed_list(b"#x|#1#x|a#3#x|b#1#x#y|c|d#2#7|")] == [(b"d", b"2", b"7")]
     numbers = [(b"a", b"-7"), (b"b", b"7x"), (b"c", b"7")]
     assert encode_opensips_list(numbers, (b"a", b"b")) == b"a#2#-7|b#1#7x|c#1#7|"
 
@@ -364,7 +375,8 @@ def test_preserved_opensips_values_may_be_malformed(number):
         "\ufffd",
     )
     assert (
-        OPENSIPS_DATA_VARIABLE not in read_row(dialog_row(up()) | {"module_flags": "0"}).variables
+        OPENSIPS_DATA_VARIABLE
+        not in dialog_record_from_row(dialog_row(up()) | {"module_flags": "0"}).variables
     )
 
 
@@ -378,7 +390,7 @@ def test_vars_never_exceeds_column_size():
     assert stored(record).callees == [Leg(b"t0")], "of those who only ring the first stays"
     sizes = set()
     for size in range(40_500, 42_500, 20):  # size of a field that cannot be omitted
-        record.transfer = b"p" * size
+        record.transfer_state = b"p" * size
         with suppress(CorruptRecord):
             sizes.add(len(dialog_row(record)["vars"]))
     assert VARS_BYTES - 50 < max(sizes) <= VARS_BYTES
@@ -393,14 +405,14 @@ def test_large_call_is_stored_without_sdp():
     record.callees[0].state = DialogState.EARLY
     row = dialog_row(record)
     assert len(row["vars"]) <= VARS_BYTES
-    found = read_row(row)
+    found = dialog_record_from_row(row)
     expected = deepcopy(record)
     for side in (expected.caller, *expected.callees):
         side.sdp = b""
     assert found.caller == expected.caller
     assert found.callees == expected.callees[1:], "and without who only rings"
     for leg in record.callees:
-        leg.routes = b"r" * 5_000
+        leg.route_set = b"r" * 5_000
     with pytest.raises(CorruptRecord):
         dialog_row(record)
 
@@ -410,14 +422,20 @@ def test_row_rewritten_by_opensips_counts_as_externally_changed():
     record = up(variables={b"account": b"17"})
     row = dialog_row(record)
     anew = encode_opensips_list(list(parse_opensips_list(row["vars"]))[::-1])
-    assert (version_of(row), version_of(row | {"vars": anew})) == (record.version, 0)
-    assert base_version_of(row | {"vars": anew}) == record.version
+    assert (read_row_version(row), read_row_version(row | {"vars": anew})) == (record.version, 0)
+    assert read_row_base_version(row | {"vars": anew}) == record.version
     for dropped in (None, b"_v#1#17|", b"_v#1#17", b"_v#1#%b|" % (b"x" * 16)):
-        assert base_version_of(row | {"vars": dropped}) == version_of(row | {"vars": dropped}) == 0
-    assert base_version_of(row | {"vars": b"_v#1#%b|" % (b"1" * 17)}) == 0
-    assert read_row(row | {"vars": anew}) == record, "nothing is new in it"
+        assert (
+            read_row_base_version(row | {"vars": dropped})
+            == read_row_version(row | {"vars": dropped})
+            == 0
+        )
+    assert read_row_base_version(row | {"vars": b"_v#1#%b|" % (b"1" * 17)}) == 0
+    assert dialog_record_from_row(row | {"vars": anew}) == record, "nothing is new in it"
     changed = anew.replace(b"account#1#17", b"account#1#18")
-    assert read_row(row | {"vars": changed}) == up(variables={b"account": b"18"}, version=0)
+    assert dialog_record_from_row(row | {"vars": changed}) == up(
+        variables={b"account": b"18"}, version=0
+    )
 
 
 def test_columns_cleared_by_opensips_are_restored_from_known_record():
@@ -430,12 +448,12 @@ def test_columns_cleared_by_opensips_are_restored_from_known_record():
         "caller_cseq": "30",
         "flags": 1 << 5,
     }
-    found = read_row(row, deepcopy(record))
+    found = dialog_record_from_row(row, deepcopy(record))
     assert found.flags == at.PING_CALLER
     assert found.caller == record.caller
     assert (found.variables, found.profiles) == (record.variables, record.profiles)
     assert (found.did, found.version, found.callees[1].cseq) == (record.did, 0, 30)
-    assert read_row(row).profiles == []
+    assert dialog_record_from_row(row).profiles == []
 
 
 def test_opensips_only_values_are_written_back():
@@ -449,7 +467,7 @@ def test_opensips_only_values_are_written_back():
         "rt_on_hangup": "over",
     }
     row = dialog_row(up()) | theirs
-    found = read_row(row)
+    found = dialog_record_from_row(row)
     assert found.did == "ca7.b156abf5"
     assert found.profiles == [(b"all", b""), (b"caller", "jörg".encode()), (b"trunk", b"")]
     shown = {
@@ -463,7 +481,7 @@ def test_opensips_only_values_are_written_back():
         "vars": again["vars"],
     }
     assert dialog_row(replace(found, profiles=[]))["profiles"] is None
-    kinds = {name: (kind, value) for name, kind, value in parse_typed_list(again["vars"])}
+    kinds = {name: (kind, value) for name, kind, value in parse_opensips_typed_list(again["vars"])}
     assert (kinds[b"units"], kinds[b"n"]) == ((b"2", b"42"), (b"2", b"7"))
     assert kinds[b"Cct"] == (b"1", b"Contact: <sip:x>")
     assert b"uCSDP" not in kinds
@@ -475,8 +493,8 @@ def test_row_written_by_0_1_0_is_read_completely():
     text = dict(parse_opensips_list(row["vars"]))
     former = b"_v#%016x|_sipherd#%b|account#1\\#7\\|\\\\|" % (record.version, text[RECORD_VARIABLE])
     row |= {"vars": former, "profiles": "caller#alice|all#|", "dlg_id": 5}
-    assert version_of(row) == record.version
-    assert read_row(row) == record
+    assert read_row_version(row) == record.version
+    assert dialog_record_from_row(row) == record
     assert record.db_id >> 32 < 4_096, "beyond its table OpenSIPS crashes"
 
 
@@ -485,8 +503,8 @@ def test_sockets_use_opensips_transport_names():
     record.caller.socket = b"192.0.2.9:5060;transport=tcp"
     row = dialog_row(record)
     assert row["caller_sock"] == "tcp:192.0.2.9:5060"
-    assert read_row(row | {"vars": None}).caller.socket == record.caller.socket
-    found = read_row(row | {"vars": None, "callee_sock": "udp:192.0.2.10:5070"})
+    assert dialog_record_from_row(row | {"vars": None}).caller.socket == record.caller.socket
+    found = dialog_record_from_row(row | {"vars": None, "callee_sock": "udp:192.0.2.10:5070"})
     assert [leg.socket for leg in found.callees] == [b"192.0.2.10:5070"]
 
 
@@ -495,9 +513,11 @@ def test_text_columns_may_be_read_as_bytes():
     row = dialog_row(up())
     row |= {name: value.encode() for name, value in row.items() if isinstance(value, str)}
     row["callee_contact"] += b"  "  # CHAR columns are padded with blanks
-    assert read_row(row) == stored(up())
+    assert dialog_record_from_row(row) == stored(up())
 
 
 def test_wrong_column_type_or_encoding_does_not_lose_call():
-    found = read_row(dialog_row(up()) | {"caller_cseq": date.min, "caller_contact": "sip:\udcff@x"})
+    found = dialog_record_from_row(
+        dialog_row(up()) | {"caller_cseq": date.min, "caller_contact": "sip:\udcff@x"}
+    )
     assert (found.callees[1].cseq, found.caller.contact) == (0, b"sip:?@x")

@@ -6,15 +6,15 @@ import pytest
 
 from proxy.dialog.decoded import DialogRecord, Leg, encode
 from proxy.dialog.layout import EXTENSIONS, HEADER_BYTES
-from proxy.dialog.record import with_string
+from proxy.dialog.record import copy_with_dialog_string
 from proxy.dialog.topology_hiding import (
     TO_CALLEE,
     TO_CALLER,
-    HidingState,
+    TopologyHidingState,
     build_hiding_contact,
-    cseq_offset_update,
+    cseq_offset_extension_fields,
+    hiding_state_extension_fields,
     hiding_state_for_bridge,
-    hiding_state_update,
     is_b2bua_record,
     read_hiding_state,
     restore_hiding_parameters,
@@ -40,24 +40,26 @@ CONTACT = b"sip:bob@10.0.0.7:5062"
 )
 def test_contact_points_to_proxy_and_identifies_dialog(flags, info, uri):
     assert (
-        build_hiding_contact(HidingState(flags, own_routes=OURS), TO_CALLEE, CONTACT, info)
+        build_hiding_contact(TopologyHidingState(flags, own_routes=OURS), TO_CALLEE, CONTACT, info)
         == b"<%b>" % uri
     )
     if b"n" in flags:  # restores the real URI parameters; the user part only carried them
-        plain = build_hiding_contact(HidingState(b"t", own_routes=OURS), TO_CALLEE, CONTACT, info)
+        plain = build_hiding_contact(
+            TopologyHidingState(b"t", own_routes=OURS), TO_CALLEE, CONTACT, info
+        )
         assert b"<%b>" % restore_hiding_parameters(uri) == plain
 
 
 def test_missing_contact_yields_no_user_part():
     """The other party still receives its BYE."""
     assert (
-        build_hiding_contact(HidingState(b"tub", own_routes=OURS), TO_CALLEE, b"")
+        build_hiding_contact(TopologyHidingState(b"tub", own_routes=OURS), TO_CALLEE, b"")
         == b"<sip:192.0.2.100>"
     )
 
 
 def test_each_party_sees_proxy_address_on_its_own_network():
-    hidden = HidingState(
+    hidden = TopologyHidingState(
         b"t", own_routes=b"<sip:10.0.0.1;lr;did=1.2.3>, <sip:203.0.113.1:50601;lr;did=1.2.3>"
     )
     to_caller, to_callee = (
@@ -73,12 +75,12 @@ def test_foreign_contacts_are_unchanged(uri):
 
 
 def test_cseq_offset_is_tracked_per_direction():
-    hidden = HidingState(b"tb7/3")
+    hidden = TopologyHidingState(b"tb7/3")
     assert (hidden.cseq_offset(to_callee=True), hidden.cseq_offset(to_callee=False)) == (7, 3)
-    assert HidingState(b"tb7").cseq_offset(to_callee=False) == 0
-    assert HidingState(b"t7/3").cseq_offset(to_callee=True) == 0
+    assert TopologyHidingState(b"tb7").cseq_offset(to_callee=False) == 0
+    assert TopologyHidingState(b"t7/3").cseq_offset(to_callee=True) == 0
     assert [
-        HidingState(flags).needs_callee_cseq_offset() for flags in (b"tb7", b"tb7/3", b"t7")
+        TopologyHidingState(flags).needs_callee_cseq_offset() for flags in (b"tb7", b"tb7/3", b"t7")
     ] == [1, 0, 0]
 
 
@@ -87,10 +89,10 @@ def test_cseq_continues_after_locally_generated_request(generated, used):
     """Otherwise the callee's first request is forwarded with CSeq 1."""
     record = DialogRecord(b"x\0a", callees=[Leg(b"b", caller_generated_cseq=generated)])
     record.topology_hiding = encode_pairs([(b"", b"tb7 "), (b"b", OURS)])
-    payload = with_string(
+    payload = copy_with_dialog_string(
         encode(record),
         EXTENSIONS,
-        encode_pairs(list(cseq_offset_update(encode(record), HEADER_BYTES, 70).items())),
+        encode_pairs(list(cseq_offset_extension_fields(encode(record), HEADER_BYTES, 70).items())),
     )
     hidden = read_hiding_state(payload, HEADER_BYTES)
     assert (hidden.cseq_offset(to_callee=False), hidden.needs_callee_cseq_offset()) == (used, False)
@@ -99,16 +101,18 @@ def test_cseq_continues_after_locally_generated_request(generated, used):
 def test_latest_response_of_callee_determines_its_route():
     record = DialogRecord(b"x\0a", callees=[Leg(b"b")])
     for ours in (b"<sip:early;lr>", OURS):
-        hidden = HidingState(b"t", b"pbx", ours)
-        record.topology_hiding = hiding_state_update(encode(record), b"b", hidden, b"")[b"hidden"]
+        hidden = TopologyHidingState(b"t", b"pbx", ours)
+        record.topology_hiding = hiding_state_extension_fields(encode(record), b"b", hidden, b"")[
+            b"hidden"
+        ]
     assert read_hiding_state(encode(record), HEADER_BYTES).to_fields() == hidden.to_fields()
-    assert hiding_state_update(encode(record), b"b", hidden, b"") == {}
+    assert hiding_state_extension_fields(encode(record), b"b", hidden, b"") == {}
     assert not is_b2bua_record(encode(record)), "the letters of a prefix are no flags"
 
 
 def test_party_moved_to_another_call_keeps_routes_but_no_identifiers():
     ways = [OURS, b"<sip:caller;lr>", b"<sip:callee;lr>"]
-    assert hiding_state_for_bridge(HidingState(b"tub7", b"th", *ways)).to_fields() == [
+    assert hiding_state_for_bridge(TopologyHidingState(b"tub7", b"th", *ways)).to_fields() == [
         b"t",
         b"",
         *ways,
@@ -119,8 +123,8 @@ def test_many_early_dialogs_leave_space_in_record_for_2xx():
     record = DialogRecord(b"x\0a", callees=[Leg(b"0")])
     record.topology_hiding = encode_pairs([(b"0\0", b"/6")])
     for number in range(100):
-        fields = hiding_state_update(
-            encode(record), b"%d" % number, HidingState(b"tb", own_routes=OURS), b""
+        fields = hiding_state_extension_fields(
+            encode(record), b"%d" % number, TopologyHidingState(b"tb", own_routes=OURS), b""
         )
         record.topology_hiding = fields[b"hidden"]
     known = dict(decode_pairs(record.topology_hiding))

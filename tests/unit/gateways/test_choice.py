@@ -63,7 +63,7 @@ def test_traffic_follows_weights_also_when_a_gateway_is_down(table: GatewayTable
     drawn = Counter(first(table, members, WEIGHT) for _ in range(4_000))
     assert 1_800 < drawn["b"] < 2_200
     assert 850 < drawn["c"] < 1_150
-    health.set_health(table, members[2].row, True, b"", NOW)
+    health.set_gateway_health(table, members[2].row, True, b"", NOW)
     drawn = Counter(first(table, members, WEIGHT) for _ in range(3_000))
     assert 1_850 < drawn["b"] < 2_150
     assert "c" not in drawn
@@ -132,7 +132,7 @@ def test_priority_sets_failover_order_when_all_gateways_share_traffic(table: Gat
 
 def test_all_priorities_share_traffic_also_when_a_gateway_is_down(table: GatewayTable) -> None:
     members = [gateway(table, name, priority=rank) for rank, name in enumerate("abc")]
-    health.set_health(table, members[0].row, True, b"", NOW)
+    health.set_gateway_health(table, members[0].row, True, b"", NOW)
     turns = GatewaySet(members, WEIGHT, first_ignores_priority=True)
     draws = iter([0.0, 0.99])
     chosen = GatewaySelector(
@@ -148,7 +148,7 @@ def test_gateway_with_zero_weight_gets_no_calls(
 ) -> None:
     members = gateways(table, none=0, a=1, b=1)
     if is_down:
-        health.set_health(table, members[1].row, True, b"", NOW)
+        health.set_gateway_health(table, members[1].row, True, b"", NOW)
     drawn = GatewaySelector(GatewaySet(members, WEIGHT), table, lambda: 0.0, lambda gateway: 0, NOW)
     found = drawn.next_gateway(NOW)
     assert found is not None
@@ -170,7 +170,7 @@ def test_failover_skips_gateway_disabled_in_the_meantime(table: GatewayTable) ->
 def test_down_gateway_is_tried_when_all_others_are_disabled(table: GatewayTable) -> None:
     members = gateways(table, off=1, down=1)
     table.write_u32(members[0].row, DISABLED, 1)
-    health.set_health(table, members[1].row, True, b"", NOW)
+    health.set_gateway_health(table, members[1].row, True, b"", NOW)
     assert first(table, members, LISTED) == "down"
 
 
@@ -193,7 +193,7 @@ def test_two_random_choices_cover_all_pairs_of_distinct_gateways(table: GatewayT
         drawn = GatewaySelector(
             free, table, lambda draws=draws: next(draws), lambda gateway: 0, NOW
         )
-        pairs.append(tuple(each.name for each in drawn.sample_two(members)))
+        pairs.append(tuple(each.name for each in drawn.pick_two_random_gateways(members)))
     assert sorted(pairs) == sorted(permutations("abcdef", 2))
 
 
@@ -228,7 +228,7 @@ def test_resource_string_is_parsed_into_call_limits(
     resource: str, takes: dict[str, int], apart: dict[bytes, int]
 ) -> None:
     entry = GatewayEntry("north", "sip:192.0.2.1", calls=9, resource=resource)
-    assert (entry.resources, entry.resource_limits) == (takes, apart)
+    assert (entry.call_limits_by_resource, entry.resource_limits) == (takes, apart)
 
 
 @pytest.mark.parametrize("place", ["192.0.2.50", "trunk.example.net:5071;Transport=tcp;x=1"])
@@ -279,17 +279,17 @@ def test_gateway_goes_down_after_3_misses_and_up_after_2_responses(
     healths: GatewayTable, row: int
 ) -> None:
     def missed() -> bool:
-        return health.record_failure(healths, row, b"no answer", WALL)
+        return health.record_gateway_failure(healths, row, b"no answer", WALL)
 
     def heard() -> bool:
-        return health.record_success(healths, row, 5, WALL)
+        return health.record_gateway_success(healths, row, 5, WALL)
 
     assert [missed(), missed(), heard(), missed(), missed(), missed()] == [False] * 5 + [True]
     assert healths.down_reason(row) == b"no answer"
-    assert not healths.is_ready(row, WALL)
+    assert not healths.is_gateway_available(row, WALL)
     assert healths.read_u64(row, CHANGED_AT) == WALL // 1_000
     assert [heard(), missed(), heard(), heard()] == [False, False, False, True]
-    assert healths.is_ready(row, WALL)
+    assert healths.is_gateway_available(row, WALL)
     assert [missed(), missed(), missed(), heard(), heard()] == [False, False, True, False, True]
 
 
@@ -301,30 +301,32 @@ def test_ping_timeouts_are_ignored_for_gateway_that_responds_only_to_calls(
     healths: GatewayTable, row: int, heard: str, missed: str, turned_by: int
 ) -> None:
     for kind in heard:
-        health.record_success(healths, row, 5, WALL, kind == "P")
-    turned = [health.record_failure(healths, row, b"", WALL, kind == "P") for kind in missed]
+        health.record_gateway_success(healths, row, 5, WALL, kind == "P")
+    turned = [
+        health.record_gateway_failure(healths, row, b"", WALL, kind == "P") for kind in missed
+    ]
     assert turned == [at == turned_by for at in range(1, 6)]
 
 
 def test_one_response_allows_trial_call_to_down_gateway(healths: GatewayTable, row: int) -> None:
-    health.set_health(healths, row, True, b"", WALL)
-    assert not health.record_success(healths, row, 5, WALL + 1)
-    assert healths.is_ready(row, WALL + 1)
+    health.set_gateway_health(healths, row, True, b"", WALL)
+    assert not health.record_gateway_success(healths, row, 5, WALL + 1)
+    assert healths.is_gateway_available(row, WALL + 1)
 
 
 def test_down_gateway_gets_periodic_trial_call(healths: GatewayTable, row: int) -> None:
-    health.set_health(healths, row, True, b"", WALL)
+    health.set_gateway_health(healths, row, True, b"", WALL)
     later = WALL + 30_000
-    assert not healths.is_ready(row, later - 1)
-    assert healths.is_ready(row, later)
+    assert not healths.is_gateway_available(row, later - 1)
+    assert healths.is_gateway_available(row, later)
     health.record_trial_call(healths, row, later)
-    assert not healths.is_ready(row, later)
+    assert not healths.is_gateway_available(row, later)
 
 
 def test_retry_after_pause_is_capped(healths: GatewayTable, row: int) -> None:
     health.suspend_gateway(healths, row, 1_000_000, WALL)
-    assert not healths.is_ready(row, WALL + 299_000)
-    assert healths.is_ready(row, WALL + 300_000)
+    assert not healths.is_gateway_available(row, WALL + 299_000)
+    assert healths.is_gateway_available(row, WALL + 300_000)
 
 
 @pytest.mark.parametrize(
@@ -360,7 +362,10 @@ def test_health_row_is_stable_and_reused_only_when_unclaimed(
             assert healths.down_reason(other) == reason
     taken = healths.claim_row(b"new", 100)
     assert taken == others[1]
-    assert (healths.name_of(taken), healths.read_counter(taken, CALLS_ATTEMPTED)) == (b"new", 0)
+    assert (healths.gateway_name(taken), healths.read_counter(taken, CALLS_ATTEMPTED)) == (
+        b"new",
+        0,
+    )
     assert healths.down_reason(taken) == b""
     assert healths.find_row(b"north") == row
     with pytest.raises(TableFull):

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from dateutil import rrule
 
-from workers.runtime.recurrence import RecurrenceUpdater, parse_timerec
+from workers.runtime.recurrence import TimerecFlagUpdater, parse_timerec
 
 BERLIN = "Europe/Berlin|"
 OFFICE = "20260105T080000|20260105T180000||WEEKLY|||MO"
@@ -219,7 +219,7 @@ def test_date_that_occurs_once_in_28_years_matches(frequency):
 
 def test_new_route_snapshot_reloads_its_recurrences():
     source: Any = SimpleNamespace()
-    keeper = RecurrenceUpdater()
+    keeper = TimerecFlagUpdater()
     for text, wanted in (("UTC|20440229", True), ("UTC|20440301", False)):
         holds = dict.fromkeys(range(3), not wanted)
         source.snapshot = SimpleNamespace(

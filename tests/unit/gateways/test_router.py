@@ -13,44 +13,51 @@ from proxy.gateways.routes import (
     BY_WEIGHT,
     Carrier,
     DynamicRouter,
-    Rule,
+    DynamicRoutingRule,
     order_destinations,
 )
 
 
 @pytest.mark.parametrize("is_enabled", [False, True])
 def test_command_overrides_carrier_state(is_enabled: bool) -> None:
-    book = RouteTable.write(None, {(0, b"49"): b""}, 0, b"")
-    rules = [Rule(1, 0, ALWAYS, "", [("gone", 1), ("#gone", 1), ("#c1", 1)])]
+    book = RouteTable.create_table_file(None, {(0, b"49"): b""}, 0, b"")
+    rules = [DynamicRoutingRule(1, 0, ALWAYS, "", [("gone", 1), ("#gone", 1), ("#c1", 1)])]
     gateways = {"gw1": Gateway(GatewayEntry("gw1", "sip:192.0.2.1"), 0)}
     carriers = {"c1": Carrier(not is_enabled, False, "", [("gone", 1), ("gw1", 1)])}
     router = DynamicRouter(
         book, gateways, carriers, {}, lambda value: rules, lambda name: is_enabled
     )
-    assert bool(router.routes("4930", 0, random.random)) is is_enabled
+    assert bool(router.select_gateways("4930", 0, random.random)) is is_enabled
 
 
 def test_domain_specific_group_0_overrides_group_for_all_domains() -> None:
     groups = {"bob@a.example": 0, "bob": 3}
-    router = DynamicRouter(RouteTable.write(None, {}, 0, b""), {}, {}, groups, lambda value: [])
-    assert [router.group_of("bob", domain) for domain in ("a.example", "b.example")] == [0, 3]
+    router = DynamicRouter(
+        RouteTable.create_table_file(None, {}, 0, b""), {}, {}, groups, lambda value: []
+    )
+    assert [router.find_caller_group("bob", domain) for domain in ("a.example", "b.example")] == [
+        0,
+        3,
+    ]
 
 
 @pytest.mark.parametrize(("order", "names"), [("", ["a", "b"]), (BY_WEIGHT, ["b", "a"])])
 def test_carrier_has_its_own_gateway_order(order: str, names: list[str]) -> None:
     book, rule = (
-        RouteTable.write(None, {(0, b""): b""}, 0, b""),
-        Rule(1, 0, ALWAYS, "", [("#c", 1)]),
+        RouteTable.create_table_file(None, {(0, b""): b""}, 0, b""),
+        DynamicRoutingRule(1, 0, ALWAYS, "", [("#c", 1)]),
     )
     gateways = {name: Gateway(GatewayEntry(name, "sip:192.0.2.1"), 0) for name in "ab"}
     carriers = {"c": Carrier(True, False, order, [("a", 1), ("b", 9)])}
     router = DynamicRouter(book, gateways, carriers, {}, lambda value: [rule])
-    assert [each.name for each in router.routes("1", 0, lambda: 0.5).members] == names
+    assert [each.name for each in router.select_gateways("1", 0, lambda: 0.5).members] == names
 
 
 def test_maximum_length_prefix_is_found_at_end_of_large_route_table() -> None:
     longest = b"4" * MAX_PREFIX_DIGITS
-    book = RouteTable.write(None, {(0, b"1"): bytes(1 << 20), (0, longest): b"last"}, 0, b"")
+    book = RouteTable.create_table_file(
+        None, {(0, b"1"): bytes(1 << 20), (0, longest): b"last"}, 0, b""
+    )
     assert [*book.matching_prefixes(0, longest + b"4")] == [(longest, b"last")]
 
 
@@ -69,6 +76,11 @@ def test_second_choice_is_drawn_by_remaining_weights() -> None:
 
 
 def test_leading_plus_signs_are_ignored_in_lookup() -> None:
-    book, rule = RouteTable.write(None, {(7, b"49"): b""}, 0, b""), Rule(1, 0, ALWAYS, "", [])
+    book, rule = (
+        RouteTable.create_table_file(None, {(7, b"49"): b""}, 0, b""),
+        DynamicRoutingRule(1, 0, ALWAYS, "", []),
+    )
     router = DynamicRouter(book, {}, {}, {}, lambda value: [rule])
-    assert [router.rule_for("+" * many + "4930", 7) for many in (0, 1, 2_000)] == [("49", rule)] * 3
+    assert [router.find_rule("+" * many + "4930", 7) for many in (0, 1, 2_000)] == [
+        ("49", rule)
+    ] * 3

@@ -13,11 +13,15 @@ from proxy.gateways.route_table import MAX_PREFIX_DIGITS, RouteTable
 from proxy.gateways.routes import DynamicRouter
 from proxy.limits.bounds import GATEWAY_NAME_BYTES, MAX_GATEWAYS
 from proxy.storage.schema import METADATA
-from workers.runtime.gateways import build_gateway_groups, decode_rules
+from workers.runtime.gateways import build_gateway_set_definitions, decode_routing_rules
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.settings.media import MAX_MEDIA_RELAYS
 from workers.settings.value_types import Endpoint
-from workers.storage.gateway_rows import GatewayRowParser, prefix_column, resolve_socket
+from workers.storage.gateway_rows import (
+    GatewayRowParser,
+    parse_prefix_column,
+    resolve_socket_to_listener,
+)
 
 OPENSIPS = {
     "id": 7,
@@ -162,7 +166,7 @@ def test_sloppy_but_unambiguous_values_are_accepted() -> None:
     found = GatewayRowParser().parse_carriers(rows, {"gw1", "gw2"})
     assert found == {"c1": (True, False, "W", [("gw1", 3), ("gw2", 1), ("gw1", 0)], "x")}
     reader = GatewayRowParser()
-    assert reader.parse_carriers([carrier | {"gwlist": None}], set())["c1"].listed == []
+    assert reader.parse_carriers([carrier | {"gwlist": None}], set())["c1"].gateway_names == []
     users = [{"id": 4, "username": "Bob", "groupid": 0}, {"id": 5, "groupid": None}]
     assert reader.parse_user_groups(users) == {"Bob": 0}
     assert reader.errors == [("dr_groups", 5, "groupid is empty")]
@@ -257,12 +261,12 @@ def test_socket_of_another_node_falls_back_to_default_listener():
     ],
 )
 def test_socket_column_resolves_to_a_listener(socket: str, listener: str) -> None:
-    assert resolve_socket(socket, LISTENERS) == listener
+    assert resolve_socket_to_listener(socket, LISTENERS) == listener
 
 
 def test_socket_with_unknown_port_is_rejected() -> None:
     with pytest.raises(ValueError, match="is not in"):
-        resolve_socket("udp:192.0.2.2:5060", LISTENERS)
+        resolve_socket_to_listener("udp:192.0.2.2:5060", LISTENERS)
 
 
 @pytest.mark.parametrize(
@@ -280,23 +284,23 @@ def test_socket_with_unknown_port_is_rejected() -> None:
     ],
 )
 def test_formatted_prefix_is_normalised_to_digits(written: str | None, digits: str) -> None:
-    assert prefix_column({"prefix": written}, "prefix") == digits
+    assert parse_prefix_column({"prefix": written}, "prefix") == digits
 
 
 def test_each_of_many_rules_is_found() -> None:
     rules = {(group, b"%d" % (7 * n)): b"%d" % n for group in (0, 3) for n in range(900)}
-    book = RouteTable.write(None, rules, 1, b"text")
+    book = RouteTable.create_table_file(None, rules, 1, b"text")
     assert {key: book.lookup_prefix(*key) for key in rules} == rules
     assert [book.lookup_prefix(0, b"%d" % (7 * n + 1)) for n in range(900)] == [None] * 900
-    assert book.text == b"text"
-    few = RouteTable.write(None, {(0, b"%d" % n): b"" for n in range(8)}, 0, b"")
+    assert book.accompanying_text == b"text"
+    few = RouteTable.create_table_file(None, {(0, b"%d" % n): b"" for n in range(8)}, 0, b"")
     assert few.lookup_prefix(0, b"8") is None
 
 
 @pytest.mark.parametrize("written", ["+44 (0)20", "33.0", "4.93E+10", "33;34", "ü", "a,b"])
 def test_ambiguous_prefix_is_rejected(written: str) -> None:
     with pytest.raises(ValueError, match="use digits only"):
-        prefix_column({"prefix": written}, "prefix")
+        parse_prefix_column({"prefix": written}, "prefix")
 
 
 def router(
@@ -306,7 +310,7 @@ def router(
     names = {"gw1", "gw2", "gw3"}
     found = reader.parse_carriers(carriers or [], names)
     rows = [{"ruleid": n, "groupid": "0", "priority": 0, **rule} for n, rule in enumerate(rules)]
-    book = RouteTable.write(
+    book = RouteTable.create_table_file(
         None, reader.parse_rules(rows, names, found), len(reader.time_recurrences), b"{}"
     )
     assert not reader.errors, reader.errors
@@ -316,11 +320,11 @@ def router(
         [{"username": name, "domain": domain, "groupid": 3} for name, domain in domains.items()]
         + [{"username": "bob", "groupid": "4,5"}]  # ambiguous group
     )
-    return DynamicRouter(book, gateways, found, users, decode_rules)
+    return DynamicRouter(book, gateways, found, users, decode_routing_rules)
 
 
 def way(found: DynamicRouter, number: str, group: int = 0) -> list[str]:
-    return [each.name for each in found.routes(number, group, random.random).members]
+    return [each.name for each in found.select_gateways(number, group, random.random).members]
 
 
 def test_longest_currently_active_prefix_wins() -> None:
@@ -333,17 +337,17 @@ def test_longest_currently_active_prefix_wins() -> None:
         ]
     )
     assert way(found, "493012") == ["gw1"]
-    routes = found.routes("493012", 0, random.random)
+    routes = found.select_gateways("493012", 0, random.random)
     assert (routes.prefix, routes.attrs) == ("4930", "x")
     found.route_table.set_recurrence_active(0, False)
     assert way(found, "+493012") == ["gw1", "gw2"]
     assert way(found, "4989") == ["gw2"]
     assert way(found, "1") == ["gw3"]
     assert way(found, "1", 3) == []
-    assert not found.routes("1", 3, random.random)
+    assert not found.select_gateways("1", 3, random.random)
     asked = ("a.example", "a.example.", "b.example")
-    assert [found.group_of("bob", domain) for domain in asked] == [3, 3, 0]
-    assert [found.group_of("carol", domain) for domain in asked] == [3, 3, 3]
+    assert [found.find_caller_group("bob", domain) for domain in asked] == [3, 3, 0]
+    assert [found.find_caller_group("carol", domain) for domain in asked] == [3, 3, 3]
 
 
 def test_prefix_with_plus_takes_precedence_over_same_digits() -> None:
@@ -373,7 +377,7 @@ def test_gwlist_drops_only_unknown_gateways() -> None:
     reader = GatewayRowParser(names=["gw9"])  # defined in another table
     carriers = [{"id": 4, "carrierid": "c1", "gwlist": "gw9, gw2"}]
     found = reader.parse_carriers(carriers, {"gw1", "gw2"})
-    assert (found["c1"].listed, found["c1"].order) == ([("gw2", 1)], "N")
+    assert (found["c1"].gateway_names, found["c1"].order) == ([("gw2", 1)], "N")
     rows = [
         {"ruleid": 5, "groupid": "0,", "prefix": "1", "gwlist": "gw9=5,gw1=3,#c2,#c1"},
         {"ruleid": 6, "groupid": " 0 ; 3000000000", "prefix": "1", "gwlist": "gw2", "priority": 7},
@@ -386,12 +390,12 @@ def test_gwlist_drops_only_unknown_gateways() -> None:
         {"ruleid": 10, "groupid": "0", "prefix": "3", "gwlist": "gw1", "timerec": "never"},
     ]
     rules = reader.parse_rules(rows, {"gw1", "gw2"}, found)
-    assert [rule.listed for rule in decode_rules(rules[0, b"1"])] == [
+    assert [rule.listed for rule in decode_routing_rules(rules[0, b"1"])] == [
         [["gw2", 1]],
         [["gw1", 1]],
         [["gw1", 3], ["#c1", 1]],
     ], "by priority, then by their numbers"
-    assert decode_rules(rules.pop((0, b"4")))[0].order == "W"
+    assert decode_routing_rules(rules.pop((0, b"4")))[0].order == "W"
     assert set(rules) == {(0, b"1"), (0, b"1" * MAX_PREFIX_DIGITS), (3_000_000_000, b"1")}
     assert reader.warnings == [
         ("dr_carriers", 4, "gwlist refers to unknown gw9"),
@@ -408,7 +412,9 @@ def test_gwlist_drops_only_unknown_gateways() -> None:
 def test_rule_with_several_groups_is_sorted_by_priority_in_each() -> None:
     rows = [{"ruleid": n, "priority": n, "groupid": "1,2,3", "gwlist": "gw1"} for n in range(4)]
     rules = GatewayRowParser().parse_rules(rows, {"gw1"}, ())
-    found = {key: [rule.priority for rule in decode_rules(text)] for key, text in rules.items()}
+    found = {
+        key: [rule.priority for rule in decode_routing_rules(text)] for key, text in rules.items()
+    }
     assert found == {(group, b""): [3, 2, 1, 0] for group in (1, 2, 3)}
 
 
@@ -461,9 +467,9 @@ def test_registrant_row_is_read_completely() -> None:
         "groups": {"trunk": {"0": [entry.legacy_fields]}},
         "later": {entry.name: entry.extension_fields},
     }
-    group = build_gateway_groups({"trunk": GatewaySetSettings(table="registrant")}, published)[
-        "trunk"
-    ]
+    group = build_gateway_set_definitions(
+        {"trunk": GatewaySetSettings(table="registrant")}, published
+    )["trunk"]
     assert group.members == [entry]
 
 
@@ -477,7 +483,7 @@ def test_credentials_from_any_section_apply_to_table_gateway(order: tuple[str, s
     }
     later = {entry.name: {"username": "them"}}
     published = {"groups": {"trunk": {"0": [entry.legacy_fields]}}, "later": later}
-    groups = build_gateway_groups({name: sets[name] for name in order}, published)
+    groups = build_gateway_set_definitions({name: sets[name] for name in order}, published)
     (found,) = groups["trunk"].members
     assert (found.username, found.register, found.aor) == ("us", 60, "sip:us@192.0.2.9")
     assert (found.uri, found.prefix, found.strip) == (entry.uri, entry.prefix, entry.strip)
@@ -504,7 +510,7 @@ def test_dispatcher_gateways_are_ordered_by_priority() -> None:
         one("dispatcher", {**OPENSIPS, "id": at, "priority": at}).legacy_fields for at in (2, 9, 5)
     ]
     sets = {"trunk": GatewaySetSettings(table="dispatcher")}
-    group = build_gateway_groups(sets, {"groups": {"trunk": {"1": rows}}})["trunk:1"]
+    group = build_gateway_set_definitions(sets, {"groups": {"trunk": {"1": rows}}})["trunk:1"]
     assert [member.name for member in group.members] == ["ds9", "ds5", "ds2"]
 
 
@@ -542,5 +548,5 @@ def test_media_relay_rows() -> None:
 
 def test_empty_table_yields_empty_gateway_set():
     sets = {"a": GatewaySetSettings(table="dr_gateways")}
-    assert build_gateway_groups(sets, {"groups": {}})["a"].members == []
-    assert build_gateway_groups(sets, {}) == {}, "it has not been read yet"
+    assert build_gateway_set_definitions(sets, {"groups": {}})["a"].members == []
+    assert build_gateway_set_definitions(sets, {}) == {}, "it has not been read yet"

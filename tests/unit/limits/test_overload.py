@@ -6,8 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.limits.algorithms import FEEDBACK, SBT, algorithm_id
-from proxy.limits.feedback import DROP_ALL, ControllerState, Gains, resume, step
+from proxy.limits.algorithms import FEEDBACK, SBT, rate_limit_algorithm_id
+from proxy.limits.feedback import (
+    DROP_ALL,
+    PidControllerState,
+    PidGains,
+    pid_state_from_drop_rate,
+    run_pid_step,
+)
 from proxy.limits.overload import (
     ADMIT,
     DROP,
@@ -46,7 +52,7 @@ def pressed(delays: list[float], offered: dict[int, int]) -> LoadShedder:
         for kind, count in offered.items():
             for _ in range(count):
                 found.decide_admission(kind, 0xFFFFFFFF)
-        found.observe_delay(delay, delay, number * TURN)
+        found.observe_queue_delay(delay, delay, number * TURN)
     return found
 
 
@@ -72,7 +78,7 @@ class Queue:
                 ):
                     self.waiting += TURN * load / 10
             standing = self.waiting = max(self.waiting - TURN, 0.0)
-            self.shedder.observe_delay(self.waiting, standing, self.now)
+            self.shedder.observe_queue_delay(self.waiting, standing, self.now)
             delays.append(self.waiting)
         return delays
 
@@ -89,11 +95,20 @@ def test_established_traffic_is_never_shed(delays, drawn, late):
 def test_less_important_requests_are_shed_first(delays, offered):
     found = pressed(delays, offered)
     assert 0 <= found.pressure <= 1
-    assert found.threshold(OPTIONS) >= found.threshold(INVITE) >= found.threshold(REFRESH) >= 0
-    assert found.threshold(INVITE) == found.threshold(REGISTER) == found.threshold(OTHER)
-    assert found.threshold(OPTIONS) <= 65_536
-    if found.threshold(REFRESH):
-        assert found.threshold(INVITE) == 65_536
+    assert (
+        found.shedding_threshold(OPTIONS)
+        >= found.shedding_threshold(INVITE)
+        >= found.shedding_threshold(REFRESH)
+        >= 0
+    )
+    assert (
+        found.shedding_threshold(INVITE)
+        == found.shedding_threshold(REGISTER)
+        == found.shedding_threshold(OTHER)
+    )
+    assert found.shedding_threshold(OPTIONS) <= 65_536
+    if found.shedding_threshold(REFRESH):
+        assert found.shedding_threshold(INVITE) == 65_536
 
 
 @given(st.lists(st.floats(0, 1), min_size=60, max_size=60), st.floats(0, 0.5))
@@ -106,8 +121,8 @@ def test_longer_queues_shed_more(delays, more):
 def test_maximum_pressure_sheds_all_new_requests():
     found = pressed([10.0] * 200, dict.fromkeys(ORDER, 1))
     assert found.pressure == 1
-    assert {found.threshold(kind) for kind in ORDER} == {65_536}
-    found.observe_delay(0.0, 0.0, 200 * TURN)
+    assert {found.shedding_threshold(kind) for kind in ORDER} == {65_536}
+    found.observe_queue_delay(0.0, 0.0, 200 * TURN)
     assert found.active, "also in a turn that has nothing to do"
 
 
@@ -115,15 +130,15 @@ def test_nothing_is_shed_without_a_standing_queue():
     found = shedder()
     for number in range(1_000):
         standing = 1.0 if number % 10 else 0.0  # bursts that are over within a tenth of a second
-        found.observe_delay(1.0, standing, number * TURN)
+        found.observe_queue_delay(1.0, standing, number * TURN)
     assert found.pressure == 0
     for waited, is_active in ((0.5, False), (0.6, True), (0.0, False)):
-        found.observe_delay(waited, 0.0, 1_001 * TURN)
+        found.observe_queue_delay(waited, 0.0, 1_001 * TURN)
         assert found.active == is_active, "but what nobody waits for any more"
 
 
 def test_pressure_follows_the_delay_and_its_change_and_then_decays():
-    found = shedder(target_delay=0.01)
+    found = shedder(target_delay_s=0.01)
     rise = 1.25 * 0.02  # per 0.1 s at 20 ms above the target
     first = rise + 5 * (0.03 - 0.008)
     left = first + 2 * rise - 1.25 * 0.01 - 5 * 0.03
@@ -133,7 +148,7 @@ def test_pressure_follows_the_delay_and_its_change_and_then_decays():
         *((0.03, first + 2 * rise, True), (0.0, left, True), (0.0, 0.93 * left - 0.0125, True)),
     ]
     for number, (standing, pressure, is_active) in enumerate(course, 1):
-        found.observe_delay(standing, standing, number / 10)
+        found.observe_queue_delay(standing, standing, number / 10)
         assert (found.pressure, found.active) == (pytest.approx(pressure), is_active)
 
 
@@ -155,7 +170,7 @@ def test_shedding_stops_within_seconds_after_overload():
     assert queue.shedder.pressure == 0
     assert not queue.shedder.active
     queue.run(0.1, 0.5)
-    assert all(queue.shedder.threshold(kind) == 0 for kind in ORDER)
+    assert all(queue.shedder.shedding_threshold(kind) == 0 for kind in ORDER)
 
 
 def test_retransmission_gets_the_same_verdict_as_the_original():
@@ -196,18 +211,18 @@ def test_kernel_drops_count_as_shed_requests():
     for number, silent in enumerate((0.45, 0.675, 0.7875), 1):  # converges to 90 of 100
         found.count_kernel_drops(30)
         found.count_kernel_drops(70)
-        found.observe_delay(0.1, 0.1, number * 0.1)
+        found.observe_queue_delay(0.1, 0.1, number * 0.1)
         assert found.silent_drop_fraction == pytest.approx(silent, abs=1e-4)
     for now in (2.0, 3.0):
-        found.observe_delay(0.0, 0.0, now)
+        found.observe_queue_delay(0.0, 0.0, now)
     assert found.silent_drop_fraction == 0, "those who are few again are all told"
     found.count_kernel_drops(16)
-    found.observe_delay(0.0, 0.0, 3.1)
+    found.observe_queue_delay(0.0, 0.0, 3.1)
     assert found.silent_drop_fraction == pytest.approx(6 / 16 / 2)
 
 
 def test_under_pressure_the_oldest_requests_are_shed_first():
-    found = shedder(target_delay=0.01, stale_after=0.5)
+    found = shedder(target_delay_s=0.01, stale_after_s=0.5)
     found.set_age_cutoffs(0.2, 0.2, 10**12)
     assert found.aged_before_ns == 0  # no pressure yet; the worker may have just started
     found.pressure = 0.1
@@ -218,15 +233,15 @@ def test_under_pressure_the_oldest_requests_are_shed_first():
     assert found.late_before_ns == 0
     fates = []
     for age_ms in (0, 49, 51, 400):
-        found.classify_age(10**12 - age_ms * 10**6)
+        found.classify_message_age(10**12 - age_ms * 10**6)
         fates.append(found.decide_admission(INVITE, 0xFFFFFFFF))
         assert found.decide_admission(ESTABLISHED, 0xFFFFFFFF) == ADMIT
     assert fates == [ADMIT, ADMIT, REFUSE, REFUSE]
-    found.classify_age(0)  # unknown arrival time
+    found.classify_message_age(0)  # unknown arrival time
     assert found.decide_admission(INVITE, 0xFFFFFFFF) == ADMIT
     found.set_age_cutoffs(0.6, 0.6, 10**12)
     for age_ms, fate in ((450, REFUSE), (550, DROP)):
-        found.classify_age(10**12 - age_ms * 10**6)
+        found.classify_message_age(10**12 - age_ms * 10**6)
         assert found.decide_admission(INVITE, 0xFFFFFFFF) == fate
     found.set_age_cutoffs(0.0, 0.0, 10**12)
     assert not found.is_aged
@@ -240,7 +255,7 @@ def test_a_long_pause_counts_as_a_short_one():
     for pause in (0.2, 60.0):
         found = shedder()
         for now in (1.0, 1.1, 1.1 + pause):
-            found.observe_delay(0.05, 0.05, now)
+            found.observe_queue_delay(0.05, 0.05, now)
         pressures.append(found.pressure)
     assert 0 < pressures[0] < 1
     assert pressures[1] == pytest.approx(pressures[0])
@@ -249,7 +264,7 @@ def test_a_long_pause_counts_as_a_short_one():
 def test_one_long_interval_is_not_a_standing_queue():
     found = shedder()
     for number, standing in enumerate((0.0, 0.1, 0.0)):
-        found.observe_delay(standing, standing, 1.0 + number * 0.06)
+        found.observe_queue_delay(standing, standing, 1.0 + number * 0.06)
         assert found.pressure == 0
 
 
@@ -259,13 +274,13 @@ def test_registration_refreshes_are_shed_last():
     for number in range(200):
         for kind in (*ORDER, REFRESH):
             found.decide_admission(kind, 0xFFFFFFFF)
-        found.observe_delay(0.0, 0.0, number * 0.06)
+        found.observe_queue_delay(0.0, 0.0, number * 0.06)
         found.pressure = 0.5
-    found.observe_delay(0.0, 0.0, 13.0)
+    found.observe_queue_delay(0.0, 0.0, 13.0)
     others = (found.pressure * (1 + 1 + 7 + 3 + 2) - 1) / (1 + 7 + 3)
-    assert found.threshold(OPTIONS) == 65_536
-    assert found.threshold(INVITE) == pytest.approx(65_536 * others, abs=2)
-    assert found.threshold(REFRESH) == 0
+    assert found.shedding_threshold(OPTIONS) == 65_536
+    assert found.shedding_threshold(INVITE) == pytest.approx(65_536 * others, abs=2)
+    assert found.shedding_threshold(REFRESH) == 0
 
 
 def test_old_traffic_does_not_affect_the_thresholds():
@@ -274,13 +289,13 @@ def test_old_traffic_does_not_affect_the_thresholds():
         found.decide_admission(OPTIONS, 0xFFFFFFFF)
     for number in range(200):
         found.decide_admission(INVITE, 0xFFFFFFFF)
-        found.observe_delay(0.0, 0.0, number * 0.06)
+        found.observe_queue_delay(0.0, 0.0, number * 0.06)
         found.pressure = 0.5
-    assert abs(found.threshold(INVITE) - 65_536 * 0.46) < 655
+    assert abs(found.shedding_threshold(INVITE) - 65_536 * 0.46) < 655
 
 
 def test_new_rules_take_effect_at_once():
-    found = shedder(target_delay=0.02)
+    found = shedder(target_delay_s=0.02)
     other = OverloadRules(1.0, 2.0, 3.0, 4)
     found.apply_settings(other)
     assert (
@@ -290,7 +305,7 @@ def test_new_rules_take_effect_at_once():
         found.retry_after,
     ) == other
     for number in range(100):
-        found.observe_delay(0.1, 0.1, number * TURN)
+        found.observe_queue_delay(0.1, 0.1, number * TURN)
     assert found.pressure == 0
 
 
@@ -301,56 +316,63 @@ LOADS = st.floats(0, 1)
 
 
 def test_ten_percent_overload_adds_2_5_percent_drop_rate_per_second():
-    course, rates = ControllerState(), []
+    course, rates = PidControllerState(), []
     for _ in range(4):
-        rate, course = step(Gains(), 0.5, 0.6, course)
+        rate, course = run_pid_step(PidGains(), 0.5, 0.6, course)
         rates.append(rate)
     assert rates == [250, 500, 750, 1000]
 
 
 def test_load_below_the_target_drops_nothing_and_causes_no_windup():
-    course = ControllerState(-0.01)  # left from a slight earlier overload
+    course = PidControllerState(-0.01)  # left from a slight earlier overload
     for _ in range(1000):
-        rate, course = step(Gains(), 0.9, 0.1, course)
+        rate, course = run_pid_step(PidGains(), 0.9, 0.1, course)
         assert rate == 0
-    assert step(Gains(), 0.5, 1.0, course)[0] == 1250
+    assert run_pid_step(PidGains(), 0.5, 1.0, course)[0] == 1250
 
 
 def test_second_gain_is_proportional_and_third_is_derivative():
-    assert step(Gains(0.0, -50.0, 0.0), 0.5, 0.7, ControllerState(-0.3, -0.1))[0] == 1_000
-    gains = Gains(0.0, 0.0, -100.0)
-    rate, course = step(gains, 0.5, 0.6, ControllerState())
-    assert (rate, step(gains, 0.5, 0.6, course)[0]) == (1_000, 0)
+    assert (
+        run_pid_step(PidGains(0.0, -50.0, 0.0), 0.5, 0.7, PidControllerState(-0.3, -0.1))[0]
+        == 1_000
+    )
+    gains = PidGains(0.0, 0.0, -100.0)
+    rate, course = run_pid_step(gains, 0.5, 0.6, PidControllerState())
+    assert (rate, run_pid_step(gains, 0.5, 0.6, course)[0]) == (1_000, 0)
 
 
 def test_controller_recovers_at_once_from_dropping_everything():
-    course = ControllerState()
+    course = PidControllerState()
     for _ in range(1000):
-        rate, course = step(Gains(), 0.1, 1.0, course)
+        rate, course = run_pid_step(PidGains(), 0.1, 1.0, course)
     assert rate == DROP_ALL
-    assert step(Gains(), 0.5, 0.4, course)[0] < DROP_ALL
+    assert run_pid_step(PidGains(), 0.5, 0.4, course)[0] < DROP_ALL
 
 
 @given(st.lists(LOADS, max_size=60), LOADS, st.floats(-1e6, 1e6), st.floats(-1e6, 1e6))
 def test_drop_rate_stays_in_range_for_any_gains(loads, target, ki, kp):
-    course = ControllerState()
+    course = PidControllerState()
     for load in loads:
-        rate, course = step(Gains(ki, kp, 0.0), target, load, course)
+        rate, course = run_pid_step(PidGains(ki, kp, 0.0), target, load, course)
         assert 0 <= rate <= DROP_ALL
 
 
 def test_a_controller_settles_where_the_load_is_on_target():
     """The load follows what is admitted; the offered load is twice the target."""
-    course, rate = ControllerState(), 0
+    course, rate = PidControllerState(), 0
     for _ in range(200):
-        rate, course = step(Gains(), 0.5, 1.0 - rate / DROP_ALL, course)
+        rate, course = run_pid_step(PidGains(), 0.5, 1.0 - rate / DROP_ALL, course)
     assert abs(rate - DROP_ALL / 2) < 200
 
 
 def test_restarted_timekeeper_resumes_the_current_drop_rate():
-    gains = Gains()
-    assert step(gains, 0.5, 0.5, resume(gains, 4000))[0] == 4000
-    assert resume(Gains(0.0), 4000) == resume(Gains(25.0), 4000) == ControllerState()
+    gains = PidGains()
+    assert run_pid_step(gains, 0.5, 0.5, pid_state_from_drop_rate(gains, 4000))[0] == 4000
+    assert (
+        pid_state_from_drop_rate(PidGains(0.0), 4000)
+        == pid_state_from_drop_rate(PidGains(25.0), 4000)
+        == PidControllerState()
+    )
 
 
 # -- rates ------------------------------------------------------------
@@ -383,6 +405,6 @@ def test_full_share_admits_all_and_zero_share_none():
 
 
 def test_algorithm_names_are_case_insensitive_and_accept_the_old_alias():
-    assert [algorithm_id(name) for name in ("Feedback", "history")] == [FEEDBACK, SBT]
+    assert [rate_limit_algorithm_id(name) for name in ("Feedback", "history")] == [FEEDBACK, SBT]
     with pytest.raises(ValueError, match=r"unknown algorithm x: use one of TAILDROP, .*, HISTORY"):
-        algorithm_id("x")
+        rate_limit_algorithm_id("x")

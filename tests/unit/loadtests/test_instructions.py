@@ -12,7 +12,7 @@ from types import FrameType
 import pytest
 
 import proxy.sip.message
-from loadtests.speed.instructions import OPERATIONS, WAVES, per_operation, run_profiler
+from loadtests.speed.instructions import OPERATIONS, WAVES, instructions_per_operation, run_profiler
 from proxy.constants import TCP
 
 # Instructions per operation: 2 % above the measured count, slightly more for calls. If a change
@@ -40,7 +40,9 @@ BOUNDS = {
 def costs(tmp_path_factory):
     """Return the instruction count of one operation of each kind."""
     profiles = run_profiler(tuple(BOUNDS), 1, tmp_path_factory.mktemp("profiles"))
-    return {operation: per_operation(profile, 1) for operation, profile in profiles.items()}
+    return {
+        operation: instructions_per_operation(profile, 1) for operation, profile in profiles.items()
+    }
 
 
 @pytest.mark.skipif(proxy.sip.message.__file__.endswith(".py"), reason="all is interpreted")
@@ -58,7 +60,7 @@ def test_no_operation_exceeds_its_instruction_limit(operation, costs, tmp_path):
     for run in (1, 2, 3):  # retry, because memory layout alone changes the count by about 1 %
         if cost > BOUNDS[operation]:
             again = run_profiler([operation], WAVES, tmp_path, 1_000 * run)
-            cost = min(cost, per_operation(again[operation]))
+            cost = min(cost, instructions_per_operation(again[operation]))
     assert cost <= BOUNDS[operation]
 
 
@@ -91,7 +93,7 @@ def test_no_project_code_is_interpreted_on_the_message_path(operation, tmp_path,
         counts = ValgrindCounter.START in asked and asked.count(ValgrindCounter.TOGGLE) % 2 == 1
         sys.setprofile(note if counts and request == ValgrindCounter.TOGGLE else None)
 
-    monkeypatch.setattr(ValgrindCounter, "ask", ask)
+    monkeypatch.setattr(ValgrindCounter, "send_client_request", ask)
     monkeypatch.setattr(event_loop, "time", event_loop.time)  # the simulation replaces the clock
     world = WorkerBenchmark(tmp_path, operation, 4)
     try:
@@ -114,7 +116,9 @@ def test_phones_on_tcp_are_served(mode, tmp_path, monkeypatch):
     from loadtests.nodes.counted_worker import ValgrindCounter
 
     asked: list[int] = []
-    monkeypatch.setattr(ValgrindCounter, "ask", lambda _, request: asked.append(request))
+    monkeypatch.setattr(
+        ValgrindCounter, "send_client_request", lambda _, request: asked.append(request)
+    )
     for loop in (counted_streams.worker_loop, counted_streams.event_loop):
         monkeypatch.setattr(loop, "time", loop.time)  # the simulation replaces the clock
     world = counted_streams.StreamBenchmark(tmp_path, TCP, 2)

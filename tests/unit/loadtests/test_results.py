@@ -6,17 +6,17 @@ from importlib.util import find_spec
 
 import pytest
 
-from loadtests.results.picture import SecondStats, Timeline, draw, percentile
-from loadtests.results.samples import Sample, growth, growths
+from loadtests.results.picture import SecondStats, Timeline, draw_timeline, percentile
+from loadtests.results.samples import ResourceSample, fitted_growth, second_half_growth_by_key
 
 
 def run() -> Timeline:
     course = Timeline()
     for number in range(100):
-        course.record(0.2, float(number), failed=number == 7)
-    course.record(3.9, 5.0, failed=True)
-    course.record(3.2, 7.0, failed=False)  # an earlier timestamp from another greenlet
-    course.close()
+        course.record_operation(0.2, float(number), failed=number == 7)
+    course.record_operation(3.9, 5.0, failed=True)
+    course.record_operation(3.2, 7.0, failed=False)  # an earlier timestamp from another greenlet
+    course.finish_current_second()
     return course
 
 
@@ -30,42 +30,45 @@ def test_results_are_grouped_by_second():
 @pytest.mark.skipif(find_spec("matplotlib") is None, reason="needs matplotlib, of the extra `load`")
 def test_chart_is_a_png(tmp_path):
     course = run()
-    draw(course, tmp_path / "run.png", "a run")
+    draw_timeline(course, tmp_path / "run.png", "a run")
     plain = (tmp_path / "run.png").read_bytes()
     assert plain.startswith(b"\x89PNG")
     course.seconds.append(SecondStats(4, 1, 0, (1.0, 1.0, 1.0), {"resent": 7}))
-    draw(course, tmp_path / "run.png", "a run")
+    draw_timeline(course, tmp_path / "run.png", "a run")
     assert len((tmp_path / "run.png").read_bytes()) > len(plain), "one diagram more, of events"
 
 
 # -- Growth of sampled values ---------------------------------------------------------------------
 
 
-def sample(at: float, **memory: int) -> Sample:
-    return Sample(at, memory, dict.fromkeys(memory, 3), {})
+def sample(at: float, **memory: int) -> ResourceSample:
+    return ResourceSample(at, memory, dict.fromkeys(memory, 3), {})
 
 
 def test_growth_of_a_straight_line():
     points = [(float(at), 100.0 + 2 * at) for at in range(50)]
-    assert growth(points) == pytest.approx(98)
-    assert growth([(at, -value) for at, value in points]) == pytest.approx(-98)
+    assert fitted_growth(points) == pytest.approx(98)
+    assert fitted_growth([(at, -value) for at, value in points]) == pytest.approx(-98)
 
 
 def test_noise_around_a_constant_is_not_growth():
     points = [(float(at), 100.0 + (-1) ** at) for at in range(100)]
-    assert abs(growth(points)) < 0.5
+    assert abs(fitted_growth(points)) < 0.5
 
 
 def test_growth_is_zero_with_too_few_points():
-    assert growth([]) == 0
-    assert growth([(1.0, 5.0)]) == 0
+    assert fitted_growth([]) == 0
+    assert fitted_growth([(1.0, 5.0)]) == 0
 
 
 def test_growth_uses_the_second_half_and_only_continuous_processes():
     begun = [sample(float(at), worker=1_000 * at) for at in range(10)]
     later = [sample(float(at), worker=10_000, other=7) for at in range(10, 19)]
-    assert growths([*begun, *later, sample(19.0, worker=10_000)], lambda s: s.memory) == {
-        "worker": 0
+    assert second_half_growth_by_key(
+        [*begun, *later, sample(19.0, worker=10_000)], lambda s: s.memory_by_process
+    ) == {"worker": 0}
+    assert second_half_growth_by_key(later, lambda s: s.open_fds_by_process) == {
+        "worker": 0,
+        "other": 0,
     }
-    assert growths(later, lambda s: s.descriptors) == {"worker": 0, "other": 0}
-    assert growths([], lambda s: s.memory) == {}
+    assert second_half_growth_by_key([], lambda s: s.memory_by_process) == {}

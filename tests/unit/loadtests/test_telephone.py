@@ -6,33 +6,35 @@ import random
 
 import pytest
 
-from loadtests.phones.agents import Call, Tally
+from loadtests.phones.agents import OutgoingCall, TrafficCounters
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import (
     RINGING_S,
     TRANSACTION_TIMEOUT_S,
     Dialog,
-    Line,
     Packet,
-    Timers,
-    hop_by_hop,
-    respond,
+    RetransmissionTimers,
+    SharedPhoneSocket,
+    build_cancel_or_failure_ack,
+    build_response,
 )
 from proxy.sip.message import parse
 
 
-def line_at(address: str) -> Line:
-    """Return a `Line` with the given address and no open socket."""
-    line = Line(("192.0.2.9", 5060))
+def line_at(address: str) -> SharedPhoneSocket:
+    """Return a `SharedPhoneSocket` with the given address and no open socket."""
+    line = SharedPhoneSocket(("192.0.2.9", 5060))
     line.address = address
     return line
 
 
 @pytest.fixture
-def call() -> Call:
+def call() -> OutgoingCall:
     login = Credentials("a", "p")
     line = line_at("192.0.2.1:5070")
-    return Call(line, "b", "answer", Tally(), random.Random(1), login, "example.com")
+    return OutgoingCall(
+        line, "b", "answer", TrafficCounters(), random.Random(1), login, "example.com"
+    )
 
 
 def parsed(text: str) -> Packet:
@@ -45,43 +47,61 @@ def target(packet: Packet) -> str:
     return packet.first.split(" ")[1]
 
 
-def sent_at(timers: Timers) -> list[float]:
+def sent_at(timers: RetransmissionTimers) -> list[float]:
     """Return the retransmission times of a request that gets no response."""
     times = []
-    while not timers.has_timed_out(timers.next()):
-        times.append(timers.next())
-        assert timers.fire(times[-1])
+    while not timers.has_timed_out(timers.next_event_time()):
+        times.append(timers.next_event_time())
+        assert timers.advance_if_retransmit_due(times[-1])
     return times
 
 
 def test_invite_is_retransmitted_by_timer_a_until_timer_b():
-    assert sent_at(Timers(10.0, invite=True)) == [10.5, 11.5, 13.5, 17.5, 25.5, 41.5]
-    assert Timers(10.0, invite=True).deadline == 10.0 + TRANSACTION_TIMEOUT_S
+    assert sent_at(RetransmissionTimers(10.0, is_invite=True)) == [
+        10.5,
+        11.5,
+        13.5,
+        17.5,
+        25.5,
+        41.5,
+    ]
+    assert RetransmissionTimers(10.0, is_invite=True).deadline == 10.0 + TRANSACTION_TIMEOUT_S
 
 
 def test_non_invite_is_retransmitted_by_timer_e_until_timer_f():
-    assert sent_at(Timers(0.0)) == [0.5, 1.5, 3.5, 7.5, 11.5, 15.5, 19.5, 23.5, 27.5, 31.5]
+    assert sent_at(RetransmissionTimers(0.0)) == [
+        0.5,
+        1.5,
+        3.5,
+        7.5,
+        11.5,
+        15.5,
+        19.5,
+        23.5,
+        27.5,
+        31.5,
+    ]
 
 
 def test_nothing_is_retransmitted_before_it_is_due():
-    timers = Timers(0.0)
-    assert not timers.fire(0.49)
-    assert timers.fire(0.5)
-    assert not timers.fire(0.6)
-    assert timers.repeated == 1
+    timers = RetransmissionTimers(0.0)
+    assert not timers.advance_if_retransmit_due(0.49)
+    assert timers.advance_if_retransmit_due(0.5)
+    assert not timers.advance_if_retransmit_due(0.6)
+    assert timers.retransmission_count == 1
 
 
 def test_provisional_response_stops_invite_retransmissions():
-    timers = Timers(0.0, invite=True)
-    timers.provisional(1.0)
-    assert timers.next() == 1.0 + RINGING_S
-    assert not timers.fire(40.0)
+    timers = RetransmissionTimers(0.0, is_invite=True)
+    timers.on_provisional_response(1.0)
+    assert timers.next_event_time() == 1.0 + RINGING_S
+    assert not timers.advance_if_retransmit_due(40.0)
     assert not timers.has_timed_out(40.0)
 
 
 def test_non_invite_is_retransmitted_every_t2_after_a_provisional():
-    timers = Timers(0.0)
-    timers.provisional(0.1)
+    timers = RetransmissionTimers(0.0)
+    timers.on_provisional_response(0.1)
     assert sent_at(timers)[:3] == [0.5, 4.5, 8.5]
     assert timers.deadline == TRANSACTION_TIMEOUT_S
 
@@ -123,7 +143,9 @@ def answered(text: str, address: str = "192.0.2.2:5080") -> Packet:
     """Return the callee's 200 OK, record-routed through two proxies."""
     routes = "Record-Route: <sip:p2;lr>, <sip:p1;lr>\r\n"
     invite = Packet(text.replace("Max-Forwards", f"{routes}Max-Forwards", 1).encode())
-    answer = respond(line_at(address), invite, "200 OK", "totag", contact=f"<sip:b@{address}>")
+    answer = build_response(
+        line_at(address), invite, "200 OK", "totag", contact=f"<sip:b@{address}>"
+    )
     return Packet(answer.encode())
 
 
@@ -144,7 +166,7 @@ def test_ack_and_bye_follow_the_route_set(call):
 def test_a_re_invite_does_not_change_the_route(call):
     call.acknowledge(answered(call.transaction.text))
     routes = call.dialog.routes
-    call.acknowledge(answered(call.invite().text, "192.0.2.3:5090"))
+    call.acknowledge(answered(call.create_invite_transaction().text, "192.0.2.3:5090"))
     assert call.dialog.routes == routes
     assert call.dialog.target == "sip:b@192.0.2.3:5090"
 
@@ -153,7 +175,7 @@ def test_callee_builds_its_bye_from_the_invite(call):
     routes = "Record-Route: <sip:p2;lr>\r\nRecord-Route: <sip:p1;lr>\r\n"
     text = call.transaction.text.replace("Max-Forwards", f"{routes}Max-Forwards", 1)
     invite = Packet(text.encode())
-    bye = parsed(Dialog.of_callee(invite, "totag").request(call.line, "BYE"))
+    bye = parsed(Dialog.for_callee(invite, "totag").request(call.line, "BYE"))
     assert target(bye) == "sip:a@192.0.2.1:5070"
     assert bye.all("route") == ["<sip:p2;lr>", "<sip:p1;lr>"]
     assert bye.get("from") == f"{invite.get('to')};tag=totag"
@@ -163,7 +185,7 @@ def test_callee_builds_its_bye_from_the_invite(call):
 @pytest.mark.parametrize("method", ["ACK", "CANCEL"])
 def test_hop_by_hop_ack_and_cancel_match_the_invite(call, method):
     invite = call.transaction.text
-    sent, made = parsed(invite), parsed(hop_by_hop(call.line, method, invite))
+    sent, made = parsed(invite), parsed(build_cancel_or_failure_ack(call.line, method, invite))
     for name in ("via", "from", "call-id", "to"):
         assert made.get(name) == sent.get(name)
     assert target(made) == target(sent)

@@ -15,13 +15,13 @@ from proxy.registrar.lookup import lookup
 from proxy.registrar.record import (
     binding_count,
     contact_lines,
-    find_contact,
+    copy_with_refreshed_binding,
+    count_live_bindings,
+    find_contact_offset,
     format_q,
-    gauge_units,
     highest_version,
-    live_count,
+    location_gauge_weight,
     next_expiry,
-    with_refreshed_binding,
 )
 from proxy.shm.layout import TOMBSTONE_UNITS
 from proxy.shm.location_table import LocationTable
@@ -101,8 +101,8 @@ def test_round_trip(stored):
     assert highest_version(payload, len(stored)) == max(b.version for b in stored)
     assert next_expiry(payload, len(stored)) == min(map(due, stored))
     units = sum(not b.flags & REMOVED for b in stored)
-    assert gauge_units(payload, len(stored)) == (units or TOMBSTONE_UNITS)
-    assert live_count(payload, len(stored), 77) == sum(b.is_live(77) for b in stored)
+    assert location_gauge_weight(payload, len(stored)) == (units or TOMBSTONE_UNITS)
+    assert count_live_bindings(payload, len(stored), 77) == sum(b.is_live(77) for b in stored)
 
 
 def test_typical_binding_fits_in_330_bytes():
@@ -115,8 +115,8 @@ def test_fields_of_a_later_version_are_preserved():
     for order in ([one, two], [two, one]):
         payload = encode(order)
         assert decode(payload) == order
-        at = find_contact(payload, 2, two.contact)
-        assert decode(with_refreshed_binding(payload, at, 99, 3_000, 6, 1, 2, 3, 4))[
+        at = find_contact_offset(payload, 2, two.contact)
+        assert decode(copy_with_refreshed_binding(payload, at, 99, 3_000, 6, 1, 2, 3, 4))[
             order.index(two)
         ].extensions
     one.contact, one.extensions = two.contact, dict(reversed(two.extensions.items()))
@@ -132,12 +132,12 @@ def test_patching_is_encoding_with_those_fields_changed():
     one, two = phone(), phone()
     two.contact, two.is_unresponsive = b"sip:other@198.51.100.2", True
     payload = encode([one, two])
-    at = find_contact(payload, 2, two.contact)
+    at = find_contact_offset(payload, 2, two.contact)
     two.is_unresponsive = False  # a refresh clears the flag
     two.version, two.expires, two.cseq, two.modified = 99 << 16, 3_000, 6, 1_500
     two.methods, two.origin = 5951, 7
     for two.q in (500, 0, -1):
-        made = with_refreshed_binding(payload, at, 99 << 16, 3_000, 6, 1_500, 5951, two.q, 7)
+        made = copy_with_refreshed_binding(payload, at, 99 << 16, 3_000, 6, 1_500, 5951, two.q, 7)
         assert made == encode([one, two])
 
 
@@ -145,9 +145,9 @@ def test_a_contact_is_found_by_its_bytes():
     one, two = phone(), phone()
     two.contact = one.contact[:-1] + b"c"
     payload = encode([one, two])
-    assert find_contact(payload, 2, one.contact) == 8
-    assert find_contact(payload, 2, two.contact) == 64
-    assert find_contact(payload, 2, b"sip:nobody@example.com") == -1
+    assert find_contact_offset(payload, 2, one.contact) == 8
+    assert find_contact_offset(payload, 2, two.contact) == 64
+    assert find_contact_offset(payload, 2, b"sip:nobody@example.com") == -1
 
 
 def due(binding: Binding) -> int:
@@ -247,4 +247,4 @@ def test_permanent_binding_is_counted_and_never_expires():
     one, two = phone(), phone()
     two.expires = 0
     payload = encode([one, two])
-    assert (live_count(payload, 2, 1_999), next_expiry(payload, 2)) == (2, 2_000)
+    assert (count_live_bindings(payload, 2, 1_999), next_expiry(payload, 2)) == (2, 2_000)

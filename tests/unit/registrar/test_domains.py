@@ -59,24 +59,24 @@ def domains():
 )
 def test_host_maps_to_its_home_domain(domains, host, home):
     uri = parse_uri(b"sip:%2Bbob@" + host)
-    assert domains.local_domain_of(uri.host) == home
-    assert domains.serves(uri.host) == (home is not None)
-    assert domains.aor(uri) == b"+bob@" + (home or host)
+    assert domains.local_domain_for_host(uri.host) == home
+    assert domains.is_local_host(uri.host) == (home is not None)
+    assert domains.aor_key_for_uri(uri) == b"+bob@" + (home or host)
 
 
 def test_domain_rows_and_host_names_can_be_added_and_replaced(domains):
     domains.add_hosts([b"sip2.example.net"])
     for host in (b"sip1.example.net", b"sip2.example.net", b"a.sub.net"):
-        assert domains.serves(host)
+        assert domains.is_local_host(host)
     domains.load_rows([])
     for host, is_ours in (
         (b"sip2.example.net", True),
         (b"example.com", True),
         (b"a.sub.net", False),
     ):
-        assert domains.serves(host) == is_ours
+        assert domains.is_local_host(host) == is_ours
     assert (
-        Domains([b"192.0.2.1", b"192.0.2.2"], hosts=[b"sip1"]).local_domain_of(b"sip1")
+        Domains([b"192.0.2.1", b"192.0.2.2"], hosts=[b"sip1"]).local_domain_for_host(b"sip1")
         == b"192.0.2.1"
     )
 
@@ -126,12 +126,12 @@ def test_node_serves_the_domains_in_the_domain_table(tmp_path):
     here = World(tmp_path)
     rows = [[b"example.net", None, b"1"]]
     there = parse_uri(b"sip:bob@x.example.net")
-    assert not here.worker.identity.is_ours(there)
+    assert not here.worker.identity.is_local_uri(there)
     here.worker.identity.domains.load_rows(rows)
     here.worker.registrar.rules.domains.load_rows(rows)
-    assert here.worker.identity.is_ours(there)
-    assert here.worker.identity.serves(b"x.example.net")
-    assert here.worker.registrar.rules.domains.serves(there.host)
+    assert here.worker.identity.is_local_uri(there)
+    assert here.worker.identity.serves_domain(b"x.example.net")
+    assert here.worker.registrar.rules.domains.is_local_host(there.host)
 
 
 # -- The address of record of a REGISTER ----------------------------------------------------------
@@ -198,7 +198,7 @@ def test_bindings_stored_by_the_previous_version_are_migrated(registrar, to):
     phone = {"to": b"<sip:" + to + b">", "call_id": b"c1"}
     registrar.clock = HybridClock()  # as in another worker
     assert registrar.register(contact(1), **phone, cseq=4).status == 500
-    moved = registrar.bindings(registrar.rules.domains.aor(uri))
+    moved = registrar.bindings(registrar.rules.domains.aor_key_for_uri(uri))
     assert [each.version >> 16 for each in moved] == [NOW * 1000] * 2
     result = registrar.register(contact(1), **phone, cseq=6)
     assert sorted(registrar.contacts(result.aor)) == [

@@ -6,7 +6,7 @@ import pytest
 
 from proxy.errors import LockTimeout
 from proxy.registrar.binding import Binding
-from proxy.registrar.expire import ExpiryHorizon, expire_bindings, standalone_horizon
+from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, standalone_expiry_cutoffs
 from proxy.registrar.layout import PUSH_TOKEN
 from proxy.registrar.lookup import lookup
 from tests.unit.registrar.conftest import AOR, NOW, Registrar
@@ -18,14 +18,14 @@ def test_bindings_expire_individually(registrar):
     registrar.register(BOTH)
     table = registrar.table
     assert table.scan_expired(NOW + 99, 0, 10)[0] == []
-    assert expire_bindings(table, AOR, standalone_horizon(1, NOW + 99)) == 0
+    assert expire_bindings(table, AOR, standalone_expiry_cutoffs(1, NOW + 99)) == 0
     assert table.scan_expired(NOW + 100, 0, 10)[0] == [AOR]
-    assert expire_bindings(table, AOR, standalone_horizon(1, NOW + 100)) == 1
+    assert expire_bindings(table, AOR, standalone_expiry_cutoffs(1, NOW + 100)) == 1
     assert registrar.contacts() == [b"sip:b@h2"]
-    assert (table.units, table.expires_at(AOR)) == (1, NOW + 200)
-    assert expire_bindings(table, AOR, standalone_horizon(1, NOW + 200)) == 1
-    assert (table.count, table.units) == (0, 0)
-    assert expire_bindings(table, AOR, standalone_horizon(1, NOW + 200)) == 0
+    assert (table.gauge_total, table.expires_at(AOR)) == (1, NOW + 200)
+    assert expire_bindings(table, AOR, standalone_expiry_cutoffs(1, NOW + 200)) == 1
+    assert (table.count, table.gauge_total) == (0, 0)
+    assert expire_bindings(table, AOR, standalone_expiry_cutoffs(1, NOW + 200)) == 0
 
 
 def test_only_bindings_of_other_nodes_get_a_grace_period(registrar):
@@ -33,12 +33,12 @@ def test_only_bindings_of_other_nodes_get_a_grace_period(registrar):
     registrar.use(node=1)
     registrar.register(b"Contact: <sip:a@h1>;expires=100")
     for node, gone in ((2, 0), (1, 1)):
-        horizon = ExpiryHorizon(node, NOW + 110, 30, 0)
+        horizon = BindingExpiryCutoffs(node, NOW + 110, 30, 0)
         assert horizon.is_expired(NOW + 100, origin=1) == gone  # the event history uses this check
         assert expire_bindings(registrar.table, AOR, horizon) == gone
         assert not horizon.is_expired(0, origin=1)  # a permanent binding
-    assert standalone_horizon(1, NOW).is_expired(NOW, origin=1)
-    assert not standalone_horizon(1, NOW).is_expired(NOW + 1, origin=1)
+    assert standalone_expiry_cutoffs(1, NOW).is_expired(NOW, origin=1)
+    assert not standalone_expiry_cutoffs(1, NOW).is_expired(NOW + 1, origin=1)
 
 
 def test_concurrent_refresh_wins_over_expiry(registrar):
@@ -46,7 +46,9 @@ def test_concurrent_refresh_wins_over_expiry(registrar):
     registrar.table.overtake = lambda: registrar.register(BOTH, cseq=2, now=NOW + 99)
     registrar.table.times = 1
     assert (
-        expire_bindings(registrar.table, AOR, standalone_horizon(1, NOW + 150), registrar.faults)
+        expire_bindings(
+            registrar.table, AOR, standalone_expiry_cutoffs(1, NOW + 150), registrar.faults
+        )
         == 0
     )
     assert len(registrar.contacts()) == 2
@@ -58,7 +60,7 @@ def test_expiry_gives_up_after_repeated_conflicts(registrar):
     turns = iter(range(2, 100))
     registrar.table.overtake = lambda: registrar.register(BOTH, cseq=next(turns))
     registrar.table.times = 50
-    assert expire_bindings(registrar.table, AOR, standalone_horizon(1, NOW + 150)) == 0
+    assert expire_bindings(registrar.table, AOR, standalone_expiry_cutoffs(1, NOW + 150)) == 0
     assert len(registrar.contacts()) == 2
 
 
@@ -69,7 +71,10 @@ def test_an_unreadable_record_is_removed(registrar):
         lambda: table.commit(AOR, table.read_with_stamp(AOR)[1], b"more", NOW, 1),
         1,
     )
-    assert expire_bindings(registrar.table, AOR, standalone_horizon(1, NOW), registrar.faults) == 0
+    assert (
+        expire_bindings(registrar.table, AOR, standalone_expiry_cutoffs(1, NOW), registrar.faults)
+        == 0
+    )
     assert registrar.faults.corrupt == 2
     assert registrar.table.count == 0
 

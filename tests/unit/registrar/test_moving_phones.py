@@ -34,7 +34,7 @@ def test_flow_is_identified_by_instance_and_reg_id(registrar):
         (URI1, 2),
     ]
     assert b";reg-id=1\r\n" in result.headers
-    assert registrar.register(moved, cseq=3).changed is False
+    assert registrar.register(moved, cseq=3).is_record_changed is False
     registrar.register(C1 + b";expires=0", cseq=4)  # a flow can also be removed by its URI
     assert [b.reg_id for b in registrar.bindings()] == [1]
 

@@ -12,7 +12,7 @@ from proxy.registrar.layout import BEHIND_NAT
 from proxy.registrar.lookup import lookup
 from proxy.registrar.nat_pings import NatPing, NatPingScheduler, parse_ping_response
 from proxy.registrar.push import PushRules
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import parse
 from tests.unit.registrar.conftest import AOR, LISTENER, NOW, Registrar
@@ -25,7 +25,7 @@ CONTACT = b"Contact: <sip:alice@192.168.1.5:5060;ob>"
 class Round:
     """A simulated clock and the worker that sends NAT pings."""
 
-    def __init__(self, registrar: Registrar, cluster: ClusterPage | None = None) -> None:
+    def __init__(self, registrar: Registrar, cluster: SharedClusterState | None = None) -> None:
         self.now_ms = NOW * 1_000
         self.pings = NatPingScheduler(registrar.table, registrar.editor, LISTENERS, cluster)
 
@@ -215,8 +215,8 @@ def test_unresponsive_contact_is_removed_when_its_refresh_is_overdue(registrar):
 def test_in_a_cluster_the_active_node_pings(registrar, active, tmp_path):
     registrar.use(tag=b"vip", replicated=True)
     registrar.register(CONTACT)
-    page = ClusterPage.create(None, 1, ("vip",))
-    page.set_tag(b"vip", 1, active)
+    page = SharedClusterState.create(None, 1, ("vip",))
+    page.set_sharing_tag_state(b"vip", 1, active)
     assert len(Round(registrar, page).play(2 * INTERVAL)) == 2 * active
 
 
@@ -224,7 +224,9 @@ def test_in_a_cluster_the_active_node_pings(registrar, active, tmp_path):
 def test_without_a_tag_each_node_pings_its_own(registrar, node, pings):
     registrar.use(node=7, replicated=True)
     registrar.register(CONTACT)
-    assert len(Round(registrar, ClusterPage.create(None, node, ())).play(2 * INTERVAL)) == pings
+    assert (
+        len(Round(registrar, SharedClusterState.create(None, node, ())).play(2 * INTERVAL)) == pings
+    )
 
 
 def test_responses_with_other_branches_are_not_ping_responses(registrar):
@@ -234,7 +236,7 @@ def test_responses_with_other_branches_are_not_ping_responses(registrar):
         assert not pings.on_response(branch, 0)
     # from a ping round that is no longer tracked
     assert pings.on_response(b"z9hG4bKnat01234567", 0)
-    assert pings.record_responses([200 << 32 | 7], 0) == [7], "another worker may know it"
+    assert pings.record_ping_responses([200 << 32 | 7], 0) == [7], "another worker may know it"
 
 
 def answer(status: bytes = b"299", number: bytes = b"0fffff2a", end: bytes = b";") -> bytes:
@@ -275,9 +277,9 @@ def test_locked_record_does_not_block_other_pings(registrar):
     clock = Round(registrar)
     clock.play(2 * INTERVAL, answering=False)
     table = registrar.table
-    table.lock_stripe(table.hash_of(AOR) & table.stripe_mask)
+    table.lock_stripe(table.hash_key(AOR) & table.stripe_mask)
     before = len(clock.play(5 * INTERVAL, answering=False))
-    table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
+    table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))
     assert before == 10
 
 
@@ -285,9 +287,9 @@ def test_locked_record_does_not_block_ping_responses(registrar):
     registrar.register(CONTACT)
     clock, table = Round(registrar), registrar.table
     *_, (ping, _, _) = clock.play(6 * INTERVAL, answering=False)
-    table.lock_stripe(table.hash_of(AOR) & table.stripe_mask)
+    table.lock_stripe(table.hash_key(AOR) & table.stripe_mask)
     assert clock.pings.on_response(parse(ping).branch, clock.now_ms)
-    table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
+    table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))
     clock.play(INTERVAL)
     assert not registrar.bindings()[0].is_unresponsive
 

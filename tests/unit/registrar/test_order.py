@@ -114,7 +114,7 @@ def test_registrar_matches_the_model(steps):
                 if bound.expires > now
             }
             assert len(lookup(table, AOR, "", now)) == len(found) or not accepted
-            if result.changed and registrar.bindings():
+            if result.is_record_changed and registrar.bindings():
                 assert max(binding.version for binding in registrar.bindings()) > version or any(
                     seconds == 0 for seconds in (step.contacts or {}).values()
                 )

@@ -276,7 +276,7 @@ def test_linphone_token_formats(param, prid, call, message):
     sleeper = PushClient(AOR, b" ".join((b"apns", param, prid)), b"")
     for event, (app, token) in (("call", call), ("cancel", call), ("message", message)):
         wanted = {"provider": "apns", "param": f"TEAM123456.{app}", "prid": token}
-        assert sleeper.destination(event) == wanted
+        assert sleeper.push_parameters(event) == wanted
 
 
 @pytest.mark.parametrize(
@@ -297,7 +297,7 @@ def test_linphone_token_formats(param, prid, call, message):
     ],
 )
 def test_legacy_and_other_token_formats(token, wanted):
-    assert tuple(PushClient(AOR, token, b"").destination("call").values()) == wanted
+    assert tuple(PushClient(AOR, token, b"").push_parameters("call").values()) == wanted
 
 
 @pytest.mark.parametrize(("asked", "left"), [(WEEK, 7200), (300, 300)])

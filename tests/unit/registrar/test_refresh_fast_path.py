@@ -23,7 +23,7 @@ def after(registrar: Registrar, *registers: tuple[bytes, ...], **fields: bytes) 
     answers = []
     for cseq, lines in enumerate(registers, 1):
         result = registrar.register(*lines, cseq=cseq, now=NOW + cseq, **fields)
-        answers.append((result.status, result.headers, result.aor, result.changed))
+        answers.append((result.status, result.headers, result.aor, result.is_record_changed))
     bindings = registrar.bindings()
     for binding in bindings:
         binding.version = 0  # differs on every run

@@ -72,7 +72,7 @@ def test_wildcard_tombstone_removes_older_bindings_its_node_never_saw():
     both = FORM.merge(encode([old, new]), everything)
     assert [one.contact for one in decode(both)] == [ALL_CONTACTS, b"sip:b"]
     assert FORM.merge(both, encode([old])) is both
-    assert FORM.prune(both, 1, 0, 0, 6) == encode([new])
+    assert FORM.remove_expired_parts(both, 1, 0, 0, 6) == encode([new])
     for origin, left in ((1, 1), (2, 2)):  # for equal versions, the origin decides the order
         star = encode([binding(ALL_CONTACTS, origin=2, flags=REMOVED)])
         assert len(decode(FORM.merge(encode([binding(origin=origin)]), star))) == left
@@ -152,7 +152,7 @@ def test_stamps_depend_on_versions_but_not_on_order(a, b):
 
 @given(RECORDS, RECORDS, st.binary(max_size=200))
 def test_brief_record_is_restored_only_from_matching_strings(a, b, noise):
-    brief = FORM.to_delta(a, FORM.static_hash(a))
+    brief = FORM.encode_delta(a, FORM.hash_static_part(a))
     assert FORM.is_valid_body(brief)
     assert FORM.highest_version(brief) == FORM.highest_version(a)
     assert FORM.expand_delta(brief, a) == a
@@ -178,19 +178,19 @@ def test_refresh_is_encoded_as_a_brief_record():
     """The receiver needs only the same strings to restore it."""
     ours = encode([binding(b"sip:a", 5, expires=100), binding(b"sip:b", 5)])
     theirs = encode([binding(b"sip:a", 9, expires=900), binding(b"sip:b", 5)])
-    assert FORM.static_hash(ours) == FORM.static_hash(theirs)
-    brief = FORM.to_delta(theirs, FORM.static_hash(theirs))
+    assert FORM.hash_static_part(ours) == FORM.hash_static_part(theirs)
+    brief = FORM.encode_delta(theirs, FORM.hash_static_part(theirs))
     assert len(brief) == 8 + 2 * 56 + 8
     assert FORM.expand_delta(brief, ours) == theirs
     moved = encode([binding(b"sip:a", 9, call_id=b"d"), binding(b"sip:b", 5)])
-    assert FORM.static_hash(moved) != FORM.static_hash(ours)
-    assert FORM.expand_delta(FORM.to_delta(moved, FORM.static_hash(moved)), ours) is None
+    assert FORM.hash_static_part(moved) != FORM.hash_static_part(ours)
+    assert FORM.expand_delta(FORM.encode_delta(moved, FORM.hash_static_part(moved)), ours) is None
 
 
 def test_malformed_brief_records_are_rejected():
     def brief(*versions: int) -> bytes:
         record = encode([binding(b"sip:%d" % n, version) for n, version in enumerate(versions)])
-        return FORM.to_delta(record, FORM.static_hash(record))
+        return FORM.encode_delta(record, FORM.hash_static_part(record))
 
     good = brief(1, 2)
     empty = b"\2\0\0\0" + (16).to_bytes(4, "little") + bytes(8)
@@ -202,7 +202,7 @@ def test_malformed_brief_records_are_rejected():
 
 def test_wrong_string_lengths_are_detected_on_restore():
     ours = encode([binding(b"sip:a", 5)])
-    brief = bytearray(FORM.to_delta(ours, FORM.static_hash(ours)))
+    brief = bytearray(FORM.encode_delta(ours, FORM.hash_static_part(ours)))
     brief[8 + 38] = 200  # the length of the contact
     assert FORM.is_valid_body(bytes(brief))
     assert FORM.expand_delta(bytes(brief), ours) is None
@@ -240,14 +240,14 @@ def test_prune_gives_bindings_of_other_nodes_a_grace_period():
     )
 
     def left(now_s: int, before: int) -> list[bytes]:
-        kept = FORM.prune(record, 1, now_s, 5, before)
+        kept = FORM.remove_expired_parts(record, 1, now_s, 5, before)
         return [one.contact for one in decode(kept)] if kept else []
 
-    assert FORM.prune(record, 1, 99, 5, 7) is record
+    assert FORM.remove_expired_parts(record, 1, 99, 5, 7) is record
     assert left(100, 7) == [b"sip:theirs", b"sip:ever", b"sip:gone"]
     assert left(105, 7) == [b"sip:ever", b"sip:gone"]
     assert left(105, 8) == [b"sip:ever"]
-    assert FORM.prune(encode([binding(expires=9)]), 1, 10, 5, 0) is None
+    assert FORM.remove_expired_parts(encode([binding(expires=9)]), 1, 10, 5, 0) is None
 
 
 def test_joining_a_peer_record_with_the_local_one():
@@ -260,7 +260,7 @@ def test_joining_a_peer_record_with_the_local_one():
         (other, new, both, True),
         (new, old, None, False),
         (old, new, new, False),
-        (old, form.to_delta(new, form.static_hash(new)), new, False),
+        (old, form.encode_delta(new, form.hash_static_part(new)), new, False),
         (None, mine, None, False),  # expired
         (None, theirs, theirs, False),  # another node's binding has a grace period
     ):

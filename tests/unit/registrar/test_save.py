@@ -30,7 +30,7 @@ def test_first_registration(registrar):
         b"User-Agent: " + b"U" * 200,
     )
     assert (result.status, result.reason, result.aor) == (200, b"OK", AOR)
-    assert result.changed
+    assert result.is_record_changed
     assert result.headers == b"Contact: <" + URI1 + b">;q=0.7;expires=1800;" + INSTANCE + b"\r\n"
     binding = Binding(URI1, b"c1@phone", 1)
     binding.q, binding.methods, binding.user_agent = 700, 1 | 4 | 8, b"U" * 128
@@ -38,7 +38,7 @@ def test_first_registration(registrar):
     binding.socket, binding.origin, binding.instance = LISTENER, 1, INSTANCE[15:-1]
     binding.extensions = {REGISTERED_SINCE: b"%d" % NOW}
     assert registrar.bindings() == [binding]  # no `received`, because it is not behind NAT
-    assert registrar.table.units == 1
+    assert registrar.table.gauge_total == 1
     assert registrar.table.expires_at(AOR) == NOW + 1800
 
 
@@ -49,7 +49,7 @@ def test_a_refresh_rewrites_what_changed_only(registrar):
     result = registrar.register(*lines, cseq=2, now=NOW + 1000)
     (after,) = registrar.bindings()
     assert result.headers == b"Contact: <" + URI1 + b">;expires=3600\r\n"
-    assert result.changed
+    assert result.is_record_changed
     assert after.version > before.version
     assert (after.cseq, after.expires, after.modified) == (2, NOW + 4600, NOW + 1000)
     before.version, before.cseq = after.version, 2
@@ -156,7 +156,7 @@ def test_register_without_contact_fetches_the_bindings(registrar):
     assert result.headers == (
         b"Contact: <" + URI1 + b">;expires=3001\r\nContact: <" + URI2 + b">;expires=1\r\n"
     )
-    assert (result.status, result.changed) == (200, False)
+    assert (result.status, result.is_record_changed) == (200, False)
 
 
 def test_several_contacts_one_line_or_many(registrar):
@@ -234,15 +234,15 @@ def test_only_contacts_in_the_request_are_refreshed(registrar):
 def test_removal(registrar):
     registrar.register(C1, C2)
     result = registrar.register(C1 + b";expires=0", cseq=2)
-    assert (result.status, result.changed) == (200, True)
+    assert (result.status, result.is_record_changed) == (200, True)
     assert registrar.contacts() == [URI2]
     result = registrar.register(C1 + b";expires=0", cseq=3)
-    assert (result.status, result.changed) == (200, False)
+    assert (result.status, result.is_record_changed) == (200, False)
     registrar.register(C1, call_id=b"another")
     result = registrar.register(b"Contact: *", b"Expires: 0", cseq=4)
-    assert (result.status, result.headers, result.changed) == (200, b"", True)
+    assert (result.status, result.headers, result.is_record_changed) == (200, b"", True)
     assert registrar.table.count == 0
-    assert registrar.register(b"Contact: *", b"Expires: 0", cseq=5).changed is False
+    assert registrar.register(b"Contact: *", b"Expires: 0", cseq=5).is_record_changed is False
 
 
 def test_one_request_may_bind_and_remove(registrar):
@@ -279,7 +279,11 @@ def test_lower_cseq_rejects_the_whole_request(registrar, line):
     registrar.register(C1, cseq=5)
     before = registrar.table.read_with_stamp(AOR)
     result = registrar.register(C2, line, cseq=4)
-    assert (result.status, result.reason, result.changed) == (500, b"CSeq Out of Order", False)
+    assert (result.status, result.reason, result.is_record_changed) == (
+        500,
+        b"CSeq Out of Order",
+        False,
+    )
     assert result.aor == AOR
     assert registrar.table.read_with_stamp(AOR) == before
 
@@ -290,7 +294,7 @@ def test_retransmission_gets_the_same_response_and_writes_nothing(registrar, lat
     first = registrar.register(C1, C2 + b";q=0.5")
     before = registrar.table.read_with_stamp(AOR)
     again = registrar.register(C1, C2 + b";q=0.5", now=NOW + later)
-    assert (again.status, again.changed) == (status, False)
+    assert (again.status, again.is_record_changed) == (status, False)
     if later == 0:
         assert again.headers == first.headers
     assert registrar.table.read_with_stamp(AOR) == before
@@ -318,7 +322,7 @@ def test_retransmitted_remove_and_add_is_recognized(registrar):
     registrar.register(C1)
     for changed in (True, False):
         result = registrar.register(C1 + b";expires=0", C2, cseq=2)
-        assert (result.status, result.changed) == (200, changed)
+        assert (result.status, result.is_record_changed) == (200, changed)
 
 
 @pytest.mark.parametrize("replicated", [False, True])
@@ -484,7 +488,7 @@ def test_registration_after_expiry_counts_as_new(registrar):
 
 def test_versions_exceed_those_of_other_workers(registrar):
     theirs = Binding(b"sip:theirs@198.51.100.20")
-    registrar.clock.observe(NOW * 1000 + 50_000 << 16, NOW * 1000)
+    registrar.clock.observe_peer_version(NOW * 1000 + 50_000 << 16, NOW * 1000)
     registrar.editor.add_binding(AOR, theirs, NOW, NOW * 1000)
     fresh = Registrar(registrar.table)
     fresh.register(C1)
@@ -503,7 +507,7 @@ def test_concurrent_commit_by_another_worker_is_preserved(registrar, times, line
     )
     registrar.table.times = times
     result = registrar.register(line, cseq=2)
-    assert (result.status, result.changed) == (200, True)
+    assert (result.status, result.is_record_changed) == (200, True)
     assert registrar.faults.conflicts == times
     assert sorted(registrar.contacts()) == [URI1, URI2]
     assert sorted(binding.cseq for binding in registrar.bindings()) == sorted([times - 1, 2])
@@ -525,10 +529,10 @@ def test_lock_timeout_gives_no_response(registrar):
     table = registrar.table
     for cseq in (1, 2):  # the second REGISTER takes the refresh fast path, if it is compiled
         before = registrar.bindings()
-        table.lock_stripe(table.hash_of(AOR) & table.stripe_mask)
+        table.lock_stripe(table.hash_key(AOR) & table.stripe_mask)
         assert registrar.register(C1, cseq=cseq).status == 0
         assert (registrar.faults.lock_timeouts, registrar.bindings()) == (cseq, before)
-        table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
+        table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))
         assert registrar.register(C1, cseq=cseq).status == 200
 
 

@@ -11,7 +11,7 @@ from proxy.errors import LockTimeout
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.tombstone_collection import TombstoneCollector, has_excess_tombstones
-from proxy.registrar.tombstones import tombstone_of
+from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.shm.location_table import LocationTable
 
 CAPACITY = 160
@@ -29,9 +29,9 @@ def table(tmp_path: Path) -> Iterator[LocationTable]:
 
 
 def bury(table: LocationTable, version: int) -> None:
-    gone = tombstone_of(Binding(C1), NOW, 7)
+    gone = make_binding_tombstone(Binding(C1), NOW, 7)
     # the newest tombstone of a record counts
-    earlier = tombstone_of(Binding(b"sip:earlier"), NOW, 7)
+    earlier = make_binding_tombstone(Binding(b"sip:earlier"), NOW, 7)
     gone.version = version
     commit_bindings(table, b"gone%d@x" % version, 0, [earlier, gone])
 
@@ -51,7 +51,7 @@ def walk(graves: TombstoneCollector, settled: int, limit: int = 10 * CAPACITY) -
     """Tick the collector until it is idle; return the number of records removed."""
     removed = 0
     for _ in range(200):
-        removed += graves.tick(settled, limit)
+        removed += graves.scan_next_batch(settled, limit)
     return removed
 
 
@@ -81,7 +81,7 @@ def test_oldest_tombstones_are_removed_next(table):
         bury(table, number)
     graves = TombstoneCollector(table)
     # The first scan collects ages and the second removes.
-    assert [graves.tick(1, 10 * CAPACITY) for _ in range(2)] == [0, 10]
+    assert [graves.scan_next_batch(1, 10 * CAPACITY) for _ in range(2)] == [0, 10]
     assert graves.dropped_early == 10
     assert versions(table) == list(range(11, SHARE + 11))
     for number in range(SHARE + 11, SHARE + 21):  # add more, then scan in small steps
@@ -95,16 +95,16 @@ def test_scan_state_is_reset_when_the_table_is_no_longer_crowded(table):
     for number in range(1, SHARE + 11):
         bury(table, number)
     graves = TombstoneCollector(table)
-    graves.tick(0, 10 * CAPACITY), graves.tick(0, SHARE // 2)
+    graves.scan_next_batch(0, 10 * CAPACITY), graves.scan_next_batch(0, SHARE // 2)
     assert graves.is_scanning
     for number in versions(table):
         key = b"gone%d@x" % number
         table.commit(key, table.read_with_stamp(key)[1], None, 0, 0)
-    assert (graves.tick(0, 1), graves.is_scanning) == (0, False)
+    assert (graves.scan_next_batch(0, 1), graves.is_scanning) == (0, False)
     for first in (1, 101):
         for number in range(first, first + SHARE + 2):
             bury(table, number)
-    assert [graves.tick(0, 10 * CAPACITY) for _ in range(2)] == [0, SHARE + 4]
+    assert [graves.scan_next_batch(0, 10 * CAPACITY) for _ in range(2)] == [0, SHARE + 4]
     assert versions(table) == list(range(103, SHARE + 103))
 
 
@@ -119,8 +119,8 @@ def test_last_free_slots_are_reserved_for_registrations(table):
     for number in range(ALL - 5, CAPACITY - 5):
         register(table, number)
     walk(graves, settled=0)
-    assert (versions(table), graves.tick(0, 1), graves.is_scanning) == ([], 0, False)
-    assert table.gauges() == (CAPACITY - 5, CAPACITY - 5)
+    assert (versions(table), graves.scan_next_batch(0, 1), graves.is_scanning) == ([], 0, False)
+    assert table.count_aors_and_bindings() == (CAPACITY - 5, CAPACITY - 5)
 
 
 class Other:
@@ -144,8 +144,8 @@ def test_record_changed_during_the_scan_is_kept(table):
     live.version, live.origin = 1, 7
     assert commit_bindings(table, b"gone1@x", stamp, [live])
     graves.table = Other(table, scan=lambda *_: scan)  # a stale scan result
-    assert graves.tick(2, 10) == 0
-    assert table.gauges() == (1, 1)
+    assert graves.scan_next_batch(2, 10) == 0
+    assert table.count_aors_and_bindings() == (1, 1)
 
 
 def test_lock_timeout_postpones_removal_to_a_later_scan(table):

@@ -6,11 +6,11 @@ import pytest
 
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode, encode
-from proxy.registrar.expire import ExpiryHorizon, expire_bindings, standalone_horizon
+from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, standalone_expiry_cutoffs
 from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, PUSH_TOKEN, REMOVED
 from proxy.registrar.lookup import lookup
 from proxy.registrar.replica import BindingsCodec, binding_identity
-from proxy.registrar.tombstones import binding_key, tombstone_of
+from proxy.registrar.tombstones import binding_key, make_binding_tombstone
 from proxy.shm.layout import TOMBSTONE_UNITS
 from proxy.versions.hlc import HybridClock
 from tests.unit.registrar.conftest import AOR, NOW, Registrar
@@ -49,13 +49,13 @@ def test_tombstone_has_the_contact_uri_and_a_later_version(node):
     (before,) = node.bindings()
     # the clock was set back
     result = node.register(contact(C1), b"Expires: 0", cseq=2, now=NOW - 100)
-    assert (result.status, result.headers, result.changed) == (200, b"", True)
+    assert (result.status, result.headers, result.is_record_changed) == (200, b"", True)
     (left,) = node.bindings()
     assert (left.contact, left.flags, left.expires, left.origin) == (C1, REMOVED, 1, 7)
     assert left.version > before.version
     assert left.call_id == left.user_agent == left.received == left.socket == b""
     assert lookup(node.table, AOR, "INVITE", NOW) == []
-    assert node.table.units == TOMBSTONE_UNITS
+    assert node.table.gauge_total == TOMBSTONE_UNITS
     assert FORM.is_valid_body(record(node))
 
 
@@ -100,10 +100,10 @@ def test_removing_one_of_two_contacts_keeps_the_other(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     result = node.register(contact(C1), b"Expires: 0", cseq=2)
     assert result.headers == b"Contact: <" + C2 + b">;expires=3600\r\n"
-    assert (live(node), dead(node), node.table.units) == ([C2], [C1], 1)
+    assert (live(node), dead(node), node.table.gauge_total) == ([C2], [C1], 1)
     refresh = node.register(contact(C2), cseq=3, now=NOW + 10)
     assert refresh.headers == b"Contact: <" + C2 + b">;expires=3600\r\n"
-    assert (live(node), dead(node), node.table.units) == ([C2], [C1], 1)
+    assert (live(node), dead(node), node.table.gauge_total) == ([C2], [C1], 1)
     # earlier than the live binding's expiry
     assert node.table.expires_at(AOR) == NOW + MIN_TOMBSTONE_AGE_S
     assert [each.origin for each in node.bindings()] == [7, 7]
@@ -140,7 +140,7 @@ def test_removing_an_unknown_contact_leaves_a_tombstone(node):
     result = node.register(
         contact(C1, b";expires=0") + b", " + b"<" + C2 + b">" + FLOW + b";expires=0"
     )
-    assert (result.status, result.headers, result.changed) == (200, b"", True)
+    assert (result.status, result.headers, result.is_record_changed) == (200, b"", True)
     assert dead(node) == [C1, b"<urn:uuid:a>\x001"]
     theirs = Binding(C1, b"c1@phone", 1)
     theirs.version, theirs.origin = (NOW * 1000 - 5) << 16, 8
@@ -209,13 +209,15 @@ def test_sweep_removes_tombstones_once_resurrection_is_impossible(node):
     assert table.scan_expired(NOW + MIN_TOMBSTONE_AGE_S - 1, 0, 10)[0] == []
     assert table.scan_expired(NOW + MIN_TOMBSTONE_AGE_S, 0, 10)[0] == [AOR]
     assert (
-        expire_bindings(table, AOR, ExpiryHorizon(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.version))
+        expire_bindings(
+            table, AOR, BindingExpiryCutoffs(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.version)
+        )
         == 0
     )
     assert len(node.bindings()) == 1
     assert (
         expire_bindings(
-            table, AOR, ExpiryHorizon(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.version + 1)
+            table, AOR, BindingExpiryCutoffs(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.version + 1)
         )
         == 0
     )
@@ -223,22 +225,22 @@ def test_sweep_removes_tombstones_once_resurrection_is_impossible(node):
 
 
 def test_bindings_of_other_nodes_expire_after_a_grace_period(node):
-    theirs = tombstone_of(Binding(C1), NOW, 8)
+    theirs = make_binding_tombstone(Binding(C1), NOW, 8)
     theirs.flags, theirs.expires, theirs.version = 0, NOW, 5
     node.register(contact(C2, b";expires=60"))
     (ours,) = node.bindings()
     ours.expires = NOW
     node.table.commit(AOR, node.table.read_with_stamp(AOR)[1], encode([ours, theirs]), NOW, 2)
-    assert expire_bindings(node.table, AOR, ExpiryHorizon(7, NOW, 5, 0)) == 1
+    assert expire_bindings(node.table, AOR, BindingExpiryCutoffs(7, NOW, 5, 0)) == 1
     assert live(node) == [C1]
-    assert expire_bindings(node.table, AOR, ExpiryHorizon(7, NOW + 5, 5, 0)) == 1
+    assert expire_bindings(node.table, AOR, BindingExpiryCutoffs(7, NOW + 5, 5, 0)) == 1
     assert node.table.count == 0
 
 
 def test_standalone_server_drops_its_tombstones(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     node.register(contact(C1), b"Expires: 0", cseq=2)
-    assert expire_bindings(node.table, AOR, standalone_horizon(7, NOW)) == 0
+    assert expire_bindings(node.table, AOR, standalone_expiry_cutoffs(7, NOW)) == 0
     assert [each.contact for each in node.bindings()] == [C2]
 
 

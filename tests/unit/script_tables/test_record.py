@@ -67,7 +67,8 @@ def test_set_or_remove_overrides_earlier_but_not_later_increments():
     ):
         assert new.merged_with(old) == old.merged_with(new) == new
         assert new.value(NOW + 2) == value
-        assert new.expires_ms == NOW + 1_000  # kept for as long as the replaced value could return
+        # kept for as long as the replaced value could return
+        assert new.expires_at_ms == NOW + 1_000
     later = counted(old.as_tombstone(mark(NOW + 1, 1), NOW + 1), 2, at_ms=NOW + 2)
     assert later.merged_with(old).value(NOW + 2) == 1
 
@@ -98,15 +99,15 @@ def test_change_discards_expired_and_replaced_parts():
     record, now = ScriptRecord((5, 1), 50, (over, live)), mark(NOW, 1)
     own = RecordPart(now, 1, NOW + 9, 2)
     assert record.incremented(2, NOW + 1_000, now, NOW) == ScriptRecord(
-        over.created, 50, (live, own)
+        over.created_version, 50, (live, own)
     )
     assert record.as_tombstone(now, NOW) == ScriptRecord(now, NOW + 9)
     assert record.with_value(2, NOW + 9, now, NOW) == ScriptRecord(mark(NOW, 0), NOW + 9, (own,))
     assert [each.newest_version for each in (record, ScriptRecord(now))] == [
-        live.created[0],
+        live.created_version[0],
         now[0],
     ]
-    changed = record._replace(parts=(over, live._replace(change_count=2, expires_ms=NOW + 1)))
+    changed = record._replace(parts=(over, live._replace(change_count=2, expires_at_ms=NOW + 1)))
     assert changed.merged_with(record) == record.merged_with(changed) == changed
 
 
@@ -114,8 +115,14 @@ def test_record_lifetime_covers_all_of_its_parts():
     ends = NOW - 1, NOW, NOW + 5, NOW + 9, NOW + 7
     parts = tuple(RecordPart(mark(NOW - 9, node), 1, end, 1) for node, end in enumerate(ends, 1))
     record = ScriptRecord(parts=parts)
-    assert record.expires_ms == record.as_tombstone(mark(NOW, 1), NOW).cutoff_expires_ms == NOW + 9
-    assert counted(record, 9).cutoff == parts[1].created, "the last of those that ran out"
+    assert (
+        record.expires_at_ms
+        == record.as_tombstone(mark(NOW, 1), NOW).invalidation_expires_at_ms
+        == NOW + 9
+    )
+    assert counted(record, 9).invalid_up_to_version == parts[1].created_version, (
+        "the last of those that ran out"
+    )
 
 
 def test_latest_of_a_string_and_numbers_wins():
@@ -130,11 +137,14 @@ def test_latest_of_a_string_and_numbers_wins():
     assert record.value(NOW) == 6
     assert counted(record, 2).parts == (text, early, late, own)
     assert counted(record, 1).parts == (text, early, late._replace(change_count=2, value=5))
-    assert ScriptRecord(parts=(early, text._replace(created=own.created))).value(NOW) == b"x"
     assert (
-        ScriptRecord(cutoff_expires_ms=NEVER_EXPIRES)
-        .as_tombstone(own.created, NOW)
-        .cutoff_expires_ms
+        ScriptRecord(parts=(early, text._replace(created_version=own.created_version))).value(NOW)
+        == b"x"
+    )
+    assert (
+        ScriptRecord(invalidation_expires_at_ms=NEVER_EXPIRES)
+        .as_tombstone(own.created_version, NOW)
+        .invalidation_expires_at_ms
         == NEVER_EXPIRES
     )
 
@@ -194,13 +204,18 @@ def test_nodes_converge(steps):
 
 def test_a_record_is_kept_until_the_clocks_of_all_nodes_have_passed_its_end():
     body = encode(ScriptRecord((0, 0), 0, (RecordPart(mark(NOW, 1), 1, NOW, b"x"),)))
-    kept = [CODEC.prune(body, 1, NOW // 1_000 + later, 30, 0) for later in (-1, 0, 29, 30)]
+    kept = [
+        CODEC.remove_expired_parts(body, 1, NOW // 1_000 + later, 30, 0)
+        for later in (-1, 0, 29, 30)
+    ]
     assert kept == [body, body, body, None]
     ever = encode(ScriptRecord().with_value(b"x", NEVER_EXPIRES, mark(NOW, 1), NOW))
-    assert CODEC.prune(ever, 1, NOW, 30, mark(NOW + 1, 1)[0]) is ever
+    assert CODEC.remove_expired_parts(ever, 1, NOW, 30, mark(NOW + 1, 1)[0]) is ever
     for until_ms, stays in ((NEVER_EXPIRES, [True, False]), (NOW + 1, [True, True])):
         gone = encode(ScriptRecord((7, 1), until_ms))
-        assert [CODEC.prune(gone, 1, NOW // 1_000, 0, known) is gone for known in (7, 8)] == stays
+        assert [
+            CODEC.remove_expired_parts(gone, 1, NOW // 1_000, 0, known) is gone for known in (7, 8)
+        ] == stays
 
 
 def test_live_and_removed_records_have_separate_stamps():
@@ -226,7 +241,7 @@ def test_impossible_records_are_rejected():
     for parts in (
         (two, one),
         (one, one),
-        (one._replace(created=mark(NOW, 0)),),
+        (one._replace(created_version=mark(NOW, 0)),),
         (two._replace(value=b"x" * (SCRIPT_VALUE_BYTES + 1)),),
     ):
         with pytest.raises(CorruptRecord):

@@ -14,7 +14,7 @@ from proxy.script_tables.table import (
     ScriptTable,
     ScriptTableContext,
     commit_with_eviction,
-    sweep_expired,
+    delete_expired_records,
 )
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.script_records import ScriptRecordStore
@@ -32,7 +32,7 @@ class Bench:
         self.table = ScriptTable("x", self.records, seconds, writer)
 
     def sweep(self) -> int:
-        sweep_expired(self.records, (1, 0, 0), self.now_ms, lambda: None)
+        delete_expired_records(self.records, (1, 0, 0), self.now_ms, lambda: None)
         return self.records.count
 
 
@@ -82,16 +82,16 @@ def test_entry_lifetimes(bench):
     bench.now_ms += 1
     assert table.get("usual") is None
     assert bench.sweep() == 1
-    assert (bench.records.units, bench.records.expires_at(b"x\0ever")) == (1, NEVER_EXPIRES)
+    assert (bench.records.gauge_total, bench.records.expires_at(b"x\0ever")) == (1, NEVER_EXPIRES)
     table.remove("ever")
-    assert bench.records.units == 0  # although a record still exists
+    assert bench.records.gauge_total == 0  # although a record still exists
     assert bench.records.expires_at(b"x\0ever") == bench.now_ms + 600_000, "and is asked about then"
     assert table.increment("usual") == 1
     table.set("replaced", 1, seconds=0)
     table.set("replaced", 1, seconds=5)
     bench.now_ms += 700_000
     assert bench.sweep() == 2  # other nodes may not have the removal yet
-    sweep_expired(bench.records, (1, 0, 2**64 - 1), bench.now_ms, lambda: None)
+    delete_expired_records(bench.records, (1, 0, 2**64 - 1), bench.now_ms, lambda: None)
     assert bench.records.count == 0
 
 
@@ -160,17 +160,19 @@ def test_write_is_retried_after_a_concurrent_change(bench):
     ours = ScriptTable(
         "x", bench.records, 60, ScriptTableContext(2, HybridClock(), now_ms, bench.counters)
     )
-    assert (ours.increment("a"), bench.table.get("a"), bench.records.units) == (10, 10, 1)
+    assert (ours.increment("a"), bench.table.get("a"), bench.records.gauge_total) == (10, 10, 1)
     parts = decode(bench.records.read(b"x\0a")).parts
-    assert {part.created[1]: part.value for part in parts} == {1: 9, 2: 1}, "each node in its own"
+    assert {part.created_version[1]: part.value for part in parts} == {1: 9, 2: 1}, (
+        "each node in its own"
+    )
 
 
 def test_write_lost_to_a_lock_timeout_is_counted(bench):
     records = bench.records
-    hashed = records.hash_of(b"x\0a")
+    hashed = records.hash_key(b"x\0a")
     records.lock_stripe(hashed & records.stripe_mask)
     bench.table.set("a", 1)
-    records.arena.unlock(records.stripe_at(hashed))
+    records.arena.unlock(records.stripe_lock_offset(hashed))
     assert (bench.table.get("a"), bench.counters.get(ids.LOCK_TIMEOUTS)) == (None, 1)
 
 
@@ -189,10 +191,10 @@ def test_corrupt_record_is_swept(bench):
 def test_expired_entry_is_kept_for_the_peer_grace_period(bench):
     bench.table.set("a", 1, seconds=10)
     bench.now_ms += 39_000
-    sweep_expired(bench.records, (1, 30, 2**64 - 1), bench.now_ms, lambda: None)
+    delete_expired_records(bench.records, (1, 30, 2**64 - 1), bench.now_ms, lambda: None)
     assert bench.records.count == 1
     bench.now_ms += 2_000
-    sweep_expired(bench.records, (1, 30, 2**64 - 1), bench.now_ms, lambda: None)
+    delete_expired_records(bench.records, (1, 30, 2**64 - 1), bench.now_ms, lambda: None)
     assert bench.records.count == 0
 
 
@@ -205,7 +207,9 @@ def test_entry_set_during_the_sweep_is_kept(bench):
 
     bench.table.set("a", 1)
     bench.now_ms += 60_000
-    sweep_expired(Overtaken.from_arena(bench.records.arena), (1, 0, 0), bench.now_ms, lambda: None)
+    delete_expired_records(
+        Overtaken.from_arena(bench.records.arena), (1, 0, 0), bench.now_ms, lambda: None
+    )
     assert bench.table.get("a") == 2
 
 
@@ -213,7 +217,7 @@ def test_long_sweep_yields_to_other_work(tmp_path):
     bench, left = Bench(tmp_path, capacity=200), []
     for number in range(200):
         bench.table.set(str(number), 1)
-    sweep_expired(
+    delete_expired_records(
         bench.records, (1, 0, 0), bench.now_ms + 60_000, lambda: left.append(bench.records.count)
     )
     assert (len(left) > 2, left[-1]) == (True, 0)
@@ -232,15 +236,15 @@ def test_full_table_evicts_the_entry_that_expires_first(tmp_path):
 
 def test_eviction_searches_after_the_key_and_then_from_the_start(bench):
     records, names = bench.records, [b"%d" % number for number in range(2_000)]
-    keys = {records.hash_of(name) & records.bucket_mask: name for name in names}
+    keys = {records.hash_key(name) & records.bucket_mask: name for name in names}
     ends = {10: 2, 20: 1, 40: 9, 50: 8, 60: 7}
     for bucket, end in ends.items():
         assert records.commit(keys[bucket], 0, b"record", end, 1)
     for gone in (60, 50, 40, 20, 10):
-        assert records.evict_one(keys[30])
+        assert records.evict_soonest_expiring(keys[30])
         del ends[gone]
         assert {key for key, _ in records.scan(0, 99)[0]} == {keys[bucket] for bucket in ends}
-    assert not records.evict_one(keys[30])
+    assert not records.evict_soonest_expiring(keys[30])
 
 
 def test_key_value_and_lifetime_limits(bench):

@@ -31,15 +31,15 @@ from proxy.shm.group_counts import ProfileCountTracker
 from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
 from proxy.shm.inbox import FULL, QUEUED, WAKE, Inbox
 from proxy.shm.location_table import LocationTable
-from proxy.shm.named_words import NamedWords
+from proxy.shm.named_words import NamedSharedIntegers
 from proxy.shm.nonce_table import ACCEPTED, REPLAYED, NonceTable
-from proxy.shm.outbox import Outbox, PendingEvent
-from proxy.shm.page import SharedPage
+from proxy.shm.outbox import EventOutbox, PendingEvent
+from proxy.shm.page import SharedByteString
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipes import ADMITTED, REJECTED, PipeTable
+from proxy.shm.pipes import ADMITTED, REJECTED, RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
-from proxy.shm.repair import check_table, scavenge
+from proxy.shm.repair import check_table, reclaim_leaked_slots
 from proxy.shm.row_page import SharedRowLists
 from proxy.shm.sources import FloodSourceTable
 from proxy.shm.timed_runs import PeriodicTaskRuns
@@ -138,11 +138,11 @@ def other(found: LocationTable) -> Iterator[Other]:
 
 def unrelated_keys(found: LocationTable) -> list[bytes]:
     """Return one key per free list, none of which shares a stripe lock with alice."""
-    names, hers = (b"m%d" % number for number in range(1_000)), found.hash_of(b"alice")
+    names, hers = (b"m%d" % number for number in range(1_000)), found.hash_key(b"alice")
     by_list = {
-        found.hash_of(name) & 3: name
+        found.hash_key(name) & 3: name
         for name in names
-        if (found.hash_of(name) ^ hers) & found.stripe_mask
+        if (found.hash_key(name) ^ hers) & found.stripe_mask
     }
     return list(by_list.values())
 
@@ -152,7 +152,7 @@ def read(found: LocationTable) -> bytes | None:
 
 
 def scan(found: LocationTable) -> bytes | None:
-    return dict(found.scan_bucket(found.hash_of(b"alice") & found.bucket_mask)).get(b"alice")
+    return dict(found.scan_bucket(found.hash_key(b"alice") & found.bucket_mask)).get(b"alice")
 
 
 @pytest.mark.parametrize("look", [read, scan])
@@ -212,7 +212,7 @@ def test_allocator_waits_for_each_busy_list_before_reporting_full(tmp_path):
     stored = fill(table, payload)
     for number in range(stored):
         put(table, b"%d" % number, None)
-    size_class = table.slabs.page_class(0)
+    size_class = table.slabs.page_size_class(0)
     assert run(lambda: [table.slabs.lock_free_list(size_class, each) for each in range(4)]) == 0
     use(table, Crowded(arena, (), 0))
     assert fill(table, payload) == stored
@@ -221,7 +221,7 @@ def test_allocator_waits_for_each_busy_list_before_reporting_full(tmp_path):
     with pytest.raises(TableFull):
         put(table, b"0", payload)
     use(table, arena)
-    assert (scavenge(table, 1_000_000), table.repair_count) == (4, 4)
+    assert (reclaim_leaked_slots(table, 1_000_000), table.recovered_lock_count) == (4, 4)
 
 
 def test_record_written_during_a_check_is_not_reported_as_leaked(found):
@@ -238,7 +238,7 @@ def test_record_written_during_a_check_is_not_reported_as_leaked(found):
 
     found.slabs.lock_free_list = acquire_late
     report = check_table(found)
-    assert (report.faults, report.leaked) == ([], 0)
+    assert (report.errors, report.leaked_slots) == ([], 0)
 
 
 @pytest.mark.parametrize("story", ["it is linked", "it is free", "another record has it"])
@@ -265,11 +265,11 @@ def test_scavenger_never_reclaims_a_slot_in_use(found, other, story):
             put(found, key, None)
         stands = other.begin(store, write)
         found.lock_stripe = acquire_late
-        scavenge(found, 1_000_000)
+        reclaim_leaked_slots(found, 1_000_000)
         found.lock_stripe = acquire
         other.resume()
         report = check_table(found)
-        assert (report.faults, report.leaked) == ([], 0)
+        assert (report.errors, report.leaked_slots) == ([], 0)
         assert sorted(key for key in (b"bob", *names) if found.read_with_stamp(key)[0]) == sorted(
             wanted
         )
@@ -319,7 +319,7 @@ def test_message_pushed_at_any_moment_is_found_or_wakes_the_consumer():
         return inbox
 
     def rest(inbox: Inbox) -> tuple[list[Any], bool]:
-        return inbox.pop_batch(9), inbox.announce_sleep()
+        return inbox.pop_batch(9), inbox.request_wakeup()
 
     for inbox, (found, sleeps), sent in interleavings(
         make, rest, lambda box: box.push(1, b"", 7, b"")
@@ -330,14 +330,14 @@ def test_message_pushed_at_any_moment_is_found_or_wakes_the_consumer():
 
 def test_change_at_any_moment_is_seen_or_wakes_the_reader():
     def change(ring: ChangeRing) -> bool:
-        return ring.append_change(5, b"alice") > 0 and ring.is_sleeping(2)
+        return ring.append_change(5, b"alice") > 0 and ring.is_reader_sleeping(2)
 
     def rest(ring: ChangeRing) -> bool:
-        return ring.announce_sleep(2, 65_536)
+        return ring.request_reader_wakeup(2, 65_536)
 
     for ring, sleeps, wakes in interleavings(ChangeRing.create, rest, change, 3):
         assert wakes or not sleeps
-        assert ring.is_sleeping(2) == sleeps
+        assert ring.is_reader_sleeping(2) == sleeps
 
 
 def members(*keys: bytes) -> ProfileTable:
@@ -348,7 +348,7 @@ def members(*keys: bytes) -> ProfileTable:
 
 
 def give_away(table: ProfileTable, to: int = 3) -> None:
-    table.leave(TRUNK, b"0" * 16, NOW)
+    table.remove_member(TRUNK, b"0" * 16, NOW)
     for number in range(to):
         table.join(ALIKE, bytes([number]) * 16, 7, 0, NOW)
 
@@ -376,7 +376,7 @@ def begin(row: int) -> Act:
     [
         (lambda: members(TRUNK), join(b"1"), join(b"2"), [False, True]),
         (lambda: NonceTable.create(None, 1, 9_000, 0), sign(1), sign(2), [ACCEPTED, REPLAYED]),
-        (lambda: NamedWords.create(None, 2), begin(0), begin(1), [False, True]),
+        (lambda: NamedSharedIntegers.create(None, 2), begin(0), begin(1), [False, True]),
     ],
     ids=["the last place of a group", "a password that was overheard", "work by the clock"],
 )
@@ -388,11 +388,13 @@ def test_exactly_one_of_two_concurrent_claims_succeeds(make, first, second, expe
 @pytest.mark.parametrize("algorithm", [SBT, SECOND, TAILDROP])
 @pytest.mark.parametrize("now_ms", [1_000_000, 1_010_000])  # an even and an odd interval
 def test_exactly_one_of_two_concurrent_checks_gets_the_last_admission(algorithm, now_ms):
-    def ask(pipes: PipeTable) -> int:
-        return pipes.check(b"trunk", 1, algorithm, now_ms)
+    def ask(pipes: RateLimitTable) -> int:
+        return pipes.check_request(b"trunk", 1, algorithm, now_ms)
 
-    for pipes, *asked in interleavings(lambda: PipeTable.create(None, 4, TIMING), ask, ask, 10):
-        counted = pipes.recent_count(pipes.find_entry(b"trunk"), algorithm, now_ms)
+    for pipes, *asked in interleavings(
+        lambda: RateLimitTable.create(None, 4, TIMING), ask, ask, 10
+    ):
+        counted = pipes.recently_admitted_count(pipes.find_pipe_offset(b"trunk"), algorithm, now_ms)
         assert (asked.count(ADMITTED), counted, ask(pipes)) == (1, 1, REJECTED)
 
 
@@ -416,7 +418,7 @@ def test_freshly_claimed_gateway_row_is_not_reassigned():
         return lambda table: table.claim_row(name, now_s)
 
     for table, *rows in interleavings(make, claim(b"north"), claim(b"south"), 10):
-        assert [*map(table.name_of, rows)] == [b"north", b"south"]
+        assert [*map(table.gateway_name, rows)] == [b"north", b"south"]
 
 
 def test_names_entered_concurrently_get_one_word_each():
@@ -424,7 +426,7 @@ def test_names_entered_concurrently_get_one_word_each():
         return lambda words: {name: words.find_or_allocate(name) for name in names}
 
     for acts in ((enter(b"a"), enter(b"b")), (enter(b"a", b"b"), enter(b"a", b"b"))):
-        for words, *got in interleavings(lambda: NamedWords.create(None, 4), *acts):
+        for words, *got in interleavings(lambda: NamedSharedIntegers.create(None, 4), *acts):
             assert got == [{name: words.find_offset(name) for name in each} for each in got]
 
 
@@ -445,19 +447,19 @@ def texts(make: Callable[[], Any], write: Callable[[Any, bytes], object], read: 
 
 
 CHANGES: dict[str, tuple[Callable[[], Any], Act, Act]] = {
-    "a page": texts(SharedPage.create, SharedPage.write, SharedPage.read),
+    "a page": texts(SharedByteString.create, SharedByteString.write, SharedByteString.read),
     "rows": texts(
         lambda: SharedRowLists.create(None, 1, 1_000),
-        lambda page, text: page.publish_packed(0, text),
-        lambda page: (page.read_packed(0) or (0, OLD))[1],  # None while it is being changed
+        lambda page, text: page.publish_encoded_rows(0, text),
+        lambda page: (page.read_encoded_rows(0) or (0, OLD))[1],  # None while it is being changed
     ),
     "a connection begins in the place of another": (
         lambda: done(
             *(FlowTable.create(0, 7), FlowTable.reset),
             *(lambda it: it.open(0, 0, 0, False, 0, b"before"), lambda it: it.close(0)),
         ),
-        lambda table: table.open(0, 2, 3, True, 1_000, b"sender"),
-        FlowTable.open_flows,
+        lambda table: table.add_connection(0, 2, 3, True, 1_000, b"sender"),
+        FlowTable.list_open_flows,
     ),
     "a connection is for answers from now on": (
         lambda: done(
@@ -546,7 +548,7 @@ def test_ban_survives_a_concurrent_first_packet_from_its_source():
 
 def deliver(past: History) -> list[PendingEvent]:
     """Return the waiting events; those that evicted them must appear all or not at all."""
-    found = Outbox(past.ring).pending_events(9)
+    found = EventOutbox(past.ring).pending_events(9)
     return [] if found and found[0].text.startswith(b"\xff") else found
 
 
@@ -554,7 +556,7 @@ def deliver(past: History) -> list[PendingEvent]:
     "look",
     [
         lambda past: past.search(b"alice", 9),
-        lambda past: [*past.latest_in_category(EventCategory.FAILURES)],
+        lambda past: [*past.newest_events_in_category(EventCategory.FAILURES)],
         deliver,
     ],
 )
@@ -603,9 +605,9 @@ def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path
         assert sorted(got) == [False, True]
         assert read(table) == (NEW, FOREIGN)[got[1]] * 400
         assert [table.read(name) for name in names] == [FOREIGN * 400] * 4
-        scavenge(table, 1_000_000)
+        reclaim_leaked_slots(table, 1_000_000)
         report = check_table(table)
-        assert (report.faults, report.leaked) == ([], 0)
+        assert (report.errors, report.leaked_slots) == ([], 0)
         table.close()
 
 
@@ -661,7 +663,7 @@ def test_profile_sweep_spares_a_member_that_is_joining(story):
         members = ProfileTable.create(None, 16, 16)
         for number in range(before):
             assert members.join(key, bytes([number]) * 16, 7, 0, now)
-        change = members.join if after else members.leave
+        change = members.join if after else members.remove_member
         given = (key, bytes([before]) * 16, 7, 0, now) if after else (key, bytes(16), now)
         other, acquire = Other(members), members._acquire
         stands = other.begin(store, partial(change, *given))

@@ -18,7 +18,7 @@ def test_ipv4():
     assert (found.host, found.port, found.hostport) == (b"192.0.2.1", 5060, b"192.0.2.1:5060")
     assert found.sockaddr == struct.pack("=H", 2) + b"\x13\xc4\xc0\x00\x02\x01" + bytes(8)
     assert not found.is_v6
-    assert found.rport_received == b"=5060;received=192.0.2.1"
+    assert found.via_rport_received_params == b"=5060;received=192.0.2.1"
 
 
 @pytest.mark.parametrize(

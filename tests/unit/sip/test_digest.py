@@ -72,9 +72,9 @@ def test_the_examples_of_the_rfcs():
         assert (
             verifier.expected_response(given, b"GET", b"", ha1(given, password)) == given.response
         )
-        assert verifier.matches(given, b"GET", b"", ha1(given, password))
-        assert not verifier.matches(given, b"GET", b"", ha1(given, password + b" "))
-        assert not verifier.matches(given, b"PUT", b"", ha1(given, password))
+        assert verifier.is_response_correct(given, b"GET", b"", ha1(given, password))
+        assert not verifier.is_response_correct(given, b"GET", b"", ha1(given, password + b" "))
+        assert not verifier.is_response_correct(given, b"PUT", b"", ha1(given, password))
 
 
 @pytest.mark.parametrize("algorithm", sorted(DIGEST_NAMES))
@@ -105,11 +105,11 @@ def test_response_matches_a_reference_implementation(algorithm, qop):
 def test_empty_and_upper_case_responses():
     value, password = VECTORS["RFC 2617 §3.5"]
     empty = read(value.replace(b"6629fae49393a05397450978507c4ef1", b""))
-    assert not DigestVerifier().matches(empty, b"GET", b"", ha1(empty, password))
+    assert not DigestVerifier().is_response_correct(empty, b"GET", b"", ha1(empty, password))
     upper = read(
         value.replace(b"6629fae49393a05397450978507c4ef1", b"6629FAE49393A05397450978507C4EF1")
     )
-    assert DigestVerifier().matches(upper, b"GET", b"", ha1(upper, password))
+    assert DigestVerifier().is_response_correct(upper, b"GET", b"", ha1(upper, password))
 
 
 def test_dummy_ha1s_for_unknown_users_have_the_real_lengths():
@@ -125,7 +125,7 @@ def test_verifier_cache_is_limited(count, size):
     verifier = DigestVerifier()
     tracemalloc.start()
     for each in given:
-        verifier.matches(each, b"REGISTER", b"", DUMMY_HA1S[0])
+        verifier.is_response_correct(each, b"REGISTER", b"", DUMMY_HA1S[0])
     kept, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert verifier.secret_hash_count == count

@@ -58,7 +58,7 @@ def test_offsets_cover_the_message_without_a_gap():
     m = parse(data)
     at = m.first_line_end
     for index in range(m.header_count):
-        number, name_start, value_start, value_end, line_end = m.span(index)
+        number, name_start, value_start, value_end, line_end = m.header_line_offsets(index)
         assert name_start == at
         assert name_start < value_start <= value_end < line_end
         name = data[name_start:value_start].rstrip(b": \t")
@@ -83,8 +83,8 @@ def test_header_order_does_not_matter():
 @pytest.mark.parametrize("number", [-1, 64, 1000])
 def test_header_numbers_out_of_range(number):
     m = parse(INVITE)
-    assert m.first_of(number) == -1
-    assert m.next_of(number) == -1
+    assert m.first_header_index(number) == -1
+    assert m.next_header_index(number) == -1
     assert m.header(number) is None
     assert m.headers(number) == []
     assert not m.has(number)
@@ -94,7 +94,7 @@ def test_header_numbers_out_of_range(number):
 def test_indexes_out_of_range(index):
     m = parse(REGISTER)
     with pytest.raises(IndexError):
-        m.span(index)
+        m.header_line_offsets(index)
     with pytest.raises(IndexError):
         m.value(index)
 
@@ -154,7 +154,7 @@ def test_every_name_is_found_in_any_case():
     text = REGISTER[:200].split(b"\r\n")[0].decode() + "\n"
     text += "Via: SIP/2.0/UDP h\nFrom: <sip:a@b>\nTo: <sip:c@d>\nCall-ID: a\nCSeq: 1 REGISTER\n"
     m = parse(wire(text + "".join(f"{name.replace('_', '-')}: x\n" for name in others)))
-    found = [m.span(index)[0] for index in range(5, m.header_count)]
+    found = [m.header_line_offsets(index)[0] for index in range(5, m.header_count)]
     assert found == list(others.values())
     assert len({*numbers.values()}) == len(numbers) == len(h.NAMES) - 2
     for name, number in numbers.items():

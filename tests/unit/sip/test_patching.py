@@ -162,7 +162,7 @@ def test_forwarded_request_drops_routes(count, left):
 
 def test_forwarded_request_edits():
     request = parse(INVITE)
-    contact, subject = request.first_of(h.CONTACT), request.first_of(h.SUBJECT)
+    contact, subject = request.first_header_index(h.CONTACT), request.first_header_index(h.SUBJECT)
     edits: tuple[tuple[int, bytes | None], ...] = ((subject, None), (contact, b"<sip:b2b>"))
     sent = parse(
         build_forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", 69, 0, b"", edits)
@@ -211,7 +211,7 @@ def test_forwarded_response_loses_its_first_via(too_many, between):
 
 def test_forwarded_response_edits():
     message = parse(RESPONSE)
-    contact = message.first_of(h.CONTACT)
+    contact = message.first_header_index(h.CONTACT)
     made = parse(build_forwarded_response(message, ((contact, b"<sip:x>"),), b"X-A: b\r\n"))
     assert made.header(h.CONTACT) == b"<sip:x>"
     assert made.named(b"x-a") == [b"b"]

@@ -16,7 +16,7 @@ from proxy.sip.scanner import (
     STUN,
     classify_datagram,
     datagram_call_id_hash,
-    find_call_id,
+    find_call_id_offsets,
     hash_call_id,
     is_stateless_request,
 )
@@ -29,7 +29,7 @@ VALUE = b"7f3d9a2b1c4e5f60@192.0.2.10"
 
 
 def found(data: bytes) -> bytes | None:
-    packed = find_call_id(data)
+    packed = find_call_id_offsets(data)
     return None if packed < 0 else data[packed >> 16 : packed & 0xFFFF]
 
 
@@ -196,7 +196,7 @@ def test_no_other_byte_matches_a_hyphen_in_a_header_name(number):
         name = h.NAMES[number].replace(b"-", bytes((other,)))
         text = "OPTIONS sip:a@b SIP/2.0\n" + "\n".join(line.decode() for line in LINES.values())
         m = parse(wire(text + f"\n{name.decode()}: x\n"))
-        assert m.span(m.header_count - 1)[0] == h.UNKNOWN
+        assert m.header_line_offsets(m.header_count - 1)[0] == h.UNKNOWN
     with pytest.raises(BadMessage):
         parse(wire(text + "\n" + h.NAMES[number].decode().replace("-", "\r") + ": x\n"))
 

@@ -154,10 +154,13 @@ def clock(offset: int = 0) -> DatabaseClock:
 
 
 def test_datetime_uses_the_database_time_zone():
-    assert clock().to_datetime(1_792_890_000) == "2026-10-25 01:00:00"
-    assert clock(7_200).to_datetime(1_792_890_000) == "2026-10-25 03:00:00"
+    assert clock().to_datetime_string(1_792_890_000) == "2026-10-25 01:00:00"
+    assert clock(7_200).to_datetime_string(1_792_890_000) == "2026-10-25 03:00:00"
     for offset in (0, 7_200, -12_600):
-        assert clock(offset).to_unix_time(clock(offset).to_datetime(1_792_890_000)) == 1_792_890_000
+        assert (
+            clock(offset).to_unix_time(clock(offset).to_datetime_string(1_792_890_000))
+            == 1_792_890_000
+        )
 
 
 @pytest.mark.parametrize("nothing", [None, "", "0000-00-00 00:00:00", b"\xff", 7, "x" * 99])
@@ -168,5 +171,5 @@ def test_invalid_datetime_is_0(nothing):
 def test_datetime_in_opensips_rows_uses_the_local_time_zone(tokyo):  # noqa: F811
     made = clock(7_200)
     made.uses_local_time = True
-    assert made.to_datetime(1_792_890_000) == "2026-10-25 10:00:00"
+    assert made.to_datetime_string(1_792_890_000) == "2026-10-25 10:00:00"
     assert [made.to_unix_time(each) for each in ("2026-10-25 10:00:00", None)] == [1_792_890_000, 0]

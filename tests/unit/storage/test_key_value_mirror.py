@@ -25,18 +25,18 @@ from tests.support.storage.key_value_store import ALICE, Contents, MemoryStore, 
 from tests.support.storage.sharing import NO_ROOM, USERS, Network, Node
 from tests.support.workers.child_fixtures import lines, log, tokyo  # noqa: F401
 from workers.storage import key_value_mirror, record_store
-from workers.storage.circuit_breaker import Unavailable
+from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.documents import (
-    decode_document,
-    document_version,
-    encode_document,
+    compute_document_version,
+    decode_location_document,
+    encode_location_document,
     has_newer_contact,
     read_document_version,
 )
-from workers.storage.key_value_mirror import KeyValueGroup, KeyValueMirror
+from workers.storage.key_value_mirror import KeyValueServerGroup, LocationKeyValueMirror
 from workers.storage.record_store import (
     CONNECT_TIMEOUT_S,
-    RecordStore,
+    KeyValueLocationStore,
 )
 
 STEPS = 60
@@ -52,9 +52,9 @@ def server() -> Server:
 
 @pytest.fixture
 def make_network(server: Server, tmp_path: Path) -> Iterator[MakeNetwork]:
-    def connect(child: Any) -> tuple[MemoryStore, KeyValueMirror]:
+    def connect(child: Any) -> tuple[MemoryStore, LocationKeyValueMirror]:
         store = MemoryStore(server)
-        return store, KeyValueMirror(child, store)
+        return store, LocationKeyValueMirror(child, store)
 
     def make(seed: int = 1, through: bool = True) -> Network:
         return Network(connect, tmp_path, random.Random(seed), through)
@@ -65,9 +65,9 @@ def make_network(server: Server, tmp_path: Path) -> Iterator[MakeNetwork]:
 def users_in(server: Server) -> set[str]:
     found = set()
     for key, document in server.serving.documents.items():
-        record = decode_document(document)
+        record = decode_location_document(document)
         assert record is not None
-        assert read_document_version(document) == document_version(record)
+        assert read_document_version(document) == compute_document_version(record)
         if any(not each.flags & REMOVED for each in decode(record)):
             found.add(key.partition(b"@")[0].decode())
     return found
@@ -107,7 +107,7 @@ def test_consistent_store_is_not_rewritten(make_network, server):
     network.settle()
     written = len(server.serving.written)
     for node in network.nodes:
-        node.mirror.queue_all()
+        node.mirror.queue_all_records()
     network.settle()
     assert len(server.serving.written) == written
 
@@ -125,7 +125,7 @@ def test_expired_contact_is_not_resurrected(make_network, server):
     put(server, short, long)
     for node in (one, other, one, other):
         assert node.write()
-        node.mirror.queue_all()
+        node.mirror.queue_all_records()
     assert len(server.serving.written) == 1
     assert [each.contact for each in decode(one.table.read_with_stamp(ALICE)[0])] == [long.contact]
 
@@ -148,9 +148,9 @@ def test_most_recently_written_of_two_stores_is_used(is_first, make_network):
     servers[2].serving.written = [(b"alice@example.com", b"1")] * 2
     stores[2].database.is_cut = True
     group: Any = SimpleNamespace(active=[], stores=stores)
-    assert KeyValueGroup.preference_order(group)[0] is stores[is_first]
+    assert KeyValueServerGroup.databases_by_preference(group)[0] is stores[is_first]
     group.active = stores[1:2]
-    assert KeyValueGroup.preference_order(group)[0] is stores[1]
+    assert KeyValueServerGroup.databases_by_preference(group)[0] is stores[1]
 
 
 def test_loaded_node_scans_another_store_in_the_background(make_network):
@@ -158,11 +158,11 @@ def test_loaded_node_scans_another_store_in_the_background(make_network):
     node = network.nodes[0]
     for user in USERS:
         network.register(node, user, True, "<sip:a@192.0.2.7>")
-    node.mirror.reconcile()
+    node.mirror.reconcile_with_database()
     assert not node.mirror.continue_rescan()
     node.mirror.enter_standby()
     assert not node.mirror.is_in_sync
-    node.mirror.reconcile()
+    node.mirror.reconcile_with_database()
     assert node.mirror.is_in_sync
     assert node.mirror.continue_rescan()
 
@@ -208,7 +208,7 @@ def test_full_node_does_not_remove_a_contact_it_cannot_load(make_network, server
     network.register(large, "alice", True, "<sip:mobile@192.0.2.7>")
 
     def stored() -> dict[bytes, int]:
-        record = decode_document(server.serving.documents[b"alice@example.com"])
+        record = decode_location_document(server.serving.documents[b"alice@example.com"])
         assert record is not None
         return {each.contact: each.cseq for each in decode(record)}
 
@@ -229,10 +229,10 @@ def test_node_does_not_remove_a_contact_it_cannot_load_right_now(make_network, s
     network.through, table = False, one.table
     for _ in range(2):
         network.register(one, "alice", True, "<sip:desk@192.0.2.7>")
-        table.lock_stripe(table.hash_of(key) & table.stripe_mask)
+        table.lock_stripe(table.hash_key(key) & table.stripe_mask)
         assert one.write()
-        table.arena.unlock(table.stripe_at(table.hash_of(key)))
-        stored = decode(decode_document(server.serving.documents[key]))
+        table.arena.unlock(table.stripe_lock_offset(table.hash_key(key)))
+        stored = decode(decode_location_document(server.serving.documents[key]))
         assert sorted(each.cseq for each in stored) == [1, network.cseq]
     assert (one.errors[0][0], one.errors[0][1]["key"]) == ("row not loaded", key)
 
@@ -247,7 +247,7 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
         network.register(one, user, True, "<sip:a@192.0.2.7>")
     one.counted.clear()
     one.database.is_cut = True
-    with pytest.raises(Unavailable):
+    with pytest.raises(DatabaseUnavailable):
         one.mirror.flush()
     one.database.is_cut = False
     one.mirror.flush()
@@ -260,7 +260,7 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
     other.mirror.poll_remote_changes()
     assert other.users() == {*USERS, "last"}
     other.lose_table()
-    assert other.mirror.reconcile() == 6, "contacts"
+    assert other.mirror.reconcile_with_database() == 6, "contacts"
     assert (other.counted["heartbeat"] >= 3, other.counted[ids.STORAGE_COMPARISONS]) == (True, 1)
     other.mirror.flush()
     other.table.commit(
@@ -295,10 +295,10 @@ def test_query_is_retried_after_a_closed_connection_but_not_a_timeout(
             raise ConnectionError("closed")
         return "found"
 
-    store.run_operation(store.feed_position)
+    store.run_operation(store.change_feed_end_position)
     monkeypatch.setattr(time, "monotonic", lambda: began + 1)
     store.disconnect = lambda: tried.append("closed")
-    with suppress(Unavailable):
+    with suppress(DatabaseUnavailable):
         assert store.run_operation(work) == "found"
     assert tried == [True, "closed", True][: asked + 1]
 
@@ -315,18 +315,18 @@ def test_write_that_keeps_conflicting_is_deferred_to_the_next_iteration(make_net
 
 
 def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_network, monkeypatch):
-    network, commit = make_network(), key_value_mirror.commit_record
+    network, commit = make_network(), key_value_mirror.commit_location_record
     one, other = network.nodes
     network.settle()
     network.through = False
 
     def come_between(*change: Any) -> bool:
-        monkeypatch.setattr(key_value_mirror, "commit_record", commit)
+        monkeypatch.setattr(key_value_mirror, "commit_location_record", commit)
         network.register(other, "u0", True, "<sip:here@192.0.2.7>")
         return commit(*change)
 
     network.register(one, "u0", True, "<sip:there@192.0.2.7>"), one.write()
-    monkeypatch.setattr(key_value_mirror, "commit_record", come_between)
+    monkeypatch.setattr(key_value_mirror, "commit_location_record", come_between)
     other.mirror.poll_remote_changes()
     found = {each.contact for each in decode(other.table.read_with_stamp(b"u0@example.com")[0])}
     assert found == {b"sip:here@192.0.2.7", b"sip:there@192.0.2.7"}
@@ -337,17 +337,19 @@ def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
     binding.version, binding.origin = 5 << 16, 1
     binding.expires = 1_797_741_000
     record = encode([binding])
-    version, text, ends_at = encode_document(record, document_version(record), 7_200)
+    version, text, ends_at = encode_location_document(
+        record, compute_document_version(record), 7_200
+    )
     assert text.startswith(
         b'{"version":"%s","contacts":{"sip:alice@192.0.2.7":"2026-12-20T04:30:00Z"}' % version
     )
     assert binding.expires < ends_at < binding.expires + 3_600
-    assert decode_document(text) == record
+    assert decode_location_document(text) == record
     binding.expires = 0
-    _, text, ends_at = encode_document(encode([binding]), version, 7_200)
+    _, text, ends_at = encode_location_document(encode([binding]), version, 7_200)
     assert (b'"never"' in text, ends_at) == (True, 0)
     binding.flags = REMOVED
-    _, text, ends_at = encode_document(encode([binding]), version, 7_200)
+    _, text, ends_at = encode_location_document(encode([binding]), version, 7_200)
     assert 7_200 <= ends_at < 10_800, "as long as a phone could have stayed"
     assert b'"contacts":{}' in text
 
@@ -365,34 +367,36 @@ def test_document_expires_a_minute_after_its_last_binding_or_tombstone(order, ex
     for each, until in zip(bindings, (expires, 100, 100), strict=True):
         each.version, each.origin, each.expires = 5_000 << 16, 1, until
     bindings[1].flags = REMOVED
-    assert encode_document(encode(bindings[::order]), b"0" * 32, 7_200).expires_at == ends_at
+    assert (
+        encode_location_document(encode(bindings[::order]), b"0" * 32, 7_200).expires_at == ends_at
+    )
 
 
 @pytest.mark.parametrize("text", [b"", b"[]", b"{}", b'{"record":7}', b'{"record":"AAAA"}'])
 def test_foreign_document_contains_no_record(text):
-    assert decode_document(text) is None
+    assert decode_location_document(text) is None
 
 
 def test_store_that_rejects_writes_is_down_until_a_write_succeeds(server, log, lines):  # noqa: F811
     store = MemoryStore(server)
-    RecordStore.__init__(store, "redis://:secret@memory", log)
+    KeyValueLocationStore.__init__(store, "redis://:secret@memory", log)
     (
-        store.run_operation(store.feed_position),
+        store.run_operation(store.change_feed_end_position),
         store.drop_connection(),
-        store.run_operation(store.feed_position),
+        store.run_operation(store.change_feed_end_position),
     )
     store.is_cut = True
-    with pytest.raises(Unavailable, match="cut off"):
+    with pytest.raises(DatabaseUnavailable, match="cut off"):
         store.run_operation(store.compare_and_set, [])
     assert (store.generation, store.told) == (1, None)
     store.is_cut = False
-    store.run_operation(store.feed_position)
+    store.run_operation(store.change_feed_end_position)
     assert (store.generation, len(lines)) == (2, 1), "others may have been written to meanwhile"
     store.run_operation(store.compare_and_set, [])
     assert "database is up again database=redis://:***@memory" in lines[1]
     store.is_available = lambda: False
-    with pytest.raises(Unavailable, match="cut off"):
-        store.run_operation(store.feed_position)
+    with pytest.raises(DatabaseUnavailable, match="cut off"):
+        store.run_operation(store.change_feed_end_position)
     errors = (OSError(), OSError("a\nb."), OSError("c" * 301))
     assert [*map(record_store.store_error_text, errors)] == ["OSError", "a b", "c" * 300]
 
@@ -407,15 +411,17 @@ def test_expired_entries_are_neither_loaded_nor_rewritten(make_network, server, 
     gone = [contact(b"%d" % age_s, age_s, -1, REMOVED) for age_s in (7_000, 7_400)]
     put(server, over, *gone), put(server, over, key=b"bob@example.com")
     if is_held:
-        node.table.lock_stripe(node.table.hash_of(ALICE) & node.table.stripe_mask)
+        node.table.lock_stripe(node.table.hash_key(ALICE) & node.table.stripe_mask)
     ends, replace = [], node.database.compare_and_set
     node.database.compare_and_set = lambda some: (
         ends.append(some[0].document.expires_at) or replace(some)
     )
     node.mirror.flush()
     if is_held:
-        node.table.arena.unlock(node.table.stripe_at(node.table.hash_of(ALICE)))
-    found = {each.contact for each in decode(decode_document(server.serving.documents[ALICE]))}
+        node.table.arena.unlock(node.table.stripe_lock_offset(node.table.hash_key(ALICE)))
+    found = {
+        each.contact for each in decode(decode_location_document(server.serving.documents[ALICE]))
+    }
     assert found == {b"sip:here@192.0.2.7", b"sip:7000@192.0.2.7"}
     assert (node.write(), node.table.count) == (True, 1)
     stamp = node.table.read_with_stamp(ALICE)[1]
@@ -428,7 +434,11 @@ def test_expired_entries_are_neither_loaded_nor_rewritten(make_network, server, 
 
 def test_corrupt_record_is_not_written_and_is_replaced_by_a_document(make_network, server):
     node = make_network().nodes[0]
-    node.write(), node.table.commit(ALICE, 0, b"damaged", 0, 0), node.mirror.queue_keys([ALICE])
+    (
+        node.write(),
+        node.table.commit(ALICE, 0, b"damaged", 0, 0),
+        node.mirror.queue_changed_keys([ALICE]),
+    )
     assert (node.write(), server.serving.documents) == (True, {})
     put(server, contact(b"a", 9, 900)), node.write()
     assert node.users() == {"alice"}
@@ -438,13 +448,15 @@ def test_store_is_not_queried_for_known_records(make_network, server):
     network = make_network(through=False)
     node = network.nodes[0]
     node.write(), network.register(node, "alice", True, "<sip:a@192.0.2.7>"), node.counted.clear()
-    node.mirror.flush(), node.mirror.queue_keys([ALICE]), node.write()
+    node.mirror.flush(), node.mirror.queue_changed_keys([ALICE]), node.write()
     assert node.counted["heartbeat_only"] == 2, "one write, and the news"
-    node.mirror.enter_standby(), node.mirror.reconcile(), node.finish_scan()
+    node.mirror.enter_standby(), node.mirror.reconcile_with_database(), node.finish_scan()
     put(server, contact(b"b", 9, 900), key=b"bob@example.com")
-    assert node.mirror.reconcile() == 1, "it is the one in use again, and read at once"
+    assert node.mirror.reconcile_with_database() == 1, (
+        "it is the one in use again, and read at once"
+    )
     put(server, contact(b"b", 5, -1, REMOVED), key=b"bob@example.com")
-    assert node.mirror.reconcile() == 1
+    assert node.mirror.reconcile_with_database() == 1
 
 
 @pytest.mark.parametrize("mishap", ["an older state", "lost", "lost, and noted"])
@@ -459,6 +471,6 @@ def test_records_lost_by_the_store_are_rewritten(make_network, server, mishap):
         server.serving = Contents(server.serving)  # the store was restarted
     else:
         put(server, *both, contact(b"over", 5, -1)), node.write()
-        server.serving.documents.clear(), node.mirror.queue_keys([ALICE])
+        server.serving.documents.clear(), node.mirror.queue_changed_keys([ALICE])
     node.write(), node.write()
-    assert len(decode(decode_document(server.serving.documents[ALICE]))) == 2
+    assert len(decode(decode_location_document(server.serving.documents[ALICE]))) == 2

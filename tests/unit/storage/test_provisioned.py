@@ -13,13 +13,13 @@ from proxy.storage.provisioned import (
     DEFAULT_SHARED_TABLES,
     MAX_BIGINT,
     RECORD_KEY_COLUMNS,
-    KnownRecord,
-    KnownRecords,
+    ProvisionedRecordIndex,
+    ProvisionedRecordState,
     bucket_id_range,
     combine_checksums,
-    first_version,
+    initial_record_version,
     is_mass_deletion,
-    next_version,
+    next_record_version,
     record_id_for_key,
     row_checksum,
 )
@@ -30,7 +30,7 @@ from proxy.storage.row_messages import (
     ProvisionedRecord,
     RowSyncResponse,
     decode,
-    encode_root,
+    encode_root_announcement,
     encode_sync_request,
     encode_sync_response,
     table_names_hash,
@@ -39,55 +39,69 @@ from proxy.storage.row_messages import (
 ALICE = record_id_for_key("subscriber", ["alice", "example.com"])
 
 
-def known(*states: tuple[int, KnownRecord]) -> KnownRecords:
-    made = KnownRecords(DEFAULT_SHARED_TABLES)
+def known(*states: tuple[int, ProvisionedRecordState]) -> ProvisionedRecordIndex:
+    made = ProvisionedRecordIndex(DEFAULT_SHARED_TABLES)
     for number, state in states:
-        made.put("subscriber", number, state)
+        made.set_record_state("subscriber", number, state)
     return made
 
 
 def test_change_gets_a_higher_version_regardless_of_clocks():
-    ahead = next_version(5_000_000, node=2, former=0)
-    assert next_version(1_000, node=1, former=ahead) > ahead
+    ahead = next_record_version(5_000_000, node=2, former=0)
+    assert next_record_version(1_000, node=1, former=ahead) > ahead
 
 
 def test_nodes_pick_the_same_of_two_concurrent_changes():
-    one, two = next_version(7, 1, 0), next_version(7, 257, 0)
+    one, two = next_record_version(7, 1, 0), next_record_version(7, 257, 0)
     assert one != two
-    assert known((ALICE, KnownRecord(one, 5, 5))).needs_update("subscriber", ALICE, two, 6) == (
-        two > one
-    )
-    assert known((ALICE, KnownRecord(two, 6, 6))).needs_update("subscriber", ALICE, one, 5) == (
-        one > two
-    )
+    assert known((ALICE, ProvisionedRecordState(one, 5, 5))).needs_update(
+        "subscriber", ALICE, two, 6
+    ) == (two > one)
+    assert known((ALICE, ProvisionedRecordState(two, 6, 6))).needs_update(
+        "subscriber", ALICE, one, 5
+    ) == (one > two)
 
 
 def test_any_change_beats_initial_rows_and_among_those_the_lowest_node_wins():
-    assert first_version(1) > first_version(2) > first_version(257) > first_version(65_535) >= 0
-    assert next_version(1, 1, 0) > first_version(1)
+    assert (
+        initial_record_version(1)
+        > initial_record_version(2)
+        > initial_record_version(257)
+        > initial_record_version(65_535)
+        >= 0
+    )
+    assert next_record_version(1, 1, 0) > initial_record_version(1)
 
 
 def test_nodes_with_the_same_rows_have_equal_digests():
-    one = known((ALICE, KnownRecord(3, 7, 7)))
-    other = known((ALICE, KnownRecord(1, 5, 5)), (9, KnownRecord(2, 4, 4)))
+    one = known((ALICE, ProvisionedRecordState(3, 7, 7)))
+    other = known((ALICE, ProvisionedRecordState(1, 5, 5)), (9, ProvisionedRecordState(2, 4, 4)))
     assert one.root_hash != other.root_hash
     assert [*other.differing_buckets(one.bucket_checksums, 0)] == sorted({ALICE >> 51, 9 >> 51})
-    other.put("subscriber", ALICE, KnownRecord(8, 7, 6))  # this database stores it differently
-    other.put("subscriber", 9, KnownRecord(5, 0, 0))  # removed; the other node never had it
+    # this database stores it differently
+    other.set_record_state("subscriber", ALICE, ProvisionedRecordState(8, 7, 6))
+    # removed; the other node never had it
+    other.set_record_state("subscriber", 9, ProvisionedRecordState(5, 0, 0))
     assert one.root_hash == other.root_hash
 
 
 def test_buckets_differ_by_record_key_and_content():
     one = known(
-        (1, KnownRecord(1, 5, 5)), (2, KnownRecord(1, 6, 6)), (MAX_BIGINT, KnownRecord(1, 7, 7))
+        (1, ProvisionedRecordState(1, 5, 5)),
+        (2, ProvisionedRecordState(1, 6, 6)),
+        (MAX_BIGINT, ProvisionedRecordState(1, 7, 7)),
     )
-    other = known((1, KnownRecord(1, 5, 5)), (3, KnownRecord(1, 6, 6)))
+    other = known((1, ProvisionedRecordState(1, 5, 5)), (3, ProvisionedRecordState(1, 6, 6)))
     found = [[*one.differing_buckets(other.bucket_checksums, first)] for first in (0, 1)]
     assert found == [[0, BUCKETS - 1], [BUCKETS - 1]]
 
 
 def test_database_normalization_is_not_a_change():
-    records = known((1, KnownRecord(1, 5, 6)), (2, KnownRecord(1, 5, 6)), (3, KnownRecord(1, 5, 6)))
+    records = known(
+        (1, ProvisionedRecordState(1, 5, 6)),
+        (2, ProvisionedRecordState(1, 5, 6)),
+        (3, ProvisionedRecordState(1, 5, 6)),
+    )
     assert records.changed_record_ids("subscriber", range(1, 6), {1: 6, 2: 5, 4: 9}) == [2, 3, 4]
 
 
@@ -99,9 +113,12 @@ def test_row_checksums_add_up_within_column_range_even_if_equal():
 
 
 def test_identical_record_is_not_requested_again():
-    assert not known((ALICE, KnownRecord(3, 7, 7))).needs_update("subscriber", ALICE, 99, 7)
+    assert not known((ALICE, ProvisionedRecordState(3, 7, 7))).needs_update(
+        "subscriber", ALICE, 99, 7
+    )
     later = [
-        known((ALICE, KnownRecord(3, 7, 7))).needs_update("subscriber", ALICE, v, 6) for v in (3, 4)
+        known((ALICE, ProvisionedRecordState(3, 7, 7))).needs_update("subscriber", ALICE, v, 6)
+        for v in (3, 4)
     ]
     assert later == [False, True]
 
@@ -144,12 +161,12 @@ def test_each_number_is_in_one_bucket():
 
 
 def test_messages_round_trip():
-    sums = known((ALICE, KnownRecord(3, 7, 7))).bucket_checksums
+    sums = known((ALICE, ProvisionedRecordState(3, 7, 7))).bucket_checksums
     mark = table_names_hash(DEFAULT_SHARED_TABLES)
     rows = [[name, None, *range(10)] for name in ("alice", "bob", "carol")]
     record = ProvisionedRecord("t", ["Alice ", "example.com", "", "5060", "udp"], 3, 7, rows)
     answer = RowSyncResponse({"t": [*"abcdefghijkl"]}, [record], BUCKETS - 1)
-    assert decode(encode_root(mark, 5)) == (ROOT_ANNOUNCEMENT, mark, 5)
+    assert decode(encode_root_announcement(mark, 5)) == (ROOT_ANNOUNCEMENT, mark, 5)
     assert decode(encode_sync_request(mark, BUCKETS - 1, sums)) == (
         SYNC_REQUEST,
         mark,
@@ -181,7 +198,9 @@ def test_values_are_sent_in_a_form_that_databases_accept():
         b"\1",
         b"\x07" + bytes(40),
         b"\x07" + encode_sync_response(1, RowSyncResponse({}, [], 0))[1:],  # of a later version
-        encode_sync_request(1, 0, KnownRecords(DEFAULT_SHARED_TABLES).bucket_checksums)[:-8],
+        encode_sync_request(1, 0, ProvisionedRecordIndex(DEFAULT_SHARED_TABLES).bucket_checksums)[
+            :-8
+        ],
         b"\3" + bytes(8) + b"[]",
         b"\3" + bytes(8) + b'{"columns": [], "rows": [], "next": 0}',
         *(

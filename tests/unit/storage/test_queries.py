@@ -7,8 +7,8 @@ import pytest
 from proxy.storage.backends import backend_for_url
 from proxy.storage.queries import (
     QueryKind,
+    QueryResultPart,
     QueryStatus,
-    ResultPart,
     StorageQuery,
     column_to_field,
     decode_result_part,
@@ -34,7 +34,7 @@ CHANGE=31 DIALPLAN=32 ANSWERED=0 UNAVAILABLE=1 FAILED=2 TOO_LARGE=3 TOO_MANY=4 T
             decode_storage_query,
         ),
         (
-            ResultPart(2**32 - 1, 2, True, [[None, b""], [], [b"bob"]]),
+            QueryResultPart(2**32 - 1, 2, True, [[None, b""], [], [b"bob"]]),
             encode_result_part,
             decode_result_part,
         ),

@@ -9,8 +9,8 @@ from proxy.registrar.commit import commit_bindings
 from proxy.registrar.layout import REMOVED
 from tests.support.storage.key_value_store import ALICE, MemoryStore, Server, contact, put
 from tests.support.storage.sharing import Node
-from workers.storage.documents import decode_document
-from workers.storage.key_value_mirror import KeyValueMirror
+from workers.storage.documents import decode_location_document
+from workers.storage.key_value_mirror import LocationKeyValueMirror
 
 BOB, CAROL = b"bob@example.com", b"carol@example.com"
 
@@ -22,7 +22,9 @@ def server() -> Server:
 
 @pytest.fixture
 def node(server, tmp_path) -> Node:
-    made = Node(1, lambda child: (it := MemoryStore(server), KeyValueMirror(child, it)), tmp_path)
+    made = Node(
+        1, lambda child: (it := MemoryStore(server), LocationKeyValueMirror(child, it)), tmp_path
+    )
     assert made.write()
     return made
 
@@ -31,12 +33,13 @@ def keep(node: Node, key: bytes, *ages_s: int) -> None:
     """Store local contacts that were registered `ages_s` seconds ago."""
     bindings = [contact(b"%d" % age_s, age_s, 900) for age_s in ages_s]
     assert commit_bindings(node.table, key, node.table.read_with_stamp(key)[1], bindings)
-    node.mirror.queue_keys([key])
+    node.mirror.queue_changed_keys([key])
 
 
 def counts(server: Server) -> list[int]:
     return [
-        len(decode(decode_document(text))) for _, text in sorted(server.serving.documents.items())
+        len(decode(decode_location_document(text)))
+        for _, text in sorted(server.serving.documents.items())
     ]
 
 
@@ -49,7 +52,7 @@ def test_batch_is_written_although_one_record_lost_a_race(node, server):
 
 def test_locked_records_lose_nothing_and_block_no_others(node, server):
     table, keys = node.table, (ALICE, BOB)
-    stripes = {table.hash_of(key) & table.stripe_mask: key for key in keys}
+    stripes = {table.hash_key(key) & table.stripe_mask: key for key in keys}
     for key in keys:
         put(server, contact(b"theirs", 99, 900), key=key)
     for age_s in (50, 40):
@@ -58,7 +61,7 @@ def test_locked_records_lose_nothing_and_block_no_others(node, server):
             table.lock_stripe(stripe)
         node.mirror.poll_remote_changes(), node.mirror.flush()
         for key in stripes.values():
-            table.arena.unlock(table.stripe_at(table.hash_of(key)))
+            table.arena.unlock(table.stripe_lock_offset(table.hash_key(key)))
     assert counts(server) == [3, 3]
     assert {fields["key"] for _, fields in node.errors} == {ALICE, BOB}
 
@@ -74,7 +77,7 @@ def test_new_store_gets_the_whole_table_and_tombstones_are_not_counted(node, ser
     for number in range(9):
         keep(node, b"u%d" % number, 50)
     put(server, contact(b"a", 9, -1, REMOVED)), node.mirror.poll_remote_changes()
-    assert node.mirror.reconcile() == 0
+    assert node.mirror.reconcile_with_database() == 0
     node.mirror.flush()
     assert counts(server) == [1] * 10
 

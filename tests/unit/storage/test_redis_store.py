@@ -10,8 +10,8 @@ from tests.support.storage.redis_fixture import redis_server  # noqa: F401
 from tests.support.storage.sharing import LOG
 from workers.storage import setup
 from workers.storage.documents import DOCUMENT_PREFIX, LocationDocument
-from workers.storage.record_store import DocumentReplacement
-from workers.storage.redis_store import BATCH_SIZE, Store, open_client
+from workers.storage.record_store import ConditionalDocumentWrite
+from workers.storage.redis_store import BATCH_SIZE, Store, open_redis_client
 
 FAR = 4_000_000_000
 
@@ -22,49 +22,56 @@ def document(number: int, ends_at: int = 0) -> LocationDocument:
 
 
 def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_server):  # noqa: F811
-    store, url = Store(redis_server.address(), LOG), redis_server.address()
+    store, url = Store(redis_server.database_url(), LOG), redis_server.database_url()
     assert setup.create_tables(url) == setup.upgrade_tables(url) == []
-    assert (store.probe(), store.connect()) == ("", redis_server.do("INFO")["run_id"])
+    assert (store.probe(), store.connect()) == (
+        "",
+        redis_server.run_admin_command("INFO")["run_id"],
+    )
     known = {b"u%d" % n: document(n, FAR * (n == 1)) for n in range(BATCH_SIZE + 200)}
     assert (
-        store.compare_and_set([DocumentReplacement(aor, b"", each) for aor, each in known.items()])
+        store.compare_and_set(
+            [ConditionalDocumentWrite(aor, b"", each) for aor, each in known.items()]
+        )
         == {}
     )
-    redis_server.do("HSET", "sipherd:location:odd", "a", "b")
-    assert store.read_documents([b"u7", b"nobody", b"odd"]) == [document(7).text, b"", b""]
-    lasts = [redis_server.do("TTL", f"sipherd:location:u{n}") for n in (0, 1)]
+    redis_server.run_admin_command("HSET", "sipherd:location:odd", "a", "b")
+    assert store.read_documents([b"u7", b"nobody", b"odd"]) == [document(7).json_text, b"", b""]
+    lasts = [redis_server.run_admin_command("TTL", f"sipherd:location:u{n}") for n in (0, 1)]
     assert lasts[0] == -1 < lasts[1]
 
     first, cursor = store.scan_aors("")
     rest, cursor = store.scan_aors(cursor)
     assert ({*first, *rest}, cursor) == ({*known, b"odd"}, "")
-    news = store.read_feed("0-0")
-    more = store.read_feed(news.position)
-    assert [*news.versions.items(), *more.versions.items()] == [
+    news = store.read_change_feed("0-0")
+    more = store.read_change_feed(news.next_position)
+    assert [*news.versions_by_aor.items(), *more.versions_by_aor.items()] == [
         (aor, each.version) for aor, each in known.items()
     ]
-    assert (news.is_complete, more.is_complete, more.position) == (
+    assert (news.is_complete, more.is_complete, more.next_position) == (
         True,
         True,
-        store.feed_position(),
+        store.change_feed_end_position(),
     )
-    assert store.last_write_time() == int(more.position.split("-")[0])
-    assert not store.read_feed("1-0").is_complete
+    assert store.last_write_time() == int(more.next_position.split("-")[0])
+    assert not store.read_change_feed("1-0").is_complete
 
     stale = [
-        DocumentReplacement(aor, document(2).version, document(9))
+        ConditionalDocumentWrite(aor, document(2).version, document(9))
         for aor in (b"u2", b"u3", b"nobody")
     ]
-    assert store.compare_and_set(stale) == {b"u3": document(3).text, b"nobody": b""}
-    assert store.read_feed(more.position).versions == {b"u2": document(9).version}
+    assert store.compare_and_set(stale) == {b"u3": document(3).json_text, b"nobody": b""}
+    assert store.read_change_feed(more.next_position).versions_by_aor == {
+        b"u2": document(9).version
+    }
 
-    with open_client(url) as client:
+    with open_redis_client(url) as client:
         own = client.connection
         assert (own.socket_connect_timeout, own.socket_timeout) == (2, 4), "or it is taken for hung"
         assert own.retry.get_retries() == 0, "another server may be there by then"
     store.close()
-    wait_for(lambda: redis_server.do("INFO")["connected_clients"] == 1)
-    redis_server.do("REPLICAOF", "127.0.0.1", redis_server.port)
+    wait_for(lambda: redis_server.run_admin_command("INFO")["connected_clients"] == 1)
+    redis_server.run_admin_command("REPLICAOF", "127.0.0.1", redis_server.port)
     words = f"it is a read-only replica of 127.0.0.1:{redis_server.port}"
     assert store.probe() == words
     with pytest.raises(SipherdError) as refusal:

@@ -23,13 +23,13 @@ from proxy.registrar.opensips_fields import (
 )
 from proxy.registrar.row_differences import (
     IN_DOUBT,
-    KnownRows,
+    KnownDatabaseRows,
     RowChanges,
     compute_row_changes,
     is_removed_by,
     make_known_rows,
-    merge_loaded,
-    rows_in_doubt,
+    merge_loaded_bindings,
+    union_of_known_rows,
 )
 from proxy.registrar.row_refreshes import classify_changes, static_fields_digest
 from proxy.registrar.rows import (
@@ -40,13 +40,13 @@ from proxy.registrar.rows import (
     fit_to_column,
     location_row,
     parse_kv_store,
-    version_of,
+    read_kv_store_version,
 )
-from proxy.registrar.tombstones import tombstone_of, wildcard_bindings
+from proxy.registrar.tombstones import make_binding_tombstone, wildcard_bindings
 from proxy.shm.location_table import LocationTable
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage.queries import (
-    ResultPart,
+    QueryResultPart,
     StorageQuery,
     decode_result_part,
     decode_storage_query,
@@ -112,7 +112,11 @@ def test_binding_round_trips_through_its_row(texts, q, number, flags, version):
     plain = ascii_only_row(row)
     assert all(str(value).isascii() for value in plain.values())
     assert reader().read_binding(plain) == (AOR, binding)
-    assert version_of(row["kv_store"]) == version_of(plain["kv_store"]) == version
+    assert (
+        read_kv_store_version(row["kv_store"])
+        == read_kv_store_version(plain["kv_store"])
+        == version
+    )
 
 
 def test_row_matches_the_opensips_format():
@@ -240,7 +244,10 @@ def test_opensips_row_for_a_contact_behind_nat(user):
 
 def test_a_tombstone_removes_what_is_older():
     (everything,) = wildcard_bindings()
-    for each in (tombstone_of(Fresh.binding(), 1, 1), tombstone_of(everything, 1, 1)):
+    for each in (
+        make_binding_tombstone(Fresh.binding(), 1, 1),
+        make_binding_tombstone(everything, 1, 1),
+    ):
         each.version = 5
         removed = [is_removed_by(each, Fresh.binding(version=version)) for version in (4, 5, 6)]
         assert removed == [True, False, False]
@@ -332,7 +339,7 @@ def test_opensips_only_columns_are_preserved():
     assert reader().read_binding(again)[1].flags == BEHIND_NAT
     assert extract_opensips_data(again) == extract_opensips_data(row | theirs)
     assert extract_opensips_data(row | {"flags": 4}).flags == 0, "which were ours in 0.1.0"
-    for forget in (lambda: kept.forget(AOR), lambda: kept.store_row(AOR, row)):
+    for forget in (lambda: kept.discard_aor(AOR), lambda: kept.store_row(AOR, row)):
         kept.store_row(AOR, row | theirs)
         forget()
         another = location_row(AOR, binding, 7, as_time)
@@ -437,7 +444,7 @@ FIELDS = st.lists(st.none() | st.binary(max_size=50), max_size=5)
 def test_storage_queries_and_results_round_trip(fields, rows):
     question = StorageQuery(10, 3, 2**32 - 1, fields)
     assert decode_storage_query(encode_storage_query(question)) == question
-    part = ResultPart(7, 1, True, rows)
+    part = QueryResultPart(7, 1, True, rows)
     assert decode_result_part(encode_result_part(part)) == part
 
 
@@ -505,13 +512,13 @@ def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
 
 def test_refresh_update_has_the_old_and_new_row_version(table):
     store(table, binding())
-    known = {AOR: KnownRows((99, 5), rest(binding()))}
+    known = {AOR: KnownDatabaseRows((99, 5), rest(binding()))}
     assert classify_changes([AOR], table, known, NODE, str) == ([], {}, []), "nothing has changed"
     again = binding()
     again.version, again.cseq, again.modified, again.expires = 6, 0xFFFF_FFFF, 200, 2_100
     store(table, again)
     row = (99, '{"_v":"0000000000000005', 2_100, 0x7FFF_FFFF, "200", '{"_v":"0000000000000006')
-    after = {AOR: KnownRows((99, 6), rest(binding()))}
+    after = {AOR: KnownDatabaseRows((99, 6), rest(binding()))}
     assert classify_changes([AOR], table, known, NODE, str) == ([row], after, [])
 
 
@@ -522,26 +529,26 @@ def test_refreshes_keep_their_own_time_and_the_recorded_removals(table):
         made.version, made.origin, made.modified = version, origin, 200 + number
         made.cseq = 70_000
         store(table, made, key=b"%d@x" % number)
-        known[b"%d@x" % number] = KnownRows((number + 2, 5), rest(made), removal_version=3)
+        known[b"%d@x" % number] = KnownDatabaseRows((number + 2, 5), rest(made), removal_version=3)
     found = classify_changes(known, table, known, NODE, str)
-    assert [row[3:5] for row in found.refreshed] == [(70_000, "200"), (70_000, "201")]
-    assert {each.removal_version for each in found.known.values()} == {3}
+    assert [row[3:5] for row in found.refresh_updates] == [(70_000, "200"), (70_000, "201")]
+    assert {each.removal_version for each in found.known_rows_after.values()} == {3}
 
 
 @pytest.mark.parametrize("why", ["unknown", "digest", "changed", "removed", "elsewhere", "second"])
 def test_anything_but_a_plain_refresh_takes_the_slow_path(table, why):
     again = binding()
     again.version = 6
-    known = {AOR: KnownRows((99, 5), rest(binding()))}
+    known = {AOR: KnownDatabaseRows((99, 5), rest(binding()))}
     if why == "unknown":
         known = {}
     elif why == "digest":
-        known = {AOR: KnownRows((99, 5))}
+        known = {AOR: KnownDatabaseRows((99, 5))}
     elif why == "changed":
         again.user_agent = b"Phone 2"
     elif why == "elsewhere":
         again.origin = NODE + 1
-        known = {AOR: KnownRows((99, 5), rest(again))}
+        known = {AOR: KnownDatabaseRows((99, 5), rest(again))}
     payload = encode([again, binding()] if why == "second" else [again])
     if why == "removed":
         assert classify_changes([AOR], table, known, NODE, str) == ([], {}, [(AOR, None)])
@@ -563,26 +570,30 @@ def bound(contact: bytes = b"sip:1", version: int = 5, expires: int = 2_000) -> 
 
 
 def removed(contact: bytes = b"sip:1", version: int = 5) -> Binding:
-    made = tombstone_of(Binding(contact), 0, 1)
+    made = make_binding_tombstone(Binding(contact), 0, 1)
     made.version = version
     return made
 
 
-def differs(known: KnownRows | None, *bindings: Binding) -> RowChanges | None:
+def differs(known: KnownDatabaseRows | None, *bindings: Binding) -> RowChanges | None:
     return compute_row_changes(AOR, known, list(bindings), str, by_call_id=False)
 
 
 def test_only_changed_bindings_are_written():
     first = differs(None, bound(b"sip:1", 5), bound(b"sip:2", 9))
     assert first is not None
-    assert [row["contact"] for row in first.rows] == ["sip:1", "sip:2"]
-    assert first.known == KnownRows((ONE, 5, TWO, 9))
-    assert differs(first.known, bound(b"sip:1", 5), bound(b"sip:2", 9)) is None
-    second = differs(first.known, bound(b"sip:1", 8), bound(b"sip:2", 9))
+    assert [row["contact"] for row in first.rows_to_write] == ["sip:1", "sip:2"]
+    assert first.known_rows_after == KnownDatabaseRows((ONE, 5, TWO, 9))
+    assert differs(first.known_rows_after, bound(b"sip:1", 5), bound(b"sip:2", 9)) is None
+    second = differs(first.known_rows_after, bound(b"sip:1", 8), bound(b"sip:2", 9))
     assert second is not None
-    assert [row["contact"] for row in second.rows] == ["sip:1"], "though another one is newer"
-    assert second.deleted == {}
-    assert differs(KnownRows((TWO, 9, ONE, 5)), bound(b"sip:2", 9), bound(b"sip:1", 5)) is None
+    assert [row["contact"] for row in second.rows_to_write] == ["sip:1"], (
+        "though another one is newer"
+    )
+    assert second.rows_to_delete == {}
+    assert (
+        differs(KnownDatabaseRows((TWO, 9, ONE, 5)), bound(b"sip:2", 9), bound(b"sip:1", 5)) is None
+    )
 
 
 @pytest.mark.parametrize(
@@ -592,20 +603,20 @@ def test_only_changed_bindings_are_written():
 def test_rows_for_opensips_without_use_domain(home, domain, name):
     found = compute_row_changes(AOR, None, [bound()], str, by_call_id=False, home=home)
     assert found is not None
-    (row,) = found.rows
+    (row,) = found.rows_to_write
     assert (row["domain"], row["contact_id"]) == (domain, contact_id(name, b"sip:1"))
     gone = compute_row_changes(AOR, None, [removed()], str, by_call_id=False, home=home)
     assert gone is not None
-    assert gone.deleted == {row["contact_id"]: 5, legacy_contact_id(AOR, b"sip:1"): 5}
+    assert gone.rows_to_delete == {row["contact_id"]: 5, legacy_contact_id(AOR, b"sip:1"): 5}
 
 
 def test_call_id_is_part_of_the_contact_id_when_matching_by_call_id():
     found = compute_row_changes(AOR, None, [bound()], str, by_call_id=True)
     assert found is not None
-    assert found.known == KnownRows((contact_id(AOR, b"sip:1", b"call"), 5))
+    assert found.known_rows_after == KnownDatabaseRows((contact_id(AOR, b"sip:1", b"call"), 5))
 
 
-KNOWN, TOLD = KnownRows((ONE, 5, TWO, 9)), KnownRows((), removal_version=7)
+KNOWN, TOLD = KnownDatabaseRows((ONE, 5, TWO, 9)), KnownDatabaseRows((), removal_version=7)
 GONE, STAR = removed(b"sip:1", 7), removed(b"*", 20)
 FORMER = legacy_contact_id(AOR, b"sip:1")
 REMOVED_ROWS = {ONE: 7, FORMER: 7}
@@ -614,25 +625,29 @@ REMOVED_ROWS = {ONE: 7, FORMER: 7}
 @pytest.mark.parametrize(
     ("known", "bindings", "found"),
     [
-        (KNOWN, [bound(b"sip:2", 9)], ([], {ONE: 5}, [], KnownRows((TWO, 9)))),  # expired
+        (KNOWN, [bound(b"sip:2", 9)], ([], {ONE: 5}, [], KnownDatabaseRows((TWO, 9)))),  # expired
         (KNOWN, [], ([], {ONE: 5, TWO: 9}, [], None)),
-        (KNOWN, [STAR], ([], {ONE: 20, TWO: 20}, [STAR], KnownRows((), removal_version=20))),
-        (KnownRows((ONE, 5)), [GONE], ([], REMOVED_ROWS, [GONE], TOLD)),
+        (
+            KNOWN,
+            [STAR],
+            ([], {ONE: 20, TWO: 20}, [STAR], KnownDatabaseRows((), removal_version=20)),
+        ),
+        (KnownDatabaseRows((ONE, 5)), [GONE], ([], REMOVED_ROWS, [GONE], TOLD)),
         (None, [GONE], ([], REMOVED_ROWS, [GONE], TOLD)),  # other nodes may have written the row
         (TOLD, [GONE], None),  # the removal is already recorded
         # a flow tombstone has no contact
         (None, [removed(b"", 7)], ([], {}, [removed(b"", 7)], TOLD)),
         (
-            KnownRows((), removal_version=3),
+            KnownDatabaseRows((), removal_version=3),
             [removed(b"sip:2", 3), GONE],
             ([], REMOVED_ROWS, [GONE], TOLD),
         ),
-        (KnownRows((TWO, 9), removal_version=7), [GONE], ([], {TWO: 9}, [], TOLD)),
+        (KnownDatabaseRows((TWO, 9), removal_version=7), [GONE], ([], {TWO: 9}, [], TOLD)),
         # Another flow of the phone still uses this contact.
         (
-            KnownRows((ONE, 5)),
+            KnownDatabaseRows((ONE, 5)),
             [bound(), GONE],
-            ([], {FORMER: 7}, [GONE], KnownRows((ONE, 5), 0, 7)),
+            ([], {FORMER: 7}, [GONE], KnownDatabaseRows((ONE, 5), 0, 7)),
         ),
     ],
 )
@@ -641,30 +656,33 @@ def test_removed_binding_is_deleted_unless_refreshed_later(known, bindings, foun
 
 
 def test_rows_with_foreign_ids_are_kept_until_they_change():
-    assert differs(KnownRows((77, 5)), bound()) is None
-    changed = differs(KnownRows((77, 5)), bound(version=6))
+    assert differs(KnownDatabaseRows((77, 5)), bound()) is None
+    changed = differs(KnownDatabaseRows((77, 5)), bound(version=6))
     assert changed is not None
-    assert (changed.deleted, changed.known) == ({77: 5}, KnownRows((ONE, 6)))
+    assert (changed.rows_to_delete, changed.known_rows_after) == (
+        {77: 5},
+        KnownDatabaseRows((ONE, 6)),
+    )
 
 
 def test_row_with_a_future_version_is_replaced():
-    found = differs(KnownRows((ONE, 99)), bound(version=6))
+    found = differs(KnownDatabaseRows((ONE, 99)), bound(version=6))
     assert found is not None
-    assert (len(found.rows), found.deleted) == (1, {ONE: 99})
+    assert (len(found.rows_to_write), found.rows_to_delete) == (1, {ONE: 99})
 
 
 def test_all_rows_are_rewritten_after_an_in_doubt_transaction():
     before, after = (
-        KnownRows((ONE, 5, TWO, 5), static_digest=3, removal_version=2),
-        KnownRows((TWO, 9, 7, 4), removal_version=9),
+        KnownDatabaseRows((ONE, 5, TWO, 5), static_digest=3, removal_version=2),
+        KnownDatabaseRows((TWO, 9, 7, 4), removal_version=9),
     )
-    believed = rows_in_doubt(before, after)
-    assert believed.versions == {ONE: 5, TWO: 9, 7: 4}
+    believed = union_of_known_rows(before, after)
+    assert believed.versions_by_row_id == {ONE: 5, TWO: 9, 7: 4}
     assert (believed.static_digest, believed.removal_version) == (IN_DOUBT, 2)
     again = differs(make_known_rows([(TWO, 9)], IN_DOUBT), bound(b"sip:2", 9))
     assert again is not None
-    assert [row["contact"] for row in again.rows] == ["sip:2"]
-    assert rows_in_doubt(None, None) == KnownRows((), IN_DOUBT)
+    assert [row["contact"] for row in again.rows_to_write] == ["sip:2"]
+    assert union_of_known_rows(None, None) == KnownDatabaseRows((), IN_DOUBT)
 
 
 # The table's bindings, the rows read, and the merged result (None if unchanged).
@@ -688,4 +706,4 @@ MERGED = [
 
 @pytest.mark.parametrize(("stored", "rows", "merged"), MERGED)
 def test_loaded_rows_are_merged_into_the_table(stored, rows, merged):
-    assert merge_loaded(stored, rows, 1_000, lambda a, b: a.contact == b.contact) == merged
+    assert merge_loaded_bindings(stored, rows, 1_000, lambda a, b: a.contact == b.contact) == merged

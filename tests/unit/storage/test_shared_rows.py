@@ -17,7 +17,7 @@ from proxy.storage.rejected_writes import aor_change_hash
 from proxy.storage.statements import MAX_VERSION_HEX
 from tests.support.storage.shared_database import network_on, rows_in
 from tests.support.storage.sharing import NO_ROOM, USERS, Node
-from workers.storage.dialog_mirror import DialogMirror
+from workers.storage.dialog_mirror import DialogSqlMirror
 from workers.storage.mirror import WriteBatch
 
 STEPS = 40
@@ -74,7 +74,7 @@ def test_row_that_does_not_fit_the_table_stays_in_the_database(tmp_path):
     small = Node(3, rows_in(f"sqlite:///{tmp_path}/db"), tmp_path, capacity=5)
     for _ in range(2):
         assert small.write()
-        small.mirror.start_rescan(), small.finish_scan(), small.mirror.reconcile()
+        small.mirror.start_rescan(), small.finish_scan(), small.mirror.reconcile_with_database()
         assert (len(small.users()), small.errors) == (5, [NO_ROOM] * 3)
         small.start()
     with small.database.engine.connect() as connection:
@@ -156,10 +156,10 @@ def test_dialog_row_is_deleted_together_with_its_replacement():
     group = WriteBatch()
     group.deleted = [{"identity": 7, "known": "0"}]
     nobody: Any = None
-    (alone,) = group.split_by_row(DialogMirror.replacement_rows(nobody, group))
+    (alone,) = group.split_by_row(DialogSqlMirror.map_deleted_to_new_rows(nobody, group))
     assert alone.deleted == group.deleted
     group.rows = [{"dlg_id": 8}]
-    (both,) = group.split_by_row(DialogMirror.replacement_rows(nobody, group))
+    (both,) = group.split_by_row(DialogSqlMirror.map_deleted_to_new_rows(nobody, group))
     assert (both.deleted, both.rows) == (group.deleted, group.rows)
 
 

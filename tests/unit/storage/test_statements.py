@@ -21,7 +21,7 @@ from proxy.storage.statements import DIALOG, LOCATION
 
 DIALECT = "sqlite"
 NEW = 7
-WRITES = (statements.upsert, statements.delete_unless_newer)
+WRITES = (statements.upsert_unless_older, statements.delete_unless_newer)
 
 
 def marked(version: int | str) -> str:
@@ -76,7 +76,8 @@ def test_sql_for_each_dialect_matches_the_golden_file(request):
         dialect = kind(paramstyle="named")  # independent of the installed driver
         made = [each(rows, dialect.name) for each in WRITES for rows in (LOCATION, DIALOG)]
         made += [
-            each(dialect.name) for each in (statements.refresh_contact, statements.upsert_tombstone)
+            each(dialect.name)
+            for each in (statements.update_refreshed_contact, statements.upsert_tombstone)
         ]
         made += [
             statements.upsert_provisioned_state(dialect.name),
@@ -97,7 +98,9 @@ def test_upsert_never_replaces_a_newer_row(database, there, gives_way):
     row = {each.name: None for each in schema.location.columns}
     row |= {"contact_id": 1, "username": "alice", "contact": "sip:b", "expires": 99, "q": 1}
     row |= {"callid": "c", "cseq": 1, "flags": 0, "user_agent": "", "last_modified": "2026"}
-    database.execute(statements.upsert(LOCATION, DIALECT), {**row, "kv_store": marked(NEW)})
+    database.execute(
+        statements.upsert_unless_older(LOCATION, DIALECT), {**row, "kv_store": marked(NEW)}
+    )
     assert column(database, "expires") == [99 if gives_way else 50]
 
 
@@ -114,7 +117,9 @@ def test_delete_spares_a_row_newer_than_the_known_version(database, there, gives
 def test_refresh_updates_only_a_row_with_the_known_version(database, known):
     put(database, kv_store=marked(NEW) + " and more")
     given = {"known": marked(known), "now": marked(9), "expires": 99, "cseq": 5, "modified": "m"}
-    changed = database.execute(statements.refresh_contact(DIALECT), {"identity": 1, **given})
+    changed = database.execute(
+        statements.update_refreshed_contact(DIALECT), {"identity": 1, **given}
+    )
     assert changed.rowcount == (known == NEW)
     kept = marked(9 if known == NEW else NEW) + " and more"
     found = [column(database, name)[0] for name in ("kv_store", "expires", "cseq", "last_modified")]

@@ -21,7 +21,7 @@ from proxy.sip.address import address_from_sockaddr, address_with_transport, par
 from proxy.sip.scanner import datagram_call_id_hash
 from tests.support.streams.loop_harness import ANSWER, REQUEST, from_ring, harness
 from tests.support.workers.child_fixtures import is_readable
-from workers.streams.connection import CLOSED, ConnectionOwner, StreamConnection
+from workers.streams.connection import CLOSED, ConnectionCallbacks, StreamConnection
 from workers.streams.socket_calls import wait_epoll
 
 BRANCHLESS = REQUEST.replace(b";branch=z9hG4bK%d", b"") % 9
@@ -182,7 +182,7 @@ def test_outgoing_connection_is_reused() -> None:
             server.run_iterations()
             assert accepted.recv(4096) == REQUEST % (3, 3)
             assert server.events == [], "it can sleep"
-            (flow,) = server.flows.open_flows()
+            (flow,) = server.flows.list_open_flows()
             assert flow[2:6] == (False, FIRST_STREAM_LISTENER, TCP, True)
             assert began <= flow.opened_at <= time.time()
             server.loop.timers.fire_due(server.loop.now + 60)
@@ -401,7 +401,7 @@ def test_connection_behind_a_load_balancer_is_cleaned_up_on_close() -> None:
         with server.call() as balancer:
             balancer.sendall(b"PROXY TCP4 127.0.0.9 10.0.0.1 40001 5060\r\n" + REQUEST % (1, 1))
             server.run_iterations()
-            (flow,) = server.flows.open_flows()
+            (flow,) = server.flows.list_open_flows()
             assert address_from_sockaddr(flow.sockaddr).hostport == b"127.0.0.9:40001"
             server.send(from_ring(server.workers.messages[0][0]), ANSWER % (1, 1))
             server.send(
@@ -517,7 +517,7 @@ def test_idle_loop_sleeps() -> None:
         began = time.monotonic()
         assert server.loop.wait_for_events(0.05) == []
         assert time.monotonic() - began >= 0.05
-        assert not server.mailbox.inbox.sleep_id(), "nobody has to wake it now"
+        assert not server.mailbox.inbox.wakeup_request_id(), "nobody has to wake it now"
 
 
 @pytest.mark.parametrize("work", ["a message", "a greeting", "a timer", "a place to make"])
@@ -661,10 +661,14 @@ def test_closed_connection_frees_its_buffers():
         phone.sendall(b"OPTIONS sip:example.com SIP/2.0\r\nX: " + b"x" * 9_000)
         server.run_iterations()
         (connection,) = server.loop.connections.values()
-        assert connection.buffered_bytes() > 9_000
+        assert connection.partial_message_bytes() > 9_000
         connection.unsent = connection.output = b"never to be written"
         server.loop.close(connection, "peer is not reading")
-        assert (connection.buffered_bytes(), connection.unsent, connection.output) == (0, b"", b"")
+        assert (connection.partial_message_bytes(), connection.unsent, connection.output) == (
+            0,
+            b"",
+            b"",
+        )
         assert phone.recv(99) == b"", "nothing overtakes what waits"
         server.loop.timers.fire_due(server.loop.now + 21)
         assert server.loop.timers.next_deadline() is None
@@ -683,11 +687,11 @@ def test_connection_without_a_proxy_header_times_out() -> None:
 def test_messages_go_to_the_worker_that_owns_the_call_and_wake_it() -> None:
     """This includes retransmissions, unsent requests and connections in very high slots."""
     with harness(workers=2) as server:
-        owner, numbers = server.workers.delivery.shards.owner, range(99)
+        owner, numbers = server.workers.delivery.shards.owning_worker, range(99)
         call = next(n for n in numbers if owner(datagram_call_id_hash(REQUEST % (n, n))) == 1)
         server.loop.slots.extend([None] * 70_000)
         with server.call() as phone:
-            assert server.workers.inbox.announce_sleep()
+            assert server.workers.inbox.request_wakeup()
             phone.sendall(REQUEST % (1, call))
             server.run_iterations(2)
             assert os.eventfd_read(server.workers.eventfd) == 1
@@ -730,11 +734,11 @@ def test_silent_connections_yield_to_waiting_ones_oldest_first(monkeypatch) -> N
 
 def test_connection_is_kept_while_any_tracked_call_is_ringing() -> None:
     connection = StreamConnection(
-        ConnectionOwner(), -1, 0, parse_address(b"127.0.0.1", 1), False, 0.0
+        ConnectionCallbacks(), -1, 0, parse_address(b"127.0.0.1", 1), False, 0.0
     )
     for branch, until in ((b"a", 5.0), (b"a", 9.0), *((b"%d" % n, 7.0) for n in range(1_023))):
-        connection.track_ringing(branch, until)
-    connection.track_ringing(b"one too many", 99.0)
+        connection.track_ringing_call(branch, until)
+    connection.track_ringing_call(b"one too many", 99.0)
     assert [connection.has_ringing_call(now) for now in (8.0, 9.0)] == [True, False]
 
 

@@ -13,7 +13,7 @@ from proxy.errors import BadMessage
 from proxy.limits.bounds import DATAGRAM_BYTES
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
-from proxy.streams.framing import PING, Framer
+from proxy.streams.framing import PING, SipStreamFramer
 from proxy.streams.header_scan import ensure_content_length, scan_branch_and_method, scan_headers
 from tests.support.torture.all_cases import CASES
 
@@ -26,7 +26,7 @@ MESSAGE = HEAD + b"Content-Length: 5\r\n\r\nhello"
 
 
 def framed(*pieces: bytes) -> list[bytes]:
-    framer = Framer()
+    framer = SipStreamFramer()
     found = [each for piece in pieces for each in framer.feed(piece)]
     assert framer.error is None
     return found
@@ -79,19 +79,19 @@ def test_message_is_delivered_as_soon_as_it_is_complete(whole):
 
 
 def test_crlf_around_a_message_is_not_a_ping():
-    framer = Framer()
+    framer = SipStreamFramer()
     assert framer.feed(b"\r\n") == []
-    assert framer.complete_message_at(MESSAGE, 0) is MESSAGE
+    assert framer.extract_complete_message(MESSAGE, 0) is MESSAGE
     assert framer.feed(b"\r\n") == []
-    assert framer.complete_message_at(b"\r\n" + MESSAGE, 0) is None, "the second is one"
+    assert framer.extract_complete_message(b"\r\n" + MESSAGE, 0) is None, "the second is one"
     assert framer.feed(b"\r\n" + PING) == [PING, PING]
 
 
 def test_message_inside_a_body_is_not_framed_separately():
     """This occurs in a NOTIFY about a transfer, or in a spoofing attempt."""
-    framer, head = Framer(), HEAD + b"Content-Length: %d\r\n\r\n" % len(MESSAGE)
+    framer, head = SipStreamFramer(), HEAD + b"Content-Length: %d\r\n\r\n" % len(MESSAGE)
     assert framer.feed(head) == []
-    assert framer.complete_message_at(MESSAGE, 0) is None
+    assert framer.extract_complete_message(MESSAGE, 0) is None
     assert framer.feed(MESSAGE) == [head + MESSAGE]
 
 
@@ -112,11 +112,11 @@ def test_message_inside_a_body_is_not_framed_separately():
     ],
 )
 def test_nothing_is_read_after_a_length_that_cannot_be_trusted(lines, status):
-    framer = Framer()
+    framer = SipStreamFramer()
     assert framer.feed(MESSAGE + HEAD + lines + b"\r\nhello" + MESSAGE) == [MESSAGE]
     assert framer.error is not None
     assert (framer.error.status, "missing" in framer.error.reason) == (status, not lines)
-    assert (framer.feed(MESSAGE), framer.complete_message_at(MESSAGE, 0)) == ([], None)
+    assert (framer.feed(MESSAGE), framer.extract_complete_message(MESSAGE, 0)) == ([], None)
 
 
 @pytest.mark.parametrize(
@@ -143,10 +143,14 @@ def test_message_size_limit_equals_the_datagram_limit():
         HEAD + b"l: %d\r\n\r\n%b" % (size, bytes(size))
         for size in (DATAGRAM_BYTES - len(HEAD) - 12, DATAGRAM_BYTES - len(HEAD) - 11)
     )
-    assert Framer().complete_message_at(largest, 0) is largest
+    assert SipStreamFramer().extract_complete_message(largest, 0) is largest
     assert framed(largest + MESSAGE[:30], MESSAGE[30:]) == [largest, MESSAGE]
-    framer = Framer()
-    assert (framer.complete_message_at(larger, 0), framer.feed(larger), framer.error.status) == (
+    framer = SipStreamFramer()
+    assert (
+        framer.extract_complete_message(larger, 0),
+        framer.feed(larger),
+        framer.error.status,
+    ) == (
         None,
         [],
         513,
@@ -162,13 +166,13 @@ def test_header_terminator_may_span_pieces():
 
 def test_non_sip_data_ends_the_stream():
     for start in (b"\x16\x03\x01\x02\x00\x01", b"\x02\x01\x00\x00", b"\n\n", b"\r", b"\x1f"):
-        framer = Framer()
+        framer = SipStreamFramer()
         assert framer.feed(start + MESSAGE) == []
         assert framer.error.status == 400
 
 
 def test_time_and_memory_are_linear():
-    framer = Framer()
+    framer = SipStreamFramer()
     began = time.thread_time()
     for _ in range(DATAGRAM_BYTES):
         framer.feed(b"a")
@@ -191,19 +195,19 @@ def pair(data: bytes) -> tuple[bytes, int]:
 @pytest.mark.parametrize("data", [data for _, data in STREAMED], ids=[name for name, _ in STREAMED])
 def test_call_id_hash_matches_that_of_the_datagram(data):
     assert scan_headers(data).call_id_hash == datagram_call_id_hash(data)
-    framer = Framer()
+    framer = SipStreamFramer()
     whole = bytes(bytearray(data))
-    assert framer.complete_message_at(whole, 0) is whole
+    assert framer.extract_complete_message(whole, 0) is whole
     assert scan_headers(whole).call_id_hash == datagram_call_id_hash(data)
     branch = pair(data)
-    second = framer.complete_message_at(data + data + data[:-9], len(data))
+    second = framer.extract_complete_message(data + data + data[:-9], len(data))
     assert second == data
     head = scan_headers(second)  # already scanned in the buffer
     assert (second[head.branch_start : head.branch_end], head.method_kind, head.call_id_hash) == (
         *branch,
         datagram_call_id_hash(data),
     )
-    assert framer.complete_message_at(data + data[:-9], len(data)) is None
+    assert framer.extract_complete_message(data + data[:-9], len(data)) is None
     framer.feed(MESSAGE[:-9])  # the scan of another message must not leak into this one
     assert scan_headers(second).call_id_hash == datagram_call_id_hash(data)
     message = parse(data)
@@ -247,11 +251,11 @@ def test_content_length_is_added_despite_a_lookalike_at_the_end(rest):
 
 
 def test_no_scan_state_leaks_between_messages():
-    framer, bare = Framer(), b"OPTIONS sip:x SIP/2.0\r\nl: 0\r\n\r\n"
-    first = framer.complete_message_at(MESSAGE, 0)
+    framer, bare = SipStreamFramer(), b"OPTIONS sip:x SIP/2.0\r\nl: 0\r\n\r\n"
+    first = framer.extract_complete_message(MESSAGE, 0)
     scan_branch_and_method(bare, True)
     assert scan_headers(first).call_id_hash == datagram_call_id_hash(MESSAGE)
-    head = scan_headers(second := framer.complete_message_at(MESSAGE + bare, len(MESSAGE)))
+    head = scan_headers(second := framer.extract_complete_message(MESSAGE + bare, len(MESSAGE)))
     assert (second, head.call_id_hash, head.branch_start, head.branch_end) == (bare, 0, 0, 0)
 
 
@@ -280,7 +284,9 @@ def test_invite_cancel_and_ack_are_paired_separately():
     for name in (b"CSeq: ", b"cseq :", b"CSEQ:\r\n "):
         assert pair(cancel) == pair(answer.replace(b"CSeq: ", name))
     for before, message in ((invite, answer), (answer, ack)):
-        kind = scan_headers(Framer().complete_message_at(before + message, len(before))).method_kind
+        kind = scan_headers(
+            SipStreamFramer().extract_complete_message(before + message, len(before))
+        ).method_kind
         assert kind == pair(message)[1], "whatever has come before it"
     first = answer.replace(b"CSeq: 1 CANCEL\r\n", b"").replace(b"Via", b"CSeq: 1 CANCEL\r\nVia")
     assert pair(first) == pair(cancel), "headers may stand in any order"

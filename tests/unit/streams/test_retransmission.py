@@ -56,9 +56,13 @@ def test_request_is_retransmitted_until_it_gets_a_response():
     answered(held, "other", INVITE)  # a response on another connection
     answered(held, "phone", request("CANCEL", 1))  # a response to another method
     assert held.count == 2
-    assert [held.has_pending(way) for way in ("phone", "other", "third")] == [True, True, False]
+    assert [held.has_pending_request(way) for way in ("phone", "other", "third")] == [
+        True,
+        True,
+        False,
+    ]
     answered(held, "phone", INVITE)
-    assert not held.has_pending("phone")
+    assert not held.has_pending_request("phone")
     timers.fire_due(102.0)
     assert said[2:] == [("other", REGISTER)]
     assert held.retransmission_count == 3
@@ -97,7 +101,7 @@ def test_duplicate_request_is_stored_once():
     hold(held, "phone, come back", BYE, 0.7)
     timers.fire_due(1.3)
     assert said == [("phone", BYE), ("phone, come back", BYE)]
-    assert (held.count, held.has_pending("phone")) == (1, False)
+    assert (held.count, held.has_pending_request("phone")) == (1, False)
 
 
 def test_response_is_matched_by_branch_alone_unless_a_cancel_is_pending():

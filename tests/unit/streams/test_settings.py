@@ -71,7 +71,7 @@ def test_certificate_encodings_are_accepted(pki: Path, tmp_path: Path) -> None:
     ):
         (tmp_path / "some.crt").write_bytes(data)
         found = load(tmp_path / "some.crt", pki / "leaf.key")
-        assert found.infos[0].names == ("sip.test",)
+        assert found.infos[0].host_names == ("sip.test",)
         assert found.pairs[0].chain == (der(pki / "leaf.crt"),)
 
 
@@ -86,7 +86,7 @@ def test_key_encodings_are_accepted(pki: Path, tmp_path: Path) -> None:
         openssl("pkcs8", "-topk8", "-nocrypt", "-outform", "der", given=plain),
     ):
         (tmp_path / "some.key").write_bytes(data)
-        assert load(pki / "leaf.crt", tmp_path / "some.key").days_left == 29
+        assert load(pki / "leaf.crt", tmp_path / "some.key").days_until_expiry == 29
     assert len(os.listdir("/proc/self/fd")) <= descriptors
 
 
@@ -119,7 +119,7 @@ def test_certificate_without_san_uses_its_common_name(
     found = TlsContexts(TlsSettings.model_validate({**pairs[0], "more": pairs[1:]}))
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
-    assert found.infos[0].names == names
+    assert found.infos[0].host_names == names
     assert handshake_in_memory(found.server, client).getpeercert(True) == der(tmp_path / "some.crt")
     assert found.server_contexts == [found.server, found.by_name["sip.test"]]
 
@@ -163,7 +163,7 @@ def test_1024_bit_key_is_accepted_if_the_ciphers_allow_it(tmp_path: Path) -> Non
     made = ("-newkey", "rsa:1024", "-nodes", "-subj", "/CN=old.test", "-keyout", "-")
     both.write_bytes(openssl("req", "-x509", *made))
     found = TlsContexts(TlsSettings(certificate=both, ciphers="DEFAULT:@SECLEVEL=0"))
-    assert found.infos[0].names == ("old.test",)
+    assert found.infos[0].host_names == ("old.test",)
 
 
 def test_wrong_file_contents_are_explained(pki: Path, tmp_path: Path) -> None:
@@ -251,7 +251,7 @@ def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> N
     more = [{"certificate": tmp_path / "old.crt", "key": pki / "leaf.key"}]
     both = {**more[0], "certificate": pki / "leaf.crt", "more": more}
     two = TlsContexts(TlsSettings.model_validate(both))
-    assert (two.days_left, [*two.validity_warnings(time.time())]) == (
+    assert (two.days_until_expiry, [*two.validity_warnings(time.time())]) == (
         0,
         [*old.validity_warnings(time.time())],
     )

@@ -41,10 +41,14 @@ class Sending:
         self.flows = FlowTable.create(0, 7)
         self.flows.reset()
         self.mailbox = Mailbox.open(1 << 16)
-        streams: Any = SimpleNamespace(flows=FlowTables([self.flows]), mailboxes=[self.mailbox])
+        streams: Any = SimpleNamespace(
+            flow_tables=FlowTables([self.flows]), mailboxes=[self.mailbox]
+        )
         self.sender = StreamSender(streams)
         phone = parse_address(b"192.0.2.9", 40_001)
-        flow = self.flows.open(0, FIRST_STREAM_LISTENER, transport, False, 0, phone.sockaddr)
+        flow = self.flows.add_connection(
+            0, FIRST_STREAM_LISTENER, transport, False, 0, phone.sockaddr
+        )
         self.address = address_with_transport(phone, transport, flow)
 
     def goes_to(self, data: bytes) -> Address | None:
@@ -63,7 +67,11 @@ def test_routing_of_requests_and_responses_after_a_connection_closed() -> None:
     called = address_with_transport(parse_address(b"192.0.2.9", 5070), TCP)
     for transport, elsewhere in ((TCP, called), (WS, None)):
         sending, found = Sending(transport), []
-        for end in (lambda _: None, sending.flows.mark_half_closed, sending.flows.close):
+        for end in (
+            lambda _: None,
+            sending.flows.mark_half_closed,
+            sending.flows.mark_connection_closed,
+        ):
             end(0)
             found.append((sending.goes_to(REQUEST), sending.goes_to(RESPONSE)))
         there = sending.address
@@ -91,22 +99,22 @@ def test_datagrams_are_returned_to_the_caller() -> None:
 def test_outgoing_connection_uses_a_running_streams_process() -> None:
     """While none is running, the request cannot be sent."""
     sending = Sending(TCP)
-    sending.flows.set_state(NO_PROCESS)
+    sending.flows.set_process_state(NO_PROCESS)
     sending.address = address_with_transport(parse_address(b"192.0.2.77", 5060), TCP)
     assert sending.goes_to(REQUEST) is None
-    sending.flows.set_state(OPEN)
+    sending.flows.set_process_state(OPEN)
     sending.sender.flows.tables.append(FlowTable.create(1, 7))
     for port in range(5060, 5070):
         sending.address = address_with_transport(parse_address(b"192.0.2.77", port), TCP)
         assert sending.goes_to(REQUEST) == sending.address
     sending.sender.flows.tables[1].reset()
     mailboxes = [sending.mailbox, Mailbox.open(1 << 16)]
-    streams: Any = SimpleNamespace(flows=sending.sender.flows, mailboxes=mailboxes)
+    streams: Any = SimpleNamespace(flow_tables=sending.sender.flows, mailboxes=mailboxes)
     called = [
         address_with_transport(parse_address(b"192.0.2.77", port), TCP)
         for port in range(5060, 5160)
     ]
-    sender, asleep = StreamSender(streams), [each.inbox.announce_sleep() for each in mailboxes]
+    sender, asleep = StreamSender(streams), [each.inbox.request_wakeup() for each in mailboxes]
     sender.send_requests([(REQUEST, each, FIRST_STREAM_LISTENER, None) for each in called], [])
     assert not any(each.inbox.is_empty for each in mailboxes), "two share the work"
     sender.send_responses([])
@@ -116,11 +124,11 @@ def test_outgoing_connection_uses_a_running_streams_process() -> None:
 def test_response_uses_another_streams_process_if_its_own_is_gone() -> None:
     sending, gone = Sending(TCP), FlowTable.create(1, 7)
     sending.sender.flows.tables.append(gone)
-    flow = gone.open(
+    flow = gone.add_connection(
         0, FIRST_STREAM_LISTENER, TCP, False, 0, parse_address(b"192.0.2.9", 1).sockaddr
     )
     sending.address = address_with_transport(sending.address, TCP, flow)
-    gone.close(0)
+    gone.mark_connection_closed(0)
     assert sending.goes_to(RESPONSE) == address_with_transport(
         parse_address(b"192.0.2.9", 5070), TCP
     )
@@ -128,7 +136,7 @@ def test_response_uses_another_streams_process_if_its_own_is_gone() -> None:
 
 def test_full_ring_fails_the_send_and_a_sleeping_process_is_woken() -> None:
     sending, failed = Sending(TCP), []
-    assert sending.mailbox.inbox.announce_sleep()
+    assert sending.mailbox.inbox.request_wakeup()
     large = REQUEST.ljust(20_000, b"x")
     entries = [(large, sending.address, FIRST_STREAM_LISTENER, None)] * 9
     sending.sender.send_requests(entries, failed)

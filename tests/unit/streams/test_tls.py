@@ -21,8 +21,8 @@ from tests.support.streams.loop_harness import ANSWER, REQUEST, Harness, from_ri
 from tests.support.streams.pki import certificate
 from workers.settings.certificates import CertificateError, TlsContexts
 from workers.settings.streams import CertificatePair, TlsSettings
-from workers.streams.connection import ConnectionOwner, StreamConnection
-from workers.streams.handshake import Handshaker
+from workers.streams.connection import ConnectionCallbacks, StreamConnection
+from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.tls import TlsLayer
 
 HERE = ("127.0.0.1", 0)
@@ -140,7 +140,7 @@ def test_a_renewed_certificate_leaves_connections_alone(tmp_path: Path) -> None:
     with harness(transport=TLS, tls=settings) as server, call(server, client()) as phone:
         old = phone.getpeercert(True)
         certificate(tmp_path, "sip.test", stem="now")
-        server.loop.handshaker = Handshaker(server.settings, TlsContexts(settings))
+        server.loop.handshaker = ConnectionHandshaker(server.settings, TlsContexts(settings))
         with call(server, client()) as later:
             assert later.getpeercert(True) != old
         phone.sendall(REQUEST % (1, 1))
@@ -192,7 +192,7 @@ def test_post_handshake_output_is_written(settings: TlsSettings) -> None:
     context, theirs = TlsContexts(settings).server_contexts[0], client()
     context.verify_mode = ssl.CERT_OPTIONAL
     context.post_handshake_auth = theirs.post_handshake_auth = True
-    ours = StreamConnection(ConnectionOwner(), -1, 0, parse_address(b"127.0.0.1", 1), True, 0.0)
+    ours = StreamConnection(ConnectionCallbacks(), -1, 0, parse_address(b"127.0.0.1", 1), True, 0.0)
     trunk, ours.tls = greeted(context, theirs)
     trunk.ssl_object.verify_client_post_handshake()
     assert ours.tls.decrypt(trunk.encrypt(b"who?")) == b"who?"
@@ -341,7 +341,7 @@ def test_certificate_errors_have_clear_messages(tmp_path: Path) -> None:
     ):
         with pytest.raises(CertificateError, match=reason):
             TlsContexts(TlsSettings(certificate=pair[0], key=pair[1]))
-    assert TlsContexts(TlsSettings(certificate=path, key=key)).days_left == 29
+    assert TlsContexts(TlsSettings(certificate=path, key=key)).days_until_expiry == 29
 
 
 def test_trunk_is_identified_by_its_client_certificate_names(

@@ -20,7 +20,7 @@ from proxy.streams.websocket import (
     TOO_BIG,
     WebSocketFrameReader,
     build_frame,
-    opcode_for,
+    choose_frame_opcode,
 )
 
 SIZES = [0, 1, 125, 126, 127, 400, 65_535]
@@ -61,7 +61,7 @@ def test_ping_size_extremes_and_non_minimal_length_encoding():
 
 
 def test_only_valid_utf8_is_sent_as_text():
-    kinds = [opcode_for(each) for each in (b"", b"Bob", "Böb".encode(), b"B\xf6b")]
+    kinds = [choose_frame_opcode(each) for each in (b"", b"Bob", "Böb".encode(), b"B\xf6b")]
     assert kinds == [TEXT, TEXT, TEXT, BINARY]
 
 

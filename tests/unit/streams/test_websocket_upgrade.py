@@ -96,7 +96,9 @@ def test_incomplete_frame_times_out_with_going_away() -> None:
         gone.close()
         server.loop.timers.fire_due(server.loop.now + 4.5)
         assert (slow.recv(99), server.loop.connections) == (b"\x88\x02\x03\xe9", {})
-        assert [each.buffered_bytes() for each in connections] == [0, 0], "timers remember them"
+        assert [each.partial_message_bytes() for each in connections] == [0, 0], (
+            "timers remember them"
+        )
         slow.close()
 
 

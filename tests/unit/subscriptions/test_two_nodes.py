@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.cluster.store import ReplicationHorizon
+from proxy.cluster.store import ExpiryCutoffs
 from proxy.limits.bounds import MAX_WATCHERS, WATCHERS_PER_RECORD
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.expire import standalone_horizon
+from proxy.registrar.expire import standalone_expiry_cutoffs
 from proxy.shm.changes import ChangeRing
 from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import SUBSCRIPTIONS
@@ -36,10 +36,12 @@ class Node:
 
     def hear(self, other, now=NOW):
         for key, body in other.subscriptions.table.scan(0, 100)[0]:
-            self.store.apply(SUBSCRIPTIONS, key, body, ReplicationHorizon(1, now, 5, 0))
+            self.store.merge_peer_record(SUBSCRIPTIONS, key, body, ExpiryCutoffs(1, now, 5, 0))
 
     def watchers(self, now=NOW):
-        return sorted(w.call_id for w in self.subscriptions.watchers_of(AOR) if w.is_live(now))
+        return sorted(
+            w.call_id for w in self.subscriptions.list_subscriptions(AOR) if w.is_live(now)
+        )
 
 
 @pytest.fixture
@@ -87,5 +89,5 @@ def test_expired_watchers_do_not_count_against_limit(nodes, seconds, found):
     one_more = Binding(b"sip:2@192.0.2.4", b"more", 1)
     one_more.instance, one_more.expires = subscription_id(b"more", b"t"), NOW + 60
     assert subscriptions.save_subscription(AOR, one_more, NOW * 1_000) is found
-    subscriptions.expire(AOR, standalone_horizon(1, NOW + 61))
-    assert subscriptions.watchers_of(AOR) == []
+    subscriptions.remove_expired(AOR, standalone_expiry_cutoffs(1, NOW + 61))
+    assert subscriptions.list_subscriptions(AOR) == []

@@ -56,10 +56,10 @@ LOGIN = (
 )
 def test_anonymous_caller_is_traced_by_identity_headers(line):
     hidden = message(caller="sip:anonymous@anonymous.invalid")
-    assert selection(caller="4930111").matching_traces(hidden, PHONE) == 0
+    assert selection(caller="4930111").matching_trace_mask(hidden, PHONE) == 0
     said = hidden.replace(b"Max-Forwards", line.encode() + b"\r\nMax-Forwards")
-    assert selection(caller="4930111").matching_traces(said, PHONE) == 8
-    assert selection(caller="4930111@other.example").matching_traces(said, PHONE) == 0
+    assert selection(caller="4930111").matching_trace_mask(said, PHONE) == 8
+    assert selection(caller="4930111@other.example").matching_trace_mask(said, PHONE) == 0
 
 
 @pytest.mark.parametrize(
@@ -81,60 +81,62 @@ def test_anonymous_caller_is_traced_by_identity_headers(line):
     ],
 )
 def test_message_is_traced_if_all_filters_match(filters, wanted):
-    assert selection(**filters).matching_traces(message(), PHONE) == (8 if wanted else 0)
+    assert selection(**filters).matching_trace_mask(message(), PHONE) == (8 if wanted else 0)
 
 
 def test_ip_filter_ignores_address_notation():
     phone = parse_address(b"2001:db8::7", 5060).sockaddr
-    assert selection(ip="2001:DB8:0::7").matching_traces(message(), phone) == 8
+    assert selection(ip="2001:DB8:0::7").matching_trace_mask(message(), phone) == 8
 
 
 def test_callee_filter_matches_the_request_uri_too():
     dialled = message("INVITE sip:4930333@example.com SIP/2.0")
     for number in ("4930333", "4930222"):
-        assert selection(callee=number).matching_traces(dialled, PHONE) == 8
+        assert selection(callee=number).matching_trace_mask(dialled, PHONE) == 8
 
 
 def test_later_messages_of_a_traced_call_are_traced():
     """The callee's BYE has From and To swapped and uses other addresses."""
     traced = selection(caller="4930111", ip="192.0.2.1")
     bye = message("BYE sip:a@192.0.2.1 SIP/2.0", "sip:4930222@example.com", "sip:4930111@x.example")
-    assert traced.matching_traces(bye, CARRIER) == 0
-    assert traced.matching_traces(message(), PHONE) == 8
-    assert traced.matching_traces(message(), CARRIER) == 8
-    assert traced.matching_traces(bye, CARRIER) == 8
-    assert traced.matching_traces(message(call="2", caller="sip:4930999@example.com"), PHONE) == 0
+    assert traced.matching_trace_mask(bye, CARRIER) == 0
+    assert traced.matching_trace_mask(message(), PHONE) == 8
+    assert traced.matching_trace_mask(message(), CARRIER) == 8
+    assert traced.matching_trace_mask(bye, CARRIER) == 8
+    assert (
+        traced.matching_trace_mask(message(call="2", caller="sip:4930999@example.com"), PHONE) == 0
+    )
 
 
 def test_keepalives_sharing_a_call_id_are_matched_individually():
     traced = selection(ip="192.0.2.1")
     ping = message("OPTIONS sip:a@192.0.2.1 SIP/2.0", call="nat-1")
-    assert traced.matching_traces(ping, PHONE) == 8
-    assert traced.matching_traces(ping, CARRIER) == 0
+    assert traced.matching_trace_mask(ping, PHONE) == 8
+    assert traced.matching_trace_mask(ping, CARRIER) == 0
 
 
 def test_unparsable_message_matches_no_filter():
-    assert selection(ip="192.0.2.1").matching_traces(b"INVITE what is this", PHONE) == 0
-    assert selection().matching_traces(b"INVITE what is this", PHONE) == 8
+    assert selection(ip="192.0.2.1").matching_trace_mask(b"INVITE what is this", PHONE) == 0
+    assert selection().matching_trace_mask(b"INVITE what is this", PHONE) == 8
     odd = message(caller="sip:4930111@[::1", call="odd")
-    assert selection(caller="4930111").matching_traces(odd, PHONE) == 0
+    assert selection(caller="4930111").matching_trace_mask(odd, PHONE) == 0
 
 
 def test_traced_calls_are_limited_and_survive_a_trace_change():
     traced = selection(ip="192.0.2.1")
-    traced.matching_traces(message(call="oldest"), PHONE)
+    traced.matching_trace_mask(message(call="oldest"), PHONE)
     traced.mask_by_call.update(dict.fromkeys(range(MAX_TRACED_CALLS - 2), 8))
     for call in ("last", "one-more"):
-        traced.matching_traces(message(call=call), PHONE)
+        traced.matching_trace_mask(message(call=call), PHONE)
     assert len(traced.mask_by_call) == MAX_TRACED_CALLS
     found = [
-        traced.matching_traces(message(call=call), CARRIER)
+        traced.matching_trace_mask(message(call=call), CARRIER)
         for call in ("oldest", "last", "one-more")
     ]
     assert found == [0, 8, 8]
     kept, ended = selection(ip="192.0.2.1"), TraceSelector([Trace(4, "two", "", 1, ip="192.0.2.1")])
     for after in (kept, ended):
-        after.inherit_calls(traced)
+        after.inherit_followed_calls(traced)
     assert kept.mask_by_call == traced.mask_by_call
     assert ended.mask_by_call == {}
 
@@ -151,20 +153,23 @@ def test_trace_list_of_a_later_version_can_be_read():
 def test_one_call_can_match_several_traces():
     every, one, ended = Trace(0, "a", ""), Trace(1, "b", "", ip="192.0.2.1"), Trace(2, "c", "")
     traced = TraceSelector([every, one, replace(ended, ip="192.0.2.1")])
-    assert traced.matching_traces(message(), PHONE) == 1 | 2 | 4
+    assert traced.matching_trace_mask(message(), PHONE) == 1 | 2 | 4
     after = TraceSelector([every, one])
-    after.inherit_calls(traced)
-    assert after.matching_traces(message(), CARRIER) == 1 | 2
+    after.inherit_followed_calls(traced)
+    assert after.matching_trace_mask(message(), CARRIER) == 1 | 2
     later = TraceSelector(
         [one, Trace(3, "d", "", ip="192.0.2.12"), Trace(4, "e", "", callee="4930222")]
     )
-    assert [later.matching_traces(message(), side) for side in (PHONE, CARRIER)] == [
+    assert [later.matching_trace_mask(message(), side) for side in (PHONE, CARRIER)] == [
         2 | 16,
         2 | 8 | 16,
     ]
     last = TraceSelector(
         [every, one, Trace(3, "d", "", ip="192.0.2.12"), Trace(5, "f", "", ip="::1")]
     )
-    last.inherit_calls(later)
-    assert last.matching_traces(message(), parse_address(b"192.0.2.99", 5060).sockaddr) == 1 | 2 | 8
-    assert last.matching_traces(b"INVITE what is this", PHONE) == 1
+    last.inherit_followed_calls(later)
+    assert (
+        last.matching_trace_mask(message(), parse_address(b"192.0.2.99", 5060).sockaddr)
+        == 1 | 2 | 8
+    )
+    assert last.matching_trace_mask(b"INVITE what is this", PHONE) == 1

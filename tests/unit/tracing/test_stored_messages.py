@@ -14,11 +14,11 @@ def test_latest_messages_of_a_call_are_stored_until_purged():
     for at_us in range(1, 9):
         call_id = b"1@a.example" if at_us % 2 else b"1@b.example"
         kept.store(TracedMessage(at_us, b"192.0.2.1:5060", b"192.0.2.2:5060", call_id, b"INVITE"))
-    assert [each.at_us for each in kept.messages_for_call(b"1@a.example", 3)] == [3, 5, 7]
+    assert [each.timestamp_us for each in kept.messages_for_call(b"1@a.example", 3)] == [3, 5, 7]
     kept.delete_older_than(5, 100)
-    assert [each.at_us for each in kept.messages_for_call(b"1@a.example", 3)] == [5, 7]
+    assert [each.timestamp_us for each in kept.messages_for_call(b"1@a.example", 3)] == [5, 7]
     kept.delete_older_than(9, 1)
-    assert [each.at_us for each in kept.messages_for_call(b"1@a.example", 3)] == [7]
+    assert [each.timestamp_us for each in kept.messages_for_call(b"1@a.example", 3)] == [7]
 
 
 def test_long_message_is_truncated():
@@ -36,4 +36,4 @@ def test_call_is_found_among_many_with_a_similar_call_id():
     kept = TracedMessageStore.create(None, MIN_FILE_BYTES)
     for at_us in range(300):
         kept.store(TracedMessage(at_us, b"a:1", b"b:1", b"1@%d.example" % at_us, b"BYE"))
-    assert [each.at_us for each in kept.messages_for_call(b"1@0.example", 3)] == [0]
+    assert [each.timestamp_us for each in kept.messages_for_call(b"1@0.example", 3)] == [0]

@@ -79,15 +79,15 @@ class Bench:
         )
 
     def serve(self, method: str = "INVITE") -> Transaction:
-        self.server = self.layer.create_server(request(method), CALLER, 0, self.user)
+        self.server = self.layer.create_server_transaction(request(method), CALLER, 0, self.user)
         return self.server
 
     def respond(self, status: int, method: str = "INVITE") -> bool:
         assert self.server is not None
-        return self.server.respond(status, answer(status, method).data, self.now)
+        return self.server.send_response(status, answer(status, method).data, self.now)
 
     def receive(self, message: Message) -> int:
-        return self.layer.receive(message, self.now)
+        return self.layer.match_received_message(message, self.now)
 
     @property
     def empty(self) -> bool:
@@ -352,10 +352,13 @@ def test_unfinished_transactions_and_their_calls_are_reported():
     bench = Bench()
     bench.call()
     bench.serve()
-    assert (bench.layer.count_pending(), bench.layer.call_id_hashes()) == (2, {hash_call_id(b"c1")})
+    assert (bench.layer.count_pending_transactions(), bench.layer.call_id_hashes()) == (
+        2,
+        {hash_call_id(b"c1")},
+    )
     bench.respond(486)
     bench.receive(answer(486))
-    assert (bench.layer.count_pending(), len(bench.layer.all_transactions())) == (0, 2)
+    assert (bench.layer.count_pending_transactions(), len(bench.layer.all_transactions())) == (0, 2)
 
 
 @pytest.mark.parametrize("method", ["INVITE", "MESSAGE"])
@@ -364,7 +367,7 @@ def test_nothing_is_retransmitted_over_tcp(method):
     caller, callee = (address_with_transport(each, TCP, 7) for each in (CALLER, CALLEE))
     datagram = request(method).data
     bench.layer.send_request(b"z9hG4bKa", method, datagram, callee, 0, bench.user, 0.0)
-    bench.server = bench.layer.create_server(request(method), caller, 0, bench.user)
+    bench.server = bench.layer.create_server_transaction(request(method), caller, 0, bench.user)
     bench.respond(486, method)
     bench.note_sent()
     assert len(bench.sent) == 2
@@ -377,7 +380,9 @@ def test_nothing_is_retransmitted_over_tcp(method):
 def test_response_to_the_worker_itself_bypasses_the_socket():
     bench, home = Bench(), []
     bench.layer.on_local_response = home.append
-    bench.server = bench.layer.create_server(request(), CALLER, LOCAL_LISTENER, bench.user)
+    bench.server = bench.layer.create_server_transaction(
+        request(), CALLER, LOCAL_LISTENER, bench.user
+    )
     bench.respond(180)
     bench.layer.send_stateless(b"200", CALLER, LOCAL_LISTENER)
     assert home == [answer(180).data, b"200"]
@@ -387,14 +392,14 @@ def test_response_to_the_worker_itself_bypasses_the_socket():
 def test_a_terminated_transaction_does_nothing_more():
     bench = Bench()
     server = bench.serve()
-    bench.layer.abandon(server)
+    bench.layer.abandon_transaction(server)
     assert bench.empty
     assert bench.user.releases == 1
     assert not bench.respond(200)
     assert not bench.layer.run_transition(server, TRANSPORT_ERROR, None, 0.0)
     client = bench.call()
     for _ in range(2):
-        bench.layer.abandon(client)
+        bench.layer.abandon_transaction(client)
     bench.note_sent()
     assert bench.advance_to(100) == []
     assert bench.empty
@@ -404,7 +409,7 @@ def test_a_terminated_transaction_does_nothing_more():
 def test_transaction_abandoned_when_lagging_sends_nothing_more():
     class Leaving(RecordingUser):
         def on_slow_response(self, client: Transaction, now: float) -> None:
-            bench.layer.abandon(client)
+            bench.layer.abandon_transaction(client)
 
     bench = Bench()
     bench.user = Leaving()
@@ -474,7 +479,7 @@ def test_matching_is_by_branch_sent_by_and_method():
 def test_request_without_the_magic_cookie_is_matched_by_its_other_fields():
     bench = Bench()
     old = parse(request().data.replace(b"z9hG4bKa", b"1"))
-    bench.layer.create_server(old, CALLER, 0, bench.user)
+    bench.layer.create_server_transaction(old, CALLER, 0, bench.user)
     assert bench.receive(old) == MatchResult.ABSORBED
     for part, other in (
         *((b"tag=a", b"tag=x"), (b"c1", b"c2"), (b"CSeq: 1", b"CSeq: 2")),
@@ -502,7 +507,7 @@ def test_large_messages_take_more_of_the_capacity():
     large = request().data + b"x" * 60_000
     for number in range(2):
         bench.layer.send_request(b"z9hG4bK%d" % number, "INVITE", large, CALLEE, 0, bench.user, 0)
-        bench.server = bench.layer.create_server(parse(large), CALLER, 0, bench.user)
+        bench.server = bench.layer.create_server_transaction(parse(large), CALLER, 0, bench.user)
         bench.respond(486)
     assert bench.layer.is_full()
     bench.advance_to(100)
@@ -515,7 +520,7 @@ def test_large_responses_take_more_of_the_capacity():
     client = bench.call("MESSAGE")
     assert bench.layer.slots_used == 2
     bench.receive(parse(answer(200, "MESSAGE").data.replace(b"Answer", b"A" * 7_000)))
-    server.respond(200, b"x" * 50_000, bench.now)
+    server.send_response(200, b"x" * 50_000, bench.now)
     assert (client.slots_used, server.slots_used) == (4, 25)
     bench.advance_to(100)
     assert bench.layer.slots_used == 0
@@ -552,5 +557,5 @@ def test_request_is_freed_once_it_cannot_be_retransmitted(method, status):
     client = bench.call(method)
     bench.receive(answer(status, method))
     if status < 200:
-        bench.layer.abandon(client)
+        bench.layer.abandon_transaction(client)
     assert client.datagram == b""

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from proxy.constants import BRANCH_BYTES
 from proxy.core.signing.signer import Signer
 from proxy.sip.message import Message, parse
-from proxy.transaction.matching import TransactionEntry, TransactionTable, server_key
+from proxy.transaction.matching import TransactionEntry, TransactionTable, server_transaction_key
 from proxy.transaction.states import (
     STIMULI,
     TRANSITION_TABLES,
@@ -49,21 +49,25 @@ def request(via: str, method: str = "INVITE", call_id: str = "c1") -> Message:
     ],
 )
 def test_other_parameters_of_the_via_do_not_matter(via):
-    assert server_key(request(via)) == b"192.0.2.1:5060;branch=z9hG4bKone"
-    assert server_key(request(via, "ACK")) == server_key(request(via))
+    assert server_transaction_key(request(via)) == b"192.0.2.1:5060;branch=z9hG4bKone"
+    assert server_transaction_key(request(via, "ACK")) == server_transaction_key(request(via))
 
 
 @pytest.mark.parametrize(
     "via", ["192.0.2.1:5060;branch=z9hG4bKtwo", "192.0.2.2:5060;branch=z9hG4bKone"]
 )
 def test_another_branch_or_sender_is_another_transaction(via):
-    assert server_key(request(via)) != server_key(request("192.0.2.1:5060;branch=z9hG4bKone"))
+    assert server_transaction_key(request(via)) != server_transaction_key(
+        request("192.0.2.1:5060;branch=z9hG4bKone")
+    )
 
 
 @pytest.mark.parametrize("via", ["192.0.2.1", "192.0.2.1;branch=1", "192.0.2.1;branch=z9hG4bK"])
 def test_without_an_rfc_3261_branch_the_whole_request_is_the_key(via):
-    assert server_key(request(via)) == server_key(request(via, "ACK"))
-    assert server_key(request(via)) != server_key(request(via, call_id="c2"))
+    assert server_transaction_key(request(via)) == server_transaction_key(request(via, "ACK"))
+    assert server_transaction_key(request(via)) != server_transaction_key(
+        request(via, call_id="c2")
+    )
 
 
 def test_latest_entry_for_a_key_is_found_and_entries_are_removed_singly():
@@ -75,8 +79,8 @@ def test_latest_entry_for_a_key_is_found_and_entries_are_removed_singly():
     assert known.find("INVITE", b"a") is None
     assert known.find("BYE", b"b") is None
     known.remove(other)
-    assert known.with_method("BYE") == known.all_entries() == [one]
-    assert known.with_method("INVITE") == []
+    assert known.list_by_method("BYE") == known.all_entries() == [one]
+    assert known.list_by_method("INVITE") == []
     known.remove(other)  # already removed
     known.remove(one)
     assert known.find("BYE", b"a") is None
@@ -106,7 +110,7 @@ def test_own_branches_are_found_and_spread_evenly():
     sent = {}
     for number in range(1_000):
         message = request(f"192.0.2.1:5060;branch=z9hG4bK{number}")
-        branch = signer.branch(message, b"192.0.2.1", 1, 2)
+        branch = signer.make_via_branch(message, b"192.0.2.1", 1, 2)
         sent[branch] = TransactionEntry()
         known.add("INVITE", branch, sent[branch])
     for branch, one in sent.items():

@@ -1,4 +1,6 @@
-"""Fixtures for a `Child` without a process: real tables and descriptors, an in-memory log."""
+"""Fixtures for a `ChildProcessContext` without a process: real tables and descriptors, an in-memory
+log.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ from tests.support.workers.child_fixtures import (
     log,
     tokyo,
 )
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 
@@ -54,6 +56,8 @@ def config(tmp_path: Path) -> Config:
 def pauses(monkeypatch: pytest.MonkeyPatch) -> list[None]:
     """Return a list that gets one entry per heartbeat that a child sends during long work."""
     made: list[None] = []
-    pause = Child.heartbeat_and_yield
-    monkeypatch.setattr(Child, "heartbeat_and_yield", lambda child: made.append(pause(child)))
+    pause = ChildProcessContext.heartbeat_and_yield
+    monkeypatch.setattr(
+        ChildProcessContext, "heartbeat_and_yield", lambda child: made.append(pause(child))
+    )
     return made

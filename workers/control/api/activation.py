@@ -6,13 +6,17 @@ from functools import partial
 from typing import Final
 
 from proxy.sip.uri import escape_user
-from workers.control.commands import Commands
+from workers.control.commands import CommandRegistry
 from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, CommandGroup
 from workers.provisioning.store import Changes
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import ROUTING
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.user_cache import CacheDrop, apply_drop, drop_on_peers
+from workers.runtime.user_cache import (
+    CredentialInvalidation,
+    apply_credential_invalidation,
+    invalidate_peer_credentials,
+)
 from workers.runtime.worker_sync import sync_workers
 
 LIST_RELOADS: Final = {"domain": "domain_reload", "address": "address_reload"}
@@ -26,7 +30,7 @@ class ActivationFailed(Exception):
 class Activator(CommandGroup):
     """Updates the caches of this node, and asks the other nodes to update theirs."""
 
-    def __init__(self, child: Child, commands: Commands) -> None:
+    def __init__(self, child: ChildProcessContext, commands: CommandRegistry) -> None:
         super().__init__(child)
         self._commands = commands
 
@@ -60,7 +64,9 @@ class Activator(CommandGroup):
         sync_workers(self._child, InternalMessage.SYNC_LISTS)
         names = changes.names | changes.removed_users
         for user, domain in names:
-            apply_drop(self._child, CacheDrop(user, domain, is_removed=False, issued_ms=0))
+            apply_credential_invalidation(
+                self._child, CredentialInvalidation(user, domain, is_removed=False, issued_ms=0)
+            )
         for user, domain in changes.removed_users:
             self._remove_bindings(user, domain)
         for user, domain in names:
@@ -77,6 +83,6 @@ class Activator(CommandGroup):
 
     def _notify_peers(self, user: str, domain: str, is_removed: bool, table: str = "") -> None:
         """Send a cache drop to the other nodes, waiting while the clusterer's inbox is full."""
-        send = partial(drop_on_peers, self._child, user, domain, is_removed, table)
+        send = partial(invalidate_peer_credentials, self._child, user, domain, is_removed, table)
         if not send() and not self._poll_until(lambda: send() or None, CLUSTERER_TIMEOUT_S):
             raise ActivationFailed("the other nodes could not be notified")

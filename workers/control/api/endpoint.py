@@ -20,20 +20,20 @@ from sqlalchemy.engine import make_url
 from workers.control.api.handler import RequestHandler
 from workers.control.api.openapi import JSON, PROBLEM_JSON, build_document
 from workers.control.api.requests import BASE_PATH, Target, find_target
-from workers.control.commands import Commands
+from workers.control.commands import CommandRegistry
 from workers.control.forks import ForkRunner
 from workers.control.http_commands import HttpCommandEndpoint, RpcHandler
 from workers.control.http_endpoint import (
     MAX_BODY_BYTES,
     READ_METHODS,
     HttpRejection,
-    HttpReply,
-    WrongPassword,
+    HttpResponse,
+    HttpWrongPassword,
     request_path,
 )
 from workers.provisioning.problems import Problem
 from workers.provisioning.resources import RESOURCES
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.settings.value_types import Endpoint
 from workers.storage.database import make_engine
 
@@ -47,17 +47,17 @@ class ApiEndpoint(HttpCommandEndpoint):
 
     def __init__(
         self,
-        child: Child,
+        child: ChildProcessContext,
         address: Endpoint,
         run: RpcHandler,
-        commands: Commands,
+        commands: CommandRegistry,
         forks: ForkRunner,
     ) -> None:
         super().__init__(child, address, run, commands, forks)
         self._token = child.config.control.api_token.encode()
         self._api_forks = ForkRunner(child)  # separate slots, which commands do not wait for
         self._api_forks.inherited_servers = forks.inherited_servers
-        self._open_requests: set[asyncio.Task[HttpReply]] = set()
+        self._open_requests: set[asyncio.Task[HttpResponse]] = set()
         self._write_lock_fd = os.memfd_create("api-write-lock")
         # Build the models and import the database drivers once, instead of in every fork.
         self._document = orjson.dumps(build_document(RESOURCES.values()))
@@ -86,9 +86,9 @@ class ApiEndpoint(HttpCommandEndpoint):
             reason = "Send [control] api_token in the header Authorization: Bearer TOKEN."
             raise HttpRejection(HTTPStatus.UNAUTHORIZED, reason, WWW_Authenticate=CHALLENGE)
         if not hmac.compare_digest(token.strip(), self._token):
-            raise WrongPassword("", CHALLENGE)
+            raise HttpWrongPassword("", CHALLENGE)
 
-    def rejection_response(self, request: h11.Request, rejection: HttpRejection) -> HttpReply:
+    def rejection_response(self, request: h11.Request, rejection: HttpRejection) -> HttpResponse:
         """Return `application/problem+json` for a rejected API request."""
         plain = super().rejection_response(request, rejection)
         if not _is_api_request(request):
@@ -100,7 +100,7 @@ class ApiEndpoint(HttpCommandEndpoint):
         headers = {**dict(reply.headers), **dict(plain.headers)}
         return reply._replace(headers=tuple(headers.items()), drains_request=True)
 
-    async def respond(self, request: h11.Request, body: bytes) -> HttpReply:
+    async def respond(self, request: h11.Request, body: bytes) -> HttpResponse:
         """Return the response to a complete request that `check_request` has accepted."""
         if not _is_api_request(request):
             return await super().respond(request, body)
@@ -115,7 +115,7 @@ class ApiEndpoint(HttpCommandEndpoint):
         # A closed connection must not kill the fork between the commit and the cache update.
         return await asyncio.shield(task)
 
-    async def _run_in_fork(self, request: h11.Request, body: bytes) -> HttpReply:
+    async def _run_in_fork(self, request: h11.Request, body: bytes) -> HttpResponse:
         try:
             output = await self._api_forks.run_in_fork(partial(self._execute, request, body))
         except (OSError, TimeoutError) as error:
@@ -143,9 +143,9 @@ def _target_of(request: h11.Request) -> Target:
     return target
 
 
-def _reply(status: HTTPStatus, body: bytes) -> HttpReply:
+def _reply(status: HTTPStatus, body: bytes) -> HttpResponse:
     headers = [("Cache-Control", "no-store")]
     if status == HTTPStatus.SERVICE_UNAVAILABLE:
         headers.append(("Retry-After", "5"))
     content_type = PROBLEM_JSON if status >= HTTPStatus.BAD_REQUEST else JSON
-    return HttpReply(status, body, content_type, tuple(headers))
+    return HttpResponse(status, body, content_type, tuple(headers))

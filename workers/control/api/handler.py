@@ -23,12 +23,17 @@ from workers.control.api.requests import (
     parse_put,
     parse_record_id,
 )
-from workers.control.commands import Commands
+from workers.control.commands import CommandRegistry
 from workers.provisioning.problems import Problem, conflict, invalid
 from workers.provisioning.store import Changes, Document, Store
-from workers.runtime.child import Child
-from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadSchema, BadStatement, Database, StatementTimeout
+from workers.runtime.child import ChildProcessContext
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import (
+    Database,
+    SqlSchemaMismatch,
+    SqlStatementRejected,
+    StatementTimeout,
+)
 
 # Captures a database's error message up to where it quotes the row, which may hold credentials.
 # MySQL's messages start like this: (1062, "Duplicate entry
@@ -49,7 +54,9 @@ class WriteResult(NamedTuple):
 class RequestHandler:
     """Executes one authenticated request whose path and method are known to be valid."""
 
-    def __init__(self, child: Child, commands: Commands, lock_fd: int, target: Target) -> None:
+    def __init__(
+        self, child: ChildProcessContext, commands: CommandRegistry, lock_fd: int, target: Target
+    ) -> None:
         self._child, self._config = child, child.config
         self._activator = Activator(child, commands)
         self._lock_fd = lock_fd
@@ -104,10 +111,10 @@ class RequestHandler:
             database = Database(url, self._child.log, reading=True)
             try:
                 with self._database_errors():
-                    return database.transaction(
+                    return database.run_in_transaction(
                         lambda each: query(self._resource.store(each, self._config, Changes()))
                     )
-            except Unavailable:
+            except DatabaseUnavailable:
                 continue
             finally:
                 database.close()
@@ -118,7 +125,7 @@ class RequestHandler:
         changes, results = Changes(), list[WriteResult]()
         try:
             self._store_everywhere(write, record_id, changes, results)
-        except Unavailable:
+        except DatabaseUnavailable:
             detail = f"Database {len(results)} is unavailable or read-only. Repeat the request."
             raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
         except Problem as problem:
@@ -147,7 +154,7 @@ class RequestHandler:
             each for each in self._databases if each.is_writable() or not each.is_read_only
         ]
         if not databases:
-            raise Unavailable
+            raise DatabaseUnavailable
         for number, database in enumerate(self._databases[1:], 1):
             if database.probe():  # fail before the databases start to differ
                 detail = f"Database {number} is unavailable. Nothing was changed."
@@ -158,7 +165,7 @@ class RequestHandler:
             for database in databases:
                 with self._database_errors():
                     work = partial(self._store, write, record_id, changes)
-                    results.append(database.transaction(work))
+                    results.append(database.run_in_transaction(work))
                 write.only_create = False  # the next database may be a replica of this one
         finally:
             fcntl.lockf(self._lock_fd, fcntl.LOCK_UN)
@@ -191,10 +198,10 @@ class RequestHandler:
         try:
             yield
         except StatementTimeout:
-            raise Unavailable from None
-        except BadSchema as error:
+            raise DatabaseUnavailable from None
+        except SqlSchemaMismatch as error:
             detail = f"Table {table} is not usable; run `sipherd db check`. ({error})"
             raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
-        except BadStatement as error:
+        except SqlStatementRejected as error:
             reason = _WITHOUT_VALUES.sub(r"\1", str(error)).strip()
             raise conflict((), f"table {table} rejected the values: {reason}") from None

@@ -35,7 +35,7 @@ from workers.control.commands.status_report import StatusReportCommands
 from workers.control.commands.storage import DatabaseCommands
 from workers.control.commands.tracing import TraceCommands
 from workers.control.statistics import statistic_descriptions
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 
 COMMAND_GROUPS: Final[tuple[type[CommandGroup], ...]] = (
     CoreCommands,
@@ -107,10 +107,10 @@ UNKNOWN_COMMAND: Final = "unknown MI command"
 STATISTICS: Final = "statistics"  # the `help` topic that explains the statistics
 
 
-class Commands(CommandGroup):
+class CommandRegistry(CommandGroup):
     """The registry of all commands that `sipherd ctl` can run."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
         self.rebuild_groups()
 
@@ -129,9 +129,9 @@ class Commands(CommandGroup):
             )
         return invoke_command(method, params)
 
-    def is_quick(self, name: str) -> bool:
+    def can_run_without_fork(self, name: str) -> bool:
         """Return True if the command is fast enough to run without forking."""
-        return getattr(self._find_command(name), "is_quick", False)
+        return getattr(self._find_command(name), "can_run_without_fork", False)
 
     def _find_command(self, name: str) -> Callable[..., Any] | None:
         return _resolve_command(name, self._commands)
@@ -174,7 +174,7 @@ def command_help(subject: str = "") -> dict[str, str]:
         return statistic_descriptions()
     methods = {
         name: method
-        for group in (Commands, *COMMAND_GROUPS)
+        for group in (CommandRegistry, *COMMAND_GROUPS)
         for name, method in vars(group).items()
         if getattr(method, "is_command", False)
     }

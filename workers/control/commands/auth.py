@@ -14,14 +14,14 @@ from workers.control.commands.command import (
     CommandError,
     CommandGroup,
     command,
+    decode_for_json,
     runs_inline,
-    text,
 )
-from workers.runtime.internal_messages import InternalMessage, send_internal
+from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.user_cache import (
     clear_subscriber_cache,
-    drop_on_peers,
     get_subscriber_cache,
+    invalidate_peer_credentials,
     subscriber_cache_keys,
 )
 from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST, AccessTables
@@ -52,9 +52,9 @@ class AccessCommands(CommandGroup):
             **counts,
             "absent": absent,
             "capacity": tables.answers.capacity,
-            "nonces": nonces.count if nonces else 0,
+            "nonces": nonces.occupied_slot_count if nonces else 0,
             "nonces_capacity": nonces.capacity if nonces else 0,
-            "nonces_evicted": nonces.evicted if nonces else 0,
+            "nonces_evicted": nonces.evicted_nonce_count if nonces else 0,
         }
 
     @runs_inline
@@ -88,7 +88,7 @@ class AccessCommands(CommandGroup):
         `removed=1` says that the user was deleted: nodes with their own copy of the table then
         deny the user without waiting for the deletion to be replicated.
         """
-        if not drop_on_peers(self._child, user, realm, bool(removed)):
+        if not invalidate_peer_credentials(self._child, user, realm, bool(removed)):
             raise CommandError(UNAVAILABLE, "The clusterer's inbox is full: try again")
         if user:
             if not sum(
@@ -115,8 +115,8 @@ class AccessCommands(CommandGroup):
         return {
             "Domains": [
                 {
-                    "name": text(row[0] or b""),
-                    "attributes": text(row[1] or b""),
+                    "name": decode_for_json(row[0] or b""),
+                    "attributes": decode_for_json(row[1] or b""),
                     "accept_subdomain": int((row[2] or b"0") != b"0"),
                 }
                 for row in self._read_list_rows(DOMAINS_LIST)
@@ -151,15 +151,15 @@ class AccessCommands(CommandGroup):
     def dp_translate(self, dpid: int, input: str) -> dict[str, str]:
         """Translate the number `input` with the rules of dial plan `dpid`."""
         rules = Dialplan()
-        rules.replace(self._read_list_rows(DIALPLAN_LIST))
+        rules.replace_rules(self._read_list_rows(DIALPLAN_LIST))
         found = rules.translate(input, dpid)
         if found is None:
             raise CommandError(NOT_FOUND, "No translation")
-        return {"Output": text(found.number), "ATTRIBUTES": text(found.attrs)}
+        return {"Output": decode_for_json(found.number), "ATTRIBUTES": decode_for_json(found.attrs)}
 
     def _dump_addresses(self, hosts: bool) -> dict[str, Any]:
         groups = AddressGroups()
-        groups.replace(self._read_list_rows(ADDRESSES_LIST))
+        groups.replace_entries(self._read_list_rows(ADDRESSES_LIST))
         listed = [
             _format_address_row(entry) for entry in groups.entries if _is_host(entry) == hosts
         ]
@@ -167,10 +167,12 @@ class AccessCommands(CommandGroup):
 
     def _reload_list(self, number: int) -> str:
         """Make one worker reload a list from the database. Return "OK" once it is published."""
-        page, place = self._tables().locate_list(number)
+        page, place = self._tables().locate_row_list(number)
         before = page.generation(place)
-        worker = self._child.tables.shards.owner(0)  # any active worker will do
-        if not send_internal(self._child, worker, InternalMessage.RELOAD_LIST, bytes((number,))):
+        worker = self._child.tables.shards.owning_worker(0)  # any active worker will do
+        if not send_internal_message(
+            self._child, worker, InternalMessage.RELOAD_LIST, bytes((number,))
+        ):
             raise CommandError(UNAVAILABLE, "The first worker's inbox is full: try again")
 
         def published() -> str | None:
@@ -185,15 +187,15 @@ class AccessCommands(CommandGroup):
         return answer
 
     def _read_list_rows(self, number: int) -> list[list[bytes | None]]:
-        page, place = self._tables().locate_list(number)
+        page, place = self._tables().locate_row_list(number)
         for _ in range(10):
-            found = page.read(place)
+            found = page.read_rows(place)
             if found is not None:
                 return found[1]
         raise CommandError(UNAVAILABLE, "The list is being reloaded: try again")
 
     def _tables(self) -> AccessTables:
-        tables = self._child.tables.access
+        tables = self._child.tables.access_tables
         if tables is None:
             raise CommandError(UNAVAILABLE, "No database is in use: set [storage] urls")
         return tables

@@ -18,12 +18,12 @@ from proxy.dialog.bridge import (
 )
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import dialog_key, find_leg
+from proxy.dialog.record import dialog_key, find_leg_offset
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.dialog.topology_hiding import is_b2bua_record
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage, CorruptRecord
-from proxy.features.b2bua.refer import synthetic_transfer_plan
+from proxy.features.b2bua.refer import make_server_initiated_transfer
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
 from workers.control.commands.command import (
@@ -31,10 +31,10 @@ from workers.control.commands.command import (
     SERVICE_UNAVAILABLE,
     CommandError,
     command,
-    text,
+    decode_for_json,
 )
 from workers.control.commands.dialog_base import DialogCommandBase
-from workers.runtime.internal_messages import InternalMessage, send_to_owner
+from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
 
 BAD_REQUEST: Final = 400
 BUSY: Final = 409
@@ -48,14 +48,14 @@ SERVER, CLIENT = 0, 1  # OpenSIPS leg types: the party is the caller, or the cal
 class SessionParty(NamedTuple):
     """One party of a B2B session: its end of the call and the dialog record."""
 
-    end: CallEnd
+    call_end: CallEnd
     record: DialogRecord
 
     @property
-    def key(self) -> str:
+    def dialog_id(self) -> str:
         """The party's dialog id as commands accept it: callid;from-tag;to-tag."""
-        call_id, caller = self.end.key.split(b"\0")[:2]
-        return text(b";".join([call_id, caller, self.end.tag]))
+        call_id, caller = self.call_end.key.split(b"\0")[:2]
+        return decode_for_json(b";".join([call_id, caller, self.call_end.tag]))
 
 
 class B2bEntity(NamedTuple):
@@ -64,7 +64,7 @@ class B2bEntity(NamedTuple):
     uri: bytes
     display_name: bytes  # caller name shown to this party
 
-    def from_header(self, caller: bytes) -> bytes:
+    def build_from_header(self, caller: bytes) -> bytes:
         """Return the From header value that this party sees in a call from the URI `caller`."""
         return b'"%b" <%b>' % (self.display_name, caller) if self.display_name else b"<%b>" % caller
 
@@ -90,12 +90,12 @@ class B2bCommands(DialogCommandBase):
         sides = self._connected_parties(dialog)
         if not sides:
             raise CommandError(BUSY, "The call is not established yet")
-        if any(side.record.transfer for side in sides):
+        if any(side.record.transfer_state for side in sides):
             raise CommandError(BUSY, "A transfer of this call is already in progress")
         leaver = sides[0 if flag else 1]
-        if flag is None and ";" in dialog_id and sides[0].end.key != sides[1].end.key:
-            leaver = next(side for side in sides if side.end.key == dialog.key)
-        self._start_transfer(leaver.end, target, music)
+        if flag is None and ";" in dialog_id and sides[0].call_end.key != sides[1].call_end.key:
+            leaver = next(side for side in sides if side.call_end.key == dialog.key)
+        self._start_transfer(leaver.call_end, target, music)
         return "OK"
 
     @command
@@ -126,7 +126,7 @@ class B2bCommands(DialogCommandBase):
         """
         sessions: dict[bytes, dict[str, Any]] = {}
         for dialog in self._iter_dialogs():
-            payload = dialog.payload
+            payload = dialog.encoded_record
             if not (
                 is_b2bua_record(payload) or read_bridge(payload) or read_transfer_state(payload)
             ):
@@ -134,7 +134,7 @@ class B2bCommands(DialogCommandBase):
             with suppress(CorruptRecord):
                 sides = self._connected_parties(dialog)
                 if sides:
-                    sessions[sides[0].end.key] = _format_session(sides)
+                    sessions[sides[0].call_end.key] = _format_session(sides)
         return {"Tuples": list(sessions.values())}
 
     @command
@@ -154,7 +154,8 @@ class B2bCommands(DialogCommandBase):
             opened = (self._tracker().get_dialog(dialog_key(call_id, tag)) for tag in tags)
             ways = zip(opened, reversed(tags), strict=True)
             found = next(
-                (one for one, tag in ways if one and find_leg(one.payload, tag) >= 0), None
+                (one for one, tag in ways if one and find_leg_offset(one.encoded_record, tag) >= 0),
+                None,
             )
         if found is None or not found.is_live:
             raise CommandError(NOT_FOUND, NO_SESSION)
@@ -162,7 +163,7 @@ class B2bCommands(DialogCommandBase):
 
     def _connected_parties(self, dialog: Dialog) -> list[SessionParty]:
         """Return the two connected parties, the older leg first, or [] if not connected."""
-        record, joint = dialog.record(), read_bridge(dialog.payload)
+        record, joint = dialog.record(), read_bridge(dialog.encoded_record)
         if joint is None:
             tag = next((leg.tag for leg in record.callees if leg.is_confirmed), None)
             if tag is None:
@@ -175,7 +176,9 @@ class B2bCommands(DialogCommandBase):
             return []
         here = CallEnd(dialog.key, dialog.did, joint.callee_tag, not joint.is_caller_vacant)
         sides = [SessionParty(here, record), SessionParty(partner.opposite, other.record())]
-        return sorted(sides, key=lambda side: (side.record.created_ms, side.record.did_number))
+        return sorted(
+            sides, key=lambda side: (side.record.created_ms, side.record.dialog_id_number)
+        )
 
     def _start_transfer(self, leaver: CallEnd, target: bytes, music: bytes) -> None:
         """Store a transfer of `leaver`'s peer to `target` in the dialog and notify the worker.
@@ -183,14 +186,14 @@ class B2bCommands(DialogCommandBase):
         If the notification is lost, the timekeeper repeats it.
         """
         dialog, now = self._tracker().get_dialog(leaver.key), self._tracker().store.wall
-        plan = synthetic_transfer_plan(leaver, target, secrets.token_hex(8).encode(), BRIDGE)
+        plan = make_server_initiated_transfer(leaver, target, secrets.token_hex(8).encode(), BRIDGE)
         plan.moh_uri, plan.needs_transferee_offer = (
             music,
             int(self._child.config.dialog.renegotiate),
         )
 
         def want(record: DialogRecord) -> bool:
-            if record.transfer or record.flags & at.END_REQUESTED:
+            if record.transfer_state or record.flags & at.END_REQUESTED:
                 return False
             store_transfer_state(record, plan)
             record.next_check_at = now
@@ -198,7 +201,7 @@ class B2bCommands(DialogCommandBase):
 
         if dialog is None or not dialog.is_live or not dialog.edit_record(want):
             raise CommandError(BUSY, "The call is ending, or a transfer is already in progress")
-        send_to_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
+        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
 
     def _originate_call(
         self, first: B2bEntity, second: B2bEntity, variables: dict[bytes, bytes]
@@ -212,7 +215,7 @@ class B2bCommands(DialogCommandBase):
                 SERVICE_UNAVAILABLE,
                 "The dialog table is full, or the context variables are too large",
             )
-        send_to_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
+        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
 
 
 def create_originated_call(
@@ -233,8 +236,8 @@ def create_originated_call(
     if dialog is None:
         return None
     end = CallEnd(dialog.key, dialog.did, b"", True)
-    follows = synthetic_transfer_plan(
-        end, second.uri, tokens[1], TRIGGER, second.from_header(first.uri)
+    follows = make_server_initiated_transfer(
+        end, second.uri, tokens[1], TRIGGER, second.build_from_header(first.uri)
     )
     follows.transferor_left = 1
     plan = TransferState(
@@ -273,7 +276,7 @@ def _build_first_invite(first: B2bEntity, second: B2bEntity, token: bytes) -> by
         b"INVITE %b SIP/2.0" % first.uri,
         b"Via: SIP/2.0/UDP invalid;branch=z9hG4bK%b" % token,
         b"Max-Forwards: 70",
-        b"From: %b;tag=%b" % (first.from_header(second.uri), token),
+        b"From: %b;tag=%b" % (first.build_from_header(second.uri), token),
         b"To: <%b>" % first.uri,
         b"Call-ID: %b@b2b" % token,
         b"CSeq: 1 INVITE",
@@ -303,12 +306,12 @@ def _format_session(sides: list[SessionParty]) -> dict[str, Any]:
         _format_session_party(index, side, sides[1 - index]) for index, side in enumerate(sides)
     ]
     return {
-        "id": first.did_number,
+        "id": first.dialog_id_number,
         "key": first.did,
-        "state": BRIDGING if any(side.record.transfer for side in sides) else BRIDGED,
+        "state": BRIDGING if any(side.record.transfer_state for side in sides) else BRIDGED,
         "lifetime": first.timeout_at,
         "db_flag": 0,
-        "scenario": text(first.variables.get(b"scenario", b"")),
+        "scenario": decode_for_json(first.variables.get(b"scenario", b"")),
         "SERVERS": [shape for shape in shapes if shape["type"] == SERVER],
         "CLIENTS": [shape for shape in shapes if shape["type"] == CLIENT],
         "BRIDGE_ENTITIES": shapes,
@@ -319,12 +322,12 @@ def _format_session_party(index: int, side: SessionParty, peer: SessionParty) ->
     """Format one party of a session for the output of `b2b_list`."""
     return {
         "index": index,
-        "key": side.key,
+        "key": side.dialog_id,
         "disconnected": 0,
         "state": CONFIRMED,
         "no": index,
-        "type": SERVER if side.end.is_caller else CLIENT,
-        "peer": peer.key,
-        "to_uri": text(side.record.to_uri),
-        "from_uri": text(side.record.from_uri),
+        "type": SERVER if side.call_end.is_caller else CLIENT,
+        "peer": peer.dialog_id,
+        "to_uri": decode_for_json(side.record.to_uri),
+        "from_uri": decode_for_json(side.record.from_uri),
     }

@@ -17,7 +17,7 @@ from workers.control.commands.command import (
     command,
     runs_inline,
 )
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 
 CLUSTERER_TIMEOUT_S: Final = 8.0
@@ -30,7 +30,7 @@ CLUSTERER_NOT_RESPONDING: Final = "The clusterer process is not responding"
 class ClusterCommands(CommandGroup):
     """Management commands that show and change this node's cluster state."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
 
     # -- Status ------------------------------------------------------------------------------------
@@ -136,7 +136,7 @@ class ClusterCommands(CommandGroup):
         self._read_status()
         number = time.time_ns()
         message = orjson.dumps({"number": number, "name": name, "arguments": arguments})
-        mailbox = self._child.clusterer
+        mailbox = self._child.clusterer_mailbox
         if mailbox is None or not mailbox.put(bytes((InternalMessage.CLUSTER_COMMAND,)) + message):
             raise CommandError(SERVER_ERROR, "The clusterer process is busy: try again")
 

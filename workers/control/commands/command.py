@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar, get_args
 
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.table import SharedHashTable
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 
 INVALID_PARAMS: Final = -32_602
 METHOD_NOT_FOUND: Final = -32_601
@@ -55,14 +55,14 @@ def runs_inline(function: Function) -> Function:
 
     The command must be fast at any table size. All other commands run in a forked process.
     """
-    function.is_quick = True  # type: ignore[attr-defined]
+    function.can_run_without_fork = True  # type: ignore[attr-defined]
     return function
 
 
 class CommandGroup:
     """Base class for related commands. `child` is the process that runs them."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
 
     def commands(self) -> dict[str, Callable[..., Any]]:
@@ -112,7 +112,7 @@ def invoke_command(method: Callable[..., Any], params: list[Any] | dict[str, Any
     return method(*bound.args, **bound.kwargs)
 
 
-def text(value: bytes) -> str:
+def decode_for_json(value: bytes) -> str:
     """Decode message bytes for JSON output, escaping invalid UTF-8."""
     return value.decode("utf-8", "backslashreplace")
 

@@ -18,9 +18,9 @@ from workers.control.commands.command import (
     command,
     runs_inline,
 )
-from workers.control.health import health_sources, not_loaded_reason
-from workers.control.statistics import Statistics
-from workers.runtime.child import Child
+from workers.control.health import database_not_loaded_reason, get_health_sources
+from workers.control.statistics import NodeStatistics
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import FIRST_WORKER_ROW, LEVELS
 from workers.system.version import VERSION
 
@@ -28,10 +28,10 @@ from workers.system.version import VERSION
 class CoreCommands(CommandGroup):
     """Management commands for processes, log levels and statistics."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
         self._slots = child.tables.slots
-        self._statistics = Statistics(child)
+        self._statistics = NodeStatistics(child)
 
     @runs_inline
     @command
@@ -43,9 +43,9 @@ class CoreCommands(CommandGroup):
     @command
     def uptime(self) -> dict[str, str]:
         """Show the start time and uptime. Fails until the database has been loaded."""
-        if why := not_loaded_reason(health_sources(self._child.tables)):
+        if why := database_not_loaded_reason(get_health_sources(self._child.tables)):
             raise CommandError(SERVICE_UNAVAILABLE, f"Not serving yet: {why}")
-        now, since = int(time.time()), self._slots.row(0).started_at
+        now, since = int(time.time()), self._slots.read_row(0).started_at
         return {
             "Now": time.ctime(now),
             "Up since": time.ctime(since),
@@ -63,10 +63,10 @@ class CoreCommands(CommandGroup):
                     "PID": row.pid,
                     "Type": row.role,
                     "Started": row.started_at,
-                    "Starts": row.starts,
-                    "Edition": self._child.revision_board.active(row.row),
+                    "Starts": row.start_count,
+                    "Edition": self._child.revision_board.get_active_revision(row.row),
                     "Version": row.version,
-                    "Folder": row.folder,
+                    "Folder": row.program_directory,
                     **self._worker_state(row.row - FIRST_WORKER_ROW),
                 }
                 for row in self._slots.occupied_rows()
@@ -108,7 +108,7 @@ class CoreCommands(CommandGroup):
     def _format_log_level(self, row: Any) -> dict[str, Any]:
         return {
             "PID": row.pid,
-            "Log level": self._child.log_levels.level(row.row),
+            "Log level": self._child.log_levels.get_level(row.row),
             "Type": row.role,
         }
 
@@ -116,7 +116,7 @@ class CoreCommands(CommandGroup):
     @command
     def get_statistics(self, statistics: list[str]) -> dict[str, int]:
         """Show statistics, selected by "all", by "group:" or by name."""
-        found = self._statistics.values(statistics)
+        found = self._statistics.select_values(statistics)
         if not found:
             raise CommandError(NOT_FOUND, "Statistics Not Found", "`list_statistics` lists them.")
         return found
@@ -125,7 +125,7 @@ class CoreCommands(CommandGroup):
     @command
     def list_statistics(self, statistics: list[str] | None = None) -> dict[str, str]:
         """List statistics with their type: incremental (counter) or non-incremental (gauge)."""
-        return self._statistics.kinds(statistics or ["all"])
+        return self._statistics.select_statistic_types(statistics or ["all"])
 
     @runs_inline
     @command
@@ -156,20 +156,20 @@ class ConnectionCommands(CommandGroup):
         if wanted not in {b"", *TRANSPORT_NAMES}:
             names = b", ".join(TRANSPORT_NAMES).decode()
             raise CommandError(INVALID_PARAMS, f"Invalid params: transport must be one of {names}")
-        streams = self._child.streams
+        streams = self._child.stream_tables
         if streams is None:
             return []
         return [
             {
-                "flow": f"{flow.number:x}",
+                "flow": f"{flow.flow_id:x}",
                 "transport": TRANSPORT_NAMES[flow.transport].decode(),
                 "address": address_from_sockaddr(flow.sockaddr).hostport.decode(),
                 "opened": flow.opened_at,
                 "registered": flow.has_registration,
                 "ours": flow.is_outbound,
             }
-            for table in streams.flows.tables
-            for flow in table.open_flows()
+            for table in streams.flow_tables.tables
+            for flow in table.list_open_flows()
             if wanted in (b"", TRANSPORT_NAMES[flow.transport])
         ]
 
@@ -177,12 +177,12 @@ class ConnectionCommands(CommandGroup):
     @command
     def streams_close(self, flow: str) -> str:
         """Close the connection with the given flow ID, as shown by streams_list."""
-        streams = self._child.streams
+        streams = self._child.stream_tables
         try:
             number = int(flow, 16)
         except ValueError:
             number = 0
-        if streams is None or not 0 <= number < 1 << 64 or not streams.flows.is_open(number):
+        if streams is None or not 0 <= number < 1 << 64 or not streams.flow_tables.is_open(number):
             raise CommandError(NOT_FOUND, "no such connection")
         if not streams.mailboxes[number >> 56].put(number.to_bytes(8, "little")):
             raise CommandError(SERVER_ERROR, "The streams process is busy: try again")

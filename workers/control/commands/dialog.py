@@ -13,10 +13,10 @@ from proxy.dialog.ended_call import call_history_event, caller_account
 from proxy.dialog.local_requests import HEADER_LINES
 from proxy.dialog.opensips_fields import OPENSIPS_DATA_VARIABLE
 from proxy.dialog.profiles import GATEWAY
-from proxy.dialog.record import did_of
+from proxy.dialog.record import read_dialog_id
 from proxy.errors import CorruptRecord, ProfileUnknown
 from proxy.registrar.binding import decode as bindings_of
-from proxy.shm.event_ring import search_key
+from proxy.shm.event_ring import normalize_search_name
 from proxy.sip.socket_names import to_opensips_socket
 from proxy.subscriptions.subscriptions import EVENT_FIELD, WATCHER_URI_FIELD, watched_aor
 from workers.control.commands.command import (
@@ -24,7 +24,7 @@ from workers.control.commands.command import (
     NOT_FOUND,
     CommandError,
     command,
-    text,
+    decode_for_json,
 )
 from workers.control.commands.dialog_base import DIALOGS_DISABLED, DialogCommandBase
 
@@ -46,16 +46,16 @@ def _format_dialog(record: DialogRecord) -> dict[str, Any]:
         "datestart": _format_date(start),
         "timeout": timeout,
         "dateout": _format_date(timeout),
-        "callid": text(record.call_id),
-        "from_uri": text(record.from_uri),
-        "to_uri": text(record.to_uri),
-        "caller_tag": text(caller.tag),
-        "caller_contact": text(caller.contact),
+        "callid": decode_for_json(record.call_id),
+        "from_uri": decode_for_json(record.from_uri),
+        "to_uri": decode_for_json(record.to_uri),
+        "caller_tag": decode_for_json(caller.tag),
+        "caller_contact": decode_for_json(caller.contact),
         "callee_cseq": str(max((leg.cseq for leg in callees), default=0)),
-        "caller_route_set": text(caller.routes),
+        "caller_route_set": decode_for_json(caller.route_set),
         "caller_bind_addr": _format_socket(caller),
-        "caller_sdp": text(caller.sdp),
-        "caller_sent_sdp": text(caller.sdp),
+        "caller_sdp": decode_for_json(caller.sdp),
+        "caller_sent_sdp": decode_for_json(caller.sdp),
         "CALLEES": [_format_callee(leg) for leg in callees],
     }
 
@@ -66,11 +66,13 @@ def _format_dialog_with_context(record: DialogRecord) -> dict[str, Any]:
         **_format_dialog(record),
         "context": {
             "values": [
-                {text(name): text(value)}
+                {decode_for_json(name): decode_for_json(value)}
                 for name, value in record.variables.items()
                 if name != OPENSIPS_DATA_VARIABLE
             ],
-            "profiles": [{text(name): text(value)} for name, value in record.profiles],
+            "profiles": [
+                {decode_for_json(name): decode_for_json(value)} for name, value in record.profiles
+            ],
         },
     }
 
@@ -80,12 +82,12 @@ def _format_watchers(aor: bytes, payload: bytes, now: int) -> list[dict[str, Any
     with suppress(CorruptRecord):
         return [
             {
-                "pres_uri": f"sip:{text(aor)}",
-                "watcher": text(each.extensions.get(WATCHER_URI_FIELD, b"")),
-                "event": text(each.extensions.get(EVENT_FIELD, b"")),
+                "pres_uri": f"sip:{decode_for_json(aor)}",
+                "watcher": decode_for_json(each.extensions.get(WATCHER_URI_FIELD, b"")),
+                "event": decode_for_json(each.extensions.get(EVENT_FIELD, b"")),
                 "expires": each.expires - now,
-                "contact": text(each.contact),
-                "callid": text(each.call_id),
+                "contact": decode_for_json(each.contact),
+                "callid": decode_for_json(each.call_id),
                 "node": each.origin,
             }
             for each in bindings_of(payload)
@@ -96,18 +98,18 @@ def _format_watchers(aor: bytes, payload: bytes, now: int) -> list[dict[str, Any
 
 def _format_callee(leg: Leg) -> dict[str, Any]:
     return {
-        "callee_tag": text(leg.tag),
-        "callee_contact": text(leg.contact),
+        "callee_tag": decode_for_json(leg.tag),
+        "callee_contact": decode_for_json(leg.contact),
         "caller_cseq": str(leg.caller_cseq),
-        "callee_route_set": text(leg.routes),
+        "callee_route_set": decode_for_json(leg.route_set),
         "callee_bind_addr": _format_socket(leg),
-        "callee_sdp": text(leg.sdp),
-        "callee_sent_sdp": text(leg.sdp),
+        "callee_sdp": decode_for_json(leg.sdp),
+        "callee_sent_sdp": decode_for_json(leg.sdp),
     }
 
 
 def _format_socket(side: Leg) -> str:
-    return text(to_opensips_socket(side.socket)) if side.socket else ""
+    return decode_for_json(to_opensips_socket(side.socket)) if side.socket else ""
 
 
 def _format_date(seconds: int) -> str:
@@ -141,10 +143,13 @@ class DialogCommands(DialogCommandBase):
         text_of, found = about.strip().encode(), []
         for dialog in self._iter_dialogs():
             # a cheap prefilter that rules out most dialogs
-            if search_key(text_of) in dialog.key + dialog.payload:
+            if normalize_search_name(text_of) in dialog.key + dialog.encoded_record:
                 record = dialog.record()
                 if call_history_event(record).matches_search(text_of):
-                    found.append(_format_dialog(record) | {"account": text(caller_account(record))})
+                    found.append(
+                        _format_dialog(record)
+                        | {"account": decode_for_json(caller_account(record))}
+                    )
         return {"Dialogs": found}
 
     @command
@@ -167,13 +172,15 @@ class DialogCommands(DialogCommandBase):
         """Count the dialogs in a profile, in total or for one value."""
         tracker = self._tracker()
         size = self._run_profile_operation(
-            lambda: tracker.store.profiles.size(
+            lambda: tracker.store.profiles.count_dialogs(
                 profile.encode(), value.encode() or None, int(time.time())
             )
         )
         shape = {"name": profile, "value": value or None, "count": size}
         config = self._child.config
-        replicated = config.replicates("dialogs") or config.replicates("profiles")
+        replicated = config.is_content_replicated("dialogs") or config.is_content_replicated(
+            "profiles"
+        )
         told = {"shared": "no", "replicated": "yes" if replicated else "no"}
         return {"Profile": {**shape, **told}}
 
@@ -182,9 +189,9 @@ class DialogCommands(DialogCommandBase):
         """List the values of a profile with the number of dialogs for each."""
         tracker = self._tracker()
         found = self._run_profile_operation(
-            lambda: tracker.store.profiles.values(profile.encode(), int(time.time()))
+            lambda: tracker.store.profiles.sizes_by_value(profile.encode(), int(time.time()))
         )
-        return [{"value": text(value) or None, "count": size} for value, size in found]
+        return [{"value": decode_for_json(value) or None, "count": size} for value, size in found]
 
     @command
     def profile_list_dlgs(self, profile: str, value: str = "") -> dict[str, Any]:
@@ -203,7 +210,7 @@ class DialogCommands(DialogCommandBase):
         found: list[dict[str, Any]] = []
         for key, payload in self._scan_records(table):
             watched = watched_aor(key)
-            if aor.removeprefix("sip:") in {"", text(watched)}:
+            if aor.removeprefix("sip:") in {"", decode_for_json(watched)}:
                 found += _format_watchers(watched, payload, now)
         return {"Subscriptions": found}
 
@@ -213,8 +220,8 @@ class DialogCommands(DialogCommandBase):
         config, names = self._child.config, self._tracker().store.profiles.names
         shown = {*config.dialog.profiles, *config.dialog.profiles_no_value}
         if config.gateways:
-            shown.add(text(GATEWAY))
-        found = [(text(name), takes) for name, takes in names.items()]
+            shown.add(decode_for_json(GATEWAY))
+        found = [(decode_for_json(name), takes) for name, takes in names.items()]
         return {"Profiles": [{"name": name, "has value": t} for name, t in found if name in shown]}
 
     @command
@@ -246,7 +253,9 @@ class DialogCommands(DialogCommandBase):
         dialog = self._require_dialog(dlg_id)
         name, wanted = profile.encode(), value.encode()
         # validate the profile before leaving any
-        self._run_profile_operation(lambda: self._tracker().store.profiles.key(name, wanted))
+        self._run_profile_operation(
+            lambda: self._tracker().store.profiles.make_table_key(name, wanted)
+        )
         if clear_values:
             for other, held in dialog.profiles():
                 if other == name and held != wanted:
@@ -286,7 +295,8 @@ class DialogCommands(DialogCommandBase):
             found = [
                 record
                 for record in (dialog.record() for dialog in self._iter_dialogs(ended))
-                if text(record.call_id) == callid and from_tag in {"", text(record.caller.tag)}
+                if decode_for_json(record.call_id) == callid
+                and from_tag in {"", decode_for_json(record.caller.tag)}
             ]
             if not found:
                 raise CommandError(NOT_FOUND, NO_DIALOG)
@@ -295,7 +305,7 @@ class DialogCommands(DialogCommandBase):
             raise CommandError(
                 INVALID_PARAMS, "Invalid params: index and counter must not be negative"
             )
-        early, active = self._tracker().store.table.gauges()
+        early, active = self._tracker().store.table.count_early_and_active()
         shapes: list[dict[str, Any]] = []
         seen = 0
         for seen, dialog in enumerate(self._iter_dialogs(ended), 1):
@@ -312,9 +322,15 @@ class DialogCommands(DialogCommandBase):
         if name not in profiles.names:
             raise CommandError(NOT_FOUND, NO_PROFILE)
         if value:
-            members = self._run_profile_operation(lambda: profiles.members(name, value.encode()))
+            members = self._run_profile_operation(
+                lambda: profiles.local_dialog_ids(name, value.encode())
+            )
         else:
-            values = [each for each, _ in profiles.values(name, int(time.time()))]
-            members = [did for each in values for did in profiles.members(name, each)]
+            values = [each for each, _ in profiles.sizes_by_value(name, int(time.time()))]
+            members = [did for each in values for did in profiles.local_dialog_ids(name, each)]
         dids = set(members)
-        return [dialog for dialog in self._iter_dialogs() if did_of(dialog.payload) in dids]
+        return [
+            dialog
+            for dialog in self._iter_dialogs()
+            if read_dialog_id(dialog.encoded_record) in dids
+        ]

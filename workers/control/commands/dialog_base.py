@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from proxy.dialog import layout as at
-from proxy.dialog.deadlines import may_be_removed
+from proxy.dialog.deadlines import is_dialog_removable
 from proxy.dialog.decoded import DialogRecord, decode, encode
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import DialogState, EndReason
@@ -21,11 +21,11 @@ from workers.control.commands.command import (
     NOT_FOUND,
     CommandError,
     CommandGroup,
-    text,
+    decode_for_json,
 )
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import create_dialog_tracker
-from workers.runtime.internal_messages import InternalMessage, send_to_owner
+from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
 from workers.system.clocks import wall_ms
 
 # enough retries that a command does not lose the race against a busy dialog
@@ -38,7 +38,7 @@ DIALOGS_DISABLED: Final = "Dialog tracking is disabled: [dialog] enabled is fals
 class DialogCommandBase(CommandGroup):
     """Base class for management commands that operate on tracked dialogs."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
         self._tracked = create_dialog_tracker(child, HybridClock())
 
@@ -66,7 +66,7 @@ class DialogCommandBase(CommandGroup):
     def _is_in_delete_delay(self, dialog: Dialog) -> bool:
         """Return True if an ended dialog is still within its delete delay."""
         store = self._tracker().store
-        return not may_be_removed(dialog.record(), store.wall, store.rules.intervals)
+        return not is_dialog_removable(dialog.record(), store.wall, store.rules.intervals)
 
     def _find_dialog(self, name: str) -> Dialog | None:
         """Return the live dialog with this did, db_id or Call-ID, or None.
@@ -79,8 +79,8 @@ class DialogCommandBase(CommandGroup):
                 record = dialog.record()
                 if name in (record.did, str(record.db_id)):
                     return dialog
-                if name == text(record.call_id):
-                    alike.append((record.created_ms, record.did_number, dialog))
+                if name == decode_for_json(record.call_id):
+                    alike.append((record.created_ms, record.dialog_id_number, dialog))
         return min(alike)[2] if alike else None
 
     def _require_dialog(self, name: str) -> Dialog:
@@ -96,14 +96,14 @@ class DialogCommandBase(CommandGroup):
 
         If the notification is lost, the timekeeper repeats it.
         """
-        owner = dialog.record().owner
+        owner = dialog.record().owner_node
         if dialog.state in EARLY_STATES and owner not in {0, self._child.config.node.id}:
             self._terminate_via_owner(dialog)
             return
         if headers and not dialog.set_variable(END_HEADERS, headers):
             raise CommandError(INVALID_PARAMS, "The extra headers do not fit into the dialog")
         dialog.edit_record(partial(mark_for_termination, now=self._tracker().store.wall))
-        send_to_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
+        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
 
     def _terminate_via_owner(self, dialog: Dialog) -> None:
         """Mark an early dialog for termination without taking over its ownership.
@@ -112,14 +112,14 @@ class DialogCommandBase(CommandGroup):
         """
         store = self._tracker().store
         for _ in range(MAX_WRITE_ATTEMPTS):
-            payload, stamp = store.read(dialog.key)
+            payload, stamp = store.read_record(dialog.key)
             if payload is None:
                 return
             record = decode(dialog.key, payload)
             if not mark_for_termination(record, store.wall):
                 return
-            record.version = store.clock.tick(store.wall_ms, record.version)
-            if store.write(dialog.key, stamp, encode(record)):
+            record.version = store.clock.next_version(store.wall_ms, record.version)
+            if store.commit_record(dialog.key, stamp, encode(record)):
                 return
 
 

@@ -47,17 +47,17 @@ from workers.control.commands.command import (
     CommandGroup,
     command,
     convert_parameter,
-    text,
+    decode_for_json,
 )
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (
     DISPATCHER,
-    GatewayGroup,
-    GatewaySource,
+    GatewayDefinitionSource,
+    GatewaySetDefinition,
+    build_carrier_entry,
     build_gateways,
-    carrier_entry,
     set_enabled_override,
-    sync_disabled_flags,
+    sync_gateway_disabled_flags,
     unique_gateway_entries,
 )
 from workers.runtime.storage_client import storage_mailbox
@@ -75,10 +75,10 @@ STATE_VALUES_HINT: Final = "state must be a (active), i (inactive) or p (probing
 class GatewayTableCommands(CommandGroup):
     """Base class for commands on gateways or media relays that may come from a database."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
         self._table = child.tables.gateways
-        self._source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
+        self._source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
         node = child.config.node.id
         self._destinations = GatewayStateStore(child.tables.destinations, node, HybridClock())
 
@@ -93,17 +93,19 @@ class GatewayTableCommands(CommandGroup):
     def _reload_tables(self) -> None:
         """Make the storage process reload the gateway tables, and wait until it has."""
         # A load already in progress may have missed the operator's latest changes.
-        self._poll_until(lambda: None if self._table.is_loading else True, RELOAD_TIMEOUT_S)
-        before, loads = self._table.generation, self._table.load_count
+        self._poll_until(lambda: None if self._table.is_loading_from_db else True, RELOAD_TIMEOUT_S)
+        before, loads = self._table.snapshot_generation, self._table.db_load_attempts
         question = encode_storage_query(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
         if not storage_mailbox(self._child).put(question):
             raise CommandError(SERVER_ERROR, "The storage process is busy: try again")
         if (
-            self._poll_until(lambda: self._table.load_count != loads or None, RELOAD_TIMEOUT_S)
+            self._poll_until(
+                lambda: self._table.db_load_attempts != loads or None, RELOAD_TIMEOUT_S
+            )
             is None
         ):
             raise CommandError(SERVER_ERROR, "The storage process is not responding")
-        if self._table.generation == before:
+        if self._table.snapshot_generation == before:
             raise CommandError(SERVER_ERROR, "Failed to reload")
 
 
@@ -127,7 +129,7 @@ class GatewayCommands(GatewayTableCommands):
         """List the gateway sets with each gateway's state. `full` adds weights and priorities."""
         sets = [
             {
-                "id": group.number if group.table else title,
+                "id": group.database_set_id if group.database_table else title,
                 "Destinations": [
                     self._format_destination(each, group, full) for each in group.members
                 ],
@@ -164,9 +166,9 @@ class GatewayCommands(GatewayTableCommands):
             {
                 "uri": entry.uri,
                 "id": entry.number or entry.name,
-                "group": group.number if group.table else title,
+                "group": group.database_set_id if group.database_table else title,
                 "enabled": _yes_or_no(self._is_usable(entry)),
-                "auto-reenable": "on" if group.probe else "off",
+                "auto-reenable": "on" if group.probe_interval_s else "off",
                 "Resources": self._format_resources(entry),
                 **_format_attrs(entry, "attrs"),
             }
@@ -259,7 +261,7 @@ class GatewayCommands(GatewayTableCommands):
     @command
     def dr_number_routing(self, number: str, group_id: int = 0, partition_name: str = "") -> Any:
         """Show the prefix and the gateways that a number would currently be routed by."""
-        found = self._router().rule_for(number, group_id)
+        found = self._router().find_rule(number, group_id)
         if found is None:
             return "No match"
         prefix, rule = found
@@ -292,7 +294,7 @@ class GatewayCommands(GatewayTableCommands):
             raise CommandError(NOT_FOUND, "Carrier ID not found")
         if status:
             self._set_enabled(
-                carrier_entry(carrier_id, carrier.enabled),
+                build_carrier_entry(carrier_id, carrier.enabled),
                 convert_parameter("status", status, bool),
             )
             return "OK"
@@ -379,22 +381,22 @@ class GatewayCommands(GatewayTableCommands):
 
     # -- Shared helpers -----------------------------------------------------------------------
 
-    def _gateway_sets(self) -> dict[str, GatewayGroup]:
-        if self._source.refresh(self._child.config.gateways):
+    def _gateway_sets(self) -> dict[str, GatewaySetDefinition]:
+        if self._source.reload_if_changed(self._child.config.gateways):
             for entry in (*unique_gateway_entries(self._source.groups), *self._source.carriers):
                 with suppress(TableFull):
                     self._state_row(entry)
             # the workers may not have applied the new tables yet
-            sync_disabled_flags(self._source, self._table, self._destinations)
+            sync_gateway_disabled_flags(self._source, self._table, self._destinations)
         return self._source.groups
 
-    def _find_sets(self, name: str) -> list[GatewayGroup]:
+    def _find_sets(self, name: str) -> list[GatewaySetDefinition]:
         """Return the gateway set with this name, or else all with this id, dispatcher first."""
         groups, last = self._gateway_sets(), name.rpartition(":")[2]
         if name in groups:
             return [groups[name]]
         alike = [each for title, each in groups.items() if title.rpartition(":")[2] == last]
-        return sorted(alike, key=lambda each: each.table != DISPATCHER)
+        return sorted(alike, key=lambda each: each.database_table != DISPATCHER)
 
     def _router(self) -> DynamicRouter:
         self._gateway_sets()
@@ -433,7 +435,7 @@ class GatewayCommands(GatewayTableCommands):
         apart = {name: self._profile_size(name) for name in entry.resource_limits}
         unnamed = self._active_calls(entry) - sum(apart.values())
         found = []
-        for resource, most in entry.resources.items():
+        for resource, most in entry.call_limits_by_resource.items():
             name = gateway_profile_value(entry.name, resource).encode()
             row = self._table.find_row(name if name in apart else entry.name.encode())
             resized = self._table.read_u32(row, CALL_LIMIT_OVERRIDE) if row >= 0 else 0
@@ -442,7 +444,7 @@ class GatewayCommands(GatewayTableCommands):
         return found
 
     def _format_destination(
-        self, entry: GatewayEntry, group: GatewayGroup, full: bool
+        self, entry: GatewayEntry, group: GatewaySetDefinition, full: bool
     ) -> dict[str, Any]:
         row = self._state_row(entry)
         down = self._table.read_u32(row, DOWN)
@@ -455,7 +457,7 @@ class GatewayCommands(GatewayTableCommands):
             **_format_attrs(entry, "attr"),
         }
         if full:
-            priority = -entry.priority if group.table == DISPATCHER else entry.priority
+            priority = -entry.priority if group.database_table == DISPATCHER else entry.priority
             shown |= {"weight": entry.weight, "priority": priority}
             shown |= {"description": entry.description} if entry.description else {}
         return shown
@@ -520,7 +522,7 @@ class GatewayCommands(GatewayTableCommands):
         here = self._child.config.node.site.encode()
         found: defaultdict[str, dict[str, str]] = defaultdict(dict)
         for fact in self._destinations.records_of_kind(HEALTH_RECORD):
-            site, name = (text(each) for each in (fact.subject[0], fact.subject[-1]))
+            site, name = (decode_for_json(each) for each in (fact.subject[0], fact.subject[-1]))
             if fact.subject[0] != here:
                 found[name][site] = "down" if fact.payload[:1] == b"\1" else "up"
         return found
@@ -542,12 +544,12 @@ class GatewayCommands(GatewayTableCommands):
         read = (
             entry
             for group in self._source.groups.values()
-            if group.table
+            if group.database_table
             for entry in group.members
         )
         for entry in (*read, *self._source.carriers):
             self._set_enabled(entry, entry.enabled)
-            health.set_health(self._table, self._state_row(entry), False, b"", now_ms)
+            health.set_gateway_health(self._table, self._state_row(entry), False, b"", now_ms)
 
 
 def _yes_or_no(value: bool) -> str:

@@ -11,7 +11,7 @@ from proxy.dialog.rejection_sources import NO_PHONE, PASSWORD
 from proxy.errors import ShmError
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import PUSH_TOKEN, REGISTERED_SINCE
-from proxy.shm.event_ring import search_key
+from proxy.shm.event_ring import normalize_search_name
 from proxy.shm.history import (
     DUPLICATE_SEARCH_DEPTH,
     UNREGISTERED_KINDS,
@@ -26,16 +26,20 @@ from workers.control.commands.command import (
     CommandError,
     CommandGroup,
     command,
-    text,
+    decode_for_json,
 )
 from workers.control.commands.location import live_bindings
 from workers.control.event_text import (
     PLAIN_FORMATTER,
-    EventFormatter,
-    describe_event,
+    HistoryEventFormatter,
     format_clock_time,
+    format_event_sentence,
 )
-from workers.control.number_matching import MIN_SUFFIX_DIGITS, matches_number, normalize_number
+from workers.control.number_matching import (
+    MIN_SUFFIX_DIGITS,
+    matches_phone_number,
+    normalize_phone_number,
+)
 from workers.tables.runtime_dir import HISTORY_FILE
 
 MAX_EVENTS: Final = 1_000
@@ -71,7 +75,7 @@ class HistoryCommands(CommandGroup):
             "begins": _format_timestamp_ms(since) if since else None,
         }
         if len(names) > 1:
-            answer["perhaps"] = [text(name) for name in names]
+            answer["perhaps"] = [decode_for_json(name) for name in names]
         return answer
 
     @command
@@ -100,27 +104,27 @@ class HistoryCommands(CommandGroup):
         since = int(best.extensions.get(REGISTERED_SINCE, b"0")) or best.modified
         source = best.received or best.contact.partition(b":")[2].rpartition(b"@")[2]
         return {
-            "phone": text(key),
+            "phone": decode_for_json(key),
             "state": state,
             "since": format_clock_time(since),
-            "from": text(source.partition(b";")[0]),
-            "agent": text(best.user_agent),
+            "from": decode_for_json(source.partition(b";")[0]),
+            "agent": decode_for_json(best.user_agent),
         }
 
     def _binding_state(self, binding: Binding) -> str:
-        streams = self._child.streams
+        streams = self._child.stream_tables
         address = address_from_uri_target(binding.received)
         flow = address.flow if address is not None else 0
-        is_open = not flow or streams is None or streams.flows.is_open(flow)
+        is_open = not flow or streams is None or streams.flow_tables.is_open(flow)
         if is_open and not binding.is_unresponsive:
             return STATE_REACHABLE
         return STATE_PUSH_ONLY if PUSH_TOKEN in binding.extensions else STATE_GONE
 
     def _unregistered_phones(self, here: set[bytes]) -> Iterator[dict[str, str]]:
         """Yield a row for each AoR that is not in `here`, based on its most recent event."""
-        kept, last = self.history_or_empty(), dict[bytes, HistoryEvent]()
+        kept, last = self.open_history_or_empty(), dict[bytes, HistoryEvent]()
         for thread in (EventCategory.GONE, EventCategory.FAILURES):
-            for event in islice(kept.latest_in_category(thread), MAX_SCANNED_EVENTS):
+            for event in islice(kept.newest_events_in_category(thread), MAX_SCANNED_EVENTS):
                 if event.kind in UNREGISTERED_KINDS or _is_wrong_password(event):
                     before = last.get(event.who)
                     if before is None or before.last_ms < event.last_ms:
@@ -128,19 +132,21 @@ class HistoryCommands(CommandGroup):
         for who, event in last.items():
             if who not in here:
                 yield {
-                    "phone": text(who),
+                    "phone": decode_for_json(who),
                     "state": STATE_GONE
                     if event.kind in UNREGISTERED_KINDS
                     else STATE_WRONG_PASSWORD,
                     "since": format_clock_time(event.last_ms // 1_000),
-                    "from": text(event.source),
-                    "agent": text(event.phrase) if event.kind in UNREGISTERED_KINDS else "",
+                    "from": decode_for_json(event.source),
+                    "agent": decode_for_json(event.phrase)
+                    if event.kind in UNREGISTERED_KINDS
+                    else "",
                 }
 
     def resolve_search_term(self, about: str) -> list[bytes]:
         """Return the AoRs and numbers that match a search term: none, one or several."""
-        kept, said = self.history_or_empty(), about.strip()
-        digits = normalize_number(said)
+        kept, said = self.open_history_or_empty(), about.strip()
+        digits = normalize_phone_number(said)
         if not digits or kept.search(said.encode(), 1):
             return [said.encode()] if said else []
         names = [
@@ -149,16 +155,16 @@ class HistoryCommands(CommandGroup):
         names += [
             each
             for each in kept.numbers_ending_with(digits[-MIN_SUFFIX_DIGITS:].encode())
-            if matches_number(each, digits)
+            if matches_phone_number(each, digits)
         ]
-        return list({search_key(name): name for name in names}.values())
+        return list({normalize_search_name(name): name for name in names}.values())
 
     def _registrations_matching(self, digits: str) -> Iterator[tuple[bytes, bytes]]:
         for key, payload in self._scan_records(self._child.tables.location):
-            if matches_number(key, digits):
+            if matches_phone_number(key, digits):
                 yield key, payload
 
-    def history_or_empty(self) -> History:
+    def open_history_or_empty(self) -> History:
         """Open the event history, or return an empty one if it is disabled or unreadable."""
         try:
             return self._open_history()
@@ -187,11 +193,14 @@ def _is_wrong_password(event: HistoryEvent) -> bool:
 
 
 def describe_history_event(
-    history: History, event: HistoryEvent, about: bytes, words: EventFormatter = PLAIN_FORMATTER
+    history: History,
+    event: HistoryEvent,
+    about: bytes,
+    words: HistoryEventFormatter = PLAIN_FORMATTER,
 ) -> str:
     """Describe an event in one sentence, adding context from related events."""
     since = _describe_offline_since(history, event) if event.refuser == NO_PHONE else ""
-    return describe_event(event, about, words) + since
+    return format_event_sentence(event, about, words) + since
 
 
 def _describe_offline_since(history: History, call: HistoryEvent) -> str:
@@ -225,4 +234,6 @@ def _event_fields(event: HistoryEvent) -> dict[str, Any]:
     """Return an event's raw fields for machine-readable output."""
     fields = event._asdict()
     fields["kind"] = EventKind(event.kind).name.lower() if event.kind in list(EventKind) else ""
-    return {n: text(each) if isinstance(each, bytes) else each for n, each in fields.items()}
+    return {
+        n: decode_for_json(each) if isinstance(each, bytes) else each for n, each in fields.items()
+    }

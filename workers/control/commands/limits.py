@@ -6,7 +6,7 @@ import fnmatch
 from typing import Any
 
 from proxy.limits import algorithms
-from proxy.limits.feedback import Gains
+from proxy.limits.feedback import PidGains
 from proxy.limits.source import format_source_key, parse_source_key
 from proxy.shm import pipe_view
 from workers.control.commands.command import (
@@ -15,11 +15,11 @@ from workers.control.commands.command import (
     CommandError,
     CommandGroup,
     command,
+    decode_for_json,
     runs_inline,
-    text,
 )
-from workers.runtime.bans import create_bans
-from workers.runtime.child import Child
+from workers.runtime.bans import create_ban_manager
+from workers.runtime.child import ChildProcessContext
 from workers.system.clocks import monotonic_ms
 
 MAX_PID_GAIN = 1e6
@@ -28,7 +28,7 @@ MAX_PID_GAIN = 1e6
 class LimitCommands(CommandGroup):
     """Management commands for rate limit pipes and banned source addresses."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
         self._pipes = child.tables.pipes
         self._sources = child.tables.sources
@@ -48,8 +48,8 @@ class LimitCommands(CommandGroup):
         chosen = [
             each
             for each in pipes
-            if (not filter or fnmatch.fnmatchcase(text(each.name), filter))
-            and (not filter_out or not fnmatch.fnmatchcase(text(each.name), filter_out))
+            if (not filter or fnmatch.fnmatchcase(decode_for_json(each.name), filter))
+            and (not filter_out or not fnmatch.fnmatchcase(decode_for_json(each.name), filter_out))
         ]
         return {"Pipes": [_format_pipe(each) for each in chosen], "drop_rate": drop_rate}
 
@@ -62,19 +62,23 @@ class LimitCommands(CommandGroup):
         shape: dict[str, Any] = {}
         if dump.pipe.algorithm == algorithms.SBT:
             shape["Window"] = {
-                "Buckets": [{"Index": index, "Count": n} for index, n in enumerate(dump.slots)],
+                "Buckets": [
+                    {"Index": index, "Count": n} for index, n in enumerate(dump.window_slot_counts)
+                ],
                 "Status": "OK",
-                "Window Size": len(dump.slots),
-                "Bucket Total": sum(dump.slots),
+                "Window Size": len(dump.window_slot_counts),
+                "Bucket Total": sum(dump.window_slot_counts),
             }
-        nodes = [{"MachineID": node, "NodeCounter": n} for node, n in sorted(dump.remote.items())]
+        nodes = [
+            {"MachineID": node, "NodeCounter": n} for node, n in sorted(dump.counts_by_peer.items())
+        ]
         return {
             **shape,
-            "Pipe": text(dump.pipe.name),
+            "Pipe": decode_for_json(dump.pipe.name),
             "Algorithm": algorithms.ALGORITHM_NAMES[dump.pipe.algorithm],
-            "Counter": dump.pipe.counter,
+            "Counter": dump.pipe.admitted_count,
             "Replication Nodes": nodes,
-            "Total": dump.pipe.counter + sum(dump.remote.values()),
+            "Total": dump.pipe.admitted_count + sum(dump.counts_by_peer.values()),
         }
 
     @command
@@ -89,19 +93,19 @@ class LimitCommands(CommandGroup):
     def rl_set_pid(self, ki: str, kp: str, kd: str) -> str:
         """Set the PID controller gains of FEEDBACK pipes until the next restart."""
         try:
-            gains = Gains(float(ki), float(kp), float(kd))
+            gains = PidGains(float(ki), float(kp), float(kd))
         except ValueError:
             raise CommandError(INVALID_PARAMS, "Invalid params: gains must be numbers") from None
         if not all(-MAX_PID_GAIN <= gain <= MAX_PID_GAIN for gain in gains):
             raise CommandError(INVALID_PARAMS, "Invalid params: gains are too large")
-        pipe_view.set_gains(self._pipes, gains)
+        pipe_view.set_pid_gains(self._pipes, gains)
         return "OK"
 
     @runs_inline
     @command
     def rl_get_pid(self) -> dict[str, float]:
         """Show the PID controller gains of FEEDBACK pipes."""
-        return pipe_view.get_gains(self._pipes)._asdict()
+        return pipe_view.get_pid_gains(self._pipes)._asdict()
 
     @command
     def pike_list(self) -> dict[str, list[str]]:
@@ -119,7 +123,7 @@ class LimitCommands(CommandGroup):
             source = parse_source_key(ip)
         except ValueError:
             raise CommandError(INVALID_PARAMS, "Bad IP") from None
-        bans = create_bans(self._child)
+        bans = create_ban_manager(self._child)
         if bans is None or not bans.unban(source):
             raise CommandError(NOT_FOUND, "Match not found")
         return "OK"
@@ -132,8 +136,8 @@ def _encode_pipe_name(pipe: str) -> bytes:
 
 def _format_pipe(pipe: pipe_view.PipeSnapshot) -> dict[str, Any]:
     return {
-        "id": text(pipe.name),
+        "id": decode_for_json(pipe.name),
         "algorithm": algorithms.ALGORITHM_NAMES[pipe.algorithm],
         "limit": pipe.limit,
-        "counter": pipe.counter,
+        "counter": pipe.admitted_count,
     }

@@ -24,10 +24,10 @@ from workers.control.commands.command import (
     CommandError,
     CommandGroup,
     command,
+    decode_for_json,
     runs_inline,
-    text,
 )
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.system.clocks import wall_ms
 from workers.system.version import VERSION
@@ -43,7 +43,7 @@ _SCHEME: Final = re.compile(r"(?:sips?|tel|urn):", re.IGNORECASE)
 class LocationCommands(CommandGroup):
     """Management commands for the location table (registered contacts)."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
         self._table = child.tables.location
         self._editor = LocationEditor(self._table, build_registrar_rules(child), HybridClock())
@@ -56,12 +56,12 @@ class LocationCommands(CommandGroup):
             if counter and number >= index + counter:
                 break
             if number >= index:
-                entry: dict[str, Any] = {"AOR": text(key)}
+                entry: dict[str, Any] = {"AOR": decode_for_json(key)}
                 if not brief:
                     entry["Contacts"] = [_format_contact(key, each, now) for each in bindings]
                 phones.append(entry)
         domain = {"name": TABLE, "hash_size": self._table.capacity, "AORs": phones}
-        paged = {"count": self._table.gauges()[0]} if index or counter else {}
+        paged = {"count": self._table.count_aors_and_bindings()[0]} if index or counter else {}
         return {**paged, "Domains": [domain]}
 
     @runs_inline
@@ -75,7 +75,7 @@ class LocationCommands(CommandGroup):
             raise CommandError(NOT_FOUND, "AOR not found")
         now = int(time.time())
         return {
-            "AOR": text(key),
+            "AOR": decode_for_json(key),
             "Contacts": [_format_contact(key, each, now) for each in bindings],
         }
 
@@ -143,7 +143,7 @@ class LocationCommands(CommandGroup):
         domains = self._editor.rules.domains
         try:
             parsed = parse_uri(uri.encode())
-            keys = [domains.aor(parsed), *domains.fallback_aors(parsed)]
+            keys = [domains.aor_key_for_uri(parsed), *domains.fallback_aors(parsed)]
         except BadMessage as error:
             raise CommandError(INVALID_PARAMS, f"Invalid params: aor: {error.reason}") from None
         return next((key for key in keys if self._table.read(key) is not None), keys[0])
@@ -174,27 +174,27 @@ def _format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
     """Format a contact as `ul_show_contact` does in OpenSIPS."""
     left = binding.expires - now
     shape: dict[str, Any] = {
-        "Contact": text(binding.contact),
+        "Contact": decode_for_json(binding.contact),
         "ContactID": str(contact_id(key, binding.contact)),
         "Expires": "permanent" if binding.expires == 0 else left if left > 0 else "expired",
         "Q": "" if binding.q < 0 else f"{binding.q / 1_000:g}",
-        "Callid": text(binding.call_id),
+        "Callid": decode_for_json(binding.call_id),
         "Cseq": binding.cseq,
-        "User-agent": text(binding.user_agent),
+        "User-agent": decode_for_json(binding.user_agent),
     }
     if binding.received:
-        shape["Received"] = f"sip:{text(binding.received)}"
+        shape["Received"] = f"sip:{decode_for_json(binding.received)}"
     if binding.path:
-        shape["Path"] = text(binding.path)
+        shape["Path"] = decode_for_json(binding.path)
     shape["State"] = "CS_NEW"
     shape["Flags"] = binding.flags >> FLAG_SHIFT
     shape["Cflags"] = NAT if binding.flags & BEHIND_NAT else ""
-    shape["Socket"] = text(to_opensips_socket(binding.socket)) if binding.socket else ""
+    shape["Socket"] = decode_for_json(to_opensips_socket(binding.socket)) if binding.socket else ""
     shape["Methods"] = binding.methods
     if REGISTERED_SINCE in binding.extensions:
         shape["Since"] = time.ctime(int(binding.extensions[REGISTERED_SINCE]))
     if binding.instance:
-        shape["SIP_instance"] = text(binding.instance)
+        shape["SIP_instance"] = decode_for_json(binding.instance)
     return shape
 
 

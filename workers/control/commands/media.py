@@ -19,10 +19,10 @@ from workers.runtime.media_relays import (
     MediaRelaySets,
     build_media_relay_sets,
     is_relay_enabled,
-    is_relay_enabled_anywhere,
+    is_relay_enabled_in_any_set,
     iter_media_relays,
     set_relay_enabled,
-    set_relay_enabled_everywhere,
+    set_relay_enabled_in_all_sets,
 )
 from workers.system.clocks import wall_ms
 
@@ -56,14 +56,14 @@ class MediaCommands(GatewayTableCommands):
         if entry is None:
             raise CommandError(NOT_FOUND, "RTPEngine not found")
         if setid is None:
-            set_relay_enabled_everywhere(sets, entry, wanted, self._destinations, now_ms)
+            set_relay_enabled_in_all_sets(sets, entry, wanted, self._destinations, now_ms)
         else:
             set_relay_enabled(setid, entry, wanted, self._destinations, now_ms)
         row = self._state_row(entry)
         if enable == PROBE_FIRST:
-            health.set_health(self._table, row, True, b"to be probed", now_ms)
+            health.set_gateway_health(self._table, row, True, b"to be probed", now_ms)
         self._table.write_u32(
-            row, DISABLED, not is_relay_enabled_anywhere(sets, entry, self._destinations)
+            row, DISABLED, not is_relay_enabled_in_any_set(sets, entry, self._destinations)
         )
         return "OK"
 
@@ -78,7 +78,7 @@ class MediaCommands(GatewayTableCommands):
         return "OK"
 
     def _relay_sets(self) -> MediaRelaySets:
-        self._source.refresh(self._child.config.gateways)
+        self._source.reload_if_changed(self._child.config.gateways)
         return build_media_relay_sets(self._child.config.media, self._source.table_data)
 
     def _format_relay(self, number: int, index: int, entry: GatewayEntry) -> dict[str, Any]:

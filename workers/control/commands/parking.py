@@ -6,7 +6,7 @@ from typing import Any
 
 from proxy.dialog.bridge import ParkingState, read_parking_state
 from proxy.dialog.decoded import DialogRecord
-from workers.control.commands.command import command, text
+from workers.control.commands.command import command, decode_for_json
 from workers.control.commands.dialog_base import DialogCommandBase
 
 
@@ -18,7 +18,7 @@ class ParkingCommands(DialogCommandBase):
         """List parked calls with their slot, start time and recall time."""
         found = []
         for dialog in self._iter_dialogs():
-            parked = read_parking_state(dialog.payload)
+            parked = read_parking_state(dialog.encoded_record)
             if parked is not None and parked.slot:
                 found.append(_format_parked_call(dialog.record(), parked))
         return sorted(found, key=lambda each: str(each["place"]))
@@ -27,9 +27,9 @@ class ParkingCommands(DialogCommandBase):
 def _format_parked_call(call: DialogRecord, parked: ParkingState) -> dict[str, Any]:
     """Format a parked call for the output of `parked_list`."""
     return {
-        "place": text(parked.slot),
-        "caller": text(call.from_uri),
-        "parked_by": text(call.transferred_by),
+        "place": decode_for_json(parked.slot),
+        "caller": decode_for_json(call.from_uri),
+        "parked_by": decode_for_json(call.transferred_by),
         "since": call.answered_ms // 1000,
         "until": parked.expires_at,
         "ID": call.did,

@@ -18,10 +18,10 @@ from workers.control.commands.command import (
     CommandError,
     CommandGroup,
     command,
+    decode_for_json,
     runs_inline,
-    text,
 )
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.system.clocks import wall_ms
 
 MAX_LISTED_RECORDS = 10_000
@@ -30,7 +30,7 @@ MAX_LISTED_RECORDS = 10_000
 class ScriptTableCommands(CommandGroup):
     """Management commands for the policy's key-value tables, `[tables.NAME]`."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
         self._clock = HybridClock()
 
@@ -41,7 +41,7 @@ class ScriptTableCommands(CommandGroup):
             tables = self._child.tables.scripts
             return {
                 "Tables": [
-                    {"name": name, "records": tables[name].units, "capacity": each.capacity}
+                    {"name": name, "records": tables[name].gauge_total, "capacity": each.capacity}
                     for name, each in self._child.config.tables.items()
                 ]
             }
@@ -53,8 +53,8 @@ class ScriptTableCommands(CommandGroup):
             if value is not None and len(found) < MAX_LISTED_RECORDS:
                 found.append(
                     {
-                        "key": text(own),
-                        **_format_value(value, record.live_parts(now_ms)[-1].expires_ms),
+                        "key": decode_for_json(own),
+                        **_format_value(value, record.live_parts(now_ms)[-1].expires_at_ms),
                     }
                 )
         return {"Records": found}
@@ -107,7 +107,7 @@ class ScriptTableCommands(CommandGroup):
 
 def _format_value(value: Value, ends_ms: int) -> dict[str, Any]:
     left = {} if ends_ms == NEVER_EXPIRES else {"seconds": max(0, (ends_ms - wall_ms()) // 1_000)}
-    return {"value": text(value) if isinstance(value, bytes) else value, **left}
+    return {"value": decode_for_json(value) if isinstance(value, bytes) else value, **left}
 
 
 def _to_bytes(value: str) -> bytes:

@@ -19,8 +19,8 @@ from workers.control.commands.command import (
 )
 from workers.control.commands.gateways import GatewayCommands
 from workers.control.commands.storage import DatabaseCommands
-from workers.control.health import HealthStatus, current_health, health_sources
-from workers.runtime.child import Child
+from workers.control.health import HealthStatus, current_health, get_health_sources
+from workers.runtime.child import ChildProcessContext
 
 NOT_READY: Final = -1
 READY: Final = 1
@@ -33,7 +33,7 @@ STATUS_BY_HEALTH: Final = {
 ALL_IDENTIFIERS: Final = "all"
 
 
-class StatusIdentifier(NamedTuple):
+class StatusReportEntry(NamedTuple):
     """The status of one component, which OpenSIPS' status_report module calls an identifier.
 
     `events` holds (Unix time in seconds, text) pairs.
@@ -48,7 +48,7 @@ class StatusIdentifier(NamedTuple):
 class StatusReportCommands(CommandGroup):
     """Management commands that report the readiness of server, gateways, databases, clusters."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
         self._groups = {
             "core": self._server_status,
@@ -64,7 +64,7 @@ class StatusReportCommands(CommandGroup):
         if identifier.lower() == ALL_IDENTIFIERS or (not identifier and len(parts) != 1):
             is_ready = all(part.status > 0 for part in parts)
             return _format_status(
-                StatusIdentifier(ALL_IDENTIFIERS, READY if is_ready else NOT_READY, "aggregated")
+                StatusReportEntry(ALL_IDENTIFIERS, READY if is_ready else NOT_READY, "aggregated")
             )
         return _format_status(_find_identifier(parts, identifier or parts[0].name))
 
@@ -92,7 +92,7 @@ class StatusReportCommands(CommandGroup):
         return [self.sr_list_identifiers(each) for each in self._groups]
 
     def _format_group(
-        self, group: str, formatter: Callable[[StatusIdentifier], dict[str, Any]]
+        self, group: str, formatter: Callable[[StatusReportEntry], dict[str, Any]]
     ) -> list[dict[str, Any]]:
         """Format each identifier of a group, or of all groups if `group` is empty."""
         if group:
@@ -102,7 +102,7 @@ class StatusReportCommands(CommandGroup):
             for each in self._groups
         ]
 
-    def _identifiers(self, group: str) -> list[StatusIdentifier]:
+    def _identifiers(self, group: str) -> list[StatusReportEntry]:
         """Return the identifiers of a group. The list is empty if that feature is not in use."""
         if group not in self._groups:
             raise CommandError(NOT_FOUND, "Group not found", "`sr_list_identifiers` lists them.")
@@ -110,35 +110,37 @@ class StatusReportCommands(CommandGroup):
             return list(self._groups[group]())
         return []
 
-    def _server_status(self) -> Iterator[StatusIdentifier]:
-        health = current_health(health_sources(self._child.tables))
+    def _server_status(self) -> Iterator[StatusReportEntry]:
+        health = current_health(get_health_sources(self._child.tables))
         starts = tuple(
             (row.started_at, f"{row.role} started with PID {row.pid}")
             for row in self._child.tables.slots.occupied_rows()
         )
-        yield StatusIdentifier("main", STATUS_BY_HEALTH[health.status], health.reason, starts)
+        yield StatusReportEntry("main", STATUS_BY_HEALTH[health.status], health.reason, starts)
 
-    def _gateway_statuses(self) -> Iterator[StatusIdentifier]:
+    def _gateway_statuses(self) -> Iterator[StatusReportEntry]:
         for each in GatewayCommands(self._child).gateway_list()["Gateways"]:
             state = "up" if each["up"] else f"down: {each['reason']}"
             is_ready = each["enabled"] and each["up"]
             details = state if each["enabled"] else "disabled by an operator"
             changes = ((each["since"], state),) if each["since"] else ()
-            yield StatusIdentifier(each["name"], READY if is_ready else NOT_READY, details, changes)
+            yield StatusReportEntry(
+                each["name"], READY if is_ready else NOT_READY, details, changes
+            )
 
-    def _database_statuses(self) -> Iterator[StatusIdentifier]:
+    def _database_statuses(self) -> Iterator[StatusReportEntry]:
         for number, each in enumerate(DatabaseCommands(self._child).db_status()["databases"]):
             is_up = each["state"] == "up"
             details = each["url"] if is_up else f"{each['url']}: {each['error']}"
-            yield StatusIdentifier(str(number), READY if is_up else NOT_READY, details)
+            yield StatusReportEntry(str(number), READY if is_up else NOT_READY, details)
 
-    def _cluster_statuses(self) -> Iterator[StatusIdentifier]:
+    def _cluster_statuses(self) -> Iterator[StatusReportEntry]:
         for each in ClusterCommands(self._child).cluster_status()["Clusters"]:
             status = READY if each["synced"] else NOT_READY
-            yield StatusIdentifier(str(each["cluster_id"]), status, each["why"])
+            yield StatusReportEntry(str(each["cluster_id"]), status, each["why"])
 
 
-def _find_identifier(parts: list[StatusIdentifier], name: str) -> StatusIdentifier:
+def _find_identifier(parts: list[StatusReportEntry], name: str) -> StatusReportEntry:
     """Return the identifier with the given name, or raise CommandError."""
     for part in parts:
         if part.name == name:
@@ -146,12 +148,12 @@ def _find_identifier(parts: list[StatusIdentifier], name: str) -> StatusIdentifi
     raise CommandError(NOT_FOUND, "Identifier not found")
 
 
-def _format_status(part: StatusIdentifier) -> dict[str, Any]:
+def _format_status(part: StatusReportEntry) -> dict[str, Any]:
     """Format an identifier's readiness, status and details."""
     return {"Readiness": part.status > 0, "Status": part.status, "Details": part.details}
 
 
-def _format_reports(part: StatusIdentifier) -> list[dict[str, Any]]:
+def _format_reports(part: StatusReportEntry) -> list[dict[str, Any]]:
     """Format an identifier's events, oldest first."""
     return [
         {"Timestamp": at, "Date": time.ctime(at), "Log": event} for at, event in sorted(part.events)

@@ -28,7 +28,7 @@ class DatabaseCommands(CommandGroup):
     def db_status(self) -> dict[str, Any]:
         """Show each database's state, whether it is in use and up to date, and pending writes."""
         text = self._child.tables.storage.read()
-        if not self._child.config.uses_storage or not text:
+        if not self._child.config.needs_storage_process or not text:
             raise CommandError(SERVER_ERROR, "No database is in use")
         status: dict[str, Any] = orjson.loads(text)
         return status
@@ -89,7 +89,7 @@ class DatabaseCommands(CommandGroup):
         return self._await_dialog_flush(QueryKind.RESTORE_DIALOGS)
 
     def _await_dialog_flush(self, kind: QueryKind) -> str:
-        if not self._child.config.dialog.is_stored:
+        if not self._child.config.dialog.is_stored_in_database:
             raise CommandError(SERVER_ERROR, "Dialogs are not stored: [dialog] db_mode is none")
         return self._await_flush(kind)
 

@@ -19,7 +19,7 @@ from workers.control.commands.command import (
     CommandGroup,
     command,
 )
-from workers.settings.tracing import normalize_collector
+from workers.settings.tracing import normalize_hep_collector
 from workers.system.wakeups import signal_eventfd
 
 FILTERS: Final = ("caller", "callee", "ip")
@@ -107,7 +107,9 @@ class TraceCommands(CommandGroup):
     def _send_to_tracer(self, order: dict[str, Any], is_done: Callable[[], bool]) -> None:
         """Send a command to the tracer process, which informs the workers, and wait for it."""
         ring = self._child.tables.traced
-        is_left = ring.push_waiting(INTERNAL_LISTENER, b"", 0, orjson.dumps(order)) != FULL
+        is_left = (
+            ring.push_with_long_timeout(INTERNAL_LISTENER, b"", 0, orjson.dumps(order)) != FULL
+        )
         signal_eventfd(self._child.wakeup_fd)
         if not is_left or not self._poll_until(lambda: is_done() or None, TRACER_TIMEOUT_S):
             raise CommandError(REFUSED, "The tracer is busy: try again")
@@ -141,7 +143,7 @@ def _parse_collector_uri(uri: str) -> str:
             raise ValueError(
                 "must have the form hep:192.0.2.70:9060;transport=tcp and use HEP version 3"
             )
-        return normalize_collector(f"{given.get('transport', 'udp')}:{address}")
+        return normalize_hep_collector(f"{given.get('transport', 'udp')}:{address}")
     except ValueError as error:
         raise CommandError(INVALID_PARAMS, f"Invalid params: uri {error}") from None
 

@@ -33,12 +33,12 @@ BAD: list[list[bytes | None]] = [
 @pytest.fixture
 def groups() -> AddressGroups:
     made = AddressGroups()
-    made.replace(ROWS + BAD)
+    made.replace_entries(ROWS + BAD)
     return made
 
 
 def info(groups: AddressGroups, *asked: object) -> str | None:
-    entry = groups.check(*asked)  # type: ignore[arg-type]
+    entry = groups.find_matching_entry(*asked)  # type: ignore[arg-type]
     return None if entry is None else entry.context_info
 
 
@@ -51,35 +51,49 @@ def info(groups: AddressGroups, *asked: object) -> str | None:
 )
 def test_ipv4_and_ipv6_entries_coexist(ip, group):
     groups, rest = AddressGroups(), [b"0", b"any", None, None]
-    groups.replace([[b"1", b"192.0.2.0", b"24", *rest], [b"2", b"2001:db8::", b"64", *rest]])
-    assert groups.group_of(ip, 5060) == group
+    groups.replace_entries(
+        [[b"1", b"192.0.2.0", b"24", *rest], [b"2", b"2001:db8::", b"64", *rest]]
+    )
+    assert groups.find_group_id(ip, 5060) == group
 
 
 def test_port_selects_group_among_rows_of_one_address():
     made = AddressGroups()
-    made.replace([b"%d" % n, b"192.0.2.7", None, b"506%d" % n, None, None, None] for n in range(4))
-    assert [made.group_of("192.0.2.7", 5060 + n) for n in range(5)] == [0, 1, 2, 3, -1]
+    made.replace_entries(
+        [b"%d" % n, b"192.0.2.7", None, b"506%d" % n, None, None, None] for n in range(4)
+    )
+    assert [made.find_group_id("192.0.2.7", 5060 + n) for n in range(5)] == [0, 1, 2, 3, -1]
 
 
 def test_row_may_name_any_transport():
     names, made = ["udp", "tcp", "tls", "sctp", "ws", "wss"], AddressGroups()
-    made.replace([b"1", b"::1", None, None, each.encode(), None, each.encode()] for each in names)
+    made.replace_entries(
+        [b"1", b"::1", None, None, each.encode(), None, each.encode()] for each in names
+    )
     assert [info(made, 1, "::1", 0, each) for each in names] == names
 
 
 def test_only_first_20_bad_rows_are_reported():
     made = AddressGroups()
     assert (made.bad_rows, made.errors) == (0, [])
-    made.replace(BAD * 20)
+    made.replace_entries(BAD * 20)
     assert (made.bad_rows, len(made.errors)) == (len(BAD) * 20, 20)
-    made.replace(ROWS)
+    made.replace_entries(ROWS)
     assert (made.bad_rows, made.errors) == (0, [])
 
 
 def test_empty_columns_get_defaults_and_first_duplicate_wins():
     made, ip = AddressGroups(), b"2001:db8::7"
-    made.replace([[None, ip, None, None, None, b"A*", b"B\xf6b"], [b"2", ip, *[b""] * 5]])
-    assert made.check(2, "2001:db8::7") == (0, "2001:db8::7", 128, 0, "any", "A*", "B\\xf6b")
+    made.replace_entries([[None, ip, None, None, None, b"A*", b"B\xf6b"], [b"2", ip, *[b""] * 5]])
+    assert made.find_matching_entry(2, "2001:db8::7") == (
+        0,
+        "2001:db8::7",
+        128,
+        0,
+        "any",
+        "A*",
+        "B\\xf6b",
+    )
 
 
 def test_check_address(groups):
@@ -120,7 +134,7 @@ def test_check_address(groups):
 )
 def test_cidr_notation_in_ip_column(ip, mask, shown):
     made = AddressGroups()
-    made.replace([[b"1", ip, mask, b"0", b"any", None, None]])
+    made.replace_entries([[b"1", ip, mask, b"0", b"any", None, None]])
     assert [(each.ip, each.mask) for each in made.entries] == [shown]
 
 
@@ -137,18 +151,18 @@ def test_cidr_notation_in_ip_column(ip, mask, shown):
 )
 def test_invalid_row_is_reported(row, reason):
     made = AddressGroups()
-    made.replace([[*row, b"0", b"any", None, None]])
+    made.replace_entries([[*row, b"0", b"any", None, None]])
     assert made.bad_rows == 1
     assert made.errors[0].startswith(reason)
 
 
 def test_old_list_stays_in_effect_until_new_one_is_loaded(groups):
     rows = [[b"9", b"198.51.100.%d" % (n % 250), None, None, None, None, None] for n in range(900)]
-    steps = groups.replace_in_steps(rows)
-    seen = [groups.group_of("198.51.100.77", 1) for _ in steps]
+    steps = groups.replace_rules_in_steps(rows)
+    seen = [groups.find_group_id("198.51.100.77", 1) for _ in steps]
     assert (len(seen), set(seen)) == (4, {-1})
-    assert groups.group_of("198.51.100.77", 1) == 9
-    assert (groups.group_of("192.0.2.7", 5060), len(groups.entries), groups.bad_rows) == (
+    assert groups.find_group_id("198.51.100.77", 1) == 9
+    assert (groups.find_group_id("192.0.2.7", 5060), len(groups.entries), groups.bad_rows) == (
         -1,
         900,
         0,
@@ -156,12 +170,12 @@ def test_old_list_stays_in_effect_until_new_one_is_loaded(groups):
 
 
 def test_get_source_group(groups):
-    assert groups.group_of("192.0.2.7", 5060) == 2
-    assert groups.group_of("192.0.2.7", 5062) == 1
-    assert groups.group_of("192.0.2.8", 1) == 1
-    assert groups.group_of("8.8.8.8", 1) == -1
-    assert groups.group_of("198.51.100.8", 65_535) == 4_294_967_295
-    assert AddressGroups().group_of("8.8.8.8", 1) == -1
+    assert groups.find_group_id("192.0.2.7", 5060) == 2
+    assert groups.find_group_id("192.0.2.7", 5062) == 1
+    assert groups.find_group_id("192.0.2.8", 1) == 1
+    assert groups.find_group_id("8.8.8.8", 1) == -1
+    assert groups.find_group_id("198.51.100.8", 65_535) == 4_294_967_295
+    assert AddressGroups().find_group_id("8.8.8.8", 1) == -1
 
 
 def test_source_group_and_check_source_address_in_policy(tmp_path):
@@ -169,7 +183,7 @@ def test_source_group_and_check_source_address_in_policy(tmp_path):
     asked = Request(here.worker, request(), CALLER, 0)
     assert asked.source_group == -1
     assert asked.check_source_address(0) is None
-    here.worker.features[AddressGroups].replace(
+    here.worker.features[AddressGroups].replace_entries(
         [[b"8", CALLER.host, b"32", b"0", b"udp", None, b"trunk"]]
     )
     assert asked.source_group == 8

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from proxy.api.request import Request
-from proxy.features.auth.nonce import Nonces
+from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.registrar.lookup import target_for
 from proxy.shm.nonce_table import NonceTable
@@ -124,7 +124,7 @@ def test_password_guessing_causes_limited_database_queries(here: AuthWorld, alic
 
 def test_failed_authentication_is_logged(here: AuthWorld) -> None:
     noted: list[str] = []
-    here.worker.features[PolicyServices].bans = SimpleNamespace(note_wrong_password=noted.append)
+    here.worker.features[PolicyServices].bans = SimpleNamespace(count_wrong_password=noted.append)
     for user in (b"alice", b"Nobody"):
         assert Phone(here, user, b"guess").register() == 401
     guesser = Phone(here, b"alice", b"guess")
@@ -234,7 +234,7 @@ def test_retransmission_to_another_worker_needs_same_source_port(
 def test_nonce_counted_by_another_node_is_stale(here: AuthWorld, alice: Phone) -> None:
     used = []
     for node in (1, 2):
-        here.nonces = Nonces(SECRET, 1, lifetime_ms=LIFETIME_MS, node=node)
+        here.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, node=node)
         here.start_worker()
         if used:
             (answer,) = alice.send(headers=alice.answering(used[0], nc=2))
@@ -246,7 +246,7 @@ def test_nonce_counted_by_another_node_is_stale(here: AuthWorld, alice: Phone) -
 
 def test_nonce_can_be_bound_to_source_ip(here: AuthWorld, alice: Phone) -> None:
     """The source port may differ, because a NAT can change it."""
-    here.nonces = Nonces(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_source=True)
+    here.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_source=True)
     here.start_worker()
     given = alice.asked()[0]
     for nc, (source, status) in enumerate((("203.0.113.7:9", 200), ("203.0.113.8:5060", 401)), 1):
@@ -286,7 +286,7 @@ def test_failed_invite_authentication_gets_407_again(here: AuthWorld, alice: Pho
 
 def test_md5_only_phone_may_use_nonce_of_first_challenge(tmp_path: Path) -> None:
     here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
-    here.nonces = Nonces(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_source=True)
+    here.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_source=True)
     here.start_worker()
     here.auth.set_available_hashes((True, True, False))
     here.database.columns[b"alice"] = [*compute_all_ha1s(b"alice", b"example.com", b"wonderland")]
@@ -374,7 +374,7 @@ def test_nonce_table_evictions_are_counted(here: AuthWorld) -> None:
         phone.call_id = b"%d" % number
         assert phone.register() == 200
         here.wait(1)
-    assert here.count("sipherd:nonces_evicted") == here.used.evicted > 0
+    assert here.count("sipherd:nonces_evicted") == here.used.evicted_nonce_count > 0
 
 
 def test_invite_is_authenticated_and_own_credentials_are_removed(

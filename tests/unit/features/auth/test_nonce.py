@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.auth.nonce import Nonces, nonce_serial
+from proxy.features.auth.nonce import DigestNonceIssuer, nonce_serial
 
 SECRET = b"sixteen bytes or more"
 NOW = 1_700_000_000_000
 REALM = b"example.com"
 
 
-def nonces(origin: int = 1, secret: bytes = SECRET, **options: int) -> Nonces:
-    return Nonces(secret, origin, lifetime_ms=1000, **options)
+def nonces(origin: int = 1, secret: bytes = SECRET, **options: int) -> DigestNonceIssuer:
+    return DigestNonceIssuer(secret, origin, lifetime_ms=1000, **options)
 
 
 def test_nonce_verifies_only_with_same_secret():
     made = nonces(1).generate(NOW, REALM, 3, b"192.0.2.1")
     assert len(made) == 44
-    assert nonces(2).issued_ms(made, REALM, 3, b"192.0.2.9") == NOW
-    assert nonces(1, SECRET + b"!").issued_ms(made, REALM, 3, b"192.0.2.1") == 0
+    assert nonces(2).verified_issue_time_ms(made, REALM, 3, b"192.0.2.9") == NOW
+    assert nonces(1, SECRET + b"!").verified_issue_time_ms(made, REALM, 3, b"192.0.2.1") == 0
 
 
 def test_nonces_are_unique():
@@ -38,7 +38,7 @@ def test_nonce_names_the_node_that_counts_its_uses():
     assert all(nonce_serial(each) == int(each[12:28], 16) for each in made)
     assert nonce_serial(b"0" * 44) == 1
     one = made.pop()
-    assert other.issued_ms(one, REALM, 3, b"") == NOW
+    assert other.verified_issue_time_ms(one, REALM, 3, b"") == NOW
     assert here.is_tracked_locally(one)
     assert not other.is_tracked_locally(one)
     assert not here.is_tracked_locally(other.generate(NOW, REALM, 3, b""))
@@ -48,14 +48,14 @@ def test_nonce_names_the_node_that_counts_its_uses():
 def test_nonce_is_bound_to_realm_algorithm_and_optionally_source():
     here = nonces(binds_source=True)
     made = here.generate(NOW, REALM, 3, b"192.0.2.1")
-    assert here.issued_ms(made, REALM, 3, b"192.0.2.1") == NOW
+    assert here.verified_issue_time_ms(made, REALM, 3, b"192.0.2.1") == NOW
     for realm, algorithm, source in (
         (b"example.org", 3, b"192.0.2.1"),
         (REALM.upper(), 3, b"192.0.2.1"),
         (REALM, 1, b"192.0.2.1"),
         (REALM, 3, b"192.0.2.2"),
     ):
-        assert here.issued_ms(made, realm, algorithm, source) == 0
+        assert here.verified_issue_time_ms(made, realm, algorithm, source) == 0
 
 
 def test_any_modified_character_invalidates_nonce():
@@ -64,9 +64,11 @@ def test_any_modified_character_invalidates_nonce():
     for at in range(len(made)):
         for digit in b"0fAg\x00\xff":
             changed = made[:at] + bytes((digit,)) + made[at + 1 :]
-            assert here.issued_ms(changed, REALM, 3, b"") == (NOW if changed == made else 0)
+            assert here.verified_issue_time_ms(changed, REALM, 3, b"") == (
+                NOW if changed == made else 0
+            )
     for other in (b"", made[:-1], made + b"0", b"x" * 44, made.upper()):
-        assert here.issued_ms(other, REALM, 3, b"") == (NOW if other == made else 0)
+        assert here.verified_issue_time_ms(other, REALM, 3, b"") == (NOW if other == made else 0)
 
 
 def test_nonce_lifetime_and_clock_skew_limits():

@@ -118,7 +118,7 @@ def test_usable_entry_does_not_expire_from_table(cache):
         assert cache.table.expires_at(b"eve") == NOW + seconds
     assert cache.claim_query(b"carol", cache.get_result(b"carol"), NOW)
     assert [cache.table.expires_at(name) - NOW for name in (b"bob", b"carol")] == [86_400, 3]
-    assert cache.table.units == 2, "a name that is being asked for may be invented too"
+    assert cache.table.gauge_total == 2, "a name that is being asked for may be invented too"
 
 
 def test_corrupt_entry_is_treated_as_missing(cache):
@@ -145,7 +145,7 @@ def test_entry_freshness_by_age(cache, state, seconds, is_fresh, is_ageing, is_t
     answer = cache.get_result(b"bob")
     found = [
         ask(answer, NOW + seconds)
-        for ask in (cache.is_fresh, cache.needs_refresh, cache.is_usable_stale)
+        for ask in (cache.is_fresh, cache.needs_refresh, cache.is_usable_while_db_down)
     ]
     assert found == [is_fresh, is_ageing, is_tolerable]
 
@@ -161,12 +161,12 @@ def test_user_is_still_queried_when_cache_is_full(cache):
 def test_busy_lock_causes_extra_query_but_no_error(cache):
     table = cache.table
     cache.store_result(b"bob", FOUND, b"old", NOW)
-    hashed = table.hash_of(b"bob")
+    hashed = table.hash_key(b"bob")
     table.lock_stripe(hashed & table.stripe_mask)
     assert cache.claim_query(b"bob", cache.get_result(b"bob"), NOW + 450)
     assert (cache.store_result(b"bob", FOUND, b"new", NOW + 450), cache.invalidate(b"bob")) == (
         False,
         False,
     )
-    table.arena.unlock(table.stripe_at(hashed))
+    table.arena.unlock(table.stripe_lock_offset(hashed))
     assert cache.get_result(b"bob").body == b"old"

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.core.pending import TIMED_OUT, Pending
 from proxy.features.auth.authentication import Authentication
-from proxy.features.auth.nonce import Nonces
+from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import ABSENT, FOUND
 from proxy.features.auth.user_lookup import PendingUserQuery
 from proxy.limits.bounds import MAX_PENDING_LOOKUPS
@@ -23,7 +23,7 @@ def workers(tmp_path: Path) -> tuple[AuthWorld, AuthWorld]:
         (tmp_path / name).mkdir()
     first, second = AuthWorld(tmp_path / "a"), AuthWorld(tmp_path / "b")
     second.table, second.used, second.database = first.table, first.used, first.database
-    second.nonces = Nonces(SECRET, 2, lifetime_ms=LIFETIME_MS)
+    second.nonces = DigestNonceIssuer(SECRET, 2, lifetime_ms=LIFETIME_MS)
     second.start_worker()
     return first, second
 
@@ -179,7 +179,7 @@ def test_waiting_requests_per_user_are_limited(workers):
 def test_worker_with_too_many_pending_operations_sends_no_query(tmp_path: Path) -> None:
     world = AuthWorld(tmp_path)
     for _ in range(MAX_PENDING_LOOKUPS):
-        world.worker.pendings.begin(Pending(), 9.0, world.worker.now)
+        world.worker.pendings.start_operation(Pending(), 9.0, world.worker.now)
     assert Phone(world, b"alice", b"wonderland").register() == 503
     assert (world.database.asked, world.auth.user_lookup.is_db_down) == ([], False)
 
@@ -320,7 +320,7 @@ def test_result_cached_just_before_waiting_is_returned_immediately(tmp_path: Pat
     users = world.auth.user_lookup
     question = world.auth.subscriber_query(b"alice", b"example.com", b"example.com")
     assert users.get_cached(question) is None
-    users.cache.store_result(question.key, FOUND, b"password", world.worker.wall)
+    users.cache.store_result(question.cache_key, FOUND, b"password", world.worker.wall)
     with pytest.raises(StopIteration) as found:
         next(users.wait_for_result(question).__await__())
     assert found.value.value.body == b"password"

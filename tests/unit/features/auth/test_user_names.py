@@ -89,7 +89,7 @@ def test_cache_keys_of_different_users_never_collide():
         for (user, domain), realm in product(users, (b"a.co", b"a.com", b"office", b"ma.com"))
         for full in (b"", user + b"@" + domain)
     ]
-    assert len({each.key for each in asked}) == len(asked)
+    assert len({each.cache_key for each in asked}) == len(asked)
 
 
 def test_email_style_username_may_have_realm_appended(tmp_path):

@@ -13,7 +13,7 @@ from proxy.sip.digest import DUMMY_HA1S, compute_all_ha1s
 def test_domain_is_queried_only_with_use_domain(use_domain, asked):
     names = b"alice", b"realm", b"example.com"
     question = SubscriberQuery(*names, use_domain=use_domain, calculate_ha1=True)
-    assert question.fields() == [b"alice", asked]
+    assert question.query_parameters() == [b"alice", asked]
 
 
 @pytest.mark.parametrize(
@@ -28,11 +28,11 @@ def test_domain_is_queried_only_with_use_domain(use_domain, asked):
 def test_alias_row_needs_exact_name_and_complete_target(row, found):
     """A database may compare case-insensitively, and rows may have empty columns."""
     other = [b"Sales", b"example.com", b"bob", b"example.com"]
-    assert AliasQuery(b"sales", b"example.com.").encode([other, other, row]) == found
+    assert AliasQuery(b"sales", b"example.com.").encode_result_rows([other, other, row]) == found
 
 
 def test_domain_is_normalised():
-    assert AliasQuery(b"sales", b"example.com.").fields() == [b"sales", b"example.com"]
+    assert AliasQuery(b"sales", b"example.com.").query_parameters() == [b"sales", b"example.com"]
     hashes: list[bytes | None] = [b"0" * 32, b"1" * 32, b"2" * 32]
     rows = [
         [b"alice", domain, None, own, None, None]
@@ -42,13 +42,15 @@ def test_domain_is_normalised():
     for domain, row in ((b"example.com", rows[2]), (b"example.net", rows[0])):
         names = b"alice", b"example.org", domain
         question = SubscriberQuery(*names, use_domain=False, calculate_ha1=False)
-        assert question.encode(rows) == question.encode([row])
+        assert question.encode_result_rows(rows) == question.encode_result_rows([row])
 
 
 @pytest.mark.parametrize(("more", "ha1b"), [([b" %b " % (b"3" * 32)], b"3" * 32), ([], None)])
 def test_username_with_domain_uses_only_ha1b_column(more, ha1b):
     question = SubscriberQuery(b"a", b"b", use_domain=True, calculate_ha1=False, full_name=b"a@b")
-    record = question.encode([[b"a", b"b", None, b"0" * 32, b"1" * 64, b"2" * 64, *more]])
+    record = question.encode_result_rows(
+        [[b"a", b"b", None, b"0" * 32, b"1" * 64, b"2" * 64, *more]]
+    )
     assert [subscriber.get_ha1(record, kind) for kind in range(3)] == [
         ha1b or DUMMY_HA1S[0],
         *DUMMY_HA1S[1:],
@@ -63,14 +65,21 @@ def test_hash_in_wrong_column_does_not_affect_other_hashes():
 def test_subscriber_record_stores_hashes_not_password():
     ha1s = compute_all_ha1s(b"alice", b"example.com", b" secret ")
     question = SubscriberQuery(b"alice", b"example.com", use_domain=True, calculate_ha1=True)
-    assert question.encode([[b"Alice", b"example.com", b"secret", None, None, None]]) is None
-    record = question.encode([[b"alice", b"example.com", b" secret ", None, None, None]])
+    assert (
+        question.encode_result_rows([[b"Alice", b"example.com", b"secret", None, None, None]])
+        is None
+    )
+    record = question.encode_result_rows(
+        [[b"alice", b"example.com", b" secret ", None, None, None]]
+    )
     assert record is not None
     assert b"secret" not in record
     assert [subscriber.get_ha1(record, kind) for kind in range(3)] == list(ha1s)
     columns = SubscriberQuery(b"alice", b"example.com", use_domain=False, calculate_ha1=False)
-    record = columns.encode([[b"alice", b"", b"secret", ha1s[0].upper(), b"", b"zz" * 32]])
-    empty = question.encode([[b"alice", b"", b"", *ha1s]])
+    record = columns.encode_result_rows(
+        [[b"alice", b"", b"secret", ha1s[0].upper(), b"", b"zz" * 32]]
+    )
+    empty = question.encode_result_rows([[b"alice", b"", b"", *ha1s]])
     for kept, found in ((record, ha1s[0]), (empty, DUMMY_HA1S[0]), (b"nonsense", DUMMY_HA1S[0])):
         assert kept is not None
         assert [subscriber.has_ha1(kept, kind) for kind in range(3)] == [
@@ -86,14 +95,16 @@ ALIKE = ((b"a", b"bc"), (b"ca", b"b"), (b"a", b"c"))
 
 def test_query_kinds_have_distinct_cache_keys():
     keys = {
-        AliasQuery(b"a", b"b").key,
-        AliasQuery(b"b", b"a").key,
-        *(kind(*two).key for kind in (UrisQuery, AliasQuery) for two in ALIKE),
-        UrisQuery(b"a", b"b").key,
-        SubscriberQuery(b"a", b"b", b"b", use_domain=True, calculate_ha1=True).key,
-        SubscriberQuery(b"a", b"b", b"c", use_domain=True, calculate_ha1=True).key,
-        SubscriberQuery(b"a", b"d", b"c", use_domain=True, calculate_ha1=True).key,
-        SubscriberQuery(b"a", b"b", use_domain=True, calculate_ha1=True, full_name=b"a@b").key,
+        AliasQuery(b"a", b"b").cache_key,
+        AliasQuery(b"b", b"a").cache_key,
+        *(kind(*two).cache_key for kind in (UrisQuery, AliasQuery) for two in ALIKE),
+        UrisQuery(b"a", b"b").cache_key,
+        SubscriberQuery(b"a", b"b", b"b", use_domain=True, calculate_ha1=True).cache_key,
+        SubscriberQuery(b"a", b"b", b"c", use_domain=True, calculate_ha1=True).cache_key,
+        SubscriberQuery(b"a", b"d", b"c", use_domain=True, calculate_ha1=True).cache_key,
+        SubscriberQuery(
+            b"a", b"b", use_domain=True, calculate_ha1=True, full_name=b"a@b"
+        ).cache_key,
     }
     assert len(keys) == 13
 
@@ -103,4 +114,4 @@ def test_query_kinds_have_distinct_cache_keys():
 )
 def test_empty_uri_names_are_skipped(names, found):
     rows = [[b"alice", name] for name in names]
-    assert UrisQuery(b"alice", b"example.com").encode(rows) == found
+    assert UrisQuery(b"alice", b"example.com").encode_result_rows(rows) == found

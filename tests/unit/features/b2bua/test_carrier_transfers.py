@@ -55,7 +55,7 @@ def calls_with(headers: str, kind: type[BlindTransfer] = BlindTransfer) -> type[
     class Scenario(kind):
         def connect(self, said: str) -> None:
             row = [b"1", b"198.51.100.7", b"32", b"0", b"any", None, b""]
-            self.world.worker.features[AddressGroups].replace([row])
+            self.world.worker.features[AddressGroups].replace_entries([row])
             carrier, lines = self.carrier, f"{SDP}|{headers}"
             self.send(carrier, carrier.request("INVITE", self.second.aor, headers=lines, body=said))
             self.answer(self.second, build_sdp(5000))

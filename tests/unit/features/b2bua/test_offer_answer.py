@@ -3,7 +3,7 @@
 import pytest
 
 from proxy.features.b2bua.attended_transfer import inactive_sdp
-from proxy.features.b2bua.offer_answer import has_media_moved, is_sdp_compatible
+from proxy.features.b2bua.offer_answer import has_media_address_changed, is_sdp_compatible
 from proxy.sip.sdp import parse_sdp
 from tests.support.b2bua.blind_transfer import (
     ASKS,
@@ -183,7 +183,10 @@ def test_replacement_worker_offers_changed_port(tmp_path, has_moved):
 def test_offer_of_target_goes_first_after_glare(tmp_path, policy):
     office = BlindTransfer(tmp_path, policy=policy)
     third, carrier, joints = office.third, office.carrier, office.world.joints
-    joints.transfers = {b"another call": joints.transfer(b"another call"), **joints.transfers}
+    joints.transfers = {
+        b"another call": joints.get_or_create_transfer(b"another call"),
+        **joints.transfers,
+    }
     office.answer(third, THIRD)
     office.answer(carrier, build_sdp(4002))
     office.answer(third, status=491)
@@ -292,9 +295,9 @@ def test_hold_sdp_keeps_line_order():
 
 
 def test_only_changed_address_or_port_counts_as_moved():
-    assert not has_media_moved(build_sdp(1, "0").encode(), build_sdp(1, "8").encode())
+    assert not has_media_address_changed(build_sdp(1, "0").encode(), build_sdp(1, "8").encode())
     for other in (build_sdp(2), build_sdp(1, host="192.0.2.9")):
-        assert has_media_moved(build_sdp(1).encode(), other.encode())
+        assert has_media_address_changed(build_sdp(1).encode(), other.encode())
 
 
 @pytest.mark.parametrize("said", ["", CARRIER])

@@ -6,8 +6,8 @@ from proxy.dialog.bridge import Bridge
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.profiles import GATEWAY, PARKED
 from proxy.features.b2bua.local_leg import free_parking_slot
-from proxy.features.b2bua.offer_answer import is_valid_answer
-from proxy.features.b2bua.parking import parker_uri
+from proxy.features.b2bua.offer_answer import is_valid_sdp_answer
+from proxy.features.b2bua.parking import parking_user_uri
 from proxy.sip.message import Message
 from proxy.sip.sdp import parse_sdp
 from tests.support.b2bua.attended_transfer import AttendedTransfer
@@ -118,7 +118,7 @@ def test_call_can_be_retrieved_again_after_retrieval_lost_in_crash(tmp_path):
     office.world.start_worker()
     office.send(desk, desk.in_dialog("BYE"))
     for _ in range(4):
-        NotifyingSweep(office.world.joints).sweep()
+        NotifyingSweep(office.world.joints).process_due_dialogs()
         office.turn(1)
     for _ in range(2):  # one re-INVITE for the departed retriever, one to park the caller again
         office.answer(carrier, CARRIER)
@@ -219,7 +219,7 @@ def assert_retrieved(office: BlindTransfer, desk: DeskPhone) -> None:
     said = {desk: OWN, office.carrier: CARRIER}
     done = {each.branch for each in office.carrier.received}
     for _ in range(5):
-        NotifyingSweep(office.world.joints).sweep()
+        NotifyingSweep(office.world.joints).process_due_dialogs()
         office.turn(1)
         for phone, text in said.items():
             asked = [each for each in phone.received if each.is_request and each.method == "INVITE"]
@@ -270,7 +270,7 @@ def test_no_recall_while_park_is_still_in_progress(tmp_path):
 
     office, Office.last = PendingPark(tmp_path, policy=with_registrar(policy)), None
     for called in ([], ["INVITE"]):
-        NotifyingSweep(office.world.joints).sweep()
+        NotifyingSweep(office.world.joints).process_due_dialogs()
         office.turn(1)
         assert office.news(office.third) == called
         office.answer(office.carrier, CARRIER)
@@ -309,12 +309,12 @@ BOB = b"sip:bob@example.com"
         ),
         (DialogRecord(b"", from_uri=BOB, transferred_by=b"b2b_bridge"), b""),
         (DialogRecord(b"", from_uri=BOB), b""),  # the caller dialled the slot directly
-        (DialogRecord(b"", from_uri=BOB, bridge=Bridge(is_caller_vacant=1).encode()), BOB),
+        (DialogRecord(b"", from_uri=BOB, bridge_state=Bridge(is_caller_vacant=1).encode()), BOB),
     ],
 )
 def test_recall_target_of_parked_call(record, who):
     """After an attended park, the recall goes to the party that first called the slot."""
-    assert parker_uri(record) == who
+    assert parking_user_uri(record) == who
 
 
 def test_parked_caller_gets_address_of_listener_it_called(tmp_path):
@@ -375,12 +375,12 @@ def test_park_requires_new_call_and_transfer_an_established_one(tmp_path):
 
 
 def test_sdp_without_media_is_not_an_answer():
-    assert not is_valid_answer(b"v=0\r\n", b"v=0\r\n")
+    assert not is_valid_sdp_answer(b"v=0\r\n", b"v=0\r\n")
 
 
 @pytest.mark.parametrize(("old", "new"), [("audio", "video"), ("AVP", "SAVP")])
 def test_sdp_with_other_media_type_or_profile_is_not_an_answer(old, new):
-    assert not is_valid_answer(CARRIER.replace(old, new).encode(), OWN.encode())
+    assert not is_valid_sdp_answer(CARRIER.replace(old, new).encode(), OWN.encode())
 
 
 def test_no_recall_after_caller_parked_at_media_server_hangs_up(tmp_path):
@@ -399,7 +399,7 @@ def test_parked_call_times_out_after_given_seconds(tmp_path):
     office = Office(tmp_path, "101", policy=with_registrar(policy))
     phone = call_parking_slot(office)
     for seconds, asked in ((4, []), (1, ["BYE"])):
-        office.world.wait(seconds), NotifyingSweep(office.world.joints).sweep()
+        office.world.wait(seconds), NotifyingSweep(office.world.joints).process_due_dialogs()
         office.turn()
         assert [each.method for each in phone.received if each.is_request] == asked
 
@@ -408,7 +408,7 @@ def test_leaving_a_slot_keeps_other_profiles(tmp_path):
     office = Office(tmp_path, "101", policy=POLICY)
     call_parking_slot(office)
     ((key, _),) = office.world.dialog_table.scan(0, 9)[0]
-    dialog = office.world.joints.open(key)
+    dialog = office.world.joints.load_dialog(key)
     assert dialog.join_profile(GATEWAY, b"carrier", 0)
     assert dialog.join_profile(PARKED, b"702@example.com", 1)
     free_parking_slot(dialog)

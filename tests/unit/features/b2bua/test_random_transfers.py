@@ -85,8 +85,8 @@ def test_transferor_is_notified_of_failure_missed_by_its_worker(tmp_path, reason
     """The call to the transfer target ends while the worker crashes."""
     office = Mixture(tmp_path, policies.renegotiates)
     joints = office.world.joints
-    plan = read_transfer_state(joints.open(transferred_call_key(office)).payload)
-    assert joints.open(plan.target_call_key).end(DialogEvent.TERMINATE, reason, code)
+    plan = read_transfer_state(joints.load_dialog(transferred_call_key(office)).encoded_record)
+    assert joints.load_dialog(plan.target_call_key).end(DialogEvent.TERMINATE, reason, code)
     office.world.start_worker()
     office.look()
     assert office.second.last("NOTIFY").body == b"SIP/2.0 %b\r\n" % told
@@ -132,6 +132,6 @@ def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     assert_as_recorded(request, f"seed {seed:03}", lines)
     for _ in range(5):  # from here on no phone sends anything
         office.world.wait(50)
-        NotifyingSweep(office.world.joints).sweep()
+        NotifyingSweep(office.world.joints).process_due_dialogs()
     office.world.wait(100)
     office.assert_nothing_is_left()

@@ -90,7 +90,7 @@ PUBLIC, PRIVATE, OTHER = b"sip:b@93.184.216.1", b"sip:b@10.0.0.1", b"sip:b@10.0.
         (Leg(b"b", contact=PRIVATE), PUBLIC, True),
         (Leg(b"b", contact=PRIVATE), OTHER, True),
         (Leg(b"b", contact=PUBLIC), PRIVATE, False),  # a policy may have fixed the first Contact
-        (Leg(b"b", contact=PUBLIC, routes=b"<sip:edge.example;lr>"), PRIVATE, True),
+        (Leg(b"b", contact=PUBLIC, route_set=b"<sip:edge.example;lr>"), PRIVATE, True),
         (Leg(b"b", contact=PUBLIC), PUBLIC, False),
         (Leg(b"b", contact=PUBLIC), b"", False),
         (Leg(b"b", contact=PUBLIC), b"nonsense", False),

@@ -13,7 +13,7 @@ from proxy.dialog.bridge import (
     store_transfer_state,
     vacate_end,
 )
-from proxy.dialog.record import find_leg
+from proxy.dialog.record import find_leg_offset
 from proxy.features.b2bua.remote_party import OtherSide
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from tests.support.b2bua.answered_call import Call
@@ -72,7 +72,7 @@ def test_phone_supports_methods_from_allow_of_its_register(
 
 def withhold(record) -> None:
     """Make the caller anonymous, identified only by the authenticated account."""
-    record.from_uri, record.hidden_account = (
+    record.from_uri, record.caller_account = (
         b"sip:anonymous@anonymous.invalid",
         b"alice@example.com",
     )
@@ -93,7 +93,10 @@ def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, take
     for contact in ("sip:alice@192.0.2.8", call.alice.contact, "sip:alice@192.0.2.9"):
         call.kit.register("sip:alice@example.com", contact)
     world, (record,) = call.kit.world, call.records()
-    dialog = world.joints.open(record.key)
+    dialog = world.joints.load_dialog(record.key)
     assert dialog.edit_record(lambda record: not change(record))
-    dialog.leg, dialog.from_caller = find_leg(dialog.payload, record.callees[0].tag), False
+    dialog.callee_leg_offset, dialog.from_caller = (
+        find_leg_offset(dialog.encoded_record, record.callees[0].tag),
+        False,
+    )
     assert OtherSide(world.worker, dialog).takes("REFER") == takes

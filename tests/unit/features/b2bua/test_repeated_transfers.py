@@ -61,7 +61,9 @@ def test_ending_the_call_cancels_ringing_transfer_target(tmp_path):
     office = BlindTransfer(tmp_path)
     office.answer(office.third, status=180)
     joints = office.world.joints
-    joints.sender.end_call(joints.open(transferred_call_key(office)), EndReason.MI_TERMINATION)
+    joints.sender.end_call(
+        joints.load_dialog(transferred_call_key(office)), EndReason.MI_TERMINATION
+    )
     office.turn()
     assert office.news(office.third)[-1] == "CANCEL"
 
@@ -82,13 +84,13 @@ def joined(folder, policy=None):
     """Complete a transfer of the carrier to 103; return the office and the dialog with 103."""
     office = BlindTransfer(folder, policy=policy)
     key = read_transfer_state(
-        office.world.joints.open(transferred_call_key(office)).payload
+        office.world.joints.load_dialog(transferred_call_key(office)).encoded_record
     ).target_call_key
     office.answer(office.third, THIRD)
     office.answer(office.carrier, CARRIER)
     office.send(office.second, office.second.reply(200, "BYE"))
     office.news(office.third), office.news(office.carrier)
-    return office, office.world.joints.open(key)
+    return office, office.world.joints.load_dialog(key)
 
 
 def test_replacement_worker_ends_other_bridged_leg(tmp_path):
@@ -101,7 +103,7 @@ def test_replacement_worker_ends_other_bridged_leg(tmp_path):
 
 def test_request_is_not_bridged_to_different_call_with_same_key(tmp_path):
     office, call = joined(tmp_path)
-    assert call.edit_record(lambda record: not setattr(record, "did_number", 99))
+    assert call.edit_record(lambda record: not setattr(record, "dialog_id_number", 99))
     office.send(office.carrier, office.carrier.in_dialog("INFO"))
     assert office.news(office.third) == []
 
@@ -109,7 +111,7 @@ def test_request_is_not_bridged_to_different_call_with_same_key(tmp_path):
 def test_ping_after_transfer_does_not_repeat_old_sdp(tmp_path):
     office, _ = joined(tmp_path, with_registrar(partial(transfers, policy=watched)))
     office.world.wait(300)
-    NotifyingSweep(office.world.joints).sweep()
+    NotifyingSweep(office.world.joints).process_due_dialogs()
     office.turn()
     assert office.news(office.carrier) == office.news(office.third) == ["OPTIONS"]
 
@@ -136,7 +138,7 @@ def test_response_handed_over_reaches_worker_that_sent_request(tmp_path):
     joints, brought = office.world.joints, []
     office.answer(office.third, THIRD)
     office.world.worker.hand_over = lambda listener, source, data: not brought.append(data)
-    assert joints.send_to_owner(
+    assert joints.send_to_owning_worker(
         transferred_call_key(office), office.carrier.reply(200, "INVITE", SDP, body=CARRIER)
     )
     office.world.worker.hand_over = None
@@ -150,10 +152,10 @@ def test_calls_of_a_transfer_are_needed_until_it_finishes(tmp_path, step):
     """They are also no longer needed once the call that carried the REFER has ended."""
     office, Office.last = BlindTransfer(tmp_path), None
     joints, key = office.world.joints, transferred_call_key(office)
-    assert joints.transfer(key).set_plan_fields(
+    assert joints.get_or_create_transfer(key).set_stored_state_fields(
         step=step or STEP_CALLING_TARGET, target_call_key=b"new", moh_call_key=b"music"
     )
-    assert step or joints.open(key).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert step or joints.load_dialog(key).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     wanted = [joints.is_transfer_active(each, key) for each in (key, b"new", b"music", b"other")]
     assert wanted == [step == STEP_CALLING_TARGET] * 3 + [False]
 
@@ -204,7 +206,7 @@ def test_late_2xx_to_reinvite_in_bridged_call_gets_ack(tmp_path):
         assert office.repeat(carrier, moved.replace(old, new, 1)) == []
     assert office.repeat(carrier, moved) == ["ACK"]
     assert carrier.last("ACK").cseq == carrier.last("INVITE").cseq
-    assert office.world.dialog_table.gauges() == (0, 2)
+    assert office.world.dialog_table.count_early_and_active() == (0, 2)
 
 
 def test_refer_retransmitted_after_crash_does_not_revive_subscription(tmp_path):
@@ -243,11 +245,13 @@ def test_call_that_ended_during_worker_crash_is_not_bridged(tmp_path, ends):
     office = BlindTransfer(tmp_path)
     office.answer(office.third, THIRD)
     joints, key = office.world.joints, transferred_call_key(office)
-    assert joints.transfer(key).set_plan_fields(step=STEP_BRIDGING)
-    ended = joints.open((key, read_transfer_state(joints.open(key).payload).target_call_key)[ends])
+    assert joints.get_or_create_transfer(key).set_stored_state_fields(step=STEP_BRIDGING)
+    ended = joints.load_dialog(
+        (key, read_transfer_state(joints.load_dialog(key).encoded_record).target_call_key)[ends]
+    )
     assert ended.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     office.world.start_worker()
-    office.world.joints.transfer(key).bridge_calls()
+    office.world.joints.get_or_create_transfer(key).bridge_calls()
     office.turn()
     assert b" 487 " in office.second.last("NOTIFY").body
     assert ends or office.news(office.third)[-1] == "BYE"
@@ -268,8 +272,8 @@ def test_second_transferor_that_hangs_up_gets_no_bye(tmp_path, status):
         office.answer(third, status=status)
     assert "BYE" not in office.news(third)
     assert ("BYE" in office.news(office.carrier)) == (status != 200)
-    (leg,) = office.world.joints.open(call.key).record().callees
-    assert leg.ended_ms > leg.answered_ms
+    (leg,) = office.world.joints.load_dialog(call.key).record().callees
+    assert leg.ended_at_ms > leg.answered_at_ms
 
 
 def test_replacement_worker_repeats_initial_notify_in_result_only_mode(tmp_path):
@@ -331,7 +335,7 @@ def test_replacement_worker_sends_bye_to_second_fork_only_on_2xx(tmp_path):
 def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
     office, call = joined(tmp_path)
     joints, third, Office.last = office.world.joints, office.third, None
-    other = joints.other_leg(call).key
+    other = joints.find_bridged_dialog(call).key
     office.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
     for step in (
         STEP_CALLING_TARGET,
@@ -341,7 +345,7 @@ def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
         STEP_BRIDGED,
         STEP_FAILED,
     ):
-        assert joints.transfer(call.key).set_plan_fields(step=step)
+        assert joints.get_or_create_transfer(call.key).set_stored_state_fields(step=step)
         assert joints.is_being_transferred(other) == (
             step in (STEP_MOVING_TRANSFEREE, STEP_UPDATING_TARGET, STEP_BRIDGING)
         )

@@ -16,8 +16,8 @@ from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua import resume
 from proxy.features.b2bua.attended_transfer import find_consultation_call, request_target_offer
 from proxy.features.b2bua.bridged_media import with_header_values
-from proxy.features.b2bua.refer import synthetic_transfer_plan
-from proxy.features.b2bua.reinvite import RefreshHandler
+from proxy.features.b2bua.refer import make_server_initiated_transfer
+from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler
 from proxy.sip.header_ids import CALL_ID, CONTACT, CSEQ, FROM, TO
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
@@ -40,11 +40,11 @@ def test_billed_account_carries_over_to_new_call(payer):
     call = Call()
     (before,) = call.records()
     joints = call.kit.world.joints
-    dialog = joints.open(before.key)
+    dialog = joints.load_dialog(before.key)
     if payer != b"alice@example.com":  # this user's phone had forwarded the call
         assert dialog.edit_record(lambda record: setattr(record, "forwarded_by", payer) is None)
     callee = CallEnd(dialog.key, dialog.did, before.callees[0].tag, False)
-    plan = synthetic_transfer_plan(callee, ABROAD, b"chance", b"b2b_bridge")
+    plan = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
     assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
     joints.sender.run_due_actions(dialog.key)
     (invite,) = call.kit.world.collect()
@@ -85,8 +85,8 @@ def test_new_call_has_source_and_listener_of_leaving_party(tmp_path, is_caller):
         flow.run([f"registered {name} 192.0.2.{number}:5060 to={listeners[number]}"])
     flow.run(["invite alice bob call_id=x", "reply bob 200", "ack alice"])
     joints = flow.world.joints
-    dialog = joints.open(b"x\0alice2")
-    plan = synthetic_transfer_plan(
+    dialog = joints.load_dialog(b"x\0alice2")
+    plan = make_server_initiated_transfer(
         CallEnd(dialog.key, dialog.did, b"bob", is_caller), ABROAD, b"chance", b"b2b_bridge"
     )
     assert dialog.edit_record(
@@ -106,13 +106,16 @@ def test_staying_party_is_billed_if_leaving_party_is_not_local(tmp_path):
     flow.run(["world dialogs=99", "phone far 198.51.100.7:5060", "registered bob 192.0.2.2:5060"])
     flow.run(['invite far bob call_id=x from="<sip:49@far.example>;tag=far"', "reply bob 200"])
     flow.run(["ack far"])
-    dialog = flow.world.joints.open(b"x\0far")
-    plan = synthetic_transfer_plan(
+    dialog = flow.world.joints.load_dialog(b"x\0far")
+    plan = make_server_initiated_transfer(
         CallEnd(dialog.key, dialog.did, b"bob", True), ABROAD, b"chance", b"b2b_bridge"
     )
     assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
     flow.world.joints.sender.run_due_actions(dialog.key)
-    assert flow.world.joints.open(plan.target_call_key).record().forwarded_by == b"bob@example.com"
+    assert (
+        flow.world.joints.load_dialog(plan.target_call_key).record().forwarded_by
+        == b"bob@example.com"
+    )
 
 
 def test_unauthenticated_from_identity_is_not_billed():
@@ -120,12 +123,12 @@ def test_unauthenticated_from_identity_is_not_billed():
     call = Call()
     (before,) = call.records()
     joints = call.kit.world.joints
-    dialog = joints.open(before.key)
+    dialog = joints.load_dialog(before.key)
     assert dialog.edit_record(
         lambda record: setattr(record, "flags", record.flags & ~AUTHENTICATED_FROM) is None
     )
     callee = CallEnd(dialog.key, dialog.did, before.callees[0].tag, False)
-    plan = synthetic_transfer_plan(callee, ABROAD, b"chance", b"b2b_bridge")
+    plan = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
     assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
     joints.sender.run_due_actions(dialog.key)
     assert call.kit.world.collect() == []
@@ -158,7 +161,7 @@ def test_leg_claimed_by_one_transfer_is_denied_to_another():
     assert request_target_offer(joints, b"a call", plan, b"", b"")
     assert request_target_offer(joints, b"a call", plan, b"", b""), "its worker has died"
     assert not request_target_offer(joints, b"another call", plan, b"", b"")
-    assert joints.open(before.key).edit_record(
+    assert joints.load_dialog(before.key).edit_record(
         lambda record: vacate_end(record, caller, caller) is None
     )
     assert not request_target_offer(joints, b"a call", plan, b"", b"")
@@ -185,7 +188,7 @@ def test_transferee_is_not_moved_into_ended_call():
         (lambda record, leg: setattr(leg, "state", DialogState.EARLY), True),
         (
             lambda record, leg: setattr(
-                record, "transfer", TransferState(STEP_AWAITING_OFFER).encode()
+                record, "transfer_state", TransferState(STEP_AWAITING_OFFER).encode()
             ),
             False,
         ),
@@ -198,7 +201,9 @@ def test_consultation_call_must_be_live_and_include_transferor(change, is_it):
     call = Call()
     (before,) = call.records()
     joints, (leg,) = call.kit.world.joints, before.callees
-    assert joints.open(before.key).edit_record(lambda record: not change(record, record.callees[0]))
+    assert joints.load_dialog(before.key).edit_record(
+        lambda record: not change(record, record.callees[0])
+    )
     name = b"%b;to-tag=%b;from-tag=%b" % (before.call_id, leg.tag, before.caller.tag)
     found = find_consultation_call(
         joints, name, request("REFER", headers="Contact: <sip:alice@192.0.2.1:5060>")
@@ -219,16 +224,16 @@ def test_first_party_may_ring_for_a_minute():
     kit.answer(invite, 180)
     for _ in range(60):
         assert not kit.advance(1)
-        NotifyingSweep(joints).sweep()
-    record = joints.open(dialog.key).record()
+        NotifyingSweep(joints).process_due_dialogs()
+    record = joints.load_dialog(dialog.key).record()
     assert (record.state, record.forwarded_by) == (DialogState.EARLY, b"carol@example.com")
     assert record.variables == {b"ticket": b"17"}
     for _ in range(2):  # its worker reports progress every second
         assert not kit.advance(1)
-        assert joints.open(dialog.key).record().next_check_at > kit.world.worker.wall + 1
+        assert joints.load_dialog(dialog.key).record().next_check_at > kit.world.worker.wall + 1
     kit.world.start_worker()  # the replacement worker resumes the call
     assert not kit.advance(3)
-    NotifyingSweep(kit.world.joints).sweep()
+    NotifyingSweep(kit.world.joints).process_due_dialogs()
     assert str(kit.world.collect()[0]) == str(invite)
 
 
@@ -241,7 +246,7 @@ def test_local_party_of_the_two_is_billed(first):
     joints.sender.run_due_actions(dialog.key)
     called = ["198.51.100.9:5060 INVITE sip:0900@198.51.100.9"]
     assert [*map(str, kit.world.collect())] == called * (first == ABROAD)
-    assert joints.open(dialog.key).record().forwarded_by == b"carol@example.com"
+    assert joints.load_dialog(dialog.key).record().forwarded_by == b"carol@example.com"
 
 
 @pytest.mark.parametrize(
@@ -259,8 +264,8 @@ def test_second_party_is_not_called_if_first_does_not_answer(status, heard):
     sent = kit.answer(invite, status) + kit.advance(1)
     assert [each.message.method for each in sent][: len(heard)] == heard
     assert {each.to.host for each in sent} == {b"192.0.2.3"}
-    assert joints.open(dialog.key).record().state == DialogState.DELETED
-    assert not joints.open(dialog.key).record().transfer
+    assert joints.load_dialog(dialog.key).record().state == DialogState.DELETED
+    assert not joints.load_dialog(dialog.key).record().transfer_state
     assert not joints.transfers
     again = kit.answer(invite, status) + kit.advance(0)
     assert [each.message.method for each in again] == ["ACK"]
@@ -278,7 +283,7 @@ def test_worker_that_owns_call_is_notified_to_continue():
     dialog = create_originated_call(joints.tracker, *both, {}, (b"one", b"two"))
     brought: list[tuple[int, bytes, bytes]] = []
     worker.hand_over = lambda *what: not brought.append(what)
-    joints.notify_owner(dialog.key)
+    joints.notify_owning_worker(dialog.key)
     assert kit.world.collect() == []
     ((listener, _, data),) = brought
     assert (listener, data[0]) == (INTERNAL_LISTENER, DIALOG_DUE_MESSAGE)
@@ -347,7 +352,9 @@ def test_first_2xx_to_ping_updates_remote_target():
     call = Call()
     (before,) = call.records()
     (leg,), places = before.callees, []
-    ping = RefreshHandler(call.kit.world.joints, CallEnd(before.key, b"", leg.tag, False))
+    ping = SessionRefreshResponseHandler(
+        call.kit.world.joints, CallEnd(before.key, b"", leg.tag, False)
+    )
     for status, name in ((b" 300 ", b"a"), (b" 200 ", b"b"), (b" 200 ", b"c")):
         data = call.answer.message.data.replace(b" 200 ", status, 1)
         ping.on_response(

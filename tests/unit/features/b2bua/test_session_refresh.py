@@ -119,8 +119,8 @@ def test_no_refresh_while_transfer_offer_is_pending(tmp_path):
 
 def test_refresh_uses_latest_sdp_when_due_unless_hung_up(tmp_path):
     office = SessionTimerTransfer(tmp_path, policies.cancels)
-    dialog = office.world.joints.open(transferred_call_key(office))
-    record, plan = dialog.record(), read_transfer_state(dialog.payload)
+    dialog = office.world.joints.load_dialog(transferred_call_key(office))
+    record, plan = dialog.record(), read_transfer_state(dialog.encoded_record)
     plan.moh_reinvite_cseq, plan.moh_offer_sdp, plan.interim_answer_sdp = (
         1,
         b"an offer",
@@ -132,7 +132,7 @@ def test_refresh_uses_latest_sdp_when_due_unless_hung_up(tmp_path):
         plan.interim_answer_sdp,
     ]
     assert due_refresh_sdp(record, replace(plan, bye_pending=1), due) == b""
-    record.timers = record.timers.replace(b"INVITE", b"UPDATE")
+    record.session_timers = record.session_timers.replace(b"INVITE", b"UPDATE")
     assert due_refresh_sdp(record, plan, due) == b"", "he takes an UPDATE"
 
 
@@ -223,7 +223,7 @@ def test_refresh_of_parked_call_without_update_repeats_last_sdp(tmp_path):
     )
     answer = phone.final_response()
     office.send(phone, phone.ack(answer))
-    office.world.wait(45), NotifyingSweep(office.world.joints).sweep()
+    office.world.wait(45), NotifyingSweep(office.world.joints).process_due_dialogs()
     (refresh,) = [each.message for each in office.world.collect()]
     assert (refresh.method, refresh.body) == ("INVITE", answer.body)
 

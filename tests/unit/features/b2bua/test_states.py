@@ -1,7 +1,7 @@
 """Properties of the transfer state machine."""
 
 from proxy.dialog.bridge import STEP_AWAITING_OFFER, STEP_BRIDGED, STEP_CALLING_TARGET, STEP_FAILED
-from proxy.features.b2bua.states import TRANSITIONS, TransferEvent, next_step
+from proxy.features.b2bua.states import TRANSITIONS, TransferEvent, next_transfer_step
 
 
 def reachable_from(start):
@@ -20,7 +20,9 @@ def test_blind_and_attended_transfers_can_complete():
 
 def test_transfer_can_fail_at_every_step_until_the_legs_are_bridged():
     failing = {
-        step for step in TRANSITIONS if next_step(step, TransferEvent.FAILURE) == STEP_FAILED
+        step
+        for step in TRANSITIONS
+        if next_transfer_step(step, TransferEvent.FAILURE) == STEP_FAILED
     }
     assert failing == set(TRANSITIONS) - {STEP_BRIDGED}
 
@@ -32,4 +34,4 @@ def test_only_a_recall_follows_a_finished_transfer():
 
 
 def test_step_of_a_later_version_ignores_events():
-    assert next_step(b"conferencing", TransferEvent.FAILURE) is None
+    assert next_transfer_step(b"conferencing", TransferEvent.FAILURE) is None

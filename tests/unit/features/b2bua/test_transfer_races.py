@@ -24,7 +24,7 @@ def test_hangup_at_any_step_leaves_no_orphaned_leg(tmp_path, who, live, steps):
     for _ in range(2):
         office.go_on(9, leaver)
         office.turn(40)
-    assert office.world.dialog_table.gauges() == (0, int(live[steps]))
+    assert office.world.dialog_table.count_early_and_active() == (0, int(live[steps]))
 
 
 class InboundAttendedTransfer(AttendedTransfer):
@@ -60,7 +60,7 @@ def test_target_asked_for_offer_gets_ack_from_replacement_worker(tmp_path):
     office.answer(office.carrier, status=488)
     office.world.start_worker()
     office.turn(3)
-    NotifyingSweep(office.world.joints).sweep()
+    NotifyingSweep(office.world.joints).process_due_dialogs()
     office.turn()
     asked, ack = (office.third.last(method) for method in ("INVITE", "ACK"))
     assert (ack.cseq, b"a=inactive" in ack.body) == (asked.cseq, True)

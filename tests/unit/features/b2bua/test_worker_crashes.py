@@ -33,14 +33,14 @@ def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkey
     office.turn(1)
 
     def revise(transfer: Transfer, change) -> bool:
-        dialog = transfer.dialog()
-        if read_transfer_state(dialog.payload).step == STEP_BRIDGING:
+        dialog = transfer.load_dialog()
+        if read_transfer_state(dialog.encoded_record).step == STEP_BRIDGING:
             raise Killed
         return go_on(transfer, change)
 
-    go_on = Transfer.update_plan
+    go_on = Transfer.update_stored_state
     with monkeypatch.context() as patch:
-        patch.setattr(Transfer, "update_plan", revise)
+        patch.setattr(Transfer, "update_stored_state", revise)
         with pytest.raises(Killed):
             office.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body="answer"))
     office.world.start_worker()
@@ -64,7 +64,7 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
         raise Killed
 
     with monkeypatch.context() as patch, suppress(Killed):
-        patch.setattr("proxy.features.b2bua.refer_handler.reusable_offer", die)
+        patch.setattr("proxy.features.b2bua.refer_handler.reusable_sdp_offer", die)
         if is_command:
             both = [B2bEntity(uri.encode(), b"") for uri in (first.contact, third.aor)]
             create_originated_call(office.world.joints.tracker, *both, {}, (b"one", b"two"))

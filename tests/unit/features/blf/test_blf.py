@@ -8,7 +8,7 @@ from proxy.dialog.decoded import DialogRecord, encode
 from proxy.features.auth.authentication import Authentication
 from proxy.limits import bounds
 from proxy.limits.bounds import MAX_WATCHERS
-from proxy.registrar.expire import ExpiryHorizon, standalone_horizon
+from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.subscriptions import subscriptions
@@ -145,7 +145,7 @@ def test_reloaded_calls_are_tracked_and_only_watched_ones_are_pinged(tmp_path):
         ring(office, *both), answer(office, *both)
     calls = office.notifier.calls
     calls.clear()
-    assert calls.calls_of(b"102@example.com", {}) == []
+    assert calls.find_calls_of_user(b"102@example.com", {}) == []
     for key, payload in office.world.dialog_table.scan(0, 9)[0]:
         office.notifier.on_call_change(calls.update_call(key, payload), office.world.now)
     office.notifier.probe_watched_calls()
@@ -211,7 +211,12 @@ def test_rate_limit_interval_starts_at_last_notify(office):
 def test_notifier_iteration_limits_pings_and_users(office):
     """The process must also serve its heartbeat and control commands."""
     worker, asked = office.world.worker, []
-    ways = (bool, bool, lambda key: not asked.append(key), lambda wall: standalone_horizon(1, wall))
+    ways = (
+        bool,
+        bool,
+        lambda key: not asked.append(key),
+        lambda wall: standalone_expiry_cutoffs(1, wall),
+    )
     notifier = Notifier(worker.dialogs.subscriptions, office.notifier.calls, *ways)
     call = DialogRecord(b"k", from_uri=b"sip:101@example.com", to_uri=b"sip:102@example.com")
     for number in range(PROBES_PER_TICK + 1):
@@ -230,7 +235,7 @@ def test_corrupt_or_nameless_call_belongs_to_no_user(office):
     table, calls = office.world.dialog_table, office.notifier.calls
     ((key, payload),) = table.scan(0, 9)[0]
     assert table.commit(key, table.read_with_stamp(key)[1], payload[:-9], 0, 1)
-    assert calls.calls_of(b"101@example.com", {}) == []
+    assert calls.find_calls_of_user(b"101@example.com", {}) == []
     assert b"101@example.com" in calls.update_call(key, payload[:-9])
     assert not [*calls.live_calls()]
     assert not any(b"@" in party for party in calls.update_call(key, encode(DialogRecord(key))))
@@ -268,7 +273,7 @@ def test_refresh_triggers_full_state_notify(office):
 def test_final_notify_is_sent_once(office, by):
     watcher = office.phones["103"]
     if by == "another node":  # that node's subscriptions are kept for a while
-        office.notifier._horizon = lambda wall: ExpiryHorizon(2, wall, 60, 0)
+        office.notifier._horizon = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
     if by == "watcher":
         assert office.subscribe("103", "102", expires=0).status == 200
         office.turn(1)
@@ -376,7 +381,7 @@ def test_restarted_phone_replaces_its_old_subscription(tmp_path):
     ring(office, "102", "101")
     told = [each.call_id for each in office.phones["101"].notified]
     assert told == [b"w2", b"w2"]
-    watchers = office.world.worker.dialogs.subscriptions.watchers_of(b"102@example.com")
+    watchers = office.world.worker.dialogs.subscriptions.list_subscriptions(b"102@example.com")
     assert [each.call_id for each in watchers if not each.is_unresponsive] == [b"another", b"w2"]
 
 
@@ -501,7 +506,7 @@ def test_notifier_that_missed_changes_rechecks_known_users_immediately(office):
     ring(office, "101", "102", 0)
     office.turn(1)
     office.send(office.phones["102"], office.phones["102"].reply(486, "INVITE"))
-    office.reader.resume()
+    office.reader.skip_to_ring_head()
     for user in (b"101", b"102"):
         office.notifier.on_user_scanned(
             user + b"@example.com", office.world.now, office.world.worker.wall
@@ -514,7 +519,7 @@ def test_one_recently_notified_watcher_triggers_resend(office):
     office.world.wait(70)
     office.subscribe("103", "102"), office.turn(1.5)
     told = len(office.phones["103"].notified)
-    office.notifier.resend_recent(office.world.now, everything=False)
+    office.notifier.resend_recent_notifies(office.world.now, everything=False)
     office.turn()
     assert len(office.phones["103"].notified) == told + 1
 
@@ -558,7 +563,7 @@ def test_subscription_made_while_notifier_is_down_is_notified_on_restart(office)
     del office.phones["103"].subscriptions["102"]
     office.subscribe("103", "102", call_id="meanwhile")
     office.world.wait(5)
-    office.reader.resume()
+    office.reader.skip_to_ring_head()
     office.start_notifier()
     office.turn(1)
     assert office.phones["103"].last("NOTIFY").call_id == b"meanwhile"
@@ -567,7 +572,8 @@ def test_subscription_made_while_notifier_is_down_is_notified_on_restart(office)
 def test_at_watcher_limit_refresh_succeeds_and_unsubscribe_frees_slot(office, monkeypatch):
     monkeypatch.setattr(subscriptions, "MAX_WATCHERS", 2)
     assert office.subscribe("103", "102").status == 200
-    office.notifier._horizon = lambda wall: ExpiryHorizon(2, wall, 60, 0)  # the record is kept
+    # the record is kept
+    office.notifier._horizon = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
     assert office.subscribe("103", "102", expires=0).status == 200
     office.turn(1)
     found = []
@@ -582,7 +588,7 @@ def test_subscriptions_stored_by_older_release_still_work(office):
     """The older release stored no account."""
     subscriptions = office.world.worker.dialogs.subscriptions
     for user in (b"101@example.com", b"102@example.com"):
-        for watcher in subscriptions.watchers_of(user):
+        for watcher in subscriptions.list_subscriptions(user):
             del watcher.extensions[WATCHER_AOR_FIELD]
             assert subscriptions.save_subscription(user, watcher, office.world.worker.wall_ms)
     office.start_notifier()
@@ -597,7 +603,7 @@ def test_subscription_records_the_notifying_node(office):
     office.subscribe("101", "103")
     told = {
         (each.contact, each.origin, each.tag)
-        for each in subscriptions.watchers_of(b"103@example.com")
+        for each in subscriptions.list_subscriptions(b"103@example.com")
     }
     assert (b"sip:101@192.0.2.1:5060", 7, b"vip") in told
 
@@ -611,7 +617,7 @@ def test_notify_lost_in_worker_crash_is_resent(office, later):
     office.turn(later)
     assert active_blf_states(office) == {}
     office.works, office.notifier._send = True, office.tell
-    office.notifier.resend_recent(office.world.now, everything=False)
+    office.notifier.resend_recent_notifies(office.world.now, everything=False)
     office.turn(1)
     assert active_blf_states(office) == {"101": "confirmed", "102": "early"}
 
@@ -631,10 +637,10 @@ def test_accounts_at_subscription_limit_are_listed(office, monkeypatch):
         b"%d@example.com" % n for n in (101, 102, 103)
     ]
     subscriptions = office.world.worker.dialogs.subscriptions
-    office.notifier._horizon = lambda wall: ExpiryHorizon(2, wall, 60, 0)
+    office.notifier._horizon = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
     office.subscribe("103", "102", expires=0), office.turn(1)
     assert sorted(office.notifier.watchers_at_limit()) == [b"101@example.com", b"102@example.com"]
-    for watcher in subscriptions.watchers_of(b"103@example.com"):
+    for watcher in subscriptions.list_subscriptions(b"103@example.com"):
         del watcher.extensions[WATCHER_AOR_FIELD]
         assert subscriptions.save_subscription(
             b"103@example.com", watcher, office.world.worker.wall_ms
@@ -662,14 +668,14 @@ def test_node_sends_pending_notifies_after_failover(office):
     ring(office, "101", "102")
     assert active_blf_states(office) == {}
     office.acts = True
-    office.notifier.resend_recent(office.world.now, everything=True)
+    office.notifier.resend_recent_notifies(office.world.now, everything=True)
     office.turn(1)
     assert active_blf_states(office) == {"101": "confirmed", "102": "early"}
     office.turn(70)
     told = {name: len(phone.notified) for name, phone in office.phones.items()}
     # Old NOTIFYs count as delivered. A full resend notifies each watcher once, spread over time.
     for everything, seconds, news in ((False, 61, 0), (True, 1, 0), (True, 61, 2)):
-        office.notifier.resend_recent(office.world.now, everything)
+        office.notifier.resend_recent_notifies(office.world.now, everything)
         office.turn(seconds)
         again = {name: len(phone.notified) - told[name] for name, phone in office.phones.items()}
         assert again == dict.fromkeys(office.phones, news)

@@ -97,7 +97,7 @@ def test_retransmitted_or_late_subscribe_changes_nothing(office):
     office.world.start_worker()
     for sent in phone.history[-2:]:
         assert office.send(phone, sent)[-1].status == 200
-    (watcher,) = subscriptions.watchers_of(b"102@example.com")
+    (watcher,) = subscriptions.list_subscriptions(b"102@example.com")
     assert (watcher.methods, watcher.expires) == (began, began + 10)
 
 
@@ -105,7 +105,7 @@ def test_restarted_phone_with_new_nat_port_replaces_its_subscription(office):
     for port in (4_000, 4_001):
         office.phones["home"] = DeskPhone("101", f"198.51.100.9:{port}")
         office.subscribe("home", "102", contact="sip:101@192.168.1.2", call_id=f"w{port}")
-    watchers = office.world.worker.dialogs.subscriptions.watchers_of(b"102@example.com")
+    watchers = office.world.worker.dialogs.subscriptions.list_subscriptions(b"102@example.com")
     assert [each.call_id for each in watchers if not each.is_unresponsive] == [b"w4001"]
 
 
@@ -115,11 +115,15 @@ def test_watched_domain_comes_from_to_or_else_request_uri(tmp_path):
     assert [office.subscribe("101", "102").status for _ in range(2)] == [200, 200]
     asked = {"to": "<sip:103@elsewhere.example>", "headers": "Event: dialog"}
     office.send(phone, phone.request("SUBSCRIBE", "sip:103@example.com", **asked))
-    assert len(office.world.worker.dialogs.subscriptions.watchers_of(b"103@example.com")) == 1
+    assert (
+        len(office.world.worker.dialogs.subscriptions.list_subscriptions(b"103@example.com")) == 1
+    )
     # the server's address stands for the first domain
     asked["from"] = "<sip:101@one.example>;tag=1"
     office.send(phone, phone.request("SUBSCRIBE", "sip:103@192.0.2.100", **asked))
-    assert len(office.world.worker.dialogs.subscriptions.watchers_of(b"103@one.example")) == 1
+    assert (
+        len(office.world.worker.dialogs.subscriptions.list_subscriptions(b"103@one.example")) == 1
+    )
 
 
 def test_watcher_over_subscription_limit_gets_503(office):
@@ -157,16 +161,16 @@ def test_notify_uses_current_connection_of_phone(tmp_path):
     flow.run(["connect 101", "register 101"])
     office.turn(1)
     assert phone.lamps == {"102": "terminated"}
-    (watcher,) = office.world.worker.dialogs.subscriptions.watchers_of(b"102@example.com")
+    (watcher,) = office.world.worker.dialogs.subscriptions.list_subscriptions(b"102@example.com")
     assert watcher.socket == b"192.0.2.100:5060;transport=tcp"
 
 
 def test_subscribe_gets_503_while_lock_is_busy(office):
     table = office.world.watchers
-    hash32 = table.hash_of(b"102@example.com")
+    hash32 = table.hash_key(b"102@example.com")
     table.lock_stripe(hash32 & table.stripe_mask)
     refusal = office.subscribe("101", "102")
-    table.arena.unlock(table.stripe_at(hash32))
+    table.arena.unlock(table.stripe_lock_offset(hash32))
     assert (refusal.status, refusal.named(b"Retry-After")) == (503, [b"60"])
 
 
@@ -201,7 +205,7 @@ def test_refresh_keeps_to_tag_and_route_set(office):
         first = office.subscribe("101", "102", headers=f"Record-Route: {route}", **names)
         again = [office.subscribe("101", "102") for _ in range(2)]
         assert [(each.status, each.to_tag) for each in again] == [(200, first.to_tag)] * 2
-        (watcher,) = subscriptions.watchers_of(b"102@example.com")
+        (watcher,) = subscriptions.list_subscriptions(b"102@example.com")
         assert (watcher.path, watcher.is_unresponsive) == (route.encode(), False)
 
 

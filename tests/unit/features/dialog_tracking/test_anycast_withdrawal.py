@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from proxy.api.request import Request
-from proxy.dialog.rules import DialogRules
+from proxy.dialog.rules import DialogTrackingSettings
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
@@ -35,7 +35,7 @@ def calling(folder: Path, *more: str, **options: float) -> Flow:
     flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "phone mailbox 192.0.2.9:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob", *more])
     flow.world.core.policy = policy
-    flow.world.worker.dialogs.store.rules = DialogRules(node=1, anycast=True)
+    flow.world.worker.dialogs.store.rules = DialogTrackingSettings(node=1, anycast=True)
     flow.run(["invite alice bob call_id=x", "show Reason"])
     return flow
 
@@ -43,7 +43,7 @@ def calling(folder: Path, *more: str, **options: float) -> Flow:
 def hear_elsewhere(flow: Flow, status: int, at: bytes = b"192.0.2.2:5060") -> None:
     """Simulate a replicated record in which another node has received `status` from bob."""
     tracker = flow.world.worker.dialogs
-    ours, tracker.store.rules = tracker.store.rules, DialogRules(node=3, anycast=True)
+    ours, tracker.store.rules = tracker.store.rules, DialogTrackingSettings(node=3, anycast=True)
     call, answer = (
         tracker.get_dialog(b"x\0alice1"),
         parse(flow.phones["bob"].reply(status, "INVITE")),
@@ -122,7 +122,7 @@ def test_which_node_keeps_the_call(tmp_path, case, leaves):
     flow.run(["reply desk 180", "reply desk 486"] if "desk" in case else [])
     # the node with the latest update
     node = 2 if "nobody" in case else 3 if "failed" in case else 1
-    worker.dialogs.store.rules = DialogRules(node=node, anycast="shared" not in case)
+    worker.dialogs.store.rules = DialogTrackingSettings(node=node, anycast="shared" not in case)
     assert any("bob <- INVITE" in line for line in flow.wait("0.6")) != leaves
 
 

@@ -13,11 +13,11 @@ from proxy.dialog.deadlines import OPTIONS_PING
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import BYE_TO_CALLEE, LEG_NOT_REGISTERED
 from proxy.dialog.local_requests import RequestContent
-from proxy.dialog.rules import DialogRules
+from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.dialog_requests import END_HEADERS
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.sip.message import parse
 from tests.support.calls.bench import records, with_policy
 from tests.support.calls.flow import Flow
@@ -52,7 +52,7 @@ def test_invalid_create_dialog_yields_500_and_no_record(
         request.create_dialog(tag=tag)
 
     settings = DialogSettings.model_validate({"enabled": True, "capacity": 16})
-    cluster = ClusterPage.create(None, 1, ("east",))
+    cluster = SharedClusterState.create(None, 1, ("east",))
     world = World(tmp_path, policy, dialogs=settings, cluster=cluster)
     alice = Telephone("alice", address("192.0.2.1:5060"))
     sent = world.deliver(alice.request(method, "sip:bob@example.com"), alice.at)
@@ -148,7 +148,7 @@ def test_dialog_rejected_or_dropped_by_policy_ends_as_failed(
     kit.request("INVITE", "sip:bob@example.com")
     (record,) = records(kit.world.dialog_table)
     assert (record.end_reason_text, record.end_code) == ("Failed", code)
-    assert kit.world.dialog_table.gauges() == (0, 0)
+    assert kit.world.dialog_table.count_early_and_active() == (0, 0)
 
 
 @pytest.mark.parametrize(
@@ -163,7 +163,7 @@ def test_policy_changes_are_stored_in_dialog(tmp_path: Path, change: str, known:
     """Locally generated in-dialog requests must use the same values."""
     policy = f"request.create_dialog()\nrequest.{change}\nrequest.relay()"
     kit = with_policy(tmp_path, policy, profiles=[])
-    kit.world.worker.dialogs.store.rules = DialogRules(automatic=False)
+    kit.world.worker.dialogs.store.rules = DialogTrackingSettings(automatic=False)
     kit.request("INVITE", "sip:bob@192.0.2.2")
     (record,) = records(kit.world.dialog_table)
     contact = record.caller.contact.replace(b"sip:alice@192.0.2.1:5060", b"")
@@ -199,8 +199,11 @@ def test_party_responding_from_behind_nat_is_reached_at_source(tmp_path, side, o
     flow.run([*before, f"reply {side} 200 UPDATE contact=sip:new@198.51.100.9"])
     (record,) = records(flow.world.dialog_table)
     moved = record.caller if side == "alice" else record.callees[0]
-    assert (ringing.source, ringing.callees[0].reached) == (b"192.0.2.1:5060", b"192.0.2.2:5060")
-    assert (moved.contact, moved.reached) == (
+    assert (ringing.source, ringing.callees[0].real_address) == (
+        b"192.0.2.1:5060",
+        b"192.0.2.2:5060",
+    )
+    assert (moved.contact, moved.real_address) == (
         b"sip:new@198.51.100.9",
         flow.phones[side].at.uri_target,
     )
@@ -209,7 +212,7 @@ def test_party_responding_from_behind_nat_is_reached_at_source(tmp_path, side, o
 def test_response_from_other_port_after_crash_keeps_contact_as_target(flow: Flow) -> None:
     flow.run(["dialog alice UPDATE", "forget"])
     flow.run(["reply bob 200 UPDATE contact=sip:new@192.0.2.2:5060 source=192.0.2.2:5070"])
-    assert records(flow.world.dialog_table)[0].callees[0].reached == b""
+    assert records(flow.world.dialog_table)[0].callees[0].real_address == b""
 
 
 def test_redirect_after_crash_neither_answers_nor_refreshes_target(flow: Flow) -> None:
@@ -289,7 +292,7 @@ def test_reason_phrase_is_truncated_also_after_crash(tmp_path: Path) -> None:
     flow.run(["invite alice bob", "forget", "reply bob 100"])
     assert flow.run(["calls"])[0] == "alice-1 UNCONFIRMED"
     flow.run([f'reply bob 486 swap="Answer -> {"x" * 2 * MAX_FIELD_BYTES}"'])
-    assert records(flow.world.dialog_table)[0].phrase == b"x" * MAX_FIELD_BYTES
+    assert records(flow.world.dialog_table)[0].rejection_phrase == b"x" * MAX_FIELD_BYTES
 
 
 def test_undeliverable_bye_is_retried(flow: Flow) -> None:
@@ -367,7 +370,7 @@ def test_requests_with_same_cseq_may_go_to_each_party_of_each_dialog(flow: Flow)
     (record,) = records(flow.world.dialog_table)
     for leg in (record.callees[0], replace(record.callees[0], tag=b"other")):
         for to_caller in (False, True):
-            flow.world.joints.sender.send(
+            flow.world.joints.sender.send_in_dialog_request(
                 record, leg, to_caller, "INFO", 9, print, RequestContent()
             )
     sides = [flow.phones[name].at for name in ("bob", "alice")]
@@ -376,7 +379,9 @@ def test_requests_with_same_cseq_may_go_to_each_party_of_each_dialog(flow: Flow)
 
 def test_ack_for_local_invite_does_not_repeat_offer(flow: Flow) -> None:
     (record,), offer = records(flow.world.dialog_table), RequestContent(b"X: 1\r\n", b"v=0\r\n")
-    flow.world.joints.sender.send(record, record.callees[0], False, "INVITE", 9, print, offer)
+    flow.world.joints.sender.send_in_dialog_request(
+        record, record.callees[0], False, "INVITE", 9, print, offer
+    )
     flow.describe(flow.world.collect())
     flow.run(["reply bob 200"])
     got = [(each.method, each.named(b"X"), each.body) for each in flow.phones["bob"].received[-2:]]
@@ -392,8 +397,8 @@ def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_a
         request.relay()
 
     settings = DialogSettings.model_validate({"enabled": True, "capacity": 16})
-    flow, cluster = Flow(tmp_path), ClusterPage.create(None, 1, ("east",))
-    cluster.set_tag(b"east", 5, active=True)
+    flow, cluster = Flow(tmp_path), SharedClusterState.create(None, 1, ("east",))
+    cluster.set_sharing_tag_state(b"east", 5, active=True)
     flow._world = World(tmp_path, policy, dialogs=settings, cluster=cluster)
     flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
     flow.run(["request alice INVITE sip:bob@192.0.2.2", "reply bob 200", "ack alice"])
@@ -405,7 +410,7 @@ def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_a
     else:
         flow.run(["wait 30", "sweep"])
     if was_away:
-        cluster.set_tag(b"east", 7, active=True)
+        cluster.set_sharing_tag_state(b"east", 7, active=True)
     flow.run([f"reply {'alice' if is_asked else 'bob'} 481 OPTIONS"])
     assert (records(flow.world.dialog_table)[0].state == DialogState.CONFIRMED) == was_away
 
@@ -427,7 +432,7 @@ def test_local_invite_reports_every_2xx_but_failure_only_once(flow: Flow) -> Non
     (record,), heard = records(flow.world.dialog_table), []
     for number, status in ((8, 200), (9, 488)):
         what = "INVITE", number, print, RequestContent()
-        flow.world.joints.sender.send(
+        flow.world.joints.sender.send_in_dialog_request(
             record, record.callees[0], False, *what, on_response=heard.append
         )
         flow.describe(flow.world.collect())
@@ -506,7 +511,7 @@ def test_branch_without_local_response_may_ring_for_another_node(
     flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run(["registered other 192.0.2.3:5060 user=bob"])
     tracker = flow.world.worker.dialogs
-    tracker.store.rules = DialogRules(node=tracker.store.rules.node, anycast=anycast)
+    tracker.store.rules = DialogTrackingSettings(node=tracker.store.rules.node, anycast=anycast)
     flow.run(["invite alice bob call_id=x", *["reply bob 100"] * is_heard])
     rung = parse(flow.phones["bob"].reply(180, "INVITE"))
     tracker.get_dialog(b"x\0alice1").on_provisional(rung, b"192.0.2.100:5060", b"192.0.2.2:5060")

@@ -8,9 +8,9 @@ import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.layout import AT_DUE, AT_STATE
-from proxy.dialog.record import gauge_units
+from proxy.dialog.record import dialog_gauge_weight
 from proxy.dialog.replica import DialogCodec
-from proxy.dialog.rules import DialogRules
+from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.words import get_u32
@@ -46,7 +46,7 @@ class Nodes:
         self.flow.run(["elsewhere"])
         tracker = self.flow.world.worker.dialogs
         assert tracker is not None
-        tracker.store.rules = DialogRules(node=node, replicated=True)
+        tracker.store.rules = DialogTrackingSettings(node=node, replicated=True)
 
     def hear(self) -> None:
         """Replicate the first node's record of the call to the current node."""
@@ -55,7 +55,7 @@ class Nodes:
             ours, stamp = table.read_with_stamp(key)
             body = theirs if ours is None else DialogCodec().merge(ours, theirs)
             assert table.commit(
-                key, stamp, body, get_u32(body, AT_DUE), gauge_units(body[AT_STATE])
+                key, stamp, body, get_u32(body, AT_DUE), dialog_gauge_weight(body[AT_STATE])
             )
 
     def let_pass(self, seconds: float) -> None:
@@ -63,7 +63,7 @@ class Nodes:
         world = self.flow.world
         world.wait(seconds)
         assert world.worker.dialogs is not None
-        world.worker.dialogs.store.run_retries(world.now)
+        world.worker.dialogs.store.retry_failed_commits(world.now)
 
     def calls(self) -> list[DialogRecord]:
         return [decode(key, payload) for key, payload in self.rows()]
@@ -164,7 +164,14 @@ def callees(flow: Flow) -> list[tuple[bytes | int, ...]]:
     calls = [decode(*row) for row in flow.world.dialog_table.scan(0, 100)[0]]
     legs = [leg for call in sorted(calls, key=lambda call: call.key) for leg in call.callees]
     return [
-        (leg.tag, leg.contact, *split_commas(leg.routes), leg.reached, leg.socket, leg.caller_cseq)
+        (
+            leg.tag,
+            leg.contact,
+            *split_commas(leg.route_set),
+            leg.real_address,
+            leg.socket,
+            leg.caller_cseq,
+        )
         for leg in legs
     ]
 

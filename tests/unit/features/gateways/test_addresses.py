@@ -21,12 +21,12 @@ from proxy.gateways.sources import GatewaySources
 from proxy.shm.gateway_table import DISABLED, GatewayTable
 from tests.support.calls.bench import world
 from workers.runtime.gateways import (
-    GatewayGroup,
-    GatewaySource,
+    GatewayDefinitionSource,
+    GatewaySetDefinition,
+    build_dynamic_router,
     build_gateways,
-    build_router,
     gateway_snapshot_path,
-    sync_disabled_flags,
+    sync_gateway_disabled_flags,
     unique_gateway_entries,
 )
 from workers.settings.gateways import GatewaySetSettings
@@ -62,8 +62,8 @@ class Node:
         callback(self.told)
 
     def reload(self) -> None:
-        source = GatewaySource(Path(), self.table)
-        source.refresh(SETS)
+        source = GatewayDefinitionSource(Path(), self.table)
+        source.reload_if_changed(SETS)
         self.worker.features[Gateways] = build_gateways(source, self.table)
 
     def known(self) -> list[str]:
@@ -88,21 +88,28 @@ def test_full_table_drops_only_gateways_that_do_not_fit(tmp_path):
     ]
     carriers = {name: [name == "on", False, "", [["south", 1]]] for name in ("on", "off")}
     rule = {name: b'[[1, 0, -1, "N", [["#%b", 1]]]]' % name.encode() for name in carriers}
-    book = RouteTable.write(None, {(0, b"1"): rule["on"], (0, b"2"): rule["off"]}, 0, b"")
+    book = RouteTable.create_table_file(
+        None, {(0, b"1"): rule["on"], (0, b"2"): rule["off"]}, 0, b""
+    )
     members = node.worker.features[Gateways].sets["carriers"].members
-    router = build_router(book, {"carriers": carriers, "users": {}}, members, node.table)
-    assert [bool(router.routes(number, 0, random.random)) for number in "12"] == [True, False]
+    router = build_dynamic_router(book, {"carriers": carriers, "users": {}}, members, node.table)
+    assert [bool(router.select_gateways(number, 0, random.random)) for number in "12"] == [
+        True,
+        False,
+    ]
 
 
 def test_operator_command_overrides_carrier_state_in_table(tmp_path):
     node = Node(tmp_path)
-    book = RouteTable.write(None, {(0, b"1"): b'[[1, 0, -1, "N", [["#c", 1]]]]'}, 0, b"")
+    book = RouteTable.create_table_file(
+        None, {(0, b"1"): b'[[1, 0, -1, "N", [["#c", 1]]]]'}, 0, b""
+    )
     members = node.worker.features[Gateways].sets["carriers"].members
     for in_table in (True, False):
         read = {"carriers": {"c": [in_table, False, "", [["south", 1]]]}, "users": {}}
-        router = build_router(book, read, members, node.table)
+        router = build_dynamic_router(book, read, members, node.table)
         node.table.write_u32(node.table.find_row(b"#c"), DISABLED, in_table)
-        assert bool(router.routes("1", 0, random.random)) != in_table
+        assert bool(router.select_gateways("1", 0, random.random)) != in_table
 
 
 def test_address_removed_from_dns_is_no_longer_trusted(tmp_path):
@@ -182,12 +189,14 @@ def test_moving_a_gateway_keeps_others_at_its_old_address():
 
 def test_reload_with_unchanged_gateways_does_not_rebuild_them():
     table = GatewayTable.create(None, 8)
-    source = GatewaySource(Path(), table)
+    source = GatewayDefinitionSource(Path(), table)
     members = {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.60"}}
 
     def look(order: list[str]) -> bool:
         described = {"members": {name: members[name] for name in order}}
-        return source.refresh({**SETS, "more": GatewaySetSettings.model_validate(described)})
+        return source.reload_if_changed(
+            {**SETS, "more": GatewaySetSettings.model_validate(described)}
+        )
 
     assert look(["north", "south"])
     assert not look(["north", "south"])
@@ -195,25 +204,29 @@ def test_reload_with_unchanged_gateways_does_not_rebuild_them():
 
 
 def test_new_route_snapshot_is_loaded_once_and_only_when_readable(tmp_path):
-    table = SimpleNamespace(generation=0)
-    source = GatewaySource(tmp_path, table)
-    assert source.refresh(SETS)
-    table.generation = 1
-    assert not source.refresh(SETS)
-    assert (source.refresh({}), source.groups) == (True, {}), "a reload does not wait for it"
-    RouteTable.write(str(gateway_snapshot_path(tmp_path, 1)), {}, 0, b"{}")
-    assert [source.refresh(SETS) for _ in range(2)] == [True, False]
-    table.generation = 2
-    assert not source.refresh(SETS)
-    RouteTable.write(str(gateway_snapshot_path(tmp_path, 2)), {}, 0, b'{"users": {}}')
-    assert (source.refresh(SETS), source.table_data) == (True, {"users": {}}), "it is tried again"
+    table = SimpleNamespace(snapshot_generation=0)
+    source = GatewayDefinitionSource(tmp_path, table)
+    assert source.reload_if_changed(SETS)
+    table.snapshot_generation = 1
+    assert not source.reload_if_changed(SETS)
+    assert (source.reload_if_changed({}), source.groups) == (True, {}), (
+        "a reload does not wait for it"
+    )
+    RouteTable.create_table_file(str(gateway_snapshot_path(tmp_path, 1)), {}, 0, b"{}")
+    assert [source.reload_if_changed(SETS) for _ in range(2)] == [True, False]
+    table.snapshot_generation = 2
+    assert not source.reload_if_changed(SETS)
+    RouteTable.create_table_file(str(gateway_snapshot_path(tmp_path, 2)), {}, 0, b'{"users": {}}')
+    assert (source.reload_if_changed(SETS), source.table_data) == (True, {"users": {}}), (
+        "it is tried again"
+    )
 
 
 def test_gateway_in_several_sets_is_shared_but_uses_options_of_each():
     table = GatewayTable.create(None, 8)
-    source = GatewaySource(Path(), table)
+    source = GatewayDefinitionSource(Path(), table)
     kept = SETS["carriers"].model_copy(update={"keep_uri": True})
-    source.refresh({**SETS, "kept": kept, "again": SETS["carriers"]})
+    source.reload_if_changed({**SETS, "kept": kept, "again": SETS["carriers"]})
     assert [(each.name, each.aor) for each in unique_gateway_entries(source.groups)] == [
         ("north", "sip:north.example.net"),
         ("south", "sip:192.0.2.60"),
@@ -225,8 +238,8 @@ def test_gateway_in_several_sets_is_shared_but_uses_options_of_each():
 
 def test_explicit_registrar_overrides_account_domain():
     said = {"uri": "sip:192.0.2.1", "username": "us@carrier.example", "registrar": "sip:r.example"}
-    source = GatewaySource(Path(), GatewayTable.create(None, 8))
-    source.refresh({"a": GatewaySetSettings.model_validate({"members": {"north": said}})})
+    source = GatewayDefinitionSource(Path(), GatewayTable.create(None, 8))
+    source.reload_if_changed({"a": GatewaySetSettings.model_validate({"members": {"north": said}})})
     assert [each.registrar for each in unique_gateway_entries(source.groups)] == ["sip:r.example"]
 
 
@@ -234,14 +247,18 @@ def test_explicit_registrar_overrides_account_domain():
 def test_entry_disabled_in_config_is_disabled_in_reused_table_row(name):
     table = GatewayTable.create(None, 1)
     table.claim_row(b"gone", 1)
-    source = GatewaySource(Path(), table)
+    source = GatewayDefinitionSource(Path(), table)
     if name == "south":
         source.groups = {
-            "a": GatewayGroup("free", 0, False, members=[GatewayEntry(name, "sip:a", False)])
+            "a": GatewaySetDefinition(
+                "free", 0, False, members=[GatewayEntry(name, "sip:a", False)]
+            )
         }
         build_gateways(source, table)
     else:
         source.table_data = {"carriers": {"south": [False, False, "", []]}, "users": {}}
-        build_router(RouteTable.write(None, {}, 0, b""), source.table_data, [], table)
-    sync_disabled_flags(source, table, None)
+        build_dynamic_router(
+            RouteTable.create_table_file(None, {}, 0, b""), source.table_data, [], table
+        )
+    sync_gateway_disabled_flags(source, table, None)
     assert (table.find_row(name.encode()), bool(table.is_disabled(0))) == (0, True)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog.profiles import QUOTA_BASE, Profiles, gateway_quota_key
+from proxy.dialog.profiles import QUOTA_BASE, DialogProfiles, gateway_quota_key
 from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import QUOTA_WAIT_S, Gateways
 from tests.support.calls.bench import with_policy
@@ -205,7 +205,7 @@ def test_call_waits_for_quota_unused_by_other_node(
     tmp_path, monkeypatch, north, others, places, sent
 ):
     """The nodes divide a gateway's call limit, and this node has used up its quota."""
-    monkeypatch.setattr(fake_worker, "Profiles", partial(Profiles, uses_quotas=True))
+    monkeypatch.setattr(fake_worker, "DialogProfiles", partial(DialogProfiles, uses_quotas=True))
     busy = {name: {"uri": "sip:192.0.2.49", "calls": 1} for name in ("off", "full")}
     kit = trunk(tmp_path, {**busy, "north": {"uri": "sip:192.0.2.50", "calls": 5}, **others})
     kit.gateway("off", enabled=False)

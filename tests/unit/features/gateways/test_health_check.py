@@ -95,7 +95,7 @@ def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
 def test_gateway_that_ignores_options_but_takes_calls_stays_up(tmp_path):
     probed = Probed(tmp_path)
     table = probed.kit.world.worker.features[Gateways].table
-    health.record_success(table, table.find_row(b"north"), 1, 1)  # a response to a call
+    health.record_gateway_success(table, table.find_row(b"north"), 1, 1)  # a response to a call
     for answers, is_down in ((False, 0), (True, 1)):
         if answers:
             probed.kit.answer(probed.ask()[-1], 200)

@@ -15,7 +15,11 @@ from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE
 from tests.support.calls.bench import with_policy
 from tests.support.features.gateway_calls import callee_sends
-from workers.runtime.gateways import GatewayGroup, build_gateway_entry, build_gateway_groups
+from workers.runtime.gateways import (
+    GatewaySetDefinition,
+    build_gateway_entry,
+    build_gateway_set_definitions,
+)
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.testing.policy_kit import PolicyKit
 
@@ -191,12 +195,14 @@ def test_table_gateway_keeps_its_credentials_when_given_our_name() -> None:
     sets = {"a": GatewaySetSettings(table="dr_gateways"), "b": GatewaySetSettings(**named)}
     own = GatewayEntry("gw", "sip:192.0.2.51", username="own")
     second = GatewayEntry("second", "sip:192.0.2.52", priority=0)
-    found = build_gateway_groups(
+    found = build_gateway_set_definitions(
         sets, {"groups": {"a": {"0": [own.legacy_fields, second.legacy_fields]}}}
     )["a"].members
     assert found == [own._replace(our_name=NAME), second]
     sets["c"] = GatewaySetSettings(table="dispatcher")
-    assert [*build_gateway_groups(sets, {"groups": {}})] == ["a", "b"], "no rows, no numbers"
+    assert [*build_gateway_set_definitions(sets, {"groups": {}})] == ["a", "b"], (
+        "no rows, no numbers"
+    )
 
 
 def test_registrar_uri_keeps_port_of_aor():
@@ -239,9 +245,11 @@ def test_account_settings_apply_to_table_row_of_same_name(uri, way):
     plain = GatewayEntry("plain", "sip:192.0.2.3", username="us", aor="sip:us@192.0.2.3")
     row = north._replace(uri="sip:192.0.2.1", enabled=False, calls=0, socket="udp:1")
     south = GatewayEntry("south", "sip:192.0.2.2", our_name="them.example")
-    assert build_gateway_groups(sets, {"groups": {"rows": {"3": rows}}, "later": later}) == {
-        "own": GatewayGroup("free", 7, True, members=[north, plain]),
-        "rows:3": GatewayGroup("free", 7, True, "dispatcher", 3, [south, row]),
+    assert build_gateway_set_definitions(
+        sets, {"groups": {"rows": {"3": rows}}, "later": later}
+    ) == {
+        "own": GatewaySetDefinition("free", 7, True, members=[north, plain]),
+        "rows:3": GatewaySetDefinition("free", 7, True, "dispatcher", 3, [south, row]),
     }
 
 

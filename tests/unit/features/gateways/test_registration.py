@@ -54,7 +54,7 @@ class Carrier:
 
     def register(self, cseq: int = WANTED.cseq, attempt: int = 1, **more: object) -> Sent:
         wanted = WANTED._replace(cseq=cseq, attempt=attempt, entry=WANTED.entry._replace(**more))
-        assert GatewayRegistration.read(wanted.message) == wanted
+        assert GatewayRegistration.decode(wanted.encoded_message) == wanted
         self.table.write_u32(self.row, REGISTER_CSEQ, wanted.cseq)
         TrunkRegistration(self.kit.world.worker, wanted).send_register()
         (sent,) = self.kit.world.collect()
@@ -84,13 +84,13 @@ def ours(seconds: int, port: int = 5060) -> str:
 
 
 def test_timekeeper_registration_message_format_is_unchanged() -> None:
-    assert WANTED.message == MESSAGE
+    assert WANTED.encoded_message == MESSAGE
 
 
 @pytest.mark.parametrize("part", ["registrar", "aor", "contact", "password"])
 def test_which_setting_changes_create_a_different_binding(part: str) -> None:
     other = WANTED._replace(entry=WANTED.entry._replace(**{part: "sip:x@other.example"}))
-    assert (other.binding == WANTED.binding) == (part == "password")
+    assert (other.binding_identity == WANTED.binding_identity) == (part == "password")
 
 
 def test_gateway_may_be_removed_while_register_is_pending(carrier: Carrier) -> None:

@@ -11,7 +11,7 @@ from proxy.dialog.decoded import decode
 from proxy.dialog.layout import BYES_PENDING
 from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.states import EndReason
-from proxy.features.b2bua.refer import synthetic_transfer_plan
+from proxy.features.b2bua.refer import make_server_initiated_transfer
 from proxy.features.gateways.failover import Gateways
 from proxy.features.uac.dialog_requests import END_HEADERS, InDialogSender
 from proxy.gateways.gateway import Gateway, GatewayEntry
@@ -383,7 +383,9 @@ def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKi
     for number, body in enumerate((b"v=0", b"v=0", b"v=1"), 20):
         record = decode(*kit.world.dialog_table.scan(0, 1000)[0][0])
         what = "INVITE", number, told.append, RequestContent(body=body)
-        own.send(record, record.callees[0], False, *what, on_response=heard.append)
+        own.send_in_dialog_request(
+            record, record.callees[0], False, *what, on_response=heard.append
+        )
         (again,) = requests(kit.answer(kit.world.collect()[0], 407, headers=covers))
         found.add(said(again)[b"response"])
         assert requests(kit.answer(again, 200), "ACK")
@@ -424,9 +426,13 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
     joints = kit.world.joints
     ((key, _),) = kit.world.dialog_table.scan(0, 1000)[0]
     leaver = CallEnd(key, b"", b"callee-5060", True)
-    plan = synthetic_transfer_plan(leaver, b"sip:carol@example.com", b"chance", b"b2b_bridge")
-    assert joints.open(key).edit_record(lambda record: not store_transfer_state(record, plan))
-    transfer = joints.transfer(key)
+    plan = make_server_initiated_transfer(
+        leaver, b"sip:carol@example.com", b"chance", b"b2b_bridge"
+    )
+    assert joints.load_dialog(key).edit_record(
+        lambda record: not store_transfer_state(record, plan)
+    )
+    transfer = joints.get_or_create_transfer(key)
     transfer.request_transferee_offer(lambda said, offer: None)
     (first,) = requests(kit.world.collect())
     (second,) = requests(kit.answer(first, 407, headers=challenge()))

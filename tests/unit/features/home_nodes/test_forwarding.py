@@ -11,11 +11,11 @@ import pytest
 from proxy.api.request import Request
 from proxy.core.signing.signer import Signer
 from proxy.core.targets import is_secure_target, reachable_targets
-from proxy.features.home_nodes.forwarding import HomeNodes, live_bindings
+from proxy.features.home_nodes.forwarding import HomeNodeRouter, filter_reachable_bindings
 from proxy.features.push.wake_up import PushNotifier
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.registrar.binding import Binding, decode, encode
-from proxy.registrar.commit import commit_record
+from proxy.registrar.commit import commit_location_record
 from proxy.registrar.lookup import Target, lookup
 from proxy.registrar.push import PushClient, PushRules
 from proxy.shm.flows import FlowTable, FlowTables
@@ -32,8 +32,8 @@ CALLED = b"sip:bob@example.com"
 PLACES = {"alice": "192.0.2.9:5060", "bob": "198.51.100.2:5060"}
 
 
-def homes(own: bytes, others: dict[int, bytes]) -> HomeNodes:
-    return HomeNodes(Signer(b"s" * 32), own, others)
+def homes(own: bytes, others: dict[int, bytes]) -> HomeNodeRouter:
+    return HomeNodeRouter(Signer(b"s" * 32), own, others)
 
 
 def invite(call_id: bytes = b"call", route: bytes = b"") -> Message:
@@ -70,7 +70,7 @@ def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
     assert away.path.startswith(b"<sip:%b;lr;home=" % MUNICH)
     assert near.uri == b"sip:bob@10.0.0.0"
     near.sleeper = PushClient._make([b""] * len(PushClient._fields))
-    assert here.target_for_woken(invite(), CALLED, near) is None, (
+    assert here.remote_target_after_push(invite(), CALLED, near) is None, (
         "who wakes up here is called from here"
     )
     asked.is_from_peer_node = True
@@ -83,9 +83,9 @@ def test_remote_contact_keeps_its_lowered_priority(tmp_path):
     binding.origin, binding.is_unresponsive = 2, True  # it does not respond to pings
     here, (phone,) = homes(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
     assert here.select_contacts(asked, CALLED, [phone])[0].q < 0
-    assert here.target_for_woken(invite(), CALLED, phone) is None, "it has not slept"
+    assert here.remote_target_after_push(invite(), CALLED, phone) is None, "it has not slept"
     phone.sleeper = PushClient._make([b""] * len(PushClient._fields))
-    assert here.target_for_woken(invite(), CALLED, phone).q == phone.q
+    assert here.remote_target_after_push(invite(), CALLED, phone).q == phone.q
 
 
 def test_home_node_accepts_peer_route_signed_for_this_call_only(tmp_path):
@@ -124,11 +124,11 @@ def test_phone_connected_to_another_home_node_counts_as_reachable(tmp_path):
         (tmp_path / str(origin)).mkdir()
         found += looked_up(tmp_path / str(origin), [binding])
     worker = World(tmp_path).worker
-    worker.features[HomeNodes], worker.flows = (
+    worker.features[HomeNodeRouter], worker.flows = (
         homes(BERLIN, {2: MUNICH}),
         FlowTables([FlowTable.create(0, 7)]),
     )
-    assert [phone.origin for phone in live_bindings(worker, found)] == [2]
+    assert [phone.origin for phone in filter_reachable_bindings(worker, found)] == [2]
 
 
 @pytest.mark.parametrize(("method", "count"), [("INVITE", 1), ("OPTIONS", 0)])
@@ -169,7 +169,7 @@ def two_homes(folder_of_all: Path, policy=None, **more: Any) -> tuple[World, Wor
         folder.mkdir()
         push = PushRules((b"apns",), 604_800)
         node = World(folder, script, listeners=(own.decode(),), node=number, push=push, **more)
-        node.worker.features[HomeNodes] = HomeNodes(
+        node.worker.features[HomeNodeRouter] = HomeNodeRouter(
             node.worker.signer, own, {3 - number: (MUNICH, BERLIN)[number - 1]}
         )
         nodes.append(node)
@@ -178,7 +178,7 @@ def two_homes(folder_of_all: Path, policy=None, **more: Any) -> tuple[World, Wor
     munich.deliver(bob.register(), bob.at)
     payload = munich.location.read_with_stamp(b"bob@example.com")[0]
     assert decode(payload)[0].origin == 2
-    commit_record(berlin.location, b"bob@example.com", 0, payload)
+    commit_location_record(berlin.location, b"bob@example.com", 0, payload)
     return berlin, munich, bob
 
 
@@ -193,11 +193,11 @@ def test_locally_generated_message_is_routed_via_home_node(tmp_path):
 
 def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
     berlin, _, _ = two_homes(tmp_path, telling)
-    berlin.worker.features[HomeNodes].others[3] = b"203.0.113.1:5060"
+    berlin.worker.features[HomeNodeRouter].others[3] = b"203.0.113.1:5060"
     payload, stamp = berlin.location.read_with_stamp(b"bob@example.com")
     (desk,), (mobile,) = decode(payload), decode(payload)
     mobile.contact, mobile.origin = b"sip:bob@203.0.113.2", 3
-    commit_record(berlin.location, b"bob@example.com", stamp, encode([desk, mobile]))
+    commit_location_record(berlin.location, b"bob@example.com", stamp, encode([desk, mobile]))
     alice = Telephone("alice", address(PLACES["alice"]))
     sent = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)
     assert len({one.to for one in sent}) == len({one.message.branch for one in sent}) == 2
@@ -269,7 +269,7 @@ def test_only_pushed_phone_rings_after_waking_at_another_home_node(tmp_path):
         munich.deliver(mobile.register(contact=there), mobile.at)
     stamp = berlin.location.read_with_stamp(b"bob@example.com")[1]
     payload = munich.location.read_with_stamp(b"bob@example.com")[0]
-    commit_record(berlin.location, b"bob@example.com", stamp, payload)
+    commit_location_record(berlin.location, b"bob@example.com", stamp, payload)
     (invite,) = (one for one in berlin.wait(0.4) if b";woken=" in one.message.request_uri)
     assert invite.to.hostport == MUNICH
     rung = munich.deliver(invite.data, address(BERLIN.decode()))[1:]

@@ -315,11 +315,15 @@ def test_new_call_fails_over_to_next_relay(tmp_path, failure):
     assert first.said()
     assert len([each for each in second.said() if each.startswith("offer")]) == 8
     engines = stage.world.worker.features[MediaAnchor].engines
-    assert engines.is_down(first.name) == bool(engines.deferred_deletes) == (failure == "silence")
+    assert (
+        engines.is_relay_down(first.name)
+        == bool(engines.deferred_deletes)
+        == (failure == "silence")
+    )
     first.silent, first.failure = False, b""
     engines.tick()
     engines.tick()
-    assert not engines.is_down(first.name)
+    assert not engines.is_relay_down(first.name)
     assert not engines.deferred_deletes
 
 

@@ -197,4 +197,4 @@ def test_pinging_parked_call_keeps_its_slot_and_music(tmp_path):
     ((key, _),) = stage.world.dialog_table.scan(0, 10**6)[0]
     joints.sender.probe_dialog(key)
     assert (stage.wait(1), stage.engine.said()) == ([], [])
-    assert joints.open(key).profiles() == [(b"parked", b"799@example.com")]
+    assert joints.load_dialog(key).profiles() == [(b"parked", b"799@example.com")]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.constants import TLS, UDP, WS, WSS
-from proxy.features.media.profiles import caller_codec_options, profile_options
+from proxy.features.media.profiles import caller_codec_options, media_profile_options
 
 PLAIN, BROWSER = b"m=audio 4000 RTP/AVP 0", b"m=audio 4000 UDP/TLS/RTP/SAVPF 111"
 
@@ -24,7 +24,7 @@ PLAIN, BROWSER = b"m=audio 4000 RTP/AVP 0", b"m=audio 4000 UDP/TLS/RTP/SAVPF 111
     ],
 )
 def test_each_receiver_gets_a_transport_profile_it_supports(profile, transport, text, protocol):
-    asked = profile_options(profile, transport, text)
+    asked = media_profile_options(profile, transport, text)
     assert asked.get("transport-protocol") == protocol
     assert asked["ICE"] == ("force" if protocol == "UDP/TLS/RTP/SAVPF" else "remove")
 

@@ -9,9 +9,13 @@ import pytest
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.layout import CDR_STARTED
-from proxy.dialog.topology_hiding import TO_CALLER, HidingState
+from proxy.dialog.topology_hiding import TO_CALLER, TopologyHidingState
 from proxy.features.media.anchoring import add_relay_quality
-from proxy.features.media.quality import add_stored_packets, decode_quality, merge_quality
+from proxy.features.media.quality import (
+    add_earlier_packet_counts,
+    decode_quality_stats,
+    merge_quality_stats,
+)
 from proxy.features.topology_hiding.b2bua_tags import external_tag
 from proxy.features.topology_hiding.call_ids import external_call_id
 from tests.support.calls.telephone import Telephone
@@ -159,7 +163,7 @@ def test_report_may_use_topology_hidden_call_id(call):
 
 
 def test_report_may_use_topology_hidden_tag(call):
-    hidden = HidingState(b"tb", b"", b"<sip:192.0.2.100;lr;did=1>")
+    hidden = TopologyHidingState(b"tb", b"", b"<sip:192.0.2.100;lr;did=1>")
     own = call.bob.last("INVITE").from_tag
     shown = external_tag(call.world.worker.signer, hidden, TO_CALLER, own)
     assert shown != own
@@ -168,14 +172,16 @@ def test_report_may_use_topology_hidden_tag(call):
 
 
 def test_phone_reports_are_merged_with_relay_statistics():
-    known = merge_quality(b"", {"caller": {"packets": 9, "mos": 4.0}, "silent": ["callee"]})
-    found = decode_quality(merge_quality(known, {"caller": {"mos": 3.9}, "callee": {"mos": 4.1}}))
+    known = merge_quality_stats(b"", {"caller": {"packets": 9, "mos": 4.0}, "silent": ["callee"]})
+    found = decode_quality_stats(
+        merge_quality_stats(known, {"caller": {"mos": 3.9}, "callee": {"mos": 4.1}})
+    )
     assert found == {
         "caller": {"packets": 9, "mos": 3.9},
         "callee": {"mos": 4.1},
         "silent": ["callee"],
     }
     more = {"caller": {"packets": 1, "jitter_ms": 3}}
-    assert add_stored_packets(known, more) == {"caller": {"packets": 10, "jitter_ms": 3}}
-    assert merge_quality(b"a peer may say anything", {}) == b""
-    assert add_stored_packets(b"a peer may say anything", more) == more
+    assert add_earlier_packet_counts(known, more) == {"caller": {"packets": 10, "jitter_ms": 3}}
+    assert merge_quality_stats(b"a peer may say anything", {}) == b""
+    assert add_earlier_packet_counts(b"a peer may say anything", more) == more

@@ -34,20 +34,20 @@ def test_marking_relay_down_again_keeps_its_retry_time(call):
     """Otherwise no trial call would ever test whether the relay is back up."""
     engines, table = call.stage.world.worker.features[MediaAnchor].engines, call.stage.table
     member = engines.members[call.engine.name]
-    engines.set_health(member.name, True)
+    engines.set_relay_health(member.name, True)
     retry = table.read_u64(member.row, RETRY_AT)
     assert retry > call.stage.world.worker.wall_ms
     call.stage.wait(5)
-    engines.set_health(member.name, True)
+    engines.set_relay_health(member.name, True)
     assert table.read_u64(member.row, RETRY_AT) == retry
 
 
 def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
     engines, call.engine.silent = call.stage.world.worker.features[MediaAnchor].engines, True
     call.ask(call.alice, "UPDATE", sdp(4002)), call.stage.wait(0.65)
-    assert (call.engine.said(), engines.is_down(call.engine.name)) == (["?"] * 3, False)
+    assert (call.engine.said(), engines.is_relay_down(call.engine.name)) == (["?"] * 3, False)
     call.stage.wait(0.1)
-    assert engines.is_down(call.engine.name)
+    assert engines.is_relay_down(call.engine.name)
     assert call.stage.table.down_reason(engines.members[call.engine.name].row) == b"silent"
 
 
@@ -137,7 +137,7 @@ def test_slow_relay_gets_only_one_delete(call):
             call.stage.world.worker.dialogs,
         )
         ((key, _),) = call.stage.world.dialog_table.scan(0, 1000)[0]
-        media.release(tracker.get_dialog(key))
+        media.release_relay_sessions(tracker.get_dialog(key))
     assert len(call.engine.waiting) == 1
 
 
@@ -147,7 +147,7 @@ def test_unreachable_relay_gets_delete_when_it_is_back_up(call):
     hang_up(call)
     call.sweep()
     call.stage.wait(1)
-    assert engines.is_down(call.engine.name)
+    assert engines.is_relay_down(call.engine.name)
     call.engine.said()
     call.sweep()
     assert call.engine.said() == [], "nobody asks it but for whether it is there"

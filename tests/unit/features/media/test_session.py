@@ -43,7 +43,7 @@ def said(method: str, by: str, to: str, status: int = 0) -> Message:
 )
 def test_which_messages_answer_the_pending_offer(message, answered_by, is_answer):
     session = MediaSession(offerer=b"bob", answerer=answered_by)
-    assert session.is_answer(message) == is_answer
+    assert session.carries_sdp_answer(message) == is_answer
 
 
 def test_rollback_state_is_last_negotiated_sdp():
@@ -72,7 +72,7 @@ def test_early_forks_are_dropped_when_one_answers():
     for name, status, known in (("bob", 183, 2), ("carol", 183, 3), ("carol", 200, 2)):
         session.record_sdp(said("INVITE", name, "alice", status), b"yes", b"")
         assert len(session.sides) == known
-    assert session.has_sdp_of(b"alice", b"carol")
+    assert session.has_sdp_for_tags(b"alice", b"carol")
 
 
 def test_only_first_early_forks_are_tracked_up_to_limit():
@@ -118,7 +118,7 @@ def test_stored_sdp_is_size_limited(text, sides, is_kept):
     session.sides = {b"%d" % n: PartySdp(text, text) for n in range(sides)}
     found = MediaSession.decode(session.encode())
     assert (found.engine, found.offerer) == ("engine", b"0")
-    assert (found.has_sdp_of(b"0"), found.before) == (is_kept, b"1" if is_kept else b"")
+    assert (found.has_sdp_for_tags(b"0"), found.before) == (is_kept, b"1" if is_kept else b"")
 
 
 V4, V6 = parse_address(b"192.0.2.1", 5060), parse_address(b"2001:db8::1", 5060)
@@ -137,8 +137,8 @@ V4, V6 = parse_address(b"192.0.2.1", 5060), parse_address(b"2001:db8::1", 5060)
 )
 def test_address_family_follows_sdp_of_receiver(text, receiver, family):
     session = MediaSession(sides={b"bob": PartySdp(text)})
-    assert session.family_of(b"bob", receiver) == family
-    assert MediaSession().family_of(b"bob", V6) == "IP6"
+    assert session.media_address_family(b"bob", receiver) == family
+    assert MediaSession().media_address_family(b"bob", V6) == "IP6"
 
 
 @pytest.mark.parametrize(
@@ -153,7 +153,7 @@ def test_address_family_follows_sdp_of_receiver(text, receiver, family):
 def test_first_t38_offer_would_lose_srtp_keys(receiver, before, text, would):
     sides = {b"alice": PartySdp(before), b"bob": PartySdp(receiver)}
     session = MediaSession(sides=sides)
-    assert session.would_lose_keys(said("INVITE", "alice", "bob"), text) == would
+    assert session.would_lose_srtp_keys(said("INVITE", "alice", "bob"), text) == would
 
 
 def test_rejected_offer_returns_call_to_original_relay():
@@ -161,7 +161,7 @@ def test_rejected_offer_returns_call_to_original_relay():
     session.move_to_relay("second", 8)
     session.move_to_relay("third", 9)
     assert (session.engine, session.number) == ("third", "9")
-    session.revert_move()
+    session.revert_to_previous_relay()
     assert (session.engine, session.number, session.former) == ("first", "7", "")
 
 

@@ -115,7 +115,9 @@ class Connected:
 
     def connect(self, number: int) -> None:
         place = address("203.0.113.9:40001")
-        self.flow = self.flows.open(number, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr)
+        self.flow = self.flows.add_connection(
+            number, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr
+        )
         self.place = address_with_transport(place, TCP, self.flow)
 
     def prepare(self) -> None:
@@ -148,11 +150,11 @@ def test_closed_connection_yields_430(kit: PolicyKit) -> None:
     assert path is not None
     (invite,) = call(kit, path)
     assert invite.to.flow == phone.flow
-    assert [each.number for each in phone.flows.open_flows()] == [phone.flow]
+    assert [each.flow_id for each in phone.flows.list_open_flows()] == [phone.flow]
     kit.world.unreachable.add(invite.to)  # the failure is detected on writing
     assert call(kit, path)[-1].line == "430 Flow Failed"
-    phone.flows.close(1)
-    assert phone.flows.open_flows() == []
+    phone.flows.mark_connection_closed(1)
+    assert phone.flows.list_open_flows() == []
     kit.world.unreachable.clear()
     assert call(kit, path)[-1].line == "430 Flow Failed"
 
@@ -161,7 +163,7 @@ def test_reconnected_phone_is_called_over_its_new_connection(kit: PolicyKit) -> 
     phone = Connected(kit)
     sent = phone.register()
     kit.answer(sent, 200)
-    phone.flows.close(1)
+    phone.flows.mark_connection_closed(1)
     phone.connect(2)
     kit.answer(phone.register(), 200)
     (invite,) = call(kit, str(sent.header("Path")))

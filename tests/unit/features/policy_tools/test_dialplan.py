@@ -16,7 +16,7 @@ ALNUM = string.ascii_letters + string.digits
 
 def dialplan(*rules: dict[str, str]) -> Dialplan:
     found = Dialplan()
-    found.replace(
+    found.replace_rules(
         [[({**USUAL, **rule}.get(name) or "").encode() for name in COLUMNS] for rule in rules]
     )
     return found
@@ -120,13 +120,13 @@ def test_posix_character_classes(name, members):
 
 def test_rule_with_non_utf8_attrs_is_accepted():
     rules = Dialplan()
-    rules.replace([[b"1", *[None] * (len(COLUMNS) - 2), b"K\xf6ln"]])
+    rules.replace_rules([[b"1", *[None] * (len(COLUMNS) - 2), b"K\xf6ln"]])
     assert rules.translate("", 1) == (b"", "K\ufffdln".encode())
 
 
 def test_old_rules_stay_in_effect_during_incremental_load():
     rules = dialplan({"match_exp": "1"})
-    steps = rules.replace_in_steps([[None] * len(COLUMNS)] * (2 * ROWS_PER_STEP + 1))
+    steps = rules.replace_rules_in_steps([[None] * len(COLUMNS)] * (2 * ROWS_PER_STEP + 1))
     assert [rules.translate("1", 1) for _ in steps] == [(b"1", b"")] * 2
     assert rules.translate("1", 1) is None
 

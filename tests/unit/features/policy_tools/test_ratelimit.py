@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from proxy.api.request import Request
-from proxy.features.policy_tools.ratelimit import PipeConfig
+from proxy.features.policy_tools.ratelimit import RateLimitPipeConfig
 from proxy.limits import counters as ids
-from proxy.limits.algorithms import SBT, algorithm_id
+from proxy.limits.algorithms import SBT, rate_limit_algorithm_id
 from proxy.limits.bounds import MAX_PIPE_LIMIT
 from proxy.shm import pipe_view
 from tests.support.calls.telephone import Telephone
@@ -59,16 +59,16 @@ def test_second_algorithm_window_is_not_aligned_to_the_clock(tmp_path):
 )
 def test_policy_limit_overrides_declared_limit(tmp_path, own, declared, passed):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", *own))
-    world.declared["trunk"] = PipeConfig(declared, SBT)
+    world.declared["trunk"] = RateLimitPipeConfig(declared, SBT)
     assert statuses(world, 4) == [200] * passed + [503] * (4 - passed)
 
 
 def test_policy_algorithm_overrides_declared_algorithm(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", algorithm="FEEDBACK"))
-    world.declared["trunk"] = PipeConfig(1, SBT)
+    world.declared["trunk"] = RateLimitPipeConfig(1, SBT)
     assert statuses(world, 1) == [200]
     (pipe,) = pipe_view.list_pipes(world.pipes, 0)
-    assert (pipe.limit, pipe.algorithm) == (1, algorithm_id("FEEDBACK"))
+    assert (pipe.limit, pipe.algorithm) == (1, rate_limit_algorithm_id("FEEDBACK"))
 
 
 def test_pipe_counts_survive_worker_restart(tmp_path):
@@ -101,7 +101,7 @@ def test_invalid_pipe_call_yields_500(ask, said, tmp_path):
     assert statuses(world, 1) == [500]
     assert said in told[0]
     assert world.counters.get(ids.POLICY_ERRORS) == 1
-    assert world.pipes.count == 0
+    assert world.pipes.pipe_count == 0
 
 
 def test_pipe_name_may_have_any_bytes_and_length(tmp_path):

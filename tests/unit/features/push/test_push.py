@@ -175,7 +175,7 @@ def test_polling_for_woken_phone_is_faster_at_first(phones, after, within):
 def test_two_disconnected_phones_each_get_push(phones):
     phones.register(TOKEN.replace("00fc", "11fc"))
     for slot in (1, 2):
-        phones.open.close(slot)
+        phones.open.mark_connection_closed(slot)
     phones.kit.request("INVITE", "sip:bob@example.com")
     assert (phones.waiting, len(phones.pushes)) == (2, 2)
 
@@ -211,7 +211,7 @@ def test_message_delivered_to_desk_phone_leaves_no_reference_cycle(phones):
     phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     phones.sleep()
     desk = phones.kit.request("MESSAGE", "sip:bob@example.com")[-1]
-    branches = phones.kit.world.layer.servers.with_method("MESSAGE")[0].user.context.branches
+    branches = phones.kit.world.layer.servers.list_by_method("MESSAGE")[0].user.context.branches
     phones.kit.answer(desk, 200)
     phones.kit.advance(40)
     assert [branch.context for branch in branches] == [None, None]
@@ -468,7 +468,7 @@ def test_replacement_worker_resumes_waiting_call(phones):
     phones.sleep()
     kit = phones.kit
     kit.request("INVITE", "sip:bob@example.com")
-    (row,) = phones.kit.world.worker.features[RequestStore].rows()
+    (row,) = phones.kit.world.worker.features[RequestStore].list_stored_requests()
     kit.world.start_worker()
     phones.prepare(os.getpid() + 1)
     kit.world.core.receive_batch([(row.listener, row.sockaddr, 0, row.data)])
@@ -485,7 +485,7 @@ def test_replacement_worker_keeps_original_push_deadline(phones):
     phones.sleep()
     kit = phones.kit
     kit.request("INVITE", "sip:bob@example.com")
-    (row,) = kit.world.worker.features[RequestStore].rows()
+    (row,) = kit.world.worker.features[RequestStore].list_stored_requests()
     kit.advance(15)
     kit.world.start_worker()
     phones.prepare(os.getpid() + 1)
@@ -505,11 +505,11 @@ def test_failed_flow_yields_480(tmp_path):
 
 def test_request_is_not_stored_while_row_is_locked(phones):
     table, world = phones.table, phones.kit.world
-    table.lock_stripe(table.hash_of(b"key") & table.stripe_mask)
+    table.lock_stripe(table.hash_key(b"key") & table.stripe_mask)
     assert not world.worker.features[RequestStore].store(
         b"key", relay_of(world, request()), world.worker.wall + 9
     )
-    table.arena.unlock(table.stripe_at(table.hash_of(b"key")))
+    table.arena.unlock(table.stripe_lock_offset(table.hash_key(b"key")))
 
 
 @pytest.mark.parametrize(
@@ -525,7 +525,7 @@ def test_request_is_not_stored_while_row_is_locked(phones):
 )
 def test_unnamed_apple_token_gets_the_type_that_is_left(kinds, prid):
     client = PushClient(b"bob", f"apns TEAM.app.{kinds} {prid}".encode(), b"")
-    found = [client.destination(event) for event in ("call", "message")]
+    found = [client.push_parameters(event) for event in ("call", "message")]
     assert [(each["prid"], each["param"]) for each in found] == [
         ("AAAA", "TEAM.app.voip"),
         ("BBBB", "TEAM.app"),

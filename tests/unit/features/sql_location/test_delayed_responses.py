@@ -7,10 +7,10 @@ from types import SimpleNamespace
 from typing import Any
 
 from proxy.constants import reason_phrase
-from proxy.features.sql_location.delayed_responses import DelayedResponses
+from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
 from proxy.limits.counters import STORAGE_PARKED, STORAGE_PARKED_LATE, STORAGE_PARKED_REFUSED
 from proxy.registrar.binding import Binding, encode
-from proxy.shm.page import SharedPage
+from proxy.shm.page import SharedByteString
 from proxy.storage.rejected_writes import (
     MAX_REJECTED_WRITES,
     RejectedWriteLog,
@@ -29,9 +29,9 @@ class Ring:
     """A fake change ring: the position persisted to the database, and the head position."""
 
     durable: int = 0
-    head: int = 0
+    head_position: int = 0
 
-    def done_position(self, reader: int) -> int:
+    def processed_position(self, reader: int) -> int:
         assert reader == READER
         return self.durable
 
@@ -64,9 +64,11 @@ class Counters(dict[int, int]):
         self[column] = self.get(column, 0) + by
 
 
-def delayed_answers(ring: Ring, limit: int = 100) -> tuple[DelayedResponses, Counters]:
-    counters, refusals = Counters(), RejectedWrites(SharedPage.create())
-    made = DelayedResponses(ring, READER, 3.0, limit, RETRY, counters, HybridClock(), refusals)  # type: ignore[arg-type]
+def delayed_answers(ring: Ring, limit: int = 100) -> tuple[DelayedRegisterResponses, Counters]:
+    counters, refusals = Counters(), RejectedWrites(SharedByteString.create())
+    made = DelayedRegisterResponses(
+        ring, READER, 3.0, limit, RETRY, counters, HybridClock(), refusals
+    )  # type: ignore[arg-type]
     return made, counters
 
 
@@ -74,7 +76,7 @@ def delayed_answers(ring: Ring, limit: int = 100) -> tuple[DelayedResponses, Cou
 class Saved:
     """The result of saving a REGISTER."""
 
-    changed: bool
+    is_record_changed: bool
     status: int = 200
     reason: bytes = b"OK"
     headers: bytes = b"Contact: x\r\n"
@@ -82,7 +84,7 @@ class Saved:
 
 
 def hold(
-    place: DelayedResponses, position: int, now: float = 0.0, changed: bool = True
+    place: DelayedRegisterResponses, position: int, now: float = 0.0, changed: bool = True
 ) -> tuple[bool, Request]:
     request = Request()
     return place.delay_response(request, Saved(changed), Table(position), now), request  # type: ignore[arg-type]
@@ -102,20 +104,20 @@ def test_responses_are_released_in_order_as_writes_persist():
     requests = [hold(place, position)[1] for position in (1, 2, 3)]
     assert all(request.waiting for request in requests)
     ring.durable = 2
-    place.send_durable()
+    place.send_responses_once_stored()
     assert [request.answers for request in requests] == [
         [(200, b"Contact: x\r\n")],
         [(200, b"Contact: x\r\n")],
         [],
     ]
     ring.durable = 3
-    place.send_durable()
+    place.send_responses_once_stored()
     assert requests[2].answers == [(200, b"Contact: x\r\n")]
     assert counters == {STORAGE_PARKED: 3}
 
 
 def test_retransmission_waits_for_original_write():
-    place, _ = delayed_answers(Ring(durable=4, head=5))
+    place, _ = delayed_answers(Ring(durable=4, head_position=5))
     held, _ = hold(place, 4, changed=False)
     assert held
 
@@ -131,21 +133,21 @@ def test_request_waiting_too_long_gets_503():
     ring = Ring()
     place, counters = delayed_answers(ring)
     requests = [hold(place, position, now)[1] for position, now in ((1, 0.0), (2, 1.0), (3, 2.0))]
-    place.expire(2.9)
+    place.reject_timed_out_registers(2.9)
     assert not any(request.answers for request in requests)
     ring.durable = 1  # no notification yet, but the first request must still succeed
-    place.expire(4.0)
+    place.reject_timed_out_registers(4.0)
     assert [request.answers for request in requests] == [
         [(200, b"Contact: x\r\n")],
         [(503, RETRY)],
         [],
     ]
     assert counters == {STORAGE_PARKED: 3, STORAGE_PARKED_LATE: 1}
-    place.expire(5.0)
+    place.reject_timed_out_registers(5.0)
     assert requests[2].answers == [(503, RETRY)]
     for position in (4, 5):
         hold(place, position, 5.0)
-    place.expire(9.0)
+    place.reject_timed_out_registers(9.0)
     assert counters[STORAGE_PARKED_LATE] == 4
 
 
@@ -154,14 +156,14 @@ def test_only_request_with_rejected_row_gets_500():
     place, counters = delayed_answers(ring)
     requests = []
     for position in (1, 2, 3):
-        version = place.clock.tick(position << 16)  # a minute later each
+        version = place.clock.next_version(position << 16)  # a minute later each
         requests.append(hold(place, position)[1])
         if position == 2:
             RejectedWriteLog(place.refusals.page).add([1, aor_change_hash(AOR, version)], 3)
     # The replacement storage process rejects another user's change with the same version.
     RejectedWriteLog(place.refusals.page).add([aor_change_hash(b"bob@example.com", version)], 3)
     ring.durable = 3
-    place.send_durable()
+    place.send_responses_once_stored()
     assert [request.answers for request in requests] == [
         [(200, b"Contact: x\r\n")],
         [(500, b"")],
@@ -174,18 +176,18 @@ def test_rejection_published_during_release_gets_500():
     """Storage publishes rejections first and its position second."""
     ring = Ring()
     place, _ = delayed_answers(ring)
-    log, version = RejectedWriteLog(place.refusals.page), place.clock.tick(1)
+    log, version = RejectedWriteLog(place.refusals.page), place.clock.next_version(1)
     request = hold(place, 1)[1]
-    ring.done_position = lambda _: log.add({aor_change_hash(AOR, version)}, 1) or 1
-    place.send_durable()
+    ring.processed_position = lambda _: log.add({aor_change_hash(AOR, version)}, 1) or 1
+    place.send_responses_once_stored()
     assert request.answers == [(500, b"")]
 
 
 def test_row_rejected_before_response_is_queued_gets_500():
     """The database may be faster than the worker, and a phone may retransmit."""
-    place, _ = delayed_answers(Ring(durable=9, head=9))
+    place, _ = delayed_answers(Ring(durable=9, head_position=9))
     binding = Binding(b"sip:alice@192.0.2.7", b"call")
-    binding.version = place.clock.tick(1)
+    binding.version = place.clock.next_version(1)
     RejectedWriteLog(place.refusals.page).add({aor_change_hash(AOR, binding.version)}, 9)
     others = [Binding(b"sip:alice@192.0.2.%d" % number, b"call") for number in (5, 6)]
     table = Table(9, encode([*others, binding]))
@@ -205,9 +207,9 @@ def test_rejection_log_overflow_yields_503_for_all_affected():
     early, late = (hold(place, position)[1] for position in (5, 6))
     log.add(range(MAX_REJECTED_WRITES + 1), 5)
     again = RejectedWriteLog(place.refusals.page)  # opened by a replacement process
-    place.send_durable()
+    place.send_responses_once_stored()
     again.add(range(10_000, 10_000 + MAX_REJECTED_WRITES), 6)  # this many are tracked individually
     ring.durable = 6
-    place.send_durable()
+    place.send_responses_once_stored()
     assert [early.answers, late.answers] == [[(503, RETRY)], [(200, b"Contact: x\r\n")]]
     assert len(place.refusals.change_hashes) == MAX_REJECTED_WRITES

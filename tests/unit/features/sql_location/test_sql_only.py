@@ -137,7 +137,7 @@ def test_lookup_result_expires_five_seconds_after_last_use(node):
         node.answer(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
         node.wait(1)
     for since, users in ((5.9, "bob carol dave"), (7.1, "bob"), (7.9, "bob"), (8.0, "")):
-        node.worker.features[SqlOnlyClient].expire(node.started + since)
+        node.worker.features[SqlOnlyClient].expire_fetched_records(node.started + since)
         known = sorted(key.partition(b"@")[0].decode() for key, _ in node.location.scan(0, 999)[0])
         assert known == users.split()
 

@@ -13,7 +13,7 @@ from proxy.features.stored_requests.request_store import (
     stored_request_key,
 )
 from proxy.registrar.binding import decode
-from proxy.registrar.expire import standalone_horizon
+from proxy.registrar.expire import standalone_expiry_cutoffs
 from proxy.shm.location_table import LocationTable
 from proxy.sip.message import parse
 from tests.support.calls.bench import relay_of, request
@@ -51,25 +51,25 @@ def kit(tmp_path):
 def test_call_is_stored_after_one_second_until_final_response(kit, status):
     _, invite = kit.request("INVITE", "sip:bob@example.com", listener=1)
     kit.answer(invite, 180)
-    assert not kit.world.worker.features[RequestStore].rows()
+    assert not kit.world.worker.features[RequestStore].list_stored_requests()
     kit.advance(1.1)
-    (row,) = kit.world.worker.features[RequestStore].rows()
+    (row,) = kit.world.worker.features[RequestStore].list_stored_requests()
     assert row.data.startswith(b"INVITE sip:bob@example.com ")
-    assert (row.until, row.listener) == (kit.world.worker.wall + 20, 1)
+    assert (row.expires_at, row.listener) == (kit.world.worker.wall + 20, 1)
     kit.answer(invite, status)
-    assert not kit.world.worker.features[RequestStore].rows()
+    assert not kit.world.worker.features[RequestStore].list_stored_requests()
 
 
 def test_rerouted_call_is_stored_again(kit):
     _, invite = kit.request("INVITE", "sip:bob@example.com")
     kit.advance(1.1)
     (_, elsewhere) = kit.answer(invite, 486)
-    assert not kit.world.worker.features[RequestStore].rows()
+    assert not kit.world.worker.features[RequestStore].list_stored_requests()
     kit.advance(1.1)
-    assert len(kit.world.worker.features[RequestStore].rows()) == 1
+    assert len(kit.world.worker.features[RequestStore].list_stored_requests()) == 1
     kit.hang_up()
     kit.answer(elsewhere, 487)
-    assert not kit.world.worker.features[RequestStore].rows()
+    assert not kit.world.worker.features[RequestStore].list_stored_requests()
 
 
 @pytest.mark.parametrize(
@@ -87,9 +87,9 @@ def test_only_initial_invite_with_waiting_policy_is_stored(kit, method, user, ta
         CSeq: 1 {method}
         """
     )
-    assert kit.world.layer.clients.with_method(method)
+    assert kit.world.layer.clients.list_by_method(method)
     kit.advance(1.1)
-    assert not kit.world.worker.features[RequestStore].rows()
+    assert not kit.world.worker.features[RequestStore].list_stored_requests()
 
 
 def test_finished_requests_are_swept_from_table(kit):
@@ -100,12 +100,14 @@ def test_finished_requests_are_swept_from_table(kit):
         if answered:
             kit.answer(invite, 200)
     assert len(worker.features[RequestStore].table.scan(0, 1_000)[0]) == 2
-    worker.features[RequestStore].sweep(standalone_horizon(1, worker.wall + 1))
+    worker.features[RequestStore].delete_expired_requests(
+        standalone_expiry_cutoffs(1, worker.wall + 1)
+    )
     assert len(worker.features[RequestStore].table.scan(0, 1_000)[0]) == 1
-    assert len(worker.features[RequestStore].rows()) == 1
+    assert len(worker.features[RequestStore].list_stored_requests()) == 1
     # no timer has fired, as if the worker had crashed
     worker.set_time(worker.now, worker.wall_ms + 20_000)
-    assert worker.features[RequestStore].rows() == []
+    assert worker.features[RequestStore].list_stored_requests() == []
 
 
 def test_row_version_increases_with_each_change(kit):
@@ -129,9 +131,9 @@ def test_more_rows_than_one_scan_are_all_listed_and_swept(kit, tmp_path):
     for number in range(SCAN_BATCH_ROWS + 1):
         assert kept.store(b"%d" % number, relay, worker.wall + 1)
     row = StoredRequest(worker.wall + 1, 1, 77, 0, relay.source.sockaddr, relay.message.data)
-    assert kept.rows() == [row] * (SCAN_BATCH_ROWS + 1)
-    kept.sweep(standalone_horizon(1, worker.wall + 2))
-    assert kept.rows() == []
+    assert kept.list_stored_requests() == [row] * (SCAN_BATCH_ROWS + 1)
+    kept.delete_expired_requests(standalone_expiry_cutoffs(1, worker.wall + 2))
+    assert kept.list_stored_requests() == []
 
 
 def test_each_request_and_phone_has_its_own_key():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.home_nodes.forwarding import HomeNodes
+from proxy.features.home_nodes.forwarding import HomeNodeRouter
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from tests.support.features.toll_fraud_agents import (
     ALICE,
@@ -53,7 +53,7 @@ def premium_requests(site):
     ],
 )
 def test_registered_contact_does_not_lead_to_a_protected_address(site, host):
-    site.worker.features[ProtectedAddresses].set_peers([PEER.encode()])
+    site.worker.features[ProtectedAddresses].set_cluster_hosts([PEER.encode()])
     assert site.dave.register(f"sip:{PREMIUM}@{host}", INNER_VIA) == 200
     site.alice.dial(DAVE)
     assert premium_requests(site) == []
@@ -192,8 +192,8 @@ def test_untracked_carrier_calls_keep_their_reinvites(tmp_path):
 
 def test_call_that_another_home_tracks_keeps_its_in_dialog_requests(tmp_path):
     site = Site(tmp_path, DEFAULT)
-    site.worker.features[ProtectedAddresses].set_peers([PEER.encode()])
-    site.worker.features[HomeNodes] = HomeNodes(
+    site.worker.features[ProtectedAddresses].set_cluster_hosts([PEER.encode()])
+    site.worker.features[HomeNodeRouter] = HomeNodeRouter(
         site.worker.signer, f"{SERVER}:5060".encode(), {2: PEER.encode()}
     )
     peer = Agent(site, PEER)

@@ -6,16 +6,16 @@ import pytest
 
 from proxy.core.signing.encryption import decrypt_token, encrypt_token
 from proxy.core.signing.signer import Signer
-from proxy.dialog.topology_hiding import TO_CALLEE, TO_CALLER, HidingState
+from proxy.dialog.topology_hiding import TO_CALLEE, TO_CALLER, TopologyHidingState
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.b2bua_tags import (
-    decode_tag,
+    decode_b2bua_tag,
     external_dialog_ref,
     external_tag,
+    header_changes_for_tag,
     internal_dialog_ref,
-    replaced_tag,
-    split_dialog_ref,
-    tag_change,
+    split_replaces_value,
+    to_tag_from_replaces,
 )
 from proxy.features.topology_hiding.call_ids import external_call_id, internal_call_id
 from proxy.shm.shards import SHARDS
@@ -94,14 +94,14 @@ def test_rewritten_call_id_never_exceeds_255_bytes():
 
 def test_rewritten_tag_encodes_party_and_dialog_id():
     for did, side in ((b"1", TO_CALLER), (b"1", TO_CALLEE), (b"2", TO_CALLEE)):
-        hidden = HidingState(b"tb", b"", b"<sip:h;lr;did=%b>" % did)
-        party = decode_tag(SIGNER, external_tag(SIGNER, hidden, side, b"same"))
+        hidden = TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=%b>" % did)
+        party = decode_b2bua_tag(SIGNER, external_tag(SIGNER, hidden, side, b"same"))
         assert (party.side, party.did, party.tag) == (side, did, b"same")
         assert external_tag(SIGNER, hidden, side, b"") == b""
 
 
 def test_tag_too_long_to_rewrite_is_rejected():
-    hidden = HidingState(b"tb", b"", b"<sip:h;lr;did=1>")
+    hidden = TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=1>")
     shown = []
     with pytest.raises(BadMessage, match="too long"):
         shown.extend(
@@ -115,28 +115,32 @@ def test_duplicate_tag_parameters_are_both_rewritten():
     lines += ["From: <sip:a@b>;tag=1", 'To: "->" <sip:c@d;tag=x>;tag=2;tag=2']
     lines += ["Call-ID: 1", "CSeq: 1 INVITE"]
     message = parse("\r\n".join([*lines, "", ""]).encode())
-    changes = tag_change(message, TO, b"ours")
+    changes = header_changes_for_tag(message, TO, b"ours")
     assert list(changes.values()) == [b'"->" <sip:c@d;tag=x>;tag=ours;tag=ours']
 
 
 def test_replaces_parameters_are_case_insensitive():
     """The receiver of a Replaces owns `to-tag` and knows the other party by a rewritten tag."""
     name = b"call;To-Tag=own;FROM-tag=other"
-    assert split_dialog_ref(name) == (b"call", b"own", b"other")
-    assert replaced_tag(request(headers="Replaces: call;From-Tag=other;To-Tag=own")) == b"own"
-    shown = external_dialog_ref(SIGNER, HidingState(b"tb", b"", b"<sip:h;lr;did=1>"), True, name)
+    assert split_replaces_value(name) == (b"call", b"own", b"other")
+    assert (
+        to_tag_from_replaces(request(headers="Replaces: call;From-Tag=other;To-Tag=own")) == b"own"
+    )
+    shown = external_dialog_ref(
+        SIGNER, TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=1>"), True, name
+    )
     assert shown.startswith(b"call;To-Tag=own;FROM-tag=B2B.")
     assert internal_dialog_ref(SIGNER, shown) == name
     known = external_call_id(SIGNER, b"th", b"call", b"other")
-    assert external_dialog_ref(SIGNER, HidingState(b"t", b"th"), True, name) == name.replace(
-        b"call", known
-    )
+    assert external_dialog_ref(
+        SIGNER, TopologyHidingState(b"t", b"th"), True, name
+    ) == name.replace(b"call", known)
 
 
 def test_cache_of_rewritten_values_is_limited():
     signer, hidden = (
         Signer(b"a secret of some length"),
-        HidingState(b"b", own_routes=b"<sip:h;lr;did=1>"),
+        TopologyHidingState(b"b", own_routes=b"<sip:h;lr;did=1>"),
     )
     for show in (
         partial(external_tag, signer, hidden, TO_CALLER),

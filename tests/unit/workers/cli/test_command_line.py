@@ -34,9 +34,9 @@ from workers.cli import command_line, quick_commands
 from workers.cli.quick_commands import format_help_lines, parse_params
 from workers.control import client
 from workers.control.client import send_command
-from workers.control.health import Health, HealthStatus
+from workers.control.health import HealthCheckResult, HealthStatus
 from workers.runtime.reload_outcome import ReloadOutcome
-from workers.settings.cluster import read_secret_key
+from workers.settings.cluster import read_cluster_secret_key
 from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
 from workers.system.version import FOLDER, VERSION
 
@@ -306,7 +306,9 @@ def test_health_watch_prints_a_line_per_change(tmp_path, capsys, monkeypatch):
 @pytest.mark.parametrize("status", HealthStatus)
 def test_health_exit_code_is_health_status(status, tmp_path, capsys, monkeypatch):
     (file := tmp_path / "s.toml").touch()
-    monkeypatch.setattr("workers.control.health.check_health", lambda _: Health(status, "why"))
+    monkeypatch.setattr(
+        "workers.control.health.check_health", lambda _: HealthCheckResult(status, "why")
+    )
     assert called(capsys, monkeypatch, "health", "-c", str(file)) == (status, "why\n", "")
 
 
@@ -319,7 +321,7 @@ def test_cli_uses_plain_sources_unless_fully_compiled(capsys, monkeypatch):
 
 def test_reload_prints_outcome(tmp_path, capsys, monkeypatch):
     outcomes = [ReloadOutcome(1, 1, 2, "log.level,policy"), ReloadOutcome(refused=("A.", "B."))]
-    monkeypatch.setattr("workers.control.reload.reload", lambda _: outcomes.pop(0))
+    monkeypatch.setattr("workers.control.reload.reload_server", lambda _: outcomes.pop(0))
     (file := tmp_path / "s.toml").touch()
     assert [called(capsys, monkeypatch, "reload", "-c", str(file)) for _ in "12"] == [
         (0, "reloaded: edition 2, changed: log.level, policy\n", ""),
@@ -415,7 +417,7 @@ def test_os_error_is_printed_as_readable_message(error, said, capsys, monkeypatc
     def load(path: Path) -> Any:
         raise error
 
-    monkeypatch.setattr("workers.settings.file.load", load)
+    monkeypatch.setattr("workers.settings.file.load_config", load)
     assert called(capsys, monkeypatch, "check", "-c", "s.toml") == (1, "", said)
 
 
@@ -479,7 +481,7 @@ def test_keygen_writes_secret_key_with_mode_600(tmp_path, capsys, monkeypatch):
         _, out, _ = called(capsys, monkeypatch, "keygen", str(file), "--node", "7")
     finally:
         os.umask(before)
-    secret = read_secret_key(file)
+    secret = read_cluster_secret_key(file)
     public = zmq.curve_public(secret.encode()).decode()
     assert file.stat().st_mode & 0o777 == 0o600
     assert f'peer_keys = {{ 7 = "{public}" }}' in out

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from workers.cli.quick_commands import contact_rows, fit_rows_to_width, format_result_lines
+from workers.cli.quick_commands import fit_rows_to_width, flatten_ul_dump, format_result_lines
 from workers.system.terminal_json import terminal_safe_json
 
 CONTACTS = [{"Contact": "sip:a@b", "Expires": 3}, {"Contact": "sip:alice@b", "Expires": 3600}]
@@ -55,7 +55,7 @@ def test_dump_has_one_line_per_contact():
     there = {"Contact": "sip:a@example.com@10.0.0.1;ob", "Expires": 3, "User-agent": "x"}
     behind = {**there, "Received": "sip:192.0.2.1:1024"}
     phones = [{"AOR": "alice", "Contacts": [there, behind]}, {"AOR": "bob"}]
-    rows = contact_rows({"Domains": [{"AORs": [each]} for each in phones]})
+    rows = flatten_ul_dump({"Domains": [{"AORs": [each]} for each in phones]})
     assert [row.get("Contact") for row in rows] == ["10.0.0.1", "192.0.2.1:1024", None]
     assert [row["AOR"] for row in rows] == ["alice", "alice", "bob"]
 

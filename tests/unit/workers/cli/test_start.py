@@ -30,7 +30,7 @@ from workers.runtime.revision import ConfigRevision
 from workers.settings.sections import Config
 from workers.supervisor import signals, upgrade_state
 from workers.supervisor.slots import ProcessExit
-from workers.supervisor.system import RealSystem
+from workers.supervisor.system import RealSystemCalls
 from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
 from workers.system import priority
 from workers.system.pure_python import PURE
@@ -51,7 +51,7 @@ def hand(before: Running, /, **otherwise: Any) -> list[ChildSpec]:
     """Hand the recorded server's state to this process; return a spec for each child role."""
     state = before.state.model_copy(update={"pid": os.getpid(), **otherwise})
     os.environ[HANDOVER_ENV_VAR] = str(upgrade_state.write_upgrade_state(state))
-    for fd in chain(*state.descriptors().values()):
+    for fd in chain(*state.fds_to_keep_open().values()):
         os.set_inheritable(fd, True)
     return [ChildSpec(role, lambda child: 0) for role in {each.role for each in state.children}]
 
@@ -85,7 +85,7 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
 
 @pytest.mark.parametrize("reload_asked", [False, True])
 def test_upgrade_takes_exclusive_ownership_and_listens_to_children(before, reload_asked, capfd):
-    def supervise(children: Any, resources: Any, system: RealSystem) -> Any:
+    def supervise(children: Any, resources: Any, system: RealSystemCalls) -> Any:
         assert (HANDOVER_ENV_VAR in os.environ, os.get_inheritable(resources.lock_fd)) == (
             False,
             False,
@@ -95,7 +95,7 @@ def test_upgrade_takes_exclusive_ownership_and_listens_to_children(before, reloa
         os.write(resources.log_output.pipe.ends[1], b"a line of a child\n")
         system.wait(0, found)
         assert list(found) == [signal.SIGHUP] * reload_asked
-        os.write(resources.ready[1], bytes(4))
+        os.write(resources.readiness_pipe[1], bytes(4))
         signal.alarm(60)
         system.wait(None, found)  # a child's readiness report wakes it
         return SimpleNamespace(run=lambda: 7)
@@ -136,7 +136,7 @@ def test_rollback_uses_previous_config_regardless_of_file(before):
     def go_on() -> None:
         edition = base64.b64encode(ConfigRevision(before.config, b"").to_bytes()).decode()
         hand(before, before=None, own=before.state.before.model_copy(update={"edition": edition}))
-        start.start = lambda config: config
+        start.start_server = lambda config: config
         assert start.run(before.config.path) == before.config
 
     before.config.path.write_text("[of a later version]")
@@ -151,9 +151,9 @@ def test_plain_sources_require_opt_in(by, monkeypatch):
     config = Config.model_validate({"workers": {"pure": by == "the file"}})
     if by == "nobody":
         with pytest.raises(SipherdError, match="compiled modules are missing"):
-            start.start(config)
+            start.start_server(config)
     else:
-        assert start.start(config) == 0
+        assert start.start_server(config) == 0
 
 
 @pytest.mark.parametrize(
@@ -173,7 +173,7 @@ def test_os_error_at_startup_gives_readable_message(config, file, what):
 
 def test_each_exited_child_is_reaped_once_with_its_status(capfd):
     def supervise() -> None:
-        system, ended = RealSystem(signals.SupervisorPoller()), deque[ProcessExit]()
+        system, ended = RealSystemCalls(signals.SupervisorPoller()), deque[ProcessExit]()
         files = os.listdir("/proc/self/fd")
 
         def first() -> int:
@@ -185,7 +185,7 @@ def test_each_exited_child_is_reaped_once_with_its_status(capfd):
         system.kill(pids[2], signal.SIGKILL)
         for pid in pids:
             os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-        system.reap(ended)
+        system.reap_children(ended)
         assert set(ended) == {
             ProcessExit(pids[0], 4),
             ProcessExit(pids[1], 1),
@@ -194,7 +194,7 @@ def test_each_exited_child_is_reaped_once_with_its_status(capfd):
         system.kill(pids[0], 0)  # an exited process
         system.kill(staying, signal.SIGKILL)
         os.waitpid(staying, 0)
-        system.reap(ended)
+        system.reap_children(ended)
         assert len(ended) == 3
 
     assert run(supervise) == 0

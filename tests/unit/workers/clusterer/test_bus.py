@@ -25,11 +25,11 @@ from workers.clusterer.bus import (
     CLOSE_LINGER_MS,
     MAX_LOGGED_REJECTIONS,
     REOPEN_AFTER_MS,
-    AllowedPeers,
     ClusterBus,
+    ZapAuthenticator,
 )
-from workers.clusterer.keys import generate_key_pair, public_key
-from workers.clusterer.poller import Poller, has_message
+from workers.clusterer.keys import derive_public_key, generate_key_pair
+from workers.clusterer.poller import ZmqEpollPoller, has_message
 from workers.settings.value_types import Endpoint
 
 GREETING = b"\xff" + bytes(8) + b"\x7f" + b"\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
@@ -156,9 +156,9 @@ def test_frames_are_delivered_and_counted(nodes: Nodes) -> None:
     assert one.counters["sent"] == two.counters["received"] == 3
     assert one.counters["sent_bytes"] == two.counters["received_bytes"]
     assert two.counters["received_bytes"] == len(2 * frame(1) + frame(1, b"beat"))
-    assert not one.is_failing, "it was, before there was a connection"
+    assert not one.has_failed_send, "it was, before there was a connection"
     assert [one.send(node, DATA_CHANNEL, frame(1)) for node in (3, 2)] == [False, True]
-    assert one.is_failing, "each way by itself"
+    assert one.has_failed_send, "each way by itself"
     assert not two.counters["impostors"]
 
 
@@ -297,8 +297,8 @@ def test_rejected_node_connects_once_listed(nodes: Nodes) -> None:
     )
     nodes.meet(two, 1)
     one.send(2, DATA_CHANNEL, frame(1))
-    one.reopen_failed(0)
-    one.reopen_failed(REOPEN_AFTER_MS)
+    one.reopen_failed_connections(0)
+    one.reopen_failed_connections(REOPEN_AFTER_MS)
     assert deliver(one, two, 2, frame(1)) == frame(1)
 
 
@@ -312,9 +312,9 @@ def test_abandoned_connection_is_reestablished(secured: Nodes) -> None:
     two = secured.open(2)
     secured.meet(two, 1)
     one.send(2, DATA_CHANNEL, frame(1))
-    one.reopen_failed(0)
-    one.reopen_failed(REOPEN_AFTER_MS)
-    assert not one.is_failing, "it has its time"
+    one.reopen_failed_connections(0)
+    one.reopen_failed_connections(REOPEN_AFTER_MS)
+    assert not one.has_failed_send, "it has its time"
     assert deliver(one, two, 2, frame(1)) == frame(1)
 
 
@@ -401,14 +401,14 @@ def test_frames_to_absent_peer_are_dropped_and_counted(nodes: Nodes) -> None:
     failing = []
     for now in (7_000, 7_000 + REOPEN_AFTER_MS - 1, 7_000 + REOPEN_AFTER_MS):
         one.send(2, HEARTBEAT_CHANNEL, frame(1))
-        one.reopen_failed(now)
-        failing.append(one.is_failing)
+        one.reopen_failed_connections(now)
+        failing.append(one.has_failed_send)
     assert failing == [True, True, False], "it is connected anew when it has had its time"
     assert (one.counters["dropped_beats"], one.counters["sent"]) == (4, 0)
 
 
 def test_poller_blocks_until_timeout() -> None:
-    poller, rung = Poller(), os.eventfd(1)
+    poller, rung = ZmqEpollPoller(), os.eventfd(1)
     poller.register(rung)
     assert poller.poll(0) == {rung}
     poller.unregister(rung)
@@ -437,25 +437,25 @@ def test_address_in_use_raises_readable_error(plain: Nodes) -> None:
     ],
 )
 def test_malformed_admission_requests_are_ignored(request_: list[bytes]) -> None:
-    admission = AllowedPeers(secure=False)
+    admission = ZapAuthenticator(uses_curve=False)
     admission.set_peers({2: Endpoint("127.0.0.1", 1)}, {})
     assert admission.handle_zap_request(request_) == ([], "")
 
 
 @pytest.mark.parametrize("shown", [[b"NULL"], [b"CURVE", z85.decode(b"x" * 40)]])
 def test_shared_key_or_address_identifies_all_its_nodes(shown) -> None:
-    admission = AllowedPeers(secure=len(shown) > 1)
+    admission = ZapAuthenticator(uses_curve=len(shown) > 1)
     urls = {2: Endpoint("127.0.0.1", 1), 3: Endpoint("127.0.0.1", 3)}
     admission.set_peers(urls, dict.fromkeys(urls, "x" * 40))
     reply, refused = admission.handle_zap_request(
         [b"id", b"", b"1.0", b"1", b"", b"::ffff:127.0.0.1", b"", *shown]
     )
     assert (reply[4], refused) == (b"200", "")
-    assert admission.nodes_of(reply[6]) == {2, 3}
+    assert admission.node_ids_for_user(reply[6]) == {2, 3}
 
 
 def test_plain_mechanism_is_rejected_in_insecure_mode() -> None:
-    admission = AllowedPeers(secure=False)
+    admission = ZapAuthenticator(uses_curve=False)
     admission.set_peers({2: Endpoint("127.0.0.1", 1)}, {})
     asked = [b"id", b"", b"1.0", b"1", b"", b"127.0.0.1", b"", b"PLAIN", b"user", b"password"]
     assert admission.handle_zap_request(asked)[1] == "127.0.0.1"
@@ -465,11 +465,11 @@ def test_a_key_is_never_overwritten(tmp_path) -> None:
     public = generate_key_pair(tmp_path / "key")
     with pytest.raises(SipherdError, match="key cannot be created: File exists"):
         generate_key_pair(tmp_path / "key")
-    assert public_key((tmp_path / "key").read_text()[:-1]) == public
+    assert derive_public_key((tmp_path / "key").read_text()[:-1]) == public
 
 
 def test_wrong_key_or_mechanism_is_rejected() -> None:
-    admission = AllowedPeers(secure=True)
+    admission = ZapAuthenticator(uses_curve=True)
     admission.set_peers({2: Endpoint("127.0.0.1", 1)}, {2: "x" * 40})
     key = z85.decode(b"x" * 40)
     others = [b"CURVE", key[1:]], [b"CURVE", key, key], [b"CURVE", bytes(32)]

@@ -15,17 +15,17 @@ import pytest
 
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.counts import PIPE, PROFILE
-from proxy.cluster.digests import Digests
+from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.link import LinkState
 from proxy.cluster.messages import ClusterHeartbeat, CountsReport, FrameKind, Hello
 from proxy.cluster.settings import make_secret_fingerprint
-from proxy.cluster.store import ReplicationHorizon
+from proxy.cluster.store import ExpiryCutoffs
 from proxy.cluster.wire import DATA_CHANNEL
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode as encode_dialog
 from proxy.dialog.profiles import GATEWAY, QUOTA_BASE, gateway_quota_key
-from proxy.dialog.record import did_of
+from proxy.dialog.record import read_dialog_id
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.gateways.gateway import GatewayEntry
 from proxy.limits import counters as ids
@@ -51,10 +51,14 @@ from workers.clusterer.gateway_quotas import UNLIMITED, GatewayCallScan, SharedC
 from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import MAX_RESULTS
 from workers.clusterer.process import ClustererProcess
-from workers.clusterer.replicated import dialog_adapter, open_store, script_adapter
-from workers.clusterer.report import STARTUP_GRACE_MS, WARNING_INTERVAL_MS, ClusterReport
-from workers.clusterer.topology import Topology
-from workers.control.commands import Commands
+from workers.clusterer.replicated import (
+    create_dialog_adapter,
+    create_script_table_adapter,
+    open_replicated_table_store,
+)
+from workers.clusterer.report import STARTUP_GRACE_MS, WARNING_INTERVAL_MS, ClusterStatusReporter
+from workers.clusterer.topology import ClusterTopology
+from workers.control.commands import CommandRegistry
 from workers.control.commands.cluster import ClusterCommands
 from workers.control.commands.command import CommandError
 from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM
@@ -92,11 +96,11 @@ def test_rows_are_sent_once_to_each_recipient(to, reached, told, clusterer):
 
 def test_events_are_queued_until_peer_is_reachable(clusterer, child, monkeypatch):
     monkeypatch.setattr(messengers, "MAX_QUEUED_EVENTS", 3)
-    events = messengers.EventMessenger(clusterer.topology)
+    events = messengers.HistoryEventRelay(clusterer.topology)
     clusterer.reach()
     for number in range(5):
         assert events.send(bytes((InternalMessage.EVENT, number)))
-    assert child.tables.slots.total(EVENTS_LOST) == 2
+    assert child.tables.slots.counter_total(EVENTS_LOST) == 2
     assert clusterer.sent(FrameKind.EVENT) == []
     clusterer.reach(2, 3)
     events.tick(), events.tick()
@@ -127,9 +131,9 @@ def test_queued_events_are_paced_to_socket_capacity(clusterer):
 
 def test_non_command_messages_are_forwarded_to_peers(clusterer):
     clusterer.reach(2, 3)
-    clusterer.orders.receive(bytes((ANYCAST_COPY,)) + b"SIP/2.0 200 OK")
+    clusterer.orders.on_message(bytes((ANYCAST_COPY,)) + b"SIP/2.0 200 OK")
     assert clusterer.sent(FrameKind.COPY) == [(node, b"SIP/2.0 200 OK") for node in (2, 3)]
-    clusterer.orders.receive(bytes((ANYCAST_DATAGRAM, 3, 0)) + b"of the second cluster")
+    clusterer.orders.on_message(bytes((ANYCAST_DATAGRAM, 3, 0)) + b"of the second cluster")
     assert clusterer.sent(FrameKind.STRAY) == [(3, b"of the second cluster")]
     assert clusterer.order("reload") == ""
 
@@ -145,7 +149,7 @@ COUNTED = (  # tallies of the bus and of each cluster, as name or name=statistic
 
 
 def test_each_tally_is_added_to_its_statistic_once(clusterer, child):
-    report, sums = ClusterReport(clusterer.topology, {}), Counter[int]()
+    report, sums = ClusterStatusReporter(clusterer.topology, {}), Counter[int]()
     of_clusters = [
         (each.wire.counters, COUNTED[1]) for each in clusterer.topology.clusters.values()
     ]
@@ -155,7 +159,7 @@ def test_each_tally_is_added_to_its_statistic_once(clusterer, child):
                 tallies[names[0]] += more * number
                 sums[ids.BY_NAME[f"sipherd:cluster_{names[-1]}"]] += more * number
         report.tick(now, WALL)
-        assert {each: child.tables.slots.total(each) for each in sums} == sums
+        assert {each: child.tables.slots.counter_total(each) for each in sums} == sums
 
 
 def test_invalid_peer_frames_are_counted(clusterer, child):
@@ -168,16 +172,16 @@ def test_invalid_peer_frames_are_counted(clusterer, child):
     ):
         for _ in range(2):
             cluster.on_frame(encode(Frame(kind, 2, 2, 7, epoch, 1, body)), 0, WALL)
-    ClusterReport(clusterer.topology, {}).tick(0, WALL)
+    ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     amiss = (
         *(ids.CLUSTER_BAD_FRAMES, ids.CLUSTER_UNKNOWN_FRAMES),
         *(ids.CLUSTER_HELLOS_REFUSED, ids.CLUSTER_STALE_FRAMES),
     )
-    assert [child.tables.slots.total(each) for each in amiss] == [1, 2, 2, 2]
+    assert [child.tables.slots.counter_total(each) for each in amiss] == [1, 2, 2, 2]
 
 
 def test_rejected_connections_are_logged_once_a_minute(clusterer, lines):
-    report = ClusterReport(clusterer.topology, {})
+    report = ClusterStatusReporter(clusterer.topology, {})
     clusterer.refused = ["192.0.2.9", "192.0.2.8"]
     clusterer.bus.drain_rejecting_peers = lambda: {3}
     told = []
@@ -191,7 +195,7 @@ def test_rejected_connections_are_logged_once_a_minute(clusterer, lines):
 
 def test_oversized_status_is_logged_and_previous_status_kept(clusterer, child, lines):
     for answers in ({"1": ""}, {"2": "x" * STATUS_BYTES}):
-        ClusterReport(clusterer.topology, answers).tick(0, WALL + 5)
+        ClusterStatusReporter(clusterer.topology, answers).tick(0, WALL + 5)
         page = orjson.loads(child.tables.cluster_status.read())
         assert (page["at"], page["epoch"], page["answers"]) == (WALL + 5, WALL, {"1": ""})
     assert page["clusters"][0]["tags"] == [{"Tag": "vip", "Cluster": 1, "State": "backup"}]
@@ -253,14 +257,14 @@ def test_commands_apply_per_cluster_until_overridden(clusterer, child):
         assert [each.enabled for each in clusterer.topology.clusters.values()] == [status, True]
     pipes = {"cluster": 2, "capability": COUNTER_CAPABILITIES[PIPE], "status": False}
     assert clusterer.order("set_cap_status", **pipes) == ""
-    child.tables.cluster.set_incarnation(clusterer.topology.saved_state.epoch)
+    child.tables.cluster.set_clusterer_start_epoch(clusterer.topology.saved_state.epoch)
     successor = Clusterer(child)
     assert successor.nodes == clusterer.nodes
     successor.orders.clear_node_removals()
     left = [name for name, _ in successor.topology.saved_state.persistent_commands]
     assert left == [*["set_status"] * 4, "set_cap_status"]
     assert Clusterer(child).nodes == {1: {2}, 2: {2}}, "who was removed stays back"
-    child.tables.cluster.set_incarnation(0)
+    child.tables.cluster.set_clusterer_start_epoch(0)
     assert Clusterer(child).nodes == {1: {2}, 2: {2, 3}}, "another server"
 
 
@@ -277,7 +281,7 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
         one.settings = replace(one.settings, tables=(), optional_tables=one.settings.tables)
     said = {"db_id": 4, "description": "office", "sip_addr": "sip:192.0.2.2"}
     clusterer.topology.nodes = [
-        each._replace(**said) if each.node == 2 else each for each in clusterer.topology.nodes
+        each._replace(**said) if each.node_id == 2 else each for each in clusterer.topology.nodes
     ][::-1]
     off = {"cluster": 2, "node": 3, "status": False}
     assert clusterer.order("set_status", **off) == ""
@@ -290,8 +294,8 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
     following.state, clusterer.topology.ticked_at = LinkState.FOLLOWING, 77
     assert clusterer.order("synchronize", table=LOCATION) == ""
     assert (following.state, following.resync_at) == (LinkState.CATCHING_UP, 77)
-    ClusterReport(clusterer.topology, {}).tick(0, time.time_ns() // 1_000_000)
-    commands = Commands(child)
+    ClusterStatusReporter(clusterer.topology, {}).tick(0, time.time_ns() // 1_000_000)
+    commands = CommandRegistry(child)
     more = {"db_id": -1, "description": "none", "sip_addr": "none"}
     two, three = (
         {"node_id": node, "url": f"tcp://127.0.0.{node}:5555", **more, **state}
@@ -350,7 +354,7 @@ def test_epoch_increases_despite_clock_rollback_or_lost_file(child):
     assert second.epoch == WALL + 1
     assert second.file.stat().st_mode & 0o007 == 0
     second.file.unlink()
-    child.tables.cluster.set_incarnation(second.epoch)
+    child.tables.cluster.set_clusterer_start_epoch(second.epoch)
     third = saved_state.load_saved_state(child, 5)
     assert third.epoch == WALL + 2
     nonsense = b'{"epoch": %d, "nodes": [[1]], "synced": 1, "standing": [7, ["x"], ["x", 5]]}'
@@ -358,7 +362,7 @@ def test_epoch_increases_despite_clock_rollback_or_lost_file(child):
     for damaged in (b"[1]", nonsense % saved_state.MAX_EPOCH, more):
         third.file.write_bytes(damaged)
         found = saved_state.load_saved_state(child, WALL + 9)
-        assert (found.epoch, found.nodes, found.synced_clusters, found.persistent_commands) == (
+        assert (found.epoch, found.node_rows, found.synced_clusters, found.persistent_commands) == (
             WALL + 9,
             None,
             [],
@@ -381,10 +385,10 @@ def test_state_file_write_failure_is_logged_once(child, lines):
 def test_synced_state_survives_restart(clusterer, child):
     clusterer.topology.clusters[1].anti_entropy.declare_baseline("an operator said so")
     clusterer.topology.clusters[1].links[2].receiver.state = LinkState.CATCHING_UP
-    ClusterReport(clusterer.topology, {}).tick(0, WALL)
+    ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     assert saved_state.load_saved_state(child, WALL).synced_clusters == [1]
     clusterer.topology.clusters[1].anti_entropy.has_baseline = False
-    ClusterReport(clusterer.topology, {}).tick(0, WALL)
+    ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     assert saved_state.load_saved_state(child, WALL).synced_clusters == [], (
         "nor is who is so no longer"
     )
@@ -401,13 +405,13 @@ def test_each_cluster_event_has_its_log_level(clusterer, lines):
     for _, event in wanted:
         clusterer.topology.clusters[2].wire.log_event(event, "node 3")
     del lines[:]
-    ClusterReport(clusterer.topology, {}).tick(0, WALL)
+    ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     found = [line.removesuffix(' cluster=2 what="node 3"\n').split(maxsplit=3) for line in lines]
     assert [(level, event) for _, level, _, event in found] == wanted
 
 
 def test_failed_state_file_write_is_retried(clusterer):
-    memory, report = clusterer.topology.saved_state, ClusterReport(clusterer.topology, {})
+    memory, report = clusterer.topology.saved_state, ClusterStatusReporter(clusterer.topology, {})
     memory.reachable_peers, good = [], memory.file
     memory.file = good / "below a file"
     memory.write(), report.tick(0, WALL)
@@ -424,12 +428,12 @@ def test_failed_state_file_write_is_retried(clusterer):
 def test_recreated_table_is_not_synced(is_same, child):
     before = saved_state.load_saved_state(child, WALL)
     before.synced_clusters = [1, "2"]
-    before.table_seeds = before.table_seeds if is_same else [5]
-    before.nodes, before.reachable_peers = [["1", None]], [2, 3]
+    before.table_hash_seeds = before.table_hash_seeds if is_same else [5]
+    before.node_rows, before.reachable_peers = [["1", None]], [2, 3]
     before.write()
     after = saved_state.load_saved_state(child, WALL)
-    known = ([1] if is_same else [], before.nodes, before.reachable_peers)
-    assert (after.synced_clusters, after.nodes, after.reachable_peers) == known
+    known = ([1] if is_same else [], before.node_rows, before.reachable_peers)
+    assert (after.synced_clusters, after.node_rows, after.reachable_peers) == known
     found = Clusterer(child).topology.clusters.values()
     assert [each.anti_entropy.has_baseline for each in found] == [is_same, False]
 
@@ -446,14 +450,16 @@ def test_node_that_lost_a_policy_table_is_not_synced(child, tmp_path):
         memory.synced_clusters = [1]
         memory.write()
     assert found == [[], [1], []]
-    assert len(memory.table_seeds) == 3, "of phones, gateways and notes: others may come and go"
+    assert len(memory.table_hash_seeds) == 3, (
+        "of phones, gateways and notes: others may come and go"
+    )
     settings = Clusterer(child).topology.clusters[1].settings
     assert (settings.tables, settings.optional_tables) == ((LOCATION, DESTINATIONS), (SCRIPTS,)), (
         "for 0.1.0"
     )
     cluster = child.config.cluster.model_copy(update={"contents": ("location",)})
     child.config = child.config.model_copy(update={"cluster": cluster})
-    assert saved_state.current_table_seeds(child) == [child.tables.location.seed], (
+    assert saved_state.read_table_hash_seeds(child) == [child.tables.location.seed], (
         "those that are shared"
     )
 
@@ -463,7 +469,7 @@ def test_synced_state_is_kept_while_node_list_is_unknown(clusterer):
     memory = clusterer.topology.saved_state
     memory.synced_clusters = [1]
     clusterer.topology.clusters.clear()
-    ClusterReport(clusterer.topology, {}).tick(0, WALL)
+    ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     assert memory.synced_clusters == [1]
 
 
@@ -472,8 +478,8 @@ def test_gateway_channels_are_divided_in_one_cluster_only(child):
     child.tables.profiles = ProfileTable.create(None, 16, 16)
     topology = Clusterer(child).topology
     assert [topology.clusters[each].replication.supports_quotas for each in (1, 2)] == [True, False]
-    assert [topology.count_kinds(each) for each in (1, 2)] == [[PROFILE, PIPE], [PIPE]]
-    ClusterReport(topology, {}).tick(0, WALL)
+    assert [topology.shared_count_kinds(each) for each in (1, 2)] == [[PROFILE, PIPE], [PIPE]]
+    ClusterStatusReporter(topology, {}).tick(0, WALL)
     shown = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["capabilities"]
     assert [each["name"] for each in shown["Capabilities"][-2:]] == [
         COUNTER_CAPABILITIES[PROFILE],
@@ -490,7 +496,7 @@ def test_first_gateway_reports_resized_limit_and_channel_demand(child):
         row = gateways.claim_row(b"north", 1)
         gateways.write_u32(row, CALL_LIMIT_OVERRIDE, 1 + 20)
         gateways.increment_counter(row, OVER_CALL_LIMIT, refused)
-    assert [(each.limit, each.rejected_calls) for each in found] == [
+    assert [(each.max_calls, each.rejected_calls) for each in found] == [
         (30, 0),
         (20, 3),
         (20, 3),
@@ -504,7 +510,8 @@ def test_removed_or_unlimited_gateway_rejects_no_calls(child, monkeypatch):
     places = SharedChannelCounters(child, members)
     assert members.join(gateway_quota_key(b"gone"), call_of(1), 7, 0, 1)
     assert places.set_quota(b"gone", 10 * QUOTA_BASE) == 1
-    monkeypatch.setattr(GatewayCallScan, "ROWS", 19)  # so one pass covers 950 of 1,000 members
+    # so one pass covers 950 of 1,000 members
+    monkeypatch.setattr(GatewayCallScan, "MEMBERS_PER_BATCH", 19)
     assert places.gateway_usage(frozenset()) is None, "nobody knows yet which calls there are"
     trunks = places.gateway_usage(frozenset())
     assert {name: each[:2] for name, each in trunks.items()} == {
@@ -519,8 +526,10 @@ def test_gateway_limits_follow_last_reload(child):
     apart = GatewayEntry("lb", "sip:192.0.2.9", resource=both)
     for members in ([north, apart], [north]):
         groups = {"carriers": SimpleNamespace(members=members)}
-        places._source = SimpleNamespace(refresh=lambda sets: True, groups=groups)
-        found.append({name: each.limit for name, each in places.gateway_usage(frozenset()).items()})
+        places._source = SimpleNamespace(reload_if_changed=lambda sets: True, groups=groups)
+        found.append(
+            {name: each.max_calls for name, each in places.gateway_usage(frozenset()).items()}
+        )
     assert found == [{b"north": 30, **apart.resource_limits}, {b"north": 30}]
 
 
@@ -533,14 +542,16 @@ def test_gateway_channel_assignment_is_retried(is_full):
     if is_full:
         for number in range(2, members.members + 1):
             members.join(b"other\0", call_of(number), 7, 0, 1)
-        mend = partial(members.leave, b"other\0", call_of(2), 1)
+        mend = partial(members.remove_member, b"other\0", call_of(2), 1)
     else:
-        stripe_at = layout.HEADER_BYTES + (members.hash_of(place) & 255) * layout.CACHE_LINE_BYTES
+        stripe_at = (
+            layout.HEADER_BYTES + (members.hash_group_key(place) & 255) * layout.CACHE_LINE_BYTES
+        )
         members.arena.lock(stripe_at)
         mend = partial(members.arena.unlock, stripe_at)
     for now, then in (
         (90.0, mend),
-        (95.0, partial(members.leave, place, call_of(1), 1)),
+        (95.0, partial(members.remove_member, place, call_of(1), 1)),
         (999.0, int),
     ):
         assert survey.tick(north, frozenset(), now)
@@ -565,10 +576,10 @@ def test_ended_call_releases_gateway_channel(by_another_node, child, tmp_path):
     assert calls.commit(call.key, 0, payload, 2**31, 0)
     keys = GATEWAY + b"\0north", gateway_quota_key(b"north"), b"caller\0alice", b"abroad\0"
     for key in keys:
-        assert members.join(key, did_of(payload), calls.hash_of(call.key), 0, 1)
+        assert members.join(key, read_dialog_id(payload), calls.hash_key(call.key), 0, 1)
     if by_another_node:
         ended = encode_dialog(replace(call, state=DialogState.DELETED))
-        adapter = dialog_adapter(child)
+        adapter = create_dialog_adapter(child)
         assert adapter is not None
         assert adapter.commit(call.key, calls.read_with_stamp(call.key)[1], payload, ended)
     else:
@@ -583,17 +594,20 @@ def test_ended_call_releases_gateway_channel(by_another_node, child, tmp_path):
 def test_node_attributes_are_applied_to_cluster(clusterer, child):
     assert [each.settings.seed for each in clusterer.topology.clusters.values()] == [True, False]
     nodes = [
-        node._replace(priority=99 - node.node, seed=True, no_ping_retries=6, db_id=1)
+        node._replace(priority=99 - node.node_id, is_seed_node=True, no_ping_retries=6, db_id=1)
         for node in clusterer.topology.nodes
     ]
     woken: list[bool] = []
-    topology = Topology(
+    topology = ClusterTopology(
         child, clusterer.bus, clusterer.topology.saved_state, lambda: woken.append(True)
     )
-    topology.set_nodes([each for each in nodes if each.node != 7])
+    topology.set_nodes([each for each in nodes if each.node_id != 7])
     assert (woken, [each.enabled for each in topology.clusters.values()]) == ([True], [False] * 2)
     topology.set_nodes(nodes)
-    ahead = [topology.clock.observe((WALL + lead_s * 1_000) << 16, WALL) for lead_s in (29, 31)]
+    ahead = [
+        topology.clock.observe_peer_version((WALL + lead_s * 1_000) << 16, WALL)
+        for lead_s in (29, 31)
+    ]
     assert ahead == [True, False]
     for cluster in topology.clusters.values():
         assert (cluster.settings.seed, cluster.replication.clock) == (True, topology.clock)
@@ -603,7 +617,7 @@ def test_node_attributes_are_applied_to_cluster(clusterer, child):
             child.secret, cluster.settings.cluster
         )
         for node, found in ((2, (True, False)), (7, (False, True))):
-            topology.set_nodes([each._replace(enabled=each.node != node) for each in nodes])
+            topology.set_nodes([each._replace(enabled=each.node_id != node) for each in nodes])
             assert (cluster.enabled, 2 in cluster.links) == found
         topology.set_nodes(nodes)
 
@@ -612,19 +626,19 @@ def test_database_row_makes_running_node_a_seed(clusterer):
     topology, cluster = clusterer.topology, clusterer.topology.clusters[2]
     told = []
     for now, seed in ((0, False), (9_000, False), (10_000, True)):
-        topology.set_nodes([each._replace(seed=seed) for each in topology.nodes])
+        topology.set_nodes([each._replace(is_seed_node=seed) for each in topology.nodes])
         cluster.tick(now, WALL + now)
         told.append(
             (
                 cluster.anti_entropy.has_baseline,
-                ClusterHeartbeat.decode(decode(cluster.drain_outbox()[0][2]).body).seed,
+                ClusterHeartbeat.decode(decode(cluster.drain_outbox()[0][2]).body).is_seed_node,
             )
         )
     assert told == [(False, False), (False, False), (True, True)]
 
 
 def test_node_loss_and_return_are_recorded_as_events(clusterer, child):
-    report = ClusterReport(clusterer.topology, {})
+    report = ClusterStatusReporter(clusterer.topology, {})
     told = []
     for now, reached in enumerate([(2, 3), (2,), (2, 3), (2, 3), (2,), (2,), (3,), (3,)]):
         clusterer.reach(*reached)
@@ -651,7 +665,7 @@ def test_node_returning_right_after_start_raises_event(clusterer, child):
     memory = clusterer.topology.saved_state
     for known, told in ((None, []), ([2], [b"node 3"])):
         memory.reachable_peers = known
-        report = ClusterReport(clusterer.topology, {})
+        report = ClusterStatusReporter(clusterer.topology, {})
         clusterer.reach(2, 3)
         report.tick(0, WALL), report.tick(STARTUP_GRACE_MS, WALL)
         events = [HistoryEvent.decode(each) for *_, each in child.tables.events.pop_batch(9)]
@@ -662,7 +676,7 @@ def test_node_returning_right_after_start_raises_event(clusterer, child):
 
 
 def test_new_node_saves_all_peers_it_has_reached(clusterer, child):
-    report = ClusterReport(clusterer.topology, {})
+    report = ClusterStatusReporter(clusterer.topology, {})
     for node in (2, 3):
         clusterer.reach(node), report.tick(node, WALL)
     assert saved_state.load_saved_state(child, WALL).reachable_peers == [2, 3]
@@ -673,7 +687,7 @@ def test_status_shows_time_since_last_peer_frame(clusterer, child):
     one.tick(0, WALL)
     beat = decode(one.drain_outbox()[0][2]).body
     one.on_frame(encode(Frame(FrameKind.BEAT, 1, 2, 7, 5, 1, beat)), 1_000, WALL)
-    ClusterReport(clusterer.topology, {}).tick(1_300, WALL)
+    ClusterStatusReporter(clusterer.topology, {}).tick(1_300, WALL)
     status = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["status"]
     assert status["peers"][0]["heard_ms_ago"] == 300
 
@@ -695,7 +709,7 @@ def test_peer_without_key_is_logged(child, lines):
 
 
 def test_removed_node_is_not_reported_as_lost(clusterer, child):
-    report = ClusterReport(clusterer.topology, {})
+    report = ClusterStatusReporter(clusterer.topology, {})
     clusterer.reach(2, 3)
     report.tick(0, WALL), report.tick(STARTUP_GRACE_MS, WALL)
     assert clusterer.order("remove_node", cluster=2, node=3) == ""
@@ -705,8 +719,8 @@ def test_removed_node_is_not_reported_as_lost(clusterer, child):
 
 
 def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, child):
-    report, now = ClusterReport(clusterer.topology, {}), time.time_ns() // 1_000_000
-    commands = Commands(child)
+    report, now = ClusterStatusReporter(clusterer.topology, {}), time.time_ns() // 1_000_000
+    commands = CommandRegistry(child)
     report.tick(0, now - 9_000)
     found = commands.call("cluster_status", {})["Clusters"]
     assert [each["cluster_id"] for each in found] == [1, 2]
@@ -723,8 +737,8 @@ def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, child):
 
 def test_cluster_shares_only_configured_tables(child):
     child.tables = replace(child.tables, subscriptions=child.tables.location)
-    tables = {each.name: each.table for each in CONTENTS if each.table}
-    found = {name: [*open_store(child, [name]).codecs] for name in tables}
+    tables = {each.name: each.table_id for each in CONTENTS if each.table_id}
+    found = {name: [*open_replicated_table_store(child, [name]).codecs] for name in tables}
     nothing = {"dialogs": [], "tables": []}  # dialog tracking is off and there are no policy tables
     assert found == {name: [table] for name, table in tables.items()} | nothing
 
@@ -735,29 +749,37 @@ def test_all_policy_tables_are_compared(child, tmp_path):
     wanted = [b"%b\0%d" % (name.encode(), number) for name in names for number in range(9)]
     for key in wanted:
         assert child.tables.scripts[key[:1].decode()].commit(key, 0, b"record", 99, 1)
-    adapter = script_adapter(child)
+    adapter = create_script_table_adapter(child)
     assert adapter is not None
     found = [key for rows in iter_batches(adapter.scan, 2) for key, _ in rows]
     assert sorted(found) == wanted
-    tables = [adapter.table_of(b"%b\0a\0key" % name) for name in (b"a", b"b", b"c", b"of others")]
+    tables = [
+        adapter.table_for_key(b"%b\0a\0key" % name) for name in (b"a", b"b", b"c", b"of others")
+    ]
     assert tables == [*child.tables.scripts.values(), None]
-    assert adapter.replicated_body(wanted[0], b"record") is None, (
+    assert adapter.body_to_replicate(wanted[0], b"record") is None, (
         "a peer would refuse all that comes with it"
     )
     theirs = encode_record(ScriptRecord().with_value(b"text", NEVER_EXPIRES, (5, 2), 0))
     assert adapter.commit(b"b\0key", 0, None, theirs)
     assert child.tables.scripts["b"].read(b"b\0key") == theirs
-    store, horizon = open_store(child, ["location", "tables"]), ReplicationHorizon(7, 0, 0, 0)
+    store, horizon = (
+        open_replicated_table_store(child, ["location", "tables"]),
+        ExpiryCutoffs(7, 0, 0, 0),
+    )
     keys = b"c\0key", b"of others\0key"
-    assert [store.apply(SCRIPTS, key, theirs, horizon) for key in keys] == [theirs, None]
-    assert [store.fetch(SCRIPTS, key) for key in keys] == [theirs, None]
-    scanned = [key for found in iter_batches(store.scan, 1_000) for _, key, _ in found]
+    assert [store.merge_peer_record(SCRIPTS, key, theirs, horizon) for key in keys] == [
+        theirs,
+        None,
+    ]
+    assert [store.read_record(SCRIPTS, key) for key in keys] == [theirs, None]
+    scanned = [key for found in iter_batches(store.scan_records, 1_000) for _, key, _ in found]
     assert scanned == [b"b\0key", b"c\0key"]
     for hidden, shown in (({SCRIPTS}, (LOCATION,)), (set(), (LOCATION, SCRIPTS))):
         store.exclude_tables(hidden)  # while a node of an earlier version is reachable
         assert store.tables == shown
-    telling = ChangeEncoder(Digests(), store.codecs, set())
-    telling.begin(0)
+    telling = ChangeEncoder(AntiEntropyDigests(), store.codecs, set())
+    telling.begin_iteration(0)
     for key in (*keys, wanted[0]):
         child.tables.changes.append_change(SCRIPTS, key)
     assert (store.read_changes(9, 0, telling), telling.count) == (3, 1)
@@ -800,7 +822,7 @@ def test_each_control_command_sends_matching_clusterer_order(
     monkeypatch.setattr(
         ClusterCommands, "_send_to_clusterer", lambda _, name, **given: (name, *given.values())
     )
-    assert Commands(child).call(command, params) == order
+    assert CommandRegistry(child).call(command, params) == order
 
 
 @pytest.mark.parametrize(
@@ -813,8 +835,8 @@ def test_control_command_returns_clusterer_result(child, refusal, code):
         return child.tables.cluster_status.write(orjson.dumps(page)) is not False
 
     child.tables.cluster_status.write(orjson.dumps({"at": time.time_ns() // 1_000_000}))
-    child.clusterer = SimpleNamespace(put=put)
-    commands = Commands(child)
+    child.clusterer_mailbox = SimpleNamespace(put=put)
+    commands = CommandRegistry(child)
     if not code:
         assert commands.call("clusterer_reload", []) == "OK"
         return
@@ -838,7 +860,7 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
     did: list[str] = []
     sending = SimpleNamespace(started=True, acked=4)
     cluster = SimpleNamespace(
-        leave=lambda idle: did.append(f"leave, idle={idle}"),
+        announce_shutdown=lambda idle: did.append(f"leave, idle={idle}"),
         replication=SimpleNamespace(backlog=SimpleNamespace(head=5)),
         links={
             2: SimpleNamespace(next_hop=2, sender=sending),

@@ -29,8 +29,8 @@ from proxy.shm.profile_table import ProfileTable
 from proxy.shm.table_ids import LOCATION, READER_CLUSTER, READER_STORAGE
 from proxy.storage.queries import (
     QueryKind,
+    QueryResultPart,
     QueryStatus,
-    ResultPart,
     StorageQuery,
     decode_storage_query,
     encode_result_part,
@@ -46,10 +46,10 @@ from workers.clusterer import tag_watch
 from workers.clusterer.keys import generate_key_pair
 from workers.clusterer.process import ClustererProcess
 from workers.clusterer.saved_state import load_saved_state
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import CLUSTERER, InternalMessage
 from workers.runtime.mailbox import Mailbox
-from workers.settings.cluster import MemberSettings
+from workers.settings.cluster import ClusterMembershipSettings
 from workers.settings.contents import COUNTER_CAPABILITIES
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.settings.sections import Config
@@ -89,7 +89,7 @@ class Addresses(Kernel):
         super().__init__()
         self.fd = os.eventfd(0, os.EFD_NONBLOCK)
 
-    def read(self) -> None:
+    def read_pending_messages(self) -> None:
         with suppress(BlockingIOError):
             os.eventfd_read(self.fd)
 
@@ -101,18 +101,18 @@ class Addresses(Kernel):
 class World:
     """Fake bus and environment of a clusterer: clock, scripted events and peer node 2."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self.child = child
         self.now = self.turns = self.peer_at = 0
         self.steps: deque[tuple[int, str, Callable[[], object]]] = deque()
         self.said: list[str] = []
         self.shown = ""
         self.inbox: list[bytes] = []
-        self.poller, self.counters, self.is_failing = self, Counter[str](), False
+        self.poller, self.counters, self.has_failed_send = self, Counter[str](), False
         self._epoll = select.epoll()
         self.unregister = self._epoll.unregister
         self.did = Counter[str]()
-        for name in ("set_peers", "authenticate_peers", "reopen_failed", "close"):
+        for name in ("set_peers", "authenticate_peers", "reopen_failed_connections", "close"):
             setattr(self, name, lambda *_, name=name: self.did.update([name]))
         self.drain_rejected_addresses = self.drain_rejecting_peers = list
 
@@ -123,7 +123,7 @@ class World:
         self.peer = Cluster(settings, self.store, HybridClock(), 1)
 
     def leave(self) -> None:
-        self.peer.leave()
+        self.peer.announce_shutdown()
         self.peer.set_peers((), {})
 
     def register(self, fd: int, events: int = select.EPOLLIN) -> None:
@@ -158,9 +158,9 @@ class World:
         """Record the clusterer's externally visible state if it has changed."""
         tables, tags = self.child.tables, self.peer.tags
         page = orjson.loads(tables.cluster_status.read())
-        acts = [tag for tag in tags.names if tables.cluster.is_active(tag.encode())]
-        known = [tags.get(tag).holder for tag in tags.names]
-        bad = tables.slots.total(CLUSTER_BAD_FRAMES)
+        acts = [tag for tag in tags.names if tables.cluster.is_active_for_tag(tag.encode())]
+        known = [tags.get(tag).active_node for tag in tags.names]
+        bad = tables.slots.counter_total(CLUSTER_BAD_FRAMES)
         why = page["clusters"][0]["status"]["why"].partition(":")[0]
         shown = f"{why}, {page['answers']}, bad frames {bad}, acts for {acts}, node 2: {known}"
         if shown != self.shown:
@@ -183,11 +183,11 @@ class World:
 
 
 @pytest.fixture
-def world(child: Child, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+def world(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     fds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2 + MAX_READERS)]
     child.stop_fd, child.parent_fd, *child.reader_eventfds = fds
     child.readers = ChangeRingReaders(child.tables.changes, child.reader_eventfds)
-    child.clusterer = Mailbox.open(1 << 16)
+    child.clusterer_mailbox = Mailbox.open(1 << 16)
     world, addresses = World(child), Addresses()
     world.addresses = addresses
     world.end_naps = []
@@ -195,13 +195,15 @@ def world(child: Child, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
         register=world.end_naps.append, poll=lambda wait_ms: world.poll(wait_ms, is_nap=True)
     )
     clock = SimpleNamespace(thread_time_ns=int, monotonic=lambda: world.now / 1_000)
-    monkeypatch.setattr(Child, "heartbeat", lambda _: world.did.update(["sign of life"]))
+    monkeypatch.setattr(
+        ChildProcessContext, "heartbeat", lambda _: world.did.update(["sign of life"])
+    )
     monkeypatch.setattr(module, "ClusterBus", lambda *_: world)
-    monkeypatch.setattr(module, "Poller", lambda: naps)
+    monkeypatch.setattr(module, "ZmqEpollPoller", lambda: naps)
     monkeypatch.setattr(module, "monotonic_ms", lambda: world.now)
     monkeypatch.setattr(module, "wall_ms", lambda: WALL + world.now)
     monkeypatch.setattr(module, "time", clock)
-    monkeypatch.setattr(tag_watch, "AddressWatch", lambda: addresses)
+    monkeypatch.setattr(tag_watch, "NetlinkAddressWatcher", lambda: addresses)
     yield world
     for fd in (*fds, addresses.fd):
         os.close(fd)
@@ -277,7 +279,7 @@ COURSE = """
 21500 nobody can hear of a telephone, after 293 turns
 22000 the server is stopping, after 298 turns
 24000 node 7: BYE
-set_peers 1, sign of life 496, authenticate_peers 496, reopen_failed 43, close 1
+set_peers 1, sign of life 496, authenticate_peers 496, reopen_failed_connections 43, close 1
 """
 
 
@@ -285,11 +287,11 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
     process = ClustererProcess(child)
     world.join(process.clusters[CLUSTER])
     editor = LocationEditor(child.tables.location, build_registrar_rules(child), HybridClock())
-    pipes = child.tables.pipes
+    admit = child.tables.pipes.check_request
 
     def here(*users: int) -> None:
         """Register phones at a local worker, which wakes the change ring's readers."""
-        child.tables.changes.mark_awake(READER_STORAGE)
+        child.tables.changes.cancel_reader_wakeup(READER_STORAGE)
         for user in users:
             aor, now_ms = b"%d@example.com" % user, WALL + world.now
             editor.add_binding(aor, phone(b"sip:a@h"), now_ms // 1_000, now_ms)
@@ -297,7 +299,9 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
 
     def there(*users: int) -> None:
         """Register phones at the peer while the local storage process sleeps."""
-        child.tables.changes.announce_sleep(READER_STORAGE, child.tables.changes.head)
+        child.tables.changes.request_reader_wakeup(
+            READER_STORAGE, child.tables.changes.head_position
+        )
         for user in users:
             one = binding.Binding(b"sip:b@h", b"c", 1)
             one.version, one.origin = (WALL + world.now) << 16, 2
@@ -306,7 +310,7 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
     order = order_of("activate", tag="vip")
     world.steps.extend(
         (
-            (0, "an event waits for node 2", lambda: child.clusterer.put(EVENT)),
+            (0, "an event waits for node 2", lambda: child.clusterer_mailbox.put(EVENT)),
             (8_000, "all is synced", int),
             (9_000, "a telephone registers here", lambda: here(1)),
             (9_100, "one registers there", lambda: there(1)),
@@ -314,12 +318,12 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
             (9_201, "one more", lambda: here(30)),
             (9_300, "many register there", lambda: there(*MANY)),
             (9_302, "one here", lambda: here(31)),
-            (9_400, "a pipe lets somebody pass", lambda: pipes.check(b"p", 9, TAILDROP, world.now)),
-            (10_050, "the tag is given to this node", lambda: child.clusterer.put(order)),
+            (9_400, "a pipe lets somebody pass", lambda: admit(b"p", 9, TAILDROP, world.now)),
+            (10_050, "the tag is given to this node", lambda: child.clusterer_mailbox.put(order)),
             (10_500, "an address comes", lambda: world.addresses.change({VIP})),
             (10_600, "it leaves", lambda: world.addresses.change(set())),
             (10_700, "the tag is given to node 2", lambda: world.peer.activate_tag("vip", 0, WALL)),
-            (10_800, "rows go there", lambda: child.clusterer.put(ROWS)),
+            (10_800, "rows go there", lambda: child.clusterer_mailbox.put(ROWS)),
             (10_900, "and come", lambda: world.inbox.append(ANSWER)),
             (11_000, "frames of another cluster come", lambda: world.inbox.extend([FOREIGN] * 2)),
             (12_000, "nothing happens", int),
@@ -348,30 +352,33 @@ def test_secure_clusterer_startup(of_database, world, child, lines, tmp_path):
     with_cluster(child, **keys, tags={}, from_database=of_database)
     memory = load_saved_state(child, WALL)
     memory.persistent_commands = [("remove_node", {"cluster": CLUSTER, "node": 2})]
-    memory.write(), child.tables.cluster.set_incarnation(memory.epoch)
+    memory.write(), child.tables.cluster.set_clusterer_start_epoch(memory.epoch)
     world.now, process = 9_000, ClustererProcess(child)
     process.run_iteration(())
     assert [each.links for each in process.clusters.values()] == [{}] * (not of_database)
     asked = [decode_storage_query(data).kind for *_, data in child.tables.questions.pop_batch(9)]
     assert (asked, process.next_tick_at > world.now) == ([QueryKind.NODES] * of_database, True)
     assert "not authenticated" not in "".join(lines)
-    for news in (lambda: process.commands.set_result(5), lambda: process.topology.set_nodes([])):
+    for news in (
+        lambda: process.commands.publish_command_result(5),
+        lambda: process.topology.set_nodes([]),
+    ):
         process.run_iteration(())
-        assert process.poll_timeout() > 0
+        assert process.prepare_poll_timeout_ms() > 0
         news()
-        assert process.poll_timeout() == 0
+        assert process.prepare_poll_timeout_ms() == 0
 
 
-def with_cluster(child: Child, **given: object) -> None:
+def with_cluster(child: ChildProcessContext, **given: object) -> None:
     cluster = child.config.cluster.model_copy(update=given)
     child.config = child.config.model_copy(update={"cluster": cluster})
 
 
-def nodes_in_the_database(child: Child, *nodes: int) -> None:
+def nodes_in_the_database(child: ChildProcessContext, *nodes: int) -> None:
     """Save `nodes` as if a previous clusterer had read them from the database."""
     with_cluster(child, from_database=True)
     memory = load_saved_state(child, WALL)
-    memory.nodes = [
+    memory.node_rows = [
         [f"{n}", f"{CLUSTER}", f"{n}", f"bin:127.0.0.{n}:5555", "1", "3", "50", None, None, None]
         for n in nodes
     ]
@@ -381,13 +388,13 @@ def nodes_in_the_database(child: Child, *nodes: int) -> None:
 def test_tag_survives_clusterer_restart_with_nodes_from_database(world, child):
     nodes_in_the_database(child, 2, 7)
     page, epoch = child.tables.cluster, WALL << 16 | 7
-    page.set_tag(b"vip", epoch, True)
+    page.set_sharing_tag_state(b"vip", epoch, True)
     process = ClustererProcess(child)
     process.run_iteration(())
     world.join(process.clusters[CLUSTER])
     world.now, world.inbox = 1, [ANSWER]
     process.run_iteration(())
-    assert (page.tag_epoch(b"vip"), page.is_active(b"vip")) == (epoch, True)
+    assert (page.tag_epoch(b"vip"), page.is_active_for_tag(b"vip")) == (epoch, True)
 
 
 def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, child):
@@ -415,7 +422,7 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, child):
             "capability": COUNTER_CAPABILITIES[PROFILE],
             "status": status,
         }
-        child.clusterer.put(order_of("set_cap_status", **arguments))
+        child.clusterer_mailbox.put(order_of("set_cap_status", **arguments))
         process.run_iteration(())
     world.now, counts = 1_000, process.clusters[CLUSTER].counts
     counts.on_peer_counts(2, 1, 1, [(PROFILE, GATEWAY + b"\0north", 3)], world.now)
@@ -431,18 +438,18 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, child):
 def test_reload_command_completes_once_nodes_are_loaded(world, child):
     nodes_in_the_database(child)
     process = ClustererProcess(child)
-    assert process.poll_timeout() == 0
-    child.clusterer.put(order_of("reload"))
+    assert process.prepare_poll_timeout_ms() == 0
+    child.clusterer_mailbox.put(order_of("reload"))
     process.run_iteration(())
-    assert (process.commands.results, process.poll_timeout()) == ({}, 0)
+    assert (process.commands.results, process.prepare_poll_timeout_ms()) == ({}, 0)
     ((*_, asked),) = child.tables.questions.pop_batch(9)
-    part = ResultPart(
+    part = QueryResultPart(
         decode_storage_query(asked).query_id, QueryStatus.ANSWERED, False, [row(2), row(7)]
     )
-    child.clusterer.put(bytes((InternalMessage.STORAGE_RESULT,)) + encode_result_part(part))
+    child.clusterer_mailbox.put(bytes((InternalMessage.STORAGE_RESULT,)) + encode_result_part(part))
     process.run_iteration(())
     assert orjson.loads(child.tables.cluster_status.read())["answers"] == {"5": ""}
-    assert [each.node for each in process.topology.nodes] == [2, 7]
+    assert [each.node_id for each in process.topology.nodes] == [2, 7]
 
 
 def test_supervisor_exit_replicates_last_changes_and_stops(world, child, lines, tmp_path):
@@ -473,7 +480,9 @@ class Paced:
     """Clusterer at t = 1 s with two clusters whose next tick times are set by the test."""
 
     def __init__(self, world: World) -> None:
-        further = MemberSettings.model_validate({"id": 2, "peers": {2: "tcp://127.0.0.2"}})
+        further = ClusterMembershipSettings.model_validate(
+            {"id": 2, "peers": {2: "tcp://127.0.0.2"}}
+        )
         with_cluster(world.child, further=(further,))
         self.world, world.now = world, 1_000
         self.process = ClustererProcess(world.child)
@@ -490,7 +499,7 @@ class Paced:
         """Run one loop iteration; return the times of its ticks and the next poll timeout."""
         self.looks, self.world.inbox = [], [ANSWER] * frames
         self.process.run_iteration(ready)
-        return self.looks[::2], self.process.poll_timeout()
+        return self.looks[::2], self.process.prepare_poll_timeout_ms()
 
 
 @pytest.fixture
@@ -518,7 +527,7 @@ def test_sleeps_until_earliest_cluster_tick(paced, wanted, pipes, wait):
         2, 1, 1, [(PIPE, b"%d" % n, 1) for n in range(pipes)], 1_000
     )
     assert paced.turn(paced.process.wake_fd) == ([1_000], wait)
-    assert paced.process.ring.is_sleeping(READER_CLUSTER) == (wait > 1), (
+    assert paced.process.ring.is_reader_sleeping(READER_CLUSTER) == (wait > 1), (
         "or workers need not wake it"
     )
 
@@ -534,8 +543,8 @@ def test_under_load_ticks_once_per_millisecond_unless_urgent(paced, by_frames):
         return paced.turn(frames=1)[0]
 
     assert [news() for _ in range(6)] == [[1_000]] * 4 + [[]] * 2
-    assert process.poll_timeout() == 1
-    process.wake()
+    assert process.prepare_poll_timeout_ms() == 1
+    process.request_immediate_tick()
     assert news() == [1_000]
     paced.world.now += 1
     assert paced.turn()[0] == []
@@ -547,7 +556,7 @@ def test_unread_change_waits_only_for_next_tick(paced):
     process.ring.append_change(LOCATION, b"somebody")
     for process.pacing.next_tick_at in (990, 1_001):
         process.next_tick_at = 9_000
-        waits.append((process.poll_timeout(), process.next_tick_at))
+        waits.append((process.prepare_poll_timeout_ms(), process.next_tick_at))
         process.stores[0].read_changes(9, 0, paced.clusters[0].replication.encoder)
     assert waits == [(0, 990), (1, 1_001)]
 
@@ -555,7 +564,7 @@ def test_unread_change_waits_only_for_next_tick(paced):
 def test_frames_of_all_clusters_are_sent(paced, world):
     world.send = lambda node, channel, data: paced.did.append(decode(data).cluster)
     for cluster in paced.clusters:
-        cluster.leave()
+        cluster.announce_shutdown()
     paced.turn()
     assert paced.did == [CLUSTER, 2]
 
@@ -568,7 +577,7 @@ def test_does_not_sleep_while_mailbox_has_messages(paced):
 
 def test_work_due_during_receive_runs_in_same_iteration(paced, world):
     mended: list[int] = []
-    world.reopen_failed = mended.append
+    world.reopen_failed_connections = mended.append
     world.receive = lambda *_: setattr(world, "now", 9_000) or []
     assert (paced.turn()[0], mended) == ([9_000], [9_000])
 
@@ -598,7 +607,7 @@ def test_yields_cpu_after_heavy_work(paced, world, what, used_ns, is_waited_for,
     process.next_tick_at, module.time.thread_time_ns = wanted, lambda: used_ns
     for cluster, waits in zip(paced.clusters, (False, is_waited_for), strict=True):
         cluster.wire.counters[what] = module.BUSY_RECORDS // 2
-        cluster.anti_entropy = SimpleNamespace(is_transferring=waits)
+        cluster.anti_entropy = SimpleNamespace(is_transferring_snapshot=waits)
     world.poll = lambda ms, is_nap=False: paced.did.append(f"{'nap' if is_nap else 'wait'} {ms}")
     process._sleep()
     assert (paced.did, process.is_idle) == (did, not what)

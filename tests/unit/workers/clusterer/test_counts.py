@@ -15,15 +15,15 @@ from proxy.dialog.states import DialogState
 from proxy.limits import counters as ids
 from proxy.limits.algorithms import RED, SBT, TAILDROP
 from proxy.shm import layout
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipes import ADMITTED, PipeTable
+from proxy.shm.pipes import ADMITTED, RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
-from workers.clusterer.counts import ClusterCounts
-from workers.runtime.child import Child
+from workers.clusterer.counts import ClusterCountExchange
+from workers.runtime.child import ChildProcessContext
 from workers.settings.sections import Config
 
 TURN_MS = 200
@@ -35,11 +35,11 @@ class Site:
 
     def __init__(self, number: int, sites: Sites, contents: list[str], pair: list[int]) -> None:
         self.number, self.sites = number, sites
-        self.pipes = PipeTable.create(None, 2_000, PipeTiming(), seed=number)
+        self.pipes = RateLimitTable.create(None, 2_000, PipeTiming(), seed=number)
         self.profiles = ProfileTable.create(None, 1_000, 4_000, seed=number)
         with TemporaryDirectory() as folder:
             self.dialogs = DialogTable.create(f"{folder}/dialogs", 1_000, seed=number)
-        self.page = ClusterPage.create(None, number, ("vip", "other"))
+        self.page = SharedClusterState.create(None, number, ("vip", "other"))
         self.slots = ProcessTable.create(None, 4, ids.COUNT)
         cluster: dict[str, object] = {
             "bind": f"tcp://127.0.0.{number}:6400",
@@ -76,7 +76,7 @@ class Site:
                     links=dict.fromkeys(self.pair), counts=self.sites.silent
                 ),
             )
-        self.counts = ClusterCounts(cast(Child, child), clusters)
+        self.counts = ClusterCountExchange(cast(ChildProcessContext, child), clusters)
 
     def call(self, number: int, tag: bytes = b"vip", key: bytes = KEY) -> bytes:
         """Add a call to the dialog table and to a profile, and return its dialog ID."""
@@ -84,9 +84,9 @@ class Site:
             key=b"call%d\0a" % number,
             node=1,
             epoch=1,
-            did_number=number,
+            dialog_id_number=number,
             state=DialogState.CONFIRMED,
-            owner=1,
+            owner_node=1,
             sharing_tag=tag,
             callees=[Leg(state=DialogState.CONFIRMED)],
         )
@@ -94,11 +94,11 @@ class Site:
         self.dialogs.commit(record.key, 0, payload, 2**31, 0)
         did = payload[16:32]
         now_s = (WALL + self.sites.trio.now) // 1000
-        assert self.profiles.join(key, did, self.dialogs.hash_of(record.key), 0, now_s)
+        assert self.profiles.join(key, did, self.dialogs.hash_key(record.key), 0, now_s)
         return did
 
     def hang_up(self, did: bytes, key: bytes = KEY) -> None:
-        assert self.profiles.leave(key, did, (WALL + self.sites.trio.now) // 1000)
+        assert self.profiles.remove_member(key, did, (WALL + self.sites.trio.now) // 1000)
 
     def size(self, key: bytes = KEY) -> int:
         return self.profiles.member_count(key, (WALL + self.sites.trio.now) // 1000)
@@ -106,7 +106,8 @@ class Site:
     def passing(self, algorithm: int, limit: int, offered: int, name: bytes = b"p") -> int:
         now = self.sites.trio.now
         return sum(
-            self.pipes.check(name, limit, algorithm, now) == ADMITTED for _ in range(offered)
+            self.pipes.check_request(name, limit, algorithm, now) == ADMITTED
+            for _ in range(offered)
         )
 
 
@@ -290,12 +291,12 @@ def test_peer_counts_leave_capacity_for_local_values():
     _one, two = sites.nodes
     cluster = sites.trio.clusters[1]
     for number in range(3_000):
-        cluster.counts.set_local(PROFILE, b"trunk\0%d" % number, 1)
+        cluster.counts.set_local_count(PROFILE, b"trunk\0%d" % number, 1)
     sites.run(4_000)
     values = two.profiles.counts_by_prefix(b"trunk", WALL // 1000)
     assert 0.65 * two.profiles.groups < len(values) <= 1 + 0.7 * two.profiles.groups
-    assert two.slots.total(ids.CLUSTER_COUNTS_REFUSED) >= 3_000 - len(values)
-    cluster.counts.set_local(PROFILE, values[0][0], 7)
+    assert two.slots.counter_total(ids.CLUSTER_COUNTS_REFUSED) >= 3_000 - len(values)
+    cluster.counts.set_local_count(PROFILE, values[0][0], 7)
     sites.run(500)
     assert (values[0][0], 0, 7) in two.profiles.counts_by_prefix(b"trunk", WALL // 1000), (
         "it is known"
@@ -303,9 +304,9 @@ def test_peer_counts_leave_capacity_for_local_values():
     two.call(1)
     assert two.size() == 1
     for key, *_ in values:
-        cluster.counts.set_local(PROFILE, key, 0)
+        cluster.counts.set_local_count(PROFILE, key, 0)
     sites.run(400)
-    cluster.counts.set_local(PROFILE, b"trunk\0new", 1)
+    cluster.counts.set_local_count(PROFILE, b"trunk\0new", 1)
     sites.run(400)
     assert two.size(b"trunk\0new") == 1, "there is room again"
 
@@ -314,17 +315,19 @@ def test_count_lost_to_lock_timeout_is_counted_and_applied_later():
     sites = Sites()
     one, two = sites.nodes
     did = one.call(1)
-    stripe_at = layout.HEADER_BYTES + (two.profiles.hash_of(KEY) & 255) * layout.CACHE_LINE_BYTES
+    stripe_at = (
+        layout.HEADER_BYTES + (two.profiles.hash_group_key(KEY) & 255) * layout.CACHE_LINE_BYTES
+    )
     two.profiles.arena.lock(stripe_at)
     sites.run(600)
     two.profiles.arena.unlock(stripe_at)
-    assert (two.size(), two.slots.total(ids.CLUSTER_COUNTS_REFUSED)) == (0, 1)
+    assert (two.size(), two.slots.counter_total(ids.CLUSTER_COUNTS_REFUSED)) == (0, 1)
     sites.run(5_000)
     assert two.size() == 1
     two.profiles.arena.lock(stripe_at)
     one.hang_up(did), sites.run(400)
     two.profiles.arena.unlock(stripe_at)
-    assert two.slots.total(ids.CLUSTER_COUNTS_REFUSED) == 1, "none is no count"
+    assert two.slots.counter_total(ids.CLUSTER_COUNTS_REFUSED) == 1, "none is no count"
 
 
 def test_large_update_is_applied_in_batches(monkeypatch):
@@ -359,8 +362,8 @@ def test_node_with_active_tags_reports_calls_of_its_pair(pair_and_site):
     one.hang_up(ended, b"all\0")
     for active in (one, two, one):
         for site in (one, two):
-            site.page.set_tag(b"vip", 1, active=site is active)
-            site.page.set_tag(b"other", 1, active=site is active)
+            site.page.set_sharing_tag_state(b"vip", 1, active=site is active)
+            site.page.set_sharing_tag_state(b"other", 1, active=site is active)
         sites.run(1_000)
         assert sites.sizes() == [5, 5, 5]
         assert sites.trio.clusters[active.number].counts.local_counts == {(PROFILE, KEY): 4}
@@ -369,7 +372,7 @@ def test_node_with_active_tags_reports_calls_of_its_pair(pair_and_site):
     sites.run(200)
     one.hang_up(last, b"all\0")  # just as the tags move
     for tag in (b"vip", b"other"):
-        one.page.set_tag(tag, 2, active=False)
+        one.page.set_sharing_tag_state(tag, 2, active=False)
     sites.run(200)
     assert sites.trio.clusters[1].counts.local_counts == {}
 
@@ -383,19 +386,19 @@ def test_each_node_reports_calls_of_its_active_tag(pair_and_site, monkeypatch):
         for site in (one, two):
             site.call(number, b"vip" if number < 4 else b"other")
             site.call(100 + number, b"vip", key=gateway_quota_key(b"north"))
-    one.page.set_tag(b"vip", 1, active=True)
-    two.page.set_tag(b"other", 1, active=True)
+    one.page.set_sharing_tag_state(b"vip", 1, active=True)
+    two.page.set_sharing_tag_state(b"other", 1, active=True)
     sites.run(2_000)
     assert sites.trio.clusters[1].counts.local_counts == {(PROFILE, KEY): 4}
     assert sites.trio.clusters[2].counts.local_counts == {(PROFILE, KEY): 2}
     assert sites.sizes() == [6, 6, 6]
-    two.page.set_tag(b"other", 2, active=False)
-    one.page.set_tag(b"other", 2, active=True)
+    two.page.set_sharing_tag_state(b"other", 2, active=False)
+    one.page.set_sharing_tag_state(b"other", 2, active=True)
     sites.run(2_000)
     assert sites.trio.clusters[1].counts.local_counts == {(PROFILE, KEY): 6}
     assert sites.sizes() == [6, 6, 6]
     for active, calls in ((False, 4), (True, 6)):  # and all that once more
-        one.page.set_tag(b"other", 3, active=active)
+        one.page.set_sharing_tag_state(b"other", 3, active=active)
         sites.run(1_000)
         assert sites.trio.clusters[1].counts.local_counts == {(PROFILE, KEY): calls}
 
@@ -403,12 +406,12 @@ def test_each_node_reports_calls_of_its_active_tag(pair_and_site, monkeypatch):
 def test_calls_in_same_hash_bucket_are_distinguished(pair_and_site):
     sites = pair_and_site
     one = sites.nodes[0]
-    hashes = [one.dialogs.hash_of(b"call%d\0a" % number) for number in range(9_000)]
+    hashes = [one.dialogs.hash_key(b"call%d\0a" % number) for number in range(9_000)]
     beside = [n for n, hash32 in enumerate(hashes) if hash32 & one.dialogs.bucket_mask == 5]
     for number, tag in zip(beside, (b"vip", b"other", b"vip"), strict=False):
         one.call(number, tag)
     assert one.profiles.join(KEY, b"a call that went", 5, 0, 1)
-    one.page.set_tag(b"vip", 1, active=True)
+    one.page.set_sharing_tag_state(b"vip", 1, active=True)
     sites.run(2_000)
     assert sites.trio.clusters[1].counts.local_counts == {(PROFILE, KEY): 2}
 
@@ -432,7 +435,7 @@ def test_rate_limit_is_cluster_wide(algorithm):
     sites = Sites()
     one, two = sites.nodes
     for site in (one, two):
-        site.pipes.find_or_create(b"p", 100, algorithm, sites.trio.now)
+        site.pipes.find_or_create_pipe(b"p", 100, algorithm, sites.trio.now)
     limit = 100 if algorithm == SBT else 10  # the window is ten seconds
     passed = one.passing(algorithm, limit, 60)
     sites.run(600)
@@ -472,7 +475,7 @@ def test_pipe_learns_peer_counts_within_one_update_interval(is_new):
     assert (one.passing(SBT, 10, 5), three.passing(SBT, 10, 3)) == (5, 3)
     sites.run(3_000)
     if is_new:
-        assert (two.pipes.count, two.passing(SBT, 10, 1)) == (0, 1)
+        assert (two.pipes.pipe_count, two.passing(SBT, 10, 1)) == (0, 1)
         sites.run(200)
     assert two.passing(SBT, 10, 10) == 1
 

@@ -7,16 +7,16 @@ import pytest
 
 from proxy.cluster.frames import Frame, encode
 from proxy.cluster.messages import FrameKind
-from proxy.features.auth.user_queries import subscriber_key
+from proxy.features.auth.user_queries import subscriber_cache_key
 from tests.support.cluster.clusterer import WALL, Clusterer, config  # noqa: F401
 from workers.clusterer import credential_sync
-from workers.clusterer.credential_sync import CredentialSync
+from workers.clusterer.credential_sync import CredentialCacheInvalidator
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.user_cache import CacheDrop, subscriber_cache_keys
+from workers.runtime.user_cache import CredentialInvalidation, subscriber_cache_keys
 from workers.settings.sections import Config
 from workers.system.clocks import monotonic_ms
 
-DROP = CacheDrop("alice", "example.com", True, WALL)
+DROP = CredentialInvalidation("alice", "example.com", True, WALL)
 BODY = orjson.dumps(tuple(DROP))
 
 
@@ -25,7 +25,7 @@ class Node(Clusterer):
 
     def __init__(self, child) -> None:
         super().__init__(child)
-        self.sync = CredentialSync(self.topology)
+        self.sync = CredentialCacheInvalidator(self.topology)
         for cluster in self.topology.clusters.values():
             self.sync._register_handlers(cluster)
 
@@ -35,8 +35,10 @@ class Node(Clusterer):
 
 @pytest.fixture
 def applied(monkeypatch):
-    drops: list[CacheDrop] = []
-    monkeypatch.setattr(credential_sync, "apply_drop", lambda _, drop: drops.append(drop))
+    drops: list[CredentialInvalidation] = []
+    monkeypatch.setattr(
+        credential_sync, "apply_credential_invalidation", lambda _, drop: drops.append(drop)
+    )
     return drops
 
 
@@ -47,9 +49,9 @@ def test_drop_is_repeated_until_acknowledged_or_expired(child):
     assert node.sent(FrameKind.AUTH_DROP) == [(2, BODY), (3, BODY)]
     node.receive(FrameKind.AUTH_DROP_ACK, BODY)
     node.reach(2, 3)
-    node.sync.retransmit(monotonic_ms())
+    node.sync.retransmit_unacknowledged(monotonic_ms())
     assert node.sent(FrameKind.AUTH_DROP) == [(3, BODY)]
-    node.sync.retransmit(monotonic_ms() + 1_000 * child.config.auth.cache_ttl)
+    node.sync.retransmit_unacknowledged(monotonic_ms() + 1_000 * child.config.auth.cache_ttl)
     assert node.sent(FrameKind.AUTH_DROP) == []
 
 
@@ -84,4 +86,4 @@ def test_malformed_drop_is_counted(child, applied, body):
 def test_without_use_domain_the_user_is_dropped_in_every_domain():
     settings = {"node": {"domains": ["a.example", "b.example"]}, "auth": {"use_domain": False}}
     keys = subscriber_cache_keys(Config.model_validate(settings), "alice", "a.example")
-    assert subscriber_key(b"alice", b"b.example", b"", b"") in keys
+    assert subscriber_cache_key(b"alice", b"b.example", b"", b"") in keys

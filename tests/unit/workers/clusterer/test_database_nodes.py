@@ -11,18 +11,18 @@ import pytest
 from proxy.shm.table_ids import READER_STORAGE
 from proxy.storage.queries import (
     Fields,
+    QueryResultPart,
     QueryStatus,
-    ResultPart,
     decode_storage_query,
     encode_result_part,
 )
 from tests.support.cluster.node_rows import row
-from workers.clusterer.database_nodes import POLL_INTERVAL_MS, QUERY_TIMEOUT_MS, DatabaseNodes
+from workers.clusterer.database_nodes import POLL_INTERVAL_MS, QUERY_TIMEOUT_MS, NodeListLoader
 from workers.clusterer.nodes import (
     NOT_STORED,
     ClusterNode,
     node_failure_timeout_ms,
-    nodes_from_rows,
+    parse_node_rows,
 )
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
@@ -43,22 +43,22 @@ class Table:
         fds = {READER_STORAGE: self.questions.eventfd}
         child = SimpleNamespace(config=config, tables=tables, reader_eventfds=fds, log=log)
         self.did: list[str] = []
-        memory = SimpleNamespace(nodes=None, write=lambda: self.did.append("write"))
+        memory = SimpleNamespace(node_rows=None, write=lambda: self.did.append("write"))
         self.taken: list[list[ClusterNode]] = []
         topology: Any = SimpleNamespace(
             child=child, saved_state=memory, clusters=[1], set_nodes=self.take
         )
         self.topology = topology
         topology.find_node = lambda _, node: next(
-            (e for e in self.taken[-1] if e.node == node), None
+            (e for e in self.taken[-1] if e.node_id == node), None
         )
         self.answers: list[tuple[int, str]] = []
         orders: Any = SimpleNamespace(
             replay_saved_commands=lambda: self.did.append("resume"),
             clear_node_removals=lambda: self.did.append("read anew"),
-            set_result=lambda *answer: self.answers.append(answer),
+            publish_command_result=lambda *answer: self.answers.append(answer),
         )
-        self.nodes = DatabaseNodes(topology, orders)
+        self.nodes = NodeListLoader(topology, orders)
         self.now = 0
 
     def take(self, nodes: list[ClusterNode]) -> None:
@@ -71,9 +71,9 @@ class Table:
         self.nodes.tick(self.now)
         for question in self.questions.pop_messages(9):
             number = decode_storage_query(question).query_id
-            part = encode_result_part(ResultPart(number, status, False, list(rows)))
-            assert self.nodes.receive(bytes((InternalMessage.STORAGE_RESULT,)) + part)
-        return [each.node for each in self.taken[-1] if each.enabled]
+            part = encode_result_part(QueryResultPart(number, status, False, list(rows)))
+            assert self.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
+        return [each.node_id for each in self.taken[-1] if each.enabled]
 
 
 @pytest.fixture
@@ -109,18 +109,18 @@ def test_node_commands_survive_table_changes(table):
     table.did.clear()
     table.hold(row(1), row(2))
     assert table.did == []
-    table.nodes = DatabaseNodes(table.topology, table.nodes._commands)
+    table.nodes = NodeListLoader(table.topology, table.nodes._commands)
     table.nodes.tick(table.now)
     assert table.did == ["take", "resume"], "what is remembered holds until the database answers"
-    assert [each.node for each in table.taken[-1]] == [1, 2]
+    assert [each.node_id for each in table.taken[-1]] == [1, 2]
 
 
 def test_result_of_earlier_query_does_not_complete_reload(table):
     table.nodes.tick(POLL_INTERVAL_MS)
     ((*_, number, _),) = map(decode_storage_query, table.questions.pop_messages(9))
     table.nodes.reload(7)
-    part = encode_result_part(ResultPart(number, QueryStatus.ANSWERED, False, [row(1)]))
-    assert table.nodes.receive(bytes((InternalMessage.STORAGE_RESULT,)) + part)
+    part = encode_result_part(QueryResultPart(number, QueryStatus.ANSWERED, False, [row(1)]))
+    assert table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
     assert table.answers == []
     table.nodes.reload(8)
     assert table.hold(row(1), row(2)) == [1, 2]
@@ -136,15 +136,15 @@ def test_nodes_are_applied_once_all_result_parts_have_arrived(table):
         )
     assert [len(each) for each in asked] == [1, 0, 1]
     assert asked[0] != asked[2], "its answer may come all the same"
-    assert table.nodes.receive(bytes((InternalMessage.STORAGE_RESULT,))), (
+    assert table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,))), (
         "nor is nonsense for others"
     )
     for rows, more in (([row(1)], True), ([row(2), row(3)], False)):
         assert table.taken == []
-        part = encode_result_part(ResultPart(asked[-1][0], QueryStatus.ANSWERED, more, rows))
-        table.nodes.receive(bytes((InternalMessage.STORAGE_RESULT,)) + part)
-    table.nodes.receive(bytes((InternalMessage.STORAGE_RESULT,)) + part)  # a duplicate
-    assert [[each.node for each in nodes] for nodes in table.taken] == [[1, 2, 3]]
+        part = encode_result_part(QueryResultPart(asked[-1][0], QueryStatus.ANSWERED, more, rows))
+        table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
+    table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)  # a duplicate
+    assert [[each.node_id for each in nodes] for nodes in table.taken] == [[1, 2, 3]]
     for now, questions in ((2 * POLL_INTERVAL_MS - 1, 0), (2 * POLL_INTERVAL_MS, 1)):
         table.nodes.tick(now)
         assert len(table.questions.pop_messages(9)) == questions
@@ -159,7 +159,7 @@ def test_reload_command_queries_immediately(table):
 
 def test_database_is_not_queried_for_nodes_from_file(table):
     table.topology.child.config.cluster.from_database = False
-    nodes = DatabaseNodes(table.topology, table.nodes._commands)
+    nodes = NodeListLoader(table.topology, table.nodes._commands)
     nodes.tick(POLL_INTERVAL_MS), nodes.reload(7)
     assert table.questions.pop_messages(9) == []
     assert [(order, words != "") for order, words in table.answers] == [(7, True)]
@@ -198,11 +198,14 @@ def test_every_column_of_node_row_is_used():
     node = ClusterNode(2, 3, url, False, 6, 20, "sip:10.0.0.3", True, "office", 4)
     empty = ["5", "2", "4", "bin:10.0.0.3:5555", "1", "3", "50", None, None, None]
     other = ClusterNode(2, 4, url, db_id=5)
-    assert nodes_from_rows([GIVEN, empty]) == ([node, other], [])
-    assert nodes_from_rows([GIVEN, ["4", "1", *GIVEN[2:]]])[0] == [node, node._replace(cluster=1)]
-    nulls = nodes_from_rows([[*empty[:4], None, "3", None, *empty[7:]]])[0]
+    assert parse_node_rows([GIVEN, empty]) == ([node, other], [])
+    assert parse_node_rows([GIVEN, ["4", "1", *GIVEN[2:]]])[0] == [
+        node,
+        node._replace(cluster_id=1),
+    ]
+    nulls = parse_node_rows([[*empty[:4], None, "3", None, *empty[7:]]])[0]
     assert nulls == [other._replace(enabled=False, priority=0)]
-    largest = nodes_from_rows([["6", "65535", "65535", *empty[3:5], "1000", *empty[6:]]])[0]
+    largest = parse_node_rows([["6", "65535", "65535", *empty[3:5], "1000", *empty[6:]]])[0]
     assert [each[:2] for each in largest] == [(65_535, 65_535)]
     config: Any = SimpleNamespace(cluster=SimpleNamespace(silence_ms=1_000))
     waits = [
@@ -227,5 +230,5 @@ def test_every_column_of_node_row_is_used():
 )
 def test_invalid_node_row_is_reported(column, value):
     row = [*GIVEN[:column], value, *GIVEN[column + 1 :]] if value else GIVEN[:column]
-    nodes, wrong = nodes_from_rows([row, GIVEN])
+    nodes, wrong = parse_node_rows([row, GIVEN])
     assert (len(nodes), [each[:6] for each in wrong]) == (1, ["row 4:"])

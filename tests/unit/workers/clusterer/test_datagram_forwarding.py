@@ -17,7 +17,7 @@ from proxy.limits import counters as ids
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
 from proxy.sip.scanner import hash_call_id
-from workers.clusterer.anycast_relay import AnycastMessenger
+from workers.clusterer.anycast_relay import AnycastRelay
 from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM, AnycastDatagram
 
 OPTIONS = b"SIP/2.0 200 OK\r\nCall-ID: x\r\n\r\n"
@@ -25,7 +25,7 @@ SENDER = bytes(range(16))
 
 
 class Node:
-    """Fake environment of one node's `AnycastMessenger`; its second worker owns the call."""
+    """Fake environment of one node's `AnycastRelay`; its second worker owns the call."""
 
     def __init__(self, number: int, peer: int) -> None:
         self.first, self.inbox = Inbox.create(None, 4096), Inbox.create(None, 4096)
@@ -44,10 +44,12 @@ class Node:
         self.wire = ClusterOutbox(settings, 1)
         self.handlers: dict[int, Any] = {}
         cluster: Any = SimpleNamespace(
-            links={peer: self.link}, wire=self.wire, register_handler=self.handlers.__setitem__
+            links={peer: self.link},
+            wire=self.wire,
+            register_frame_handler=self.handlers.__setitem__,
         )
-        self.messenger = AnycastMessenger(child, {1: cluster})
-        self.messenger.register_handlers(cluster)
+        self.messenger = AnycastRelay(child, {1: cluster})
+        self.messenger.register_frame_handlers(cluster)
 
     def hear(self, other: Node) -> None:
         """Receive the frames that `other` has sent."""
@@ -80,7 +82,7 @@ def test_forwarded_datagram_reaches_worker_with_original_source(nodes):
     one.link.next_hop = 2
     one.messenger.send(message())
     assert one.inbox.is_empty
-    two.inbox.announce_sleep()
+    two.inbox.request_wakeup()
     two.hear(one)
     assert two.inbox.pop_batch(9) == [(0, SENDER, 0, OPTIONS)]
     assert os.eventfd_read(two.eventfd) == 1, "it is woken"
@@ -115,6 +117,8 @@ def test_undeliverable_datagram_is_dropped(nodes):
     for _ in range(99):
         one.messenger.send(message())
     assert (
-        one.slots.total(ids.BY_NAME["sipherd:inbox_full"]) == 99 - len(one.inbox.pop_batch(99)) > 0
+        one.slots.counter_total(ids.BY_NAME["sipherd:inbox_full"])
+        == 99 - len(one.inbox.pop_batch(99))
+        > 0
     )
     one.messenger.send(b"\6{}")

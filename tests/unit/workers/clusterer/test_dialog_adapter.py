@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from proxy.cluster.change_encoder import ChangeEncoder
-from proxy.cluster.digests import Digests
+from proxy.cluster.digests import AntiEntropyDigests
 from proxy.dialog import layout as at
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.dialog import Dialog
@@ -67,14 +67,14 @@ def test_replica_is_byte_identical(pair):
     assert pair.equal()
     assert not pair.b.hears_of(pair.a)
     assert not pair.a.hears_of(pair.b)
-    assert pair.b.table.gauges() == (0, 1)
+    assert pair.b.table.count_early_and_active() == (0, 1)
     assert pair.b.table.expires_at(KEY) == pair.a.table.expires_at(KEY)
 
 
 def test_call_of_either_node_is_in_profile_on_both(pair):
     pair.ringing()
     assert (pair.a.size(), pair.b.size()) == (1, 1)
-    assert pair.b.members.list_dialog_hashes(b"caller\0alice") == [pair.b.table.hash_of(KEY)]
+    assert pair.b.members.list_dialog_hashes(b"caller\0alice") == [pair.b.table.hash_key(KEY)]
     other = pair.b.tracker.create(invite(2), b"s:1")
     assert other is not None
     assert not other.join_profile(b"all", b"", 1), "the limit counts the other node's call"
@@ -120,21 +120,21 @@ def test_bye_on_one_node_ends_dialog_on_both(pair):
     assert found.on_bye_response(2, 200)
     assert pair.a.hears_of(pair.b)
     assert (pair.a.size(), pair.b.size()) == (0, 0)
-    assert pair.a.table.gauges() == pair.b.table.gauges() == (0, 0)
-    assert pair.a.dialog().record().owner == 2, "who acted last"
+    assert pair.a.table.count_early_and_active() == pair.b.table.count_early_and_active() == (0, 0)
+    assert pair.a.dialog().record().owner_node == 2, "who acted last"
 
 
 def test_dialog_is_owned_by_node_that_last_changed_it(pair):
     dialog = pair.up()
-    assert dialog.record().owner == 1
+    assert dialog.record().owner_node == 1
     found = pair.b.tracker.match_dialog(in_dialog_request(b"INFO", 2))
     assert found is not None
     found.on_in_dialog_request(in_dialog_request(b"INFO", 2))
     pair.a.hears_of(pair.b)
     assert pair.equal()
-    assert pair.a.dialog().record().owner == 2
+    assert pair.a.dialog().record().owner_node == 2
     assert pair.a.dialog().set_variable(b"n", b"1")
-    assert pair.a.dialog().record().owner == 1
+    assert pair.a.dialog().record().owner_node == 1
 
 
 def test_peer_matches_retransmitted_invite_to_dialog(pair):
@@ -151,7 +151,7 @@ def test_2xx_may_arrive_at_other_node(pair):
     found = pair.b.tracker.match_invite(response(200), b"z9hG4bKx")
     assert found is not None
     found.on_answer(response(200), b"s:2", b"")
-    assert pair.b.table.gauges() == (0, 1)
+    assert pair.b.table.count_early_and_active() == (0, 1)
     # the first node has not learned of the answer and times the call out
     pair.a.pass_time(60_000)
     assert pair.a.dialog().end(DialogEvent.FAILURE, EndReason.FAILED, 408)
@@ -169,7 +169,7 @@ def test_worker_change_conflicts_with_replicated_change(pair):
     found.on_bye_response(2, 200)
     pair.a.hears_of(pair.b)
     # a worker of the first node still holds the old state of the call
-    dialog.leg, dialog.from_caller = at.HEADER_BYTES, True
+    dialog.callee_leg_offset, dialog.from_caller = at.HEADER_BYTES, True
     assert not dialog.on_bye_response(3, 200)
     assert dialog.state == DialogState.DELETED
     assert dialog.record().version > pair.b.dialog().record().version
@@ -220,7 +220,7 @@ def test_ended_call_leaves_tombstone_until_all_nodes_have_it(pair):
         assert sweep.sweep_tombstones(version) == 0
         assert sweep.sweep_tombstones(version + 1) == 1
         assert node.table.count == 0
-        assert node.slots.total(ids.DIALOGS_FORGOTTEN) == 0, "nobody lacks it"
+        assert node.slots.counter_total(ids.DIALOGS_FORGOTTEN) == 0, "nobody lacks it"
 
 
 def test_tombstones_are_evicted_to_make_space_for_calls(tmp_path):
@@ -231,11 +231,11 @@ def test_tombstones_are_evicted_to_make_space_for_calls(tmp_path):
         assert dialog is not None
         dialog.end(DialogEvent.FAILURE, EndReason.FAILED, 486)
     node.pass_time(60_000)
-    assert sweep.sweep() == 50
+    assert sweep.process_due_dialogs() == 50
     assert sweep.sweep_tombstones(0) == 0
     node.pass_time(3_000)
     assert sweep.sweep_tombstones(0) == 50
-    assert node.slots.total(ids.DIALOGS_FORGOTTEN) == 50
+    assert node.slots.counter_total(ids.DIALOGS_FORGOTTEN) == 50
 
 
 def test_reused_call_id_and_tag_create_new_dialog_on_all_nodes(pair):
@@ -250,7 +250,7 @@ def test_reused_call_id_and_tag_create_new_dialog_on_all_nodes(pair):
     assert pair.equal()
     assert pair.b.dialog().did == again.did
     assert pair.b.table.count == pair.a.table.count == 2
-    assert pair.b.table.gauges() == (0, 0)
+    assert pair.b.table.count_early_and_active() == (0, 0)
 
 
 def test_reused_call_id_and_tag_replace_tombstone(pair):
@@ -279,7 +279,9 @@ def test_cdr_is_finalized_once(pair):
     """The node that finalizes the CDR writes it; a peer's later view of the end is ignored."""
     dialog = pair.up()
     dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    late = replace(decode(KEY, dialog.payload), version=dialog.record().version + 99, owner=2)
+    late = replace(
+        decode(KEY, dialog.encoded_record), version=dialog.record().version + 99, owner_node=2
+    )
     pair.a.bury()
     assert not pair.a.take(KEY, encode(late))
     assert pair.b.take(KEY, encode(late))
@@ -293,7 +295,7 @@ def test_record_that_peer_would_reject_is_not_sent(pair):
     payload = encode(odd)
     assert pair.a.table.commit(KEY, dialog.stamp, payload, odd.next_check_at, 0)
     assert pair.a.body() is None
-    assert pair.a.adapter.replicated_body(b"no key of a call", dialog.payload) is None
+    assert pair.a.adapter.body_to_replicate(b"no key of a call", dialog.encoded_record) is None
     assert pair.a.slots.counters(1).get(ids.CORRUPT_RECORDS) == 2
 
 
@@ -308,15 +310,15 @@ def test_profile_member_added_before_crash_counts_once(pair):
     dialog = pair.a.tracker.create(invite(), b"s:1")
     assert dialog is not None
     dialog.join_profile(b"all", b"", 0)
-    did = dialog.payload[at.AT_DID : at.DID_END]
-    pair.b.members.join(ALL, did, pair.b.table.hash_of(KEY), 0, 1)
+    did = dialog.encoded_record[at.AT_DID : at.DID_END]
+    pair.b.members.join(ALL, did, pair.b.table.hash_key(KEY), 0, 1)
     assert pair.b.hears_of(pair.a)
     assert pair.b.size() == 1
 
 
 def test_locked_profile_does_not_block_replication(pair):
     members = pair.b.members
-    stripe_at = layout.HEADER_BYTES + (members.hash_of(ALL) & 255) * layout.CACHE_LINE_BYTES
+    stripe_at = layout.HEADER_BYTES + (members.hash_group_key(ALL) & 255) * layout.CACHE_LINE_BYTES
     members.arena.lock(stripe_at)
     pair.up().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     assert (pair.b.size(), pair.b.size(b"caller\0alice")) == (0, 1)
@@ -352,15 +354,17 @@ def test_store_replicates_and_scans_both_tables(pair, tmp_path):
     for number in range(40):
         assert pair.a.tracker.create(invite(number), b"s:1") is not None
         assert location.table.commit(b"u%d@example.com" % number, 0, encode_bindings([phone]), 0, 1)
-    telling = ChangeEncoder(Digests(), store.codecs, set())
-    telling.begin(0)
+    telling = ChangeEncoder(AntiEntropyDigests(), store.codecs, set())
+    telling.begin_iteration(0)
     assert store.read_changes(1_000, 0, telling) == telling.count == 80
     for limit in (7, 1_000):
-        tables = [table for found in iter_batches(store.scan, limit) for table, _, _ in found]
+        tables = [
+            table for found in iter_batches(store.scan_records, limit) for table, _, _ in found
+        ]
         assert Counter(tables) == {LOCATION: 40, DIALOGS: 40}
     for hidden, shown in (({LOCATION}, {DIALOGS: 40}), (set(), {LOCATION: 40, DIALOGS: 40})):
         store.exclude_tables(hidden)
-        records = [record for found in iter_batches(store.scan, 1_000) for record in found]
+        records = [record for found in iter_batches(store.scan_records, 1_000) for record in found]
         assert Counter(table for table, _, _ in records) == shown
         for table, key, _ in [(LOCATION, b"gone", b""), *records]:
             ring.append_change(table, key)

@@ -97,7 +97,7 @@ class Calls:
 
     def sweep(self, node: Node) -> None:
         """Sweep ended dialogs on `node` and note which CDRs have been written."""
-        DialogSweep(node.tracker).sweep()
+        DialogSweep(node.tracker).process_due_dialogs()
         for key, payload in node.table.scan(0, 1_000)[0]:
             record = decode(key, payload)
             if record.flags & CDR_WRITTEN:

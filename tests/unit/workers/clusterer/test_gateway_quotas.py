@@ -15,13 +15,13 @@ import orjson
 import pytest
 
 from proxy.cluster.destinations import ADMIN_STATE_RECORD, SITE_RECORD, GatewayStateStore
-from proxy.dialog.profiles import GATEWAY, Profiles, gateway_quota, gateway_quota_key
+from proxy.dialog.profiles import GATEWAY, DialogProfiles, gateway_quota, gateway_quota_key
 from proxy.features.gateways.registration import NOT_REGISTERED
 from proxy.gateways import health
 from proxy.gateways.gateway import PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.shm import layout
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.flows import OPEN
 from proxy.shm.gateway_table import (
     CALL_LIMIT_OVERRIDE,
@@ -36,32 +36,32 @@ from proxy.shm.gateway_table import (
     GatewayTable,
 )
 from proxy.shm.history import EventKind, History
-from proxy.shm.page import SharedPage
+from proxy.shm.page import SharedByteString
 from proxy.shm.profile_table import ProfileTable
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.gateway_sets import ME, MEMBERS, SETS, did
 from tests.support.workers.changed_settings import with_setting
 from workers.clusterer.gateway_quotas import UNLIMITED, GatewayCallScan, SharedChannelCounters
-from workers.control.commands import Commands, gateways
+from workers.control.commands import CommandRegistry, gateways
 from workers.control.commands.command import CommandError
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (
-    GatewayGroup,
-    GatewaySource,
+    GatewayDefinitionSource,
+    GatewaySetDefinition,
     build_gateways,
     find_superseded_overrides,
     is_gateway_enabled,
     set_enabled_override,
 )
-from workers.runtime.recurrence import RecurrenceUpdater
+from workers.runtime.recurrence import TimerecFlagUpdater
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
-from workers.storage.mirror import version_at
+from workers.storage.mirror import record_version_for_time
 from workers.tables.runtime_dir import HISTORY_FILE
 from workers.timekeeper import gateways as module
-from workers.timekeeper.gateways import GatewayMonitor
-from workers.timekeeper.history import HistoryWriter
+from workers.timekeeper.gateways import GatewayHealthMonitor
+from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.process import run as timekeeper
 
 KEY = GATEWAY + b"\0north"
@@ -72,11 +72,11 @@ NOBODY_GONE: frozenset[int] = frozenset()
 class Node:
     """Node whose workers occupy gateway channels and whose clusterer sets the quota."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self.members = ProfileTable.create(None, 100, 1_000)
         self.gateways = GatewayTable.create(None, 8)
         self.row = self.gateways.claim_row(b"north", 1)
-        self.profiles = Profiles(self.members, (), (), True)
+        self.profiles = DialogProfiles(self.members, (), (), True)
         child = copy.copy(child)
         child.tables = replace(child.tables, gateways=self.gateways, profiles=self.members)
         child.config = child.config.model_copy(update={"gateways": SETS})
@@ -90,11 +90,11 @@ class Node:
     def calls(self) -> int:
         trunks = self.places.gateway_usage(NOBODY_GONE)
         assert trunks is not None
-        return trunks[b"north"].calls
+        return trunks[b"north"].active_calls
 
 
 @pytest.fixture
-def node(child: Child) -> Node:
+def node(child: ChildProcessContext) -> Node:
     return Node(child)
 
 
@@ -110,7 +110,7 @@ def test_calls_are_limited_to_quota(node):
     assert [node.enter(number) for number in range(7)] == [True] * 5 + [False] * 2
     assert node.members.member_count(KEY, NOW) == node.calls() == 5
     assert gateway_quota(node.members, b"north", NOW) == 5
-    assert Commands(node.child).call("gateway_list", {})["Gateways"][0]["share"] == 5
+    assert CommandRegistry(node.child).call("gateway_list", {})["Gateways"][0]["share"] == 5
     assert node.places.set_quota(b"north", 3) == 5
     assert node.profiles.remove_member(KEY, did(0), NOW)
     assert not node.enter(8)
@@ -123,11 +123,13 @@ def test_quota_update_is_retried_after_lock_timeout(node):
     members, place = node.members, gateway_quota_key(b"north")
     node.places.set_quota(b"north", 5)
     assert [node.enter(number) for number in range(2)] == [True, True]
-    stripe_at = layout.HEADER_BYTES + (members.hash_of(place) & 255) * layout.CACHE_LINE_BYTES
+    stripe_at = (
+        layout.HEADER_BYTES + (members.hash_group_key(place) & 255) * layout.CACHE_LINE_BYTES
+    )
     members.arena.lock(stripe_at)
     try:
         assert node.places.set_quota(b"north", 1) == 5
-        assert node.child.tables.slots.total(LOCK_TIMEOUTS) == 1
+        assert node.child.tables.slots.counter_total(LOCK_TIMEOUTS) == 1
     finally:
         members.arena.unlock(stripe_at)
     for share in (1, 4):
@@ -167,16 +169,16 @@ def test_gateway_whose_limit_was_removed_gets_unlimited_quota(node):
     node.child.config = node.child.config.model_copy(update={"gateways": sets})
     trunks = node.places.gateway_usage(NOBODY_GONE)
     assert trunks is not None
-    assert trunks[b"north"].limit == UNLIMITED
+    assert trunks[b"north"].max_calls == UNLIMITED
 
 
 def test_load_balancer_resources_have_separate_quotas(node):
     entry = GatewayEntry("lb", "sip:192.0.2.9", resource="pstn=4;transcoding=2")
     groups = {"lb": SimpleNamespace(members=[entry])}
-    node.places._source = SimpleNamespace(refresh=lambda sets: True, groups=groups)
+    node.places._source = SimpleNamespace(reload_if_changed=lambda sets: True, groups=groups)
     trunks = node.places.gateway_usage(NOBODY_GONE)
     assert trunks is not None
-    assert {name: each.limit for name, each in trunks.items()} == entry.resource_limits
+    assert {name: each.max_calls for name, each in trunks.items()} == entry.resource_limits
     assert [*entry.resource_limits.values()] == [4, 2]
     for number, name in enumerate((b"lb", b"lb", next(iter(entry.resource_limits)))):
         assert node.members.join(GATEWAY + b"\0" + name, did(number), 7, 0, NOW)
@@ -190,13 +192,14 @@ def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
     for call in calls:
         node.members.join(KEY, call, 7, 0, NOW)
     survey, north, left = GatewayCallScan(node.members, ME), frozenset({b"north"}), []
-    monkeypatch.setattr(GatewayCallScan, "ROWS", 19)  # so one pass covers 950 of 1,000 members
+    # so one pass covers 950 of 1,000 members
+    monkeypatch.setattr(GatewayCallScan, "MEMBERS_PER_BATCH", 19)
     for gone, is_known in (({3}, 0), ({3}, 1), ({4}, 0), ({3, 4}, 0), ({3, 4}, 1)):
         assert survey.tick(north, frozenset(gone), 0.0) == is_known
     monkeypatch.undo()
     for number in range(3):
         left.append(survey.orphaned_calls[b"north"])
-        assert node.members.leave(KEY, calls[number], NOW)
+        assert node.members.remove_member(KEY, calls[number], NOW)
         assert survey.tick(north, frozenset({3, 4}), 90.0 * (number + 1))
     assert left == [8, 7, 6]
 
@@ -238,7 +241,7 @@ def test_existing_calls_get_channels_and_departed_nodes_are_counted(node):
     assert not node.members.has_group(gateway_quota_key(b"south")), "it takes any number"
     trunks = node.places.gateway_usage(frozenset({3}))
     assert trunks is not None
-    assert (trunks[b"north"].calls, trunks[b"north"].orphaned_calls) == (3, 3)
+    assert (trunks[b"north"].active_calls, trunks[b"north"].orphaned_calls) == (3, 3)
 
 
 # -- Gateway state shared within a site, and across restarts --------------------------------------
@@ -253,14 +256,14 @@ KEPT = {
 class Site:
     """One node with its own gateway table, on top of the shared gateway state."""
 
-    def __init__(self, child: Child, node: int, site: str) -> None:
+    def __init__(self, child: ChildProcessContext, node: int, site: str) -> None:
         self.child = copy.copy(child)
         self.table = GatewayTable.create(None, 8)
         self.table.claim_row(b"north", 1)
         self.child.tables = replace(child.tables, gateways=self.table)
         name = child.config.node.model_copy(update={"id": node, "site": site})
         self.child.config = child.config.model_copy(update={"node": name, "gateways": KEPT})
-        self.keeper = GatewayMonitor(self.child)
+        self.keeper = GatewayHealthMonitor(self.child)
         self.seconds = 0
 
     def tick(self) -> int:
@@ -270,14 +273,16 @@ class Site:
         return self.table.read_u32(self.table.find_row(b"north"), DOWN)
 
     def find(self, down: bool) -> None:
-        health.set_health(self.table, self.table.find_row(b"north"), down, b"no answer", WALL)
+        health.set_gateway_health(
+            self.table, self.table.find_row(b"north"), down, b"no answer", WALL
+        )
 
     def shown(self, name: str) -> object:
-        return Commands(self.child).call("gateway_list", {})["Gateways"][0][name]
+        return CommandRegistry(self.child).call("gateway_list", {})["Gateways"][0][name]
 
 
 @pytest.fixture
-def berlin(child: Child) -> Site:
+def berlin(child: ChildProcessContext) -> Site:
     return Site(child, 1, "berlin")
 
 
@@ -301,12 +306,14 @@ def test_health_check_result_applies_to_its_site(child, berlin):
 
 
 def test_gateway_with_non_utf_8_reason_is_listed(berlin):
-    health.set_health(berlin.table, berlin.table.find_row(b"north"), True, b"503 St\xf6rung", WALL)
+    health.set_gateway_health(
+        berlin.table, berlin.table.find_row(b"north"), True, b"503 St\xf6rung", WALL
+    )
     assert berlin.shown("reason") == "503 St\N{REPLACEMENT CHARACTER}rung"
 
 
 def test_disabled_gateway_is_shown_before_any_worker_has_noticed(child, berlin):
-    Commands(berlin.child).call("dr_gw_status", ["north", "0"])
+    CommandRegistry(berlin.child).call("dr_gw_status", ["north", "0"])
     assert not Site(child, 2, "munich").shown("enabled")
 
 
@@ -328,7 +335,9 @@ def test_timekeeper_publishes_site_with_wall_clock_version(child, berlin):
     (fact,) = GatewayStateStore(child.tables.destinations, 9, HybridClock()).records_of_kind(
         SITE_RECORD
     )
-    assert version_at(before_s) <= fact.version < version_at(before_s + 600)
+    assert (
+        record_version_for_time(before_s) <= fact.version < record_version_for_time(before_s + 600)
+    )
     for fd in ended:
         os.close(fd)
 
@@ -346,9 +355,9 @@ def test_restarted_node_resumes_known_gateway_state(child, berlin, lines):
 
 
 def test_gateway_state_change_is_recorded_in_history_once(child, berlin):
-    history = HistoryWriter(berlin.child)
+    history = EventHistoryWriter(berlin.child)
     history.tick(0.0, WALL)
-    berlin.keeper = GatewayMonitor(berlin.child, history)
+    berlin.keeper = GatewayHealthMonitor(berlin.child, history)
     for down in (True, False):
         berlin.find(down)
         berlin.tick(), berlin.tick()
@@ -362,7 +371,7 @@ def test_gateway_state_change_is_recorded_in_history_once(child, berlin):
 
 
 def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
-    page, said = ClusterPage.create(None, 2, ["vip"]), SharedPage.create(None, 1 << 16)
+    page, said = SharedClusterState.create(None, 2, ["vip"]), SharedByteString.create(None, 1 << 16)
     child.tables = replace(child.tables, cluster=page, cluster_status=said)
     sites = [Site(child, *each) for each in ((11, "berlin"), (12, "berlin"), (3, "munich"))]
     found = []
@@ -384,7 +393,7 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
     first.child.config = with_setting(first.child.config, "dialog", "sharing_tag", "vip")
     first.tick()
     assert not first.keeper._acts
-    page.set_tag(b"vip", 1, active=True)
+    page.set_sharing_tag_state(b"vip", 1, active=True)
     first.tick()
     assert first.keeper._acts
 
@@ -394,7 +403,7 @@ def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkey
     berlin.tick()
     monkeypatch.setattr(berlin.keeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
     row = berlin.table.find_row(b"north")
-    health.record_success(berlin.table, row, 1_000 * berlin.seconds, WALL)
+    health.record_gateway_success(berlin.table, row, 1_000 * berlin.seconds, WALL)
     berlin.tick()
     assert asked == []
     berlin.table.write_u32(row, CONSECUTIVE_TIMEOUTS, health.FAILURES_FOR_FAST_PING)
@@ -409,7 +418,7 @@ def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkey
 
 def test_ping_is_retried_if_no_worker_accepted_it(berlin, monkeypatch):
     heard = [False, True, False]
-    monkeypatch.setattr(module, "send_to_owner", lambda *_: heard.pop(0))
+    monkeypatch.setattr(module, "send_to_call_owner", lambda *_: heard.pop(0))
     berlin.seconds = 60
     for _ in range(3):
         berlin.tick()
@@ -419,7 +428,7 @@ def test_ping_is_retried_if_no_worker_accepted_it(berlin, monkeypatch):
 def test_each_gateway_with_a_row_is_pinged_and_published(child, monkeypatch):
     """Each ping has a unique Call-ID, across nodes and restarts."""
     asked: list[bytes] = []
-    monkeypatch.setattr(module, "send_to_owner", lambda *told: asked.append(told[-1]) or True)
+    monkeypatch.setattr(module, "send_to_call_owner", lambda *told: asked.append(told[-1]) or True)
     members = {"a": {"rowless": MEMBERS["south"], "north": MEMBERS["north"]}}
     members["b"] = {"south": MEMBERS["south"]}
     sets = {name: GatewaySetSettings(members=each) for name, each in members.items()}
@@ -430,8 +439,8 @@ def test_each_gateway_with_a_row_is_pinged_and_published(child, monkeypatch):
         site.child.config = site.child.config.model_copy(update={"gateways": sets})
         rows = [table.claim_row(name, 2**32 - 1) for name in names]
         for row in rows if node == 1 else ():
-            health.set_health(table, row, True, b"no answer", WALL)
-        GatewayMonitor(site.child).tick(now, WALL)
+            health.set_gateway_health(table, row, True, b"no answer", WALL)
+        GatewayHealthMonitor(site.child).tick(now, WALL)
         found += [table.read_u32(row, DOWN) for row in rows]
     call_ids, gateways = zip(*(each.split(b"\0") for each in asked), strict=True)
     assert (len({*call_ids}), gateways, found) == (6, names * 3, [1] * 6)
@@ -440,7 +449,7 @@ def test_each_gateway_with_a_row_is_pinged_and_published(child, monkeypatch):
 def test_time_recurrences_use_wall_clock_seconds(berlin, monkeypatch):
     walls = []
     monkeypatch.setattr(
-        RecurrenceUpdater, "update_active_flags", lambda _, _source, wall: walls.append(wall)
+        TimerecFlagUpdater, "update_active_flags", lambda _, _source, wall: walls.append(wall)
     )
     for now in (2.0, 2.9, 3.0):
         berlin.keeper.tick(now, WALL + int(1_000 * now))
@@ -454,13 +463,13 @@ def test_pings_per_tick_are_limited(berlin, monkeypatch):
     berlin.tick()
     ((name, group),) = berlin.keeper._source.groups.items()
     berlin.keeper._source.groups = {name: replace(group, members=[*group.members] * 5)}
-    monkeypatch.setattr(berlin.keeper._source, "refresh", lambda _sets: None)
+    monkeypatch.setattr(berlin.keeper._source, "reload_if_changed", lambda _sets: None)
     berlin.find(down=True)
     asked.clear()
     berlin.seconds += 60
     berlin.tick()
     assert len(asked) == 3
-    berlin.keeper._source.groups = {name: replace(group, probe=0)}
+    berlin.keeper._source.groups = {name: replace(group, probe_interval_s=0)}
     berlin.seconds += 60
     berlin.tick()
     assert len(asked) == 3
@@ -472,7 +481,7 @@ def test_gateway_with_recent_traffic_is_not_pinged(berlin, monkeypatch):
     monkeypatch.setattr(berlin.keeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
     row = berlin.table.find_row(b"north")
     for _ in range(40):
-        health.record_success(berlin.table, row, 1_000 * berlin.seconds, WALL)
+        health.record_gateway_success(berlin.table, row, 1_000 * berlin.seconds, WALL)
         berlin.tick()
     assert asked == []
     last = berlin.seconds
@@ -487,8 +496,8 @@ def test_no_pings_until_streams_process_is_ready(berlin):
     sets = {"carriers": GatewaySetSettings.model_validate({"members": {"north": north}})}
     berlin.child.config = berlin.child.config.model_copy(update={"gateways": sets})
     flow, row, asked = SimpleNamespace(state=0), berlin.table.find_row(b"north"), []
-    berlin.child.streams = SimpleNamespace(
-        flows=SimpleNamespace(tables=[SimpleNamespace(state=0), flow])
+    berlin.child.stream_tables = SimpleNamespace(
+        flow_tables=SimpleNamespace(tables=[SimpleNamespace(state=0), flow])
     )
     for flow.state in (0, OPEN, 0):
         berlin.seconds += 60
@@ -496,7 +505,7 @@ def test_no_pings_until_streams_process_is_ready(berlin):
         asked.append((berlin.keeper._serial, berlin.table.read_u32(row, REGISTER_CSEQ) > 0))
     assert asked == [(0, False), (1, True), (2, True)]
     assert berlin.table.read_u64(row, REGISTERED_AT) == WALL // 1_000 + 124
-    berlin.child.tables.cluster = ClusterPage.create(None, 1, ["vip"])
+    berlin.child.tables.cluster = SharedClusterState.create(None, 1, ["vip"])
     berlin.child.config = with_setting(berlin.child.config, "dialog", "sharing_tag", "vip")
     berlin.seconds += 600
     berlin.tick()
@@ -512,8 +521,8 @@ def test_state_change_is_published_again_after_lock_timeout(child, berlin):
         facts.lock_stripe(number)
     berlin.tick()
     for number in stripes:
-        facts.arena.unlock(facts.stripe_at(number))
-    assert child.tables.slots.total(LOCK_TIMEOUTS) == 1
+        facts.arena.unlock(facts.stripe_lock_offset(number))
+    assert child.tables.slots.counter_total(LOCK_TIMEOUTS) == 1
     assert [each.tick() for each in (neighbour, berlin, neighbour)] == [0, 1, 1]
 
 
@@ -527,7 +536,7 @@ def test_enable_command_applies_until_configured_state_changes(child):
 
 def test_command_superseded_by_configuration_does_not_return(child):
     known = GatewayStateStore(child.tables.destinations, ME, HybridClock())
-    keeper, table, found = GatewayMonitor(child), child.tables.gateways, []
+    keeper, table, found = GatewayHealthMonitor(child), child.tables.gateways, []
     row = table.claim_row(b"north", NOW)
     steps = [
         (True, False),
@@ -550,10 +559,10 @@ def test_command_superseded_by_configuration_does_not_return(child):
 
 def test_carrier_command_is_superseded_too_and_truncated_one_ignored(child):
     known = GatewayStateStore(child.tables.destinations, ME, HybridClock())
-    source = GatewaySource(Path(), child.tables.gateways)
+    source = GatewayDefinitionSource(Path(), child.tables.gateways)
     source.table_data = {"carriers": {name: [False, False, "", []] for name in "ab"}}
     set_enabled_override(GatewayEntry("#a", "", True), False, known, WALL)
-    known.put(ADMIN_STATE_RECORD, b"#b", b"\1", WALL)
+    known.write_state(ADMIN_STATE_RECORD, b"#b", b"\1", WALL)
     assert [each.subject[-1] for each in find_superseded_overrides(source, known, set(), WALL)] == [
         b"#a"
     ]
@@ -563,7 +572,7 @@ def test_carrier_command_is_superseded_too_and_truncated_one_ignored(child):
 def test_dispatcher_priorities_only_order_failover(node):
     entry = GatewayEntry("north", "sip:192.0.2.1")
     groups = {
-        t: GatewayGroup("weight", 30, False, t, 1, [entry])
+        t: GatewaySetDefinition("weight", 30, False, t, 1, [entry])
         for t in ("", "dr_gateways", "dispatcher")
     }
     source: Any = SimpleNamespace(groups=groups, snapshot=None)
@@ -578,7 +587,7 @@ def test_rules_are_active_within_their_time_recurrence():
     )
     daily = "UTC|20260101T120000||PT2H|DAILY"
     source: Any = SimpleNamespace(snapshot=None, table_data={"times": [daily, f"!({daily})"]})
-    keeper, found = RecurrenceUpdater(), []
+    keeper, found = TimerecFlagUpdater(), []
     keeper.update_active_flags(source, NOW)
     assert holds == {0: False, 1: True}
     source.snapshot = book
@@ -604,9 +613,9 @@ def config(tmp_path: Path) -> Config:
 class Storage:
     """Fake storage process that finishes a load in progress, then one load per request."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self.table, self.questions = child.tables.gateways, 1
-        self.table.set_loading(True)
+        self.table.set_loading_from_db(True)
 
     def put(self, _question: bytes) -> bool:
         self.questions += 1
@@ -615,18 +624,18 @@ class Storage:
     def beat(self) -> None:
         if self.questions:
             self.questions -= 1
-            self.table.publish_generation(self.table.generation + 1)
-            self.table.count_load()
-            self.table.set_loading(False)
+            self.table.publish_generation(self.table.snapshot_generation + 1)
+            self.table.count_db_load_attempt()
+            self.table.set_loading_from_db(False)
 
 
 def test_reload_is_not_satisfied_by_earlier_load(child, monkeypatch):
     storage = Storage(child)
     monkeypatch.setattr(gateways, "storage_mailbox", lambda _: storage)
-    monkeypatch.setattr(Child, "heartbeat", lambda _: storage.beat())
+    monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: storage.beat())
     commands = gateways.GatewayCommands(child)
     assert commands.ds_reload() == commands.reg_reload() == "OK"
-    assert child.tables.gateways.generation == 3
+    assert child.tables.gateways.snapshot_generation == 3
     for which in ("aor", "contact", "registrar"):
         with pytest.raises(CommandError, match="No such registrant in database"):
             commands.reg_reload(**{which: "sip:x"})
@@ -638,7 +647,7 @@ def test_lb_resize_of_first_row_in_full_table_lasts_until_reload(child, monkeypa
     child.config = child.config.model_copy(update={"gateways": child.config.gateways | SETS})
     storage, commands, found = Storage(child), gateways.GatewayCommands(child), []
     monkeypatch.setattr(gateways, "storage_mailbox", lambda _: storage)
-    monkeypatch.setattr(Child, "heartbeat", lambda _: storage.beat())
+    monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: storage.beat())
     for order in (lambda: commands.lb_resize("north", "calls", 3), commands.lb_reload):
         assert order() == "OK"
         found.append(commands.lb_list()["Destinations"][0]["Resources"][0]["max"])
@@ -668,7 +677,10 @@ WORRIED = [*range(60), *range(69, 130, 10)]  # every second for a minute, then l
 def test_gateway_is_pinged_when_no_traffic_shows_its_state(
     node, entry, interval, down, heard_s, asked
 ):
-    keeper, north = GatewayMonitor(node.child), GatewayEntry("north", "sip:192.0.2.50", **entry)
+    keeper, north = (
+        GatewayHealthMonitor(node.child),
+        GatewayEntry("north", "sip:192.0.2.50", **entry),
+    )
     node.gateways.write_u64(node.row, LAST_RESPONSE_AT, heard_s * 1_000)
 
     def play(down: int, began: float) -> list[int]:

@@ -65,7 +65,7 @@ def test_clusterer_polls_often_for_sources_without_wakeup(why):
         record_count=5 + (why == "records"),
         reported_record_count=5,
         child=SimpleNamespace(config=config),
-        bus=SimpleNamespace(is_failing=why == "bus"),
+        bus=SimpleNamespace(has_failed_send=why == "bus"),
         events=SimpleNamespace(has_backlog=why == "history"),
         clusters={1: calm, 2: SimpleNamespace(is_idle=why != "cluster", wire=wire)},
     )

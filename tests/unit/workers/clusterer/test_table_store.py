@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.cluster.store import CHANGES_LOST, ReplicationHorizon
+from proxy.cluster.store import CHANGES_LOST, ExpiryCutoffs
 from proxy.errors import LockTimeout, TableFull
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.layout import REMOVED
@@ -22,7 +22,7 @@ A, B = b"<sip:alice@198.51.100.7>", b"<sip:alice@198.51.100.8>"
 C = b"<sip:alice@198.51.100.9>"
 URI_A, URI_B = A[1:-1], B[1:-1]
 ALICE = b"alice@example.com"
-AT_ONCE = ReplicationHorizon(1, 0, 0, 0)
+AT_ONCE = ExpiryCutoffs(1, 0, 0, 0)
 
 
 @pytest.fixture
@@ -262,11 +262,11 @@ def test_merge_is_retried_after_concurrent_commit(pair):
 
     adapter = Overtaken(node.table)
     store = ReplicatedTableStore(node.ring, [adapter])
-    assert store.apply(LOCATION, ALICE, record(), AT_ONCE) is not None
+    assert store.merge_peer_record(LOCATION, ALICE, record(), AT_ONCE) is not None
     assert pair.users(1) == {ALICE: [URI_A, URI_B]}
     adapter.times = 1_000
     with pytest.raises(LockTimeout):
-        store.apply(LOCATION, ALICE, record(version=9), AT_ONCE)
+        store.merge_peer_record(LOCATION, ALICE, record(version=9), AT_ONCE)
 
 
 def test_a_full_table_keeps_what_it_has(tmp_path):
@@ -274,11 +274,13 @@ def test_a_full_table_keeps_what_it_has(tmp_path):
     small = LocationTable.create(str(tmp_path / "small.table"), 16)
     store = ReplicatedTableStore(pair.nodes[1].ring, [LocationAdapter(small)])
     for number in range(16):
-        assert store.apply(LOCATION, b"u%d@example.com" % number, record(), AT_ONCE)
+        assert store.merge_peer_record(LOCATION, b"u%d@example.com" % number, record(), AT_ONCE)
     kept = small.count
     with pytest.raises(TableFull):
-        store.apply(LOCATION, b"one more", record(), AT_ONCE)
-    assert store.apply(LOCATION, b"u0@example.com", record(version=6), AT_ONCE) is not None
+        store.merge_peer_record(LOCATION, b"one more", record(), AT_ONCE)
+    assert (
+        store.merge_peer_record(LOCATION, b"u0@example.com", record(version=6), AT_ONCE) is not None
+    )
     assert small.count == kept
     small.close()
     pair.close()
@@ -302,37 +304,39 @@ def test_corrupt_record_is_replaced(pair):
     table = pair.nodes[1].table
     table.commit(ALICE, 0, b"garbage", 0, 1)
     store = pair.nodes[1].store
-    assert (store.fetch(LOCATION, ALICE), store.scan(0, 9_000)[0]) == (None, []), "nor is it told"
-    assert pair.nodes[1].store.apply(LOCATION, ALICE, record(), AT_ONCE) == record()
-    assert (table.gauges(), store.previous_body) == ((1, 1), None)
+    assert (store.read_record(LOCATION, ALICE), store.scan_records(0, 9_000)[0]) == (None, []), (
+        "nor is it told"
+    )
+    assert pair.nodes[1].store.merge_peer_record(LOCATION, ALICE, record(), AT_ONCE) == record()
+    assert (table.count_aors_and_bindings(), store.body_before_merge) == ((1, 1), None)
 
 
 def test_change_from_peer_is_not_replicated_again(pair):
     node = pair.nodes[1]
     for number in range(2):  # after a local change that has not been read
         pair.register(1, b"u%d" % number, A)
-        node.store.apply(LOCATION, ALICE, record(version=5 + number), AT_ONCE)
+        node.store.merge_peer_record(LOCATION, ALICE, record(version=5 + number), AT_ONCE)
     assert [node.taken(limit) for limit in (1, 9, 9)] == [1, 1, 0]
-    assert node.store.previous_body == record()
+    assert node.store.body_before_merge == record()
 
 
 def test_applied_record_sets_gauges_and_expiry(pair):
     node = pair.nodes[1]
-    node.store.apply(LOCATION, ALICE, record(expires=77), ReplicationHorizon(1, 10, 0, 0))
-    assert (node.table.gauges(), node.table.expires_at(ALICE)) == ((1, 1), 77)
+    node.store.merge_peer_record(LOCATION, ALICE, record(expires=77), ExpiryCutoffs(1, 10, 0, 0))
+    assert (node.table.count_aors_and_bindings(), node.table.expires_at(ALICE)) == ((1, 1), 77)
     gone = record(version=600_000 << 16, flags=REMOVED, expires=1)
-    node.store.apply(LOCATION, ALICE, gone, ReplicationHorizon(1, 10, 0, 0))
-    assert (node.table.gauges(), node.table.expires_at(ALICE)) == ((0, 0), 1_200)
+    node.store.merge_peer_record(LOCATION, ALICE, gone, ExpiryCutoffs(1, 10, 0, 0))
+    assert (node.table.count_aors_and_bindings(), node.table.expires_at(ALICE)) == ((0, 0), 1_200)
 
 
 def test_a_scan_gives_everything_once(pair):
     for number in range(300):
         pair.register(1, b"u%d" % number, A)
     store = pair.nodes[1].store
-    keys = [key for found in iter_batches(store.scan, 16) for _, key, _ in found]
+    keys = [key for found in iter_batches(store.scan_records, 16) for _, key, _ in found]
     assert sorted(keys) == sorted(b"u%d@example.com" % n for n in range(300))
-    assert store.fetch(LOCATION, b"u300@example.com") is None
-    assert ReplicatedTableStore(pair.nodes[1].ring, []).scan(0, 10) == ([], 0)
+    assert store.read_record(LOCATION, b"u300@example.com") is None
+    assert ReplicatedTableStore(pair.nodes[1].ring, []).scan_records(0, 10) == ([], 0)
 
 
 def test_writer_crash_forces_full_rescan(pair):

@@ -10,16 +10,16 @@ import pytest
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.settings import ClusterTimers
-from proxy.cluster.tags import TagState
+from proxy.cluster.tags import SharingTagState
 from proxy.shm import layout
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from tests.support.cluster.virtual_ip import VIP, Kernel
 from workers.clusterer import tag_watch as module
-from workers.clusterer.tag_watch import SharingTagManager, decide_tag_state, is_successor
-from workers.runtime.child import Child
+from workers.clusterer.tag_watch import SharingTagManager, decide_tag_state, is_successor_node
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.logs import Log
-from workers.settings.cluster import MemberSettings
+from workers.settings.cluster import ClusterMembershipSettings
 from workers.settings.sections import Config
 
 ME, OTHER = 1, 2
@@ -30,7 +30,7 @@ class Node:
 
     def __init__(self, number: int, trio: ManualCluster, log: Log, address: str = "") -> None:
         self.trio, self.number, self.log = trio, number, log
-        self.page = ClusterPage.create(None, number, ("vip",), (1, 2, 3))
+        self.page = SharedClusterState.create(None, number, ("vip",), (1, 2, 3))
         self.dialogs = SimpleNamespace(hash_size=0)
         self.dialogs.set_hash_size = lambda size: setattr(self.dialogs, "hash_size", size)
         self.config = Config.model_validate(
@@ -46,24 +46,24 @@ class Node:
 
     def start(self, clusters: dict[int, Cluster] | None = None) -> None:
         """Start the clusterer's tag watch on the existing cluster page."""
-        self.location = SimpleNamespace(units=0, capacity=1_000, count=0)
+        self.location = SimpleNamespace(gauge_total=0, capacity=1_000, count=0)
         tables = SimpleNamespace(cluster=self.page, location=self.location, dialogs=self.dialogs)
         child = SimpleNamespace(tables=tables, config=self.config, log=self.log)
         self.clusters = {1: self.trio.clusters[self.number]} if clusters is None else clusters
-        self.watch = SharingTagManager(cast(Child, child), self.clusters)
+        self.watch = SharingTagManager(cast(ChildProcessContext, child), self.clusters)
 
     def tick(self) -> bool:
         return self.watch.tick(self.trio.now, WALL + self.trio.now)
 
     @property
     def acts(self) -> bool:
-        return self.page.is_active(b"vip")
+        return self.page.is_active_for_tag(b"vip")
 
 
 @pytest.fixture
 def kernel(monkeypatch: pytest.MonkeyPatch) -> Kernel:
     made = Kernel()
-    monkeypatch.setattr(module, "AddressWatch", lambda: made)
+    monkeypatch.setattr(module, "NetlinkAddressWatcher", lambda: made)
     return made
 
 
@@ -74,16 +74,16 @@ def trio() -> ManualCluster:
     return made
 
 
-BACKUP_HERE = TagState(epoch=5 << 16 | OTHER, holder=OTHER)
-NOBODY = TagState(epoch=5 << 16 | OTHER, holder=0)
-MINE = TagState(epoch=5 << 16 | ME, holder=ME)
+BACKUP_HERE = SharingTagState(epoch=5 << 16 | OTHER, active_node=OTHER)
+NOBODY = SharingTagState(epoch=5 << 16 | OTHER, active_node=0)
+MINE = SharingTagState(epoch=5 << 16 | ME, active_node=ME)
 
 
 @pytest.mark.parametrize(
     ("tag", "here", "was_here", "decision"),
     [
-        (TagState(), False, None, None),
-        (TagState(), True, None, True),  # a fresh start on the node that has the address
+        (SharingTagState(), False, None, None),
+        (SharingTagState(), True, None, True),  # a fresh start on the node that has the address
         (BACKUP_HERE, True, None, True),
         (BACKUP_HERE, True, False, True),  # the address arrives
         (BACKUP_HERE, True, True, None),  # another node was given the tag
@@ -103,7 +103,7 @@ def test_a_tag_follows_its_address(tag, here, was_here, decision):
 def test_tag_is_activated_and_released_with_its_address(trio, log, lines, kernel):
     node = Node(ME, trio, log, str(VIP))
     node.start({2: ManualCluster(tags=()).clusters[ME], 1: trio.clusters[ME]})
-    assert node.watch.fd == kernel.fd
+    assert node.watch.address_watch_fd == kernel.fd
     assert not node.tick()
     kernel.here.add(VIP)
     assert node.tick()
@@ -112,7 +112,7 @@ def test_tag_is_activated_and_released_with_its_address(trio, log, lines, kernel
     kernel.here.clear()
     assert node.tick()
     assert not node.acts
-    assert trio.clusters[ME].tags.get("vip").holder == 0
+    assert trio.clusters[ME].tags.get("vip").active_node == 0
     told = [line.partition("virtual IP ")[2].strip() for line in lines]
     assert told == [f"{what} address={VIP} tag=vip" for what in ("acquired", "lost")]
     assert [line.split()[1] for line in lines] == ["notice", "warning"]
@@ -154,7 +154,7 @@ def test_node_that_receives_virtual_ip_becomes_active(trio, log, monkeypatch):
     kernels = [Kernel(), Kernel()]
     nodes = []
     for number, each in zip((ME, OTHER), kernels, strict=True):
-        monkeypatch.setattr(module, "AddressWatch", lambda each=each: each)
+        monkeypatch.setattr(module, "NetlinkAddressWatcher", lambda each=each: each)
         nodes.append(Node(number, trio, log, str(VIP)))
     one, two = nodes
 
@@ -186,11 +186,11 @@ def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log
     trio.clusters[1].activate_tag("vip", trio.now, trio.wall(1))
     trio.run(500)
     if says_so:
-        trio.clusters[1].leave()
+        trio.clusters[1].announce_shutdown()
         for hop, _, data in trio.clusters[1].drain_outbox():
             trio.carry(1, hop, data)
     trio.clusters[2].enabled = takes_part
-    assert is_successor(trio.clusters[2], 1, trio.now) == (says_so and takes_part)
+    assert is_successor_node(trio.clusters[2], 1, trio.now) == (says_so and takes_part)
     del trio.clusters[1]
     for _ in range(3):
         trio.run(1_000)
@@ -209,18 +209,24 @@ def test_all_tags_of_all_clusters_are_watched(log, kernel):
     names = ("idle", "kept", "near", "vip")
     second = ManualCluster(tags=names)
     node = Node(ME, second, log)
-    node.page = ClusterPage.create(None, ME, names, (1, 2))
-    node.page.set_tag(b"kept", WALL << 16 | ME, True)  # set by the previous clusterer
-    further = MemberSettings.model_validate({"id": 2, "tags": {"near": {"address": str(VIP)}}})
+    node.page = SharedClusterState.create(None, ME, names, (1, 2))
+    node.page.set_sharing_tag_state(b"kept", WALL << 16 | ME, True)  # set by the previous clusterer
+    further = ClusterMembershipSettings.model_validate(
+        {"id": 2, "tags": {"near": {"address": str(VIP)}}}
+    )
     settings = node.config.cluster.model_copy(update={"further": (further,)})
     node.config = node.config.model_copy(update={"cluster": settings})
     node.start({1: ManualCluster(tags=()).clusters[ME], 2: second.clusters[ME]})
     kernel.here.add(VIP), node.tick()
     second.clusters[OTHER].activate_tag("vip", 0, WALL)
     second.run(1_000, 50), second.leave(OTHER)
-    assert not node.watch.are_settled
+    assert not node.watch.are_tags_settled
     node.tick()
-    assert [name for name in names if node.page.is_active(name.encode())] == ["kept", "near", "vip"]
+    assert [name for name in names if node.page.is_active_for_tag(name.encode())] == [
+        "kept",
+        "near",
+        "vip",
+    ]
 
 
 def test_peer_that_cannot_reach_this_node_is_not_chosen_as_successor():
@@ -228,10 +234,12 @@ def test_peer_that_cannot_reach_this_node_is_not_chosen_as_successor():
     trio.run(1_000)
     heir, now = trio.clusters[3], trio.now
     heir.membership.mark_down(1)
-    assert not is_successor(heir, 1, now)
+    assert not is_successor_node(heir, 1, now)
     known = heir.membership.peers[2]
-    heir.membership.on_heartbeat(2, 1, known.heartbeat._replace(neighbours=()), now, trio.wall(3))
-    assert is_successor(heir, 1, now)
+    heir.membership.on_heartbeat(
+        2, 1, known.last_heartbeat._replace(live_peers=()), now, trio.wall(3)
+    )
+    assert is_successor_node(heir, 1, now)
 
 
 def test_restarted_clusterer_keeps_tag_epoch(trio, log, kernel):
@@ -286,7 +294,7 @@ def test_restarted_clusterer_keeps_holder_of_tag_without_address(holder, trio, l
     for _ in range(2):  # before and after it has received frames from its peer
         node.tick()
         assert (node.acts, node.page.tag_epoch(b"vip")) == (holder == ME, epoch)
-        assert trio.clusters[ME].tags.get("vip").holder == holder
+        assert trio.clusters[ME].tags.get("vip").active_node == holder
         trio.run(3_000)
 
 
@@ -294,13 +302,13 @@ def test_restarted_node_is_backup(trio, log):
     node = Node(ME, trio, log)
     trio.clusters[ME].activate_tag("vip", trio.now, WALL + trio.now)
     trio.run(1_000)
-    assert trio.clusters[OTHER].tags.get("vip").holder == ME
+    assert trio.clusters[OTHER].tags.get("vip").active_node == ME
     trio.boot(ME)
     node = Node(ME, trio, log)  # a new supervisor has made a new page
     trio.run(3_000)
     node.tick()
     assert not node.acts
-    assert trio.clusters[OTHER].tags.get("vip").holder == 0
+    assert trio.clusters[OTHER].tags.get("vip").active_node == 0
 
 
 def test_cluster_page_has_expiry_horizon_and_synced_state(trio, log):
@@ -309,15 +317,19 @@ def test_cluster_page_has_expiry_horizon_and_synced_state(trio, log):
     cluster.settings = replace(cluster.settings, tables=(), optional_tables=(1, 3))
     node.tick()
     wall = WALL + trio.now
-    assert node.page.incarnation() == cluster.wire.epoch
+    assert node.page.clusterer_start_epoch() == cluster.wire.epoch
     assert node.page.is_synced(1) == cluster.anti_entropy.is_synced()
-    horizon = cluster.replication.expiry_horizon(wall)
-    assert node.page.expiry_horizon() == (ME, horizon.grace_s, horizon.tombstone_cutoff)
-    assert node.page.settled_version() == cluster.replication.stable_version()
+    horizon = cluster.replication.compute_expiry_cutoffs(wall)
+    assert node.page.expiry_cutoffs() == (
+        ME,
+        horizon.replica_expiry_grace_s,
+        horizon.tombstone_cutoff,
+    )
+    assert node.page.fully_replicated_version() == cluster.replication.fully_replicated_version()
     trio.run(20_000, 50)
     node.tick()
     assert node.page.is_synced(1)
-    assert node.page.settled_version() >> 16 > wall - 60_000
+    assert node.page.fully_replicated_version() >> 16 > wall - 60_000
     cluster.resync_now(trio.now), node.tick()
     assert not node.page.is_synced(1)
     trio.boot(ME)
@@ -339,13 +351,17 @@ def test_more_conservative_cluster_sets_expiry_horizon(is_first, trio, log):
     of_counts.settings = replace(of_counts.settings, tables=(), optional_tables=())
     node.tick()
     old, new = (each.clusters[ME].replication for each in (trio, younger))
-    wanted = [each.expiry_horizon(WALL + trio.now) for each in (old, new)]
-    assert wanted[0].grace_s < wanted[1].grace_s
+    wanted = [each.compute_expiry_cutoffs(WALL + trio.now) for each in (old, new)]
+    assert wanted[0].replica_expiry_grace_s < wanted[1].replica_expiry_grace_s
     assert wanted[0].tombstone_cutoff > wanted[1].tombstone_cutoff
-    assert old.stable_version() > new.stable_version()
-    assert node.page.expiry_horizon() == (ME, wanted[1].grace_s, wanted[1].tombstone_cutoff)
-    assert node.page.settled_version() == new.stable_version()
-    node.location.units, node.location.count = 251 * layout.TOMBSTONE_UNITS, 251
+    assert old.fully_replicated_version() > new.fully_replicated_version()
+    assert node.page.expiry_cutoffs() == (
+        ME,
+        wanted[1].replica_expiry_grace_s,
+        wanted[1].tombstone_cutoff,
+    )
+    assert node.page.fully_replicated_version() == new.fully_replicated_version()
+    node.location.gauge_total, node.location.count = 251 * layout.TOMBSTONE_UNITS, 251
     trio.now += 1_000
     node.tick()
     assert (old.is_low_on_space, new.is_low_on_space) == (True, True)
@@ -356,19 +372,19 @@ def test_crowded_table_drops_tombstones_once_all_nodes_have_them(trio, log):
     cluster = trio.clusters[ME]
     trio.run(20_000, 50)
     node.tick()
-    assert node.page.expiry_horizon()[2] < node.page.settled_version()
-    node.location.units, node.location.count = 251 * layout.TOMBSTONE_UNITS, 251
+    assert node.page.expiry_cutoffs()[2] < node.page.fully_replicated_version()
+    node.location.gauge_total, node.location.count = 251 * layout.TOMBSTONE_UNITS, 251
     trio.run(1_000, 50)
     node.tick()
     assert (
-        node.page.expiry_horizon()[2]
-        == node.page.settled_version()
-        == cluster.replication.stable_version()
+        node.page.expiry_cutoffs()[2]
+        == node.page.fully_replicated_version()
+        == cluster.replication.fully_replicated_version()
     )
-    node.location.units, node.location.count = 0, 0
+    node.location.gauge_total, node.location.count = 0, 0
     trio.run(1_000, 50)
     node.tick()
-    assert node.page.expiry_horizon()[2] < node.page.settled_version()
+    assert node.page.expiry_cutoffs()[2] < node.page.fully_replicated_version()
 
 
 def test_dialog_id_format_is_one_that_all_reachable_nodes_support(log):
@@ -387,9 +403,9 @@ def test_dialog_id_format_is_one_that_all_reachable_nodes_support(log):
 
 def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, kernel):
     node = Node(ME, trio, log, str(VIP))
-    assert not node.watch.are_settled, "nobody has looked"
+    assert not node.watch.are_tags_settled, "nobody has looked"
     node.tick()
-    assert node.watch.are_settled
+    assert node.watch.are_tags_settled
     kernel.here.add(VIP)
     node.tick()
     trio.run(200)
@@ -397,24 +413,24 @@ def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, kernel):
     other.activate_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
     node.tick()
-    assert node.watch.are_settled
+    assert node.watch.are_tags_settled
     other.deactivate_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
-    assert not node.watch.are_settled, "the address is here, and nobody acts"
+    assert not node.watch.are_tags_settled, "the address is here, and nobody acts"
     other.activate_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
-    assert node.watch.are_settled
+    assert node.watch.are_tags_settled
     del trio.clusters[OTHER]
     trio.run(3_000)
-    assert not node.watch.are_settled, "who acts is out of reach"
+    assert not node.watch.are_tags_settled, "who acts is out of reach"
 
 
 def test_tag_watch_keeps_running_without_netlink(trio, log, lines, monkeypatch):
     def refused() -> None:
         raise OSError(97, "Address family not supported by protocol")
 
-    monkeypatch.setattr(module, "AddressWatch", refused)
+    monkeypatch.setattr(module, "NetlinkAddressWatcher", refused)
     node = Node(ME, trio, log, str(VIP))
-    assert node.watch.fd == -1
+    assert node.watch.address_watch_fd == -1
     assert not node.tick()
     assert 'cannot monitor local addresses reason="[Errno 97]' in lines[-1]

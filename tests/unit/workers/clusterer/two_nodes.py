@@ -10,7 +10,7 @@ from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.registrar.binding import LocationErrorCounts
 from proxy.registrar.edit import LocationEditor
-from proxy.registrar.expire import ExpiryHorizon, expire_bindings
+from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings
 from proxy.registrar.lookup import lookup
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import RegisterResult, Registrar
@@ -54,7 +54,7 @@ class Node:
         """Restart the whole server, keeping its table only if `keep` is true."""
         self.table.close(clean=True)
         if keep:
-            self.table = LocationTable.attach(self.path)
+            self.table = LocationTable.open_and_recover(self.path)
         else:
             Path(self.path).unlink()
             self.table = LocationTable.create(self.path, 2_000)
@@ -63,7 +63,7 @@ class Node:
     def taken(self, limit: int) -> int:
         """Return the number of changes that the store has to replicate, or LOST."""
         telling = self.cluster.replication.encoder
-        telling.begin(0)
+        telling.begin_iteration(0)
         return self.store.read_changes(limit, 0, telling)
 
     def users(self) -> dict[bytes, list[bytes]]:
@@ -152,8 +152,10 @@ class Pair:
     def sweep(self, number: int) -> int:
         """Expire bindings at node `number` as the timekeeper does; return how many expired."""
         node = self.nodes[number]
-        told = node.cluster.replication.expiry_horizon(self.wall)
-        horizon = ExpiryHorizon(told.node, told.now_s, told.grace_s, told.tombstone_cutoff)
+        told = node.cluster.replication.compute_expiry_cutoffs(self.wall)
+        horizon = BindingExpiryCutoffs(
+            told.local_node_id, told.now_s, told.replica_expiry_grace_s, told.tombstone_cutoff
+        )
         keys = [key for key, _ in node.table.scan(0, 10_000)[0]]
         return sum(expire_bindings(node.table, key, horizon) for key in keys)
 

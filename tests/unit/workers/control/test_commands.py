@@ -19,21 +19,21 @@ from proxy.limits import counters, measures
 from proxy.limits.algorithms import FEEDBACK
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.shm.history import HistoryEvent
-from proxy.shm.page import SharedPage
+from proxy.shm.page import SharedByteString
 from proxy.shm.worker_table import WorkerCommand
 from proxy.versions.hlc import version_milliseconds
 from tests.support.workers.changed_settings import with_setting
 from workers.control import process as control
-from workers.control.commands import Commands
+from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError, CommandGroup, invoke_command, runs_inline
 from workers.control.forks import MAX_FORKS
 from workers.control.metrics import MetricsEndpoint
-from workers.control.process import ControlEndpoint
-from workers.control.statistics import private_memory
-from workers.runtime.child import Child
+from workers.control.process import JsonRpcServer
+from workers.control.statistics import read_private_memory_stats
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import FIRST_WORKER_ROW
 from workers.settings.cluster import ClusterSettings
-from workers.settings.file import load
+from workers.settings.file import load_config
 from workers.settings.node import MetricSettings
 from workers.settings.value_types import parse_endpoint
 from workers.system.clocks import monotonic_ms, wall_ms
@@ -45,11 +45,11 @@ LEFT = {**ADD, "expires": 600}
 
 
 @pytest.fixture
-def commands(child: Child) -> Commands:
-    return Commands(child)
+def commands(child: ChildProcessContext) -> CommandRegistry:
+    return CommandRegistry(child)
 
 
-def refusal(commands: Commands, name: str, params: Any) -> tuple[int, str]:
+def refusal(commands: CommandRegistry, name: str, params: Any) -> tuple[int, str]:
     with pytest.raises(CommandError) as caught:
         commands.call(name, params)
     return caught.value.code, str(caught.value)
@@ -70,7 +70,7 @@ def test_binding_changed_by_command_gets_current_version(child, name, params):
     child.config = child.config.model_copy(update={"cluster": ClusterSettings.model_validate(pair)})
     began_ms, phone = wall_ms(), Binding(ADD["contact"].encode())
     child.tables.location.commit(b"alice@example.com", 0, encode([phone]), 2**31, 1)
-    Commands(child).call(name, params)
+    CommandRegistry(child).call(name, params)
     stored = decode(child.tables.location.read(b"alice@example.com"))
     assert max(version_milliseconds(each.version) for each in stored) >= began_ms
     told = [
@@ -83,7 +83,7 @@ def test_binding_changed_by_command_gets_current_version(child, name, params):
 def test_default_domain_is_first_listen_address(child, host):
     node = with_setting(child.config, "node", "domains", ())
     child.config = with_setting(node, "listen", "udp", (parse_endpoint(f"{host}:5060"),))
-    Commands(child).call("ul_add", {**LEFT, "aor": "alice"})
+    CommandRegistry(child).call("ul_add", {**LEFT, "aor": "alice"})
     assert child.tables.location.read(b"alice@" + host.encode())
 
 
@@ -132,7 +132,7 @@ def test_non_numeric_parameter_is_rejected(given):
 
 def test_the_drop_rate_is_that_of_the_strictest_pipe_in_percent(commands, child):
     for name, limit in ((b"calm", 90), (b"strict", 50)):
-        child.tables.pipes.check(name, limit, FEEDBACK, monotonic_ms())
+        child.tables.pipes.check_request(name, limit, FEEDBACK, monotonic_ms())
     for _ in range(2):
         SystemLoadSampler(child).update_feedback_pipes(0.6, monotonic_ms())
     assert commands.call("rl_list", ["calm"])["drop_rate"] == 5.0
@@ -162,7 +162,7 @@ def test_trace_parameters_are_limited_to_256_characters(commands):
 
 def test_commands_fail_until_process_has_published_status(commands, child):
     assert refusal(commands, "db_status", []) == (500, "No database is in use")
-    page = child.tables.cluster_status = SharedPage.create(None, 1 << 16)
+    page = child.tables.cluster_status = SharedByteString.create(None, 1 << 16)
     assert refusal(commands, "clusterer_list", []) == (
         500,
         "The clusterer process is not responding",
@@ -211,9 +211,9 @@ def test_exited_process_reports_no_memory():
     if not pid:
         os._exit(0)
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-    assert private_memory(pid) == {}
+    assert read_private_memory_stats(pid) == {}
     os.waitpid(pid, 0)
-    assert private_memory(pid) == {}
+    assert read_private_memory_stats(pid) == {}
 
 
 def test_slow_messages_is_derived_from_latency_histogram(commands, child):
@@ -260,11 +260,13 @@ def test_opensips_4_command_names_are_supported(commands):
 
 def test_log_level_applies_to_processes_started_later(commands, child):
     commands.call("log_level", ["debug"])
-    assert child.log_levels.level(9) == 4
+    assert child.log_levels.get_level(9) == 4
 
 
 def test_command_stops_waiting_when_server_shuts_down(child, monkeypatch):
-    monkeypatch.setattr(Child, "heartbeat", lambda _: child.tables.places.set_stopping())
+    monkeypatch.setattr(
+        ChildProcessContext, "heartbeat", lambda _: child.tables.places.set_stopping()
+    )
     looks: list[int] = []
     assert CommandGroup(child)._poll_until(lambda: looks.append(1), 60.0) is None
     assert looks == [1]
@@ -273,8 +275,8 @@ def test_command_stops_waiting_when_server_shuts_down(child, monkeypatch):
 REQUEST = {"jsonrpc": "2.0", "id": 1, "method": "which"}
 
 
-def answered(endpoint: ControlEndpoint, line: bytes) -> bytes:
-    return bytes(asyncio.run(endpoint.handle_line(line)))
+def answered(endpoint: JsonRpcServer, line: bytes) -> bytes:
+    return bytes(asyncio.run(endpoint.handle_request_line(line)))
 
 
 @pytest.mark.parametrize(
@@ -293,7 +295,7 @@ def answered(endpoint: ControlEndpoint, line: bytes) -> bytes:
     ],
 )
 def test_json_rpc_errors(child, line, code):
-    answer = answered(ControlEndpoint(child), line)
+    answer = answered(JsonRpcServer(child), line)
     assert answer.endswith(b"\n")
     error = orjson.loads(answer)["error"]
     assert error["code"] == code
@@ -301,7 +303,7 @@ def test_json_rpc_errors(child, line, code):
 
 
 def test_json_rpc(child):
-    endpoint = ControlEndpoint(child)
+    endpoint = JsonRpcServer(child)
     answer = orjson.loads(answered(endpoint, orjson.dumps(REQUEST)))
     assert (answer["jsonrpc"], answer["id"]) == ("2.0", 1)
     assert "ul_dump" in answer["result"]
@@ -321,7 +323,7 @@ def test_json_rpc(child):
 
 
 def test_after_a_reload_commands_know_the_new_domains(child):
-    endpoint, asked = ControlEndpoint(child), ["location", "alice@new.example"]
+    endpoint, asked = JsonRpcServer(child), ["location", "alice@new.example"]
     endpoint.commands.call("ul_add", LEFT)
     assert refusal(endpoint.commands, "ul_show_contact", asked) == (404, "AOR not found")
     child.config = with_setting(child.config, "node", "domains", ("example.com", "new.example"))
@@ -333,29 +335,31 @@ def test_after_a_reload_commands_know_the_new_domains(child):
 def test_command_wakes_change_ring_readers(child):
     reader, changes = os.eventfd(0, os.EFD_NONBLOCK), child.tables.changes
     child.readers = ChangeRingReaders(changes, [reader])
-    assert changes.announce_sleep(0, changes.head)
-    answered(ControlEndpoint(child), orjson.dumps({**REQUEST, "method": "ul_add", "params": LEFT}))
+    assert changes.request_reader_wakeup(0, changes.head_position)
+    answered(JsonRpcServer(child), orjson.dumps({**REQUEST, "method": "ul_add", "params": LEFT}))
     assert os.eventfd_read(reader) == 1
     os.close(reader)
 
 
 def test_oversized_batch_response_is_an_error(child, monkeypatch):
     monkeypatch.setattr(control, "MAX_RESPONSE_BYTES", 1_000)
-    answer = orjson.loads(answered(ControlEndpoint(child), orjson.dumps([3] * 20)))
+    answer = orjson.loads(answered(JsonRpcServer(child), orjson.dumps([3] * 20)))
     assert answer["error"]["message"] == "Response too long: send the requests separately"
 
 
 def test_exception_in_command_returns_json_rpc_error(child, lines):
-    endpoint = ControlEndpoint(child)
+    endpoint = JsonRpcServer(child)
     endpoint.commands._commands["ps"] = runs_inline(lambda: 1 / 0)
     answer = orjson.loads(answered(endpoint, b'{"jsonrpc":"2.0","id":"x","method":"ps"}'))
     assert answer["error"]["code"] == -32_603
     assert answer["id"] == "x"
     assert re.search("command failed method=ps error=.*ZeroDivisionError", lines[-1])
-    endpoint.commands._commands["ps"] = runs_inline(lambda: load(child.config.directory / "none"))
+    endpoint.commands._commands["ps"] = runs_inline(
+        lambda: load_config(child.config.directory / "none")
+    )
     answer = orjson.loads(answered(endpoint, asking("ps", 7)))
     assert (answer["id"], answer["error"]["code"]) == (7, 500)
-    assert child.tables.slots.total(counters.TABLE_FULL) == 0
+    assert child.tables.slots.counter_total(counters.TABLE_FULL) == 0
 
 
 def asking(name: str, number: int) -> bytes:
@@ -364,19 +368,19 @@ def asking(name: str, number: int) -> bytes:
 
 def test_commands_that_scan_tables_run_in_a_fork(commands):
     """The quick commands are polled by scripts and load balancers and read at most one record."""
-    here = {name for name in commands._commands if commands.is_quick(name)}
+    here = {name for name in commands._commands if commands.can_run_without_fork(name)}
     assert {"version", "uptime", "get_statistics", "ul_show_contact"} <= here
     for name in commands._commands.keys() & here:
         assert not re.search("dump|find|history|reload|sync$|gateway|dlg_|profile|phone", name), (
             name
         )
-    assert not commands.is_quick("nope")
+    assert not commands.can_run_without_fork("nope")
 
 
 def test_slow_command_does_not_block_others(child, monkeypatch):
     forks, fork = [], os.fork
     monkeypatch.setattr(os, "fork", lambda: forks.append(1) or fork())
-    endpoint = ControlEndpoint(child)
+    endpoint = JsonRpcServer(child)
     read, write = os.pipe()
 
     def wait() -> str:
@@ -384,14 +388,14 @@ def test_slow_command_does_not_block_others(child, monkeypatch):
         return os.read(read, 10).decode()
 
     endpoint.commands._commands["wait"] = wait
-    beaten = child.tables.slots.row(child.slot).heartbeat
+    beaten = child.tables.slots.read_row(child.slot).last_heartbeat_at
 
     async def scenario() -> None:
         waits = [
-            asyncio.create_task(endpoint.handle_line(asking("wait", n)))
+            asyncio.create_task(endpoint.handle_request_line(asking("wait", n)))
             for n in range(MAX_FORKS + 1)
         ]
-        assert b"ul_dump" in await endpoint.handle_line(asking("which", 1))
+        assert b"ul_dump" in await endpoint.handle_request_line(asking("which", 1))
         assert not any(task.done() for task in waits)
         await asyncio.sleep(0)
         assert len(forks) == MAX_FORKS, "the last one waits for its turn"
@@ -402,13 +406,13 @@ def test_slow_command_does_not_block_others(child, monkeypatch):
         assert waits == []
 
     asyncio.run(scenario())
-    assert child.tables.slots.row(child.slot).heartbeat == beaten
+    assert child.tables.slots.read_row(child.slot).last_heartbeat_at == beaten
     for fd in (read, write):
         os.close(fd)
 
 
 def test_killed_fork_returns_internal_error(child):
-    endpoint = ControlEndpoint(child)
+    endpoint = JsonRpcServer(child)
     endpoint.commands._commands["die"] = lambda: os.kill(os.getpid(), signal.SIGKILL)
     answer = orjson.loads(answered(endpoint, asking("die", 1)))
     assert (answer["id"], answer["error"]["code"]) == (1, -32_603)
@@ -420,7 +424,7 @@ def test_killed_fork_returns_internal_error(child):
 
 
 def test_fork_is_killed_if_pidfd_open_fails(child, monkeypatch):
-    endpoint, pids = ControlEndpoint(child), []
+    endpoint, pids = JsonRpcServer(child), []
     monkeypatch.setattr(os, "pidfd_open", lambda pid: pids.append(pid) or os.dup(-1))
     assert orjson.loads(answered(endpoint, asking("ul_dump", 1)))["error"]["code"] == -32_603
     with pytest.raises(ChildProcessError):
@@ -428,7 +432,7 @@ def test_fork_is_killed_if_pidfd_open_fails(child, monkeypatch):
 
 
 def test_fork_runs_niced_and_leaks_nothing(child, lines, monkeypatch):
-    endpoint, descriptors = ControlEndpoint(child), os.listdir("/proc/self/fd")
+    endpoint, descriptors = JsonRpcServer(child), os.listdir("/proc/self/fd")
     endpoint.commands._commands |= {
         "who": lambda: [os.getpid(), os.nice(0)],
         "hang": lambda: signal.pause(),
@@ -456,14 +460,14 @@ def test_pending_command_is_answered_during_shutdown(child, monkeypatch):
     path.touch()  # stale socket of a killed process
     child.stop_fd, child.parent_fd, mask = os.eventfd(0), os.eventfd(0), os.umask(0o22)
 
-    def beat(_: Child) -> None:
+    def beat(_: ChildProcessContext) -> None:
         assert (path.stat().st_mode & 0o777, os.umask(mask)) == (0o660, 0o22)
         client.connect(str(path))
         client.sendall(asking("ul_dump", 5))
         os.eventfd_write(child.parent_fd, 1)
-        monkeypatch.setattr(Child, "heartbeat", lambda _: None)
+        monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: None)
 
-    monkeypatch.setattr(Child, "heartbeat", beat)
+    monkeypatch.setattr(ChildProcessContext, "heartbeat", beat)
     monkeypatch.setattr(control, "SHUTDOWN_GRACE_S", 60.0)
     with socket.socket(socket.AF_UNIX) as client:
         descriptors = {*os.listdir("/proc/self/fd")}
@@ -493,8 +497,10 @@ def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(child, monkey
         )
         child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
         rung = [child.stop_fd, child.wakeup_fd]  # signalled on the second and the first heartbeat
-        monkeypatch.setattr(Child, "heartbeat", lambda _: os.eventfd_write(rung.pop(), 1))
-        monkeypatch.setattr(Child, "max_sleep_s", 3_600.0)
+        monkeypatch.setattr(
+            ChildProcessContext, "heartbeat", lambda _: os.eventfd_write(rung.pop(), 1)
+        )
+        monkeypatch.setattr(ChildProcessContext, "max_sleep_s", 3_600.0)
         monkeypatch.setattr(control, "SHUTDOWN_GRACE_S", 60.0)
         assert control.run(child) == 0
         assert [each.fileno() for each in listeners.values()] == [-1, -1]
@@ -503,13 +509,13 @@ def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(child, monkey
 
 
 def test_full_table_is_reported_and_counted(child):
-    commands, endpoint = Commands(child), ControlEndpoint(child)
+    commands, endpoint = CommandRegistry(child), JsonRpcServer(child)
     for number in range(child.tables.location.capacity):
         commands.call("ul_add", {**ADD, "aor": f"u{number}@example.com", "expires": 600})
     request = {"jsonrpc": "2.0", "id": 1, "method": "ul_add", "params": {**ADD, "expires": 600}}
     answer = orjson.loads(answered(endpoint, orjson.dumps(request)))
     assert "holds its 1000 records" in answer["error"]["message"]
-    assert child.tables.slots.total(counters.TABLE_FULL) == 1
+    assert child.tables.slots.counter_total(counters.TABLE_FULL) == 1
 
 
 @pytest.mark.parametrize(
@@ -536,7 +542,7 @@ def test_reset_statistics_keeps_gauges(commands, child):
     row.add(counters.TABLE_FULL, 5)
     assert commands.call("reset_statistics", ["all"]) == "OK"
     slots = child.tables.slots
-    assert (slots.total(counters.LOAD), slots.total(counters.TABLE_FULL)) == (7, 0)
+    assert (slots.counter_total(counters.LOAD), slots.counter_total(counters.TABLE_FULL)) == (7, 0)
 
 
 def test_metrics_endpoint_failure_ends_control_process(child, monkeypatch):

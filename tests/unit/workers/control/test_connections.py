@@ -24,9 +24,14 @@ from tests.support.streams.loop_harness import harness
 from tests.support.workers.changed_settings import with_setting
 from workers.control.client import ServerNotResponding, send_command
 from workers.control.commands.command import runs_inline
-from workers.control.connections import BufferedStream, ConnectionServer, ReadLimitExceeded, accept
+from workers.control.connections import (
+    BufferedSocketStream,
+    LimitedConnectionServer,
+    ReadLimitExceeded,
+    accept_without_fd_leak,
+)
 from workers.control.forks import ForkRunner
-from workers.control.process import MAX_LINE_BYTES, ControlEndpoint
+from workers.control.process import MAX_LINE_BYTES, JsonRpcServer
 from workers.runtime.logs import Log
 from workers.settings.value_types import Endpoint
 from workers.streams.process import StreamsProcess
@@ -47,10 +52,10 @@ class EchoServer:
         self.listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self.listener.bind(self.path)
         self.listener.listen()
-        self.connections = ConnectionServer("door", MOST, self.echo, log)
+        self.connections = LimitedConnectionServer("door", MOST, self.echo, log)
         self.clients: list[socket.socket] = []
 
-    async def echo(self, stream: BufferedStream) -> None:
+    async def echo(self, stream: BufferedSocketStream) -> None:
         """Echo each line; the lines "fail", "late" and "gone" raise exceptions."""
         while (line := await stream.read_until(b"\n", LIMIT)).endswith(b"\n"):
             self.connections.mark_recently_used(stream)
@@ -100,7 +105,10 @@ async def said(client: socket.socket, line: bytes) -> bytes:
 
 def test_command_fork_closes_inherited_connections(door, child):
     forks = ForkRunner(child)
-    forks.inherited_servers += [ConnectionServer("nobody", MOST, door.echo, None), door.connections]
+    forks.inherited_servers += [
+        LimitedConnectionServer("nobody", MOST, door.echo, None),
+        door.connections,
+    ]
 
     async def scenario() -> None:
         assert await said(door.client(), b"hello\n") == b"hello\n"
@@ -171,7 +179,7 @@ def test_memory_error_in_accept_leaks_no_descriptor(door):
     client = door.client()
     before = os.listdir("/proc/self/fd")
     with Forgetful(fileno=os.dup(door.listener.fileno())) as listener, pytest.raises(MemoryError):
-        accept(listener)
+        accept_without_fd_leak(listener)
     client.setblocking(True)
     client.settimeout(10.0)
     assert len(os.listdir("/proc/self/fd")) == len(before)
@@ -250,19 +258,19 @@ def test_finish_answers_pending_requests_and_stops_reading(door):
         await door.connections.shutdown_gracefully(60.0)
         answers.extend(client.recv(100) for client in door.clients)
 
-    async def slowly(stream: BufferedStream) -> None:
+    async def slowly(stream: BufferedSocketStream) -> None:
         while line := await stream.read_until(b"\n", LIMIT):
             for _ in range(9):
                 await asyncio.sleep(0)
             await stream.send(line)
 
-    door.connections = ConnectionServer("door", MOST, slowly, None)
+    door.connections = LimitedConnectionServer("door", MOST, slowly, None)
     door.open(scenario)
     assert answers == [b"last words\n", b"last words\n" * 2]
 
 
 def test_finish_times_out_on_client_that_does_not_read(door):
-    door.connections = ConnectionServer(
+    door.connections = LimitedConnectionServer(
         "door", MOST, lambda stream: stream.send(bytes(1 << 22)), None
     )
     door.client()
@@ -270,7 +278,7 @@ def test_finish_times_out_on_client_that_does_not_read(door):
 
 
 def test_idle_client_is_closed_and_half_closed_client_is_answered(door, child, monkeypatch):
-    door.connections = ControlEndpoint(child).connections
+    door.connections = JsonRpcServer(child).connections
 
     async def scenario() -> None:
         loop, client = asyncio.get_running_loop(), door.client()
@@ -286,7 +294,7 @@ def test_idle_client_is_closed_and_half_closed_client_is_answered(door, child, m
 
 def test_active_client_is_kept_unless_it_stops_reading(door, child, monkeypatch):
     monkeypatch.setattr("workers.control.process.MAX_CONNECTIONS", 2)
-    endpoint = ControlEndpoint(child)
+    endpoint = JsonRpcServer(child)
     endpoint.commands._commands["much"] = runs_inline(lambda: "x" * (1 << 20))
     door.connections = endpoint.connections
 
@@ -305,7 +313,7 @@ def test_active_client_is_kept_unless_it_stops_reading(door, child, monkeypatch)
 
 
 def test_pipelining_client_does_not_starve_others(door, child):
-    endpoint, heard = ControlEndpoint(child), []
+    endpoint, heard = JsonRpcServer(child), []
     endpoint.commands._commands["say"] = runs_inline(lambda: heard.append(1) or len(heard))
     door.connections, line = endpoint.connections, b'{"jsonrpc":"2.0","id":1,"method":"say"}\n'
 
@@ -320,10 +328,10 @@ def test_stream_knows_its_source_and_tolerates_reset():
     async def scenario() -> None:
         with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as gone:
             with socket.create_connection(listener.getsockname(), None, ("127.0.0.2", 0)):
-                stream = BufferedStream(accept(listener))
+                stream = BufferedSocketStream(accept_without_fd_leak(listener))
                 assert stream.source == "127.0.0.2"
                 stream.close()
-            stream = BufferedStream(gone)
+            stream = BufferedSocketStream(gone)
             stream.shutdown_read()
             assert stream.source == ""
 
@@ -331,7 +339,7 @@ def test_stream_knows_its_source_and_tolerates_reset():
 
 
 def test_failed_callback_closes_waiting_connections(door, child, lines):
-    endpoint = ControlEndpoint(child)
+    endpoint = JsonRpcServer(child)
     door.connections = endpoint.connections
 
     async def scenario() -> None:
@@ -368,7 +376,7 @@ def test_failed_callback_closes_waiting_connections(door, child, lines):
 def test_client_waits_for_control_socket_and_complete_response(
     tmp_path, log, monkeypatch, answer, said
 ):
-    async def reply(stream: BufferedStream) -> None:
+    async def reply(stream: BufferedSocketStream) -> None:
         asked = await stream.read_until(b"\n", LIMIT)
         assert asked == b'{"jsonrpc": "2.0", "id": 1, "method": "ps", "params": ["x"]}\n'
         await (stream.read() if answer is None else stream.send(answer))
@@ -385,20 +393,20 @@ def test_client_waits_for_control_socket_and_complete_response(
             found = str(error).removesuffix(".")
         assert found == said
 
-    monkeypatch.setattr("workers.control.client.is_in_use", starts)
+    monkeypatch.setattr("workers.control.client.is_runtime_dir_in_use", starts)
     monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_S", 0.05)
     door = EchoServer(tmp_path, log, CONTROL_SOCKET if answer is None else "soon")
     if answer == b"":
         with socket.socket(socket.AF_UNIX) as left:  # stale socket of a killed server
             left.bind(str(tmp_path / CONTROL_SOCKET))
-    door.connections = ConnectionServer("door", MOST, reply, log)
+    door.connections = LimitedConnectionServer("door", MOST, reply, log)
     door.open(scenario)
     door.listener.close()
 
 
 @pytest.mark.parametrize("reads", [False, True])
 def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkeypatch, reads):
-    async def reply(stream: BufferedStream) -> None:
+    async def reply(stream: BufferedSocketStream) -> None:
         await stream.send(b"[")
         while len(looks) < 2:
             await asyncio.sleep(0.001)
@@ -414,22 +422,22 @@ def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkey
 
     looks: list[Path] = []
     monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_S", 0.001)
-    monkeypatch.setattr("workers.control.health.is_frozen", looks.append)
+    monkeypatch.setattr("workers.control.health.is_server_frozen", looks.append)
     door = EchoServer(tmp_path, log, CONTROL_SOCKET)
-    door.connections = ConnectionServer("door", MOST, reply, log)
+    door.connections = LimitedConnectionServer("door", MOST, reply, log)
     with door.listener:
         door.open(scenario)
 
 
 def test_long_request_is_sent_completely(tmp_path, log):
-    async def reply(stream: BufferedStream) -> None:
+    async def reply(stream: BufferedSocketStream) -> None:
         await stream.send(b"[%d]\n" % (await stream.read_until(b"\n", MAX_LINE_BYTES)).count(b"x"))
 
     async def scenario() -> None:
         assert await asyncio.to_thread(send_command, tmp_path, "ps", ["x" * 900_000]) == [900_000]
 
     door = EchoServer(tmp_path, log, CONTROL_SOCKET)
-    door.connections = ConnectionServer("door", MOST, reply, log)
+    door.connections = LimitedConnectionServer("door", MOST, reply, log)
     with door.listener:
         door.open(scenario)
 
@@ -452,7 +460,7 @@ def test_client_retries_when_server_has_stopped_reading(tmp_path, monkeypatch):
 def test_a_frozen_server_is_not_waited_for(door, tmp_path, monkeypatch):
     (tmp_path / CONTROL_SOCKET).symlink_to(door.path)
     monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_S", 0.001)
-    monkeypatch.setattr("workers.control.health.is_frozen", lambda _: True)
+    monkeypatch.setattr("workers.control.health.is_server_frozen", lambda _: True)
     with pytest.raises(ServerNotResponding, match="the server is frozen"):
         send_command(tmp_path, "ps", [], 3_600.0)
 
@@ -469,7 +477,7 @@ def test_read_until_stops_at_delimiter_or_end_of_stream():
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
         here, there = socket.socketpair()
-        stream = BufferedStream(here)
+        stream = BufferedSocketStream(here)
         there.sendall(b"a\r\n\r")
         reading = loop.create_task(stream.read_until(b"\r\n\r\n", LIMIT))
         await asyncio.sleep(0)
@@ -493,7 +501,7 @@ def test_read_until_stops_at_delimiter_or_end_of_stream():
 def test_overlong_line_is_rejected_immediately(text):
     async def scenario() -> None:
         here, there = socket.socketpair()
-        stream = BufferedStream(here)
+        stream = BufferedSocketStream(here)
         there.sendall(text)
         with pytest.raises(ReadLimitExceeded):
             await stream.read_until(b"\n", LIMIT)
@@ -514,7 +522,7 @@ def test_connections_of_banned_source_are_closed(child, monkeypatch):
         server.run_iterations()
         process = StreamsProcess.__new__(StreamsProcess)
         child.tables.sources = sources
-        child.streams = SimpleNamespace(listeners=())
+        child.stream_tables = SimpleNamespace(listeners=())
         process.child, process.loop = child, server.loop
         process.enforce_bans()
         assert len(server.loop.connections) == 2
@@ -533,7 +541,7 @@ def test_connections_of_banned_source_are_closed(child, monkeypatch):
         for name, value in (("per_source", 3), ("origins", ("https://phone.test",))):
             child.config = with_setting(child.config, "streams", name, value)
         process.prepare_reload(child)()
-        assert server.loop.admission.limits.per_source == 3
+        assert server.loop.admission.limits.max_connections_per_source == 3
         assert server.loop.handshaker.origins == ("https://phone.test",)
 
 

@@ -19,11 +19,11 @@ from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage import schema
 from proxy.storage.queries import decode_storage_query
 from tests.support.storage.opensips_dialogs import opensips_row
-from workers.control.commands import Commands, storage
+from workers.control.commands import CommandRegistry, storage
 from workers.control.commands.command import CommandError
 from workers.settings.sections import Config
 from workers.storage.opensips_differences import find_opensips_differences
-from workers.storage.redis_store import unsafe_redis_settings
+from workers.storage.redis_store import find_unsafe_redis_settings
 from workers.storage.setup import (
     MIN_TEXT_WIDTH,
     _type_mismatch,
@@ -69,7 +69,7 @@ def process(child: Any, monkeypatch: pytest.MonkeyPatch) -> Storage:
 
 
 def test_ul_flush_succeeds_only_when_everything_is_written(child, process, monkeypatch):
-    commands = Commands(child)
+    commands = CommandRegistry(child)
 
     def refusal() -> str:
         with pytest.raises(CommandError) as caught:
@@ -88,14 +88,14 @@ def test_ul_flush_succeeds_only_when_everything_is_written(child, process, monke
 
 def test_db_status_fails_before_storage_has_published_status(child):
     with pytest.raises(CommandError, match="No database is in use"):
-        Commands(child).call("db_status", {})
+        CommandRegistry(child).call("db_status", {})
 
 
 def test_dlg_db_sync_fails_when_dialogs_are_not_stored(child, process):
     off = child.config.dialog.model_copy(update={"db_mode": "none"})
     child.config = child.config.model_copy(update={"dialog": off})
     with pytest.raises(CommandError, match="db_mode is none"):
-        Commands(child).call("dlg_db_sync", [])
+        CommandRegistry(child).call("dlg_db_sync", [])
     assert not process.asked
 
 
@@ -302,11 +302,11 @@ def test_malformed_row_listing_is_rejected(line):
 
 def test_redis_eviction_policy_and_cluster_mode_are_reported():
     assert (
-        unsafe_redis_settings({})
-        == unsafe_redis_settings({"maxmemory_policy": "noeviction", "cluster_enabled": 0})
+        find_unsafe_redis_settings({})
+        == find_unsafe_redis_settings({"maxmemory_policy": "noeviction", "cluster_enabled": 0})
         == []
     )
-    dropping, clustered = unsafe_redis_settings(
+    dropping, clustered = find_unsafe_redis_settings(
         {"maxmemory_policy": "volatile-ttl", "cluster_enabled": 1}
     )
     assert ("is volatile-ttl" in dropping, "Redis Cluster" in clustered) == (True, True)

@@ -12,20 +12,20 @@ from proxy.dialog import layout as at
 from proxy.dialog.bridge import CallEnd, TransferState, read_bridge, vacate_end
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import dialog_key, gauge_units
+from proxy.dialog.record import dialog_gauge_weight, dialog_key
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.topology_hiding import FLAG_B2BUA
 from proxy.limits.counters import PROCESSED_DIALOGS
 from proxy.shm.named_values import encode_pairs
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import invite
-from workers.control.commands import Commands, dialog_base
+from workers.control.commands import CommandRegistry, dialog_base
 from workers.control.commands.b2b import BRIDGED, BRIDGING, SERVER, parse_entity
 from workers.control.commands.command import CommandError
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import DialogStateLogger, create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.log_levels import LogLevels
+from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log, LogStyle
 from workers.settings.cluster import ClusterSettings
 from workers.settings.sections import Config
@@ -43,10 +43,10 @@ def config(config: Config) -> Config:
 class Desk:
     """Control commands on a dialog table with three calls: anna, ben and carl."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self.child = child
         self.table = child.tables.dialogs
-        self.commands = Commands(child)
+        self.commands = CommandRegistry(child)
         for number, name in enumerate(("anna", "ben", "carl"), 1):
             self.add(name.encode(), number)
 
@@ -62,11 +62,15 @@ class Desk:
         record = DialogRecord(
             dialog_key(b"call-" + name, tag or b"tag-" + name), 7, 16, number, state
         )
-        record.owner, record.timeout_at, record.next_check_at = owner, ANSWERED + 60 * number, 2**31
+        record.owner_node, record.timeout_at, record.next_check_at = (
+            owner,
+            ANSWERED + 60 * number,
+            2**31,
+        )
         record.created_ms, record.answered_ms = ANSWERED * 1_000 - ago_ms, ANSWERED * 1_000
         record.from_uri, record.to_uri = b"sip:%b@example.com" % name, b"sip:%d@b.example" % number
         record.callees = [Leg(b"bob", b"sip:b@192.0.2.2", state=state)]
-        assert self.table.commit(record.key, 0, encode(record), 2**31, gauge_units(state))
+        assert self.table.commit(record.key, 0, encode(record), 2**31, dialog_gauge_weight(state))
 
     def ask(self, name: str, **params: object) -> object:
         return self.commands.call(name, params)
@@ -92,7 +96,7 @@ class Desk:
 
 
 @pytest.fixture
-def desk(child: Child) -> Desk:
+def desk(child: ChildProcessContext) -> Desk:
     return Desk(child)
 
 
@@ -151,7 +155,7 @@ def test_older_of_two_bridged_calls_is_first_entity(desk, named, flag, leaves):
     assert desk.ask("b2b_bridge", **call, flag=flag) == "OK"
     if flag is None and ";" in named:  # the ID names a specific leg
         leaves = named.partition(";")[0].encode()
-    (moved,) = (each for each in map(desk.record, (b"anna", b"ben")) if each.transfer)
+    (moved,) = (each for each in map(desk.record, (b"anna", b"ben")) if each.transfer_state)
     assert moved.call_id == b"call-" + leaves
     assert abs(moved.next_check_at - time.time()) < 60
     assert desk.ask("b2b_list")["Tuples"][0]["state"] == BRIDGING
@@ -174,14 +178,14 @@ def test_early_dialog_is_ended_by_node_that_has_its_invite(desk, state, owner, s
     record = desk.record(b"dora")
     assert record.flags & at.END_REQUESTED
     assert abs(record.next_check_at - time.time()) < 60
-    assert (record.owner, record.version > 0) == (owner if stays else 7, True)
+    assert (record.owner_node, record.version > 0) == (owner if stays else 7, True)
     assert desk.internal_messages() == [bytes([InternalMessage.DIALOG]) + record.key] * (not stays)
 
 
 def test_dlg_end_dlg_wins_over_version_from_fast_peer_clock(desk):
     desk.add(b"dora", 4, DialogState.EARLY, 9)
     call = desk.record(b"dora")
-    call.version = HybridClock().tick(int(time.time() + 30) * 1_000, 0)
+    call.version = HybridClock().next_version(int(time.time() + 30) * 1_000, 0)
     assert desk.table.commit(
         call.key, desk.table.read_with_stamp(call.key)[1], encode(call), 2**31, 0
     )
@@ -213,7 +217,7 @@ def test_one_of_two_concurrent_b2b_bridge_commands_is_rejected(desk, monkeypatch
 
     monkeypatch.setattr("secrets.token_hex", overtaken)
     assert desk.refused("b2b_bridge", dialog_id="call-anna", new_uri="sip:late@x.y")[0] == 409
-    assert b"sip:first@x.y" in desk.record(b"anna").transfer
+    assert b"sip:first@x.y" in desk.record(b"anna").transfer_state
 
 
 def test_dialog_counters_go_to_row_of_acting_process(desk):
@@ -248,7 +252,7 @@ def test_bridged_party_renegotiates_if_configured(child, renegotiates):
     music = "sip:music@example.com"
     given = {"dialog_id": "call-anna", "new_uri": "sip:d@example.com", "prov_media_uri": music}
     assert desk.ask("b2b_bridge", **given) == "OK"
-    plan = TransferState.decode(desk.record(b"anna").transfer)
+    plan = TransferState.decode(desk.record(b"anna").transfer_state)
     assert (plan.needs_transferee_offer, plan.moh_uri, plan.command) == (
         renegotiates,
         music.encode(),
@@ -259,7 +263,7 @@ def test_bridged_party_renegotiates_if_configured(child, renegotiates):
     (call,) = (each for each in desk.ask("dlg_list")["Dialogs"] if "b2b" in each["callid"])
     key = dialog_key(call["callid"].encode(), call["caller_tag"].encode())
     plan = TransferState.decode(
-        (record := decode(key, desk.table.read_with_stamp(key)[0])).transfer
+        (record := decode(key, desk.table.read_with_stamp(key)[0])).transfer_state
     )
     assert (
         plan.needs_transferee_offer,
@@ -289,7 +293,9 @@ def test_profile_is_shown_as_replicated_if_peers_share_it(desk, content, told):
 
 @pytest.mark.parametrize("shown", ['Anna"', "Anna\\", "An\nna"])
 def test_display_name_that_breaks_quoting_is_rejected(shown):
-    assert parse_entity("client1", "1,sip:ben@example.com,Anna").from_header(b"") == b'"Anna" <>'
+    assert (
+        parse_entity("client1", "1,sip:ben@example.com,Anna").build_from_header(b"") == b'"Anna" <>'
+    )
     with pytest.raises(CommandError, match="Bad format for client1"):
         parse_entity("client1", f"1,sip:ben@example.com,{shown}")
 
@@ -300,7 +306,7 @@ def test_dialog_state_changes_are_logged_at_debug_level(child, lines):
     assert tracker is not None
     for level in ("info", "debug"):
         DialogStateLogger(
-            Log(LogStyle("x", 0, False), LogLevels(level), lines.take)
+            Log(LogStyle("x", 0, False), SharedLogLevels(level), lines.take)
         ).sync_with_log_level(tracker)
         assert (tracker.store.on_state_change is None) == (level == "info")
     dialog = tracker.get_dialog(dialog_key(b"call-anna", b"tag-anna"))
@@ -323,7 +329,9 @@ def test_profile_end_dlgs_sends_heartbeat_after_each_call(desk, monkeypatch):
     for name in ("anna", "ben", "carl"):
         desk.ask("dlg_set_profile", dlg_id=f"call-{name}", profile="all")
     ended = []
-    monkeypatch.setattr(Child, "heartbeat", lambda _: ended.append(len(desk.internal_messages())))
+    monkeypatch.setattr(
+        ChildProcessContext, "heartbeat", lambda _: ended.append(len(desk.internal_messages()))
+    )
     assert desk.ask("profile_end_dlgs", profile="all") == "OK"
     assert (ended[0], ended[-3:]) == (0, [1, 1, 1]), "and while it looks for them"
 
@@ -359,7 +367,8 @@ def test_b2b_bridge_keeps_caller_for_any_form_of_dialog_id(desk):
         assert desk.ask("b2b_bridge", dialog_id=named, new_uri="sip:d@example.com") == "OK"
     assert desk.ask("b2b_bridge", dialog_id="call-carl", new_uri="sip:d@x.y", flag=1) == "OK"
     plans = [
-        TransferState.decode(desk.record(name).transfer) for name in (b"anna", b"ben", b"carl")
+        TransferState.decode(desk.record(name).transfer_state)
+        for name in (b"anna", b"ben", b"carl")
     ]
     assert [plan.transferor_is_caller for plan in plans] == [0, 0, 1], "who leaves"
 

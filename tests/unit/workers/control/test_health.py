@@ -22,22 +22,22 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from proxy.dialog.decoded import DialogRecord, encode
-from proxy.dialog.record import gauge_units
+from proxy.dialog.record import dialog_gauge_weight
 from proxy.dialog.states import DialogState
 from proxy.errors import ExitStatus, SipherdError
 from proxy.limits import counters, measures
 from proxy.limits.source import parse_source_key
 from proxy.shm.figures import PolicyCounters
 from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, DISABLED
-from proxy.shm.page import SharedPage
+from proxy.shm.page import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import without_root_privileges
 from tests.support.workers.control_client import ADDRESS, NOBODY, called, said_to
 from workers.cli import quick_commands
 from workers.control import health, metrics
-from workers.control.client import NotRunning, ServerNotResponding, send_command
-from workers.control.commands import Commands
+from workers.control.client import ServerNotResponding, ServerNotRunning, send_command
+from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError
 from workers.control.forks import ForkRunner
 from workers.control.health import (
@@ -45,32 +45,32 @@ from workers.control.health import (
     HealthSources,
     HealthStatus,
     evaluate_health,
-    health_sources,
+    get_health_sources,
 )
 from workers.control.http_endpoint import MAX_AUTH_DELAYS
-from workers.control.metrics import MetricsEndpoint, NodeMetrics, metric_name
-from workers.control.reload import reload
-from workers.control.statistics import DERIVED_STATISTICS, Statistics, private_memory
-from workers.control.stop import stop
-from workers.runtime.child import Child
+from workers.control.metrics import MetricsEndpoint, NodePrometheusCollector, to_prometheus_name
+from workers.control.reload import reload_server
+from workers.control.statistics import DERIVED_STATISTICS, NodeStatistics, read_private_memory_stats
+from workers.control.stop import stop_server
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import FIRST_WORKER_ROW as ROW_OF_THE_FIRST
-from workers.runtime.log_levels import LogLevels
+from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log
 from workers.runtime.reload_outcome import RELOADS, ReloadOutcome
-from workers.runtime.revision import RevisionBoard
+from workers.runtime.revision import ConfigRevisionBoard
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.system.clocks import wall_ms
 from workers.tables.runtime_dir import LOCK_FILE, lock_runtime_dir
-from workers.tables.shared_files import open_tables
+from workers.tables.shared_files import open_shared_tables
 
 NOW = 5_000_000  # monotonic milliseconds
 WALL = 1_800_000_000_000
 
 
 @pytest.fixture
-def pages(child: Child) -> HealthSources:
+def pages(child: ChildProcessContext) -> HealthSources:
     """Return the status pages of two serving workers and a supervisor with a recent heartbeat."""
     tables = child.tables
     for place in (0, 1):
@@ -81,7 +81,7 @@ def pages(child: Child) -> HealthSources:
         )
         tables.slots.record_heartbeat(FIRST_WORKER_ROW + place, NOW - 100)
     tables.slots.record_heartbeat(0, NOW - 500)
-    return health_sources(tables)
+    return get_health_sources(tables)
 
 
 def says(pages: HealthSources, later_ms: int = 0) -> tuple[int, str]:
@@ -95,14 +95,14 @@ def test_first_worker_row_matches_supervisor_layout():
 
 def test_a_server_serves_once_a_worker_does(child, pages):
     assert says(pages) == (0, "serving")
-    pages.slots.claim_row(0, 49, "supervisor", 1_001)  # the supervisor has no heartbeat yet
+    pages.process_table.claim_row(0, 49, "supervisor", 1_001)  # the supervisor has no heartbeat yet
     assert says(pages) == (0, "serving")
     for place in (0, 1):
-        pages.workers.reset_phase(place)
-        pages.slots.claim_row(FIRST_WORKER_ROW + place, 60 + place, "udp worker", 1_001)
-        pages.slots.record_heartbeat(FIRST_WORKER_ROW + place, NOW)
+        pages.worker_table.reset_phase(place)
+        pages.process_table.claim_row(FIRST_WORKER_ROW + place, 60 + place, "udp worker", 1_001)
+        pages.process_table.record_heartbeat(FIRST_WORKER_ROW + place, NOW)
     assert says(pages) == (1, "not serving: the server is starting")
-    pages.workers.set_stopping()
+    pages.worker_table.set_stopping()
     assert says(pages) == (1, "not serving: the server is stopping")
 
 
@@ -110,43 +110,43 @@ def test_missing_heartbeats_are_reported(pages):
     # a draining worker gets no new traffic, so its state is irrelevant
     leaving = FIRST_WORKER_ROW + 2
     (
-        pages.workers.init_slot(2, 1, WorkerCommand.DRAIN),
-        pages.workers.report_phase(2, WorkerPhase.SERVING),
+        pages.worker_table.init_slot(2, 1, WorkerCommand.DRAIN),
+        pages.worker_table.report_phase(2, WorkerPhase.SERVING),
     )
     (
-        pages.slots.claim_row(leaving, 52, "udp worker 3", 1_001),
-        pages.slots.record_heartbeat(leaving, 1),
+        pages.process_table.claim_row(leaving, 52, "udp worker 3", 1_001),
+        pages.process_table.record_heartbeat(leaving, 1),
     )
     assert says(pages, 599)[0] == 0
     assert says(pages, 600) == (1, "not serving: no heartbeat from any process for 0.7 s")
-    pages.slots.record_heartbeat(0, NOW + 400)  # so only the workers are busy
+    pages.process_table.record_heartbeat(0, NOW + 400)  # so only the workers are busy
     assert says(pages, 800)[0] == 0
     assert says(pages, 1_000) == (1, "not serving: no heartbeat from any process for 1.1 s")
-    pages.slots.record_heartbeat(FIRST_WORKER_ROW, NOW + 1_900)
+    pages.process_table.record_heartbeat(FIRST_WORKER_ROW, NOW + 1_900)
     assert says(pages, 1_899)[0] == 0
     assert says(pages, 1_900) == (1, "not serving: no heartbeat from udp worker 2 for 2.0 s")
     for place in (0, 1):
-        pages.slots.record_heartbeat(FIRST_WORKER_ROW + place, NOW + 10_400)
+        pages.process_table.record_heartbeat(FIRST_WORKER_ROW + place, NOW + 10_400)
     assert says(pages, 10_399)[0] == 0
     assert "the supervisor is frozen" in says(pages, 10_400)[1]
 
 
 def test_workers_count_at_any_position_and_supervisor_from_first_beat(pages):
-    pages.slots.claim_row(0, 49, "supervisor", 1_001)
+    pages.process_table.claim_row(0, 49, "supervisor", 1_001)
     assert says(pages, 899) == says(pages, -5_000) == (0, "serving")
     last = MAX_WORKER_SLOTS - 1
     (
-        pages.workers.init_slot(last, 1, WorkerCommand.SERVE),
-        pages.workers.report_phase(last, WorkerPhase.SERVING),
+        pages.worker_table.init_slot(last, 1, WorkerCommand.SERVE),
+        pages.worker_table.report_phase(last, WorkerPhase.SERVING),
     )
-    pages.slots.claim_row(FIRST_WORKER_ROW + last, 52, "the last", 1_001)
-    pages.slots.record_heartbeat(FIRST_WORKER_ROW + last, NOW - 3_000)
+    pages.process_table.claim_row(FIRST_WORKER_ROW + last, 52, "the last", 1_001)
+    pages.process_table.record_heartbeat(FIRST_WORKER_ROW + last, NOW - 3_000)
     assert says(pages) == (1, "not serving: no heartbeat from the last for 3.0 s")
 
 
 def test_workers_that_are_just_being_replaced_are_not_frozen(pages):
     for place in (0, 1):
-        pages.slots.release_row(FIRST_WORKER_ROW + place)
+        pages.process_table.release_row(FIRST_WORKER_ROW + place)
     assert says(pages, 5_000) == (1, "not serving: the server is starting")
 
 
@@ -172,12 +172,12 @@ def database(state: str, loaded: bool) -> bytes:
 )
 def test_health_depends_on_database_load_state(child, pages, page, status, why):
     if page:
-        pages.storage.write(page)
+        pages.storage_status.write(page)
     assert says(pages) == (0, "serving"), "without a database, it is left from an earlier run"
-    pages.slots.claim_row(1, 40, "storage", 1_001)
+    pages.process_table.claim_row(1, 40, "storage", 1_001)
     assert says(pages) == (status, why)
     assert evaluate_health(pages, NOW, WALL).is_serving == (status != 1)
-    commands = Commands(child)
+    commands = CommandRegistry(child)
     if status == 1:
         with pytest.raises(CommandError, match="Not serving yet: the data has not been loaded"):
             commands.call("uptime", {})
@@ -201,8 +201,8 @@ PEER = {"node_id": 2, "next_hop": 2, "heard_ms_ago": 90}
 )
 def test_health_reflects_cluster_synchronization(child, pages, status, peer, why):
     cluster = {"enabled": True, "synced": True, "why": "", "peers": [PEER, PEER | peer], **status}
-    page = child.tables.cluster_status = SharedPage.create(None)
-    pages = health_sources(child.tables)
+    page = child.tables.cluster_status = SharedByteString.create(None)
+    pages = get_health_sources(child.tables)
     assert says(pages)[1].endswith("the other nodes have not been contacted yet")
     others = {"enabled": True, "synced": True, "peers": []}
     clusters = [{"status": each} for each in (others, cluster)]
@@ -218,7 +218,7 @@ def test_possible_split_brain_is_reported(pages):
     status = {"enabled": True, "synced": True, "why": "", "peers": [peer]}
     tags = [{"Tag": "vip", "State": "active"}, {"Tag": "night", "State": "backup"}]
     tags.append({"Tag": "day", "State": "active"})
-    page = type(pages.storage).create()
+    page = type(pages.storage_status).create()
     page.write(json.dumps({"at": WALL, "clusters": [{"status": status, "tags": tags}]}).encode())
     assert says(pages._replace(cluster_status=page))[1].endswith(
         "node 2 is unreachable for 9 s, and vip, day may be active on both nodes (split brain)"
@@ -247,7 +247,10 @@ def test_server_of_another_user_cannot_be_queried(tmp_path):
     try:
         found = health.check_health(tmp_path)
         assert (found.status, found.is_serving) == (HealthStatus.UNKNOWN, False)
-        for question in (partial(send_command, tmp_path, "ps", []), partial(reload, tmp_path)):
+        for question in (
+            partial(send_command, tmp_path, "ps", []),
+            partial(reload_server, tmp_path),
+        ):
             with pytest.raises(
                 SipherdError, match="belongs to another user: run this command as root"
             ) as refused:
@@ -261,7 +264,7 @@ def test_server_of_another_user_cannot_be_queried(tmp_path):
 class Waiter:
     """Fake environment of a waiting CLI command; `then` maps the n-th sleep to an action."""
 
-    def __init__(self, child: Child, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> None:
         self.folder, self.slept, self.signals = child.config.node.runtime_dir, 0, []
         self.lock, self.then = lock_runtime_dir(self.folder), {}
         monkeypatch.setattr(time, "sleep", self.sleep)
@@ -279,7 +282,9 @@ class Waiter:
 
 
 @pytest.fixture
-def waiter(child: Child, pages: HealthSources, monkeypatch: pytest.MonkeyPatch) -> Iterator[Waiter]:
+def waiter(
+    child: ChildProcessContext, pages: HealthSources, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Waiter]:
     yield (made := Waiter(child, monkeypatch))
     os.close(made.lock)
 
@@ -295,16 +300,19 @@ def waiter(child: Child, pages: HealthSources, monkeypatch: pytest.MonkeyPatch) 
 )
 def test_stop_sends_sigterm_once_then_sigkill(waiter, pages, state, signals):
     if state == "stops":
-        pages.workers.set_stopping()
+        pages.worker_table.set_stopping()
     for place in (0, 1) if state in ("slow", "frozen") else ():
-        pages.slots.record_heartbeat(FIRST_WORKER_ROW + place, 1)
+        pages.process_table.record_heartbeat(FIRST_WORKER_ROW + place, 1)
     if state == "frozen":
-        pages.slots.claim_row(0, NOBODY, "supervisor", 1_001), pages.slots.record_heartbeat(0, 1)
+        (
+            pages.process_table.claim_row(0, NOBODY, "supervisor", 1_001),
+            pages.process_table.record_heartbeat(0, 1),
+        )
     if state != "frozen":  # the lock file is briefly empty
         write = (waiter.folder / LOCK_FILE).write_text
         waiter.then = {1: partial(write, ""), 2: partial(write, str(os.getpid()))}
     waiter.then[4] = waiter.end
-    stop(waiter.folder, 0.3)
+    stop_server(waiter.folder, 0.3)
     assert waiter.signals == [(at, os.getpid(), number) for at, number in signals]
 
 
@@ -315,7 +323,7 @@ def test_stop_also_stops_server_that_replaces_exited_one(waiter, monkeypatch):
 
     monkeypatch.setattr(os, "kill", gone)
     waiter.then = {1: partial((waiter.folder / LOCK_FILE).write_text, "4242"), 3: waiter.end}
-    stop(waiter.folder)
+    stop_server(waiter.folder)
     assert waiter.signals == [(os.getpid(), signal.SIGTERM), (4_242, signal.SIGTERM)]
 
 
@@ -325,11 +333,11 @@ def test_server_with_incomplete_files_counts_as_starting(waiter):
         (waiter.folder / name).touch()
     assert health.check_health(waiter.folder).reason == "not serving: the server is starting"
     with pytest.raises(SipherdError, match=f"`kill -HUP {os.getpid()}` and check its log"):
-        reload(waiter.folder)
+        reload_server(waiter.folder)
 
 
 def test_unreadable_files_give_unknown_status(waiter, monkeypatch):
-    monkeypatch.setattr(health, "is_in_use", lambda _: True)
+    monkeypatch.setattr(health, "is_runtime_dir_in_use", lambda _: True)
     (waiter.folder / "processes.table").chmod(0)
     with without_root_privileges():
         assert health.check_health(waiter.folder).status is HealthStatus.UNKNOWN
@@ -340,20 +348,20 @@ def test_reload_waits_for_reload_that_began_after_its_request(waiter, child):
     ReloadOutcome(5, 4).write(page)  # a reload is in progress
     waiter.then[1] = partial(ReloadOutcome(6, 5, 8).write, page)
     waiter.then[2] = partial(ReloadOutcome(6, 6, 9).write, page)
-    assert reload(waiter.folder).edition == 9
+    assert reload_server(waiter.folder).edition == 9
     assert waiter.signals == [(0, os.getpid(), signal.SIGHUP)]
     with pytest.raises(ServerNotResponding, match="has not responded for 2 s"):
-        reload(waiter.folder, 2.0)
+        reload_server(waiter.folder, 2.0)
     assert waiter.slept == 2 + 16
     waiter.then[19] = waiter.end
-    with pytest.raises(NotRunning, match="the server has exited"):
-        reload(waiter.folder)
+    with pytest.raises(ServerNotRunning, match="the server has exited"):
+        reload_server(waiter.folder)
 
 
 def test_client_waits_limited_time_for_starting_server(waiter):
     descriptors = {*os.listdir("/proc/self/fd")}
     for timeout_s, until_s in ((1.0, 1), (60.0, 1 + 10)):
-        with pytest.raises(NotRunning):
+        with pytest.raises(ServerNotRunning):
             send_command(waiter.folder, "ps", [], timeout_s)
         assert time.monotonic() == until_s
     assert {*os.listdir("/proc/self/fd")} <= descriptors
@@ -361,17 +369,17 @@ def test_client_waits_limited_time_for_starting_server(waiter):
 
 def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
     def beat(at: int) -> None:
-        pages.slots.record_heartbeat(FIRST_WORKER_ROW, at)
+        pages.process_table.record_heartbeat(FIRST_WORKER_ROW, at)
 
     assert (health.check_health(waiter.folder).reason, waiter.slept) == ("serving", 0)
-    SharedPage.create(str(waiter.folder / "cluster.status"))
+    SharedByteString.create(str(waiter.folder / "cluster.status"))
     heard = health.watch_health(waiter.folder)
     assert (next(heard).status, waiter.slept) == (HealthStatus.NOT_SYNCED, 0)
     (waiter.folder / "cluster.status").unlink()
     assert (next(heard).status, waiter.slept) == (HealthStatus.SERVING, 1)
     waiter.slept = 0
     (file := waiter.folder / "s.toml").write_text('node.runtime_dir = "."')
-    waiter.then = {1: partial(beat, 1), 7: partial(beat, NOW), 9: pages.workers.set_stopping}
+    waiter.then = {1: partial(beat, 1), 7: partial(beat, NOW), 9: pages.worker_table.set_stopping}
     waiter.then[40] = lambda: 1 / 0  # ends the watch
     with open(waiter.folder / "heard", "w") as heard, redirect_stdout(heard):
         assert quick_commands.pid(file) == 0
@@ -407,7 +415,7 @@ CLUSTER = {"clusters": [{"status": STATUS, "list": LISTED}]}
 
 
 @pytest.fixture
-def whole(tmp_path: Path, log: Log) -> Iterator[Child]:
+def whole(tmp_path: Path, log: Log) -> Iterator[ChildProcessContext]:
     """Yield a node with all features enabled."""
     text = f"""
     node = {{ id = 1, secret = "0123456789abcdef", runtime_dir = "{tmp_path}" }}
@@ -417,7 +425,7 @@ def whole(tmp_path: Path, log: Log) -> Iterator[Child]:
     cluster = {{ bind = "tcp://127.0.0.1", insecure = true, peers = {{ 2 = "tcp://127.0.0.2" }} }}
     """
     config = Config.model_validate(tomllib.loads(text))
-    tables = open_tables(config, log)
+    tables = open_shared_tables(config, log)
     tables.slots.claim_row(0, os.getpid(), "supervisor", 1_000)
     tables.slots.claim_row(3, 4_242, "udp worker 1", 1_001)
     tables.storage.write(orjson.dumps(STORAGE))
@@ -425,18 +433,18 @@ def whole(tmp_path: Path, log: Log) -> Iterator[Child]:
     tables.cluster_status.write(orjson.dumps({**CLUSTER, "at": wall_ms() - 60_000}))
     names = {"role": "control", "index": 0, "first": True, "slot": 2, "log": log}
     more = {
-        "log_levels": LogLevels(),
-        "revision_board": RevisionBoard(),
+        "log_levels": SharedLogLevels(),
+        "revision_board": ConfigRevisionBoard(),
         "config": config,
         "tables": tables,
     }
-    yield Child(ready=lambda: None, **names, **more)
+    yield ChildProcessContext(ready=lambda: None, **names, **more)
     tables.close(clean=True)
 
 
-def samples(child: Child) -> dict[str, float]:
+def samples(child: ChildProcessContext) -> dict[str, float]:
     """Scrape the metrics and return the values by name and labels."""
-    text = NodeMetrics(child).render_text().decode()
+    text = NodePrometheusCollector(child).render_text().decode()
     return {
         sample.name + "".join(f" {key}={value}" for key, value in sorted(sample.labels.items())): (
             sample.value
@@ -450,12 +458,12 @@ def test_every_statistic_has_a_metric_of_its_own(whole):
     whole.tables.slots.counters(3).add(counters.RCV_REQUESTS, 5)
     whole.tables.slots.counters(3).set(counters.TM_INUSE_TRANSACTIONS, 2)
     found = samples(whole)
-    for name, kind in Statistics(whole).kinds(["all"]).items():
+    for name, kind in NodeStatistics(whole).select_statistic_types(["all"]).items():
         name = re.sub(r":\d+-", ":N-", name)
         assert name in counters.BY_NAME or name in DERIVED_STATISTICS, name
         ending = "_total" if kind == "incremental" else ""
-        assert metric_name(name) + ending in found or name.startswith("pkmem:"), name
-    assert len({metric_name(name) for name in counters.NAMES}) == counters.COUNT
+        assert to_prometheus_name(name) + ending in found or name.startswith("pkmem:"), name
+    assert len({to_prometheus_name(name) for name in counters.NAMES}) == counters.COUNT
     assert found["sipherd_core_rcv_requests_total"] == 5
     assert found["sipherd_tm_inuse_transactions"] == 2
     assert found["sipherd_usrloc_location_expires_total"] == 0
@@ -464,18 +472,22 @@ def test_every_statistic_has_a_metric_of_its_own(whole):
     assert found["sipherd_dialog_capacity"] == 100
     assert (
         b"# HELP sipherd_core_timestamp Seconds since the server started.\n"
-        in NodeMetrics(whole).render_text()
+        in NodePrometheusCollector(whole).render_text()
     )
 
 
 def test_metrics_include_peer_calls_and_omit_unknown_values(whole, monkeypatch):
     reserved = {"real_used_size": 5_000}
-    monkeypatch.setattr(metrics, "private_memory", lambda _: private_memory(os.getpid()) | reserved)
+    monkeypatch.setattr(
+        metrics,
+        "read_private_memory_stats",
+        lambda _: read_private_memory_stats(os.getpid()) | reserved,
+    )
     table = whole.tables.profiles
     for number, value in enumerate((b"a", b"a", b"b")):
         assert table.join(b"trunk\0" + value, bytes([number + 1]) * 16, 0, 0, 1)
     assert table.store_peer_count(b"trunk\0b", 2, 1, 4, int(time.time()) + 60, 1)
-    whole.revision_board.set_active(3, 7), whole.revision_board.set_active(0, 6)
+    whole.revision_board.set_active_revision(3, 7), whole.revision_board.set_active_revision(0, 6)
     found = samples(whole)
     assert found["sipherd_profile_dialogs profile=trunk"] == 3 + 4
     assert found["sipherd_process_edition process=udp worker 1"] == 7
@@ -483,7 +495,7 @@ def test_metrics_include_peer_calls_and_omit_unknown_values(whole, monkeypatch):
     memory = found["sipherd_process_memory_bytes process=supervisor"]
     capacity = found["sipherd_process_memory_capacity_bytes process=supervisor"]
     assert memory == 5_000
-    assert capacity == private_memory(os.getpid())["total_size"]
+    assert capacity == read_private_memory_stats(os.getpid())["total_size"]
     assert 'sipherd_database_up database=mysql://db"1"/x' in found
     assert "sipherd_peer_unseen cluster=1 node=2" not in found
     assert found["sipherd_peer_clock_offset_seconds cluster=1 node=2"] == 0
@@ -510,8 +522,8 @@ def test_policy_counters_can_be_reset(child):
     child.config = with_setting(child.config, "metrics", "counters", ("a", "b", "c"))
     for name in "abc":
         PolicyCounters(child.tables.figures, "abc").count(name, 5)
-    assert Statistics(child).reset(["a", "policy:c"])
-    assert [*Statistics(child).values(["policy:"]).values()] == [0, 5, 0]
+    assert NodeStatistics(child).reset(["a", "policy:c"])
+    assert [*NodeStatistics(child).select_values(["policy:"]).values()] == [0, 5, 0]
 
 
 def test_each_cluster_has_metrics_once_its_status_is_published(whole):
@@ -535,15 +547,15 @@ def test_derived_statistics_are_read_from_tables(whole):
     assert tables.location.commit(b"a@example.com", 0, b"record", 2**31, 3)
     for number, state in enumerate((DialogState.EARLY, *[DialogState.CONFIRMED] * 2)):
         call = DialogRecord(key=b"call%d\0a" % number, state=state)
-        assert tables.dialogs.commit(call.key, 0, encode(call), 2**31, gauge_units(state))
+        assert tables.dialogs.commit(call.key, 0, encode(call), 2**31, dialog_gauge_weight(state))
     nodes = [{"link_state": state} for state in ("Up", "Up", "Probe")]
     known = {"clusters": [{"status": STATUS, "list": {"Nodes": nodes}}]}
     tables.cluster_status.write(orjson.dumps(known))
     for place in (0, 1):
         tables.inbox(place).push(0, b"", 0, bytes(300))
     assert tables.subscriptions.commit(b"a@example.com", 0, b"record", 2**31, 5)
-    statistics = Statistics(whole)
-    found = statistics.values(["all"])
+    statistics = NodeStatistics(whole)
+    found = statistics.select_values(["all"])
     assert {
         "dns:dns_total_queries": 4,
         "usrloc:registered_users": 1,
@@ -563,7 +575,9 @@ def test_derived_statistics_are_read_from_tables(whole):
     assert 0 < found["shmem:used_size"] < found["shmem:total_size"]
     assert found["sipherd:inbox_used_bytes"] >= 600
     assert began - 1_000 <= found["core:timestamp"] < began, "since the start"
-    assert statistics.kinds(["dns_total_queries"]) == {"dns:dns_total_queries": "incremental"}
+    assert statistics.select_statistic_types(["dns_total_queries"]) == {
+        "dns:dns_total_queries": "incremental"
+    }
 
 
 def test_metrics_and_health_endpoint_agree(child, pages, monkeypatch):
@@ -575,10 +589,10 @@ def test_metrics_and_health_endpoint_agree(child, pages, monkeypatch):
 
     monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
     assert figures() == (1, 1, 200)
-    pages.slots.claim_row(FIRST_WORKER_ROW - 1, 40, "storage", 1_001)
-    pages.storage.write(database("down", True))
+    pages.process_table.claim_row(FIRST_WORKER_ROW - 1, 40, "storage", 1_001)
+    pages.storage_status.write(database("down", True))
     assert figures() == (1, 0, 200)
-    pages.workers.set_stopping()
+    pages.worker_table.set_stopping()
     assert figures() == (0, 0, 503)
 
 
@@ -624,7 +638,7 @@ garbage
 def test_drops_by_listener(monkeypatch):
     monkeypatch.setattr(metrics, "QUEUES", (Path("/a"), Path("/b")))
     monkeypatch.setattr(metrics, "read_proc_file", lambda path: PROC)
-    family = metrics.kernel_drop_counter([Endpoint("127.0.0.1", port) for port in (5060, 5061)])
+    family = metrics.collect_kernel_drops([Endpoint("127.0.0.1", port) for port in (5060, 5061)])
     assert {sample.labels["listener"]: sample.value for sample in family.samples} == {
         "127.0.0.1:5060": 2 * 22,
         "127.0.0.1:5061": 0,
@@ -644,9 +658,9 @@ def test_disabled_features_have_no_metrics(child):
     assert not [name for name in found if name.startswith(optional)]
 
 
-def exported(child: Child) -> set[str]:
+def exported(child: ChildProcessContext) -> set[str]:
     """Return all metric names that may be exported, including those without a current sample."""
-    text = NodeMetrics(child).render_text().decode()
+    text = NodePrometheusCollector(child).render_text().decode()
     kinds = dict(re.findall(r"^# TYPE (\S+) (\S+)", text, re.MULTILINE))
     return set(kinds) | {f"{name}_bucket" for name in kinds if kinds[name] == "histogram"}
 

@@ -16,8 +16,8 @@ from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import is_readable
 from tests.support.workers.control_client import ADDRESS, said_to
 from workers.control import http_endpoint
-from workers.control.commands import Commands
-from workers.control.connections import BufferedStream
+from workers.control.commands import CommandRegistry
+from workers.control.connections import BufferedSocketStream
 from workers.control.forks import ForkRunner
 from workers.control.http_commands import HttpCommandEndpoint
 from workers.settings.control import ControlSettings
@@ -40,7 +40,7 @@ def asked(
 
     control = ControlSettings.model_validate(settings)
     child.config = child.config.model_copy(update={"control": control})
-    endpoint = HttpCommandEndpoint(child, ADDRESS, run, Commands(child), ForkRunner(child))
+    endpoint = HttpCommandEndpoint(child, ADDRESS, run, CommandRegistry(child), ForkRunner(child))
     lines = [f"{first} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
     head = "\r\n".join([*lines, f"Content-Length: {len(body)}", "\r\n"])
     status, _, rest = said_to(endpoint, head.encode() + body).partition(b"\r\n")  # type: ignore[arg-type]
@@ -124,7 +124,7 @@ def test_rejection_has_header_that_says_what_is_accepted(child, lines, monkeypat
 
 def test_status_page_has_security_and_no_store_headers(child):
     endpoint = HttpCommandEndpoint(
-        child, ADDRESS, ForkRunner(child).run_in_fork, Commands(child), ForkRunner(child)
+        child, ADDRESS, ForkRunner(child).run_in_fork, CommandRegistry(child), ForkRunner(child)
     )
     page = said_to(endpoint, b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")  # type: ignore[arg-type]
     head = page.partition(b"\r\n\r\n")[0].decode()
@@ -157,7 +157,9 @@ def test_listen_address_and_listen_failure_are_logged_once(child, lines, monkeyp
     async def play() -> None:
         with socket.create_server(("127.0.0.1", 0)) as taken:
             address = Endpoint(*taken.getsockname())
-            endpoint = HttpCommandEndpoint(child, address, None, Commands(child), ForkRunner(child))  # type: ignore[arg-type]
+            endpoint = HttpCommandEndpoint(
+                child, address, None, CommandRegistry(child), ForkRunner(child)
+            )  # type: ignore[arg-type]
             task = asyncio.create_task(endpoint.serve())
             assert (
                 f'management interface cannot listen address={address} reason="Address already'
@@ -194,7 +196,7 @@ def test_body_is_requested_with_100_continue_and_may_be_fragmented(child):
         ours, theirs = socket.socketpair()
         with ours, theirs:
             theirs.setblocking(False)
-            talking = asyncio.create_task(endpoint.handle_connection(BufferedStream(ours)))
+            talking = asyncio.create_task(endpoint.handle_connection(BufferedSocketStream(ours)))
             theirs.sendall(
                 b"POST /mi HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
             )
@@ -212,7 +214,7 @@ def test_body_is_requested_with_100_continue_and_may_be_fragmented(child):
 
 
 def test_form_post_redirects_back_and_page_failure_is_reported(child, monkeypatch):
-    endpoint = HttpCommandEndpoint(child, ADDRESS, None, Commands(child), ForkRunner(child))
+    endpoint = HttpCommandEndpoint(child, ADDRESS, None, CommandRegistry(child), ForkRunner(child))
     pressed = asyncio.run(endpoint.handle_request(b"/", b"q=%C3%A4+b"))
     assert (pressed.status, pressed.headers) == (303, (("Location", "/?q=%C3%A4+b"),))
     assert asyncio.run(endpoint.handle_request(b"/", b"q=\xff")).status == 303
@@ -298,7 +300,7 @@ def test_client_that_disconnects_before_request_gets_no_response(child):
         theirs.close()
         with ours, pytest.raises(ConnectionResetError):
             await HttpCommandEndpoint(child, ADDRESS, None, None, None).handle_connection(
-                BufferedStream(ours)
+                BufferedSocketStream(ours)
             )
 
     asyncio.run(talk())

@@ -33,7 +33,7 @@ from proxy.constants import TCP, TLS
 from proxy.dialog.bridge import ParkingState
 from proxy.dialog.decoded import DialogRecord, Leg, encode
 from proxy.dialog.opensips_fields import OPENSIPS_DATA_VARIABLE
-from proxy.dialog.record import dialog_key, gauge_units
+from proxy.dialog.record import dialog_gauge_weight, dialog_key
 from proxy.dialog.rejection_sources import PASSWORD
 from proxy.dialog.states import DialogState
 from proxy.features.auth import subscriber
@@ -45,14 +45,14 @@ from proxy.limits.algorithms import SBT, TAILDROP
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.layout import BEHIND_NAT, FLAG_SHIFT, PUSH_TOKEN, REGISTERED_SINCE
-from proxy.registrar.tombstones import tombstone_of
+from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.script_tables import record as script_record
 from proxy.shm import gateway_table, pipe_view, table_ids
 from proxy.shm.changes import MAX_READERS, READ
 from proxy.shm.figures import PolicyCounters
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.page import SharedPage
+from proxy.shm.page import SharedByteString
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.sip.address import parse_address
 from proxy.sip.digest import compute_all_ha1s
@@ -62,27 +62,27 @@ from proxy.versions.hlc import HybridClock
 from tests.support.recorded import recorded, sections
 from tests.support.workers.child_fixtures import is_readable
 from workers.cli.quick_commands import parse_params
-from workers.control.commands import Commands, script_tables
+from workers.control.commands import CommandRegistry, script_tables
 from workers.control.commands.command import CommandError
-from workers.control.health import current_health, health_sources
-from workers.control.metrics import NodeMetrics
+from workers.control.health import current_health, get_health_sources
+from workers.control.metrics import NodePrometheusCollector
 from workers.control.status_page import StatusPage, run_button_action
-from workers.runtime.bans import create_bans
-from workers.runtime.child import Child
-from workers.runtime.dialogs import create_subscriptions
+from workers.runtime.bans import create_ban_manager
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.dialogs import create_subscription_store
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.log_levels import FIRST_WORKER_ROW
 from workers.runtime.mailbox import Mailbox
 from workers.settings.sections import Config
 from workers.storage.database import Database
-from workers.storage.gateway_tables import GatewayTableLoader, configured_tables
+from workers.storage.gateway_tables import GatewayTableLoader, configured_gateway_tables
 from workers.storage.setup import create_tables
 from workers.system.version import VERSION
 from workers.tables.streams import StreamTables
 from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
-from workers.timekeeper.history import HistoryWriter
+from workers.timekeeper.history import EventHistoryWriter
 from workers.tracer.process import Tracer
-from workers.tracer.trace_store import TraceStore
+from workers.tracer.trace_store import TracedMessageRecorder
 
 REPLIES = Path(__file__).parent / "replies.txt"
 WIDTH = 140
@@ -223,7 +223,7 @@ def config(config: Config, clock: None, title: str) -> Config:
 # -- state that commands cannot create -------------------------------------------------------------
 
 
-def make_calls(child: Child) -> None:
+def make_calls(child: ChildProcessContext) -> None:
     """Create calls: Anna talks to Bob, Ben and Carl are parked, Dora's rings, two have ended."""
     states = {
         b"dora": DialogState.EARLY,
@@ -234,7 +234,7 @@ def make_calls(child: Child) -> None:
     for number, name in enumerate((b"anna", b"ben", b"carl", *states), 1):
         state = states.get(name, DialogState.CONFIRMED)
         record = DialogRecord(dialog_key(b"call-" + name, b"tag-" + name), 7, 16, number, state)
-        record.owner, record.user_flags = 7, 4 * number - 4
+        record.owner_node, record.user_flags = 7, 4 * number - 4
         record.created_ms, record.timeout_at = NOW * 1_000 - 60_005, NOW + 60
         record.answered_ms = (NOW - 60) * 1_000 * (name != b"dora")
         record.ended_ms = {b"emil": NOW - 1, b"fritz": NOW - 6}.get(name, 0) * 1_000
@@ -247,14 +247,16 @@ def make_calls(child: Child) -> None:
             record.callees += [Leg(b"desk", b"sip:d@192.0.2.2", b"", b"", DialogState.EARLY, 0, 9)]
             callee.sdp, record.variables = b"v=1", {OPENSIPS_DATA_VARIABLE: b"of OpenSIPS"}
         if name == b"dora":
-            record.hidden_account = b"4930777@example.com"
+            record.caller_account = b"4930777@example.com"
         if name in places:
             record.transferred_by = b"bob@example.com"
-            record.parked = ParkingState(b"bob", places[name], 60, NOW + 30).encode()
-        assert child.tables.dialogs.commit(record.key, 0, encode(record), 2**31, gauge_units(state))
+            record.parking_state = ParkingState(b"bob", places[name], 60, NOW + 30).encode()
+        assert child.tables.dialogs.commit(
+            record.key, 0, encode(record), 2**31, dialog_gauge_weight(state)
+        )
 
 
-def make_gateways(child: Child) -> None:
+def make_gateways(child: ChildProcessContext) -> None:
     """Create gateway state (north has traffic, south is down, west is new) and limiting pipes."""
     table, pipes, now_ms = child.tables.gateways, child.tables.pipes, 10**9
     north, south, west = (table.claim_row(name, 1) for name in (b"north", b"south", b"west"))
@@ -272,24 +274,26 @@ def make_gateways(child: Child) -> None:
         table.count_failure(north, code)
     table.write_u64(south, gateway_table.PAUSED_UNTIL, NOW * 1_000 + 12_500)
     for row, down in ((south, True), (west, True), (west, False)):
-        health.set_health(table, row, down, b"no answer" if down else b"200", (NOW - 50) * 1_000)
+        health.set_gateway_health(
+            table, row, down, b"no answer" if down else b"200", (NOW - 50) * 1_000
+        )
     table.write_u32(south, gateway_table.REGISTRATION_STATE, REGISTERED)
     for column, at in (("REGISTERED_AT", NOW - 9), ("REGISTERED_UNTIL", NOW + 291)):
         table.write_u64(south, getattr(gateway_table, column), at)
     for ago_ms in (200, 0, 0):
-        pipes.check(b"trunk1", 10, SBT, now_ms - ago_ms)
-        pipes.check(b"calls", 5, TAILDROP, now_ms)
+        pipes.check_request(b"trunk1", 10, SBT, now_ms - ago_ms)
+        pipes.check_request(b"calls", 5, TAILDROP, now_ms)
     for node in (3, 2):
         pipe_view.store_peer_count(pipes, b"trunk1", node, 1, 2 * node, now_ms)
     for host in ("192.0.2.66", "2001:db8::1", "192.0.2.7", "192.0.2.200"):
-        assert create_bans(child).ban(host, 60)
+        assert create_ban_manager(child).ban(host, 60)
     # Two nodes have started the same counter, each with its own expiry.
     parts = tuple(script_record.RecordPart((n, n), 1, (NOW + n) * 1_000, n) for n in (2, 3))
     counted = script_record.encode(script_record.ScriptRecord(parts=parts))
     child.tables.scripts["brief"].commit(b"brief\0calls", 0, counted, 2**31, 1)
 
 
-def make_users(child: Child) -> None:
+def make_users(child: ChildProcessContext) -> None:
     """Create bindings, cached users and addresses, and subscriptions."""
     phone = Binding(b"sip:carol@10.0.0.1;ob", b"1@10.0.0.1", 7)
     phone.received, phone.path, phone.q = b"192.0.2.3:1024", b"<sip:edge.example.com;lr>", 500
@@ -304,11 +308,11 @@ def make_users(child: Child) -> None:
         True,
     )
     asleep.extensions = {PUSH_TOKEN: b"apns x y"}
-    gone = tombstone_of(Binding(b"sip:carol@10.0.0.3"), NOW, 7)
+    gone = make_binding_tombstone(Binding(b"sip:carol@10.0.0.3"), NOW, 7)
     phones = ((b"carol", [lost, gone, phone]), (b"dave", [lost, asleep]), (b"erna", [gone]))
     for name, contacts in phones:
         commit_bindings(child.tables.location, name + b"@example.com", 0, contacts)
-    tables = child.tables.access
+    tables = child.tables.access_tables
     answers = UserCache(tables.answers, ttl=100, negative_ttl=10, stale_seconds=1_000)
     record = subscriber.pack_ha1s((None, *compute_all_ha1s(b"alice", b"example.com", b"x")[1:]))
     answers.store_result(b"sexample.com\0alice", FOUND, record, NOW - 5)
@@ -331,10 +335,10 @@ def make_users(child: Child) -> None:
         (ADDRESSES_LIST, addresses),
         (DIALPLAN_LIST, [[b"1", b"0", b"1", b"^0", b"0", b"^0(.*)", rb"+49\1", None, b"0", b"de"]]),
     ):
-        page, place = tables.locate_list(number)
-        page.publish(place, rows)
+        page, place = tables.locate_row_list(number)
+        page.publish_rows(place, rows)
     child.tables.subscriptions.commit(b"damaged", 0, b"?", 2**31, 0)
-    subscriptions = create_subscriptions(child, HybridClock())
+    subscriptions = create_subscription_store(child, HybridClock())
     for name, left, subscriptions.node in ((b"104", 600, 7), (b"105", 7_200, 2), (b"106", -1, 7)):
         watcher = Binding(b"sip:%b@192.0.2.4" % name, name, 1)
         watcher.instance, watcher.expires = subscription_id(name, b"t"), NOW + left
@@ -345,24 +349,26 @@ def make_users(child: Child) -> None:
         assert subscriptions.save_subscription(b"103@example.com", watcher, 1_000)
 
 
-def make_connections(child: Child) -> None:
+def make_connections(child: ChildProcessContext) -> None:
     """Create flows: two over TCP, one over TLS with a registration, and a closed one."""
     flows = [FlowTable.create(place, 5) for place in (0, 1)]
     for place, transport in enumerate((TCP, TLS)):
         flows[place].reset()
         phone = parse_address(b"192.0.2.%d" % (7 + place), 5060).sockaddr
-        flow = flows[place].open(0, 1, transport, place == 0, NOW - 9, phone)
-    flows[0].open(1, 1, TCP, False, NOW - 3, phone)
+        flow = flows[place].add_connection(0, 1, transport, place == 0, NOW - 9, phone)
+    flows[0].add_connection(1, 1, TCP, False, NOW - 3, phone)
     flows[1].mark_registered(flow)
     lost = Binding(b"sip:gina@192.0.2.8")
     lost.received, lost.expires = b"192.0.2.8:5060;transport=tls;flow=%x" % (flow + 1), NOW + 60
     commit_bindings(child.tables.location, b"gina@example.com", 0, [lost])
-    child.streams = StreamTables((), (Mailbox.open(4_096), Mailbox.open(4_096)), FlowTables(flows))
+    child.stream_tables = StreamTables(
+        (), (Mailbox.open(4_096), Mailbox.open(4_096)), FlowTables(flows)
+    )
 
 
-def make_past(child: Child) -> None:
+def make_past(child: ChildProcessContext) -> None:
     """Create a history with one successful and three failed calls, and phones that have left."""
-    keeper = HistoryWriter(child)
+    keeper = EventHistoryWriter(child)
     child.tables.events.pop_batch(9)  # discard the ban events
     keeper.tick(0.0, NOW * 1_000)
     call = HistoryEvent(EventKind.CALL, (NOW - 600) * 1_000, b"4930@a.example", b"4940@a.example")
@@ -382,7 +388,7 @@ def make_past(child: Child) -> None:
         if number:
             wrong = event._replace(kind=EventKind.REFUSED, refuser=PASSWORD, phrase=b"No")
             keeper.record_event(wrong._replace(at_ms=NOW * 1_000))
-    memory, invite = TraceStore(child), b"INVITE sip:b@x SIP/2.0\r\nCall-ID: c@x\r\n\r\n"
+    memory, invite = TracedMessageRecorder(child), b"INVITE sip:b@x SIP/2.0\r\nCall-ID: c@x\r\n\r\n"
     caller, here, callee = (
         parse_address(host, 5060).sockaddr for host in (b"203.0.113.8", b"192.0.2.10", b"192.0.2.8")
     )
@@ -399,7 +405,7 @@ def make_past(child: Child) -> None:
 class Clusterer:
     """Fake clusterer that accepts every command except those on node 9 or removing itself."""
 
-    def __init__(self, page: SharedPage) -> None:
+    def __init__(self, page: SharedByteString) -> None:
         self.page = page
         self.heard: list[str] = []
         self.answer({})
@@ -426,13 +432,13 @@ class Clusterer:
 class Others:
     """Simulation of the other processes while a command waits for them."""
 
-    def __init__(self, child: Child) -> None:
-        self.page, self.access, self.flushes = child.tables.storage, child.tables.access, 0
+    def __init__(self, child: ChildProcessContext) -> None:
+        self.page, self.access, self.flushes = child.tables.storage, child.tables.access_tables, 0
         self.read_rows: Callable[[], None] = lambda: None
         self.beat()
         self.tracer = Tracer(child)
 
-    def find_rows(self, child: Child) -> None:
+    def find_rows(self, child: ChildProcessContext) -> None:
         """From now on, load the gateway tables whenever a command waits."""
         file = child.config.node.runtime_dir / "rows.db"
         create_tables(f"sqlite:///{file}")
@@ -440,16 +446,16 @@ class Others:
             database.executescript(ROWS)
         tables = GatewayTableLoader(child, [Database(f"sqlite:///{file}", child.log)])
         down = child.tables.gateways.claim_row(b"lb1", 1)
-        health.set_health(child.tables.gateways, down, True, b"no answer", NOW * 1_000)
-        self.read_rows = partial(tables._load, configured_tables(child.config))
+        health.set_gateway_health(child.tables.gateways, down, True, b"no answer", NOW * 1_000)
+        self.read_rows = partial(tables._load, configured_gateway_tables(child.config))
 
     def beat(self) -> None:
         self.read_rows()
         self.flushes += 1
         self.page.write(orjson.dumps(tomllib.loads(DATABASES) | {"flushes": self.flushes}))
         for number in (DOMAINS_LIST, ADDRESSES_LIST, DIALPLAN_LIST) if self.flushes > 1 else ():
-            page, place = self.access.locate_list(number)
-            page.publish(place, page.read(place)[1])
+            page, place = self.access.locate_row_list(number)
+            page.publish_rows(place, page.read_rows(place)[1])
         if self.flushes > 1:
             self.tracer.run_iteration(0.0, NOW * 1_000)
 
@@ -458,7 +464,7 @@ class Others:
             each.close()
 
 
-def fill(child: Child) -> None:
+def fill(child: ChildProcessContext) -> None:
     """Populate the node with every kind of state."""
     tables = child.tables
     tables.slots.claim_row(0, 100, "supervisor", NOW - 90, "1.0", "/opt")
@@ -475,19 +481,19 @@ def fill(child: Child) -> None:
         make(child)
     child.reader_eventfds = [-1] * MAX_READERS
     PolicyCounters(tables.figures, child.config.metrics.counters).count("abroad", 4)
-    tables.cluster_status = SharedPage.create(None, 1 << 16)
-    child.clusterer = Clusterer(tables.cluster_status)
+    tables.cluster_status = SharedByteString.create(None, 1 << 16)
+    child.clusterer_mailbox = Clusterer(tables.cluster_status)
 
 
-def fall_silent(child: Child, monkeypatch: pytest.MonkeyPatch) -> None:
+def fall_silent(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the other processes hang, and advance the clock a second at each heartbeat."""
     passed: list[None] = []
-    monkeypatch.setattr(Child, "heartbeat", lambda _: passed.append(None))
+    monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: passed.append(None))
     monkeypatch.setattr(time, "monotonic", lambda: len(passed))
     monkeypatch.setattr(time, "time", lambda: NOW + len(passed))
-    child.clusterer.put = lambda _: True
-    child.tables.shards.distribute([1])  # the first worker no longer serves
-    child.tables.lists.publish(DOMAINS_LIST, [])  # one generation ahead of the address list
+    child.clusterer_mailbox.put = lambda _: True
+    child.tables.shards.distribute_shards([1])  # the first worker no longer serves
+    child.tables.lists.publish_rows(DOMAINS_LIST, [])  # one generation ahead of the address list
 
 
 # -- formatting of results -------------------------------------------------------------------------
@@ -510,10 +516,12 @@ def fields(reply: Any, name: str) -> Iterator[Any]:
             yield from fields(each, name)
 
 
-def figures(child: Child, group: str) -> str:
+def figures(child: ChildProcessContext, group: str) -> str:
     """Return the metrics of `group` as text, without families that are zero."""
     lines = []
-    for family in text_string_to_metric_families(NodeMetrics(child).render_text().decode()):
+    for family in text_string_to_metric_families(
+        NodePrometheusCollector(child).render_text().decode()
+    ):
         samples = [f"{'/'.join(one.labels.values())}={one.value:g}" for one in family.samples]
         if family.name.startswith(f"sipherd_{group}") and samples != ["=0"]:
             lines.append(f"{family.name[8:]} {' '.join(samples)}")
@@ -538,11 +546,11 @@ PAGE: tuple[tuple[str, Any], ...] = (
 )
 
 
-def page(child: Child, commands: Commands, asked: str) -> str:
+def page(child: ChildProcessContext, commands: CommandRegistry, asked: str) -> str:
     """Return the status page as text, with links in [brackets] and their target if it differs."""
     given = dict(parse_qsl(asked, keep_blank_values=True))
     text = (
-        StatusPage(child, commands, current_health(health_sources(child.tables)))
+        StatusPage(child, commands, current_health(get_health_sources(child.tables)))
         .render(given)
         .decode()
     )
@@ -553,10 +561,10 @@ def page(child: Child, commands: Commands, asked: str) -> str:
     return " / ".join(line for line in lines if line.strip(" |"))
 
 
-def heard(child: Child, since: int) -> Iterator[str]:
+def heard(child: ChildProcessContext, since: int) -> Iterator[str]:
     """Yield the table changes after `since` and the messages sent to other processes."""
     tables, ring = child.tables, child.tables.changes
-    while ring.read(since) == READ:
+    while ring.read_entry(since) == READ:
         since = ring.next_position
         yield f"{TABLES[ring.table]} {ring.key.replace(bytes(1), b' ').decode()}"
     for place in tables.places.active_slots():
@@ -570,16 +578,16 @@ def heard(child: Child, since: int) -> Iterator[str]:
     for *_, data in tables.events.pop_batch(99):
         event = HistoryEvent.decode(data)
         yield f"history: {EventKind(event.kind).name} {event.who.decode()} {event.phrase.decode()}"
-    for number, mailbox in enumerate(child.streams.mailboxes if child.streams else ()):
+    for number, mailbox in enumerate(child.stream_tables.mailboxes if child.stream_tables else ()):
         for *_, data in mailbox.inbox.pop_batch(99):
             yield f"streams {number + 1}: {int.from_bytes(data, 'little'):x}"
     if is_readable(child.wakeup_fd) and os.eventfd_read(child.wakeup_fd):
         yield "bell"
-    while child.clusterer is not None and child.clusterer.heard:
-        yield f"clusterer: {child.clusterer.heard.pop(0)}"
+    while child.clusterer_mailbox is not None and child.clusterer_mailbox.heard:
+        yield f"clusterer: {child.clusterer_mailbox.heard.pop(0)}"
 
 
-def answered(child: Child, commands: Commands, line: str) -> Any:
+def answered(child: ChildProcessContext, commands: CommandRegistry, line: str) -> Any:
     """Run the command in `line` and return its result, or the field named after a |."""
     words, _, wanted = line.partition(" | ")
     name, *params = shlex.split(words)
@@ -600,12 +608,12 @@ def answered(child: Child, commands: Commands, line: str) -> Any:
     return [*fields(reply, wanted)] if wanted else reply
 
 
-def played(child: Child, lines: str) -> Iterator[str]:
+def played(child: ChildProcessContext, lines: str) -> Iterator[str]:
     """Run the commands of a section and yield each with its result."""
-    commands = Commands(child)
+    commands = CommandRegistry(child)
     for line in lines.splitlines():
         if line.startswith("$ "):
-            asked, since = line.partition(SHORT)[0], child.tables.changes.head
+            asked, since = line.partition(SHORT)[0], child.tables.changes.head_position
             reply = answered(child, commands, asked[2:])
             told = "; ".join(dict.fromkeys(heard(child, since)))
             rows = [*written(f"{reply} -> {told}" if told else reply)]
@@ -620,16 +628,16 @@ SECTIONS = sections(REPLIES)
 
 @pytest.mark.parametrize(("title", "text"), SECTIONS, ids=[title for title, _ in SECTIONS])
 def test_command_results_match_transcript(
-    title: str, text: str, child: Child, monkeypatch: pytest.MonkeyPatch, request: Any
+    title: str, text: str, child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch, request: Any
 ) -> None:
     others = None
     if "nothing" not in title:
         fill(child)
         others = Others(child)
-        monkeypatch.setattr(Child, "heartbeat", lambda _: others.beat())
+        monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: others.beat())
         if "too much" in title:
             monkeypatch.setattr(Mailbox, "put", lambda *_: False)
-            child.clusterer.put = lambda _: False
+            child.clusterer_mailbox.put = lambda _: False
         monkeypatch.setattr(script_tables, "MAX_LISTED_RECORDS", 3)
         if title in {"gateways", "calls in profiles"}:  # what a node has said that is gone
             for group in (b"caller\0x", b"gateway\0north"):
@@ -640,7 +648,7 @@ def test_command_results_match_transcript(
             others.find_rows(child)
         if "nobody answers" in title:
             fall_silent(child, monkeypatch)
-        [*heard(child, child.tables.changes.head)]
+        [*heard(child, child.tables.changes.head_position)]
     found = "\n".join(played(child, text)).strip("\n")
     if others is not None:
         others.close()

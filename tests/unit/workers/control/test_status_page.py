@@ -16,25 +16,29 @@ from proxy.registrar.commit import commit_bindings
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.tracing.message_store import TracedMessage, TracedMessageStore
 from tests.support.workers.changed_settings import with_setting
-from workers.control.commands import Commands
-from workers.control.event_text import describe_event, describe_rejection, format_clock_time
-from workers.control.health import Health, HealthStatus
+from workers.control.commands import CommandRegistry
+from workers.control.event_text import (
+    format_clock_time,
+    format_event_sentence,
+    format_rejection_sentence,
+)
+from workers.control.health import HealthCheckResult, HealthStatus
 from workers.control.markup import (
     GAP_S,
     HTML_FORMATTER,
     render_charts,
-    render_ladder,
-    render_state,
-    search_link,
-    svg_path,
+    render_colored_state,
+    render_ladder_diagram,
+    render_search_link,
+    render_svg_path,
 )
-from workers.control.number_matching import matches_number, normalize_number
+from workers.control.number_matching import matches_phone_number, normalize_phone_number
 from workers.control.status_page import StatusPage, run_button_action
-from workers.runtime.day_samples import DAY_S, STEP_S, load_samples
+from workers.runtime.day_samples import DAY_S, STEP_S, load_metric_samples
 from workers.settings.sections import Config
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
-from workers.timekeeper.day import DaySampler
-from workers.timekeeper.history import HistoryWriter
+from workers.timekeeper.day import DailyMetricsSampler
+from workers.timekeeper.history import EventHistoryWriter
 
 NOW = int(time.time())
 ALICE, BOB = b"4930555100@example.com", b"4930111222@example.com"
@@ -55,14 +59,16 @@ def child(child):
 
 @pytest.fixture
 def keeper(child):
-    keeper = HistoryWriter(child)
+    keeper = EventHistoryWriter(child)
     keeper.tick(0.0, NOW * 1_000)
     return keeper
 
 
 def page(child, **fields: str) -> str:
     return (
-        StatusPage(child, Commands(child), Health(HealthStatus.SERVING, "serving"))
+        StatusPage(
+            child, CommandRegistry(child), HealthCheckResult(HealthStatus.SERVING, "serving")
+        )
         .render(fields)
         .decode()
     )
@@ -72,7 +78,9 @@ def page_by(child, about: str = "", **results: object) -> str:
     """Render the status page with commands stubbed to return `results`."""
     commands = SimpleNamespace(call=lambda name, _: results.get(name, {}))
     return (
-        StatusPage(child, commands, Health(HealthStatus.SERVING, "")).render({"q": about}).decode()
+        StatusPage(child, commands, HealthCheckResult(HealthStatus.SERVING, ""))
+        .render({"q": about})
+        .decode()
     )
 
 
@@ -104,16 +112,16 @@ def words(text: str) -> str:
     ],
 )
 def test_number_matches_in_common_notations(written, name, meant):
-    digits = normalize_number(written)
+    digits = normalize_phone_number(written)
     assert digits
-    assert matches_number(name.encode(), digits) == meant
+    assert matches_phone_number(name.encode(), digits) == meant
 
 
 @pytest.mark.parametrize(
     "written", ["192.0.2.1", "alice", "12", "2001:db8::1", "c1@x", "555100@x", ""]
 )
 def test_non_numbers_have_no_digits(written):
-    assert normalize_number(written) == ""
+    assert normalize_phone_number(written) == ""
 
 
 def test_phone_is_found_by_any_notation_of_its_number(child, keeper):
@@ -122,10 +130,10 @@ def test_phone_is_found_by_any_notation_of_its_number(child, keeper):
         found = words(page(child, q=written))
         assert "4930555100" in found
         assert f"called {BOB.decode()}" in found
-        assert Commands(child).call("history", [written])["events"]
+        assert CommandRegistry(child).call("history", [written])["events"]
     keeper.record_event(CALL._replace(who=b"4940555100@example.com", call_id=b"c2@x", code=486))
     assert "Multiple matches" in page(child, q="555100")
-    assert Commands(child).call("history", ["555100"])["events"] == []
+    assert CommandRegistry(child).call("history", ["555100"])["events"] == []
     keeper.record_event(CALL._replace(who=b"555100@example.com", call_id=b"c3@x", code=486))
     assert "Multiple matches" not in page(child, q="555100"), "it is somebody's own"
 
@@ -151,26 +159,30 @@ def test_untrusted_text_is_escaped(field, child, keeper):
 
 
 def test_links_are_escaped_and_made_only_for_searchable_names():
-    assert search_link('+1&"', "<") == '<a title="+1&amp;&quot;" href="/?q=%2B1%26%22">&lt;</a>'
-    assert (HTML_FORMATTER.format_name(b""), render_state("<", False)) == (
+    assert (
+        render_search_link('+1&"', "<") == '<a title="+1&amp;&quot;" href="/?q=%2B1%26%22">&lt;</a>'
+    )
+    assert (HTML_FORMATTER.format_name(b""), render_colored_state("<", False)) == (
         "?",
         "<span class=bad>&lt;</span>",
     )
-    assert HTML_FORMATTER.format_address(b"192.0.2.1:7") == search_link("192.0.2.1", "192.0.2.1:7")
-    assert search_link("c@x") in describe_event(
+    assert HTML_FORMATTER.format_address(b"192.0.2.1:7") == render_search_link(
+        "192.0.2.1", "192.0.2.1:7"
+    )
+    assert render_search_link("c@x") in format_event_sentence(
         CALL._replace(transferred_by=b"c@x"), b"", HTML_FORMATTER
     )
-    assert "<i>" not in describe_event(
+    assert "<i>" not in format_event_sentence(
         CALL._replace(transferred_by=b"b2b_<i>"), b"", HTML_FORMATTER
     )
-    assert "<a" not in describe_rejection(
+    assert "<a" not in format_rejection_sentence(
         CALL._replace(refuser=rejection_sources.LIMIT + b"trunk"), HTML_FORMATTER
     )
 
 
 def test_ladder_diagram_escapes_messages_including_self_addressed():
     request = TracedMessage(0, b"<a>", b"<a>", b"c", b"<I> sip:4@x SIP/2.0\r\nTo: <b>\r\n")
-    drawn = render_ladder([request])
+    drawn = render_ladder_diagram([request])
     assert "colspan=2>&lt;a&gt;</thead>" in drawn
     assert (
         "<td class='way' colspan=1><details><summary>&lt;I&gt; →</summary>"
@@ -179,12 +191,14 @@ def test_ladder_diagram_escapes_messages_including_self_addressed():
 
 
 def test_headline_lists_every_problem(child, keeper):
-    health.set_health(
+    health.set_gateway_health(
         child.tables.gateways, child.tables.gateways.claim_row(b"south", 1), True, b"No", 0
     )
     for number in range(3):
         keeper.record_event(CALL._replace(call_id=b"%d" % number, phrase=b"\xe4", **NORTH))
-    found = StatusPage(child, Commands(child), Health(HealthStatus.NOT_SYNCED, "apart")).render({})
+    found = StatusPage(
+        child, CommandRegistry(child), HealthCheckResult(HealthStatus.NOT_SYNCED, "apart")
+    ).render({})
     assert (
         r"Apart. Gateway north rejected the last 3 calls: 403 \xe4. Gateway south is down: No. Find"
     ) in words(found.decode())
@@ -226,7 +240,7 @@ def test_user_agent_is_escaped(child):
 
 
 def test_phone_is_shown_with_full_aor_and_bare_address(child):
-    Commands(child).call("ul_add", ["location", "alice", "sip:a@192.0.2.1:7;ob", 60])
+    CommandRegistry(child).call("ul_add", ["location", "alice", "sip:a@192.0.2.1:7;ob", 60])
     found = words(page(child, q="alice"))
     assert re.search(r"Find alice@example.com Registered.* 192.0.2.1:7 No events", found)
     assert "<h2>Gateways" in page(child, q=" "), "nobody is asked for"
@@ -237,13 +251,15 @@ def test_calls_of_phone_are_found_by_any_notation_of_its_number(child, keeper):
     keeper.record_event(CALL._replace(code=486))
     asked = {}
     commands = SimpleNamespace(call=lambda name, params: asked.update({name: params}) or {})
-    StatusPage(child, commands, Health(HealthStatus.SERVING, "")).render({"q": "030 555100"})
+    StatusPage(child, commands, HealthCheckResult(HealthStatus.SERVING, "")).render(
+        {"q": "030 555100"}
+    )
     assert asked["dlg_find"] == asked["ul_show_contact"][1:] != ["030 555100"]
 
 
 def test_international_number_finds_history_of_national_form(child, keeper):
     keeper.record_event(CALL._replace(who=b"030555100@example.com", other=b"040555100@x", code=486))
-    (found,) = Commands(child).call("history", ["+49 30 555100"])["events"]
+    (found,) = CommandRegistry(child).call("history", ["+49 30 555100"])["events"]
     assert found["event"] == "called 040555100@x: ended with 486"
 
 
@@ -310,7 +326,7 @@ def test_history_is_limited_to_newest_events(child, keeper, monkeypatch):
             "502",
             "501",
         ]
-    assert len(Commands(child).call("history", [ALICE.decode(), 9])["events"]) == 2
+    assert len(CommandRegistry(child).call("history", [ALICE.decode(), 9])["events"]) == 2
     for town in range(3):
         keeper.record_event(
             CALL._replace(who=b"4%d777888@x" % town, call_id=b"t%d" % town, code=486)
@@ -320,7 +336,8 @@ def test_history_is_limited_to_newest_events(child, keeper, monkeypatch):
 
 def test_read_only_page_has_no_buttons(child):
     assert "Disable" in page(child, gateway="north")
-    run_button_action(Commands(child), {"gateway": "north"})  # the form gives no target state
+    # the form gives no target state
+    run_button_action(CommandRegistry(child), {"gateway": "north"})
     assert "north up" in words(page(child))
     child.config = with_setting(child.config, "control", "changes", False)
     call = {"ID": "1", "callid": "c", "timestart": 0, "account": "", "from_uri": "", "to_uri": ""}
@@ -378,7 +395,7 @@ def test_page_shows_top_profile_values_and_status_of_older_version(child, monkey
         db_status={"databases": [{"state": "unknown"}]},
     )
     assert "Calls <p> bb 2 Other nodes Node State <n> late Databases" in words(found)
-    assert render_state("unknown", False) in found
+    assert render_colored_state("unknown", False) in found
 
 
 def test_gateway_is_flagged_when_its_calls_fail_over(child, keeper):
@@ -394,7 +411,7 @@ def test_gateway_is_flagged_when_its_calls_fail_over(child, keeper):
     assert "Gateway north rejected the last 3 calls." in page(child)
     assert "north rejecting 0 of unlimited" in words(page(child))
     for to, is_blamed in (("0", False), ("1", True)):
-        assert Commands(child).call("dr_gw_status", ["north", to]) == "OK"
+        assert CommandRegistry(child).call("dr_gw_status", ["north", to]) == "OK"
         assert ("No problems detected." in page(child)) != is_blamed
     keeper.record_event(
         CALL._replace(at_ms=CALL.at_ms + 4, code=200, call_id=b"4", gateways=b"north")
@@ -415,11 +432,11 @@ def test_frequent_failure_does_not_hide_others(child, keeper, monkeypatch):
 
 
 def test_long_lists_show_worst_entries_and_remaining_count(child, monkeypatch):
-    commands = Commands(child)
+    commands = CommandRegistry(child)
     for name in ("MAX_GATEWAYS_SHOWN", "MAX_PHONES_SHOWN"):
         monkeypatch.setattr(f"workers.control.status_page.{name}", 1)
     assert commands.call("dr_gw_status", ["south", "0"]) == "OK"
-    health.set_health(
+    health.set_gateway_health(
         child.tables.gateways, child.tables.gateways.find_row(b"south"), True, b"x", 1
     )
     assert "No problems detected." in page(child), "nobody wants it to be up"
@@ -432,18 +449,18 @@ def test_long_lists_show_worst_entries_and_remaining_count(child, monkeypatch):
 
 def test_day_view_has_three_graphs(child, keeper):
     path = child.config.node.runtime_dir / "day.json"
-    day, now = DaySampler(child), int(time.time())
+    day, now = DailyMetricsSampler(child), int(time.time())
     for step in range(400):
         for second in (0, 1, 100):
             day.failures += step % 2
             day.tick(now - (400 - step) * STEP_S + second)
-    assert len(load_samples(path)) == DAY_S // STEP_S
-    assert DaySampler(child)._samples == load_samples(path), "over a restart"
+    assert len(load_metric_samples(path)) == DAY_S // STEP_S
+    assert DailyMetricsSampler(child)._samples == load_metric_samples(path), "over a restart"
     found = page(child)
     assert found.count("<svg") == 3
     half = DAY_S // 2
     points = [(0, 0), (half, 5), (half + GAP_S, 10), (half + 2 * GAP_S + 1, 0)]
-    assert svg_path(points, 10) == (
+    assert render_svg_path(points, 10) == (
         "M0.0 39.0L0.0 39.0M143.0 20.5L144.0 20.5L147.0 2.0M149.0 39.0L150.0 39.0"
     )
     assert "Failures 432 in 24 hours" in words(found)
@@ -451,11 +468,11 @@ def test_day_view_has_three_graphs(child, keeper):
     drawn = render_charts([*samples, [now + 1, 9, 9, 9]], now)
     told = "Calls 5 now, peak 1,200 Phones 8 now, peak 8 Failures 4,003 in 24 hours"
     assert words(f"<body>{drawn}") == told
-    assert svg_path([(0, 2), (DAY_S, 8)], 8) in drawn
+    assert render_svg_path([(0, 2), (DAY_S, 8)], 8) in drawn
     path.write_text("[[1, 2, 3], [1, 2, 3, 4.5, 5]]")
-    assert load_samples(path) == [[1, 2, 3, 4]], "of an older and a newer version"
+    assert load_metric_samples(path) == [[1, 2, 3, 4]], "of an older and a newer version"
     path.write_text("[1, null]")
-    assert load_samples(path) == []
+    assert load_metric_samples(path) == []
     path.write_text('{"no": "samples"}')
     assert "<svg" not in page(child)
 

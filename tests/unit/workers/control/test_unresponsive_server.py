@@ -7,7 +7,7 @@ import subprocess
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from tests.support.workers.control_client import NOBODY
 from workers.control import health
-from workers.control.health import FIRST_WORKER_ROW, health_sources
+from workers.control.health import FIRST_WORKER_ROW, get_health_sources
 
 NOW = 5_000_000  # monotonic milliseconds
 
@@ -16,17 +16,17 @@ def test_server_is_not_frozen_while_supervisor_is_alive(child, monkeypatch):
     """Workers may be dead or in a slow policy, and the supervisor may wait for CPU or disk."""
 
     def is_frozen(pid: int, silent_ms: int, workers_ms: int = 60_000) -> bool:
-        pages.slots.claim_row(0, pid, "supervisor", 1_001)
-        pages.slots.record_heartbeat(0, NOW - silent_ms)
+        pages.process_table.claim_row(0, pid, "supervisor", 1_001)
+        pages.process_table.record_heartbeat(0, NOW - silent_ms)
         for place in (0, 1):
-            pages.slots.record_heartbeat(FIRST_WORKER_ROW + place, NOW - workers_ms)
-        return health.is_frozen(child.config.node.runtime_dir)
+            pages.process_table.record_heartbeat(FIRST_WORKER_ROW + place, NOW - workers_ms)
+        return health.is_server_frozen(child.config.node.runtime_dir)
 
-    pages = health_sources(child.tables)
+    pages = get_health_sources(child.tables)
     for place in (0, 1):
-        pages.workers.init_slot(place, 1, WorkerCommand.SERVE)
-        pages.workers.report_phase(place, WorkerPhase.SERVING)
-        pages.slots.claim_row(FIRST_WORKER_ROW + place, NOBODY, "udp worker", 1_001)
+        pages.worker_table.init_slot(place, 1, WorkerCommand.SERVE)
+        pages.worker_table.report_phase(place, WorkerPhase.SERVING)
+        pages.process_table.claim_row(FIRST_WORKER_ROW + place, NOBODY, "udp worker", 1_001)
     monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
     assert not is_frozen(os.getpid(), 60_000)  # a running process
     assert [is_frozen(NOBODY, each) for each in (0, 9_999, 10_000)] == [False, False, True]

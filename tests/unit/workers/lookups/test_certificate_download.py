@@ -26,7 +26,7 @@ from workers.lookups.certificate_urls import (
     is_public_address,
     parse_certificate_url,
 )
-from workers.settings.file import load
+from workers.settings.file import load_config
 from workers.testing.fake_worker import RecordingLog
 
 PUBLIC, PUBLIC_V6 = "100.128.0.1", "2a00::1"
@@ -196,7 +196,7 @@ class CacheUnderTest:
 
 @pytest.fixture
 def cached(tmp_path) -> CacheUnderTest:
-    return CacheUnderTest(load(write_settings(tmp_path)).stir)
+    return CacheUnderTest(load_config(write_settings(tmp_path)).stir)
 
 
 def test_certificate_is_downloaded_once_a_day_and_a_failure_is_retried_soon(cached, monkeypatch):
@@ -227,8 +227,8 @@ def test_slow_downloads_are_limited_and_do_not_delay_cached_certificates(cached,
 
 def test_reload_empties_the_cache_only_if_trust_has_changed(cached, tmp_path):
     cached.get("valid")
-    cached.cache.use_settings(load(write_settings(tmp_path, "fresh_seconds = 5\n")).stir)
+    cached.cache.use_settings(load_config(write_settings(tmp_path, "fresh_seconds = 5\n")).stir)
     assert (cached.get("valid")[0].status, cached.downloads["valid"]) == (200, 1)
     (tmp_path / "crl").write_bytes(revocation_list(INTERMEDIATE, THEIRS))
-    cached.cache.use_settings(load(write_settings(tmp_path, 'revoked = "crl"\n')).stir)
+    cached.cache.use_settings(load_config(write_settings(tmp_path, 'revoked = "crl"\n')).stir)
     assert cached.get("valid")[0].status == 437

@@ -26,10 +26,10 @@ from proxy.features.lookups.http_lookup import (
     HttpLookupRequest,
 )
 from workers.lookups.process import WARNING_INTERVAL_S, HttpLookupService
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.mailbox import Mailbox
 from workers.settings.push import PushSettings
-from workers.settings.routing import LookupSettings
+from workers.settings.routing import HttpLookupSettings
 from workers.settings.webhook import WebhookSettings
 
 PUSH = json.dumps({"provider": "fcm"}).encode()
@@ -81,7 +81,7 @@ def play(child: Any) -> Play:
         async with TestServer(app) as server, ClientSession() as session:
             url = str(server.make_url("/"))
             settings = {
-                "lookups": LookupSettings(enabled=True, at_once=2, answer_bytes=300),
+                "lookups": HttpLookupSettings(enabled=True, at_once=2, answer_bytes=300),
                 "push": PushSettings(url=f"{url}0", at_once=3),
             }
             child.config = child.config.model_copy(update=settings)
@@ -139,7 +139,7 @@ def test_process_sleeps_until_worker_sends_request(play):
 def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monkeypatch):
     """A compressed body could expand to any size."""
     beats = []
-    monkeypatch.setattr(Child, "heartbeat", lambda _: beats.append(1))
+    monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: beats.append(1))
     monkeypatch.setattr("workers.lookups.process.HEARTBEAT_INTERVAL_S", 0.001)
 
     async def ask(asker: HttpLookupService, url: str) -> None:
@@ -149,7 +149,10 @@ def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monke
         while len(beats) < 2 or asker.tasks:
             await asyncio.sleep(0)
         assert asker.session.connector.limit == 2 + 3, "no look-up waits for a push"
-        assert asyncio.get_running_loop().get_exception_handler() == asker.child.log.callback_failed
+        assert (
+            asyncio.get_running_loop().get_exception_handler()
+            == asker.child.log.on_asyncio_exception
+        )
         asker.session.cookie_jar.update_cookies({"session": "of another call"})
         assert not len(asker.session.cookie_jar)
         assert asyncio.get_running_loop().remove_reader(asker.mailbox.eventfd), "workers wake it"

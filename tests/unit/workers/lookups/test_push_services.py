@@ -22,7 +22,7 @@ from h2.events import DataReceived, RequestReceived, StreamEnded
 
 from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookupRequest
 from workers.lookups.process import HttpLookupService
-from workers.lookups.push_services import HOSTS, TOKEN_LIFETIME_S, PushAuthToken, PushServices
+from workers.lookups.push_services import HOSTS, TOKEN_LIFETIME_S, PushAuthToken, PushServiceClient
 from workers.runtime.mailbox import Mailbox
 from workers.settings.push import PushSettings
 
@@ -86,7 +86,7 @@ def pem(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> str:
     return key.private_bytes(serialization.Encoding.PEM, form, plain).decode()
 
 
-Ask = Callable[[PushServices, FakeService], Awaitable[None]]
+Ask = Callable[[PushServiceClient, FakeService], Awaitable[None]]
 
 
 @pytest.fixture(scope="module")
@@ -107,7 +107,7 @@ def play(tmp_path: Path, keys) -> Callable[[Ask], None]:
         account = {"project_id": "example", "client_email": "us@example", "token_uri": f"{url}/t"}
         google.write_text(json.dumps({**account, "private_key": pem(keys[1])}))
         settings = PushSettings(apple_key=apple, google_account=google)
-        services = PushServices(settings, dict.fromkeys(HOSTS, url))
+        services = PushServiceClient(settings, dict.fromkeys(HOSTS, url))
         try:
             await ask(services, fake)
         finally:
@@ -247,7 +247,7 @@ def test_auth_token_lifetime_meets_apple_limits():
 
 def test_apple_team_may_be_configured(tmp_path, keys):
     (key := tmp_path / "AuthKey_ABC123DEFG.p8").write_text(pem(keys[0]))
-    services = PushServices(PushSettings(apple_key=key, apple_team="TEAM654321"))
+    services = PushServiceClient(PushSettings(apple_key=key, apple_team="TEAM654321"))
     reached = [services.supports_provider(each) for each in ("apns", "apns.dev", "fcm", "other")]
     assert reached == [True, True, False, False]
     token = asyncio.run(services.apple.get()).removeprefix("bearer ")

@@ -11,7 +11,7 @@ from aiohttp import ClientSession
 
 from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookupRequest
 from workers.lookups.process import HttpLookupService
-from workers.lookups.push_services import PushServices
+from workers.lookups.push_services import PushServiceClient
 from workers.runtime.mailbox import Mailbox
 from workers.settings.push import PushSettings
 
@@ -51,10 +51,10 @@ def push(child, tmp_path) -> Callable[[Pusher, int], list[int]]:
         child.config = child.config.model_copy(update={"push": PushSettings(url=url)})
         asker = HttpLookupService(child, Mailbox.open(4_096))
         # serves other providers only
-        asker.services = PushServices(PushSettings(google_account=account))
+        asker.services = PushServiceClient(PushSettings(google_account=account))
         question = HttpLookupRequest(1, 0, 5_000, PUSH_URL, "application/json", PUSH)
         async with ClientSession() as session:
-            said = [(await asker.fetch(question, session))[0] for _ in range(times)]
+            said = [(await asker.perform_http_request(question, session))[0] for _ in range(times)]
         server.close()
         await asker.services.client.aclose()
         return said

@@ -22,7 +22,7 @@ from proxy.limits.counters import (
     WEBHOOK_WAITING,
 )
 from proxy.shm.event_file import MIN_FILE_BYTES
-from proxy.shm.outbox import Outbox
+from proxy.shm.outbox import EventOutbox
 from workers.lookups import webhook
 from workers.lookups.webhook import WebhookSender, build_webhook_headers
 from workers.settings.webhook import WebhookSettings
@@ -50,10 +50,10 @@ class Receiver:
 
 
 @pytest.fixture
-def outbox(child) -> Outbox:
+def outbox(child) -> EventOutbox:
     path = str(child.config.node.runtime_dir / WEBHOOK_FILE)
-    Outbox.create(path, MIN_FILE_BYTES).close()
-    return Outbox.open_exclusive(path)
+    EventOutbox.create(path, MIN_FILE_BYTES).close()
+    return EventOutbox.open_exclusive(path)
 
 
 @pytest.fixture
@@ -74,20 +74,22 @@ def send(child, receiver) -> Callable[[int], WebhookSender]:
             webhook = WebhookSender(child)
             for _ in range(turns):
                 assert webhook.open_outbox()
-                is_waiting = webhook.outbox.backlog > 0
-                assert await webhook.deliver(session) == is_waiting, "or it rests, or never does"
+                is_waiting = webhook.outbox.pending_event_count > 0
+                assert await webhook.deliver_next_batch(session) == is_waiting, (
+                    "or it rests, or never does"
+                )
             return webhook
 
     return lambda turns: asyncio.run(play(turns))
 
 
-def add(outbox: Outbox, numbers: range, text: bytes = b'{"type":"moved"}') -> None:
+def add(outbox: EventOutbox, numbers: range, text: bytes = b'{"type":"moved"}') -> None:
     for number in numbers:
         outbox.add(b"%032x" % number, text)
 
 
 def counted(child, column: int) -> int:
-    return int(child.tables.slots.total(column))
+    return int(child.tables.slots.counter_total(column))
 
 
 @pytest.mark.parametrize("status", [400, 413, 422])
@@ -98,7 +100,7 @@ def test_one_rejected_event_does_not_block_others(child, outbox, receiver, send,
     receiver.answer = lambda events: status if any(e["type"] == "poison" for e in events) else 200
     send(TURNS)
     assert sorted(set(receiver.taken)) == [each for each in range(1, 61) if each != 41]
-    assert outbox.backlog == 0
+    assert outbox.pending_event_count == 0
     # the batch size grows again
     assert [count for _, _, count in receiver.asked[-4:]] == [2, 4, 8, 4]
     assert (counted(child, WEBHOOK_EVENTS), counted(child, WEBHOOK_DROPPED)) == (59, 1)
@@ -115,7 +117,7 @@ def test_many_rejected_events_in_a_row_do_not_block_others(child, outbox, receiv
     add(outbox, range(16, 17))
     receiver.answer = answer
     send(24)
-    assert (outbox.accepted_number, {*receiver.taken}) == (16, {16})
+    assert (outbox.last_accepted_sequence, {*receiver.taken}) == (16, {16})
     assert counted(child, WEBHOOK_DROPPED) == 15, "the last waits for proof that others are taken"
 
 
@@ -133,7 +135,7 @@ def test_redirect_does_not_count_as_acceptance(child, outbox, receiver, send):
     add(outbox, range(1, 3))
     receiver.answer = lambda events: 400 if events[0]["number"] == 1 else 307
     send(2)
-    assert (outbox.backlog, counted(child, WEBHOOK_DROPPED)) == (2, 0)
+    assert (outbox.pending_event_count, counted(child, WEBHOOK_DROPPED)) == (2, 0)
     assert {path for path, _, _ in receiver.asked} == {"/events"}
 
 
@@ -141,7 +143,7 @@ def test_transiently_rejected_event_is_resent(child, outbox, receiver, send):
     add(outbox, range(1, 3))
     receiver.answer = lambda _: 400 if len(receiver.asked) < 3 else 200
     send(5)
-    assert (outbox.backlog, counted(child, WEBHOOK_DROPPED)) == (0, 0)
+    assert (outbox.pending_event_count, counted(child, WEBHOOK_DROPPED)) == (0, 0)
     assert set(receiver.taken) == {1, 2}
     assert [count for _, _, count in receiver.asked[:2]] == [2, 1], "half of what was sent"
 
@@ -225,7 +227,7 @@ def test_consecutive_batches_are_signed_as_documented(child, outbox, monkeypatch
 
     add(outbox, range(3))
     asyncio.run(play())
-    assert (asked, outbox.backlog) == ([(True, "application/json", {})] * 3, 0)
+    assert (asked, outbox.pending_event_count) == ([(True, "application/json", {})] * 3, 0)
 
 
 def test_outbox_file_being_created_is_waited_for(child, monkeypatch, lines):
@@ -236,7 +238,7 @@ def test_outbox_file_being_created_is_waited_for(child, monkeypatch, lines):
 
 def test_events_lost_to_full_outbox_are_counted(child, outbox, receiver, send, lines):
     add(outbox, range(9_000), b'{"type":"%b"}' % (b"x" * 200))
-    waiting = [each.number for each in outbox.pending_events(9_000)]
+    waiting = [each.sequence_number for each in outbox.pending_events(9_000)]
     assert 1_000 < len(waiting) < 8_000
     receiver.answer = lambda _: 200 if len(receiver.asked) > 1 else 503
     send(3)
@@ -247,14 +249,14 @@ def test_events_lost_to_full_outbox_are_counted(child, outbox, receiver, send, l
 
 def test_batch_size_is_limited_in_bytes(child):
     path = str(child.config.node.runtime_dir / WEBHOOK_FILE)
-    Outbox.create(path, 4 << 20).close()
-    outbox = Outbox.open_exclusive(path)
+    EventOutbox.create(path, 4 << 20).close()
+    outbox = EventOutbox.open_exclusive(path)
     add(outbox, range(30), b'{"type":"%b"}' % (b"x" * 50_000))
     batch = WebhookSender(child).next_batch(outbox)
-    assert [each.number for each in batch] == list(range(1, (1 << 20) // 50_011 + 1))
-    outbox.accepted_number = 30
+    assert [each.sequence_number for each in batch] == list(range(1, (1 << 20) // 50_011 + 1))
+    outbox.last_accepted_sequence = 30
     add(outbox, range(30, 32), b'{"type":"%b"}' % (b"x" * (1 << 20)))
-    assert [each.number for each in WebhookSender(child).next_batch(outbox)] == [31], (
+    assert [each.sequence_number for each in WebhookSender(child).next_batch(outbox)] == [31], (
         "but never empty"
     )
 
@@ -264,7 +266,7 @@ def test_reload_reduces_batch_size_at_once(child, outbox):
     add(outbox, range(9))
     sender = WebhookSender(child)
     child.config = child.config.model_copy(update={"webhook": WebhookSettings(batch=4)})
-    assert [each.number for each in sender.next_batch(outbox)] == [1, 2, 3, 4]
+    assert [each.sequence_number for each in sender.next_batch(outbox)] == [1, 2, 3, 4]
 
 
 def test_the_same_events_have_the_same_id_whenever_they_are_sent():
@@ -283,6 +285,6 @@ def test_recreated_outbox_file_is_reopened(child, outbox):
     path = child.config.node.runtime_dir / WEBHOOK_FILE
     path.rename(path.with_suffix(".old"))  # rename, so that the inode number is not reused
     assert not webhook.open_outbox()
-    Outbox.create(str(path), MIN_FILE_BYTES).close()
+    EventOutbox.create(str(path), MIN_FILE_BYTES).close()
     assert webhook.open_outbox()
     assert webhook.outbox is not first

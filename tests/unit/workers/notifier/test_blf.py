@@ -11,7 +11,7 @@ from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.shm.changes import MAX_READERS, ChangeRing
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.row_page import SharedRowLists
 from proxy.shm.table_ids import DIALOGS, LOCATION, READER_NOTIFIER, SCRIPTS
 from proxy.sip.message import parse
@@ -28,8 +28,8 @@ from proxy.subscriptions.subscriptions import (
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import invite, response
 from workers.notifier.process import IDLE_SLEEP_MS, POLL_INTERVAL_MS, NotifierProcess
-from workers.runtime.child import Child
-from workers.runtime.dialogs import create_dialog_tracker, create_subscriptions
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.dialogs import create_dialog_tracker, create_subscription_store
 from workers.runtime.internal_messages import InternalMessage, find_call_owner
 from workers.settings.sections import Config
 from workers.tables.shared_files import CHANGE_RING_UNITS
@@ -47,14 +47,14 @@ def config(config: Config) -> Config:
 class Office:
     """Notifier with a watcher of bob; collects the NOTIFYs that workers are told to send."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self.child, self.now, self.wall_ms = child, 100.0, time.time_ns() // 1_000_000
         self.start()
         self.tracker = create_dialog_tracker(child, HybridClock())
 
     def start(self) -> None:
         tables = self.child.tables
-        subscriptions = create_subscriptions(self.child, HybridClock())
+        subscriptions = create_subscription_store(self.child, HybridClock())
         self.lamps = NotifierProcess(self.child, subscriptions, tables.dialogs)
         self.subscriptions = subscriptions
 
@@ -98,7 +98,7 @@ class Office:
 
 
 @pytest.fixture
-def office(child: Child) -> Office:
+def office(child: ChildProcessContext) -> Office:
     made = Office(child)
     made.told()
     return made
@@ -114,7 +114,9 @@ def test_notifier_is_idle_until_there_is_a_subscription(office):
     office.told(0.1), office.watch()
     (dark,) = office.shown()
     assert office.wait_ms == POLL_INTERVAL_MS
-    assert not office.child.tables.changes.is_sleeping(READER_NOTIFIER), "nobody has to wake it"
+    assert not office.child.tables.changes.is_reader_sleeping(READER_NOTIFIER), (
+        "nobody has to wake it"
+    )
     assert b"confirmed" not in dark
     office.ring()
     (lit,) = office.shown()
@@ -220,10 +222,10 @@ def test_locked_subscription_is_retried_a_minute_later(office):
     office.watch(), office.shown()
     office.subscriptions.terminate_silently(BOB, subscription_id(b"watching", b"t"), office.wall_ms)
     table, counters = office.subscriptions.table, office.child.tables.slots
-    table.lock_stripe(table.hash_of(BOB) & table.stripe_mask)
+    table.lock_stripe(table.hash_key(BOB) & table.stripe_mask)
     office.told(0.2)
-    assert (table.count, counters.total(LOCK_TIMEOUTS)) == (1, 1)
-    table.arena.unlock(table.stripe_at(table.hash_of(BOB)))
+    assert (table.count, counters.counter_total(LOCK_TIMEOUTS)) == (1, 1)
+    table.arena.unlock(table.stripe_lock_offset(table.hash_key(BOB)))
     office.told(61)
     assert (table.count, office.wait_ms) == (0, IDLE_SLEEP_MS)
 
@@ -255,7 +257,7 @@ def test_address_in_domain_table_maps_to_first_domain(child):
     office.watch(), office.shown()
     office.ring(b"bob@198.51.100.7")
     assert office.shown() == []
-    lists.publish(DOMAINS_LIST, [[b"198.51.100.7", None, b"0"]])
+    lists.publish_rows(DOMAINS_LIST, [[b"198.51.100.7", None, b"0"]])
     (lit,) = office.shown()
     assert b"confirmed" in lit
 
@@ -272,22 +274,22 @@ def test_calls_are_probed_when_their_end_may_have_been_missed(dead, office):
 
 
 def test_backup_node_sends_no_notify_until_it_becomes_active(child):
-    child.tables.cluster = page = ClusterPage.create(None, 7, ("vip",))
+    child.tables.cluster = page = SharedClusterState.create(None, 7, ("vip",))
     office = Office(child)
     office.watch(), office.ring()
     assert len(office.told()[InternalMessage.NOTIFY]) == 1, "it is of this node"
     office.subscriptions.tag = b"vip"
     office.watch()
     assert InternalMessage.NOTIFY not in office.told()
-    page.set_tag(b"vip", 1 << 16 | 7, active=True)
+    page.set_sharing_tag_state(b"vip", 1 << 16 | 7, active=True)
     told = office.told()
     assert len(told[InternalMessage.NOTIFY]) == 1
     # the call may have ended unnoticed
     assert told[InternalMessage.PING_DIALOG] == [office.call.key]
     office.told(70)
-    page.set_tag(b"vip", 2 << 16 | 7, active=True)
+    page.set_sharing_tag_state(b"vip", 2 << 16 | 7, active=True)
     assert len(office.told(61)[InternalMessage.NOTIFY]) == 1, "also of what was told long ago"
-    page.set_expiry_horizon(77, 88, 5)
+    page.set_expiry_cutoffs(77, 88, 5)
     assert office.lamps._horizon(99) == (7, 99, 0, 77), "what has run out goes at once"
     office.subscriptions.tag = b""
     assert office.lamps._horizon(99) == (7, 99, 5, 77), "but not another node's"
@@ -295,12 +297,12 @@ def test_backup_node_sends_no_notify_until_it_becomes_active(child):
 
 @pytest.mark.parametrize("takes_over", [False, True])
 def test_calls_taken_over_without_watchers_are_probed_later(takes_over, child):
-    child.tables.cluster = page = ClusterPage.create(None, 7, ("vip",))
-    page.set_tag(b"vip", 1 << 16 | 7, active=False)
+    child.tables.cluster = page = SharedClusterState.create(None, 7, ("vip",))
+    page.set_sharing_tag_state(b"vip", 1 << 16 | 7, active=False)
     child.previous_heartbeat_at = 1.0
     office = Office(child)
     office.ring()
     if takes_over:
-        page.set_tag(b"vip", 2 << 16 | 7, active=True)
+        page.set_sharing_tag_state(b"vip", 2 << 16 | 7, active=True)
     office.told(), office.watch()
     assert office.told().get(InternalMessage.PING_DIALOG, []) == [office.call.key] * takes_over

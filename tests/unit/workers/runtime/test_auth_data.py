@@ -17,25 +17,25 @@ from proxy.core.registry import Features
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import ABSENT, FOUND, UserCache
-from proxy.features.auth.user_queries import subscriber_key
+from proxy.features.auth.user_queries import subscriber_cache_key
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.storage.queries import QueryKind, QueryStatus
 from tests.support.calls.world import World
 from tests.support.shm.processes import run
-from workers.control.commands import Commands
-from workers.runtime.child import Child
+from workers.control.commands import CommandRegistry
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.storage_client import LATE_RESULT_WINDOW_S, StorageClient
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
-from workers.tables.shared_files import open_tables
+from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST, AccessTables
 from workers.timekeeper.process import TableSweeper
 from workers.udp.authentication import (
     LIST_KINDS,
-    DatabaseLists,
-    broadcast_credentials,
+    DatabaseListLoader,
+    broadcast_credentials_result,
     create_nonces,
 )
 
@@ -54,9 +54,9 @@ def config(tmp_path: Path) -> Config:
 
 
 @pytest.fixture
-def tables(child: Child) -> AccessTables:
-    assert child.tables.access is not None
-    return child.tables.access
+def tables(child: ChildProcessContext) -> AccessTables:
+    assert child.tables.access_tables is not None
+    return child.tables.access_tables
 
 
 def answers_of(tables: AccessTables) -> UserCache:
@@ -67,7 +67,7 @@ def answers_of(tables: AccessTables) -> UserCache:
 def test_auth_drop_removes_all_cache_entries_of_user(child, tables, realm):
     """When a realm covers several domains, the cache key also includes the domain."""
     keys = [
-        subscriber_key(b"carol", each.encode(), domain, full)
+        subscriber_cache_key(b"carol", each.encode(), domain, full)
         for each in sorted({realm, "example.com"})
         for domain in (b"example.com", b"example.org")
         for full in (b"", b"carol@" + domain)
@@ -80,7 +80,7 @@ def test_auth_drop_removes_all_cache_entries_of_user(child, tables, realm):
             "auth": child.config.auth.model_copy(update={"realm": realm}),
         }
     )
-    commands = Commands(child)
+    commands = CommandRegistry(child)
     for key in keys[:-1]:
         answers_of(tables).invalidate(key)
     assert commands.call("auth_show", ["carol", "example.com"])["state"] == "known"
@@ -98,18 +98,18 @@ def test_auth_drop_accepts_domain_known_only_to_database(child, tables):
     node = child.config.node.model_copy(update={"domains": ("a.example", "b.example")})
     child.config = child.config.model_copy(update={"node": node})
     for domain in (b"listed.example", b"Voice", b"a.example", b"b.example"):
-        key = subscriber_key(b"carol", b"Voice", domain, b"")
+        key = subscriber_cache_key(b"carol", b"Voice", domain, b"")
         answers_of(tables).store_result(key, FOUND, b"\1", int(time.time()))
     auth = child.config.auth.model_copy(update={"realm": "Voice"})
     child.config = child.config.model_copy(update={"auth": auth})
-    assert Commands(child).call("auth_drop", ["carol", "Listed.Example."]) == "OK"
+    assert CommandRegistry(child).call("auth_drop", ["carol", "Listed.Example."]) == "OK"
     assert tables.answers.count == 0
 
 
 def test_auth_drop_without_user_clears_cache(child, tables):
     for number in range(50):
         answers_of(tables).store_result(b"s%d" % number, FOUND, b"\1", int(time.time()))
-    assert Commands(child).call("auth_drop", []) == "OK"
+    assert CommandRegistry(child).call("auth_drop", []) == "OK"
     assert tables.answers.count == 0
 
 
@@ -124,14 +124,14 @@ def test_next_query_discards_timed_out_queries(child, tmp_path_factory):
 
 
 def test_lists_complete_with_first_version_storage_status(child, tables):
-    lists = DatabaseLists(child, tables, worker=None, ask=None)  # type: ignore[arg-type]
+    lists = DatabaseListLoader(child, tables, worker=None, ask=None)  # type: ignore[arg-type]
     lists.seen = dict.fromkeys(lists.seen, 1)
-    assert not lists.is_complete, "nobody has said anything"
+    assert not lists.is_initial_load_done, "nobody has said anything"
     told = {"databases": [{"state": "up"}], "loaded": True}
     child.tables.storage.write(orjson.dumps(told))
-    assert lists.is_complete
+    assert lists.is_initial_load_done
     child.tables.storage.write(orjson.dumps({**told, "away": False}))
-    assert not lists.is_complete
+    assert not lists.is_initial_load_done
 
 
 @pytest.mark.parametrize(
@@ -146,18 +146,18 @@ def test_lists_complete_with_first_version_storage_status(child, tables):
 def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
     child, tables, states, loaded, is_complete
 ):
-    lists = DatabaseLists(child, tables, worker=None, ask=None)  # type: ignore[arg-type]
+    lists = DatabaseListLoader(child, tables, worker=None, ask=None)  # type: ignore[arg-type]
     lists.seen, lists.has_hash_result = dict.fromkeys(lists.seen, 1), True
     databases = [{"state": each} for each in states]
     told = {"databases": databases, "loaded": loaded, "away": False, "lists": True}
     child.tables.storage.write(orjson.dumps(told))
-    assert lists.is_complete == is_complete
+    assert lists.is_initial_load_done == is_complete
 
 
 def test_a_list_is_read_once(child, tables):
     worker: Any = SimpleNamespace(now=5.0, addresses=None)
-    lists = DatabaseLists(child, tables, worker, lambda kind, fields, pending: None)
-    lists.load(ADDRESSES_LIST)
+    lists = DatabaseListLoader(child, tables, worker, lambda kind, fields, pending: None)
+    lists.query_list(ADDRESSES_LIST)
     assert 5.0 < lists.load_at[ADDRESSES_LIST] < 60  # retry time, in case no result arrives
     lists.on_list_loaded(ADDRESSES_LIST, TIMED_OUT)  # the result may still arrive
     assert lists.load_at[ADDRESSES_LIST] == 65
@@ -167,10 +167,10 @@ def test_a_list_is_read_once(child, tables):
 
 @pytest.mark.parametrize(("known", "generation"), [(0, 1), (3, 3)])
 def test_missing_table_keeps_previous_list(child, tables, known, generation):
-    lists = DatabaseLists(child, tables, SimpleNamespace(now=5.0), None)  # type: ignore[arg-type]
-    page, place = tables.locate_list(ADDRESSES_LIST)
+    lists = DatabaseListLoader(child, tables, SimpleNamespace(now=5.0), None)  # type: ignore[arg-type]
+    page, place = tables.locate_row_list(ADDRESSES_LIST)
     for _ in range(known):
-        page.publish(place, [])
+        page.publish_rows(place, [])
     lists.on_list_loaded(ADDRESSES_LIST, SimpleNamespace(status=QueryStatus.FAILED))
     assert (page.generation(place), lists.load_at[ADDRESSES_LIST]) == (generation, 305)
 
@@ -178,7 +178,7 @@ def test_missing_table_keeps_previous_list(child, tables, known, generation):
 class Loading:
     """Worker that loads lists from a fake database."""
 
-    def __init__(self, child: Child, folder: Path, first: bool) -> None:
+    def __init__(self, child: ChildProcessContext, folder: Path, first: bool) -> None:
         child = copy.copy(child)
         child.first = first
         self.world = World(folder)
@@ -187,7 +187,9 @@ class Loading:
             QueryKind.DOMAINS: QueryStatus.ANSWERED,
             QueryKind.ADDRESSES: QueryStatus.UNAVAILABLE,
         }
-        self.lists = DatabaseLists(child, child.tables.access, self.world.worker, self.ask)
+        self.lists = DatabaseListLoader(
+            child, child.tables.access_tables, self.world.worker, self.ask
+        )
 
     def ask(self, kind: int, _fields: object, pending: Pending) -> None:
         self.asked.append(kind)
@@ -207,7 +209,7 @@ class Loading:
     def serves(self) -> bool:
         worker = self.world.worker
         kept = worker.identity.domains, worker.registrar.rules.domains
-        return all(each.serves(b"new.example") for each in kept)
+        return all(each.is_local_host(b"new.example") for each in kept)
 
 
 def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_factory):
@@ -221,33 +223,33 @@ def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_facto
     assert (first.serves, other.serves) == (True, True)
     assert first.play(300).count(QueryKind.DIALPLAN) == 1
     assert first.asked.count(QueryKind.HASHES) == 1
-    tables.lists.publish(DOMAINS_LIST, [])
+    tables.row_lists.publish_rows(DOMAINS_LIST, [])
     first.play(1), other.play(1)
     assert (first.serves, other.serves) == (False, False)
     for each in (first, other):
-        each.lists.reload_all()
+        each.lists.reload_all_lists()
     assert QueryKind.DOMAINS in first.play(2)
     assert QueryKind.HASHES in first.asked
     assert other.play(1) == []
     assert other.serves
     other.world.worker.identity.domains.load_rows([])  # as if the objects had been recreated
-    other.lists.reload_all()
+    other.lists.reload_all_lists()
     assert other.serves
 
 
 def test_a_list_that_changes_while_it_is_read_is_read_again(child, tables, tmp_path_factory):
     worker, served = Loading(child, tmp_path_factory.mktemp("own"), first=False), []
-    page, place = tables.locate_list(DOMAINS_LIST)
-    page.publish(place, [[b"new.example", None, b"0"]])
+    page, place = tables.locate_row_list(DOMAINS_LIST)
+    page.publish_rows(place, [[b"new.example", None, b"0"]])
     checksum_at = page._half_at(page._list_at(place), 1) + 8
     for checksum in (0, page.arena.u64(checksum_at)):
         page.arena.put_u64(checksum_at, checksum)
-        worker.lists.refresh()
+        worker.lists.apply_published_lists()
         served.append(worker.serves)
     assert served == [False, True]
-    page.publish(place, [[b"new.example", None, b"0"]])
+    page.publish_rows(place, [[b"new.example", None, b"0"]])
     page.arena.put_u64(page._half_at(page._list_at(place), 2) + 8, 0)
-    worker.lists.refresh()
+    worker.lists.apply_published_lists()
     assert worker.serves, "until then the one before holds"
 
 
@@ -260,18 +262,18 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, b"trunk"]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
     rule = [b"3", None, b"0", b"110", None, None, b"112", None, None, None]
-    page, place = tables.locate_list(DIALPLAN_LIST)
-    page.publish(place, [rule, [b"x", *rule[1:]]])
+    page, place = tables.locate_row_list(DIALPLAN_LIST)
+    page.publish_rows(place, [rule, [b"x", *rule[1:]]])
     for rows in ([good, bad], [good, bad], [good]):
-        tables.lists.publish(ADDRESSES_LIST, rows)
+        tables.row_lists.publish_rows(ADDRESSES_LIST, rows)
         for each in workers:
-            each.lists.refresh()
-            assert each.world.worker.features[AddressGroups].group_of("192.0.2.9", 5060) == 4
+            each.lists.apply_published_lists()
+            assert each.world.worker.features[AddressGroups].find_group_id("192.0.2.9", 5060) == 4
             assert (
                 each.world.worker.features[PolicyServices].dialplan.translate("110", 3).number
                 == b"112"
             )
-            assert each.lists.seen[ADDRESSES_LIST] == tables.lists.generation(ADDRESSES_LIST)
+            assert each.lists.seen[ADDRESSES_LIST] == tables.row_lists.generation(ADDRESSES_LIST)
     assert sum("ignored" in line for line in lines) == 4, "the rows, and how many they are"
     assert sum("row ignored table=dialplan" in line for line in lines) == 1
     assert sum("row ignored table=address" in line for line in lines) == 1
@@ -287,15 +289,18 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
     worker.lists.load_at = dict.fromkeys(LIST_KINDS, float("inf"))
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
-    tables.lists.publish(ADDRESSES_LIST, [good, bad, bad, bad])
+    tables.row_lists.publish_rows(ADDRESSES_LIST, [good, bad, bad, bad])
     monkeypatch.setattr("proxy.features.auth.address_groups.MAX_REPORTED_ROWS", 2)
     monkeypatch.setattr("proxy.features.auth.address_groups.ROWS_PER_STEP", 1)
     for _ in range(2):
         worker.lists.tick()
-        groups.append(worker.world.worker.features[AddressGroups].group_of("192.0.2.9", 5060))
+        groups.append(worker.world.worker.features[AddressGroups].find_group_id("192.0.2.9", 5060))
     for _ in range(9):
         worker.world.wait(0.1)
-    assert [*groups, worker.world.worker.features[AddressGroups].group_of("192.0.2.9", 5060)] == [
+    assert [
+        *groups,
+        worker.world.worker.features[AddressGroups].find_group_id("192.0.2.9", 5060),
+    ] == [
         -1,
         -1,
         4,
@@ -307,17 +312,17 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
 
 @pytest.mark.parametrize("lacking", list(LIST_KINDS))
 def test_worker_waits_for_each_list_that_storage_supports(child, tables, lacking):
-    lists, found = DatabaseLists(child, tables, worker=None, ask=None), []  # type: ignore[arg-type]
+    lists, found = DatabaseListLoader(child, tables, worker=None, ask=None), []  # type: ignore[arg-type]
     lists.seen, lists.has_hash_result = dict.fromkeys(lists.seen, 1) | {lacking: 0}, True
     for more in ({}, {"lists": True}):
         told = {"databases": [{"state": "up"}], "loaded": True, **more}
         child.tables.storage.write(orjson.dumps(told))
-        found.append(lists.is_complete)
+        found.append(lists.is_initial_load_done)
     assert found == [lacking == DIALPLAN_LIST, False]
 
 
 def test_user_credentials_are_shared_with_other_workers(child):
-    broadcast_credentials(child, b"news")
+    broadcast_credentials_result(child, b"news")
     told = [[data for *_, data in child.tables.inbox(place).pop_batch(9)] for place in (0, 1)]
     assert told == [[], [bytes((InternalMessage.CREDENTIALS,)) + b"news"]]
 
@@ -333,7 +338,7 @@ def test_hashes_are_not_queried_when_policy_supplies_passwords(child, tables):
     for asks_policy in (True, False):
         auth = SimpleNamespace(uses_policy_passwords=asks_policy)
         worker: Any = SimpleNamespace(now=5.0, features=features_with(auth))
-        lists = DatabaseLists(
+        lists = DatabaseListLoader(
             child, tables, worker, lambda kind, fields, pending: asked.append(kind)
         )
         lists.query_digest_algorithms()
@@ -349,7 +354,7 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(child, tables):
     def answer(_kind: int, _fields: object, pending: Pending) -> None:
         pending.finish(SimpleNamespace(status=QueryStatus.ANSWERED, rows=[rows.pop(0)]))
 
-    lists = DatabaseLists(
+    lists = DatabaseListLoader(
         child, tables, SimpleNamespace(now=5.0, features=features_with(auth)), answer
     )  # type: ignore[arg-type]
     lists.query_digest_algorithms(), lists.query_digest_algorithms()
@@ -382,17 +387,19 @@ def test_nonces_are_unique_per_node_and_worker(child):
 
 def test_table_files_persist_and_can_be_resized(tmp_path, log):
     config = configured(tmp_path)
-    tables = open_tables(config, log)
+    tables = open_shared_tables(config, log)
     now_ms = time.time_ns() // 1_000_000 + 1
     tables.nonces.record_use(7, now_ms, 1, 1, now_ms // 1000)
     answers_of(tables).store_result(b"sr\0u", FOUND, b"body", now_ms // 1000)
-    tables.lists.publish(DOMAINS_LIST, [[b"example.org", None, b"0"]])
+    tables.lists.publish_rows(DOMAINS_LIST, [[b"example.org", None, b"0"]])
     tables.close(clean=True)
-    again = open_tables(config, log)
-    assert (again.nonces.count, again.answers.count) == (1, 1)
-    assert again.lists.read(DOMAINS_LIST) == (1, [[b"example.org", None, b"0"]])
+    again = open_shared_tables(config, log)
+    assert (again.nonces.occupied_slot_count, again.answers.count) == (1, 1)
+    assert again.lists.read_rows(DOMAINS_LIST) == (1, [[b"example.org", None, b"0"]])
     again.close(clean=True)
-    larger = open_tables(configured(tmp_path, nonces=5_000, cache=1_000, list_bytes=8_192), log)
+    larger = open_shared_tables(
+        configured(tmp_path, nonces=5_000, cache=1_000, list_bytes=8_192), log
+    )
     assert larger.nonces.capacity >= 5_000
     assert larger.answers.capacity == 1_000
     assert larger.lists.max_list_bytes == 8_192
@@ -402,7 +409,7 @@ def test_table_files_persist_and_can_be_resized(tmp_path, log):
 def test_corrupt_table_file_is_renamed(tmp_path, log, lines):
     for name in ("answers.table", "nonces.table", "lists.page"):
         (tmp_path / name).write_bytes(b"nonsense" * 1_000)
-    tables = open_tables(configured(tmp_path), log)
+    tables = open_shared_tables(configured(tmp_path), log)
     assert len(list(tmp_path.glob("*.bad-1"))) == 3
     assert sum("table file refused" in line and "error" in line.lower() for line in lines) == 3
     tables.close(clean=True)
@@ -418,11 +425,11 @@ def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeyp
         sweeper.tick(float(seconds), now + seconds)
         left.append(tables.answers.count)
     assert left == [2, 1]
-    hashed = tables.answers.hash_of(b"sr\0known")
+    hashed = tables.answers.hash_key(b"sr\0known")
     tables.answers.lock_stripe(hashed & tables.answers.stripe_mask)
     sweeper.expire_lookup_cache(now + 1000)
-    tables.answers.arena.unlock(tables.answers.stripe_at(hashed))
-    assert (tables.answers.count, child.tables.slots.total(LOCK_TIMEOUTS)) == (1, 1)
+    tables.answers.arena.unlock(tables.answers.stripe_lock_offset(hashed))
+    assert (tables.answers.count, child.tables.slots.counter_total(LOCK_TIMEOUTS)) == (1, 1)
     for number in range(80):
         answers.store_result(b"sr\0%d" % number, ABSENT, b"", now)
     pauses.clear(), monkeypatch.setattr("workers.timekeeper.process.SWEEP_BATCH", 4)
@@ -434,4 +441,4 @@ def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeyp
     )
     monkeypatch.setattr("workers.timekeeper.process.SCAVENGE_SLOTS", 10**9)  # scan every slot
     sweeper.expire_lookup_cache(now + 1000)
-    assert tables.answers.leaks_recovered == 1, "and what a dead writer had taken"
+    assert tables.answers.recovered_slot_count == 1, "and what a dead writer had taken"

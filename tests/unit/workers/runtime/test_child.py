@@ -19,11 +19,23 @@ from proxy.errors import ConfigError, ShmError, SipherdError
 from proxy.limits.counters import EVENTS_LOST
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.inbox import Inbox
-from workers.runtime.child import Child, ChildSpec, Commit, ExitCode, RevisionFollower, run_target
-from workers.runtime.revision import SUPERVISOR_ROW, ConfigRevision, RevisionBoard
+from workers.runtime.child import (
+    ChildProcessContext,
+    ChildSpec,
+    Commit,
+    ConfigReloadFollower,
+    ExitCode,
+    run_child_entry_point,
+)
+from workers.runtime.revision import SUPERVISOR_ROW, ConfigRevision, ConfigRevisionBoard
 from workers.supervisor.process import Supervisor
 from workers.supervisor.resources import SupervisorResources
-from workers.supervisor.restarts import ExpectedExit, Restart, decide_restart, note_failure
+from workers.supervisor.restarts import (
+    ExpectedExit,
+    RestartChild,
+    decide_restart,
+    record_child_failure,
+)
 from workers.supervisor.signals import COMMANDS, SAFE_READ_BYTES, SupervisorPoller
 from workers.supervisor.slots import ChildSlot, ProcessExit
 from workers.system.clocks import monotonic_ms
@@ -50,9 +62,9 @@ def decisions(exit: ProcessExit, where: ChildSlot, times: list[float]) -> list[f
     found: list[float | str] = []
     for now in times:
         decision = decide_restart(exit, where, False, now)
-        note_failure(exit, where, now)
+        record_child_failure(exit, where, now)
         assert not isinstance(decision, ExpectedExit)
-        found.append(decision.after_s if isinstance(decision, Restart) else decision.reason)
+        found.append(decision.delay_s if isinstance(decision, RestartChild) else decision.reason)
     return found
 
 
@@ -107,9 +119,9 @@ def test_slot_is_failing_while_awaiting_restart_after_failure():
     where.started_at, where.respawn_at = 10.0, 20.0
     for failed_at in (None, 5.0, 11.0):
         where.failures.extend([failed_at] if failed_at else [])
-        found.append(where.is_failing)
+        found.append(where.is_in_restart_backoff)
     where.respawn_at = None
-    assert (found, where.is_failing) == ([False, False, True], False)
+    assert (found, where.is_in_restart_backoff) == ([False, False, True], False)
 
 
 def test_exit_descriptions():
@@ -121,9 +133,9 @@ def test_exit_descriptions():
 
 def test_titles_count_from_one():
     spec = ChildSpec("udp worker", lambda child: 0, reads_sockets=True)
-    assert [spec.title(index) for index in range(2)] == ["udp worker 1", "udp worker 2"]
-    assert ChildSpec("streams", lambda child: 0, count=2).title(1) == "streams 2"
-    assert ChildSpec("control", lambda child: 0).title(0) == "control"
+    assert [spec.process_title(index) for index in range(2)] == ["udp worker 1", "udp worker 2"]
+    assert ChildSpec("streams", lambda child: 0, count=2).process_title(1) == "streams 2"
+    assert ChildSpec("control", lambda child: 0).process_title(0) == "control"
 
 
 # -- Supervisor resources: readiness reports ------------------------------------------------------
@@ -133,10 +145,10 @@ def test_titles_count_from_one():
 def resources() -> Iterator[SupervisorResources]:
     """Yield supervisor resources that consist of the readiness pipe only."""
     made = SupervisorResources.__new__(SupervisorResources)
-    made.ready = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    made.readiness_pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     made._arrivals, made._unread = bytearray(SAFE_READ_BYTES), 0
     yield made
-    for fd in made.ready:
+    for fd in made.readiness_pipe:
         os.close(fd)
 
 
@@ -154,7 +166,7 @@ class Short(set[int]):
 
 @pytest.mark.parametrize("count", [1, SAFE_READ_BYTES // 4, 500])
 def test_all_children_that_reported_ready_are_up(resources, count):
-    os.write(resources.ready[1], struct.pack(f"={count}i", *range(1, count + 1)))
+    os.write(resources.readiness_pipe[1], struct.pack(f"={count}i", *range(1, count + 1)))
     found: set[int] = set()
     resources.read_ready_pids(found)
     assert found == {*range(1, count + 1)}
@@ -164,11 +176,11 @@ def test_all_children_that_reported_ready_are_up(resources, count):
 
 
 def test_readiness_report_survives_memory_error(resources):
-    os.write(resources.ready[1], struct.pack("=2i", 7, 8))
+    os.write(resources.readiness_pipe[1], struct.pack("=2i", 7, 8))
     found = Short()
     with pytest.raises(MemoryError):
         resources.read_ready_pids(found)
-    os.write(resources.ready[1], struct.pack("=i", 9))
+    os.write(resources.readiness_pipe[1], struct.pack("=i", 9))
     resources.read_ready_pids(found)
     resources.read_ready_pids(found)
     assert found == {7, 8, 9}
@@ -182,9 +194,12 @@ def test_signals_survive_memory_error(resources):
     try:
         with pytest.raises(MemoryError):
             waiter.wait(None, SimpleNamespace(extend=Short().update))
-        waiter.watch(resources.ready[0], lambda: read.append(os.read(resources.ready[0], 9)))
-        waiter.watch(bell, lambda: read.append(os.eventfd_read(bell)))
-        os.write(resources.ready[1], b"up")
+        waiter.watch_fd(
+            resources.readiness_pipe[0],
+            lambda: read.append(os.read(resources.readiness_pipe[0], 9)),
+        )
+        waiter.watch_fd(bell, lambda: read.append(os.eventfd_read(bell)))
+        os.write(resources.readiness_pipe[1], b"up")
         waiter.wait(-1.0, found := deque())
         assert (read, os.get_inheritable(waiter.signal_fd)) == ([b"up", 1], False)
         began = time.monotonic()
@@ -211,31 +226,39 @@ UNEXPECTED = "unexpected error error=ValueError('x') trace=\"  File"
     ],
 )
 def test_child_maps_errors_to_exit_status(error, at_start, later, said, child, lines):
-    def fail(child: Child) -> int:
+    def fail(child: ChildProcessContext) -> int:
         raise error
 
-    assert run_target(child, ChildSpec("x", lambda child: 0)) == 0
-    assert run_target(child, ChildSpec("x", fail)) == at_start
+    assert run_child_entry_point(child, ChildSpec("x", lambda child: 0)) == 0
+    assert run_child_entry_point(child, ChildSpec("x", fail)) == at_start
     child.heartbeat()
-    assert run_target(child, ChildSpec("x", fail)) == later
+    assert run_child_entry_point(child, ChildSpec("x", fail)) == later
     for line, words in zip(lines, said * (3 - len(said)), strict=True):
         assert f"]: {words}" in line
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_child_may_prepare_slowly_and_applies_revision_on_commit(child: Child, lines, fails):
-    def prepare(candidate: Child) -> Commit | None:
+def test_child_may_prepare_slowly_and_applies_revision_on_commit(
+    child: ChildProcessContext, lines, fails
+):
+    def prepare(candidate: ChildProcessContext) -> Commit | None:
         asked.append(candidate)
         if fails:
             raise ValueError("no")
-        return None if len(asked) < 2 else lambda: taken.append(child.script)
+        return None if len(asked) < 2 else lambda: taken.append(child.policy_bytecode)
 
     asked, taken, board, found = [], [], child.revision_board, []
     child.prepare = prepare
-    board.store_revision(ConfigRevision(child.config, b"new")), board.offer()
-    for step in (int, int, int, lambda: board.settle(holds=not fails), int):
+    board.store_revision(ConfigRevision(child.config, b"new")), board.offer_revision()
+    for step in (int, int, int, lambda: board.commit_or_withdraw(holds=not fails), int):
         step(), child.heartbeat()
-        found.append((board.get_vote(child.slot), child.script, board.active(child.slot)))
+        found.append(
+            (
+                board.get_vote(child.slot),
+                child.policy_bytecode,
+                board.get_active_revision(child.slot),
+            )
+        )
     if fails:
         assert (found, len(asked)) == ([(False, b"", 1)] * 5, 1)
         assert "cannot apply configuration error=ValueError('no')" in lines[-1]
@@ -244,42 +267,47 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(child: Child, l
         assert (asked, asked[0].tables, taken) == ([asked[0]] * 2, child.tables, [b"new"])
 
 
-def test_committed_revision_is_applied_even_after_next_offer(child: Child):
+def test_committed_revision_is_applied_even_after_next_offer(child: ChildProcessContext):
     board, found = child.revision_board, []
     for script, holds in ((b"second", True), (b"third", False), (b"fourth", False)):
-        board.store_revision(ConfigRevision(child.config, script)), board.offer()
+        board.store_revision(ConfigRevision(child.config, script)), board.offer_revision()
         child.heartbeat()
-        board.settle(holds)
-        found.append((child.script, board.active(child.slot)))
+        board.commit_or_withdraw(holds)
+        found.append((child.policy_bytecode, board.get_active_revision(child.slot)))
     child.heartbeat()
-    assert (found, child.script) == ([(b"", 1), (b"second", 2), (b"second", 2)], b"second")
+    assert (found, child.policy_bytecode) == ([(b"", 1), (b"second", 2), (b"second", 2)], b"second")
 
 
-def test_rejected_revision_leaves_no_state(child: Child):
+def test_rejected_revision_leaves_no_state(child: ChildProcessContext):
     board = child.revision_board
-    board.store_revision(ConfigRevision(child.config, b"refused")), board.offer()
+    board.store_revision(ConfigRevision(child.config, b"refused")), board.offer_revision()
     child.heartbeat()
-    board.settle(holds=False)
-    RevisionFollower(board, 5)  # a newly forked child
-    assert board.active(5) == 1
+    board.commit_or_withdraw(holds=False)
+    ConfigReloadFollower(board, 5)  # a newly forked child
+    assert board.get_active_revision(5) == 1
     (
         board.store_revision(ConfigRevision(child.config, b"good")),
-        board.offer(),
-        board.settle(holds=True),
+        board.offer_revision(),
+        board.commit_or_withdraw(holds=True),
     )
     child.heartbeat_and_yield()
-    assert child.script == b"good"
-    heir = RevisionBoard(fd=board.fd)  # as seen by the upgraded program
-    assert (heir.offered, heir.settled, heir.committed, heir.active(SUPERVISOR_ROW)) == (3, 3, 3, 3)
+    assert child.policy_bytecode == b"good"
+    heir = ConfigRevisionBoard(fd=board.fd)  # as seen by the upgraded program
+    assert (
+        heir.offered_revision_number,
+        heir.last_decided_revision,
+        heir.committed_revision_number,
+        heir.get_active_revision(SUPERVISOR_ROW),
+    ) == (3, 3, 3, 3)
 
 
 def test_long_traceback_is_logged_from_its_end(child, lines):
-    def fail(child: Child, depth: int = 40) -> int:
+    def fail(child: ChildProcessContext, depth: int = 40) -> int:
         if depth % 2:  # alternate two lines, because Python collapses repeated frames
             return fail(child, depth - 1)
         return fail(child, depth - 1) if depth else int("the last line")
 
-    assert run_target(child, ChildSpec("x", fail)) == ExitCode.BOOT_FAILED
+    assert run_child_entry_point(child, ChildSpec("x", fail)) == ExitCode.BOOT_FAILED
     assert "in run_target" not in lines[-1]
 
 
@@ -288,13 +316,13 @@ def test_garbage_is_collected_again_after_a_module_was_loaded(tmp_path, monkeypa
     monkeypatch.syspath_prepend(tmp_path)
     # it would freeze all objects that the tests have created
     monkeypatch.setattr(gc, "freeze", int)
-    assert (ChildSpec("x", "some_process").load()(None), gc.isenabled()) == (7, True)
+    assert (ChildSpec("x", "some_process").import_target()(None), gc.isenabled()) == (7, True)
     del sys.modules["some_process"]
 
 
 def test_lost_events_are_counted(child):
     child.tables = dataclasses.replace(child.tables, events=Inbox.create(None, 4_096))
-    made = Child(
+    made = ChildProcessContext(
         int, tables=child.tables, slot=3, revision_board=child.revision_board, log=child.log
     )
     for number in range(100):
@@ -307,31 +335,37 @@ def test_child_logs_failure_to_acquire_resources(log, lines):
     def enter_child(*_: object) -> None:
         raise MemoryError
 
-    held = SimpleNamespace(enter_child=enter_child)
-    ours = SimpleNamespace(resources=held, slots=[], generations=SimpleNamespace(all=[]), log=log)
+    held = SimpleNamespace(init_forked_child=enter_child)
+    ours = SimpleNamespace(
+        resources=held, slots=[], generations=SimpleNamespace(all_generations=[]), log=log
+    )
     assert Supervisor._child_main(ours, slot()) == ExitCode.CRASHED
     assert 'failed to start what="udp worker" reason="out of memory"' in lines[-1]
 
 
-def test_heartbeat_records_current_time(child: Child) -> None:
+def test_heartbeat_records_current_time(child: ChildProcessContext) -> None:
     child.slot, began = 3, monotonic_ms()
     child.heartbeat()
-    assert began <= child.tables.slots.row(3).heartbeat <= monotonic_ms()
+    assert began <= child.tables.slots.read_row(3).last_heartbeat_at <= monotonic_ms()
 
 
 def test_revisions_are_counted_from_initial_number():
-    board = RevisionBoard(5)
-    assert (board.offered, board.settled, board.committed) == (5, 5, 5)
+    board = ConfigRevisionBoard(5)
+    assert (
+        board.offered_revision_number,
+        board.last_decided_revision,
+        board.committed_revision_number,
+    ) == (5, 5, 5)
     os.close(board.fd)
 
 
-def test_helper_fork_does_not_report_ready_for_parent(child: Child) -> None:
+def test_helper_fork_does_not_report_ready_for_parent(child: ChildProcessContext) -> None:
     child.disable_heartbeat()
     child.heartbeat()
     assert not child.is_ready
 
 
-def test_idle_wait_is_shorter_than_hang_timeout(child: Child) -> None:
+def test_idle_wait_is_shorter_than_hang_timeout(child: ChildProcessContext) -> None:
     assert child.max_sleep_s == 2.0
     workers = child.config.workers.model_copy(update={"hang_seconds": 0.5})
     child.config = child.config.model_copy(update={"workers": workers})

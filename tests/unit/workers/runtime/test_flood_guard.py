@@ -23,15 +23,15 @@ from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.sources import FloodSourceTable
 from proxy.sip.address import Address
 from proxy.versions.hlc import HybridClock
-from workers.clusterer.replicated import script_adapter
-from workers.control.commands import Commands
-from workers.runtime.bans import Bans, create_bans
+from workers.clusterer.replicated import create_script_table_adapter
+from workers.control.commands import CommandRegistry
+from workers.runtime.bans import SourceBanManager, create_ban_manager
 from workers.runtime.logs import Log
 from workers.settings.limits import FloodSettings
 from workers.settings.sections import Config
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.script_tables import BANS_TABLE_NAME
-from workers.tables.shared_files import open_tables
+from workers.tables.shared_files import open_shared_tables
 from workers.udp.revision import create_flood_guard
 
 REQUEST = b"OPTIONS sip:a@b SIP/2.0\r\n\r\n"
@@ -45,7 +45,7 @@ class Gate:
     def __init__(self, log: Log, *trusted: str) -> None:
         self.sources = FloodSourceTable.create(None, 64, unit=1_000, density=5, seed=7)
         self.counters = ProcessTable.create(None, 1, ids.COUNT).counters(0)
-        self.bans = Bans(
+        self.bans = SourceBanManager(
             self.sources,
             TrustedNetworks(map(ipaddress.ip_network, trusted)),
             45,
@@ -62,10 +62,10 @@ class Gate:
         self.guard.now_ms = 1_000_500
 
     def passed(self, host: str, count: int, data: bytes = REQUEST) -> int:
-        from workers.udp.datagrams import stops
+        from workers.udp.datagrams import is_dropped_by_flood_guard
 
         sockaddr = Address.parse(host.encode(), 5060).sockaddr
-        return sum(not stops(self.guard, sockaddr, data) for _ in range(count))
+        return sum(not is_dropped_by_flood_guard(self.guard, sockaddr, data) for _ in range(count))
 
 
 @pytest.fixture
@@ -147,10 +147,12 @@ def shared(gate, tmp_path) -> ScriptTable:
 
 
 @pytest.fixture
-def bans(gate, log, shared) -> Bans:
+def bans(gate, log, shared) -> SourceBanManager:
     """Return the bans of a node that shares them and bans after three wrong passwords."""
     trusted = TrustedNetworks([ipaddress.ip_network("10.0.0.0/8")])
-    return Bans(gate.sources, trusted, 90, gate.counters, log, shared, wrong_passwords=3)
+    return SourceBanManager(
+        gate.sources, trusted, 90, gate.counters, log, shared, wrong_passwords=3
+    )
 
 
 def banned(gate: Gate) -> dict[str, int]:
@@ -164,14 +166,14 @@ def test_ban_survives_restart_unless_source_is_now_trusted(child, config, log, t
     node = config.node.model_copy(update={"runtime_dir": folder})
     flood = FloodSettings(wrong_passwords=9)
     child.config = config.model_copy(update={"node": node, "flood": flood})
-    child.tables = open_tables(child.config, log)
-    bans = create_bans(child)
+    child.tables = open_shared_tables(child.config, log)
+    bans = create_ban_manager(child)
     hosts = {f"10.0.{number // 250}.{number % 250}" for number in range(1_100)}
     for host in (*hosts, "198.51.100.1"):
         assert bans.ban(host, 300)
     child.tables.close(clean=True)
     flood = FloodSettings.model_validate({"wrong_passwords": 9, "trusted": ["198.51.100.0/24"]})
-    child.tables = open_tables(child.config.model_copy(update={"flood": flood}), log)
+    child.tables = open_shared_tables(child.config.model_copy(update={"flood": flood}), log)
     banned = dict(child.tables.sources.list_bans(monotonic_ms()))
     assert len(banned) > 1_050, "but for the few that may find no place among their neighbours"
     assert {*map(format_source_key, banned)} <= hosts
@@ -187,18 +189,18 @@ def test_ban_applies_on_peers_unless_they_trust_source(child, config, log, tmp_p
         made = copy.copy(child)
         flood = FloodSettings.model_validate({"wrong_passwords": 9, "trusted": [trusted]})
         made.config = config.model_copy(update={"node": node, "flood": flood})
-        made.tables = open_tables(made.config, log)
+        made.tables = open_shared_tables(made.config, log)
         nodes.append(made)
-    one, other = map(script_adapter, nodes)
+    one, other = map(create_script_table_adapter, nodes)
     for host in ("192.0.2.1", "198.51.100.1"):
-        assert create_bans(nodes[0]).ban(host, 300)
+        assert create_ban_manager(nodes[0]).ban(host, 300)
     for key, payload in [row for rows in iter_batches(one.scan, 100) for row in rows]:
-        assert other.commit(key, 0, None, one.replicated_body(key, payload))
+        assert other.commit(key, 0, None, one.body_to_replicate(key, payload))
         assert not other.commit(b"\000203.0.113.1", 77, None, payload), "a worker was faster"
     ((source, left_ms),) = nodes[1].tables.sources.list_bans(monotonic_ms())
     assert format_source_key(source) == "192.0.2.1"
     assert 200_000 < left_ms <= 300_000
-    assert other.replicated_body(b"key", b"noise") is None
+    assert other.body_to_replicate(b"key", b"noise") is None
     for each in nodes:
         each.tables.close(clean=True)
 
@@ -219,20 +221,20 @@ def test_ban_duration_must_be_within_limits(bans, seconds, is_possible):
 def test_too_many_wrong_passwords_ban_source(gate, bans, lines):
     for host in ("10.1.2.3", "192.0.2.1"):
         for _ in range(2):
-            bans.note_wrong_password(host)
+            bans.count_wrong_password(host)
     assert banned(gate) == {}
     for host in ("10.1.2.3", "192.0.2.1"):
-        bans.note_wrong_password(host)
+        bans.count_wrong_password(host)
     assert banned(gate) == {"192.0.2.1": 90}
     assert 'source banned source=192.0.2.1 reason="wrong passwords" seconds=90' in lines[-1]
     assert bans.unban(parse_source_key("192.0.2.1"))
-    bans.note_wrong_password("192.0.2.1")  # the count starts again
+    bans.count_wrong_password("192.0.2.1")  # the count starts again
     assert banned(gate) == {}
 
 
 def test_wrong_passwords_count_per_network_except_trusted_sources(gate, bans, shared):
     for host in ("2001:db8::1", "2001:db8::2", "2001:db8::3", "10.1.2.3"):
-        bans.note_wrong_password(host)
+        bans.count_wrong_password(host)
     (name,) = banned(gate)
     assert (shared.get(name), shared.get("wrong 10.1.2.3")) == (b"wrong passwords", None)
 
@@ -262,17 +264,17 @@ def test_repeated_ban_restarts_duration(gate, bans, lines):
 
 
 def test_some_emergency_calls_get_through_a_ban(gate):
-    assert not gate.guard.may_inspect()
+    assert not gate.guard.admit_emergency_check()
     columns = ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED
     urgent = re.compile(b"112").search
     guard = FloodGuard(gate.sources, gate.counters, *columns, gate.bans.on_rate_exceeded, urgent)
     for _ in range(2):
-        assert [guard.may_inspect() for _ in range(6)] == [True] * 4 + [False] * 2
-        assert sum(guard.is_exempt(b"INVITE sip:112@a") for _ in range(60)) == 50
+        assert [guard.admit_emergency_check() for _ in range(6)] == [True] * 4 + [False] * 2
+        assert sum(guard.is_emergency_exempt(b"INVITE sip:112@a") for _ in range(60)) == 50
         guard.now_ms += 999
-        assert not guard.is_exempt(b"INVITE sip:112@a")
+        assert not guard.is_emergency_exempt(b"INVITE sip:112@a")
         guard.now_ms += 1
-    assert not guard.is_exempt(REQUEST)
+    assert not guard.is_emergency_exempt(REQUEST)
 
 
 def test_displaced_sources_are_counted(gate):
@@ -283,9 +285,9 @@ def test_displaced_sources_are_counted(gate):
 
 
 def test_flood_guard_is_built_from_settings(config, child, log, tmp_path):
-    from workers.udp.datagrams import stops
+    from workers.udp.datagrams import is_dropped_by_flood_guard
 
-    assert create_flood_guard(child, create_bans(child)) is None
+    assert create_flood_guard(child, create_ban_manager(child)) is None
     settings = {
         "enabled": True,
         "reqs_density_per_unit": 3,
@@ -297,17 +299,29 @@ def test_flood_guard_is_built_from_settings(config, child, log, tmp_path):
     child.config = config.model_copy(update={"flood": flood})
     (other := tmp_path / "elsewhere").mkdir()
     elsewhere = config.node.model_copy(update={"runtime_dir": other})
-    child.tables = open_tables(child.config.model_copy(update={"node": elsewhere}), log)
-    guard = create_flood_guard(child, create_bans(child))
+    child.tables = open_shared_tables(child.config.model_copy(update={"node": elsewhere}), log)
+    guard = create_flood_guard(child, create_ban_manager(child))
     assert guard is not None
     guard.now_ms = 1
-    assert sum(stops(guard, Address.parse(b"10.0.0.1", 1).sockaddr, b"") for _ in range(9)) == 0
-    assert sum(stops(guard, Address.parse(b"11.0.0.1", 1).sockaddr, b"") for _ in range(9)) == 5
-    assert child.tables.slots.total(ids.FLOOD_STOPPED) == 5
+    assert (
+        sum(
+            is_dropped_by_flood_guard(guard, Address.parse(b"10.0.0.1", 1).sockaddr, b"")
+            for _ in range(9)
+        )
+        == 0
+    )
+    assert (
+        sum(
+            is_dropped_by_flood_guard(guard, Address.parse(b"11.0.0.1", 1).sockaddr, b"")
+            for _ in range(9)
+        )
+        == 5
+    )
+    assert child.tables.slots.counter_total(ids.FLOOD_STOPPED) == 5
     assert child.tables.slots.counters(child.slot).get(ids.FLOOD_BANS) == 1
-    bans = create_bans(child)
+    bans = create_ban_manager(child)
     assert bans is not None
-    bans.note_wrong_password("192.0.2.9")  # a wrong password counts for a minute
+    bans.count_wrong_password("192.0.2.9")  # a wrong password counts for a minute
     writer = ScriptTableContext(1, HybridClock(), wall_ms, child.tables.slots.counters(0))
     counted = ScriptTable(BANS_TABLE_NAME, child.tables.scripts[BANS_TABLE_NAME], 0, writer)
     _, ends_ms = counted.get_with_expiry("wrong 192.0.2.9")
@@ -324,7 +338,7 @@ def now() -> int:
 
 
 def test_rl_list_finds_pipe_by_its_full_long_name(child, now):
-    child.tables.pipes.check(b"n" * 200, 10, SBT, now)
-    shown = Commands(child).call("rl_list", {"pipe": "n" * 200})
+    child.tables.pipes.check_request(b"n" * 200, 10, SBT, now)
+    shown = CommandRegistry(child).call("rl_list", {"pipe": "n" * 200})
     assert shown["Pipe"]["counter"] == 1
     assert shown["Pipe"]["id"].startswith("n" * 47 + "~")

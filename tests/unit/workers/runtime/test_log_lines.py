@@ -10,7 +10,7 @@ from pathlib import Path
 import orjson
 import pytest
 
-from workers.runtime.log_levels import ROWS, LogLevels
+from workers.runtime.log_levels import ROWS, SharedLogLevels
 from workers.runtime.logs import (
     BACKLOG_BYTES,
     BURST,
@@ -21,10 +21,10 @@ from workers.runtime.logs import (
     LogRateLimiter,
     LogSink,
     LogStyle,
-    json_line,
-    text_line,
+    format_json_log_line,
+    format_text_log_line,
 )
-from workers.system.rotated_files import latest_files
+from workers.system.rotated_files import list_recent_rotated_files
 
 WHEN = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 HEAD = {"time": "2026-01-02T03:04:05.000Z", "level": "info", "process": "p[a]", "pid": 7}
@@ -35,7 +35,7 @@ def said(event: str, /, **fields: object) -> dict[str, object]:
 
     Also assert that the line fits one atomic pipe write and has no control characters.
     """
-    line = json_line(WHEN, "info", "p[a][7]", event, fields)
+    line = format_json_log_line(WHEN, "info", "p[a][7]", event, fields)
     assert (len(line) <= LINE_BYTES, line.decode()[:-1].isprintable()) == (True, True)
     found = orjson.loads(line)
     assert {name: found.pop(name) for name in HEAD} == HEAD
@@ -57,23 +57,29 @@ def test_oversized_json_line_stays_valid():
 
 @pytest.mark.parametrize("event", ["e", "ee"])
 def test_text_is_truncated_at_character_boundary(event):
-    assert text_line(WHEN, "info", "p[7]", event, {"a": "ë" * 3_000}).decode().endswith("ë...\n")
+    assert (
+        format_text_log_line(WHEN, "info", "p[7]", event, {"a": "ë" * 3_000})
+        .decode()
+        .endswith("ë...\n")
+    )
 
 
 def test_values_are_shown_faithfully_with_control_characters_escaped():
     fields = {"a": "x\\n", "b": memoryview(b"y"), "c": -(2**53), "d": 2**53 - 1, "e": True}
-    line = text_line(WHEN, "info", "p[7]", "a\nb", fields)
+    line = format_text_log_line(WHEN, "info", "p[7]", "a\nb", fields)
     assert line.endswith(rb" a\nb a=x\\n b=y c=-9007199254740992 d=9007199254740991 e=True" + b"\n")
     assert said("\x7f", **fields) == {**fields, "event": "\x7f", "b": "y", "c": str(-(2**53))}
 
 
 def test_quote_is_escaped_and_float_stays_a_number():
     fields = {"a": '"x', "b": bytearray(b"y"), "c": 0.25}
-    assert text_line(WHEN, "info", "p[7]", "e", fields).endswith(b' a="\\"x" b=y c=0.25\n')
+    assert format_text_log_line(WHEN, "info", "p[7]", "e", fields).endswith(
+        b' a="\\"x" b=y c=0.25\n'
+    )
     assert said("e", **fields) == {**fields, "event": "e", "b": "y"}
 
 
-@pytest.mark.parametrize("render", [text_line, json_line])
+@pytest.mark.parametrize("render", [format_text_log_line, format_json_log_line])
 def test_line_is_truncated_only_above_atomic_pipe_write_size(render):
     def line(letters: int) -> bytes:
         return render(WHEN, "info", "p[7]", "e", {"a": "x" * letters})
@@ -86,24 +92,24 @@ def test_line_is_truncated_only_above_atomic_pipe_write_size(render):
 def test_suppressed_count_is_reported_once():
     limit = LogRateLimiter()
     for _ in range(BURST + 3):
-        limit.admit("x", 0.0)
-    assert [limit.admit("x", n * PERIOD_S) for n in (1, 2)] == [3, 0]
+        limit.admit_line("x", 0.0)
+    assert [limit.admit_line("x", n * PERIOD_S) for n in (1, 2)] == [3, 0]
 
 
 def test_failed_callback_is_logged_and_lost_line_is_counted(log, lines):
-    log.callback_failed(None, {"message": "in a task", "exception": KeyError(3)})
-    log.callback_failed(None, {"message": "late"})
+    log.on_asyncio_exception(None, {"message": "in a task", "exception": KeyError(3)})
+    log.on_asyncio_exception(None, {"message": "late"})
     assert [line.split()[-1] for line in lines] == ["reason=KeyError(3)", "reason='late'"]
-    lost = Log(LogStyle("a", 1, False), LogLevels(), lambda line: False)
+    lost = Log(LogStyle("a", 1, False), SharedLogLevels(), lambda line: False)
     lost.info("no room")
     assert lost.dropped == 1
 
 
 def test_per_process_log_levels_survive_upgrade():
-    page = LogLevels("error")
+    page = SharedLogLevels("error")
     page.set_level(4, row=0)
-    heir = LogLevels(fd=page.fd)
-    assert [heir.level(row) for row in range(ROWS)] == [4] + [-1] * (ROWS - 1)
+    heir = SharedLogLevels(fd=page.fd)
+    assert [heir.get_level(row) for row in range(ROWS)] == [4] + [-1] * (ROWS - 1)
     assert not os.get_inheritable(page.fd), "what a policy starts does not get it"
     os.close(page.fd), os.close(heir.fd)  # each has its own descriptor
 
@@ -158,10 +164,13 @@ def test_rotated_files_are_ordered_by_age_not_name(tmp_path):
     for age, name in enumerate(names):
         (tmp_path / name).touch(), os.utime(tmp_path / name, (age, age))
     (tmp_path / "log.d").mkdir()
-    assert [each.name for each in latest_files(tmp_path / "log")] == names[1:]
+    assert [each.name for each in list_recent_rotated_files(tmp_path / "log")] == names[1:]
     for name in names:  # equal times, as after copying
         os.utime(tmp_path / name, (1, 1))
-    assert [each.name for each in latest_files(tmp_path / "log")] == [*sorted(names)[2:], "log"]
+    assert [each.name for each in list_recent_rotated_files(tmp_path / "log")] == [
+        *sorted(names)[2:],
+        "log",
+    ]
 
 
 def test_line_has_time_and_process_despite_flood_of_other_events(log, lines, tokyo):

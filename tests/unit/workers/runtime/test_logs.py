@@ -21,7 +21,7 @@ from tests.support.workers.child_fixtures import without_root_privileges
 from tests.support.workers.log_capture import log
 from workers.control.process import _listen
 from workers.runtime import logs
-from workers.runtime.log_levels import LogLevels
+from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import (
     BURST,
     LINE_BYTES,
@@ -31,12 +31,12 @@ from workers.runtime.logs import (
     LogRateLimiter,
     LogSink,
     LogStyle,
-    json_line,
-    text_line,
+    format_json_log_line,
+    format_text_log_line,
 )
 from workers.system.terminal_json import terminal_safe_json
 from workers.timekeeper import dialogs
-from workers.timekeeper.dialogs import CdrFile, last_dialog_ids
+from workers.timekeeper.dialogs import CdrFile, read_last_cdr_dialog_ids
 
 WHEN = datetime(2026, 1, 2, 3, 4, 5, 678_900, UTC)
 
@@ -46,14 +46,14 @@ def test_write_error_drops_line_without_raising(error):
     def write(line: bytes) -> bool:
         raise error
 
-    said = Log(LogStyle("control", 3, False), LogLevels("info"), write)
+    said = Log(LogStyle("control", 3, False), SharedLogLevels("info"), write)
     said.notice("it happened")
     assert said.dropped == 1
 
 
 def test_text_line_format():
     fields: dict[str, object] = {"a": "b=1", "b": b"x y\r\n", "c": 'say "no"', "d": "", "e": 1234.5}
-    line = text_line(WHEN, "info", "control[7]", "it happened", fields)
+    line = format_text_log_line(WHEN, "info", "control[7]", "it happened", fields)
     assert line == (
         b"2026-01-02T03:04:05.678Z info control[7]: it happened "
         b'a="b=1" b="x y\\r\\n" c="say \\"no\\"" d="" e=1234.5\n'
@@ -61,7 +61,7 @@ def test_text_line_format():
 
 
 def test_json_line_format():
-    line = json_line(WHEN, "info", "control[7]", "it happened", {"a": 1, "b": b"\xffx"})
+    line = format_json_log_line(WHEN, "info", "control[7]", "it happened", {"a": 1, "b": b"\xffx"})
     assert orjson.loads(line) == {
         "time": "2026-01-02T03:04:05.678Z",
         "level": "info",
@@ -74,7 +74,7 @@ def test_json_line_format():
 
 
 @given(
-    st.sampled_from([text_line, json_line]),
+    st.sampled_from([format_text_log_line, format_json_log_line]),
     st.dictionaries(
         st.text("abc", min_size=1),
         st.one_of(st.text(), st.binary(), st.integers(), st.floats(), st.none(), st.booleans()),
@@ -87,14 +87,16 @@ def test_any_fields_give_one_line_of_limited_length(render, fields):
     assert len(line) <= LINE_BYTES
 
 
-@pytest.mark.parametrize("render", [text_line, json_line])
+@pytest.mark.parametrize("render", [format_text_log_line, format_json_log_line])
 def test_long_values_are_cut(render):
     fields: dict[str, object] = {f"k{n}": "x" * 3_000 for n in range(20)}
     line: bytes = render(WHEN, "info", "p[1]", "event", fields)  # type: ignore[operator]
     assert (len(line) <= LINE_BYTES, line[-1:]) == (True, b"\n")
-    if render is json_line:
+    if render is format_json_log_line:
         assert orjson.loads(line)["event"] == "event"
-        line = json_line(WHEN, "info", "p[1]", "event", {"long": "x" * 9_000, "short": "y"})
+        line = format_json_log_line(
+            WHEN, "info", "p[1]", "event", {"long": "x" * 9_000, "short": "y"}
+        )
         assert line.endswith(b'"long":"%b","short":"y"}\n' % (b"x" * 256))
 
 
@@ -107,27 +109,27 @@ def test_messages_below_level_are_dropped():
     quiet.warning("d")
     quiet.error("e")
     assert [line.split()[-1] for line in lines] == [b"d", b"e"]
-    assert not quiet.enabled("info")
+    assert not quiet.is_level_enabled("info")
 
 
 def test_shared_page_sets_level_of_all_processes():
-    page = LogLevels("error")
+    page = SharedLogLevels("error")
     first = Log(LogStyle("a", 1, False), page, lambda line: True)
     second = Log(LogStyle("b", 2, False), page, lambda line: True)
     page.set_level(4, row=2)
-    assert (first.enabled("debug"), second.enabled("debug")) == (False, True)
+    assert (first.is_level_enabled("debug"), second.is_level_enabled("debug")) == (False, True)
     page.set_level(3)
-    assert (first.enabled("info"), second.enabled("debug")) == (True, False)
-    assert page.level(1) == 3
+    assert (first.is_level_enabled("info"), second.is_level_enabled("debug")) == (True, False)
+    assert page.get_level(1) == 3
 
 
 def test_event_is_rate_limited_and_suppressed_count_returned():
     limit = LogRateLimiter()
-    given = [limit.admit("x", n / 100) for n in range(BURST + 30)]
+    given = [limit.admit_line("x", n / 100) for n in range(BURST + 30)]
     assert given == [0] * BURST + [-1] * 30
-    assert limit.admit("other", 1.0) == 0
-    assert limit.admit("x", PERIOD_S + 0.1) == 30
-    assert [limit.admit("x", PERIOD_S + 0.2) for _ in range(BURST)] == [0] * (BURST - 1) + [-1]
+    assert limit.admit_line("other", 1.0) == 0
+    assert limit.admit_line("x", PERIOD_S + 0.1) == 30
+    assert [limit.admit_line("x", PERIOD_S + 0.2) for _ in range(BURST)] == [0] * (BURST - 1) + [-1]
 
 
 def test_next_line_reports_suppressed_count(monkeypatch):
@@ -145,13 +147,13 @@ def test_next_line_reports_suppressed_count(monkeypatch):
 def test_rate_limiter_tracks_limited_number_of_events():
     limit = LogRateLimiter()
     for number in range(logs.CAUSES * 3):
-        limit.admit(str(number), 0.0)
+        limit.admit_line(str(number), 0.0)
     assert len(limit._causes) <= logs.CAUSES
 
 
 def test_full_pipe_only_drops_lines():
     pipe = LogPipe()
-    talker = Log(LogStyle("a", 1, False), LogLevels(), pipe.write)
+    talker = Log(LogStyle("a", 1, False), SharedLogLevels(), pipe.write)
     for number in range(2_000):
         talker.info(f"event {number}", text="x" * 2_000)
     assert talker.dropped > 0
@@ -247,8 +249,8 @@ def test_cdr_file_has_one_line_per_call(tmp_path):
     lines = file.path.read_text().splitlines()
     assert [orjson.loads(line) for line in lines] == [detail(1), detail(2)]
     assert all(line.isprintable() for line in lines), "nor does anything steer a terminal"
-    assert file.was_written("1.1.1")
-    assert not file.was_written("1.1.3")
+    assert file.has_recent_cdr("1.1.1")
+    assert not file.has_recent_cdr("1.1.3")
 
 
 def test_rotated_cdr_file_is_closed(tmp_path):
@@ -258,13 +260,13 @@ def test_rotated_cdr_file_is_closed(tmp_path):
     opened = len(os.listdir("/proc/self/fd"))
     file.append([detail(2)])
     assert len(os.listdir("/proc/self/fd")) <= opened, "else the disk would keep what is deleted"
-    assert last_dialog_ids(tmp_path / "cdr.jsonl.1") == ["1.1.1"]
-    assert last_dialog_ids(file.path) == ["1.1.2"]
-    assert file.was_written("1.1.1")
+    assert read_last_cdr_dialog_ids(tmp_path / "cdr.jsonl.1") == ["1.1.1"]
+    assert read_last_cdr_dialog_ids(file.path) == ["1.1.2"]
+    assert file.has_recent_cdr("1.1.1")
     file.path.rename(tmp_path / "cdr.jsonl.2")
     file.path.touch()  # as logrotate does
     file.append([detail(3)])
-    assert last_dialog_ids(file.path) == ["1.1.3"]
+    assert read_last_cdr_dialog_ids(file.path) == ["1.1.3"]
 
 
 def test_next_process_knows_most_recently_written_cdrs(tmp_path):
@@ -276,7 +278,7 @@ def test_next_process_knows_most_recently_written_cdrs(tmp_path):
     (tmp_path / "cdr.jsonl.d").mkdir()
     heir = CdrFile(tmp_path / "cdr.jsonl")
     assert heir.open()
-    assert [number for number in range(7) if heir.was_written(f"1.1.{number}")] == [3, 4, 5, 6]
+    assert [number for number in range(7) if heir.has_recent_cdr(f"1.1.{number}")] == [3, 4, 5, 6]
 
 
 def test_unreadable_backup_file_does_not_block_cdrs(tmp_path, monkeypatch):
@@ -291,12 +293,12 @@ def test_partial_last_line_is_removed(tmp_path):
     path = tmp_path / "cdr.jsonl"
     path.write_bytes(orjson.dumps(detail(1)) + b'\n{"did":"1.1.2","rea')
     assert CdrFile(path).append([detail(2)])
-    assert last_dialog_ids(path) == ["1.1.1", "1.1.2"]
+    assert read_last_cdr_dialog_ids(path) == ["1.1.1", "1.1.2"]
     whole = b"x" * dialogs.TAIL_BYTES + b"\n" + path.read_bytes()
     for torn in (9, dialogs.BLOCK_BYTES - 1, 200_000):
         path.write_bytes(whole + b"x" * torn)
         heir = CdrFile(path)
-        assert (heir.open(), heir.was_written("1.1.2"), path.stat().st_size) == (
+        assert (heir.open(), heir.has_recent_cdr("1.1.2"), path.stat().st_size) == (
             True,
             True,
             len(whole),
@@ -309,14 +311,14 @@ def test_partial_last_line_is_removed(tmp_path):
 def test_malformed_cdr_lines_are_skipped(tmp_path):
     path = tmp_path / "cdr.jsonl"
     path.write_bytes(b'half a line"}\n\n[1]\n{"no": 1}\n' + orjson.dumps(detail(1)) + b"\n")
-    assert last_dialog_ids(path) == ["1.1.1"]
+    assert read_last_cdr_dialog_ids(path) == ["1.1.1"]
 
 
 def test_cdr_write_to_full_disk_fails_cleanly(tmp_path):
     file = CdrFile(Path("/dev/full"))
     assert not file.append([detail(1)])
     assert file.failure == "No space left on device"
-    assert not file.was_written("1.1.1")
+    assert not file.has_recent_cdr("1.1.1")
 
 
 def test_partially_written_cdr_is_rolled_back_and_retried(tmp_path):
@@ -330,15 +332,15 @@ def test_partially_written_cdr_is_rolled_back_and_retried(tmp_path):
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
     assert file.path.read_bytes() == whole
     assert file.append([detail(2)])
-    assert last_dialog_ids(file.path) == ["1.1.1", "1.1.2"]
+    assert read_last_cdr_dialog_ids(file.path) == ["1.1.1", "1.1.2"]
     assert file.failure == ""
 
 
 def test_number_of_remembered_dialog_ids_is_limited(tmp_path):
     file = CdrFile(tmp_path / "cdr.jsonl")
     file.append([detail(number) for number in range(dialogs.MAX_REMEMBERED_IDS + 5)])
-    assert not file.was_written("1.1.4")
-    assert file.was_written("1.1.5")
+    assert not file.has_recent_cdr("1.1.4")
+    assert file.has_recent_cdr("1.1.5")
 
 
 def test_control_socket_cdr_and_log_files_are_not_world_accessible(tmp_path):

@@ -14,11 +14,11 @@ from proxy.features.media.anchoring import MediaAnchor
 from proxy.shm.gateway_table import DISABLED, GatewayTable
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.world import World
-from workers.control.commands import Commands
+from workers.control.commands import CommandRegistry
 from workers.runtime.media_relays import (
     build_media_relay_sets,
     build_relay_gateways,
-    is_relay_enabled_anywhere,
+    is_relay_enabled_in_any_set,
     set_relay_enabled,
 )
 from workers.settings.media import MediaSettings
@@ -37,10 +37,10 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
     (tmp_path / "w").mkdir()
     worker = World(tmp_path / "w").worker
     follower = MediaRelayUpdater(child, worker, MediaRelaySockets(lambda *_: None))
-    follower.configure(build_media_relay_sets(child.config.media, {}), "")
+    follower.set_relays_and_hold_music(build_media_relay_sets(child.config.media, {}), "")
     media = worker.features.get(MediaAnchor)
     assert isinstance(media, MediaAnchor)
-    commands = Commands(child)
+    commands = CommandRegistry(child)
 
     def chosen(number: int = 0) -> set[str]:
         keys = [b"%d" % number for number in range(32)]
@@ -57,7 +57,7 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
     assert chosen() == {"192.0.2.8:2223"}
     assert chosen(3) == set()
     media.playback_failed.add("lan")
-    follower.configure(build_media_relay_sets(child.config.media, {}), "song.wav")
+    follower.set_relays_and_hold_music(build_media_relay_sets(child.config.media, {}), "song.wav")
     assert (media.music, media.playback_failed) == ("song.wav", set())
     assert chosen(3) == set(), "a reload changes nothing of it"
     assert commands.call("rtpengine:enable", ["192.0.2.7:2223", "1"]) == "OK"
@@ -66,7 +66,7 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
     assert chosen() == {"192.0.2.8:2223"}, "until it answers"
     table = child.tables.gateways
     assert table.down_reason(table.find_row(b"rtpengine 192.0.2.7:2223")) == b"to be probed"
-    media.engines.set_health("192.0.2.7:2223", False)
+    media.engines.set_relay_health("192.0.2.7:2223", False)
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
 
     assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "0", "0"]) == "OK"
@@ -77,7 +77,9 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
     assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "1"]) == "OK"
     follower.tick()
     assert (chosen(), chosen(3)) == ({"192.0.2.7:2223", "192.0.2.8:2223"}, {"192.0.2.7:2223"})
-    follower.configure(build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.8",)), {}), "")
+    follower.set_relays_and_hold_music(
+        build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.8",)), {}), ""
+    )
     assert chosen() == {"192.0.2.8:2223"}, "a reload has taken the other away"
     assert chosen(3) == set()
 
@@ -85,7 +87,7 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
 @pytest.mark.parametrize("of_set", [[], ["3"]])
 def test_rtpengine_enable_gets_current_version(child, of_set):
     began_ms = wall_ms()
-    assert Commands(child).call("rtpengine_enable", ["192.0.2.7:2223", "0", *of_set]) == "OK"
+    assert CommandRegistry(child).call("rtpengine_enable", ["192.0.2.7:2223", "0", *of_set]) == "OK"
     (fact,) = GatewayStateStore(child.tables.destinations, 2, HybridClock()).records_of_kind(
         ADMIN_STATE_RECORD
     )
@@ -99,15 +101,15 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(child, tmp_pat
     sets = build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.7", "3 == 192.0.2.8")), {})
     for _ in range(2):  # like two workers with the same PID
         follower = MediaRelayUpdater(child, worker, sockets)
-        follower.configure(sets, "")
-        worker.features[MediaAnchor].engines.set_health("192.0.2.8:2223", True)
+        follower.set_relays_and_hold_music(sets, "")
+        worker.features[MediaAnchor].engines.set_relay_health("192.0.2.8:2223", True)
         follower.tick()
     assert all(each.endswith(b" d7:command4:pinge") for each in sent)
     assert len(set(sent)) == len(sent) > 1, "an engine repeats its answer to a cookie that it knows"
     known = GatewayStateStore(child.tables.destinations, 2, worker.clock)
     set_relay_enabled(0, sets[0][0], False, known, worker.wall_ms)
     follower.tick()
-    assert not is_relay_enabled_anywhere(sets, sets[0][0], known)
+    assert not is_relay_enabled_in_any_set(sets, sets[0][0], known)
     assert (
         worker.features[MediaAnchor].engines.select_relays(b"call").next_gateway(worker.wall_ms)
         is None

@@ -29,22 +29,22 @@ from tests.support.streams.pki import certificate
 from tests.support.streams.tls_handshake import meet, phone_context
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import is_readable, without_root_privileges
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.mailbox import Mailbox
 from workers.settings.certificates import TlsContexts
 from workers.settings.streams import TlsSettings
 from workers.settings.value_types import Endpoint
 from workers.streams.process import StreamsProcess, run, stat_tls_files
 from workers.streams.worker_dispatch import WorkerDispatcher
-from workers.system.stream_listeners import StreamListener, open_socket
-from workers.tables.shared_files import draining_calls_file, inbox_file
+from workers.system.stream_listeners import StreamListener, open_listening_socket
+from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
 from workers.tables.streams import TICKET_KEY_BYTES, StreamTables
 
 
 @pytest.mark.parametrize("verifies", [True, False])
 def test_server_name_is_verified_unless_disabled(verifies):
     made = TlsSettings() if verifies else TlsSettings(verify_servers=False)
-    client, days_left = TlsContexts(made).client, TlsContexts(made).days_left
+    client, days_left = TlsContexts(made).client, TlsContexts(made).days_until_expiry
     wanted = ssl.CERT_REQUIRED if verifies else ssl.CERT_NONE
     assert (client.verify_mode, client.check_hostname, days_left) == (wanted, verifies, 0)
 
@@ -67,7 +67,9 @@ def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, li
     path, key = certificate(tmp_path, "sip.example.com", stem="shown")
     child.config = child.config.model_copy(update={"tls": TlsSettings(certificate=path, key=key)})
     listeners = [SimpleNamespace(transport=TLS)]
-    child.streams = SimpleNamespace(listeners=listeners, ticket_key=bytes(TICKET_KEY_BYTES))
+    child.stream_tables = SimpleNamespace(
+        listeners=listeners, tls_ticket_key=bytes(TICKET_KEY_BYTES)
+    )
     process: Any = StreamsProcess.__new__(StreamsProcess)
     process.child, process.tls_file_states = child, stat_tls_files(child.config)
     counted = child.tables.slots.counters(3)
@@ -140,12 +142,12 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
     with ExitStack() as stack:
         listeners = {}
         for number, transport in enumerate((TCP, TLS), FIRST_STREAM_LISTENER):
-            sock = stack.enter_context(open_socket(transport, here))
+            sock = stack.enter_context(open_listening_socket(transport, here))
             listeners[number] = StreamListener(number, transport, here, sock)
             stack.enter_context(socket.create_connection(sock.getsockname())).sendall(b"\x16")
             assert is_readable(sock, 5_000)
         mailboxes = (Mailbox.open(4_096), Mailbox.open(4_096))
-        child.streams = StreamTables((*listeners.values(),), mailboxes, FlowTables(tables))
+        child.stream_tables = StreamTables((*listeners.values(),), mailboxes, FlowTables(tables))
         assert run(child) == 0
         loop, counted = child.prepare.__self__.loop, child.tables.slots.counters(child.slot)
         for connection in [*loop.connections.values()]:
@@ -173,7 +175,9 @@ def test_bans_are_checked_each_second_and_certificates_each_minute(child, monkey
     process.dispatcher = WorkerDispatcher(child)
     process.enforce_bans = lambda: done.append("bans")
     process.reload_certificates = lambda: done.append(loop.now)
-    monkeypatch.setattr(Child, "heartbeat", lambda _: done.append(process.flows.state))
+    monkeypatch.setattr(
+        ChildProcessContext, "heartbeat", lambda _: done.append(process.flows.state)
+    )
     assert process.serve() == 0
     watched = {f"watches {fd}": 1 for fd in (-1, -2, -3)}
     assert Counter(done) == watched | {OPEN: 261, "rests 0.1": 260, "bans": 130, 1_060: 1, 1_120: 1}
@@ -206,23 +210,23 @@ def test_new_ban_closes_connections_as_another_ban_expires(child):
 
 
 def test_worker_started_after_streams_process_receives_messages(child):
-    inbox = Inbox.create(str(child.config.node.runtime_dir / inbox_file(5)), 65_536)
-    child.tables.shards.distribute([5])
-    WorkerDispatcher(child).report_unsent(b"BYE")
+    inbox = Inbox.create(str(child.config.node.runtime_dir / inbox_file_name(5)), 65_536)
+    child.tables.shards.distribute_shards([5])
+    WorkerDispatcher(child).report_unsent_request(b"BYE")
     assert [data for *_, data in inbox.pop_batch(9)] == [UNSENT + b"BYE"]
 
 
 def test_draining_workers_get_their_own_calls_and_are_woken(child):
     folder, places, inboxes = child.config.node.runtime_dir, (5, 6), []
     for place in places:
-        inboxes.append(Inbox.create(str(folder / inbox_file(place)), 65_536))
-        DrainingCalls.create(str(folder / draining_calls_file(place))).add(place)
+        inboxes.append(Inbox.create(str(folder / inbox_file_name(place)), 65_536))
+        DrainingCalls.create(str(folder / draining_calls_file_name(place))).add(place)
         child.tables.places.init_slot(place, 2, WorkerCommand.DRAIN)
         child.inbox_eventfds[place] = os.eventfd(0)
-        assert inboxes[-1].announce_sleep()
+        assert inboxes[-1].request_wakeup()
     child.tables.places.announce_change()
     delivery, phone = WorkerDispatcher(child), parse_address(b"127.0.0.1", 5060)
-    delivery.refresh_draining()
+    delivery.refresh_draining_workers()
     for place in places:
         delivery.dispatch(place, FIRST_STREAM_LISTENER, phone, 9, b"%d" % place)
     delivery.wake_workers()

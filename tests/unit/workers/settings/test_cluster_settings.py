@@ -9,12 +9,12 @@ import pytest
 from proxy.cluster.settings import ClusterProtocolSettings, ClusterTimers
 from proxy.errors import ConfigError
 from tests.support.workers.config_files import loaded, mistakes
-from workers.settings.cluster import is_curve_key, parse_cluster_url, read_secret_key
+from workers.settings.cluster import is_curve_key, parse_cluster_url, read_cluster_secret_key
 from workers.settings.cluster_rules import (
-    cluster_settings,
-    cluster_warnings,
-    gateway_quota_cluster,
-    profile_count_clusters,
+    build_cluster_protocol_settings,
+    clusters_sharing_profile_counts,
+    find_cluster_config_warnings,
+    gateway_quota_cluster_id,
 )
 from workers.settings.contents import CONTENTS, TABLES_ADDED_AFTER_0_1
 
@@ -28,29 +28,29 @@ OTHER_KEY = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7"
 def test_two_node_cluster_defaults(tmp_path):
     config = loaded(tmp_path, PAIR + 'tags = { vip = "backup", b = { address = "2001:DB8::9" } }\n')
     cluster = config.cluster
-    assert cluster.is_used
+    assert cluster.is_clustering_enabled
     assert cluster.cluster_ids == (1,)
-    assert cluster.tag_names == ("vip", "b")
+    assert cluster.sharing_tag_names == ("vip", "b")
     assert cluster.tags["b"].address == "2001:db8::9"
     assert str(cluster.peers[2]) == "127.0.0.2:6100"
     assert config.replicated_contents(cluster) == {"location", "limits", "destinations"}
-    assert config.replicates("location")
-    assert not config.replicates("dialogs")
+    assert config.is_content_replicated("location")
+    assert not config.is_content_replicated("dialogs")
 
 
 def test_provisioned_selects_shared_database_tables(tmp_path):
     config = loaded(tmp_path, PAIR + "provisioned = true\n")
     assert {"subscriber", "domain", "dispatcher"} < set(config.cluster.provisioned)
-    assert config.uses_storage
+    assert config.needs_storage_process
     assert loaded(tmp_path, PAIR + 'provisioned = ["a"]').cluster.provisioned == ("a",)
-    assert not loaded(tmp_path, PAIR + "provisioned = false").uses_storage
+    assert not loaded(tmp_path, PAIR + "provisioned = false").needs_storage_process
 
 
 def test_cluster_is_off_by_default(tmp_path):
     config = loaded(tmp_path, "")
-    assert not config.cluster.is_used
+    assert not config.cluster.is_clustering_enabled
     assert config.cluster.clusters == ()
-    assert not config.replicates("location")
+    assert not config.is_content_replicated("location")
 
 
 def test_enabled_features_are_replicated(tmp_path):
@@ -60,13 +60,19 @@ def test_enabled_features_are_replicated(tmp_path):
     shared = {"location", "dialogs", "subscriptions", "profiles", "limits", "destinations"}
     assert contents == shared
     # A call can reappear for as long as it may last, so its tombstone must be kept that long.
-    assert cluster_settings(config, config.cluster, (2,)).timers.max_record_lifetime_s == 50_000
+    assert (
+        build_cluster_protocol_settings(config, config.cluster, (2,)).timers.max_record_lifetime_s
+        == 50_000
+    )
     config = loaded(tmp_path, calls + "[push]\nurl = 'http://h'")  # likewise a push binding
-    assert cluster_settings(config, config.cluster, (2,)).timers.max_record_lifetime_s == 604_800
+    assert (
+        build_cluster_protocol_settings(config, config.cluster, (2,)).timers.max_record_lifetime_s
+        == 604_800
+    )
     shared = loaded(tmp_path, PAIR + '[storage]\nmode = "sql-only"\n')
-    assert not shared.replicates("location")
+    assert not shared.is_content_replicated("location")
     cached = '[storage]\nmode = "full-sharing-cachedb-cluster"\nurls = ["redis://h"]'
-    assert loaded(tmp_path, PAIR + cached).replicates("location")
+    assert loaded(tmp_path, PAIR + cached).is_content_replicated("location")
 
 
 @pytest.mark.parametrize(
@@ -83,8 +89,8 @@ def test_enabled_features_are_replicated(tmp_path):
 )
 def test_enabling_feature_adds_it_to_cluster_contents(tmp_path, text, content):
     pair = PAIR + 'tags = { vip = "backup" }\n'
-    assert not loaded(tmp_path, pair).replicates(content)
-    assert loaded(tmp_path, pair + text).replicates(content)
+    assert not loaded(tmp_path, pair).is_content_replicated(content)
+    assert loaded(tmp_path, pair + text).is_content_replicated(content)
 
 
 def test_intervals_are_converted_to_milliseconds(tmp_path):
@@ -106,7 +112,7 @@ def test_intervals_are_converted_to_milliseconds(tmp_path):
         resync_interval_ms=40_000,
         max_record_lifetime_s=7_200,
     )
-    assert cluster_settings(config, config.cluster, (2,)) == ClusterProtocolSettings(
+    assert build_cluster_protocol_settings(config, config.cluster, (2,)) == ClusterProtocolSettings(
         7, (2,), seed=True, tags=("vip",), timers=pace, rerouting=False, max_lead_ms=7_000
     )
 
@@ -117,15 +123,20 @@ def test_clusters_with_different_contents(tmp_path):
     third = f'[[cluster.further]]\nid = 3\ncontents = ["tables", "profiles"]\n{PEER}'
     third += 'tags.b = "backup"\n[dialog]\nenabled = true'
     config = loaded(tmp_path, PAIR + 'contents = ["location"]\n' + tags + further + third)
-    assert profile_count_clusters(config) == [3]
-    assert all(map(config.replicates, ("location", "limits", "tables")))
-    assert (config.cluster.cluster_ids, config.cluster.tag_names) == ((1, 2, 3), ("vip", "b"))
+    assert clusters_sharing_profile_counts(config) == [3]
+    assert all(map(config.is_content_replicated, ("location", "limits", "tables")))
+    assert (config.cluster.cluster_ids, config.cluster.sharing_tag_names) == (
+        (1, 2, 3),
+        ("vip", "b"),
+    )
     assert config.replicated_contents(config.cluster.further[0]) == {"limits"}
-    settings = cluster_settings(config, config.cluster.further[0], (2,))
+    settings = build_cluster_protocol_settings(config, config.cluster.further[0], (2,))
     assert (settings.node, settings.cluster, settings.peers) == (1, 2, (2,))
     assert settings.tags == ()
     assert settings.validate() == []
-    seeds = [cluster_settings(config, each, (2,)).seed for each in config.cluster.clusters]
+    seeds = [
+        build_cluster_protocol_settings(config, each, (2,)).seed for each in config.cluster.clusters
+    ]
     assert seeds == [False, True, False]
 
 
@@ -147,9 +158,12 @@ def test_call_counts_are_shared_only_where_dialogs_are_not_replicated(
     further = f"[[cluster.further]]\nid = 2\ncontents = {second}\n{PEER}"
     text = f"{PAIR}contents = {first}\n{further}"
     config = loaded(tmp_path, f"{text}[dialog]\nenabled = true\n")
-    assert (profile_count_clusters(config), gateway_quota_cluster(config)) == (hearing, dividing)
+    assert (clusters_sharing_profile_counts(config), gateway_quota_cluster_id(config)) == (
+        hearing,
+        dividing,
+    )
     lives = [
-        cluster_settings(config, each, ()).timers.max_record_lifetime_s
+        build_cluster_protocol_settings(config, each, ()).timers.max_record_lifetime_s
         for each in config.cluster.clusters
     ]
     assert lives == [43_200 if "dialogs" in first else 7_200, 7_200]
@@ -157,7 +171,9 @@ def test_call_counts_are_shared_only_where_dialogs_are_not_replicated(
 
 def test_first_version_nodes_receive_only_tables_they_know():
     assert {
-        each.name for each in CONTENTS if each.table and each.table not in TABLES_ADDED_AFTER_0_1
+        each.name
+        for each in CONTENTS
+        if each.table_id and each.table_id not in TABLES_ADDED_AFTER_0_1
     } == {*("location", "dialogs", "destinations")}
 
 
@@ -167,9 +183,9 @@ def test_key_file_and_peer_keys_are_loaded(tmp_path):
     keys = f'key_file = "key"\npeer_keys = {{ 2 = "{OTHER_KEY}" }}\n'
     config = loaded(tmp_path, PAIR.replace("insecure = true\n", keys))
     assert config.cluster.key_file is not None
-    assert read_secret_key(config.cluster.key_file) == KEY
+    assert read_cluster_secret_key(config.cluster.key_file) == KEY
     listed = PAIR.replace("insecure = true\n" + PEER, keys + "from_database = true\n")
-    assert loaded(tmp_path, listed).uses_storage
+    assert loaded(tmp_path, listed).needs_storage_process
     assert loaded(tmp_path, listed).cluster.peer_keys == {2: OTHER_KEY}, "of nodes in the table"
 
 
@@ -199,10 +215,10 @@ def test_invalid_key_file_is_rejected(tmp_path, mode, text, words):
     file.write_text(text, encoding="latin-1")
     file.chmod(mode)
     with pytest.raises(ConfigError, match=words):
-        read_secret_key(file)
+        read_cluster_secret_key(file)
     file.write_text(KEY)
     file.chmod(0o640)
-    assert read_secret_key(file) == KEY
+    assert read_cluster_secret_key(file) == KEY
 
 
 def test_is_key_validates_z85():
@@ -231,10 +247,10 @@ def test_sharing_tag_must_be_defined_in_cluster(tmp_path):
 
 def test_warns_when_cluster_has_tags_but_dialogs_have_none(tmp_path):
     tags, dialog = 'tags = { vip = "backup", b = "backup" }\n', "[dialog]\nenabled = true\n"
-    (told,) = cluster_warnings(loaded(tmp_path, PAIR + tags + dialog))
+    (told,) = find_cluster_config_warnings(loaded(tmp_path, PAIR + tags + dialog))
     assert told.startswith('[dialog] has no sharing_tag, such as "vip": ')
     for text in (PAIR + dialog, PAIR + tags, PAIR + tags + dialog + 'sharing_tag = "vip"\n'):
-        assert not [*cluster_warnings(loaded(tmp_path, text))]
+        assert not [*find_cluster_config_warnings(loaded(tmp_path, text))]
 
 
 @pytest.mark.parametrize("wrong", ["seed = 3", 'contents = ["dialogs"]'])

@@ -12,13 +12,13 @@ import pytest
 from proxy.errors import ConfigError, SipherdError
 from tests.support.workers.config_files import loaded, mistakes
 from workers.cli import start
-from workers.cli.roles import child_specs
+from workers.cli.roles import build_child_specs
 from workers.settings import extras
-from workers.settings.file import load
+from workers.settings.file import load_config
 from workers.settings.node import ListenSettings
 from workers.settings.push import PushSettings
 from workers.settings.reloadable import restart_only_settings, restart_required_errors
-from workers.settings.routing import default_script
+from workers.settings.routing import default_policy_path
 from workers.settings.sections import Config
 from workers.settings.toml_file import runtime_dir
 from workers.settings.value_types import Endpoint, parse_endpoint
@@ -42,13 +42,13 @@ def test_empty_file_gives_default_configuration(tmp_path, monkeypatch):
     link.symlink_to(tmp_path / "s.toml")
     for text, file in product(("", "[node]\nid = 2\n"), (tmp_path / "s.toml", link)):
         (tmp_path / "s.toml").write_text(text)
-        folder, found = file.parent, load(file)
+        folder, found = file.parent, load_config(file)
         assert found.directory == folder
         assert found.node.runtime_dir == runtime_dir(file) == folder / "var"
         assert found.storage.urls == (f"sqlite:///{folder}/var/sipherd.db",)
     assert config.log.file is None
     monkeypatch.chdir(tmp_path)
-    assert load(Path("s.toml")).path == tmp_path / "s.toml"
+    assert load_config(Path("s.toml")).path == tmp_path / "s.toml"
     assert runtime_dir(Path("s.toml")) == tmp_path / "var"
 
 
@@ -57,7 +57,7 @@ def test_runtime_dir_matches_server_when_config_dir_is_symlinked(tmp_path):
     (release / "s.toml").write_text('[node]\nruntime_dir = "../var"')
     (tmp_path / "current").symlink_to(release)
     file = tmp_path / "current" / "s.toml"
-    assert runtime_dir(file) == load(file).node.runtime_dir == tmp_path / "var"
+    assert runtime_dir(file) == load_config(file).node.runtime_dir == tmp_path / "var"
 
 
 def test_default_ports_may_be_omitted(tmp_path):
@@ -375,7 +375,7 @@ def test_runtime_dir_of_invalid_file(tmp_path):
 
 def test_missing_file_gives_readable_error(tmp_path):
     with pytest.raises(ConfigError, match=r"missing\.toml: cannot be read: No such file"):
-        load(tmp_path / "missing.toml")
+        load_config(tmp_path / "missing.toml")
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
@@ -384,15 +384,15 @@ def test_encoding_and_line_endings_do_not_matter(tmp_path, encoding, end):
     file = tmp_path / "s.toml"
     text = '# Zürich\n[node]\nruntime_dir = "a/Zürich"\n[workers]\nudp = 3\n'
     file.write_bytes(text.replace("\n", end).encode(encoding))
-    assert load(file).workers.udp == 3
-    assert runtime_dir(file) == load(file).node.runtime_dir == tmp_path / "a" / "Zürich"
+    assert load_config(file).workers.udp == 3
+    assert runtime_dir(file) == load_config(file).node.runtime_dir == tmp_path / "a" / "Zürich"
 
 
 def test_latin_1_file_gives_readable_error(tmp_path):
     file = tmp_path / "s.toml"
     file.write_bytes("[node]\n# Zürich\n".encode("latin-1"))
     with pytest.raises(ConfigError) as caught:
-        load(file)
+        load_config(file)
     assert caught.value.errors == [f"{file}:2: the file is not valid UTF-8: save it as UTF-8."]
 
 
@@ -406,10 +406,10 @@ def test_invalid_endpoint_is_rejected(text):
 
 
 def test_installed_package_uses_bundled_default_policy(tmp_path):
-    assert default_script(tmp_path / "workers") == tmp_path / "conf" / "routing.py"
+    assert default_policy_path(tmp_path / "workers") == tmp_path / "conf" / "routing.py"
     (within := tmp_path / "workers" / "conf" / "routing.py").parent.mkdir(parents=True)
     within.touch()
-    assert default_script(tmp_path / "workers") == within
+    assert default_policy_path(tmp_path / "workers") == within
 
 
 def test_shipped_config_matches_defaults():
@@ -448,16 +448,20 @@ def test_the_shipped_file_names_every_setting():
             9_000,
         ),
         ("[push]\nurl = 'http://h'\nmax_expires = 7_000", "max_registration_seconds", 7_200),
-        ("[push]\ngoogle_account = '/dev/null'", "uses_lookups", True),
-        ("[dialog]\ncdr_file = 'a'\ncdr_tables = true", "uses_storage", False),
-        ("[dialog]\nenabled = true\ncdr_file = 'a'\ncdr_tables = true", "uses_storage", True),
-        ("[dialog]\ndb_mode = 'realtime'", "uses_storage", False),
-        ("[dialog]\nenabled = true\ndb_mode = 'realtime'", "uses_storage", True),
-        ("[storage]\nmode = 'sql-only'", "uses_storage", True),
-        ("[storage]\nmode = 'single-instance-sql-write-back'", "uses_storage", True),
-        ("[storage]\nparked = 5", "uses_storage", False),
-        ("[storage]\nurls = ['sqlite:///x.db']", "uses_storage", True),
-        ("[auth]\nenabled = true", "uses_storage", True),
+        ("[push]\ngoogle_account = '/dev/null'", "needs_lookup_process", True),
+        ("[dialog]\ncdr_file = 'a'\ncdr_tables = true", "needs_storage_process", False),
+        (
+            "[dialog]\nenabled = true\ncdr_file = 'a'\ncdr_tables = true",
+            "needs_storage_process",
+            True,
+        ),
+        ("[dialog]\ndb_mode = 'realtime'", "needs_storage_process", False),
+        ("[dialog]\nenabled = true\ndb_mode = 'realtime'", "needs_storage_process", True),
+        ("[storage]\nmode = 'sql-only'", "needs_storage_process", True),
+        ("[storage]\nmode = 'single-instance-sql-write-back'", "needs_storage_process", True),
+        ("[storage]\nparked = 5", "needs_storage_process", False),
+        ("[storage]\nurls = ['sqlite:///x.db']", "needs_storage_process", True),
+        ("[auth]\nenabled = true", "needs_storage_process", True),
     ],
 )
 def test_derived_settings(tmp_path, text, said, value):
@@ -471,10 +475,10 @@ def test_derived_settings(tmp_path, text, said, value):
 def test_http_features_enable_lookups_process(tmp_path, monkeypatch, text):
     file = tmp_path / "s.toml"
     file.write_text(f"\n{text}")
-    assert "lookups" in [each.role for each in child_specs(load(file))]
+    assert "lookups" in [each.role for each in build_child_specs(load_config(file))]
     monkeypatch.setattr(extras, "find_spec", lambda name: None)
     with pytest.raises(ConfigError) as caught:
-        load(file)
+        load_config(file)
     (mistake,) = caught.value.errors
     wanted = f"needs the package aiohttp: {sys.executable} -m pip install 'sipherd[lookups]'"
     assert f":2: {text.splitlines()[0]} {wanted}" in mistake

@@ -8,7 +8,7 @@ from sqlalchemy import make_url
 from proxy.errors import ConfigError
 from workers.settings import extras
 from workers.settings.database_url import parse_database_url, resolve_secret
-from workers.settings.file import load
+from workers.settings.file import load_config
 
 
 def test_sqlite_paths_are_relative_to_config_directory(tmp_path):
@@ -105,7 +105,7 @@ def test_invalid_url_error_hides_password(tmp_path, url):
     file = tmp_path / "s.toml"
     file.write_text(f'[storage]\nurls = ["{url}"]\n')
     with pytest.raises(ConfigError) as caught:
-        load(file)
+        load_config(file)
     for mistake in caught.value.errors:
         assert "[storage] urls" in mistake
         assert "s3cret@" not in mistake
@@ -115,7 +115,7 @@ def test_redis_url_stores_registrations_only(tmp_path):
     file = tmp_path / "s.toml"
     url = "redis://:p%40ss@h:6380/2?socket_timeout=1.5"
     file.write_text(f'[storage]\nurls = ["{url}"]\n')
-    storage = load(file).storage
+    storage = load_config(file).storage
     assert storage.mode == "full-sharing-cachedb-cluster"
     assert (storage.urls, storage.sql_urls) == ((url,), ())
     assert (

@@ -11,8 +11,8 @@ import pytest
 
 from proxy.errors import ShmError
 from workers.cli.command_line import check
-from workers.settings.file import load
-from workers.settings.file_access import missing_music_warnings, unreadable_file_warnings
+from workers.settings.file import load_config
+from workers.settings.file_access import missing_hold_music_warnings, unreadable_file_warnings
 from workers.settings.sections import Config
 from workers.storage import setup
 from workers.tables.runtime_dir import LOCK_FILE, lock_runtime_dir
@@ -37,7 +37,7 @@ def test_files_unreadable_by_server_user_are_reported(folder, capsys):
     file, script = folder.parent / "s.toml", folder.parent / "policy.py"
     script.write_text("async def on_request(request): pass\n")
     file.write_text('[routing]\nscript = "policy.py"\n')
-    config, group, groups = load(file), os.getegid(), os.getgroups()
+    config, group, groups = load_config(file), os.getegid(), os.getgroups()
     assert unreadable_file_warnings(config) == []
     script.chmod(0o640)
     told = f"{script} cannot be read by nobody, the owner of {folder}"
@@ -82,13 +82,13 @@ def test_music_file_must_exist_when_media_relay_is_local(folder):
     told = []
     for engine in ("192.0.2.7", '192.0.2.7", "1 == 127.0.0.1:2223=2'):
         file.write_text(f'[media]\nrtpengine = ["{engine}"]\nmusic = "{music}"\n')
-        told.append(list(missing_music_warnings(load(file))))
+        told.append(list(missing_hold_music_warnings(load_config(file))))
     assert told == [[], [f"[media] music: {music} does not exist on this host"]]
     music.touch()
-    assert list(missing_music_warnings(load(file))) == []
+    assert list(missing_hold_music_warnings(load_config(file))) == []
     for odd in ("", "x" * 300):  # other problems are left for the media relay to report
         file.write_text(f'[media]\nrtpengine = ["127.0.0.1"]\nmusic = "{odd}"')
-        assert list(missing_music_warnings(load(file))) == []
+        assert list(missing_hold_music_warnings(load_config(file))) == []
 
 
 def test_new_database_belongs_to_owner_of_its_directory(folder):

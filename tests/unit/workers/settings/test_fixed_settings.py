@@ -9,11 +9,11 @@ import orjson
 import pytest
 
 from proxy.core.registry import Features
-from proxy.dialog.deadlines import DialogIntervals
+from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.features.auth.authentication import AuthenticationRules
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.algorithms import RED, SBT
-from proxy.limits.feedback import Gains
+from proxy.limits.feedback import PidGains
 from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
 from proxy.shm.pipe_layout import PipeTiming
@@ -23,17 +23,17 @@ from proxy.streams.admission import ConnectionAdmission
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.world import World, address
 from tests.support.workers.changed_settings import with_setting
-from workers.cli.roles import child_specs
+from workers.cli.roles import build_child_specs
 from workers.runtime.dialogs import (
     build_dialog_rules,
     create_dialog_tracker,
-    create_subscriptions,
-    dialog_rules_of,
+    create_subscription_store,
+    dialog_rules_from_config,
     enable_dialog_tracking,
 )
 from workers.settings.cluster import DEFAULT_TIMING
 from workers.settings.routing_rules import (
-    apply_limits,
+    apply_worker_limits,
     build_auth_rules,
     build_rate_limiter,
     build_script_tables,
@@ -42,19 +42,19 @@ from workers.settings.sections import Config
 from workers.settings.streams import max_connections_by_rlimit
 from workers.storage.mirror import default_domain, omitted_location_domain
 from workers.storage.process import mirror_write_intervals
-from workers.streams.handshake import Handshaker
+from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.process import build_stream_limits
 from workers.supervisor.resources import LogOutput
 from workers.tables.cluster import inherit_cluster_page
 from workers.tables.dialogs import dialog_intervals
-from workers.tables.limits import declare_pipes, pipe_timing
-from workers.tables.shared_files import open_tables
+from workers.tables.limits import build_pipe_timing, create_configured_pipes
+from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST, build_query_cache
 from workers.udp import authentication
 from workers.udp.anycast import setup_anycast_router
 from workers.udp.authentication import create_nonces
 from workers.udp.process import build_home_nodes, create_resolver, setup_delayed_responses
-from workers.udp.revision import build_identity
+from workers.udp.revision import build_server_identity
 
 GIVEN: dict[str, dict[str, Any]] = {
     "auth": {
@@ -132,7 +132,7 @@ def test_ratelimit_settings_reach_pipes_table(config, child):
         limit_per_interval=True,
         expire_time=90_000,
     )
-    assert pipe_timing(config.ratelimit) == timing == child.tables.pipes.timing
+    assert build_pipe_timing(config.ratelimit) == timing == child.tables.pipes.timing
     assert child.tables.pipes.capacity == 33
 
 
@@ -146,17 +146,22 @@ def test_configured_limits_apply_from_startup(config, log):
     """If only wrong passwords lead to a ban, the request rate is unlimited."""
     config = with_setting(config, "ratelimit", "pipes", ({"name": "own", "limit": 0},))
     config = with_setting(config, "flood", "wrong_passwords", 3)
-    tables = open_tables(with_setting(config, "flood", "enabled", False), log)
+    tables = open_shared_tables(with_setting(config, "flood", "enabled", False), log)
     (pipe,) = pipe_view.list_pipes(tables.pipes, 1_000)
     assert (pipe.name, pipe.limit) == (b"own", 0)
-    assert pipe_view.get_gains(tables.pipes) == Gains()
+    assert pipe_view.get_pid_gains(tables.pipes) == PidGains()
     assert tables.sources is not None
     assert tables.sources.density > 10_000_000
     tables.close(clean=True)
 
 
 def test_dialog_settings_reach_dialog_table(config, child):
-    wanted = DialogIntervals(options_ping=41, reinvite_ping=301, race_condition=8, delete_delay=7)
+    wanted = DialogTimerSettings(
+        options_ping_interval_s=41,
+        reinvite_ping_interval_s=301,
+        race_condition_timeout_s=8,
+        delete_delay=7,
+    )
     assert dialog_intervals(config.dialog) == wanted
     assert (child.tables.dialogs.capacity, child.tables.dialogs.hash_size) == (300, 1_024)
     assert child.tables.dialogs.id_epoch() > 1_700_000_000, "no start gives an id again"
@@ -165,12 +170,15 @@ def test_dialog_settings_reach_dialog_table(config, child):
 def test_dialog_setup_timeout_follows_timer_c(config, child):
     config = with_setting(config, "dialog", "sharing_tag", "vip")
     child.config = with_setting(config, "limits", "timer_c_seconds", 1_000)
-    rules = dialog_rules_of(child)
+    rules = dialog_rules_from_config(child)
     assert build_dialog_rules(config.dialog, 7, 180, replicated=True).replicated
     assert (rules.setup_seconds, rules.tag, rules.anycast) == (1_120, b"vip", False)
     cluster = config.cluster.model_copy(update={"anycast": True})
     child.config = config.model_copy(update={"cluster": cluster})
-    assert (dialog_rules_of(child).anycast, dialog_rules_of(child).replicated) == (True, False)
+    assert (
+        dialog_rules_from_config(child).anycast,
+        dialog_rules_from_config(child).replicated,
+    ) == (True, False)
 
 
 def test_worker_uses_one_clock_for_all_versions(child, tmp_path_factory):
@@ -186,7 +194,7 @@ def test_profiles_and_sharing_tag_reach_dialogs_and_subscriptions(config, child)
         child.config = with_setting(child.config, "dialog", name, value)
     names = create_dialog_tracker(child, HybridClock()).store.profiles.names
     assert (names[b"customer"], names[b"all"]) == (True, False)
-    subscriptions = create_subscriptions(child, HybridClock())
+    subscriptions = create_subscription_store(child, HybridClock())
     assert (subscriptions.node, subscriptions.tag) == (7, b"vip")
 
 
@@ -198,11 +206,11 @@ def test_pipe_uses_its_own_algorithm_or_the_default(config, child, is_listed):
     config = with_setting(config, "ratelimit", "default_algorithm", "RED")
     pipes = child.tables.pipes
     if is_listed:
-        declare_pipes(pipes, config)
+        create_configured_pipes(pipes, config)
     else:
         asked = build_rate_limiter(config, pipes, child.tables.slots.counters(child.slot))
-        assert asked.check("own", None, None, 1.0)
-        assert asked.check("usual", None, None, 1.0)
+        assert asked.admit_request("own", None, None, 1.0)
+        assert asked.admit_request("usual", None, None, 1.0)
     shown = [each[:3] for each in pipe_view.list_pipes(pipes, 1_000)]
     assert shown == [(b"own", SBT, 2), (b"usual", RED, 3)]
 
@@ -211,7 +219,7 @@ def test_timeouts_and_transaction_limit_reach_worker():
     worker: Any = SimpleNamespace(layer=SimpleNamespace())
     limits = {"timer_c_seconds": 99, "transactions": 77}
     given = {"resolver": {"failover_seconds": 7.5}, "limits": limits}
-    apply_limits(Config.model_validate(given), worker)
+    apply_worker_limits(Config.model_validate(given), worker)
     assert (worker.dns_failover_s, worker.timer_c, worker.layer.capacity) == (7.5, 99, 77)
 
 
@@ -302,20 +310,20 @@ def test_database_write_intervals_follow_settings(modes, seconds):
 
 
 def test_auth_tables_have_configured_size(child):
-    access = child.tables.access
+    access = child.tables.access_tables
     assert access.answers.capacity == 5_000
     assert 3_000 <= access.nonces.capacity < 6_000
     assert access.nonces.lifetime_ms == 70_000
-    assert {access.lists.max_list_bytes, access.extra_lists.max_list_bytes} == {9_024}
+    assert {access.row_lists.max_list_bytes, access.extra_row_lists.max_list_bytes} == {9_024}
 
 
 def test_credential_cache_uses_configured_ttls(config, child):
-    answers = build_query_cache(config.auth, child.tables.access)
+    answers = build_query_cache(config.auth, child.tables.access_tables)
     assert (answers.ttl, answers.negative_ttl, answers.stale_seconds) == (70, 7, 700)
 
 
 def test_greeter_uses_configured_origins_and_proxies(config):
-    greeter = Handshaker(config.streams, None)
+    greeter = ConnectionHandshaker(config.streams, None)
     assert greeter.origins == ("https://phone.example.com",)
     assert parse_source_key("198.51.100.7") in greeter.trusted_proxies
 
@@ -325,17 +333,17 @@ def test_tombstone_grace_covers_maximum_clock_lead(config, log):
     cluster = {**peer, "max_clock_lead_seconds": 7, "tags": {"vip": "backup"}}
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     config = Config.model_validate({**kept, "cluster": cluster})
-    tables = open_tables(config, log)
+    tables = open_shared_tables(config, log)
     assert tables.cluster is not None
     for page in (tables.cluster, inherit_cluster_page(tables.cluster.arena, config)):
-        assert page.expiry_horizon()[:2] == (config.node.id, DEFAULT_TIMING.grace_s + 14)
+        assert page.expiry_cutoffs()[:2] == (config.node.id, DEFAULT_TIMING.grace_s + 14)
         assert page.has_tag(b"vip")
     tables.close(clean=True)
 
 
 def test_clean_shutdown_marks_every_table_clean(config, log):
     for _ in range(2):
-        tables = open_tables(config, log)
+        tables = open_shared_tables(config, log)
         lasting = [
             *(tables.location, tables.dialogs, tables.subscriptions, tables.destinations),
             *(tables.answers, tables.waking, *tables.scripts.values()),
@@ -348,10 +356,12 @@ def test_clean_shutdown_marks_every_table_clean(config, log):
 
 def test_each_list_has_a_page_to_itself(child):
     lists = (DOMAINS_LIST, ADDRESSES_LIST, DIALPLAN_LIST)
-    places = [child.tables.access.locate_list(each) for each in lists]
+    places = [child.tables.access_tables.locate_row_list(each) for each in lists]
     for number, (page, place) in zip(lists, places, strict=True):
-        page.publish(place, [[b"%d" % number]])
-    assert [page.read(place)[1] for page, place in places] == [[[b"%d" % each]] for each in lists]
+        page.publish_rows(place, [[b"%d" % number]])
+    assert [page.read_rows(place)[1] for page, place in places] == [
+        [[b"%d" % each]] for each in lists
+    ]
 
 
 def test_nonce_settings_and_default_realm_apply_from_startup(config, child):
@@ -373,7 +383,7 @@ def test_no_two_workers_make_the_same_nonce(config, child):
 @pytest.mark.parametrize(
     ("changed", "seen"),
     [
-        (("storage", "list_bytes", 90_048), lambda access: access.lists.max_list_bytes),
+        (("storage", "list_bytes", 90_048), lambda access: access.row_lists.max_list_bytes),
         (("auth", "nonces", 2_000), lambda access: access.nonces.capacity),
         (("auth", "nonce_lifetime", 90), lambda access: access.nonces.lifetime_ms),
         (("auth", "nonce_lifetime", 60), lambda access: access.nonces.lifetime_ms),
@@ -382,9 +392,9 @@ def test_no_two_workers_make_the_same_nonce(config, child):
 def test_auth_table_files_are_recreated_when_settings_change(config, log, changed, seen):
     found, other = [], with_setting(config, *changed)
     for settings in (config, config, other, other):
-        tables = open_tables(settings, log)
-        found.append((seen(tables.access), tables.access.nonces.count))
-        tables.access.nonces.record_use(1, 1 << 41, 1, 0, 1)
+        tables = open_shared_tables(settings, log)
+        found.append((seen(tables.access_tables), tables.access_tables.nonces.occupied_slot_count))
+        tables.access_tables.nonces.record_use(1, 1 << 41, 1, 0, 1)
         tables.close(clean=True)
     values, in_use = zip(*found, strict=True)
     assert values[0] == values[1] != values[2] == values[3]
@@ -400,20 +410,30 @@ def test_write_through_wait_uses_configured_limits(child):
 
 def test_streams_process_uses_configured_connection_limits(config):
     bounds = build_stream_limits(config)
-    assert (bounds.connections, bounds.per_source, bounds.handshakes) == (20, 3, 7)
-    assert (bounds.unsent_bytes, bounds.registered_idle_s, bounds.ringing_idle_s) == (
+    assert (
+        bounds.max_connections,
+        bounds.max_connections_per_source,
+        bounds.max_pending_handshakes,
+    ) == (20, 3, 7)
+    assert (
+        bounds.max_unsent_bytes,
+        bounds.registered_idle_timeout_s,
+        bounds.ringing_idle_timeout_s,
+    ) == (
         70_000,
         9_060.0,
         532.0,
     )
     exempt = {
-        host: bounds.is_exempt(parse_source_key(host))
+        host: bounds.is_source_exempt(parse_source_key(host))
         for host in ("192.0.2.9", "198.51.100.7", "198.51.100.8")
     }
     assert [*exempt.values()] == [True, True, False]
     many = config.streams.model_copy(update={"connections": 1 << 40})
     bounds = build_stream_limits(config.model_copy(update={"streams": many}))
-    assert bounds.connections == max_connections_by_rlimit(), "as many as there may be descriptors"
+    assert bounds.max_connections == max_connections_by_rlimit(), (
+        "as many as there may be descriptors"
+    )
 
 
 def test_admission_enforces_per_source_limit_and_bans(config):
@@ -434,23 +454,26 @@ def test_child_counts_and_grace_periods_follow_settings():
     given: dict[str, Any] = {name: {"enabled": True} for name in ("auth", "dialog", "lookups")}
     given |= {"listen": {"tcp": ["127.0.0.1"]}, "streams": {"processes": 2}, "cluster": pair}
     given["workers"] = {"udp": 3, "grace_seconds": 7}
-    specs = child_specs(Config(**given))
-    found = {each.role: (each.count, each.grace_s) for each in specs}
+    specs = build_child_specs(Config(**given))
+    found = {each.role: (each.count, each.shutdown_grace_s) for each in specs}
     assert [each.role for each in specs if each.starts_before_workers] == ["storage"]
     assert [each.role for each in specs if each.reads_sockets] == ["udp worker"]
     assert [each.role for each in specs if each.upgrade_grace_s == 30] == ["control"]
     always = dict.fromkeys(("timekeeper", "tracer", "control"), (1, 7)) | {"udp worker": (3, 7)}
     wanted = {"lookups": (1, 7), "storage": (1, 17), "notifier": (1, 7), "clusterer": (1, 11)}
     assert found == always | wanted | {"streams": (2, 7)}
-    assert {each.role for each in child_specs(Config())} == always.keys()
-    assert child_specs(Config.model_validate({"dialog": {"enabled": True}}))[0].role == "notifier"
+    assert {each.role for each in build_child_specs(Config())} == always.keys()
+    assert (
+        build_child_specs(Config.model_validate({"dialog": {"enabled": True}}))[0].role
+        == "notifier"
+    )
 
 
 def test_log_settings_reach_log_output(tmp_path):
     file = tmp_path / "a.log"
     log = {"level": "error", "format": "json", "file": file}
     output = LogOutput.open(Config.model_validate({"log": log}))
-    output.supervisor_log().warning("a"), output.supervisor_log().error("b")
+    output.create_supervisor_log().warning("a"), output.create_supervisor_log().error("b")
     output.sink.flush()
     assert [orjson.loads(line)["event"] for line in file.read_bytes().splitlines()] == ["b"]
 
@@ -458,11 +481,14 @@ def test_log_settings_reach_log_output(tmp_path):
 def test_anycast_nodes_identify_themselves(config, child):
     def said() -> list[bool]:
         worker: Any = SimpleNamespace(internal_messages={}, dialogs=None)
-        nonces, calls = create_nonces(child, child.config.auth), dialog_rules_of(child)
-        worker.identity = build_identity(child)
+        nonces, calls = create_nonces(child, child.config.auth), dialog_rules_from_config(child)
+        worker.identity = build_server_identity(child)
         in_via = b";node=7;" in worker.identity.vias[0]
         siblings = setup_anycast_router(child, worker)
-        tells = siblings is not None and worker.send_to_anycast_peers == siblings.broadcast_copy
+        tells = (
+            siblings is not None
+            and worker.send_to_anycast_peers == siblings.broadcast_copy_to_peers
+        )
         return [in_via, nonces.node == 7, calls.anycast, tells]
 
     child.listeners = [address("192.0.2.5:5060")]

@@ -11,11 +11,11 @@ import pytest
 
 from proxy.errors import ConfigError
 from proxy.limits.bounds import MAX_SCRIPT_TIMERS
-from workers.settings.file import load
+from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script, load_policy, run_script
 from workers.settings.script_lint import lint_script, reject_missing_awaits, script_config_warnings
 from workers.settings.sections import Config
-from workers.supervisor.reload import read_revision
+from workers.supervisor.reload import load_config_revision
 
 ROOT = Path(__file__).parents[4]
 SCRIPTS = [ROOT / "conf" / "routing.py", *sorted((ROOT / "conf" / "examples").glob("*.py"))]
@@ -35,7 +35,7 @@ def slips(file: Path, config: Config | None = None, doubts: bool = False) -> lis
 @pytest.mark.parametrize("file", SCRIPTS, ids=lambda file: file.stem)
 def test_shipped_policies_pass_lint(file):
     settings = file.with_name("sipherd.toml") if file.stem == "routing" else file
-    assert slips(file, load(settings.with_suffix(".toml")), doubts=True) == []
+    assert slips(file, load_config(settings.with_suffix(".toml")), doubts=True) == []
 
 
 TIMED = "from proxy.routing.server import every\n" + "\n".join(
@@ -380,7 +380,7 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
             del sys.modules[name]
     nobody = "self.knows() is never awaited: write `await self.knows(...)`."
     assert told == [f"{tmp_path / name}.py:3: {nobody}" for name in names]
-    assert (script.uses_topology_hiding, script.uses_transfers, script.uses_change_from) == (
+    assert (script.uses_topology_hiding, script.uses_transfers, script.may_rewrite_from_header) == (
         True,
         True,
         True,
@@ -487,7 +487,7 @@ def test_calls_that_do_not_match_configuration_are_reported(text, told, tmp_path
         '["sqlite:///x.db"]\n'
         '[gateways.lines]\ntable = "registrant"\n[metrics]\ncounters = ["late"]\n'
     )
-    assert slips(file, load(settings)) == ([f"3: {told}"] if told else [])
+    assert slips(file, load_config(settings)) == ([f"3: {told}"] if told else [])
 
 
 def test_replaced_policy_is_kept_while_a_request_uses_it(tmp_path):
@@ -509,7 +509,7 @@ def test_dialog_features_require_dialog_tracking(call, tmp_path):
     awaited = "await " if name == "fetch" else ""
     file.write_text(f"async def on_request(request):\n    {awaited}request.{call}\n")
     settings.write_text('[routing]\nscript = "policy.py"\n')
-    assert slips(file, load(settings)) == [f"2: {name}(): [dialog] is not enabled."]
+    assert slips(file, load_config(settings)) == [f"2: {name}(): [dialog] is not enabled."]
 
 
 @pytest.mark.parametrize("is_imported", [False, True])
@@ -542,7 +542,7 @@ def test_features_used_by_policy_are_detected(other, is_imported, tmp_path, monk
         assert (
             script.uses_transfers,
             script.uses_topology_hiding,
-            script.uses_change_from,
+            script.may_rewrite_from_header,
         ) == wanted
 
 
@@ -588,7 +588,7 @@ def test_periodic_tasks_are_linted(tmp_path):
         'peers = { 2 = "tcp://127.0.0.2:5555" }\n'
         "further = [{ id = 2, contents = [], tags.b = {}, peers.2 = 'tcp://127.0.0.2' }]"
     )
-    assert slips(file, load(settings)) == [
+    assert slips(file, load_config(settings)) == [
         "2: every(): [cluster] tags does not list vips: perhaps you mean vip.",
         "4: server.http_get() is never awaited: write `await server.http_get(...)`.",
         "5: the signature must be two(server).",
@@ -599,7 +599,7 @@ def test_periodic_tasks_are_linted(tmp_path):
     ]
     alone, _, _ = settings.read_text().partition("[cluster]")
     settings.write_text(alone)
-    assert not any("vips" in each for each in slips(file, load(settings)))
+    assert not any("vips" in each for each in slips(file, load_config(settings)))
 
 
 def test_dynamically_defined_names_are_not_errors(tmp_path):
@@ -630,12 +630,12 @@ def test_reload_rejects_new_lint_errors_but_accepts_running_policy(tmp_path):
     script, file = tmp_path / "policy.py", tmp_path / "s.toml"
     script.write_text("async def on_request(request):\n    nothing()\n")
     file.write_text('[routing]\nscript = "policy.py"\n')
-    config = load(file)
+    config = load_config(file)
     serving = compile_script(script)
-    assert read_revision(config, serving).config == config
+    assert load_config_revision(config, serving).config == config
     script.write_text("async def on_request(request):\n    nothing\n")
     with pytest.raises(ConfigError, match=r"policy.py:2: nothing is not defined"):
-        read_revision(config, serving)
+        load_config_revision(config, serving)
     for test, said in (
         ("def self_test():\n    assert 100 in ()\n", "AssertionError"),
         ("async def self_test():\n    assert 100 in ()\n", "AssertionError"),
@@ -644,9 +644,9 @@ def test_reload_rejects_new_lint_errors_but_accepts_running_policy(tmp_path):
     ):
         script.write_text(f"async def on_request(request):\n    pass\n{test}")
         with pytest.raises(ConfigError, match=f"self_test of the routing script failed: {said}"):
-            read_revision(config, serving)
+            load_config_revision(config, serving)
     script.write_text("async def on_request(request):\n    pass\nasync def self_test(): pass\n")
-    assert read_revision(config, serving).config == config
+    assert load_config_revision(config, serving).config == config
 
 
 def test_reload_rejects_removing_settings_that_policy_needs(tmp_path):
@@ -654,10 +654,10 @@ def test_reload_rejects_removing_settings_that_policy_needs(tmp_path):
     script.write_text("async def on_request(request):\n    await request.relay_to('north')\n")
     gateways = '[gateways.north.members]\nn = { uri = "sip:192.0.2.50" }\n'
     file.write_text('[routing]\nscript = "policy.py"\n' + gateways)
-    config = load(file)
+    config = load_config(file)
     file.write_text('[routing]\nscript = "policy.py"\n')
     with pytest.raises(ConfigError, match=r"policy.py:2: relay_to\(\): there is no \[gateways.nor"):
-        read_revision(config, compile_script(script))
+        load_config_revision(config, compile_script(script))
 
 
 BELOW = """\
@@ -910,7 +910,7 @@ def test_parking_without_music_on_hold_gives_warning(tmp_path):
     for media in ("", music, engine, engine + music, f'table = "rtpengine"\n{music}'):
         file.write_text(f"{settings}[media]\n{media}")
         policy = run_script(compile_script(script), script)
-        told.append(list(script_config_warnings(policy, script, load(file))))
+        told.append(list(script_config_warnings(policy, script, load_config(file))))
     without = "park() without [media] {}: parked callers hear silence"
     straight = "anchor_media() without [media] rtpengine: media flows directly between endpoints"
     assert told == [
@@ -924,4 +924,4 @@ def test_parking_without_music_on_hold_gives_warning(tmp_path):
     file.write_text(settings)
     policy = run_script(compile_script(script), script)
     # a media server plays the music
-    assert list(script_config_warnings(policy, script, load(file))) == []
+    assert list(script_config_warnings(policy, script, load_config(file))) == []

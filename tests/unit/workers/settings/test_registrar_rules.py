@@ -10,7 +10,7 @@ from proxy.registrar.push import PushRules
 from tests.support.calls.world import address
 from tests.support.workers.changed_settings import with_setting
 from workers.settings import registrar_rules
-from workers.settings.hosts_file import read_hosts
+from workers.settings.hosts_file import read_hosts_file
 from workers.settings.registrar_rules import (
     advertised_addresses,
     build_push_rules,
@@ -33,8 +33,8 @@ def test_registrar_serves_all_host_names_and_advertised_addresses(child, tmp_pat
     child.config = with_setting(child.config, "listen", "udp", udp)
     child.config = with_setting(child.config, "node", "domains", ["example.com", "b.example"])
     child.listeners = [address("192.0.2.5:5060"), address("192.0.2.6:5060")]
-    streams = [SimpleNamespace(advertised=address(f"203.0.113.{n}:5061")) for n in (8, 7)]
-    child.streams = SimpleNamespace(listeners=streams)
+    streams = [SimpleNamespace(advertised_address=address(f"203.0.113.{n}:5061")) for n in (8, 7)]
+    child.stream_tables = SimpleNamespace(listeners=streams)
     assert [each.port for each in advertised_addresses(child)] == [5080, 5060, 5061, 5061]
     assert local_host_names(child) == [
         b"node-1",
@@ -42,15 +42,15 @@ def test_registrar_serves_all_host_names_and_advertised_addresses(child, tmp_pat
         b"sip1",
         b"public.example.com",
     ]
-    assert b"sip3" not in read_hosts(str(hosts))
+    assert b"sip3" not in read_hosts_file(str(hosts))
     assert build_registrar_rules(child).uniform is random.random, (
         "so that phones do not come back together"
     )
     domains = build_registrar_rules(child).domains
     for host in (b"sip1", b"192.0.2.5", b"203.0.113.5", b"192.0.2.6", b"203.0.113.7"):
-        assert domains.local_domain_of(host) == b"example.com"
-    assert domains.local_domain_of(b"b.example") is not None
-    assert domains.local_domain_of(b"203.0.113.6") is None
+        assert domains.local_domain_for_host(host) == b"example.com"
+    assert domains.local_domain_for_host(b"b.example") is not None
+    assert domains.local_domain_for_host(b"203.0.113.6") is None
 
 
 @pytest.mark.parametrize(

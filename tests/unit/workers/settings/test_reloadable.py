@@ -22,7 +22,7 @@ from workers.settings.policy_script import load_policy
 from workers.settings.reloadable import RELOADABLE_SETTINGS
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.udp.revision import WorkerRevision
+from workers.udp.revision import WorkerConfigRevision
 
 # Which part of a worker follows a setting: (section, setting, another value), and what it is then.
 # fmt: off
@@ -45,9 +45,9 @@ FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
     ("dialog", "delete_delay", 7): (lambda w: w.dialogs.store.rules.intervals.delete_delay, 7),
     ("dialog", "late_requests", "relay"): (lambda w: w.dialogs.store.rules.refuse_late, False),
     ("dialog", "options_ping_interval", 41): (
-        lambda w: w.dialogs.store.rules.intervals.options_ping, 41),
+        lambda w: w.dialogs.store.rules.intervals.options_ping_interval_s, 41),
     ("dialog", "reinvite_ping_interval", 301): (
-        lambda w: w.dialogs.store.rules.intervals.reinvite_ping, 301),
+        lambda w: w.dialogs.store.rules.intervals.reinvite_ping_interval_s, 301),
     ("dialog", "when_full", "refuse"): (lambda w: w.dialogs.store.rules.refuse_when_full, True),
     ("flood", "remove_latency", 77): (lambda w: w.features[PolicyServices].bans._seconds, 77),
     ("flood", "trusted", ("192.0.2.0/24",)): (
@@ -119,7 +119,7 @@ def test_worker_applies_reloaded_setting(changed, seen, child, config, tmp_path)
     child.listeners = here.listeners
     found = []
     for child.config in (config, with_setting(config, section, name, value)):
-        WorkerRevision(child, here.script).apply(here.worker, IDLE)
+        WorkerConfigRevision(child, here.script).apply(here.worker, IDLE)
         found.append(look(here.worker))
     assert found[1] == expected != found[0]
 
@@ -137,7 +137,7 @@ async def find_password(user, domain): return None
         file = tmp_path / "policy.py"
         file.write_text(text.format(act))
         script, worker = load_policy(file), here.worker
-        WorkerRevision(child, script).apply(worker, IDLE)
+        WorkerConfigRevision(child, script).apply(worker, IDLE)
         assert (worker.on_reply, worker.features[PolicyServices].find_password) == (
             script.on_reply,
             script.find_password,

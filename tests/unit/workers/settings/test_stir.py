@@ -28,7 +28,7 @@ from loadtests.machine.shaken_pki import (
 from proxy.errors import ConfigError
 from tests.support.features.stir_shaken import INTERMEDIATE, OURS, ROOT, THEIRS, write_settings
 from workers.settings import reloadable
-from workers.settings.file import load
+from workers.settings.file import load_config
 from workers.settings.stir import stir_warnings
 from workers.settings.stir_files import load_certificates, load_crls, load_signing_key
 from workers.settings.stir_trust import TrustStore
@@ -40,7 +40,7 @@ REVOKED = 'revoked = "sti-pa.crl"\n'
 
 def trust_store(folder: Path, crl: bytes = b"") -> TrustStore:
     (folder / "sti-pa.crl").write_bytes(crl)
-    return TrustStore(load(write_settings(folder, REVOKED if crl else "")).stir)
+    return TrustStore(load_config(write_settings(folder, REVOKED if crl else "")).stir)
 
 
 def below(*extensions: x509.ExtensionType) -> Party:
@@ -179,7 +179,7 @@ def test_unusable_file_is_a_configuration_error(tmp_path, name, content, message
     if content is not None:
         (tmp_path / name).write_bytes(content)
     with pytest.raises(ConfigError) as error:
-        load(settings)
+        load_config(settings)
     line = next(n for n, text in enumerate(settings.read_text().split("\n"), 1) if name in text)
     assert str(error.value).startswith(f"{settings}:{line}: [stir] ")
     assert f'{name}" ' in str(error.value)
@@ -199,11 +199,11 @@ def test_unusable_file_is_a_configuration_error(tmp_path, name, content, message
 def test_incomplete_settings_are_rejected(tmp_path, setting, message):
     (tmp_path / "s.toml").write_text(f"[stir]\n{setting}\n")
     with pytest.raises(ConfigError, match=message):
-        load(tmp_path / "s.toml")
+        load_config(tmp_path / "s.toml")
 
 
 def test_child_processes_get_the_validated_contents_but_dumps_do_not(tmp_path):
-    config = load(write_settings(tmp_path))
+    config = load_config(write_settings(tmp_path))
     (tmp_path / "shaken.key").write_text("damaged later")
     assert pickle.loads(pickle.dumps(config)).stir.file_contents["key"] == OURS.key_pem
     assert "PRIVATE KEY" not in f"{config!r} {config.stir.model_dump()}"
@@ -216,7 +216,7 @@ def test_reload_cannot_start_the_lookups_process(tmp_path):
         configs = []
         for stir in ("", '[stir]\nauthorities = "sti-ca.pem"\n'):
             (tmp_path / "s.toml").write_text(common + stir)
-            configs.append(load(tmp_path / "s.toml"))
+            configs.append(load_config(tmp_path / "s.toml"))
         return reloadable.restart_required_errors(
             reloadable.restart_only_settings(configs[0]), configs[1]
         )
@@ -227,7 +227,7 @@ def test_reload_cannot_start_the_lookups_process(tmp_path):
 
 def test_check_warns_of_an_outdated_revocation_list(tmp_path):
     (tmp_path / "sti-pa.crl").write_bytes(revocation_list(ROOT))
-    settings = load(write_settings(tmp_path, REVOKED)).stir
+    settings = load_config(write_settings(tmp_path, REVOKED)).stir
     assert list(stir_warnings(settings, time.time())) == []
     (warning,) = stir_warnings(settings, time.time() + 2 * 86_400)
     assert "next update was due" in warning

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from proxy.errors import ConfigError
 from workers.clusterer import keys
-from workers.settings.cluster import read_secret_key
+from workers.settings.cluster import read_cluster_secret_key
 from workers.settings.database_url import parse_database_url
 from workers.settings.policy_script import load_policy
 from workers.settings.toml_lines import find_key_lines, line_of_key
@@ -100,4 +100,4 @@ def test_secret_key_is_read_in_any_encoding(tmp_path, encoding):
     keys.generate_key_pair(file)
     key = file.read_text()
     file.write_text(key, encoding)
-    assert read_secret_key(file) == key.strip()
+    assert read_cluster_secret_key(file) == key.strip()

@@ -25,13 +25,13 @@ from proxy.shm.process_table import ProcessTable
 from tests.support.servers.process_harness import wait_for
 from tests.support.storage.sqlite_database import DEADLOCK, LOST, SLOW, UNCLEAR, lose_connection
 from workers.storage import database as database_module
-from workers.storage.circuit_breaker import CircuitBreaker, Unavailable
+from workers.storage.circuit_breaker import CircuitBreaker, DatabaseUnavailable
 from workers.storage.database import (
-    BadStatement,
     Database,
+    SqlStatementRejected,
     StatementTimeout,
     UnsupportedCharacters,
-    count_statements,
+    install_statement_counters,
     make_engine,
 )
 from workers.storage.postgresql import TimeoutConnection
@@ -78,11 +78,11 @@ def test_outage_is_logged_with_reason_and_gets_random_delay(monkeypatch, log, li
 def test_recovered_database_is_usable_at_once_unless_disabled():
     breaker = CircuitBreaker(lambda: 1.0)
     breaker.record_failure(100.0)
-    assert [breaker.may_try(at) for at in (100.2, 100.3)] == [False, True]
+    assert [breaker.allows_attempt(at) for at in (100.2, 100.3)] == [False, True]
     breaker.record_success()
-    assert breaker.may_try(100.2)
+    assert breaker.allows_attempt(100.2)
     breaker.allowed = False
-    assert not breaker.may_try(200.0)
+    assert not breaker.allows_attempt(200.0)
 
 
 def test_read_only_database_is_not_back_after_successful_read(tmp_path):
@@ -98,9 +98,9 @@ def test_read_only_database_is_not_back_after_successful_read(tmp_path):
 
     for _ in range(3):
         wait_for(database.is_available)
-        assert database.fetch(text("SELECT * FROM location")) == []
-        with pytest.raises(Unavailable, match="readonly"):
-            database.transaction(do("INSERT INTO location VALUES ('alice')"))
+        assert database.fetch_rows(text("SELECT * FROM location")) == []
+        with pytest.raises(DatabaseUnavailable, match="readonly"):
+            database.run_in_transaction(do("INSERT INTO location VALUES ('alice')"))
         database.breaker.reset_backoff()
     assert log.events == ["database is down"]
     database.on_success()
@@ -129,7 +129,7 @@ def test_failed_probe_backs_off_and_records_error(tmp_path):
     wait_for(database.is_available)
     for statement in ("CREATE TABLE a (b)", "DELETE FROM a"):
         assert log.events == ["database is down"], "until it has taken a change"
-        database.transaction(lambda each, statement=statement: each.execute(text(statement)))
+        database.run_in_transaction(lambda each, statement=statement: each.execute(text(statement)))
     assert log.events == ["database is down", "database is up again"]
     database.close()
 
@@ -142,14 +142,14 @@ def test_each_outage_is_logged_and_ends_when_failed_operation_works():
         """Lose the connection after each group of statements; return what each probe shows."""
         for statements in outages:
             database.breaker.record_success()
-            with pytest.raises(Unavailable, match="words"):
-                database.transaction(
+            with pytest.raises(DatabaseUnavailable, match="words"):
+                database.run_in_transaction(
                     lambda each, some=statements: lose_connection(
                         [*map(each.exec_driver_sql, some)]
                     )
                 )
         database.breaker.record_success()
-        database.fetch(text("SELECT 1"))
+        database.fetch_rows(text("SELECT 1"))
         return [event == "database is up again" for event in log.events]
 
     changing = ("CREATE TABLE a (b)", "DELETE FROM a", "SELECT 1")
@@ -191,22 +191,22 @@ def test_database_name_hides_password(url, name):
 @pytest.mark.parametrize("reading", [False, True])
 def test_invalid_utf_8_is_readable_and_slow_query_is_not_retried(reading):
     database = Database("sqlite://", RecordingLog(), reading)  # type: ignore[arg-type]
-    assert database.fetch(text("SELECT CAST(x'5a6feb' AS TEXT)")) == [("Zo\ufffd",)]
-    assert database.fetch(text("PRAGMA busy_timeout")) == [(1_000,)]
+    assert database.fetch_rows(text("SELECT CAST(x'5a6feb' AS TEXT)")) == [("Zo\ufffd",)]
+    assert database.fetch_rows(text("PRAGMA busy_timeout")) == [(1_000,)]
 
     def interrupt(*_: Any) -> None:
         raise DBAPIError("", {}, Exception(SLOW, "words"))
 
     event.listen(database.engine, "commit", interrupt, once=True)
     with pytest.raises(StatementTimeout, match="words"):
-        database.fetch(text("SELECT 1"))
+        database.fetch_rows(text("SELECT 1"))
     database.close()
 
 
 def test_each_statement_sends_heartbeat():
     signs = []
     database = Database("sqlite://", RecordingLog(), heartbeat=lambda: signs.append(1))  # type: ignore[arg-type]
-    database.fetch(text("SELECT 1"))
+    database.fetch_rows(text("SELECT 1"))
     assert len(signs) == 3, "BEGIN and COMMIT may take their time as well"
     database.close()
 
@@ -214,18 +214,18 @@ def test_each_statement_sends_heartbeat():
 def test_slow_and_failing_statements_are_counted(monkeypatch):
     counters = ProcessTable.create(None, 1, TOTAL_COLUMNS).counters(0)
     database = Database("sqlite://", RecordingLog())  # type: ignore[arg-type]
-    database.transaction(lambda each: each.execution_options(skip_user_error_events=True))
-    count_statements(counters, database.engine)
+    database.run_in_transaction(lambda each: each.execution_options(skip_user_error_events=True))
+    install_statement_counters(counters, database.engine)
     asked = ("SELECT 1", "SELECT 1 FROM nowhere")
     for longest_s in (60.0, -1.0):
         monkeypatch.setattr(database_module, "SLOW_QUERY_S", longest_s)
-        assert database.fetch(text(asked[0])) == [(1,)]
-        with pytest.raises(BadStatement):
-            database.fetch(text(asked[1]))
+        assert database.fetch_rows(text(asked[0])) == [(1,)]
+        with pytest.raises(SqlStatementRejected):
+            database.fetch_rows(text(asked[1]))
     assert counters.get(SQL_TOTAL_QUERIES) == 8, "each after a BEGIN"
     assert counters.get(SQL_SLOW_QUERIES) == 4
     away = Database("sqlite:////nowhere/a.db", RecordingLog())  # type: ignore[arg-type]
-    count_statements(counters, away.engine)
+    install_statement_counters(counters, away.engine)
     assert away.probe() == "unable to open database file"
     database.close()
 
@@ -234,16 +234,16 @@ def test_slow_and_failing_statements_are_counted(monkeypatch):
     ("errors", "asks", "tries", "repeated", "outcome"),
     [
         ([DEADLOCK], False, 2, 1, None),
-        ([DEADLOCK] * 9, False, 5, 4, Unavailable),
+        ([DEADLOCK] * 9, False, 5, 4, DatabaseUnavailable),
         ([LOST], False, 2, 0, None),  # the connection was closed while idle
-        ([LOST] * 2, False, 2, 0, Unavailable),
+        ([LOST] * 2, False, 2, 0, DatabaseUnavailable),
         ([SLOW], False, 2, 1, None),
         ([SLOW], True, 1, 0, StatementTimeout),
     ],
 )
 def test_transient_errors_are_retried(errors, asks, tries, repeated, outcome):
     database, done = Database("sqlite://", RecordingLog()), []  # type: ignore[arg-type]
-    assert database.fetch(text("SELECT 1")) == [(1,)]
+    assert database.fetch_rows(text("SELECT 1")) == [(1,)]
 
     def work(_: Any) -> int:
         done.append(1)
@@ -252,27 +252,27 @@ def test_transient_errors_are_retried(errors, asks, tries, repeated, outcome):
         return 7
 
     if outcome is None:
-        assert database.transaction(work, asks) == 7
+        assert database.run_in_transaction(work, asks) == 7
     else:
         with pytest.raises(outcome):
-            database.transaction(work, asks)
+            database.run_in_transaction(work, asks)
     assert (len(done), database.retry_count) == (tries, repeated)
-    assert bool(database.breaker.failures) == (outcome is Unavailable)
+    assert bool(database.breaker.failures) == (outcome is DatabaseUnavailable)
     database.close()
 
 
 def test_no_retry_after_two_seconds(monkeypatch):
     monkeypatch.setattr(database_module, "RETRY_WINDOW_S", -1.0)
-    test_transient_errors_are_retried([DEADLOCK], False, 1, 0, Unavailable)
+    test_transient_errors_are_retried([DEADLOCK], False, 1, 0, DatabaseUnavailable)
 
 
 def test_commit_with_unknown_outcome_is_not_retried():
     """A policy may be debiting an account."""
     database, done = Database("sqlite://", RecordingLog()), []  # type: ignore[arg-type]
-    assert database.fetch(text("SELECT 1")) == [(1,)]
+    assert database.fetch_rows(text("SELECT 1")) == [(1,)]
     event.listen(database.engine, "commit", lose_connection)
-    with pytest.raises(Unavailable):
-        database.transaction(lambda _: done.append(1))
+    with pytest.raises(DatabaseUnavailable):
+        database.run_in_transaction(lambda _: done.append(1))
     assert done == [1]
     database.close()
 
@@ -289,11 +289,11 @@ def test_query_deadline_does_not_carry_over_to_next_query(monkeypatch, reading):
         monkeypatch.setattr(time, "monotonic", lambda: at)
         return connection.exec_driver_sql("SELECT 1").all()
 
-    assert database.transaction(lambda each: ask(each, 101.9), read_only=True) == [(1,)]
+    assert database.run_in_transaction(lambda each: ask(each, 101.9), read_only=True) == [(1,)]
     monkeypatch.setattr(time, "monotonic", lambda: 103.0)
-    assert database.fetch(text("SELECT 1")) == [(1,)]
+    assert database.fetch_rows(text("SELECT 1")) == [(1,)]
     with pytest.raises(StatementTimeout):
-        database.transaction(lambda each: ask(each, 105.1), read_only=True)
+        database.run_in_transaction(lambda each: ask(each, 105.1), read_only=True)
     database.close()
 
 
@@ -302,7 +302,7 @@ def test_repeated_deadlocks_use_jittered_exponential_backoff(monkeypatch):
     draws, pauses = iter((1.0, 1.0, 0.5, 1.0, 1.0)), []
     monkeypatch.setattr("random.random", lambda: next(draws))
     monkeypatch.setattr(time, "sleep", pauses.append)
-    test_transient_errors_are_retried([DEADLOCK] * 9, False, 5, 4, Unavailable)
+    test_transient_errors_are_retried([DEADLOCK] * 9, False, 5, 4, DatabaseUnavailable)
     assert pauses == [0.01, 0.02, 0.02, 0.08]
 
 
@@ -312,7 +312,7 @@ def test_long_idle_connection_is_replaced(monkeypatch, unused_s, connections):
     event.listen(database.engine, "connect", lambda *_: made.append(1))
     for now in (1_000, 1_020, 1_020 + unused_s):
         monkeypatch.setattr(time, "monotonic", lambda now=now: now)
-        database.fetch(text("SELECT 1"))
+        database.fetch_rows(text("SELECT 1"))
     assert len(made) == connections
     database.close()
 
@@ -320,18 +320,22 @@ def test_long_idle_connection_is_replaced(monkeypatch, unused_s, connections):
 def test_unresponsive_server_is_not_waited_for_twice(monkeypatch):
     """The process would be considered hung."""
     monkeypatch.setattr(database_module, "CONNECT_TIMEOUT_S", 0)
-    test_transient_errors_are_retried([LOST], False, 1, 0, Unavailable)
+    test_transient_errors_are_retried([LOST], False, 1, 0, DatabaseUnavailable)
 
 
 def test_sqlite_file_is_durable_and_has_one_writer(tmp_path):
     file, log = tmp_path / "a.db", RecordingLog()
     database, other = Database(f"sqlite:///{file}", log), sqlite3.connect(file, timeout=0)  # type: ignore[arg-type]
     names = ("journal_mode", "synchronous", "busy_timeout")
-    assert [database.fetch(text(f"PRAGMA {each}"))[0][0] for each in names] == ["wal", 2, 1_000]
+    assert [database.fetch_rows(text(f"PRAGMA {each}"))[0][0] for each in names] == [
+        "wal",
+        2,
+        1_000,
+    ]
     with pytest.raises(sqlite3.OperationalError, match="locked"):
-        database.transaction(lambda _: other.execute("BEGIN IMMEDIATE"))
+        database.run_in_transaction(lambda _: other.execute("BEGIN IMMEDIATE"))
     reader = Database(f"sqlite:///{file}", log, reading=True)  # type: ignore[arg-type]
-    assert database.transaction(lambda _: reader.fetch(text("SELECT 1"))) == [(1,)]
+    assert database.run_in_transaction(lambda _: reader.fetch_rows(text("SELECT 1"))) == [(1,)]
     assert (tmp_path / "a.db-wal").exists()
     database.close(), other.close(), reader.close()
     assert not (tmp_path / "a.db-wal").exists(), "nobody has it open"
@@ -448,11 +452,11 @@ def test_unresponsive_postgresql_connection_is_closed(ends, words):
 def test_value_that_driver_cannot_send_raises_bad_statement():
     """Otherwise dialling thirty digits would kill the thread that runs policy queries."""
     database = Database("sqlite://", RecordingLog())  # type: ignore[arg-type]
-    with pytest.raises(BadStatement, match="too large"):
-        database.fetch(text("SELECT :digits"), digits=10**30)
+    with pytest.raises(SqlStatementRejected, match="too large"):
+        database.fetch_rows(text("SELECT :digits"), digits=10**30)
     with pytest.raises(UnsupportedCharacters):
-        database.transaction(lambda _: "Zoë".encode("ascii"))
-    assert database.fetch(text("SELECT 1")) == [(1,)]
+        database.run_in_transaction(lambda _: "Zoë".encode("ascii"))
+    assert database.fetch_rows(text("SELECT 1")) == [(1,)]
     database.close()
 
 
@@ -463,7 +467,7 @@ def test_ambiguous_error_blames_policy_statement_or_database(kind):
     def work(_: Any) -> None:
         raise DBAPIError("", {}, Exception(UNCLEAR, "words"))
 
-    with pytest.raises(BadStatement if kind else Unavailable):
-        database.transaction(work)
+    with pytest.raises(SqlStatementRejected if kind else DatabaseUnavailable):
+        database.run_in_transaction(work)
     assert bool(database.breaker.failures) != bool(kind)
     database.close()

@@ -11,20 +11,20 @@ from typing import Any
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
-from proxy.dialog.record import dialog_key, gauge_units
-from proxy.dialog.rows import dialog_row, version_of
+from proxy.dialog.record import dialog_gauge_weight, dialog_key
+from proxy.dialog.rows import dialog_row, read_row_version
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import counters as ids
-from proxy.shm.continuity import complete_since_ms, mark_complete
+from proxy.shm.continuity import complete_since_ms, mark_table_complete
 from proxy.storage import schema
 from tests.support.storage.sqlite_database import empty_database, execute, look_again
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.settings.sections import Config
-from workers.storage.circuit_breaker import Unavailable
+from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database
-from workers.storage.dialog_mirror import DialogMirror
-from workers.storage.mirror import version_at
+from workers.storage.dialog_mirror import DialogSqlMirror
+from workers.storage.mirror import record_version_for_time
 
 UP = DialogState.CONFIRMED
 STARTED = -100
@@ -39,17 +39,19 @@ def config(config: Config) -> Config:
 
 
 @pytest.fixture
-def mirror(child: Child, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[DialogMirror]:
+def mirror(
+    child: ChildProcessContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[DialogSqlMirror]:
     """Yield the mirror of a node that replicates only dialogs, with time frozen."""
     now, tables = time.time(), child.tables
     monkeypatch.setattr(time, "time", lambda: now)
-    monkeypatch.setattr(Config, "replicates", lambda _, content: content == "dialogs")
+    monkeypatch.setattr(Config, "is_content_replicated", lambda _, content: content == "dialogs")
     tables.slots.claim_row(0, os.getpid(), "supervisor", int(now) + STARTED)
     (tmp_path / "rows.db").write_bytes(empty_database())
     database = Database(f"sqlite:///{tmp_path}/rows.db", child.log)
     assert tables.dialogs is not None
     assert tables.profiles is not None
-    yield DialogMirror(child, database, tables.dialogs, tables.profiles)
+    yield DialogSqlMirror(child, database, tables.dialogs, tables.profiles)
     database.close()
 
 
@@ -57,27 +59,31 @@ def call(second: int = 0, number: int = 1, node: int = 7) -> DialogRecord:
     """Return a confirmed dialog that was last changed `second` seconds from now."""
     now = int(time.time())
     made = DialogRecord(dialog_key(b"call%d" % number, b"a"), node, 1, number, state=UP)
-    made.owner, made.version, made.timeout_at = node, version_at(now + second), now + 600
+    made.owner_node, made.version, made.timeout_at = (
+        node,
+        record_version_for_time(now + second),
+        now + 600,
+    )
     made.created_ms = made.answered_ms = (now - 900) * 1_000
-    made.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=UP, answered_ms=1)]
+    made.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=UP, answered_at_ms=1)]
     made.profiles = [(b"all", b"")]
     return made
 
 
-def keep(mirror: DialogMirror, record: DialogRecord, payload: bytes = b"") -> None:
+def keep(mirror: DialogSqlMirror, record: DialogRecord, payload: bytes = b"") -> None:
     stamp = mirror.table.read_with_stamp(record.key)[1]
     assert mirror.table.commit(record.key, stamp, payload or encode(record), 0, 0)
 
 
-def insert(mirror: DialogMirror, record: DialogRecord, **changed: Any) -> None:
+def insert(mirror: DialogSqlMirror, record: DialogRecord, **changed: Any) -> None:
     row = schema.dialog.insert().values(dialog_row(record) | changed)
-    mirror.database.transaction(lambda connection: connection.execute(row))
+    mirror.database.run_in_transaction(lambda connection: connection.execute(row))
 
 
-def versions(mirror: DialogMirror) -> list[int]:
+def versions(mirror: DialogSqlMirror) -> list[int]:
     """Flush pending writes and return the dialog versions in the database."""
     mirror.flush()
-    return [version_of({"vars": each}) for each in execute(mirror, "SELECT vars FROM dialog")]
+    return [read_row_version({"vars": each}) for each in execute(mirror, "SELECT vars FROM dialog")]
 
 
 def test_confirmed_dialogs_are_loaded_with_gauges_and_profiles(mirror):
@@ -85,12 +91,16 @@ def test_confirmed_dialogs_are_loaded_with_gauges_and_profiles(mirror):
     damaged, theirs, ended = call(), call(80_000, 2, node=9), call(0, 3)
     ended.state = DialogState.DELETED
     keep(mirror, damaged, b"x")
-    mirror.queue_keys([damaged.key]), mirror.flush()
+    mirror.queue_changed_keys([damaged.key]), mirror.flush()
     insert(mirror, damaged), insert(mirror, theirs), insert(mirror, ended)
-    assert (mirror.reconcile(), table.count, table.units) == (2, 2, 2 * gauge_units(UP))
+    assert (mirror.reconcile_with_database(), table.count, table.gauge_total) == (
+        2,
+        2,
+        2 * dialog_gauge_weight(UP),
+    )
     assert table.expires_at(theirs.key) == now + 600
     assert mirror.profile_table.counts_by_prefix(b"", now) == [(b"all\0", 2, 0)]
-    hashes = {table.hash_of(each.key) for each in (damaged, theirs)}
+    hashes = {table.hash_key(each.key) for each in (damaged, theirs)}
     assert {*mirror.profile_table.list_dialog_hashes(b"all\0")} == hashes
 
 
@@ -102,21 +112,21 @@ def test_opensips_change_wins_unless_dialog_changed_since_start(mirror, basis, o
     known = call(ours, node=9)
     known.version += later
     keep(mirror, known), insert(mirror, call(basis, node=9), timeout=known.timeout_at + 7)
-    assert mirror.reconcile() == counts
+    assert mirror.reconcile_with_database() == counts
     found = decode(known.key, mirror.table.read_with_stamp(known.key)[0])
     assert (found.timeout_at - known.timeout_at, found.node) == (7 if counts else 0, 9)
 
 
 def test_dialog_has_exactly_one_row_that_matches_table(mirror):
     keep(mirror, known := call(-9))
-    insert(mirror, known), insert(mirror, known, dlg_id=1), mirror.reconcile()
+    insert(mirror, known), insert(mirror, known, dlg_id=1), mirror.reconcile_with_database()
     assert versions(mirror) == [known.version]
     execute(mirror, "DELETE FROM dialog"), insert(mirror, call(-20)), look_again(mirror)
     assert versions(mirror) == [known.version], "a copy of yesterday"
-    keep(mirror, known := call(-30)), mirror.queue_keys([known.key])
+    keep(mirror, known := call(-30)), mirror.queue_changed_keys([known.key])
     assert versions(mirror) == [known.version], "the clock was ahead"
-    keep(mirror, known := call(-25)), mirror.queue_keys([known.key])
-    mirror.shutdown_version = version_at(int(time.time()))
+    keep(mirror, known := call(-25)), mirror.queue_changed_keys([known.key])
+    mirror.shutdown_version = record_version_for_time(int(time.time()))
     assert versions(mirror) == [known.version], "it has a row, so nobody has ended it"
 
 
@@ -127,7 +137,7 @@ def test_rows_are_rewritten_once_on_request(mirror):
     written = []
     for is_asked in (False, True, False):
         mirror.needs_rewrite |= is_asked
-        mirror.reconcile(), mirror.flush()
+        mirror.reconcile_with_database(), mirror.flush()
         written.append(mirror.counters.get(ids.STORAGE_ROWS_WRITTEN))
     assert (written, versions(mirror)) == ([0, 1, 1], [call().version])
 
@@ -135,9 +145,9 @@ def test_rows_are_rewritten_once_on_request(mirror):
 def test_locked_dialog_is_logged_and_its_row_kept(mirror, lines):
     table, row = mirror.table, call()
     insert(mirror, row)
-    table.lock_stripe(table.hash_of(row.key) & table.stripe_mask)
-    mirror.load_rows(next(mirror.read_pages(9)))
-    table.arena.unlock(table.stripe_at(table.hash_of(row.key)))
+    table.lock_stripe(table.hash_key(row.key) & table.stripe_mask)
+    mirror.load_rows(next(mirror.read_row_pages(9)))
+    table.arena.unlock(table.stripe_lock_offset(table.hash_key(row.key)))
     assert "row not loaded table=dialog key=call1 error=" in lines[-1]
     assert lines[-1].count("row not loaded") == 1
     assert versions(mirror) == [row.version]
@@ -147,17 +157,17 @@ def test_dialog_is_stored_even_if_database_rejects_its_characters(mirror):
     judge = "WHEN NEW.callee_contact LIKE '%ü%' BEGIN SELECT RAISE(ABORT, 'no'); END"
     execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON dialog {judge}")
     spoken = call()
-    spoken.callees = [Leg(b"b", "sip:büro@192.0.2.2".encode(), state=UP, answered_ms=1)]
-    keep(mirror, spoken), mirror.reconcile()
+    spoken.callees = [Leg(b"b", "sip:büro@192.0.2.2".encode(), state=UP, answered_at_ms=1)]
+    keep(mirror, spoken), mirror.reconcile_with_database()
     assert versions(mirror) == [spoken.version]
 
 
 def test_unusable_table_is_logged_once_per_outage(mirror, lines):
     for second in (1, 2):
-        mirror.reconcile(), execute(mirror, "ALTER TABLE dialog RENAME TO gone")
-        keep(mirror, known := call(second)), mirror.queue_keys([known.key])
-        for step in (mirror.flush, mirror.reconcile):
-            with pytest.raises(Unavailable):
+        mirror.reconcile_with_database(), execute(mirror, "ALTER TABLE dialog RENAME TO gone")
+        keep(mirror, known := call(second)), mirror.queue_changed_keys([known.key])
+        for step in (mirror.flush, mirror.reconcile_with_database):
+            with pytest.raises(DatabaseUnavailable):
                 step()
         assert sum("dialogs not written database=sqlite:" in line for line in lines) == second
         execute(mirror, "ALTER TABLE gone RENAME TO dialog")
@@ -165,30 +175,34 @@ def test_unusable_table_is_logged_once_per_outage(mirror, lines):
 
 def test_opensips_change_gets_higher_version_regardless_of_clock(mirror):
     keep(mirror, known := call(50)), insert(mirror, known, timeout=known.timeout_at + 7)
-    mirror.reconcile()
+    mirror.reconcile_with_database()
     assert decode(known.key, mirror.table.read_with_stamp(known.key)[0]).version > known.version
 
 
 def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
-    mark_complete(mirror.table, time.time() - 50)
+    mark_table_complete(mirror.table, time.time() - 50)
     ended, earlier, theirs, damaged = (call(0, n, 9 if n == 2 else 7) for n in range(4))
-    theirs.owner = 7
+    theirs.owner_node = 7
     keep(mirror, damaged, b"x")
     for each in (ended, earlier, theirs, damaged):
         each.created_ms = complete_since_ms(mirror.table) - (each is earlier)
         each.answered_ms = each.created_ms + 2_000
         insert(mirror, each)
-    assert (mirror.reconcile(), mirror.table.read_with_stamp(ended.key)[0]) == (3, None)
+    assert (mirror.reconcile_with_database(), mirror.table.read_with_stamp(ended.key)[0]) == (
+        3,
+        None,
+    )
 
 
 def test_dialog_whose_row_was_deleted_during_downtime_has_ended(mirror):
     table, (ended, held), later = mirror.table, (call(-1, n) for n in (1, 2)), call(0, 3)
     mirror.shutdown_version = later.version
-    keep(mirror, held), table.lock_stripe(table.hash_of(held.key) & table.stripe_mask)
-    assert mirror.diff_record(held.key, encode(held)) is None
-    table.arena.unlock(table.stripe_at(table.hash_of(held.key)))
-    keep(mirror, later), mirror.diff_record(later.key, encode(call(-1, 3)))  # changed concurrently
-    keep(mirror, ended), mirror.queue_all()
+    keep(mirror, held), table.lock_stripe(table.hash_key(held.key) & table.stripe_mask)
+    assert mirror.compute_row_changes(held.key, encode(held)) is None
+    table.arena.unlock(table.stripe_lock_offset(table.hash_key(held.key)))
+    # changed concurrently
+    keep(mirror, later), mirror.compute_row_changes(later.key, encode(call(-1, 3)))
+    keep(mirror, ended), mirror.queue_all_records()
     assert (versions(mirror), table.count) == ([later.version], 1)
 
 
@@ -197,6 +211,6 @@ def test_dialog_too_large_for_row_is_logged(mirror, lines, monkeypatch):
         raise CorruptRecord("too large")
 
     monkeypatch.setattr("workers.storage.dialog_mirror.dialog_row", too_large)
-    keep(mirror, call()), mirror.reconcile()
+    keep(mirror, call()), mirror.reconcile_with_database()
     assert (versions(mirror), mirror.counters.get(ids.STORAGE_ROWS_REFUSED)) == ([], 1)
     assert "row refused table=dialog key=" in lines[-1]

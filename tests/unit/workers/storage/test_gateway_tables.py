@@ -21,24 +21,28 @@ from proxy.shm.gateway_table import DISABLED
 from proxy.storage.queries import QueryKind, StorageQuery
 from proxy.versions.hlc import HybridClock
 from tests.support.storage.sqlite_database import empty_database
-from workers.control.commands import Commands, gateways
+from workers.control.commands import CommandRegistry, gateways
 from workers.control.commands.command import CommandError
-from workers.runtime.gateways import GatewaySource, build_gateways, sync_disabled_flags
+from workers.runtime.gateways import (
+    GatewayDefinitionSource,
+    build_gateways,
+    sync_gateway_disabled_flags,
+)
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import gateway_rows, gateway_tables
 from workers.storage.database import Database
-from workers.storage.gateway_rows import resolve_socket
+from workers.storage.gateway_rows import resolve_socket_to_listener
 from workers.storage.gateway_tables import (
     KEPT_SNAPSHOTS,
     RELOAD_WAIT_S,
     RETRY_S,
     GatewayTableLoader,
-    configured_tables,
+    configured_gateway_tables,
     describe_invalid_rows,
 )
-from workers.timekeeper.gateways import GatewayMonitor
+from workers.timekeeper.gateways import GatewayHealthMonitor
 
 ROWS = (
     "INSERT INTO dr_gateways (gwid, type, address, description) VALUES"
@@ -68,7 +72,7 @@ def database(child: Any, tmp_path: Path) -> Database:
 
 def insert(database: Database, *rows: str) -> None:
     for row in rows:
-        database.transaction(lambda connection, row=row: connection.execute(text(row)))
+        database.run_in_transaction(lambda connection, row=row: connection.execute(text(row)))
 
 
 def offered(child: Any, gateways: dict[str, GatewaySetSettings]) -> Any:
@@ -88,7 +92,7 @@ def obey_commands(tables: GatewayTableLoader, monkeypatch: pytest.MonkeyPatch) -
     """Make reload commands load the tables synchronously."""
 
     def read(_question: bytes) -> bool:
-        tables._load(configured_tables(tables._child.config))
+        tables._load(configured_gateway_tables(tables._child.config))
         return True
 
     monkeypatch.setattr(gateways, "storage_mailbox", lambda _: SimpleNamespace(put=read))
@@ -103,40 +107,40 @@ def test_old_snapshots_are_deleted_and_latest_survives_restart(child, database):
     # the last generation has one digit more than the previous one
     child.tables.gateways.publish_generation(8 - KEPT_SNAPSHOTS)
     for _ in range(KEPT_SNAPSHOTS + 2):
-        tables._load(configured_tables(child.config))
-    last = child.tables.gateways.generation
+        tables._load(configured_gateway_tables(child.config))
+    last = child.tables.gateways.snapshot_generation
     assert books(child) == {f"gateways-{last - number}.book" for number in range(KEPT_SNAPSHOTS)}
     assert len(tables._snapshots) == KEPT_SNAPSHOTS
     tables._snapshots.clear()  # the process has exited
     child.tables.gateways.publish_generation(0)  # as after a reboot
     successor = GatewayTableLoader(child, [])
-    assert child.tables.gateways.generation == last
+    assert child.tables.gateways.snapshot_generation == last
     assert len(successor._snapshots) == 1, "it is held for those who have yet to open it"
     began = time.monotonic()
     successor.start_load_if_due(0.0), wait_for(successor)
-    assert child.tables.gateways.generation == last, "there is no database"
+    assert child.tables.gateways.snapshot_generation == last, "there is no database"
     before = successor._thread
     successor.start_load_if_due(began + RETRY_S - 0.1)
     assert successor._thread is before, "it waits"
     assert before.daemon, "a database that is silent does not hold up the end of the process"
     successor._databases = [database]
     successor.start_load_if_due(time.monotonic() + RETRY_S), wait_for(successor)
-    assert child.tables.gateways.generation == last + 1
+    assert child.tables.gateways.snapshot_generation == last + 1
     successor.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
     successor.start_load_if_due(time.monotonic() + RETRY_S), wait_for(successor)
     successor.start_load_if_due(time.monotonic() + RETRY_S), wait_for(successor)
-    assert child.tables.gateways.generation == last + 2, "once"
+    assert child.tables.gateways.snapshot_generation == last + 2, "once"
 
 
 def test_unfinished_snapshot_falls_back_to_previous_one(child, database):
-    GatewayTableLoader(child, [database])._load(configured_tables(child.config))
+    GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
     (child.config.node.runtime_dir / "gateways-2.book").write_bytes(bytes(8_192))
     (child.config.node.runtime_dir / "gateways-copy.book").touch()
     child.tables.gateways.publish_generation(0)
     successor = GatewayTableLoader(child, [database])
-    assert child.tables.gateways.generation == 1
-    successor._load(configured_tables(child.config))
-    assert child.tables.gateways.generation == 2
+    assert child.tables.gateways.snapshot_generation == 1
+    successor._load(configured_gateway_tables(child.config))
+    assert child.tables.gateways.snapshot_generation == 2
 
 
 def test_next_database_is_read_when_first_is_unavailable(child, database, tmp_path, lines):
@@ -145,12 +149,14 @@ def test_next_database_is_read_when_first_is_unavailable(child, database, tmp_pa
     tables, read = GatewayTableLoader(child, [other, database, none]), []
     for is_allowed in (True, False):
         database.breaker.allowed = is_allowed
-        tables._load(configured_tables(child.config))
-        read.append((child.tables.gateways.generation, tables._load_requested))
+        tables._load(configured_gateway_tables(child.config))
+        read.append((child.tables.gateways.snapshot_generation, tables._load_requested))
     assert read == [(1, False), (1, False)]
     tables._databases = [database, Database(database.url, child.log)]
-    tables._load(configured_tables(child.config))
-    assert child.tables.gateways.generation == 2, "nor does one that is out of use hide the next"
+    tables._load(configured_gateway_tables(child.config))
+    assert child.tables.gateways.snapshot_generation == 2, (
+        "nor does one that is out of use hide the next"
+    )
     assert sum('cannot load gateways reason="no such table' in line for line in lines) == 1
 
 
@@ -158,20 +164,25 @@ def test_readers_see_latest_snapshot(child, database):
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     child.config = offered(child, {"own": own, **child.config.gateways}).config
     insert(database, "INSERT INTO dr_groups (username, domain, groupid) VALUES ('bob', 'a', 2)")
-    source, found = GatewaySource(child.config.node.runtime_dir, child.tables.gateways), []
+    source, found = (
+        GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways),
+        [],
+    )
     for gateway in "bc":
-        GatewayTableLoader(child, [database])._load(configured_tables(child.config))
-        assert source.refresh(child.config.gateways)
+        GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
+        assert source.reload_if_changed(child.config.gateways)
         router = build_gateways(source, child.tables.gateways).router
-        found.append([each.name for each in router.routes("4940", 0, random.random).members])
+        found.append(
+            [each.name for each in router.select_gateways("4940", 0, random.random).members]
+        )
         insert(database, f"UPDATE dr_rules SET gwlist = 'a,{gateway}' WHERE groupid = '0'")
-    assert (found, router.group_of("bob", "a")) == ([["b"], ["a", "b"]], 2)
+    assert (found, router.find_caller_group("bob", "a")) == ([["b"], ["a", "b"]], 2)
 
 
 def test_reload_waits_limited_time_for_added_tables(child, database):
     tables = GatewayTableLoader(child, [database])
     tables.start_load_if_due(0.0), wait_for(tables)
-    read = child.tables.gateways.generation
+    read = child.tables.gateways.snapshot_generation
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     for same in ({}, {"own": own}):
         wanted = offered(child, {**child.config.gateways, **same})
@@ -182,12 +193,12 @@ def test_reload_waits_limited_time_for_added_tables(child, database):
     wanted = offered(child, more)
     assert tables.prepare_reload(wanted) is None
     tables.start_load_if_due(0.0), wait_for(tables)
-    assert child.tables.gateways.generation == read + 1
+    assert child.tables.gateways.snapshot_generation == read + 1
     commit = tables.prepare_reload(wanted)
     assert commit is not None
     child.config = wanted.config
     commit(), tables.start_load_if_due(0.0), wait_for(tables)
-    assert child.tables.gateways.generation == read + 1, "they are not read twice"
+    assert child.tables.gateways.snapshot_generation == read + 1, "they are not read twice"
     other = offered(child, {**more, "c": GatewaySetSettings(table="load_balancer")})
     began = time.monotonic()
     assert tables.prepare_reload(other) is None
@@ -203,8 +214,8 @@ def test_reload_waits_for_added_media_relay_table(child, database):
     tables = GatewayTableLoader(child, [database])
     assert tables.prepare_reload(wanted) is None
     tables.start_load_if_due(0.0), wait_for(tables)
-    source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
-    source.refresh({})
+    source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
+    source.reload_if_changed({})
     assert source.table_data["engines"] == []
 
 
@@ -233,7 +244,9 @@ def test_tables_read_before_and_after_reload(child, held, wanted, read):
 
     child.config, coming, seen = with_tables(held).config, with_tables(wanted), []
     tables = GatewayTableLoader(child, [])
-    tables._load = lambda each: seen.append("".join(each.sets) + "m" * each.uses_relay_table)
+    tables._load = lambda each: seen.append(
+        "".join(each.gateway_sets) + "m" * each.uses_relay_table
+    )
     turn()
     while (commit := tables.prepare_reload(coming)) is None:
         turn()
@@ -244,10 +257,10 @@ def test_tables_read_before_and_after_reload(child, held, wanted, read):
 
 def test_load_in_progress_is_visible_and_loads_are_serialized(child):
     table, seen, may_end = child.tables.gateways, [], threading.Event()
-    table.set_loading(True)  # left set by a crashed process
+    table.set_loading_from_db(True)  # left set by a crashed process
     tables = GatewayTableLoader(child, [])
-    assert not table.is_loading
-    tables._load = lambda _: (seen.append(table.is_loading), may_end.wait())
+    assert not table.is_loading_from_db
+    tables._load = lambda _: (seen.append(table.is_loading_from_db), may_end.wait())
     tables.start_load_if_due(0.0)
     first = tables._thread
     tables.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, [])), tables.start_load_if_due(0.0)
@@ -255,7 +268,7 @@ def test_load_in_progress_is_visible_and_loads_are_serialized(child):
     assert tables._thread is first
     tables.prepare_reload(offered(child, {}))  # must not discard the pending request
     wait_for(tables), tables.start_load_if_due(0.0), wait_for(tables)
-    assert (seen, table.is_loading) == ([True, True], False)
+    assert (seen, table.is_loading_from_db) == ([True, True], False)
 
 
 def test_load_uses_password_and_logs_lack_of_space(child, database, monkeypatch, lines):
@@ -268,8 +281,8 @@ def test_load_uses_password_and_logs_lack_of_space(child, database, monkeypatch,
     monkeypatch.setattr(
         gateway_tables, "Database", lambda url, _, reading: urls.append(url) or database
     )
-    monkeypatch.setattr(gateway_tables, "RouteTable", SimpleNamespace(write=no_room))
-    GatewayTableLoader(child, [own])._load(configured_tables(child.config))
+    monkeypatch.setattr(gateway_tables, "RouteTable", SimpleNamespace(create_table_file=no_room))
+    GatewayTableLoader(child, [own])._load(configured_gateway_tables(child.config))
     assert (urls, database._connection) == (["mysql://us:secret@127.0.0.1/rows"], None)
     assert 'cannot load gateways reason="no room"' in lines[-1]
 
@@ -277,7 +290,7 @@ def test_load_uses_password_and_logs_lack_of_space(child, database, monkeypatch,
 def test_ambiguous_socket_is_rejected():
     listeners = {"udp": [Endpoint("192.0.2.1", port) for port in (5070, 5080)]}
     with pytest.raises(ValueError, match="is not in"):
-        resolve_socket("udp:192.0.2.1", listeners)
+        resolve_socket_to_listener("udp:192.0.2.1", listeners)
 
 
 def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines):
@@ -304,7 +317,7 @@ def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines)
     monkeypatch.undo()
     rules = ", ".join(["('x', '1', 'a'), ('1', '49', 'a,gone')"] * 21)
     insert(database, f"INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES {rules}")
-    GatewayTableLoader(child, [database])._load(configured_tables(child.config))
+    GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
     assert sum("gateway row ignored table=dr_rules row=" in line for line in lines) == 20
     assert sum("gateway row used in part table=" in line for line in lines) == 20
     assert "gateway row used in part table=dr_gateways row=1 " in lines[-21]
@@ -323,7 +336,9 @@ def test_all_sets_are_counted_and_rules_see_only_their_own_table(child, database
         "INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('1', '1', 'ds1')",
     )
     sets = {"sets": GatewaySetSettings(table="dispatcher"), **child.config.gateways}
-    GatewayTableLoader(child, [database])._load(configured_tables(offered(child, sets).config))
+    GatewayTableLoader(child, [database])._load(
+        configured_gateway_tables(offered(child, sets).config)
+    )
     assert "gateways loaded gateways=4 prefixes=4 ignored=1" in lines[-1]
 
 
@@ -333,8 +348,8 @@ def test_media_relay_table_is_read_without_gateways(child, database):
     child.config = child.config.model_copy(update={"gateways": {}, "media": media})
     tables = GatewayTableLoader(child, [database])
     tables.start_load_if_due(0.0), wait_for(tables)
-    source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
-    assert source.refresh({})
+    source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
+    assert source.reload_if_changed({})
     assert source.table_data["engines"] == ["192.0.2.8:2223=2"]
     insert(database, "UPDATE rtpengine SET socket = ''")
     said = describe_invalid_rows(str(database.url), child.config)
@@ -342,8 +357,8 @@ def test_media_relay_table_is_read_without_gateways(child, database):
 
 
 def test_dr_number_routing_shows_matching_rule(child, database):
-    commands, began = Commands(child), int(time.time())
-    GatewayTableLoader(child, [database])._load(configured_tables(child.config))
+    commands, began = CommandRegistry(child), int(time.time())
+    GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
 
     def gets(*params: object) -> object:
         found = commands.call("dr_number_routing", [*params])
@@ -358,19 +373,19 @@ def test_dr_number_routing_shows_matching_rule(child, database):
     assert commands.call("dr_carrier_status", ["cheap"]) == {"Enabled": "yes"}
     with pytest.raises(CommandError, match="Carrier ID not found"):
         commands.call("dr_carrier_status", ["dear"])
-    source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
-    source.refresh(child.config.gateways)
+    source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
+    source.reload_if_changed(child.config.gateways)
     router = build_gateways(source, child.tables.gateways).router
     assert router is not None
     assert began <= source.table_data["read_at"] <= time.time()
-    assert len(router.routes("4930", 2, random.random).members) == 2
+    assert len(router.select_gateways("4930", 2, random.random).members) == 2
     assert commands.call("dr_carrier_status", ["cheap", "0"]) == "OK"
-    assert not router.routes("4930", 2, random.random), "workers know it at once"
+    assert not router.select_gateways("4930", 2, random.random), "workers know it at once"
     child.tables.gateways.write_u32(child.tables.gateways.find_row(b"#cheap"), DISABLED, 0)
     known = GatewayStateStore(child.tables.destinations, 7, HybridClock())
     # as a peer does when the change is replicated
-    sync_disabled_flags(source, child.tables.gateways, known)
-    assert not router.routes("4930", 2, random.random)
+    sync_gateway_disabled_flags(source, child.tables.gateways, known)
+    assert not router.select_gateways("4930", 2, random.random)
     assert commands.call("dr_carrier_status", {})["Carriers"] == [{"ID": "cheap", "Enabled": "no"}]
     assert commands.call("dr_gw_status", ["a"])["State"] == "Active", "its gateways stay"
     assert commands.call("lb_list", {}) == {"Destinations": []}, "they take any number of calls"
@@ -384,12 +399,14 @@ def test_rule_applies_only_within_its_time_recurrence(child, database):
         " ('6', '49', 1, 'a', '20180101T000000|20180102T000000'),"
         " ('4', '49', 1, 'a', '20200101T000000|20200102T000000')",
     )
-    GatewayTableLoader(child, [database])._load(configured_tables(child.config))
-    keeper, found = GatewayMonitor(child), []
-    assert Commands(child).call("dr_number_routing", ["4940", 4]) != "No match", "until it looks"
+    GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
+    keeper, found = GatewayHealthMonitor(child), []
+    assert CommandRegistry(child).call("dr_number_routing", ["4940", 4]) != "No match", (
+        "until it looks"
+    )
     for day in (1, 2):
         keeper.tick(float(day), int(datetime(2020, 1, day, 12).timestamp()) * 1_000)
-        found.append(Commands(child).call("dr_number_routing", ["4940", 4]) != "No match")
+        found.append(CommandRegistry(child).call("dr_number_routing", ["4940", 4]) != "No match")
     assert found == [True, False]
 
 
@@ -403,7 +420,7 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
     sets = {"sets": {"table": "dispatcher"}, "media": {"table": "load_balancer"}}
     wanted = {name: GatewaySetSettings.model_validate(each) for name, each in sets.items()}
     child.config = offered(child, wanted).config
-    tables, commands = GatewayTableLoader(child, [database]), Commands(child)
+    tables, commands = GatewayTableLoader(child, [database]), CommandRegistry(child)
 
     obey_commands(tables, monkeypatch)
     assert commands.call("ds_reload", {}) == "OK"
@@ -421,8 +438,8 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
         (balanced,) = commands.call("lb_list", {})["Destinations"]
         return {each["name"]: each["max"] for each in balanced["Resources"]}
 
-    source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
-    source.refresh(child.config.gateways)
+    source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
+    source.reload_if_changed(child.config.gateways)
     build_gateways(source, child.tables.gateways)  # a worker has loaded them too
     assert [each["id"] for each in commands.call("lb_list", {})["Destinations"]] == [1]
     assert most() == {"pstn": 3, "conf": 2}
@@ -435,7 +452,7 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
 def test_reload_resets_gateway_state_only_on_request(child, database, monkeypatch):
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     child.config = offered(child, {**child.config.gateways, "own": own}).config
-    tables, commands = GatewayTableLoader(child, [database]), Commands(child)
+    tables, commands = GatewayTableLoader(child, [database]), CommandRegistry(child)
 
     obey_commands(tables, monkeypatch)
 
@@ -451,7 +468,7 @@ def test_reload_resets_gateway_state_only_on_request(child, database, monkeypatc
         commands.call("dr_gw_status", [name, "0"])
     commands.call("dr_carrier_status", ["cheap", "0"])
     table = child.tables.gateways
-    health.set_health(table, table.find_row(b"b"), True, b"no answer", 1_000)
+    health.set_gateway_health(table, table.find_row(b"b"), True, b"no answer", 1_000)
     assert commands.call("dr_reload", {}) == "OK"
     assert states() == ["Disabled MI", "Inactive", "Disabled MI", "no"]
     assert commands.call("dr_reload", {"inherit_state": "0"}) == "OK"

@@ -23,40 +23,40 @@ from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import REMOVED
 from proxy.registrar.row_differences import NO_ROWS
 from proxy.registrar.rules import RegistrarRules
-from proxy.registrar.tombstones import tombstone_of, wildcard_bindings
+from proxy.registrar.tombstones import make_binding_tombstone, wildcard_bindings
 from proxy.storage.rejected_writes import aor_change_hash
 from proxy.versions.hlc import HybridClock
 from tests.support.storage.sqlite_database import NOW, empty_database, execute, look_again, phone
 from tests.support.workers.changed_settings import with_setting
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import location_mirror
-from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadStatement, Database
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
-from workers.storage.location_mirror import RETRY_S, LocationMirror
-from workers.storage.mirror import WriteBatch, default_domain, version_at
+from workers.storage.location_mirror import RETRY_S, LocationSqlMirror
+from workers.storage.mirror import WriteBatch, default_domain, record_version_for_time
 from workers.storage.mirrored_table import MAX_SURPLUS_PENDING
 from workers.storage.row_writer import DELETE_CHUNK_ROWS
 from workers.storage.shutdown_marker import write_shutdown_marker
 
 AOR = b"alice@example.com"
-MakeMirror = Callable[[], LocationMirror]
+MakeMirror = Callable[[], LocationSqlMirror]
 
 
 @pytest.fixture
 def make_mirror(
-    child: Child, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    child: ChildProcessContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[MakeMirror]:
-    monkeypatch.setattr(Config, "replicates", lambda _, content: content == "location")
+    monkeypatch.setattr(Config, "is_content_replicated", lambda _, content: content == "location")
     url = f"sqlite:///{tmp_path}/rows.db"
     (tmp_path / "rows.db").write_bytes(empty_database())
     databases: list[Database] = []
 
-    def make() -> LocationMirror:
+    def make() -> LocationSqlMirror:
         databases.append(Database(url, child.log))
-        return LocationMirror(child, databases[-1])
+        return LocationSqlMirror(child, databases[-1])
 
     yield make
     for each in databases:
@@ -64,42 +64,42 @@ def make_mirror(
 
 
 @pytest.fixture
-def mirror(make_mirror: MakeMirror) -> LocationMirror:
+def mirror(make_mirror: MakeMirror) -> LocationSqlMirror:
     mirror = make_mirror()
-    mirror.reconcile()
+    mirror.reconcile_with_database()
     return mirror
 
 
 @pytest.fixture
-def editor(child: Child) -> LocationEditor:
+def editor(child: ChildProcessContext) -> LocationEditor:
     rules = RegistrarRules([b"example.com"], node=7, replicated=True)
     return LocationEditor(child.tables.location, rules, HybridClock())
 
 
-def write(mirror: LocationMirror) -> list[str]:
-    mirror.queue_keys([AOR])
+def write(mirror: LocationSqlMirror) -> list[str]:
+    mirror.queue_changed_keys([AOR])
     mirror.flush()
     return contacts(mirror)
 
 
-def contacts(mirror: LocationMirror) -> list[str]:
+def contacts(mirror: LocationSqlMirror) -> list[str]:
     query = text("SELECT contact FROM location ORDER BY contact")
-    return [row[0] for row in mirror.database.fetch(query)]
+    return [row[0] for row in mirror.database.fetch_rows(query)]
 
 
-def put(mirror: LocationMirror, *bindings: Binding, key: bytes = AOR) -> None:
+def put(mirror: LocationSqlMirror, *bindings: Binding, key: bytes = AOR) -> None:
     """Replace the record's bindings and write them to the database."""
     assert commit_bindings(mirror.table, key, mirror.table.read_with_stamp(key)[1], [*bindings])
-    mirror.queue_keys([key]), mirror.flush()
+    mirror.queue_changed_keys([key]), mirror.flush()
 
 
 def at(second: int, binding: Binding) -> Binding:
     """Return `binding`, marked as changed `second` seconds from now."""
-    binding.version, binding.modified = version_at(NOW + second), NOW + second
+    binding.version, binding.modified = record_version_for_time(NOW + second), NOW + second
     return binding
 
 
-def stored(child: Child) -> list[Binding]:
+def stored(child: ChildProcessContext) -> list[Binding]:
     payload = child.tables.location.read_with_stamp(AOR)[0]
     return [] if payload is None else decode(payload)
 
@@ -112,7 +112,7 @@ def test_tombstone_deletes_row_and_is_not_stored_as_one(mirror, editor):
     assert write(mirror) == ["sip:a@h1"]
     assert editor.remove_aor(AOR, NOW * 1_000)
     assert write(mirror) == []
-    assert not mirror.known[AOR].rows
+    assert not mirror.known[AOR].row_ids_and_versions
     editor.add_binding(AOR, phone(b"sip:b@h2"), NOW, NOW * 1_000)
     assert write(mirror) == ["sip:b@h2"]
 
@@ -122,14 +122,14 @@ def test_stale_row_does_not_restore_removed_binding(make_mirror, child, editor, 
     """The server stops before the row is deleted, and restarts with its previous table."""
     child.config = with_setting(child.config, "registrar", "match_call_id", by_call_id)
     mirror = make_mirror()
-    mirror.reconcile()
+    mirror.reconcile_with_database()
     commit_bindings(child.tables.location, AOR, 0, [phone(b"sip:a@h1", flow)])
     assert write(mirror) == ["sip:a@h1"]
     if by_call_id:
         assert editor.remove_contact(AOR, b"sip:a@h1", NOW, NOW * 1_000)
     else:
         assert editor.remove_aor(AOR, NOW * 1_000)
-    make_mirror().reconcile()
+    make_mirror().reconcile_with_database()
     assert [each.flags for each in stored(child)] == [REMOVED]
 
 
@@ -141,8 +141,10 @@ def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror,
     for kv_store in ("NULL", f'\'{{"_v":"{(NOW + 3_000) * 1_000 << 16:016x}"}}\''):
         table.commit(AOR, table.read_with_stamp(AOR)[1], None, 0, 0)
         query = text(f"UPDATE location SET kv_store = {kv_store}")
-        mirror.database.transaction(lambda connection, query=query: connection.execute(query))
-        make_mirror().reconcile()
+        mirror.database.run_in_transaction(
+            lambda connection, query=query: connection.execute(query)
+        )
+        make_mirror().reconcile_with_database()
         assert [loaded.origin for loaded in stored(child)] == [7, 7]
         for loaded in stored(child):
             assert 0 < loaded.version <= int(time.time() + 1) * 1_000 << 16
@@ -154,23 +156,23 @@ def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror,
 
 def test_unacknowledged_commit_is_treated_as_possibly_applied(mirror, child, monkeypatch):
     """A phone unregisters during the outage, which leaves no tombstone on a standalone node."""
-    transaction = mirror.database.transaction
+    transaction = mirror.database.run_in_transaction
     editor = LocationEditor(
         child.tables.location, RegistrarRules([b"example.com"], node=7), HybridClock()
     )
 
     def lose(*work, **more):
         transaction(*work, **more)
-        raise Unavailable
+        raise DatabaseUnavailable
 
     for key in (b"bob@example.com", AOR):
         (
             editor.add_binding(key, phone(b"sip:%b@h1" % key[:1]), NOW, NOW * 1_000),
-            mirror.queue_keys([key]),
+            mirror.queue_changed_keys([key]),
         )
     with monkeypatch.context() as patched:
-        patched.setattr(mirror.database, "transaction", lose)
-        with pytest.raises(Unavailable):
+        patched.setattr(mirror.database, "run_in_transaction", lose)
+        with pytest.raises(DatabaseUnavailable):
             write(mirror)
     assert contacts(mirror) == ["sip:a@h1", "sip:b@h1"]
     assert editor.remove_aor(AOR, NOW * 1_000)
@@ -185,21 +187,21 @@ def test_late_committed_removal_is_still_read(mirror, make_mirror, editor):
     other = make_mirror()
     # the database's clock counts
     mirror.clock.query_time = other.clock.query_time = lambda _: NOW + 9_000
-    other.reconcile()
-    assert other.tombstones.read_new() == []
+    other.reconcile_with_database()
+    assert other.tombstones.read_new_tombstones() == []
     assert editor.remove_aor(AOR, NOW * 1_000)
     write(mirror)
     execute(mirror, "UPDATE sipherd_removed SET noted_at = noted_at - 29")
-    assert [aor for aor, _ in other.tombstones.read_new()] == [AOR]
-    assert other.tombstones.read_new() == [], "once"
+    assert [aor for aor, _ in other.tombstones.read_new_tombstones()] == [AOR]
+    assert other.tombstones.read_new_tombstones() == [], "once"
 
 
 @pytest.mark.parametrize(("ahead_s", "left"), [(20, []), (500, ["sip:a@h1"])])
 def test_removal_from_node_with_clock_far_ahead_is_ignored(mirror, child, editor, ahead_s, left):
     editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
-    gone = tombstone_of(phone(b"sip:a@h1"), NOW, 8)
-    gone.version = version_at(int(time.time()) + ahead_s)
-    mirror.database.transaction(lambda each: mirror.tombstones.write(each, [(AOR, gone)]))
+    gone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
+    gone.version = record_version_for_time(int(time.time()) + ahead_s)
+    mirror.database.run_in_transaction(lambda each: mirror.tombstones.write(each, [(AOR, gone)]))
     mirror.poll_remote_changes()
     there = [each.contact.decode() for each in stored(child) if not each.flags & REMOVED]
     assert there == left
@@ -210,9 +212,9 @@ def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, child):
     commit_bindings(child.tables.location, AOR, 0, [phone(b"sip:a@h1")])
     write(mirror)
     mirror.start_rescan()
-    gone = tombstone_of(phone(b"sip:a@h1"), NOW, 8)
-    gone.version = version_at(NOW + 2)
-    mirror.database.transaction(lambda each: mirror.tombstones.write(each, [(AOR, gone)]))
+    gone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
+    gone.version = record_version_for_time(NOW + 2)
+    mirror.database.run_in_transaction(lambda each: mirror.tombstones.write(each, [(AOR, gone)]))
     execute(mirror, "DELETE FROM location")
     while mirror.continue_rescan():
         pass
@@ -221,10 +223,12 @@ def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, child):
 
 
 def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, child):
-    there, gone = phone(b"sip:a@h1"), tombstone_of(phone(b"sip:a@h2"), NOW, 7)
-    there.version = gone.version = version_at(NOW - 9)
-    mirror.shutdown_version = version_at(NOW)
-    assert mirror.diff_record(AOR, encode([there])) is None, "it runs out in the same instant"
+    there, gone = phone(b"sip:a@h1"), make_binding_tombstone(phone(b"sip:a@h2"), NOW, 7)
+    there.version = gone.version = record_version_for_time(NOW - 9)
+    mirror.shutdown_version = record_version_for_time(NOW)
+    assert mirror.compute_row_changes(AOR, encode([there])) is None, (
+        "it runs out in the same instant"
+    )
     commit_bindings(child.tables.location, AOR, 0, [there, gone, at(0, phone(b"sip:since@h"))])
     assert write(mirror) == ["sip:since@h"]
     assert [each.flags for each in stored(child)] == [REMOVED, 0]
@@ -232,11 +236,11 @@ def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, 
 
 def test_flow_written_by_peer_is_deleted_whatever_its_contact(mirror, make_mirror):
     other, table = make_mirror(), mirror.table
-    other.reconcile()
+    other.reconcile_with_database()
     commit_bindings(table, AOR, 0, [phone(b"sip:a@h1", 1), phone(b"sip:b@h1", 2)])
     assert write(mirror) == ["sip:a@h1", "sip:b@h1"]
-    gone = tombstone_of(phone(b"sip:a@h2", 1), NOW, 8)
-    gone.version = version_at(NOW + 2)
+    gone = make_binding_tombstone(phone(b"sip:a@h2", 1), NOW, 8)
+    gone.version = record_version_for_time(NOW + 2)
     commit_bindings(table, AOR, table.read_with_stamp(AOR)[1], [gone])
     assert write(other) == ["sip:b@h1"]
 
@@ -253,7 +257,7 @@ def test_rows_are_deleted_even_without_removals_table(mirror, editor, lines, mon
         later = time.monotonic() + seconds
         with monkeypatch.context() as patched:
             patched.setattr(time, "monotonic", lambda later=later: later)
-            assert mirror.tombstones.read_new() == []
+            assert mirror.tombstones.read_new_tombstones() == []
         usable.append(mirror.tombstones.is_usable)
     assert usable == [False, False, True], "the table is made anew"
     assert sum("cannot share deleted registrations" in line for line in lines) == 1
@@ -287,13 +291,13 @@ def test_removal_record_is_kept_for_longest_registration(make_mirror, child):
     )
     lasting, began = child.config.max_registration_seconds, int(time.time())
     mirror.clock.query_time = lambda _: began
-    mirror.tombstones.prepare()
+    mirror.tombstones.find_or_create()
     note = text("INSERT INTO sipherd_removed VALUES (:id, x'00', x'00', 1, :noted_at)")
     for number, age in enumerate((lasting - 60, lasting + 60)):
         values = {"id": number, "noted_at": began - age}
-        mirror.database.transaction(lambda each, values=values: each.execute(note, values))
-    mirror.reconcile()
-    assert mirror.database.fetch(text("SELECT id FROM sipherd_removed")) == [(0,)]
+        mirror.database.run_in_transaction(lambda each, values=values: each.execute(note, values))
+    mirror.reconcile_with_database()
+    assert mirror.database.fetch_rows(text("SELECT id FROM sipherd_removed")) == [(0,)]
     for seconds, left in ((30, [0]), (120, [])):  # old records are purged once a minute
         execute(mirror, "UPDATE sipherd_removed SET noted_at = 1")
         mirror.clock.query_time = lambda _, seconds=seconds: began + seconds
@@ -307,14 +311,14 @@ def test_contacts_distinguished_by_call_id_are_loaded_separately(make_mirror, ch
     first, second = phone(b"sip:a@h1"), phone(b"sip:a@h1")
     second.call_id = b"another"
     table, mirror = child.tables.location, make_mirror()
-    mirror.reconcile()
+    mirror.reconcile_with_database()
     commit_bindings(table, AOR, 0, [first, second] if by_call_id else [first])
     assert len(write(mirror)) == 1 + by_call_id
     if not by_call_id:
         execute(mirror, "UPDATE location SET callid = 'another'")
     else:
         table.commit(AOR, table.read_with_stamp(AOR)[1], None, 0, 0)
-    make_mirror().reconcile()
+    make_mirror().reconcile_with_database()
     assert len(stored(child)) == 1 + by_call_id
 
 
@@ -328,17 +332,17 @@ def test_row_stored_as_ascii_is_deleted_with_its_binding(mirror, child):
     assert write(mirror) == write(mirror) == ["sip:a@h1"]
     assert mirror.counters.get(ids.STORAGE_ROWS_WRITTEN) == 1
     table.commit(AOR, table.read_with_stamp(AOR)[1], None, 0, 0)
-    mirror.queue_all(), mirror.flush()
+    mirror.queue_all_records(), mirror.flush()
     assert contacts(mirror) == []
 
 
 def test_bindings_added_and_removed_during_outage_use_no_memory(mirror, editor):
     editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
     gone = [b"%d" % number for number in range(MAX_SURPLUS_PENDING)]
-    mirror.queue_keys([AOR, *gone])
+    mirror.queue_changed_keys([AOR, *gone])
     assert len(mirror.pending) == MAX_SURPLUS_PENDING + 1
     mirror.known[b"x"] = mirror.known[b"y"] = NO_ROWS  # rows that have yet to be deleted
-    mirror.queue_keys([b"x", b"y", b"another"])
+    mirror.queue_changed_keys([b"x", b"y", b"another"])
     assert [*mirror.pending] == [AOR, b"x", b"y"]
 
 
@@ -347,11 +351,11 @@ def test_stripe_or_whole_table_can_be_marked_pending(mirror, monkeypatch):
     monkeypatch.setattr("workers.storage.mirrored_table.SCAN_BATCH", 2)
     for key in keys:
         commit_bindings(table, key, 0, [phone(b"sip:a@h")])
-    mirror.queue_all()
+    mirror.queue_all_records()
     assert {*mirror.pending} == keys
     mirror.flush()
-    stripes = {key: table.hash_of(key) & table.stripe_mask for key in keys}
-    mirror.queue_stripe(last := max(stripes.values()))
+    stripes = {key: table.hash_key(key) & table.stripe_mask for key in keys}
+    mirror.queue_stripe_records(last := max(stripes.values()))
     assert {*mirror.pending} == {key for key in keys if stripes[key] == last}
 
 
@@ -361,17 +365,19 @@ def test_many_records_are_processed_in_batches_with_heartbeats(make_mirror, edit
     table, keys = mirror.table, [b"u%d@example.com" % number for number in range(5)]
     for name in ("SCAN_BATCH", "RESCAN_RECORDS", "RESCAN_ROWS"):
         monkeypatch.setattr(f"workers.storage.mirror.{name}", 2)
-    monkeypatch.setattr(LocationMirror, "page_rows", 2)
+    monkeypatch.setattr(LocationSqlMirror, "rows_per_page", 2)
     monkeypatch.setattr(
-        Child, "heartbeat", lambda _: seen.append((table.count, len(contacts(mirror))))
+        ChildProcessContext,
+        "heartbeat",
+        lambda _: seen.append((table.count, len(contacts(mirror)))),
     )
     for key in keys:
         editor.add_binding(key, phone(b"sip:a@h1"), NOW, (NOW - 9) * 1_000)
-    mirror.queue_keys(keys), mirror.flush()
+    mirror.queue_changed_keys(keys), mirror.flush()
     execute(mirror, "UPDATE location SET contact_id = substr(username, 2)")  # consecutive IDs
     for key in keys:
         table.commit(key, table.read_with_stamp(key)[1], None, 0, 0)
-    assert mirror.reconcile() == 5
+    assert mirror.reconcile_with_database() == 5
     assert seen == [(5, 2), (5, 4), (5, 5), (0, 5), (0, 5), (2, 5), (4, 5), (5, 5)]
     mirror.flush()
     execute(mirror, "DELETE FROM location")
@@ -405,7 +411,10 @@ def test_concurrent_register_and_database_change_are_both_kept(
     mirror, child, editor, monkeypatch, event_, found
 ):
     """A worker changes the record between the mirror's read and its commit."""
-    table, name = mirror.table, "commit_record" if event_ == "removal heard" else "commit_bindings"
+    table, name = (
+        mirror.table,
+        "commit_location_record" if event_ == "removal heard" else "commit_bindings",
+    )
     commit = getattr(location_mirror, name)
 
     def come_between(*change: object) -> bool:
@@ -420,15 +429,18 @@ def test_concurrent_register_and_database_change_are_both_kept(
     if event_ == "loaded":
         table.commit(AOR, table.read_with_stamp(AOR)[1], None, 0, 0)
     elif event_ == "removal heard":
-        gone = tombstone_of(phone(b"sip:a@h"), NOW, 8)
-        gone.version = version_at(NOW + 2)
-        mirror.database.transaction(lambda each: mirror.tombstones.write(each, [(AOR, gone)]))
+        gone = make_binding_tombstone(phone(b"sip:a@h"), NOW, 8)
+        gone.version = record_version_for_time(NOW + 2)
+        mirror.database.run_in_transaction(
+            lambda each: mirror.tombstones.write(each, [(AOR, gone)])
+        )
     else:
         execute(mirror, "DELETE FROM location WHERE contact = 'sip:a@h'")
         monkeypatch.setattr(
-            "workers.storage.mirror.consume_shutdown_marker", lambda *_: version_at(NOW + 2)
+            "workers.storage.mirror.consume_shutdown_marker",
+            lambda *_: record_version_for_time(NOW + 2),
         )
-    mirror.reconcile()
+    mirror.reconcile_with_database()
     written = write(mirror)
     there = sorted(each.contact.decode() for each in stored(child) if not each.flags & REMOVED)
     assert there == written == [f"sip:{each}@h" for each in found]
@@ -440,17 +452,17 @@ def test_row_for_locked_record_is_logged_and_kept(mirror, make_mirror, lines):
     write(mirror)
     table.commit(AOR, table.read_with_stamp(AOR)[1], None, 0, 0)
     other = make_mirror()
-    table.lock_stripe(table.hash_of(AOR) & table.stripe_mask)
-    other.load_rows(next(other.read_pages(9)))
-    table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
+    table.lock_stripe(table.hash_key(AOR) & table.stripe_mask)
+    other.load_rows(next(other.read_row_pages(9)))
+    table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))
     assert "row not loaded table=location key=alice@example.com error=" in lines[-1]
     assert write(other) == ["sip:a@h1"]
     put(mirror, at(0, phone(b"sip:a@h1")))
-    gone = at(1, tombstone_of(phone(b"sip:a@h1"), NOW, 8))
-    mirror.database.transaction(lambda each: mirror.tombstones.write(each, [(AOR, gone)]))
-    table.lock_stripe(table.hash_of(AOR) & table.stripe_mask)
+    gone = at(1, make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8))
+    mirror.database.run_in_transaction(lambda each: mirror.tombstones.write(each, [(AOR, gone)]))
+    table.lock_stripe(table.hash_key(AOR) & table.stripe_mask)
     mirror.poll_remote_changes()  # a removal must not crash the process either
-    table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
+    table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))
 
 
 @pytest.mark.parametrize("is_new", [False, True])
@@ -458,7 +470,7 @@ def test_unreadable_removals_table_is_logged_once_and_skipped(mirror, make_mirro
     execute(mirror, "ALTER TABLE sipherd_removed RENAME COLUMN id TO other")
     mirror = make_mirror() if is_new else mirror
     for _ in range(2):
-        mirror.reconcile() if is_new else mirror.poll_remote_changes()
+        mirror.reconcile_with_database() if is_new else mirror.poll_remote_changes()
     (told,) = (line for line in lines if "cannot share deleted registrations" in line)
     assert 'reason="no such column: sipherd_removed.id" remedy="sipherd db upgrade"' in told
     assert not mirror.tombstones.is_usable
@@ -468,8 +480,8 @@ def test_unreadable_removals_table_is_logged_once_and_skipped(mirror, make_mirro
 def test_timestamps_use_local_time_alongside_opensips_rows(tokyo, is_local, written):
     clock = DatabaseClock(create_engine("sqlite://").dialect)
     clock.uses_local_time = is_local
-    assert clock.to_datetime(7) == f"1970-01-01 {written}"
-    assert clock.to_unix_time(clock.to_datetime(7)) == 7
+    assert clock.to_datetime_string(7) == f"1970-01-01 {written}"
+    assert clock.to_unix_time(clock.to_datetime_string(7)) == 7
 
 
 def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, monkeypatch):
@@ -490,7 +502,7 @@ def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, m
         execute(mirror, "DELETE FROM seen")
         for key in keys:
             commit_bindings(table, key, table.read_with_stamp(key)[1], [binding])
-        mirror.queue_keys(keys), mirror.flush()
+        mirror.queue_changed_keys(keys), mirror.flush()
         for name in ("location", "sipherd_removed"):
             numbers = execute(mirror, f"SELECT number FROM seen WHERE name = '{name}'")
             assert numbers == sorted(numbers)
@@ -504,25 +516,34 @@ def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, m
     now += 20
     found.append(is_written_whole(at(6, phone(b"sip:a@h"))))
     assert found == [True, False, False, True, True, False]
-    assert is_written_whole(at(7, tombstone_of(phone(b"sip:a@h"), NOW, 7))), "all are gone"
+    assert is_written_whole(at(7, make_binding_tombstone(phone(b"sip:a@h"), NOW, 7))), (
+        "all are gone"
+    )
     counted = (ids.STORAGE_ROWS_WRITTEN, ids.STORAGE_FAILURES, ids.STORAGE_COMPARISONS)
     assert [*map(mirror.counters.get, counted)] == [6 * len(keys), 0, 1]
 
 
 def test_new_removals_are_read_and_all_of_them_on_full_comparison(mirror, make_mirror):
     other, bob = make_mirror(), b"bob@example.com"
-    other.reconcile()
+    other.reconcile_with_database()
     for second in (1, 2):
         for key in (AOR, bob):
-            gone = [tombstone_of(phone(each), NOW, 7) for each in (b"sip:a@h", b"sip:b@h")]
+            gone = [
+                make_binding_tombstone(phone(each), NOW, 7) for each in (b"sip:a@h", b"sip:b@h")
+            ]
             put(mirror, *(at(second, each) for each in gone), key=key)
-        assert sorted(key for key, _ in other.tombstones.read_new()) == [AOR, AOR, bob, bob]
-    other.tombstones.prepare()
-    assert len(other.tombstones.read_new()) == 4
+        assert sorted(key for key, _ in other.tombstones.read_new_tombstones()) == [
+            AOR,
+            AOR,
+            bob,
+            bob,
+        ]
+    other.tombstones.find_or_create()
+    assert len(other.tombstones.read_new_tombstones()) == 4
     execute(mirror, "UPDATE sipherd_removed SET noted_at = noted_at - 100, version = 1")
-    assert other.tombstones.read_new() == [], "old ones are not read each second"
+    assert other.tombstones.read_new_tombstones() == [], "old ones are not read each second"
     put(mirror), put(mirror, at(0, phone(b"sip:a@h")), key=bob)
-    other.reconcile()
+    other.reconcile_with_database()
     assert other.table.read_with_stamp(AOR)[0] is None, "who is not here leaves nothing"
     assert all(each.flags & REMOVED for each in decode(other.table.read_with_stamp(bob)[0]))
 
@@ -537,26 +558,26 @@ def test_removing_all_contacts_also_deletes_earlier_rows_of_peers(
     if not has_index:
         execute(mirror, "DROP INDEX username_domain_idx")
     other, key, (gone,) = make_mirror(), user + b"@example.com", wildcard_bindings()
-    other.reconcile()
+    other.reconcile_with_database()
     put(mirror, at(0, phone(b"sip:bob@h")), key=b"bob@example.com")
     commit_bindings(
         other.table,
         b"bob@example.com",
         other.table.read_with_stamp(b"bob@example.com")[1],
-        [at(1, tombstone_of(gone, NOW, 8))],
+        [at(1, make_binding_tombstone(gone, NOW, 8))],
     )
-    other.queue_keys([b"bob@example.com"])
+    other.queue_changed_keys([b"bob@example.com"])
     put(mirror, at(0, phone(b"sip:before@h")), at(2, phone(b"sip:later@h")), key=key)
     put(mirror, at(0, phone(b"sip:namesake@h")), key=user + b"@b.example")
-    put(other, at(1, tombstone_of(gone, NOW, 8)), key=key)
+    put(other, at(1, make_binding_tombstone(gone, NOW, 8)), key=key)
     left = ["sip:before@h", "sip:bob@h", "sip:later@h", "sip:namesake@h"]
     assert contacts(mirror) == left[2 * has_index :]
 
 
-@pytest.mark.parametrize("left", [[], [tombstone_of(phone(b"sip:a@h"), NOW, 7)]])
+@pytest.mark.parametrize("left", [[], [make_binding_tombstone(phone(b"sip:a@h"), NOW, 7)]])
 def test_opensips_only_columns_are_kept_until_binding_is_removed(mirror, left):
     put(mirror, at(0, phone(b"sip:a@h")))
-    execute(mirror, "UPDATE location SET attr = 'theirs'"), mirror.reconcile()
+    execute(mirror, "UPDATE location SET attr = 'theirs'"), mirror.reconcile_with_database()
     put(mirror, at(1, phone(b"sip:a@h")))
     assert execute(mirror, "SELECT attr FROM location") == ["theirs"]
     put(mirror, *(at(2, each) for each in left)), put(mirror, at(3, phone(b"sip:a@h")))
@@ -584,8 +605,10 @@ def test_opensips_row_is_newer_than_bindings_from_before_start(
         mirror.table, AOR, mirror.table.read_with_stamp(AOR)[1], [at(ours, phone(contact))]
     )
     child.tables.slots.claim_row(0, os.getpid(), "supervisor", NOW - 100)
-    (started := make_mirror()).reconcile()
-    assert sorted(each.version for each in stored(child)) == [version_at(NOW + n) for n in then]
+    (started := make_mirror()).reconcile_with_database()
+    assert sorted(each.version for each in stored(child)) == [
+        record_version_for_time(NOW + n) for n in then
+    ]
     assert (mirror.clock.uses_local_time, started.clock.uses_local_time) == (False, True)
 
 
@@ -594,7 +617,7 @@ def test_corrupt_record_keeps_row_and_is_replaced_by_manual_row(mirror, child):
     mirror.table.commit(AOR, mirror.table.read_with_stamp(AOR)[1], b"damaged", 0, 0)
     assert write(mirror) == ["sip:a@h"]
     by_hand = "contact_id = 0, kv_store = NULL, last_modified = '1900-01-01 00:00:01'"
-    execute(mirror, f"UPDATE location SET {by_hand}"), mirror.reconcile()
+    execute(mirror, f"UPDATE location SET {by_hand}"), mirror.reconcile_with_database()
     assert [each.contact for each in stored(child)] == [b"sip:a@h"]
 
 
@@ -608,13 +631,13 @@ def test_returning_node_recognizes_its_rows_by_id_or_version(
     child.config = with_setting(child.config, "registrar", "match_call_id", True)
     child.config = with_setting(child.config, "storage", "use_domain", use_domain)
     monkeypatch.setattr(
-        "workers.storage.mirror.consume_shutdown_marker", lambda *_: version_at(NOW)
+        "workers.storage.mirror.consume_shutdown_marker", lambda *_: record_version_for_time(NOW)
     )
     mirror, there = make_mirror(), at(-9, phone(b"sip:a@h"))
     there.version += 1
     put(mirror, there)
     execute(mirror, f"UPDATE location SET {change}")
-    mirror.reconcile()
+    mirror.reconcile_with_database()
     assert (write(mirror), mirror.table.count) == (["sip:a@h"], 1)
     put(mirror, there, at(-8, phone(b"sip:b@h")))  # replicated from another node only now
     assert contacts(mirror) == ["sip:a@h", "sip:b@h"]
@@ -625,7 +648,7 @@ def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, child):
     put(mirror, *first)
     execute(mirror, "DELETE FROM location WHERE contact = 'sip:0@h'"), look_again(mirror)
     assert (len(contacts(mirror)), mirror.counters.get(ids.STORAGE_ROWS_WRITTEN)) == (3, 3 + 1)
-    (other := make_mirror()).reconcile()
+    (other := make_mirror()).reconcile_with_database()
     theirs, ours = at(-2, phone(b"sip:1@h")), at(-1, phone(b"sip:2@h"))
     theirs.origin = 8
     put(other, first[0], theirs, first[2])
@@ -642,20 +665,28 @@ def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, child):
 
 
 def test_standalone_node_accepts_row_up_to_a_day_ahead(make_mirror, child, monkeypatch):
-    monkeypatch.setattr(Config, "replicates", lambda *_: False)
+    monkeypatch.setattr(Config, "is_content_replicated", lambda *_: False)
     mirror = make_mirror()
     put(mirror, at(80_000, phone(b"sip:a@h")))
-    commit_bindings(mirror.table, AOR, mirror.table.read_with_stamp(AOR)[1], []), mirror.reconcile()
-    assert [each.version for each in stored(child)] == [version_at(NOW + 80_000)]
+    (
+        commit_bindings(mirror.table, AOR, mirror.table.read_with_stamp(AOR)[1], []),
+        mirror.reconcile_with_database(),
+    )
+    assert [each.version for each in stored(child)] == [record_version_for_time(NOW + 80_000)]
     put(mirror, at(160_000, phone(b"sip:a@h")))
-    commit_bindings(mirror.table, AOR, mirror.table.read_with_stamp(AOR)[1], []), mirror.reconcile()
-    assert stored(child)[0].version <= version_at(int(time.time()) + 86_400), "a day at most"
+    (
+        commit_bindings(mirror.table, AOR, mirror.table.read_with_stamp(AOR)[1], []),
+        mirror.reconcile_with_database(),
+    )
+    assert stored(child)[0].version <= record_version_for_time(int(time.time()) + 86_400), (
+        "a day at most"
+    )
 
 
 def test_set_aside_clears_state_and_opensips_2_schema_is_rejected(mirror):
     (
         put(mirror, phone(b"sip:a@h")),
-        mirror.queue_keys([AOR]),
+        mirror.queue_changed_keys([AOR]),
         mirror.start_rescan(),
         mirror.enter_standby(),
     )
@@ -665,7 +696,7 @@ def test_set_aside_clears_state_and_opensips_2_schema_is_rejected(mirror):
         {},
         False,
     )
-    with pytest.raises(Unavailable, match="is a date"):
+    with pytest.raises(DatabaseUnavailable, match="is a date"):
         mirror.load_rows([{"expires": datetime(2020, 1, 1)}])
 
 
@@ -687,7 +718,7 @@ def test_only_newer_rows_are_loaded_and_rows_go_with_their_binding(mirror, child
     put(mirror, at(0, phone(b"sip:a@h", 1)), at(0, phone(b"sip:b@h")))
     moved = at(1, phone(b"sip:moved@h", 1))  # the same flow
     commit_bindings(table, AOR, table.read_with_stamp(AOR)[1], [moved, stored(child)[1]])
-    assert (mirror.reconcile(), table.count, len(stored(child))) == (0, 1, 2)
+    assert (mirror.reconcile_with_database(), table.count, len(stored(child))) == (0, 1, 2)
     put(mirror), write(mirror)
     counted = map(mirror.counters.get, (ids.STORAGE_TRANSACTIONS, ids.STORAGE_ROWS_DELETED))
     assert (contacts(mirror), *counted) == ([], 3, 3)
@@ -696,16 +727,19 @@ def test_only_newer_rows_are_loaded_and_rows_go_with_their_binding(mirror, child
 def test_rejected_row_keeps_previous_row_and_each_is_reported(mirror):
     names = [b"sip:%d@h" % number for number in range(3)]
     put(mirror, *(at(-n, phone(name)) for n, name in enumerate(names)))
-    execute(mirror, "UPDATE location SET contact_id = substr(contact, 5, 1)"), mirror.reconcile()
+    (
+        execute(mirror, "UPDATE location SET contact_id = substr(contact, 5, 1)"),
+        mirror.reconcile_with_database(),
+    )
     judge = "BEFORE INSERT ON location BEGIN SELECT RAISE(ABORT, 'no'); END"
     execute(mirror, f"CREATE TRIGGER judge {judge}")
     put(mirror, *(at(n, phone(name)) for n, name in enumerate(names, 1)))
     assert len(contacts(mirror)) == 3
     piece = WriteBatch()
     piece.tombstones = [(AOR, at(n, phone(b"sip:gone@h"))) for n in (4, 5)]
-    mirror.on_write_rejected(AOR, piece, BadStatement("no"))
+    mirror.on_write_rejected(AOR, piece, SqlStatementRejected("no"))
     assert mirror.rejected_writes == {
-        aor_change_hash(AOR, version_at(NOW + n)) for n in range(1, 6)
+        aor_change_hash(AOR, record_version_for_time(NOW + n)) for n in range(1, 6)
     }
 
 
@@ -714,28 +748,28 @@ def test_rows_without_domain_get_default_only_if_use_domain_is_off(make_mirror, 
         child.config = with_setting(child.config, "storage", "use_domain", use_domain)
         put(mirror := make_mirror(), at(0, phone(b"sip:a@h")), key=key)
         assert not any(execute(mirror, "SELECT domain FROM location"))
-        assert (mirror.reconcile(), mirror.table.count) == (0, 1)
+        assert (mirror.reconcile_with_database(), mirror.table.count) == (0, 1)
         put(mirror, key=key)
 
 
 def test_binding_whose_row_was_deleted_during_downtime_is_removed(mirror, child):
     put(mirror, at(-9, phone(b"sip:a@h")))
     write_shutdown_marker([mirror.database], child.config.node.id, [mirror.table])
-    execute(mirror, "DELETE FROM location"), mirror.reconcile()
+    execute(mirror, "DELETE FROM location"), mirror.reconcile_with_database()
     assert (write(mirror), stored(child)) == ([], [])
 
 
 @pytest.mark.parametrize("change", ["RENAME TO gone", "RENAME COLUMN kv_store TO gone"])
 def test_database_with_incompatible_location_table_is_unavailable(mirror, change):
     execute(mirror, f"ALTER TABLE location {change}")
-    with pytest.raises(Unavailable, match="no such"):
-        mirror.reconcile()
+    with pytest.raises(DatabaseUnavailable, match="no such"):
+        mirror.reconcile_with_database()
     assert mirror.database.breaker.failures
 
 
 def test_row_refreshed_by_peer_survives_local_expiry(mirror):
     put(mirror, at(0, phone(b"sip:a@h")))
-    ours, theirs = (f"{version_at(NOW + second):016x}" for second in (0, 1))
+    ours, theirs = (f"{record_version_for_time(NOW + second):016x}" for second in (0, 1))
     execute(mirror, f"UPDATE location SET kv_store = replace(kv_store, '{ours}', '{theirs}')")
     put(mirror)
     assert contacts(mirror) == ["sip:a@h"]

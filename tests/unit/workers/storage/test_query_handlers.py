@@ -24,33 +24,33 @@ from proxy.shm.table_ids import LOCATION
 from proxy.storage.queries import (
     Fields,
     QueryKind,
+    QueryResultPart,
     QueryStatus,
-    ResultPart,
     StorageQuery,
     decode_result_part,
     decode_storage_query,
     encode_result_part,
 )
 from tests.support.calls.world import World
-from workers.control.commands import Commands
+from workers.control.commands import CommandRegistry
 from workers.runtime import storage_client
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.storage_client import (
     LATE_RESULT_WINDOW_S,
     UNAVAILABLE,
     StorageClient,
     StorageResult,
-    await_storage,
+    wait_for_storage_ready,
 )
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
-from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadStatement, Database, UnsupportedCharacters
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import Database, SqlStatementRejected, UnsupportedCharacters
 from workers.storage.database_set import DatabaseSet
-from workers.storage.query_handlers import QueryHandler, encode_result_messages
+from workers.storage.query_handlers import StorageQueryHandler, encode_result_messages
 from workers.storage.setup import create_tables
 from workers.storage.subscriber_preload import BURST_THRESHOLD, ROWS_PER_PAGE, SubscriberPreloader
-from workers.tables.shared_files import open_tables
+from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import build_query_cache
 
 
@@ -69,16 +69,16 @@ class OneDatabase:
         self.database = database
         self.asked = 0
         self.bad = ""
-        self.error: type[Exception] = BadStatement
+        self.error: type[Exception] = SqlStatementRejected
 
-    def fetch(self, statement: Executable) -> Sequence[Any]:
+    def fetch_rows(self, statement: Executable) -> Sequence[Any]:
         self.asked += 1
         if self.bad and self.bad in str(statement.compile().params.values()):
             raise self.error("no")
-        return self.database.fetch(statement)
+        return self.database.fetch_rows(statement)
 
 
-class Noting(QueryHandler):
+class Noting(StorageQueryHandler):
     """Query handler that records results by query number instead of sending them."""
 
     heard: dict[int, tuple[int, list[Fields]]]
@@ -89,7 +89,7 @@ class Noting(QueryHandler):
 
 
 @pytest.fixture
-def answerer(child: Child, tmp_path: Path) -> Noting:
+def answerer(child: ChildProcessContext, tmp_path: Path) -> Noting:
     file = tmp_path / "users.db"
     create_tables(f"sqlite:///{file}")
     with closing(sqlite3.connect(file)) as database, database:
@@ -231,9 +231,9 @@ def test_one_query_for_each_domain(answerer):
 @pytest.mark.parametrize(
     ("error", "status"),
     [
-        (BadStatement, QueryStatus.FAILED),
+        (SqlStatementRejected, QueryStatus.FAILED),
         (UnsupportedCharacters, QueryStatus.ANSWERED),  # no row can contain such characters
-        (Unavailable, QueryStatus.UNAVAILABLE),
+        (DatabaseUnavailable, QueryStatus.UNAVAILABLE),
     ],
 )
 def test_bad_username_in_batch_affects_only_that_user(answerer, error, status):
@@ -273,18 +273,18 @@ def test_worker_waits_until_storage_can_answer_queries(child, text, waits):
     if text:
         child.tables.storage.write(text)
     began = time.monotonic()
-    await_storage(child, 0.05)
+    wait_for_storage_ready(child, 0.05)
     assert (time.monotonic() - began >= 0.05) == waits
     if text:  # a worker that has bindings can serve while the rows are loaded
         contact = {"contact": "sip:a@192.0.2.7", "expires": 60}
-        Commands(child).call("ul_add", {"table_name": "location", "aor": "alice", **contact})
+        CommandRegistry(child).call("ul_add", {"table_name": "location", "aor": "alice", **contact})
         began = time.monotonic()
-        await_storage(child, 5.0)
+        wait_for_storage_ready(child, 5.0)
         assert time.monotonic() - began < 5
     child.tables.storage.write(b"")
     for fd in (child.stop_fd, child.parent_fd):
         os.eventfd_write(fd, 1)
-        await_storage(child, 3_600.0)
+        wait_for_storage_ready(child, 3_600.0)
         os.eventfd_read(fd)
     os.close(child.stop_fd)
     os.close(child.parent_fd)
@@ -293,7 +293,7 @@ def test_worker_waits_until_storage_can_answer_queries(child, text, waits):
 def test_replacement_worker_does_not_wait_for_storage(child):
     child.previous_heartbeat_at = 7.0
     began = time.monotonic()
-    await_storage(child)
+    wait_for_storage_ready(child)
     assert time.monotonic() - began < 5
 
 
@@ -304,7 +304,7 @@ def fill(ring):
 
 
 @pytest.fixture
-def world(child: Child, tmp_path: Path) -> Iterator[World]:
+def world(child: ChildProcessContext, tmp_path: Path) -> Iterator[World]:
     """Yield a worker that can wake the storage process."""
     (tmp_path / "world").mkdir()
     child.reader_eventfds = [os.eventfd(0, os.EFD_NONBLOCK)]
@@ -324,10 +324,10 @@ def test_query_is_retried_when_queue_is_full(child, world):
     ring.pop_batch(100_000)
     world.wait(0.2)
     (asked,) = [decode_storage_query(data) for *_, data in ring.pop_batch(10)]
-    assert (asked.kind, asked.sender, asked.query_id) == (QueryKind.DOMAINS, 3, 1)
-    questions.receive(b"\1")
+    assert (asked.kind, asked.sender_worker, asked.query_id) == (QueryKind.DOMAINS, 3, 1)
+    questions.on_result_part(b"\1")
     assert not first.done, "that was no answer"
-    questions.receive(encode_result_part(ResultPart(1, QueryStatus.FAILED, False, [])))
+    questions.on_result_part(encode_result_part(QueryResultPart(1, QueryStatus.FAILED, False, [])))
     assert first.result == StorageResult(QueryStatus.FAILED, [])
     fill(ring)
     questions.query(QueryKind.DOMAINS, [], second)
@@ -357,7 +357,9 @@ def test_late_result_is_delivered_but_query_eventually_discarded(child, world, m
         questions.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], pending)
     world.wait(1.2)
     assert late.heard == never.heard == [TIMED_OUT]
-    questions.receive(encode_result_part(ResultPart(1, QueryStatus.ANSWERED, False, [[b"row"]])))
+    questions.on_result_part(
+        encode_result_part(QueryResultPart(1, QueryStatus.ANSWERED, False, [[b"row"]]))
+    )
     assert late.heard == [TIMED_OUT, StorageResult(QueryStatus.ANSWERED, [[b"row"]])]
     assert list(questions.open_queries) == [2]
     world.wait(LATE_RESULT_WINDOW_S)
@@ -368,7 +370,7 @@ def test_late_result_is_delivered_but_query_eventually_discarded(child, world, m
     assert list(questions.open_queries) == [3, 4], "the oldest goes with the next question"
     questions.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
     assert list(questions.open_queries) == [4, 5]
-    while world.worker.pendings.begin(Pending(), 60.0, world.worker.now):
+    while world.worker.pendings.start_operation(Pending(), 60.0, world.worker.now):
         refused = Pending()
     questions.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], refused)
     assert (refused.result, list(questions.open_queries)) == (TIMED_OUT, [4, 5])
@@ -386,12 +388,12 @@ def test_query_with_longer_timeout_is_answered_later(child, world):
     world.wait(LATE_RESULT_WINDOW_S + 1)
     questions.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
     assert (patient.heard, usual.heard) == ([], [TIMED_OUT])
-    questions.receive(
-        encode_result_part(ResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, True, [[b"row"]]))
+    questions.on_result_part(
+        encode_result_part(QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, True, [[b"row"]]))
     )
     assert patient.heard == [], "there is more"
-    questions.receive(
-        encode_result_part(ResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, False, [[b"last"]]))
+    questions.on_result_part(
+        encode_result_part(QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, False, [[b"last"]]))
     )
     assert patient.heard == [StorageResult(QueryStatus.ANSWERED, [[b"row"], [b"last"]])]
 
@@ -399,7 +401,7 @@ def test_query_with_longer_timeout_is_answered_later(child, world):
 def test_no_wait_when_no_database_is_configured(child, world):
     child.config, asked = Config(), Pending()
     child.stop_fd = child.parent_fd = child.wakeup_fd
-    await_storage(child, 3_600.0)
+    wait_for_storage_ready(child, 3_600.0)
     StorageClient(child, world.worker).query(QueryKind.DOMAINS, [], asked)
     assert asked.result == UNAVAILABLE
 
@@ -410,8 +412,8 @@ def test_result_for_crashed_worker_is_ignored_by_replacement(child, world):
     successor, asked = StorageClient(child, world.worker, 4_712 << 16), Pending()
     successor.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], asked)
     for number, row in ((before.number, b"alice"), (successor.number, b"bob")):
-        successor.receive(
-            encode_result_part(ResultPart(number, QueryStatus.ANSWERED, False, [[row]]))
+        successor.on_result_part(
+            encode_result_part(QueryResultPart(number, QueryStatus.ANSWERED, False, [[row]]))
         )
     assert asked.result.rows == [[b"bob"]]
 
@@ -445,7 +447,7 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
     node = child.config.node.model_copy(update={"runtime_dir": folder}).model_dump()
     given = {"enabled": True, "cache": 2 * USERS, "cache_ttl": 100, **auth}
     child.config = Config.model_validate({"node": node, "storage": {"urls": [url]}, "auth": given})
-    child.tables = open_tables(child.config, log)
+    child.tables = open_shared_tables(child.config, log)
     databases, now = DatabaseSet(child), int(time.time())
     groups, began = SubscriberPreloader(child, databases), []
     groups.count_lookups(BURST_THRESHOLD - 1, 80.0), groups.count_lookups(BURST_THRESHOLD - 1, 90.0)
@@ -459,22 +461,24 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
     assert began == [is_read, False, is_read], "what has been read holds for a while"
     realm = {"use_domain": True, "calculate_ha1": child.config.auth.calculate_ha1}
     question = SubscriberQuery(b"alice", b"example.com", **realm)
-    known = build_query_cache(child.config.auth, child.tables.access).get_result(question.key)
-    kept = question.encode([[*(each.encode() for each in last), b"", b""]])
+    known = build_query_cache(child.config.auth, child.tables.access_tables).get_result(
+        question.cache_key
+    )
+    kept = question.encode_result_rows([[*(each.encode() for each in last), b"", b""]])
     assert (known.state, known.body) == (state, kept if is_read else b"")
     if is_read:
-        cache = build_query_cache(child.config.auth, child.tables.access)
+        cache = build_query_cache(child.config.auth, child.tables.access_tables)
         # only entries about to expire are fetched again
         for later, fetched in ((74, now), (75, now + 75)):
             groups.last_row_id = ROWS_PER_PAGE
-            assert (groups.tick(now + later), cache.get_result(question.key).fetched_at) == (
+            assert (groups.tick(now + later), cache.get_result(question.cache_key).fetched_at) == (
                 False,
                 fetched,
             )
         groups.last_row_id = 7
         groups.count_lookups(BURST_THRESHOLD, 500.0)
         assert groups.last_row_id == 7, "who is reading goes on"
-        databases.transaction(lambda each: each.exec_driver_sql("DROP TABLE subscriber"))
+        databases.run_in_transaction(lambda each: each.exec_driver_sql("DROP TABLE subscriber"))
         assert not groups.tick(now)
         groups.count_lookups(BURST_THRESHOLD, 700.0)
         groups.last_row_id, databases.databases[0].breaker.allowed = 0, False

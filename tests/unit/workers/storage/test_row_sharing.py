@@ -18,30 +18,35 @@ import pytest
 
 from proxy.features.auth.result_cache import FOUND
 from proxy.features.auth.user_queries import AliasQuery, UrisQuery
-from proxy.storage.provisioned import BUCKETS, bucket_of, record_id_for_key
+from proxy.storage.provisioned import BUCKETS, record_bucket_index, record_id_for_key
 from proxy.storage.queries import QueryKind, StorageQuery
-from proxy.storage.row_messages import RowSyncResponse, decode, encode_root, encode_sync_response
+from proxy.storage.row_messages import (
+    RowSyncResponse,
+    decode,
+    encode_root_announcement,
+    encode_sync_response,
+)
 from tests.support.storage.sqlite_database import empty_database
 from tests.support.workers.changed_settings import with_setting
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
 from workers.runtime.user_cache import get_subscriber_cache, subscriber_cache_keys
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import provisioning
-from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadStatement
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import SqlStatementRejected
 from workers.storage.provisioned_table import ProvisionedTable
 from workers.storage.provisioning import (
     ALL_NODES,
     MAX_QUEUED_MESSAGES,
-    RowReplication,
-    RowReplicationThread,
+    ProvisioningReplicator,
+    ProvisioningSyncThread,
     _read_change_token,
 )
 from workers.storage.row_caches import MAX_SINGLE_INVALIDATIONS, RowCacheInvalidator
-from workers.storage.row_writer import chunked
+from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.subscribers import add_user
 from workers.system.clocks import wall_ms
 from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
@@ -52,7 +57,7 @@ TABLES = ("subscriber", "domain")
 class Side:
     """One node's row replication thread, stepped and connected by the test."""
 
-    def __init__(self, child: Child, folder: Path, number: int, *tables: str) -> None:
+    def __init__(self, child: ChildProcessContext, folder: Path, number: int, *tables: str) -> None:
         self.number, self.url = number, f"sqlite:///{folder}/{number}.db"
         if not (file := folder / f"{number}.db").exists():
             file.write_bytes(empty_database())
@@ -63,8 +68,8 @@ class Side:
         self.heard: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
         self.said: list[Any] = []
         self.changes: list[Any] = []
-        self.thread = RowReplicationThread(child, tables or TABLES, self.heard, self.said.append)
-        self.thread._rows.load_state(wall_ms())
+        self.thread = ProvisioningSyncThread(child, tables or TABLES, self.heard, self.said.append)
+        self.thread._rows.load_replication_state(wall_ms())
 
     def turn(self, other: Side) -> None:
         """Process one message (or garbage) and deliver the resulting messages to `other`."""
@@ -113,7 +118,9 @@ def test_node_announces_checksum_right_after_applying_rows(child, tmp_path, monk
     told, put = [], one.heard.put
     one.heard = SimpleNamespace(empty=one.heard.empty, put=lambda m: (told.append(m[1]), put(m)))
     talk(one, other)
-    assert encode_root(one.thread._tables_hash, one.thread._rows.known.root_hash) in told
+    assert (
+        encode_root_announcement(one.thread._tables_hash, one.thread._rows.known.root_hash) in told
+    )
 
 
 def test_removal_reaches_node_that_was_offline_for_weeks(child, tmp_path):
@@ -127,7 +134,7 @@ def test_removal_reaches_node_that_was_offline_for_weeks(child, tmp_path):
     assert not in_database(other, "SELECT * FROM subscriber")
     found = []
     for days in (0, 80, 100):
-        one.thread._rows.load_state(wall_ms() + days * 86_400_000)
+        one.thread._rows.load_replication_state(wall_ms() + days * 86_400_000)
         with closing(sqlite3.connect(tmp_path / "1.db")) as database:
             removed = "SELECT COUNT(*) FROM sipherd_provisioned WHERE told = 0"
             found += database.execute(removed).fetchone()
@@ -153,7 +160,9 @@ def test_timing_of_checksum_announcements_and_requests(child, tmp_path, monkeypa
     side, clock = Side(child, tmp_path, 1), SimpleNamespace()
     monkeypatch.setattr(provisioning, "time", clock)
     mark = side.thread._tables_hash
-    same, other, third = (encode_root(mark, n) for n in (side.thread._rows.known.root_hash, 5, 6))
+    same, other, third = (
+        encode_root_announcement(mark, n) for n in (side.thread._rows.known.root_hash, 5, 6)
+    )
     part, last = (
         encode_sync_response(mark, RowSyncResponse({}, [], following)) for following in (77, 0)
     )
@@ -207,14 +216,19 @@ def test_thread_sleeps_until_due_and_longer_after_slow_scan(child, tmp_path, mon
 
 def test_thread_survives_database_errors(child, tmp_path, lines):
     thread, done = Side(child, tmp_path, 1).thread, []
-    troubles = iter((Unavailable(), None, BadStatement("no"), KeyError(7), SystemExit()))
+    troubles = iter(
+        (DatabaseUnavailable(), None, SqlStatementRejected("no"), KeyError(7), SystemExit())
+    )
 
     def step(name: str) -> None:
         done.append(name)
         if trouble := next(troubles):
             raise trouble
 
-    thread._rows.load_state, thread._run_iteration = lambda _: step("load"), lambda: step("turn")
+    thread._rows.load_replication_state, thread._run_iteration = (
+        lambda _: step("load"),
+        lambda: step("turn"),
+    )
     thread._pause = done.append
     with pytest.raises(SystemExit):
         thread.run()
@@ -224,8 +238,8 @@ def test_thread_survives_database_errors(child, tmp_path, lines):
 
 
 def test_messages_pass_between_thread_and_process(child):
-    changes, child.clusterer, bell = [], Mailbox.open(4_096), os.eventfd(0, os.EFD_NONBLOCK)
-    between = RowReplication(child, SimpleNamespace(on_rows_changed=changes.append), bell)
+    changes, child.clusterer_mailbox, bell = [], Mailbox.open(4_096), os.eventfd(0, os.EFD_NONBLOCK)
+    between = ProvisioningReplicator(child, SimpleNamespace(on_rows_changed=changes.append), bell)
     for _ in range(MAX_QUEUED_MESSAGES + 1):
         between.on_peer_message(StorageQuery(QueryKind.ROWS, 0, 258, [b"heard"]))
     assert (between._inbound.qsize(), between._inbound.get()) == (
@@ -233,21 +247,23 @@ def test_messages_pass_between_thread_and_process(child):
         (258, b"heard"),
     )
     between._post_to_loop({"domain": [["a"]]}), between._post_to_loop((258, b"said"))
-    between.deliver_pending()
+    between.deliver_thread_output()
     assert (changes, os.eventfd_read(bell)) == ([{"domain": [["a"]]}], 2)
-    assert child.clusterer.pop_messages(9) == [bytes((InternalMessage.ROWS, 2, 1)) + b"said"]
+    assert child.clusterer_mailbox.pop_messages(9) == [
+        bytes((InternalMessage.ROWS, 2, 1)) + b"said"
+    ]
     os.close(bell)
 
 
 def test_cluster_node_starts_row_replication_thread(child, monkeypatch):
     seen: queue.SimpleQueue[Any] = queue.SimpleQueue()
     work = lambda self: seen.put(([*self._rows.known.tables], threading.current_thread().daemon))  # noqa: E731
-    monkeypatch.setattr(RowReplicationThread, "run", work)
+    monkeypatch.setattr(ProvisioningSyncThread, "run", work)
     changed = {"provisioned": TABLES, "bind": Endpoint("127.0.0.1", 5555)}
     cluster = child.config.cluster.model_copy(update=changed)
     child.config = child.config.model_copy(update={"cluster": cluster})
     before = {*threading.enumerate()}
-    RowReplication(child, None, -1)
+    ProvisioningReplicator(child, None, -1)
     for thread in {*threading.enumerate()} - before:
         thread.join()
     assert seen.get_nowait() == ([*TABLES], True)
@@ -303,7 +319,11 @@ def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
 def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatch):
     for name in ("provisioning.ROWS_PER_PAGE", "provisioned_table.ROWS_PER_PAGE"):
         monkeypatch.setattr(f"workers.storage.{name}", 4)
-    monkeypatch.setattr(provisioning, "chunked", lambda some, most=50: chunked(some, most))
+    monkeypatch.setattr(
+        provisioning,
+        "split_into_write_chunks",
+        lambda some, most=50: split_into_write_chunks(some, most),
+    )
     # so that several responses are needed
     monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 4_000)
     one, other = Side(child, tmp_path, 1, "domain"), Side(child, tmp_path, 2, "domain")
@@ -335,7 +355,7 @@ def config(config: Config) -> Config:
 def test_changed_rows_trigger_reload_in_their_readers(child):
     asked: list[Any] = []
     readers = RowCacheInvalidator(child, SimpleNamespace(request_load=asked.append))  # type: ignore[arg-type]
-    child.tables.shards.distribute([1])
+    child.tables.shards.distribute_shards([1])
     readers.on_rows_changed({"domain": [["new.example"]], "address": [["1"]], "rtpengine": [["1"]]})
     readers.on_rows_changed({"dialplan": [["1"]]})
     told = [data for *_, data in child.tables.inbox(1).pop_batch(9)]
@@ -346,7 +366,9 @@ def test_changed_rows_trigger_reload_in_their_readers(child):
     for table in ("dispatcher", "dr_rules", "dr_carriers", "rtpengine"):
         readers.on_rows_changed({"own": [["1"]], table: [["1"]]})
         assert asked.pop().kind == QueryKind.GATEWAYS
-    readers._child = SimpleNamespace(config=child.config, tables=SimpleNamespace(access=None))
+    readers._child = SimpleNamespace(
+        config=child.config, tables=SimpleNamespace(access_tables=None)
+    )
     readers.on_rows_changed({"subscriber": [["alice", "a"]]})  # on a node without authentication
 
 
@@ -361,7 +383,7 @@ def test_changed_rows_trigger_reload_in_their_readers(child):
 )
 def test_changed_subscriber_row_invalidates_cache(child, more, is_kept):
     now = int(time.time())
-    answers = get_subscriber_cache(child, child.tables.access)
+    answers = get_subscriber_cache(child, child.tables.access_tables)
     keys = [
         subscriber_cache_keys(child.config, user, "example.com")[0] for user in ("alice", "bob")
     ]
@@ -375,8 +397,8 @@ def test_changed_subscriber_row_invalidates_cache(child, more, is_kept):
 
 @pytest.mark.parametrize(("table", "kind"), [("dbaliases", AliasQuery), ("uri", UrisQuery)])
 def test_changed_alias_or_uri_row_invalidates_cache(child, table, kind):
-    now, answers = int(time.time()), get_subscriber_cache(child, child.tables.access)
-    keys = [kind(user, b"example.com").key for user in (b"Alice", b"bob")]
+    now, answers = int(time.time()), get_subscriber_cache(child, child.tables.access_tables)
+    keys = [kind(user, b"example.com").cache_key for user in (b"Alice", b"bob")]
     for key in keys:
         answers.store_result(key, FOUND, b"", now)
     rest = ["Example.com", *(["sales"] if table == "uri" else [])]
@@ -415,14 +437,14 @@ def test_recent_update_time_is_not_trusted_as_change_marker(is_new):
     """MariaDB reports a table's update time in whole seconds."""
     rows = [SimpleNamespace(table_name="domain", update_time="09:00:07", is_new=is_new)]
     rows.append(SimpleNamespace(table_name="uri", update_time=None, is_new=None))
-    found = SimpleNamespace(all=lambda: rows)
+    found = SimpleNamespace(all_generations=lambda: rows)
     dialect = SimpleNamespace(name="mysql", is_mariadb=True)
     connection: Any = SimpleNamespace(dialect=dialect, execute=lambda *_: found)
     assert (_read_change_token(connection, ["domain"]) == rows) is not is_new
 
 
 def away(*_: object) -> None:
-    raise Unavailable
+    raise DatabaseUnavailable
 
 
 def pass_on(one: Side, other: Side) -> dict[str, Any]:
@@ -499,7 +521,7 @@ def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, rec
         rows._record_local_changes(
             "domain", [(key, record_id_for_key("domain", key), 0) for key in keys], wall_ms()
         )
-    full = {bucket_of(number) for number in rows.known.tables["domain"]}
+    full = {record_bucket_index(number) for number in rows.known.tables["domain"]}
     theirs = [int(bucket in full) for bucket in range(BUCKETS)]
     answers = [rows.build_sync_response(0, theirs)]
     while answers[-1].next_bucket:
@@ -516,7 +538,7 @@ def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatc
     long, short = next(
         pair
         for pair in pairwise(names)
-        if len({bucket_of(record_id_for_key("domain", [name])) for name in pair}) == 1
+        if len({record_bucket_index(record_id_for_key("domain", [name])) for name in pair}) == 1
     )
     rows = f"('{long}', printf('%.*c', 131072, 'x')), ('{short}', '')"
     rows += f", ('{names[0]}', ''), ('{names[-1]}', '')"
@@ -594,7 +616,7 @@ def test_delete_update_and_insert_apply_together_without_version_table(child, tm
     one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
     (
         in_database(other, "DROP TABLE sipherd_provisioned"),
-        other.thread._rows.load_state(0),
+        other.thread._rows.load_replication_state(0),
         look(other),
     )
     for rows in ("('a', 1), ('b', 1)", "('b', 2), ('c', 2)"):
@@ -656,13 +678,13 @@ def test_tables_are_scanned_only_when_they_may_have_changed(child, tmp_path, mon
     for name in "ab":  # a new connection restarts the change counter
         rows.read_database.drop_connection(), look(side), rows.read_database.drop_connection()
         in_database(side, f"INSERT INTO domain (domain) VALUES ('{name}')")
-        with monkeypatch.context() as patched, pytest.raises(Unavailable):
-            patched.setattr(rows.write_database, "transaction", away), look(side)
+        with monkeypatch.context() as patched, pytest.raises(DatabaseUnavailable):
+            patched.setattr(rows.write_database, "run_in_transaction", away), look(side)
         assert look(side) == {"domain": [[name]]}
     with monkeypatch.context() as patched:
         patched.setattr(ProvisionedTable, "_checksum_page", away)
         assert look(side) == {}, "pages that are as they were"
-        patched.setattr(ProvisionedTable, "scan", away)
+        patched.setattr(ProvisionedTable, "scan_for_changed_records", away)
         assert look(side) == {}, "nobody has written"
 
 
@@ -673,8 +695,10 @@ def test_undo_after_half_finished_scan_is_detected(child, tmp_path, monkeypatch)
     root = rows.known.root_hash
     in_database(side, "UPDATE domain SET attrs = 'new'")
     with monkeypatch.context() as patched:
-        patched.setattr(provisioning, "chunked", lambda some: chain([some], map(away, [0])))
-        with pytest.raises(Unavailable):
+        patched.setattr(
+            provisioning, "split_into_write_chunks", lambda some: chain([some], map(away, [0]))
+        )
+        with pytest.raises(DatabaseUnavailable):
             look(side)
     in_database(side, "UPDATE domain SET attrs = 'old'"), look(side)
     assert rows.known.root_hash == root
@@ -703,11 +727,11 @@ def test_changes_are_reported_despite_outage_halfway(child, tmp_path, monkeypatc
         writing = side.thread._rows.write_database
 
         def once(work: Any, writing: Any = writing) -> Any:
-            writing.transaction = away
-            return type(writing).transaction(writing, work)
+            writing.run_in_transaction = away
+            return type(writing).run_in_transaction(writing, work)
 
-        writing.transaction = once
-        with pytest.raises(Unavailable):
+        writing.run_in_transaction = once
+        with pytest.raises(DatabaseUnavailable):
             step()
-        del writing.transaction
+        del writing.run_in_transaction
         assert step() == {"subscriber": [["alice", "example.com"]], "domain": [["a"]]}

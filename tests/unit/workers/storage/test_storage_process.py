@@ -19,7 +19,7 @@ import pytest
 from sqlalchemy import event, text
 from sqlalchemy.exc import DBAPIError
 
-from loadtests.phones.wire import register
+from loadtests.phones.wire import build_register
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import decode as decode_call
 from proxy.dialog.layout import PING_CALLER
@@ -28,15 +28,15 @@ from proxy.dialog.rows import dialog_row
 from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.auth.result_cache import FOUND
-from proxy.features.auth.user_queries import subscriber_key
-from proxy.features.lookups.sql_query import encode_change, encode_query
+from proxy.features.auth.user_queries import subscriber_cache_key
+from proxy.features.lookups.sql_query import encode_sql_query, encode_sql_write
 from proxy.limits import counters as ids
 from proxy.limits.bounds import MAX_SQL_ROWS, SQL_RESULT_BYTES
 from proxy.registrar.binding import decode
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.row_differences import binding_contact_ids
 from proxy.registrar.rows import Row
-from proxy.registrar.tombstones import tombstone_of
+from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.shm.continuity import last_shutdown
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.table_ids import DIALOGS, LOCATION, READER_STORAGE
@@ -45,8 +45,8 @@ from proxy.storage import schema
 from proxy.storage.queries import (
     Fields,
     QueryKind,
+    QueryResultPart,
     QueryStatus,
-    ResultPart,
     StorageQuery,
     decode_result_part,
     encode_storage_query,
@@ -59,7 +59,7 @@ from tests.support.storage.key_value_store import MemoryStore, Server
 from tests.support.storage.opensips_dialogs import opensips_row
 from tests.support.storage.sqlite_database import lose_connection, phone
 from tests.support.workers.changed_settings import with_setting
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.user_cache import get_subscriber_cache
@@ -71,11 +71,11 @@ from workers.settings.sections import Config
 from workers.storage import cdr_tables as call_records
 from workers.storage import database_set, dialog_mirror, process, row_writer, subscriber_preload
 from workers.storage.cdr_tables import CdrTableWriter
-from workers.storage.circuit_breaker import Unavailable
+from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database
 from workers.storage.database_set import IN_FLIGHT_MARGIN_S
-from workers.storage.location_mirror import LocationMirror
-from workers.storage.mirror import version_at
+from workers.storage.location_mirror import LocationSqlMirror
+from workers.storage.mirror import record_version_for_time
 from workers.storage.process import (
     IDLE_S,
     REDELIVERY_S,
@@ -95,7 +95,7 @@ BACK, THROUGH = "single-instance-sql-write-back", "single-instance-sql-write-thr
 class Storage:
     """Storage process with helpers to register phones, set up calls and inspect two databases."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self.child, self.now = child, 100.0
         child.reader_eventfds = [-1] * 8
         self.begin()
@@ -178,7 +178,7 @@ class Storage:
         """Send a query to the storage process and return the result rows, if any."""
         return [row for part in self.parts(kind, *fields) for row in part.rows]
 
-    def parts(self, kind: QueryKind, *fields: int | bytes) -> list[ResultPart]:
+    def parts(self, kind: QueryKind, *fields: int | bytes) -> list[QueryResultPart]:
         """Send a query to the storage process and return the result parts with their status."""
         told = [each if isinstance(each, bytes) else b"%d" % each for each in fields]
         question = encode_storage_query(StorageQuery(kind, 0, 0, [*told]))
@@ -229,7 +229,7 @@ def config(tmp_path: Path, settings: dict[str, Any], empty: bytes) -> Config:
 
 
 @pytest.fixture
-def storage(child: Child) -> Iterator[Storage]:
+def storage(child: ChildProcessContext) -> Iterator[Storage]:
     made = Storage(child)
     yield made
     made.end()
@@ -243,7 +243,7 @@ def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
     ring, stores, seen = storage.child.tables.changes, storage.process.stores, []
 
     def note(what: object) -> None:
-        seen.append((what, ring.done_position(READER_STORAGE) == ring.head))
+        seen.append((what, ring.processed_position(READER_STORAGE) == ring.head_position))
 
     def flush(table_id: int) -> bool:
         note(table_id)
@@ -252,7 +252,7 @@ def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
     monkeypatch.setattr(stores, "flush", flush)
     monkeypatch.setattr(storage.process.rejected_writes, "add", lambda _, at: note(("refused", at)))
     assert storage.play() == [{"alice"}, set()]
-    assert seen == [(LOCATION, False), (("refused", ring.head), False), (DIALOGS, True)]
+    assert seen == [(LOCATION, False), (("refused", ring.head_position), False), (DIALOGS, True)]
     told = storage.child.tables.inbox(0).pop_batch(9)
     assert told[-1][-1][0] == InternalMessage.DURABLE
 
@@ -275,7 +275,7 @@ def test_dialogs_beside_key_value_store_are_rescanned_and_marked_on_exit(storage
     storage.register("a"), storage.call(), storage.turn(1)
     storage.call(2), storage.turn(1)
     assert storage.users("dialog", "callid", 1) == {"call-1", "call-2"}
-    stores.mirrors[1].rescan_steps = iter([True])
+    stores.mirrored_tables[1].rescan_steps = iter([True])
     assert [stores.continue_rescan(), stores.continue_rescan()] == [True, False]
     tables.slots.release_row(3)  # the last worker
     storage.process.shut_down()
@@ -295,7 +295,8 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     storage.register("a"), storage.call(1)
     storage.turn(1)
     assert (
-        child.tables.changes.done_position(READER_STORAGE) == child.tables.changes.head
+        child.tables.changes.processed_position(READER_STORAGE)
+        == child.tables.changes.head_position
     ) == has_phones
     assert [*store.server.serving.documents] == [b"a@example.com"] * has_phones
     assert storage.users("dialog", "callid", 1) == (set() if has_phones else {"call-1"})
@@ -310,9 +311,9 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     assert child.tables.dialogs.count == 1 + (not has_phones)
     assert (storage.status["away"], len(storage.status["databases"])) == (True, 2)
     assert storage.process.idle_s == 0.1, "so soon it knows who registers at other servers"
-    assert (child.tables.slots.total(ids.CDB_TOTAL_QUERIES) > 0) == has_phones
+    assert (child.tables.slots.counter_total(ids.CDB_TOTAL_QUERIES) > 0) == has_phones
     storage.process.stores.databases.clear()
-    assert storage.process.stores.fetch(text("SELECT 1")) == [], "who has no SQL has no rows"
+    assert storage.process.stores.fetch_rows(text("SELECT 1")) == [], "who has no SQL has no rows"
 
 
 @pytest.mark.parametrize("settings", [{"mode": BACK, "interval_seconds": 4}])
@@ -352,7 +353,7 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     assert storage.play(1) == [{"a"}, second]
     assert in_use() == [True, bool(second)]
     forgotten_before = persisted_removal_version(storage.child.tables.storage.read(), LOCATION)
-    has_all = forgotten_before >= version_at(began - IN_FLIGHT_MARGIN_S)
+    has_all = forgotten_before >= record_version_for_time(began - IN_FLIGHT_MARGIN_S)
     assert has_all == bool(second), "who is not in use may have what was removed"
     storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)
     storage.play(1)
@@ -366,12 +367,14 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     storage.register("c")
     assert storage.play(1) == [{"a", "b", "c"}, {"a", "b", "c"} if second else {"a", "b"}]
     stores, which = storage.process.stores, text("PRAGMA database_list")
-    read = {str(stores.fetch(which)) for _ in range(4)}
+    read = {str(stores.fetch_rows(which)) for _ in range(4)}
     assert len(read) == (2 if settings["policy"] == "round-robin" else 1)
-    written = {str(stores.transaction(lambda each: each.execute(which).all())) for _ in range(4)}
+    written = {
+        str(stores.run_in_transaction(lambda each: each.execute(which).all())) for _ in range(4)
+    }
     assert len(written) == 1
     stores.databases[1].breaker.allowed = False
-    assert {str(stores.fetch(which)) for _ in range(2)} == written, "whoever's turn it is"
+    assert {str(stores.fetch_rows(which)) for _ in range(2)} == written, "whoever's turn it is"
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -424,7 +427,7 @@ def test_restored_stale_rows_are_replaced_by_newer_state(storage):
 
 def test_up_to_date_database_gets_no_writes_on_return(storage):
     def written() -> int:
-        return storage.child.tables.slots.total(ids.STORAGE_ROWS_WRITTEN)
+        return storage.child.tables.slots.counter_total(ids.STORAGE_ROWS_WRITTEN)
 
     storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
     storage.register("a"), storage.play(1)
@@ -441,7 +444,7 @@ def test_database_state_set_by_command_is_applied_and_shown_at_once(storage):
 
     storage.play()
     storage.process.stores.databases[1].retry_count = 3
-    storage.process.set_database(StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"0", b"0"]))
+    storage.process.handle_db_set(StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"0", b"0"]))
     assert shown("allowed", "in_use", "repeated") == [[False, True], [True, True], [0, 3]]
     storage.turn()
     assert shown("in_use") == [[False, True]]
@@ -472,7 +475,7 @@ def test_databases_lost_while_idle_are_shown_as_down(storage, records):
     storage.play()
     for database in storage.process.stores.databases:
         event.listen(database.engine, "commit", lose_connection)
-    for each in storage.process.stores.mirrors:
+    for each in storage.process.stores.mirrored_tables:
         each.start_rescan()
     storage.process.stores.continue_rescan()
     end_call(records, 1), storage.turn(11), storage.turn(1)
@@ -484,8 +487,8 @@ def test_start_without_usable_database_reports_not_loaded(storage):
         Path(url.removeprefix("sqlite:///")).write_bytes(b"no database" * 99)
     storage.turn()
     assert (storage.status["loaded"], storage.status["away"]) == (False, True)
-    with pytest.raises(Unavailable, match="file is not a database"):
-        storage.process.stores.fetch(text("SELECT 1"))
+    with pytest.raises(DatabaseUnavailable, match="file is not a database"):
+        storage.process.stores.fetch_rows(text("SELECT 1"))
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -498,7 +501,9 @@ def test_change_ring_overrun_triggers_full_comparison(storage, lines):
         ring.append_change(99, b"x")
     assert (storage.play()[0], storage.users("dialog", "callid")) == ({"a"}, {"call-1"})
     storage.register("c"), storage.turn()
-    assert storage.process.stores.pending == 0, "nothing waits for one that is not in use"
+    assert storage.process.stores.pending_write_count == 0, (
+        "nothing waits for one that is not in use"
+    )
     storage.play(1)
     assert sum("change ring overrun" in line for line in lines) == 1
 
@@ -536,8 +541,8 @@ def test_expired_policy_change_is_not_executed(storage, monkeypatch):
     storage.play()
     storage.register("a"), storage.play(1)
     bell = storage.process.policy_sql.wake_fd = os.eventfd(0)
-    storage.ask(QueryKind.CHANGE, *encode_change("DELETE FROM location", {}, 1e-6))
-    storage.ask(QueryKind.QUERY, *encode_query("SELECT 1", {}, 3.0))
+    storage.ask(QueryKind.CHANGE, *encode_sql_write("DELETE FROM location", {}, 1e-6))
+    storage.ask(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
     assert os.eventfd_read(bell) == len(storage.process.policy_sql.threads) == 1
     assert storage.play()[0] == {"a"}
     os.close(bell)
@@ -551,7 +556,7 @@ def test_query_thread_connects_with_database_password(storage, monkeypatch):
         raise SystemExit
 
     queries.databases = [Database("mysql+mysqldb://us:secret@127.0.0.1/x", storage.child.log)]
-    monkeypatch.setattr(queries, "next_job", no_job)
+    monkeypatch.setattr(queries, "wait_for_next_job", no_job)
     with pytest.raises(SystemExit):
         queries.run_thread()
     assert known == ["secret", "secret"]
@@ -560,7 +565,7 @@ def test_query_thread_connects_with_database_password(storage, monkeypatch):
 def test_queued_query_expires_with_policy_timeout(storage, monkeypatch):
     monkeypatch.setattr(process, "MAX_QUERY_THREADS", 0)
     began = time.monotonic()
-    storage.ask(QueryKind.QUERY, *encode_query("SELECT 1", {}, 3.0))
+    storage.ask(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
     assert began + 3 <= storage.process.policy_sql.jobs.get().deadline <= time.monotonic() + 3
 
 
@@ -621,14 +626,14 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
         storage.execute("INSERT INTO subscriber (username, domain) VALUES (?, 'example.com')", name)
     assert storage.play()[0] == {*names}
     storage.execute("DELETE FROM location WHERE username = 'e'")
-    phones = storage.process.stores.mirrors[0]
+    phones = storage.process.stores.mirrored_tables[0]
     phones.start_rescan(), storage.turn()
     assert not phones.continue_rescan()
     assert storage.play()[0] == {*names}
-    answers, keys = get_subscriber_cache(child, child.tables.access), []
+    answers, keys = get_subscriber_cache(child, child.tables.access_tables), []
     child.tables.questions.push(0, b"", 0, b"no question")
     for number, name in enumerate(each.encode() for each in names):
-        keys.append(subscriber_key(name, b"example.com", b"", b""))
+        keys.append(subscriber_cache_key(name, b"example.com", b"", b""))
         question = StorageQuery(QueryKind.SUBSCRIBER, 0, number, [name, b"example.com"])
         child.tables.questions.push(0, b"", 0, encode_storage_query(question))
     storage.turn()
@@ -638,7 +643,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
         if data[0] == InternalMessage.STORAGE_RESULT
     ]
     assert [decode_result_part(data[1:]).rows[0][0].decode() for data in came] == [*names]
-    assert (child.tables.slots.total(ids.STORAGE_QUESTIONS), answers.table.count) == (6, 0)
+    assert (child.tables.slots.counter_total(ids.STORAGE_QUESTIONS), answers.table.count) == (6, 0)
     storage.ask(QueryKind.SUBSCRIBER, b"nobody", b"example.com")
     assert {answers.get_result(key).state for key in keys} == {FOUND}
 
@@ -665,7 +670,7 @@ def test_row_replication_messages_pass_to_and_from_clusterer(storage):
     storage.ask(QueryKind.ROWS, b"theirs")
     assert storage.process.provisioning._inbound.get_nowait() == (0, b"theirs")
     told = []
-    storage.child.clusterer = SimpleNamespace(put=lambda data: told.append(data) or True)
+    storage.child.clusterer_mailbox = SimpleNamespace(put=lambda data: told.append(data) or True)
     storage.process.provisioning._outbound.put((2, b"rows"))
     storage.turn()
     assert told == [bytes([InternalMessage.ROWS]) + b"\2\0rows"]
@@ -678,12 +683,14 @@ def test_more_rows_than_one_statement_takes_are_written_and_refreshed(storage):
         for name in names:
             storage.register(name)
         assert storage.play()[0] == names
-    assert storage.process.stores.mirrors[0].refresh_resumes_at == 0, "nobody else has written"
+    assert storage.process.stores.mirrored_tables[0].refresh_resumes_at == 0, (
+        "nobody else has written"
+    )
 
 
 def test_storage_statistics_are_counted(storage):
     def counted() -> dict[str, int]:
-        totals = zip(ids.NAMES, storage.child.tables.slots.totals(ids.COUNT), strict=True)
+        totals = zip(ids.NAMES, storage.child.tables.slots.counter_totals(ids.COUNT), strict=True)
         return {name[8:]: n for name, n in totals if name.startswith("storage:") and n}
 
     storage.play()
@@ -706,7 +713,7 @@ def test_storage_statistics_are_counted(storage):
     ("settings", "domains"), [({}, {"example.com"}), ({"use_domain": False}, {None})]
 )
 def test_restarted_process_loads_bindings_from_database(storage, monkeypatch, lines, domains):
-    monkeypatch.setattr(LocationMirror, "page_rows", 1)
+    monkeypatch.setattr(LocationSqlMirror, "rows_per_page", 1)
     storage.play()
     storage.register("a"), storage.register("b"), storage.play()
     assert storage.users(column="domain") == domains
@@ -762,12 +769,14 @@ def test_dialogs_are_written_according_to_db_mode_and_at_shutdown(storage, found
 
 
 @pytest.fixture
-def query(storage: Storage, monkeypatch) -> Iterator[Callable[[QueryKind, Fields], ResultPart]]:
+def query(
+    storage: Storage, monkeypatch
+) -> Iterator[Callable[[QueryKind, Fields], QueryResultPart]]:
     """Yield a function that runs a query on a single thread and returns its result part."""
     monkeypatch.setattr(process, "MAX_QUERY_THREADS", 1)
     bell = storage.process.policy_sql.wake_fd = os.eventfd(0)
 
-    def ask(kind: QueryKind, fields: Fields) -> ResultPart:
+    def ask(kind: QueryKind, fields: Fields) -> QueryResultPart:
         if kind != QueryKind.SUBSCRIBER:
             # timeout in milliseconds: longer than a policy may set, and than the query takes
             fields[0] = b"600000"
@@ -791,13 +800,13 @@ def test_policy_reads_its_changes_and_queries_cannot_write(storage, query, monke
     monkeypatch.setattr(Database, "set_query_limits", lambda _, __, *told: bounds.append(told))
     storage.execute("CREATE TABLE t (a, b, c, d)")
     values = {"a": "Zoë", "b": 7, "c": 0.5, "d": None}
-    change = encode_change("INSERT INTO t VALUES (:a, :b, :c, :d)", values, 1.0)
-    assert query(QueryKind.CHANGE, change) == ResultPart(
+    change = encode_sql_write("INSERT INTO t VALUES (:a, :b, :c, :d)", values, 1.0)
+    assert query(QueryKind.CHANGE, change) == QueryResultPart(
         17, QueryStatus.ANSWERED, False, [[b"count"], [b"1"]]
     )
-    hidden = encode_query("WITH x AS (SELECT 1) DELETE FROM t RETURNING a", {}, 1.0)
-    assert query(QueryKind.QUERY, hidden) == ResultPart(17, QueryStatus.FAILED, False, [])
-    read = query(QueryKind.QUERY, encode_query("SELECT * FROM t WHERE b = :b", {"b": 7}, 1.0))
+    hidden = encode_sql_query("WITH x AS (SELECT 1) DELETE FROM t RETURNING a", {}, 1.0)
+    assert query(QueryKind.QUERY, hidden) == QueryResultPart(17, QueryStatus.FAILED, False, [])
+    read = query(QueryKind.QUERY, encode_sql_query("SELECT * FROM t WHERE b = :b", {"b": 7}, 1.0))
     assert read.rows == [[b"a", b"b", b"c", b"d"], ["Zoë".encode(), b"7", b"0.5", None]]
     assert [rows for _, rows in bounds] == [1, MAX_SQL_ROWS + 1, MAX_SQL_ROWS + 1], (
         "one more is too many"
@@ -817,8 +826,8 @@ def test_first_query_after_database_recovery_succeeds(storage, query, monkeypatc
 
     def answers() -> set[int]:
         return {
-            query(QueryKind.QUERY, encode_query("SELECT 1", {}, 1.0)).status,
-            query(QueryKind.CHANGE, encode_change("DELETE FROM location", {}, 1.0)).status,
+            query(QueryKind.QUERY, encode_sql_query("SELECT 1", {}, 1.0)).status,
+            query(QueryKind.CHANGE, encode_sql_write("DELETE FROM location", {}, 1.0)).status,
             query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"]).status,
         }
 
@@ -835,7 +844,7 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
     here = Address.parse(b"127.0.0.1", 5070).sockaddr
     users = [("alice", "example.com"), ("alice", "b.example"), ("a" * 65, "b.example")]
     for port, (user, domain) in enumerate(users, 5071):
-        request = register(user, port, domain=domain)
+        request = build_register(user, port, domain=domain)
         ((status, *_),) = storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
         assert status == b"200"
     for port, (user, domain) in enumerate(users, 5071):
@@ -847,17 +856,19 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
     storage.execute(f"UPDATE location SET {by_opensips}")
     ((record,),) = storage.ask(QueryKind.LOOKUP, b"alice@example.com")
     (theirs,) = decode(record)
-    assert theirs.version == version_at(theirs.modified) > 0, "of two the later one is called"
-    again = register("alice", 5071, 2, domain="example.com")
+    assert theirs.version == record_version_for_time(theirs.modified) > 0, (
+        "of two the later one is called"
+    )
+    again = build_register("alice", 5071, 2, domain="example.com")
     storage.ask(QueryKind.REGISTER, again, here, b"127.0.0.1:5060")
     assert storage.users(column="attr") == {"x", None}, "OpenSIPS finds what it has put there"
     for nobody in (b"bob@example.com", b"\xff@example.com"):
         assert storage.parts(QueryKind.LOOKUP, nobody) == [
-            ResultPart(0, QueryStatus.ANSWERED, False, [])
+            QueryResultPart(0, QueryStatus.ANSWERED, False, [])
         ]
     assert storage.users(column="socket") == {"udp:127.0.0.1:5060"}
     assert storage.process.sql_only.table.count == 0, "or it would be full one day"
-    stale = register("alice", 5071, 1, domain="example.com")
+    stale = build_register("alice", 5071, 1, domain="example.com")
     ((status, reason, _),) = storage.ask(QueryKind.REGISTER, stale, here, b"127.0.0.1:5060")
     assert (status != b"200", reason != b"OK") == (True, True), "its CSeq is of earlier"
     assert storage.parts(QueryKind.REGISTER, b"no SIP", here, b"")[0].status == QueryStatus.FAILED
@@ -867,12 +878,14 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
 def test_sql_only_omits_default_domain_and_learns_new_domains(tokyo, storage):
     child, here = storage.child, Address.parse(b"127.0.0.1", 5070).sockaddr
     began = time.strftime("%F %T")
-    request = register("first", 5071, domain="example.com")
+    request = build_register("first", 5071, domain="example.com")
     storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
     for user, domain in (("a", "example.com"), ("b", "new.example"), ("c", "next.example")):
-        child.tables.access.lists.publish(DOMAINS_LIST, [[domain.encode(), None, b"0"]])
+        child.tables.access_tables.row_lists.publish_rows(
+            DOMAINS_LIST, [[domain.encode(), None, b"0"]]
+        )
         for cseq in (1, 2):
-            request = register(user, 5071, cseq, domain=domain)
+            request = build_register(user, 5071, cseq, domain=domain)
             assert storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")[0][0] == b"200"
             child.prepare(child)()
         assert storage.ask(QueryKind.LOOKUP, f"{user}@{domain}".encode())
@@ -914,7 +927,9 @@ def test_shutdown_marker_is_per_node_single_use_and_in_all_databases(storage):
     write_shutdown_marker([one], 7, [table])
     assert storage.users("sipherd_removed", "id || ' ' || (noted_at > 4e9)") == {"7 1", "9 1"}
     assert (
-        version_at(now) < consume_shutdown_marker(one, 7, table) <= version_at(int(time.time()) + 1)
+        record_version_for_time(now)
+        < consume_shutdown_marker(one, 7, table)
+        <= record_version_for_time(int(time.time()) + 1)
     )
     assert consume_shutdown_marker(one, 7, table) == 0
     write_shutdown_marker([two], 7, [table])
@@ -934,9 +949,9 @@ def test_reload_that_adds_gateway_table_commits_once_table_is_read(storage):
     storage.turn(), storage.process.gateways._thread.join()
     commit, child.config = child.prepare(reloaded), reloaded.config
     commit(), storage.turn(), storage.process.gateways._thread.join()
-    assert child.tables.gateways.generation == 1, "once"
+    assert child.tables.gateways.snapshot_generation == 1, "once"
     storage.ask(QueryKind.GATEWAYS), storage.process.gateways._thread.join()
-    assert child.tables.gateways.generation == 2
+    assert child.tables.gateways.snapshot_generation == 2
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
@@ -947,7 +962,7 @@ def test_reload_applies_to_registrar_in_sql_only_mode(storage):
         registrar = RegistrarSettings.model_validate(settings)
         child.config = child.config.model_copy(update={"registrar": registrar})
         child.prepare(child)()
-        request = register(user, 5071, domain="example.com")
+        request = build_register(user, 5071, domain="example.com")
         ((_, _, headers),) = storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
         granted.append(int(headers.partition(b"expires=")[2].split()[0]))
     assert granted[0] > 90 >= granted[1]
@@ -958,7 +973,7 @@ def test_opensips_columns_are_deleted_with_their_row(storage):
     here = Address.parse(b"127.0.0.1", 5070).sockaddr
 
     def ask(*said: int) -> None:
-        request = register("alice", 5071, *said, domain="example.com")
+        request = build_register("alice", 5071, *said, domain="example.com")
         assert storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")[0][0] == b"200"
 
     ask(1), storage.execute("UPDATE location SET kv_store = NULL, attr = 'x'")
@@ -972,7 +987,7 @@ def test_opensips_columns_are_deleted_with_their_row(storage):
 )
 def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
     here = Address.parse(b"127.0.0.1", 5070).sockaddr
-    request = register("alice", 5071, domain="example.com")
+    request = build_register("alice", 5071, domain="example.com")
     for call_id in (b"call-alice", b"another"):
         asked = request.replace(b"call-alice", call_id)
         ((status, *_),) = storage.ask(QueryKind.REGISTER, asked, here, b"127.0.0.1:5060")
@@ -1006,8 +1021,12 @@ def test_dialog_created_by_opensips_is_adopted(storage):
     storage.play()
     ((key, payload),) = child.tables.dialogs.scan(0, 9)[0]
     call = decode_call(key, payload)
-    assert (call.call_id, call.node, call.owner) == (b"theirs-1", 7, 7)
-    assert version_at(now - 60) < call.version <= version_at(int(time.time()) + 1)
+    assert (call.call_id, call.node, call.owner_node) == (b"theirs-1", 7, 7)
+    assert (
+        record_version_for_time(now - 60)
+        < call.version
+        <= record_version_for_time(int(time.time()) + 1)
+    )
     assert child.tables.profiles.counts_by_prefix(b"", now) == [(b"caller\0alice", 1, 0)]
 
 
@@ -1023,7 +1042,10 @@ def test_opensips_changes_to_local_dialog_are_merged(storage, lines):
     storage.end(), storage.begin(), storage.play(1)
     (after,) = (decode_call(*each) for each in table.scan(0, 99)[0])
     assert (after.timeout_at - 7, after.created_ms) == (before.timeout_at, before.created_ms)
-    assert (after.did_number, after.version > before.version) == (before.did_number, True)
+    assert (after.dialog_id_number, after.version > before.version) == (
+        before.dialog_id_number,
+        True,
+    )
     assert sum("row not loaded table=dialog key=theirs-2" in line for line in lines) == 1
 
 
@@ -1058,22 +1080,22 @@ CALLS = [  # name, owning node, start time, time at which the row was written
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
     """Only dialogs that the local table cannot know to have ended are restored."""
-    monkeypatch.setattr(Config, "replicates", lambda *_: is_shared)
+    monkeypatch.setattr(Config, "is_content_replicated", lambda *_: is_shared)
     storage.end(), storage.begin()
     child, now, up = storage.child, int(time.time()), DialogState.CONFIRMED_NA
     for number, (name, node, began, written) in enumerate(CALLS):
         record = DialogRecord(dialog_key(name.encode(), b"a"), node, 1, number, state=up)
-        record.owner, record.version = node, version_at(now + written)
+        record.owner_node, record.version = node, record_version_for_time(now + written)
         record.created_ms = record.answered_ms = (now + began) * 1_000
         record.timeout_at, record.profiles = now + 600, [(b"caller", b"alice")]
         record.flags = PING_CALLER
-        record.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=up, answered_ms=1)]
+        record.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=up, answered_at_ms=1)]
         storage.put(dialog_row(record) | ({"dlg_id": 99} if name == "ours" else {}))  # by 0.1.0
     child.config = with_setting(child.config, "dialog", "options_ping_interval", 41)  # by a reload
     storage.play()
     calls = [decode_call(*each) for each in child.tables.dialogs.scan(0, 9)[0]]
     owners = {b"ours": 7, b"theirs": 9} if is_shared else {b"ours": 7}
-    assert {each.call_id: each.owner for each in calls} == owners
+    assert {each.call_id: each.owner_node for each in calls} == owners
     (call,) = (each for each in calls if each.call_id == b"ours")
     assert (call.timeout_at, call.next_check_at) == (now + 600, now - 60 + 2 * 41)
     assert call.state == call.callees[0].state == DialogState.CONFIRMED, "its ACK may be older"
@@ -1090,7 +1112,8 @@ def test_each_node_writes_its_cdrs_to_database_once(child, log, lines, tmp_path,
     url = f"sqlite:///{tmp_path}/records.db"
     create_tables(url)
     database = Database(url, log)
-    database.transaction(schema.accounted.drop)  # as if another version had run `sipherd db create`
+    # as if another version had run `sipherd db create`
+    database.run_in_transaction(schema.accounted.drop)
     detail = {"start": 99.9, "answer": 100.6, "end": 160.601, "code": 200, "phrase": "Done"}
     detail |= {
         "phrase": "Done",
@@ -1112,12 +1135,12 @@ def test_each_node_writes_its_cdrs_to_database_once(child, log, lines, tmp_path,
 
     follow(7, "first", "second"), follow(9, "third"), follow(7, "fourth"), follow(9)
     columns = "callid, duration, ms_duration, setuptime, time, sip_reason, length(from_tag)"
-    rows = database.fetch(text(f"SELECT {columns} FROM acc"))
+    rows = database.fetch_rows(text(f"SELECT {columns} FROM acc"))
     assert [tuple(row) for row in rows] == [
         (call, billed, round(seconds[call] * 1_000), 1, "1970-01-01 09:01:40", "Done", 64)
         for call, billed in zip(seconds, (61, 60, 61, 0), strict=True)
     ]
-    database.transaction(lambda connection: connection.execute(text("DROP TABLE acc")))
+    database.run_in_transaction(lambda connection: connection.execute(text("DROP TABLE acc")))
     follow(9, "fifth")  # retried half a minute later
     assert (
         sum(f"cannot write CDRs, will retry database={url} reason=" in each for each in lines) == 1
@@ -1284,20 +1307,22 @@ def test_binding_rejected_by_all_databases_is_reported_once(storage, refused):
     assert stores.flush(LOCATION)
     assert [len(stores.pop_rejected_writes()) for _ in range(2)] == refused
     assert storage.users() == {"bob"}
-    assert not any(each.rejected_writes for each in stores.mirrors), "or they would gather for ever"
+    assert not any(each.rejected_writes for each in stores.mirrored_tables), (
+        "or they would gather for ever"
+    )
 
 
 def test_process_polls_even_without_wakeups(storage):
     """Neither a recovered database nor a result waiting for inbox space causes a wakeup."""
     process = storage.process
     storage.play()
-    idle_s = process.poll_timeout()
+    idle_s = process.poll_timeout_s()
     for number in (0, 1):
         storage.ask(QueryKind.SET_DATABASE, number, 0, 0)
     storage.play(1)
-    away_s = process.poll_timeout()
+    away_s = process.poll_timeout_s()
     process.query_handler.deliveries.pending.append((0.0, 0, 0, b""))
-    assert (idle_s, away_s, process.poll_timeout()) == (process.idle_s, RETRY_S, REDELIVERY_S)
+    assert (idle_s, away_s, process.poll_timeout_s()) == (process.idle_s, RETRY_S, REDELIVERY_S)
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "auth": True}])
@@ -1305,11 +1330,13 @@ def test_register_response_reflects_database_result(storage, lines):
     here = Address.parse(b"127.0.0.1", 5070).sockaddr
 
     def answer(user: str, *said: int, agent: str = "x") -> tuple[int, list[bytes | None]]:
-        request = register(user, 5071, *said, agent=agent, domain="new.example")
+        request = build_register(user, 5071, *said, agent=agent, domain="new.example")
         (part,) = storage.parts(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
         return part.status, [row[0] for row in part.rows]
 
-    storage.child.tables.access.lists.publish(DOMAINS_LIST, [[b"new.example", None, b"0"]])
+    storage.child.tables.access_tables.row_lists.publish_rows(
+        DOMAINS_LIST, [[b"new.example", None, b"0"]]
+    )
     assert answer("alice") == answer("bob", agent="Café") == (QueryStatus.ANSWERED, [b"200"])
     assert storage.users(column="domain || user_agent") == {"new.examplex", "new.exampleCafé"}
     assert answer("alice", 2, 0) == (QueryStatus.ANSWERED, [b"200"])
@@ -1318,7 +1345,7 @@ def test_register_response_reflects_database_result(storage, lines):
     assert answer("carol") == (QueryStatus.ANSWERED, [b"500"])
     storage.refuse("Büro", "user_agent")  # as if the database supported only ASCII
     assert answer("dave", agent="Büro") == (QueryStatus.ANSWERED, [b"200"])
-    assert storage.child.tables.slots.total(ids.STORAGE_ROWS_REFUSED) == 1
+    assert storage.child.tables.slots.counter_total(ids.STORAGE_ROWS_REFUSED) == 1
     storage.execute("ALTER TABLE location RENAME TO gone")
     storage.play(11)  # expired rows cannot be deleted either
     assert answer("bob", 2) == (QueryStatus.FAILED, [])
@@ -1389,7 +1416,9 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     slow = f"DELETE FROM location WHERE username IN ({ROWS.replace('zeroblob(:size)', 'count(*)')})"
     assert change(slow.replace(":most", str(1 << 40)), 0.05) == (QueryStatus.TOO_LATE, [])
     assert change("DELETE FROM nowhere") == (QueryStatus.FAILED, [])
-    writers[0].database.transaction(lambda each: each.exec_driver_sql("PRAGMA query_only = 1"))
+    writers[0].database.run_in_transaction(
+        lambda each: each.exec_driver_sql("PRAGMA query_only = 1")
+    )
     assert change("DELETE FROM location") == (QueryStatus.FAILED, []), (
         "it may be the policy's fault"
     )
@@ -1410,7 +1439,7 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
         QueryStatus.FAILED,
         [],
     )
-    unknown = job._replace(statement="SELECT :name", values={"name": "\ud800"})
+    unknown = job._replace(statement="SELECT :name", parameters={"name": "\ud800"})
     assert queries.run_query(readers, unknown, 60.0) == (QueryStatus.ANSWERED, []), (
         "no row has such letters"
     )
@@ -1423,13 +1452,13 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     queries.databases[0].breaker.allowed = False
     storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
     assert change("DELETE FROM location") == (QueryStatus.UNAVAILABLE, [])
-    with pytest.raises(Unavailable):
-        storage.process.stores.fetch(text("SELECT 1"))
+    with pytest.raises(DatabaseUnavailable):
+        storage.process.stores.fetch_rows(text("SELECT 1"))
     assert storage.parts(QueryKind.QUERY, b"no query")[0].status == QueryStatus.FAILED
     assert storage.parts(QueryKind.SUBSCRIBER, b"half a question")[0].status == QueryStatus.FAILED
     assert storage.parts(QueryKind.LOOKUP, b"for another mode") == []
     monkeypatch.setattr(process, "MAX_QUEUED_QUERIES", 0)
-    (part,) = storage.parts(QueryKind.QUERY, *encode_query("SELECT 1", {}, 3.0))
+    (part,) = storage.parts(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
     assert (part.status, queries.threads) == (QueryStatus.TOO_MANY, [])
     for each in (*writers, *readers):
         each.database.close()
@@ -1441,11 +1470,11 @@ def test_stripe_notification_covers_current_and_deleted_records(storage):
     table, ring = storage.child.tables.location, storage.child.tables.changes
     names = (f"b{number}" for number in range(10_000))
     first = next(
-        n for n in names if not table.hash_of(f"{n}@example.com".encode()) & table.stripe_mask
+        n for n in names if not table.hash_key(f"{n}@example.com".encode()) & table.stripe_mask
     )
     storage.register(first)
     table.commit(b"a@example.com", table.read_with_stamp(b"a@example.com")[1], None, 0, 0)
-    storage.process.reader.resume()  # the per-key notifications are lost
+    storage.process.reader.skip_to_ring_head()  # the per-key notifications are lost
     for stripe in range(table.stripe_mask + 1):
         ring.append_stripe_change(LOCATION, stripe)
     assert storage.play(1)[0] == {first}
@@ -1463,7 +1492,7 @@ def test_write_to_one_database_does_not_wait_for_failed_one(storage, has_all):
     storage.process.read_change_ring(storage.now)
     assert stores.flush(LOCATION) == has_all
     assert storage.users() == ({"a"} if has_all else set())
-    assert [stores.stores.index(each) for each in stores.active] == [0]
+    assert [stores.stores.index(each) for each in stores.active_databases] == [0]
 
 
 @pytest.mark.parametrize("settings", [{"policy": "parallel", "calls": "realtime"}])
@@ -1489,7 +1518,7 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
     for later in (0, longest):
         settled_at = stores.tombstone_cutoffs(now + later)
         found.append([settled_at[str(table)] for table in (LOCATION, DIALOGS)])
-    told = version_at(now - IN_FLIGHT_MARGIN_S)
+    told = record_version_for_time(now - IN_FLIGHT_MARGIN_S)
     monkeypatch.setattr(process, "MAX_CHANGES_PER_TICK", 1)
     storage.register("a"), storage.register("b")
     stores.queued_until = 0
@@ -1497,9 +1526,12 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
         (storage.process.read_change_ring(storage.now), stores.queued_until > 0) for _ in range(3)
     ]
     assert read == [(1, False), (1, False), (0, True)], "nobody says so while there is more"
-    assert found == [[version_at(now - 500 - IN_FLIGHT_MARGIN_S), told], [version_at(now), told]]
+    assert found == [
+        [record_version_for_time(now - 500 - IN_FLIGHT_MARGIN_S), told],
+        [record_version_for_time(now), told],
+    ]
     longest = storage.child.config.dialog.default_timeout
-    assert stores.tombstone_cutoffs(now + longest)[str(DIALOGS)] == version_at(now)
+    assert stores.tombstone_cutoffs(now + longest)[str(DIALOGS)] == record_version_for_time(now)
 
 
 def test_status_shows_state_of_each_database(storage):
@@ -1521,7 +1553,7 @@ def test_status_shows_state_of_each_database(storage):
     breaker.retry_at = inf
     for again in (b"0", b"1"):
         question = StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"1", again])
-        storage.process.set_database(question)
+        storage.process.handle_db_set(question)
         found.append(breaker.retry_at)
     assert found == [inf, 0.0], "tried again at once, if that is wanted"
     breaker.record_success(), storage.process.publish_status()
@@ -1532,11 +1564,11 @@ def test_status_shows_state_of_each_database(storage):
 def test_removal_by_another_node_is_applied_within_a_second(storage, told_by):
     storage.play()
     storage.register("a"), storage.play(1)
-    mirror, now = storage.process.stores.mirrors[told_by], int(time.time())
-    gone = tombstone_of(phone(b"sip:a@h"), now, 8)
-    gone.version = version_at(now + 2)
+    mirror, now = storage.process.stores.mirrored_tables[told_by], int(time.time())
+    gone = make_binding_tombstone(phone(b"sip:a@h"), now, 8)
+    gone.version = record_version_for_time(now + 2)
     told = [(b"a@example.com", gone)]
-    mirror.database.transaction(lambda connection: mirror.tombstones.write(connection, told))
+    mirror.database.run_in_transaction(lambda connection: mirror.tombstones.write(connection, told))
     assert storage.play(0.5)[0] == storage.play(0.1)[0] == {"a"}
     storage.play(0.5)
     assert storage.play(0.1)[0] == set()
@@ -1558,7 +1590,7 @@ def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
     child.stop_fd, child.parent_fd = range(90, 92)
 
     def sleep(milliseconds: float) -> list[tuple[int, int]]:
-        slept.append((milliseconds, child.tables.changes.is_sleeping(READER_STORAGE)))
+        slept.append((milliseconds, child.tables.changes.is_reader_sleeping(READER_STORAGE)))
         assert {child.stop_fd, child.parent_fd, storage.process.wake_fd} == {*watched}
         return [(getattr(child, end), select.POLLIN)] if milliseconds else []
 
@@ -1592,7 +1624,7 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
         done.append("sleep")
         return next(events)
 
-    monkeypatch.setattr(Child, "heartbeat", lambda _: done.append("beat"))
+    monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: done.append("beat"))
     monkeypatch.setattr(
         select, "poll", lambda: SimpleNamespace(register=lambda *_: None, poll=sleep)
     )
@@ -1600,7 +1632,7 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
     tables.slots.release_row(3)  # the last worker
     assert storage.process.serve() == 0
     assert done == ["beat", *2 * ("beat", "wake", "sleep"), "beat"]
-    assert not tables.changes.is_sleeping(READER_STORAGE)
+    assert not tables.changes.is_reader_sleeping(READER_STORAGE)
     # the eventfd must be drained, or the process would never sleep again
     with pytest.raises(BlockingIOError):
         os.eventfd_read(bell)
@@ -1614,7 +1646,7 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
 def test_changes_wake_process_only_in_write_through_modes(storage, is_woken):
     storage.play()
     assert storage.process._announce_sleep()
-    assert storage.child.tables.changes.is_sleeping(READER_STORAGE) == is_woken
+    assert storage.child.tables.changes.is_reader_sleeping(READER_STORAGE) == is_woken
     storage.register("a")
     assert storage.process._announce_sleep() != is_woken
     storage.child.tables.questions.push(0, b"", 0, b"no question")
@@ -1653,12 +1685,12 @@ def test_acquiring_virtual_ip_reloads_rows(storage, monkeypatch, lines):
     child.config = child.config.model_copy(update={"listen": listen})
     for number, gone in enumerate(("", "127.0.0.2", "", "")):
         storage.execute(insert, f"u{number}", int(time.time()) + 600, database=number % 2)
-        arrivals._watch.table.has = lambda address, gone=gone: str(address) != gone
+        arrivals._watch.table.has_address = lambda address, gone=gone: str(address) != gone
         storage.play(1)
         found.append(child.tables.location.count)
     assert found == [0, 0, 3, 3]
     assert sum("virtual IP acquired address=127.0.0.2" in line for line in lines) == 1
-    monkeypatch.setattr(Config, "replicates", lambda *_: True)
+    monkeypatch.setattr(Config, "is_content_replicated", lambda *_: True)
     assert process.AddressTakeoverWatcher(child, storage.process.stores)._watch is None
 
 
@@ -1680,9 +1712,9 @@ def test_unwritten_changes_are_logged_at_shutdown(storage, lines, monkeypatch):
 
 def test_heartbeat_is_sent_between_slow_statements(storage, monkeypatch):
     signs = []
-    monkeypatch.setattr(Child, "heartbeat_only", lambda _: signs.append(1))
+    monkeypatch.setattr(ChildProcessContext, "heartbeat_only", lambda _: signs.append(1))
     storage.end(), storage.begin(), signs.clear()
-    storage.process.stores.fetch(text("SELECT 1"))
+    storage.process.stores.fetch_rows(text("SELECT 1"))
     assert signs
 
 
@@ -1691,7 +1723,10 @@ def test_expiry_event_has_domain_of_its_user(storage):
     here, events = Address.parse(b"127.0.0.1", 5070).sockaddr, storage.child.tables.events
     for port, domain in enumerate(("example.com", "b.example"), 5071):
         storage.ask(
-            QueryKind.REGISTER, register("alice", port, domain=domain), here, b"127.0.0.1:5060"
+            QueryKind.REGISTER,
+            build_register("alice", port, domain=domain),
+            here,
+            b"127.0.0.1:5060",
         )
     storage.execute("UPDATE location SET expires = 1"), events.pop_batch(9), storage.turn(11)
     told = {HistoryEvent.decode(data).who for *_, data in events.pop_batch(9)}
@@ -1703,7 +1738,7 @@ def test_lookup_with_unsupported_characters_finds_nothing(storage, lines):
     """Any caller can dial such characters, and OpenSIPS tables are often in latin1."""
     storage.fail("location.username =", 1267)
     found = storage.parts(QueryKind.LOOKUP, "\N{MUSHROOM}@example.com".encode())
-    assert found == [ResultPart(0, QueryStatus.ANSWERED, False, [])]
+    assert found == [QueryResultPart(0, QueryStatus.ANSWERED, False, [])]
     assert not any("lookup failed" in line for line in lines)
 
 
@@ -1715,7 +1750,7 @@ def test_time_zone_is_queried_again_after_connection_loss(tokyo, storage):
     storage.turn(), failing.clear()
     storage.process.stores.databases[0].on_success()
     storage.ask(
-        QueryKind.REGISTER, register("a", 5071, domain="example.com"), here, b"127.0.0.1:5060"
+        QueryKind.REGISTER, build_register("a", 5071, domain="example.com"), here, b"127.0.0.1:5060"
     )
     assert min(storage.users(column="last_modified")) >= began
 
@@ -1730,7 +1765,9 @@ def test_only_register_locks_rows_and_wildcard_removes_all(storage):
 
     storage.turn()
     event.listen(storage.process.stores.databases[0].engine, "before_execute", note)
-    requests = [register("a", 5070 + n, n, 600 * (n < 3), domain="example.com") for n in (1, 2, 3)]
+    requests = [
+        build_register("a", 5070 + n, n, 600 * (n < 3), domain="example.com") for n in (1, 2, 3)
+    ]
     for request, rows in zip(requests, (1, 2, 0), strict=True):
         asked = request.replace(b"<sip:a@127.0.0.1:5073>", b"*")
         storage.ask(QueryKind.REGISTER, asked, here, b"127.0.0.1:5060")

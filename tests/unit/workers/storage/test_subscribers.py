@@ -16,7 +16,12 @@ from proxy.sip.digest import compute_all_ha1s, compute_ha1
 from proxy.storage.queries import QueryKind
 from workers.storage import setup
 from workers.storage.query_handlers import BUILTIN_QUERIES
-from workers.storage.subscribers import add_user, list_subscribers, parse_user, remove_user
+from workers.storage.subscribers import (
+    add_user,
+    list_subscribers,
+    parse_user_at_domain,
+    remove_user,
+)
 
 HASHES = "ha1, ha1_sha256, ha1_sha512t256, ha1b, password"
 
@@ -151,7 +156,7 @@ def test_subscriber_table_of_older_version_works_and_can_be_upgraded(url: str) -
     ],
 )
 def test_user_argument_is_split_into_name_and_domain(user: str, found: tuple[str, str]) -> None:
-    assert parse_user(user, ("192.0.2.1", "example.com", "example.org")) == found
+    assert parse_user_at_domain(user, ("192.0.2.1", "example.com", "example.org")) == found
 
 
 def test_invalid_usernames_and_password_lengths_are_rejected(url: str) -> None:
@@ -159,8 +164,11 @@ def test_invalid_usernames_and_password_lengths_are_rejected(url: str) -> None:
     odd = ('a"b', "a\\b", "a b", "a\x7fb", "a@b c", "a@b\x7fc")
     for user in ("", "@example.com", "a@", *odd, "ü" * (AOR_BYTES // 2 + 1)):
         with pytest.raises(SipherdError, match=r"is not a valid user|is not allowed in a SIP user"):
-            parse_user(user, ("example.com",))
-    assert parse_user("a" * AOR_BYTES, ("example.com",)) == ("a" * AOR_BYTES, "example.com")
+            parse_user_at_domain(user, ("example.com",))
+    assert parse_user_at_domain("a" * AOR_BYTES, ("example.com",)) == (
+        "a" * AOR_BYTES,
+        "example.com",
+    )
     for length in (0, 1, PASSWORD_BYTES, PASSWORD_BYTES + 1):
         with suppress(SipherdError):
             add_user(

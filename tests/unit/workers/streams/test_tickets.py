@@ -10,7 +10,7 @@ import pytest
 
 from loadtests.machine.certificates import generate_certificate
 from tests.support.streams.tls_handshake import meet, phone_context
-from workers.streams.tickets import set_ticket_key
+from workers.streams.tickets import set_session_ticket_key
 from workers.tables.streams import TICKET_KEY_BYTES
 
 
@@ -27,7 +27,7 @@ def server_context(
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(folder / "server.crt", folder / "server.key")
     context.verify_mode = asks
-    assert set_ticket_key([context], key)
+    assert set_session_ticket_key([context], key)
     return context
 
 

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Final
 
-from proxy.shm.page import SharedPage
+from proxy.shm.page import SharedByteString
 from proxy.shm.shards import ShardTable
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
 from workers.runtime.child import ChildSpec, ExitCode
-from workers.runtime.revision import ConfigRevision, RevisionBoard
+from workers.runtime.revision import ConfigRevision, ConfigRevisionBoard
 from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
@@ -22,7 +22,7 @@ from workers.supervisor.generations import create_initial_slots
 from workers.supervisor.process import Supervisor, SupervisorStage
 from workers.supervisor.slots import ChildSlot, ProcessExit
 from workers.supervisor.sockets import SocketError
-from workers.supervisor.systemd import ServiceManager
+from workers.supervisor.systemd import SystemdNotifier
 from workers.supervisor.upgrade_state import ProgramHistory
 
 MOST_WAITS: Final = 20_000
@@ -62,14 +62,14 @@ class Machine:
         if number == signal.SIGKILL or (not self.deaf and number != signals.TRACE):
             self.end(pid, None, number)
 
-    def restore_scheduling(self, pid: int) -> None:
+    def restore_normal_priority(self, pid: int) -> None:
         pass
 
     def end(self, pid: int, code: int | None, number: int | None = None) -> None:
         if self.living.pop(pid, None):
             self.ended.append(ProcessExit(pid, code, number))
 
-    def reap(self, ended: deque[ProcessExit]) -> None:
+    def reap_children(self, ended: deque[ProcessExit]) -> None:
         ended.extend(self.ended)
         self.ended = []
 
@@ -96,8 +96,8 @@ class Rows:
         self.gauges: defaultdict[int, dict[int, int]] = defaultdict(dict)
         self.released: list[int] = []
 
-    def row(self, row: int) -> Any:
-        return SimpleNamespace(heartbeat=self.beats[row], pid=1)
+    def read_row(self, row: int) -> Any:
+        return SimpleNamespace(last_heartbeat_at=self.beats[row], pid=1)
 
     def record_heartbeat(self, row: int, now_ms: int) -> None:
         self.beats[row] = now_ms
@@ -134,21 +134,21 @@ class FakeResources:
             limits=SimpleNamespace(timer_c_seconds=181),
         )
         self.tables = SimpleNamespace(
-            reloads=SharedPage.create(),
+            reloads=SharedByteString.create(),
             slots=self.rows,
-            location=SimpleNamespace(count=0, capacity=10, gauges=lambda: (0, 7)),
+            location=SimpleNamespace(count=0, capacity=10, count_aors_and_bindings=lambda: (0, 7)),
             close=lambda clean: self.closed.append(clean),
             places=WorkerTable.create(None),
             shards=ShardTable.create(None, 2),
         )
         for place in range(2):
             self.tables.places.init_slot(place, 1, WorkerCommand.SERVE)
-        self.revision_board = RevisionBoard()
-        self.script = marshal.dumps("policy")
+        self.revision_board = ConfigRevisionBoard()
+        self.policy_bytecode = marshal.dumps("policy")
         self.no_room = False
-        self.nice = 0
-        self.manager = ServiceManager()
-        self.lineage = ProgramHistory()
+        self.child_nice_value = 0
+        self.service_manager = SystemdNotifier()
+        self.program_history = ProgramHistory()
         sink = SimpleNamespace(has_backlog=False, flush=lambda: None)
         self.log_output = SimpleNamespace(
             sink=sink, forward_child_lines=lambda: self.done.update(["passed on"])
@@ -157,7 +157,7 @@ class FakeResources:
     def _say(self, event: str, **fields: object) -> None:
         self.said.append(f"{event} {fields}")
 
-    def open_slot(self, slot: Any) -> None:
+    def open_stop_eventfd(self, slot: Any) -> None:
         if slot.stop_fd >= 0:
             os.close(slot.stop_fd)
         slot.stop_fd = os.eventfd(0, os.EFD_NONBLOCK)
@@ -175,7 +175,7 @@ class FakeResources:
     def bind_sockets(self, workers: int) -> None:
         self.done["read by"] = workers
 
-    def wake_all(self) -> None:
+    def wake_all_children(self) -> None:
         self.done["all woken"] += 1
 
     def apply_revision(self, revision: Any) -> None:
@@ -191,8 +191,8 @@ class World:
         self.machine = Machine()
         self.property = FakeResources(self.machine, drain_s)
         specs = [
-            ChildSpec("control", lambda child: 0, grace_s=3.0, upgrade_grace_s=1.0),
-            ChildSpec("worker", lambda child: 0, count=2, reads_sockets=True, grace_s=5.0),
+            ChildSpec("control", lambda child: 0, shutdown_grace_s=3.0, upgrade_grace_s=1.0),
+            ChildSpec("worker", lambda child: 0, count=2, reads_sockets=True, shutdown_grace_s=5.0),
         ]
         children = create_initial_slots(specs, self.property.config.listen.udp)
         self.supervisor = Supervisor(children, self.property, self.machine)  # type: ignore[arg-type]
@@ -283,7 +283,7 @@ class System:
                 self.property.up.add(pid)
                 self.property.rows.beats[slot.row] += 1
                 self.property.revision_board.cast_vote(
-                    slot.row, self.property.revision_board.offered, True
+                    slot.row, self.property.revision_board.offered_revision_number, True
                 )
                 if self.stage is SupervisorStage.STOPPING:
                     self.machine.end(pid, ExitCode.OK)
@@ -310,7 +310,7 @@ class System:
             self.machine.end(slot.pid, ExitCode.BOOT_FAILED)
             return
         board = self.property.revision_board
-        board.cast_vote(slot.row, board.offered, True)
+        board.cast_vote(slot.row, board.offered_revision_number, True)
         if order is WorkerCommand.LEAVE and slot.generation in self.lingering:
             return
         if order is WorkerCommand.LEAVE:
@@ -365,5 +365,5 @@ class System:
 
     def kill_somebody(self, generation: Any) -> None:
         chosen = generation()
-        if chosen is not None and chosen.living:
-            self.machine.end(chosen.living[0].pid, None, signal.SIGKILL)
+        if chosen is not None and chosen.running_slots:
+            self.machine.end(chosen.running_slots[0].pid, None, signal.SIGKILL)

@@ -20,7 +20,7 @@ from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
 from workers.supervisor.generations import MAX_DRAINING_GENERATIONS, WorkerGenerations
 from workers.supervisor.process import HEARTBEAT_CHECK_S
-from workers.supervisor.slots import Children, GenerationStep
+from workers.supervisor.slots import ChildProcesses, WorkerGenerationState
 
 OTHER: Final = Endpoint("127.0.0.2", 5060)
 
@@ -38,7 +38,7 @@ def places_of(system: System) -> list[int]:
 
 def test_worker_count_is_clamped_to_valid_range(system):
     for more, wanted in ((99, 64), (-99, 1)):
-        system.generations.adjust_target_count(more)
+        system.generations.adjust_target_worker_count(more)
         assert system.generations.target_count == wanted
 
 
@@ -60,8 +60,8 @@ def test_slow_exiting_worker_does_not_delay_datagrams(system):
 def test_dead_old_worker_does_not_starve_systemd_watchdog(system):
     """Its slot remains as long as a call is ringing at another worker of its generation."""
     fed: list[float] = []
-    system.property.manager.watchdog_s = 2.0
-    system.property.manager.notify_watchdog = lambda: fed.append(system.machine.clock)
+    system.property.service_manager.watchdog_s = 2.0
+    system.property.service_manager.notify_watchdog = lambda: fed.append(system.machine.clock)
     system.calls = {1: 1}
     kill = lambda: system.kill_somebody(lambda: system.generations.leaving[0])  # noqa: E731
     script = [system.send(signal.SIGTTIN), *system.passes(2), kill, *system.passes(4), fed.clear]
@@ -149,7 +149,7 @@ def test_new_generation_starts_only_with_space_for_maximum_workers(system):
     for others, is_idle in (([126], True), ([127], False), ([1] * 7, True), ([1] * 8, False)):
         generations.leaving = [SimpleNamespace(slots=range(count)) for count in others]
         assert generations.can_start_generation == is_idle
-    generations.adjust_target_count(1), generations.apply_target_count()
+    generations.adjust_target_worker_count(1), generations.apply_target_worker_count()
     assert (generations.incoming, generations.target_count) == (None, 3), "it has to wait"
 
 
@@ -187,21 +187,21 @@ def test_new_generation_is_not_ready_while_a_worker_is_dead(system):
     generations.start_generation("a reload", 2, (OTHER,), hold=True)
     system.live()
     generations.tick(1e6)
-    assert generations.is_incoming_ready, "and are not given up for waiting"
+    assert generations.is_new_generation_ready, "and are not given up for waiting"
     generations.incoming.slots[1].pid = 0
-    assert not generations.is_incoming_ready
+    assert not generations.is_new_generation_ready
 
 
 def test_generation_numbers_after_upgrade_skip_abandoned_ones(system):
     generations = system.generations
     for _ in range(2):
         generations.start_generation("a signal", 3, (OTHER,))
-        generations.abandon("they fail")
-    family = Children(system.supervisor.slots, generations.all)
+        generations.abandon_new_generation("they fail")
+    family = ChildProcesses(system.supervisor.slots, generations.all_generations)
     after = WorkerGenerations(system.property, system.machine, family, id)
     assert (after.target_count, after.serving.number, after.leaving) == (2, 1, generations.leaving)
     system.property.no_room = True
-    after.adjust_target_count(1), after.apply_target_count()
+    after.adjust_target_worker_count(1), after.apply_target_worker_count()
     assert system.property.said[-1].startswith("new workers aborted {'generation': 4,")
     system.property.no_room = False
     after.start_generation("upgrade", 1, (OTHER,))
@@ -314,10 +314,10 @@ def test_every_pair_of_events_at_every_moment(first):
     gc.collect()  # free the shared memory mappings
     if first == "TTIN":
         assert {
-            GenerationStep.PREPARING,
-            GenerationStep.TAKING_OVER,
-            GenerationStep.DRAINING,
-            GenerationStep.LEAVING,
+            WorkerGenerationState.PREPARING,
+            WorkerGenerationState.TAKING_OVER,
+            WorkerGenerationState.DRAINING,
+            WorkerGenerationState.LEAVING,
         } <= steps_seen
 
 
@@ -334,7 +334,7 @@ class Scarce:
             "close_unused_sockets",
             "bind_sockets",
             "store_sockets_in_systemd",
-            "open_slot",
+            "open_stop_eventfd",
         ):
             setattr(held, name, self.failing(getattr(held, name)))
         for name in ("info", "notice", "warning"):
@@ -377,7 +377,7 @@ def test_new_generation_takes_over_despite_any_single_failure():
             system.scarce.left = 0
             pids = {slot.pid for slot in slots}
             found.append((left, generations.incoming, generations.leaving, len(slots)))
-            found.append((len(generations.serving.living), pids == {*system.machine.living}))
+            found.append((len(generations.serving.running_slots), pids == {*system.machine.living}))
 
         script = [begin, *system.steps(20), *system.passes(20), look, system.send(signal.SIGTERM)]
         assert system.run(*script) == 0, fails

@@ -32,8 +32,8 @@ from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
 from workers.supervisor import upgrade
 from workers.supervisor.process import SupervisorStage
-from workers.supervisor.slots import Children, ChildSlot
-from workers.supervisor.upgrade_state import Program
+from workers.supervisor.slots import ChildProcesses, ChildSlot
+from workers.supervisor.upgrade_state import ProgramCommand
 from workers.system.version import FOLDER, VERSION
 
 LIVES = Path(__file__).parent / "lifecycle.txt"
@@ -42,7 +42,7 @@ HELD = (
     "close_unused_sockets",
     "bind_sockets",
     "store_sockets_in_systemd",
-    "wake_all",
+    "wake_all_children",
 )
 PLACES = (
     "init_slot",
@@ -113,7 +113,9 @@ class Life(System):
         for name in HELD:
             setattr(held, name, getattr(Noted(held, HELD, self.note), name))
         held.said = SimpleNamespace(append=self.note_line)  # type: ignore[assignment]
-        held.manager._notify = lambda text, _=(): self.note("tell", text.partition("\nMONO")[0])
+        held.service_manager._notify = lambda text, _=(): self.note(
+            "tell", text.partition("\nMONO")[0]
+        )
         held.tables.places = self.generations._places = Noted(self.places, PLACES, self.note)
         held.tables.shards = Noted(held.tables.shards, ("distribute",), self.note)
         held.log_output.forward_child_lines = lambda: self.note("pass on the log")
@@ -121,7 +123,7 @@ class Life(System):
         self.fork, machine.fork = machine.fork, self.note_fork  # type: ignore[method-assign]
         self.kill, machine.kill = machine.kill, self.note_kill  # type: ignore[method-assign]
         self.end, machine.end = machine.end, self.note_end  # type: ignore[method-assign]
-        machine.restore_scheduling = lambda pid: self.note("hurry", self.title(pid))  # type: ignore[method-assign]
+        machine.restore_normal_priority = lambda pid: self.note("hurry", self.title(pid))  # type: ignore[method-assign]
         held.log_output.sink.reopen = lambda: "" if self.found else "No space left"
 
     def note(self, *words: object) -> None:
@@ -155,15 +157,17 @@ class Life(System):
     def title(self, pid: int) -> str:
         if pid in self.trials:
             return self.trials[pid][0]
-        return next((slot.title for slot in self.slots if slot.pid == pid), str(pid))
+        return next((slot.process_title for slot in self.slots if slot.pid == pid), str(pid))
 
     def note_fork(self, child: Any) -> int:
         pid = self.fork(child)
         first = child.args[0]
-        if not hasattr(first, "title"):
+        if not hasattr(first, "process_title"):
             self.trials[pid] = f"trial by {first.func.__name__}", os.dup(child.args[1])
             self.tried = first.args
-        self.note("fork", first.title if hasattr(first, "title") else self.trials[pid][0])
+        self.note(
+            "fork", first.process_title if hasattr(first, "process_title") else self.trials[pid][0]
+        )
         return pid
 
     def note_kill(self, pid: int, number: int) -> None:
@@ -195,10 +199,13 @@ class Life(System):
         """Return True if the child in `slot` should act in this step."""
         if slot.generation in self.busy:
             self.property.rows.beats[slot.row] += 1
-        if slot.title in self.broken and slot.image == self.property.lineage.number:
+        if (
+            slot.process_title in self.broken
+            and slot.image == self.property.program_history.program_count
+        ):
             self.machine.end(slot.pid, ExitCode.CRASHED)
             return False
-        return slot.title not in self.hanging and slot.generation not in self.busy
+        return slot.process_title not in self.hanging and slot.generation not in self.busy
 
     def try_revision(self, pid: int) -> None:
         name, said = self.trials[pid]
@@ -239,16 +246,16 @@ class Life(System):
         self.calls = {**self.calls, int(place): int(calls)}
 
     def let_die(self, *title: str) -> None:
-        slot = next(each for each in self.slots if each.title == " ".join(title))
+        slot = next(each for each in self.slots if each.process_title == " ".join(title))
         self.machine.end(slot.pid, None, signal.SIGKILL)
 
     def let_leave(self, *title: str) -> None:
-        slot = next(each for each in self.slots if each.title == " ".join(title))
+        slot = next(each for each in self.slots if each.process_title == " ".join(title))
         self.machine.end(slot.pid, ExitCode.OK)
 
     def let_relapse(self, *title: str) -> None:
         """Crash a process after many earlier crashes, so that its restart delay is long."""
-        slot = next(each for each in self.slots if each.title == " ".join(title))
+        slot = next(each for each in self.slots if each.process_title == " ".join(title))
         slot.failures.extend([self.machine.clock] * 12)
         self.machine.end(slot.pid, ExitCode.CRASHED)
 
@@ -286,8 +293,10 @@ class Life(System):
         """Remove the new program between its trial run and the exec."""
         self.is_gone = True
 
-    def become(self, program: Program, state: list[str], environment: dict[str, str]) -> NoReturn:
-        assert environment is self.property.manager.environment
+    def become(
+        self, program: ProgramCommand, state: list[str], environment: dict[str, str]
+    ) -> NoReturn:
+        assert environment is self.property.service_manager.environment
         assert (program, state[0]) == (self.tried[0], self.tried[1][0])
         if self.is_gone:
             raise FileNotFoundError(errno.ENOENT, "")
@@ -300,10 +309,19 @@ class Life(System):
     def let_come(self, version: str, lacking: str = "") -> None:
         """Start as if just upgraded from `version`, or rolled back if it is "back"."""
         known = [SimpleNamespace(role=each.role) for each in self.slots if each.role != lacking]
-        command = Program(executable="the one before", arguments=(), path="", version=version)
+        command = ProgramCommand(
+            executable="the one before", arguments=(), path="", version=version
+        )
         before = SimpleNamespace(command=command, area=os.dup(0))
-        lineage, config, life = self.property.lineage, self.property.config, self.supervisor.life
-        lineage.number, lineage.received_state = 2, SimpleNamespace(children=known, before=before)
+        lineage, config, life = (
+            self.property.program_history,
+            self.property.config,
+            self.supervisor.life,
+        )
+        lineage.program_count, lineage.received_state = (
+            2,
+            SimpleNamespace(children=known, before=before),
+        )
         if version == "back":
             os.close(before.area)
             lineage.received_state.before, lineage.rollback_reason = (
@@ -311,12 +329,12 @@ class Life(System):
                 "version 2: worker 3 could not start",
             )
         config.workers.model_fields_set = frozenset()
-        life.stage = life.announced = SupervisorStage.RUNNING
+        life.stage = life.announced_stage = SupervisorStage.RUNNING
         self.slots.sort(key=lambda slot: slot.role == lacking)  # new roles come last
         for slot in self.slots:
             slot.ever_up, slot.respawn_at = True, 0.0
             if slot.role != lacking:
-                self.property.open_slot(slot)
+                self.property.open_stop_eventfd(slot)
                 slot.pid, slot.image, slot.respawn_at = self.fork(lambda: 0), 1, None
                 slot.up_at = self.machine.clock
 
@@ -327,20 +345,20 @@ def over(life: Life, *words: object) -> NoReturn:
     raise Over
 
 
-def state_of(_: object, family: Children, reload_asked: bool) -> list[str]:
+def state_of(_: object, family: ChildProcesses, reload_asked: bool) -> list[str]:
     """Describe the state that an upgrade hands over, as words for the transcript."""
-    living = [[slot.title for slot in each.living] for each in family.generations]
+    living = [[slot.process_title for slot in each.running_slots] for each in family.generations]
     return ["with", ", ".join(map(shown, living)), *["and reload"] * reload_asked]
 
 
 @pytest.fixture
 def life(monkeypatch: pytest.MonkeyPatch) -> Iterator[Life]:
     life = Life()
-    life.property.lineage.command = "the program that is there"  # type: ignore[assignment]
+    life.property.program_history.command = "the program that is there"  # type: ignore[assignment]
     monkeypatch.setattr("workers.supervisor.reload.changed_settings", lambda old, new: [])
     monkeypatch.setattr(upgrade, "build_upgrade_state", state_of)
     monkeypatch.setattr(upgrade, "build_rollback_state", lambda state, _, why: [f"({why})", *state])
-    monkeypatch.setattr(upgrade, "clear_pure_override", lambda: life.note("end permission"))
+    monkeypatch.setattr(upgrade, "unset_pure_python_env_var", lambda: life.note("end permission"))
     monkeypatch.setattr(upgrade, "exec_with_state", life.become)
     yield life
     life.world.close()
@@ -365,5 +383,5 @@ def test_supervisor_actions_match_transcript(
         row for line in life.lines + counted for row in wrap(line, 140, subsequent_indent="      ")
     )
     found = "\n".join([happens, *rows])
-    assert "end permission" not in found or life.property.lineage.previous is None
+    assert "end permission" not in found or life.property.program_history.rollback_target is None
     assert found == recorded(request, LIVES, title, text, found)

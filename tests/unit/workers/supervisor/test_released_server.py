@@ -19,13 +19,21 @@ from workers.runtime.child import ChildSpec
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
 from workers.supervisor.resources import SupervisorResources
-from workers.supervisor.slots import Children
-from workers.supervisor.systemd import ServiceManager
-from workers.supervisor.upgrade_restore import adopt_children, adopt_resources, build_upgrade_state
+from workers.supervisor.slots import ChildProcesses
+from workers.supervisor.systemd import SystemdNotifier
+from workers.supervisor.upgrade_restore import (
+    adopt_inherited_children,
+    adopt_inherited_resources,
+    build_upgrade_state,
+)
 from workers.supervisor.upgrade_state import build_rollback_state
 from workers.tables import shared_files
 from workers.tables.inherited import inherit_tables
-from workers.tables.opening import OpenContext, SharedFile, inherit_as
+from workers.tables.opening import (
+    SharedFileOpenContext,
+    SharedFileSpec,
+    make_inherited_table_wrapper,
+)
 
 pytestmark = pytest.mark.compiled
 
@@ -33,7 +41,7 @@ pytestmark = pytest.mark.compiled
 def child_specs(config: Config) -> list[ChildSpec]:
     from workers.cli import roles  # which needs the compiled modules
 
-    return roles.child_specs(config)
+    return roles.build_child_specs(config)
 
 
 @pytest.fixture(params=sorted(RECORDED.glob("running-*.tar.xz")), ids=lambda path: path.name)
@@ -45,11 +53,11 @@ def running(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Running]
 
 def take_over(
     running: Running, config: Config, specs: list[ChildSpec]
-) -> tuple[SupervisorResources, Children]:
+) -> tuple[SupervisorResources, ChildProcesses]:
     new = running.folder / "new"
     new.mkdir()
-    resources = adopt_resources(config, running.state, ServiceManager(), new)
-    return resources, adopt_children(running.state, specs)
+    resources = adopt_inherited_resources(config, running.state, SystemdNotifier(), new)
+    return resources, adopt_inherited_children(running.state, specs)
 
 
 def test_upgrade_adopts_all_tables_and_children(running):
@@ -58,9 +66,12 @@ def test_upgrade_adopts_all_tables_and_children(running):
     tables = resources.tables
     assert tables.location.count == 3
     assert tables.dialogs is not None
-    assert tables.dialogs.gauges() == (0, 1)
-    assert tables.slots.total(counters.REGISTRAR_ACCEPTED_REGS) == 3
-    assert tables.slots.total(measures.RECEIVED_METHOD + measures.METHODS.index("REGISTER")) == 3
+    assert tables.dialogs.count_early_and_active() == (0, 1)
+    assert tables.slots.counter_total(counters.REGISTRAR_ACCEPTED_REGS) == 3
+    assert (
+        tables.slots.counter_total(measures.RECEIVED_METHOD + measures.METHODS.index("REGISTER"))
+        == 3
+    )
     assert tables.slots.column_count >= measures.TOTAL_COLUMNS
     roles = {child["role"] for child in running.form["children"]}
     assert {slot.spec.role for slot in family.slots if slot.pid} == roles
@@ -94,7 +105,12 @@ def test_released_version_can_take_over_again(running):
 def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
     """The additions are a shared file, a process role and counters."""
     config = running.config
-    added = SharedFile("further", "further.state", made, inherit_as(shared_files.SharedPage))
+    added = SharedFileSpec(
+        "further",
+        "further.state",
+        made,
+        make_inherited_table_wrapper(shared_files.SharedByteString),
+    )
     monkeypatch.setattr(shared_files, "SharedTables", WithMore)
     monkeypatch.setattr("workers.tables.inherited.FILES", (*shared_files.FILES, added))
     monkeypatch.setattr(shared_files, "FILES", (*shared_files.FILES, added))
@@ -121,12 +137,12 @@ def test_policy_tables_are_created_by_upgrade_and_inherited(running):
     assert resources.tables.scripts["notes"].commit(b"notes\0alice", 0, b"away", 2**60, 1)
     now = build_upgrade_state(resources, family, reload_asked=False)
     assert "table-notes.table" in now.files
-    again = inherit_tables(now.files, OpenContext(running.folder, config, resources.log))
+    again = inherit_tables(now.files, SharedFileOpenContext(running.folder, config, resources.log))
     assert again.scripts["notes"].read(b"notes\0alice") == b"away"
 
 
-def made(opening: OpenContext) -> shared_files.SharedPage:
-    return shared_files.SharedPage.create(opening.fresh_path("further.state"))
+def made(opening: SharedFileOpenContext) -> shared_files.SharedByteString:
+    return shared_files.SharedByteString.create(opening.delete_and_get_path("further.state"))
 
 
 class WithMore(shared_files.SharedTables):

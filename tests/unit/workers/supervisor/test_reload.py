@@ -17,8 +17,8 @@ from tests.support.workers.reload_supervisor import CODE, NEW, NEW_CODE, OLD, Pr
 from workers.runtime.child import ExitCode
 from workers.runtime.log_levels import LEVELS
 from workers.runtime.reload_outcome import ReloadOutcome
-from workers.runtime.revision import AREA_BYTES, ConfigRevision, RevisionBoard
-from workers.settings.file import load
+from workers.runtime.revision import AREA_BYTES, ConfigRevision, ConfigRevisionBoard
+from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script
 from workers.settings.reloadable import (
     RELOADABLE_SETTINGS,
@@ -32,12 +32,12 @@ from workers.supervisor.reload import (
     MAX_ERROR_LENGTH,
     MAX_REPORTED_ERRORS,
     PREPARE_TIMEOUT_S,
-    read_revision,
+    load_config_revision,
     validate_config_files,
 )
 from workers.supervisor.resources import SupervisorResources
 from workers.supervisor.slots import FOREVER, ProcessExit
-from workers.supervisor.upgrade import Upgrade
+from workers.supervisor.upgrade import LiveUpgradeProcedure
 from workers.supervisor.validation import MAX_OUTPUT_BYTES, NO_MEMORY, run_validation
 
 
@@ -49,12 +49,12 @@ def test_supervisor_applies_new_revision(child):
         held, ConfigRevision(Config.model_validate(settings), NEW_CODE)
     )
     assert [each[0] for each in list_pipes(child.tables.pipes, 1_000)] == [b"new"]
-    assert (child.log_levels.level(5), held.script) == (LEVELS["error"], NEW_CODE)
+    assert (child.log_levels.get_level(5), held.policy_bytecode) == (LEVELS["error"], NEW_CODE)
     child.log_levels.set_level(LEVELS["debug"])
     SupervisorResources.apply_revision(
         held, ConfigRevision(Config.model_validate(settings), NEW_CODE)
     )
-    assert child.log_levels.level(5) == LEVELS["debug"], "a command has set it since"
+    assert child.log_levels.get_level(5) == LEVELS["debug"], "a command has set it since"
 
 
 def test_revision_is_committed_once_all_children_accept():
@@ -63,7 +63,11 @@ def test_revision_is_committed_once_all_children_accept():
     world.tried(ConfigRevision(NEW, NEW_CODE))
     world.answers(first)
     first.look()
-    assert (world.config, first.config, world.revision_board.committed) == (OLD, OLD, 1)
+    assert (world.config, first.config, world.revision_board.committed_revision_number) == (
+        OLD,
+        OLD,
+        1,
+    )
     world.answers(second)
     assert world.config == NEW
     assert first.config is OLD  # until it polls
@@ -71,7 +75,7 @@ def test_revision_is_committed_once_all_children_accept():
         child.look()
         child.look()
         assert (child.config, child.script, child.commits) == (NEW, NEW_CODE, 1)
-    assert [world.revision_board.active(row) for row in (1, 2)] == [2, 2]
+    assert [world.revision_board.get_active_revision(row) for row in (1, 2)] == [2, 2]
     assert world.said == [("reloaded", {"edition": 2, "changed": "registrar.max_contacts,policy"})]
 
 
@@ -94,10 +98,10 @@ def test_one_rejecting_child_fails_reload_for_all():
     for child in world.children:
         child.look()
         assert (child.config, child.commits) == (OLD, 0)
-    assert [world.revision_board.active(row) for row in (1, 2)] == [1, 1]
-    assert world.revision_board.settled == world.revision_board.offered, (
-        "the next has nothing to prepare"
-    )
+    assert [world.revision_board.get_active_revision(row) for row in (1, 2)] == [1, 1]
+    assert (
+        world.revision_board.last_decided_revision == world.revision_board.offered_revision_number
+    ), "the next has nothing to prepare"
     assert ReloadOutcome.read(world.tables.reloads).edition == 1, "which goes on"
 
 
@@ -173,9 +177,9 @@ def test_child_forked_during_open_offer_replies_to_it():
     reborn = Process(world.revision_board, 2)
     world.slots[1].pid = 3
     world.tick()
-    assert world.revision_board.committed == 1
+    assert world.revision_board.committed_revision_number == 1
     world.answers(reborn)
-    assert world.revision_board.committed == 2
+    assert world.revision_board.committed_revision_number == 2
     reborn.look()
     assert reborn.config == NEW
 
@@ -194,7 +198,7 @@ def test_child_forked_after_commit_starts_with_current_revision():
     world.answers()
     reborn = Process(world.revision_board, 2)
     reborn.look()
-    assert (reborn.commits, world.revision_board.active(2)) == (0, 2)
+    assert (reborn.commits, world.revision_board.get_active_revision(2)) == (0, 2)
 
 
 def test_workers_started_for_rejected_revision_are_abandoned():
@@ -203,7 +207,7 @@ def test_workers_started_for_rejected_revision_are_abandoned():
     world.children[1].willing = False
     world.tried(ConfigRevision(NEW, CODE))
     world.generations.incoming = "workers for other addresses"
-    world.generations.abandon = given_up.append
+    world.generations.abandon_new_generation = given_up.append
     world.answers()
     assert given_up == ["the reload was rejected"]
 
@@ -220,7 +224,11 @@ def test_offer_after_rejected_one_gets_new_number():
     for child in world.children:
         child.look()
     assert [child.commits for child in world.children] == [1, 1]
-    assert world.revision_board.active(1) == world.revision_board.committed == 3
+    assert (
+        world.revision_board.get_active_revision(1)
+        == world.revision_board.committed_revision_number
+        == 3
+    )
 
 
 @pytest.mark.parametrize(
@@ -241,13 +249,13 @@ def test_failed_trial_is_logged(status, said, reasons):
     before = {*os.listdir("/proc/self/fd")}
     world.tried(None, status, said)
     assert (world.reasons, {*os.listdir("/proc/self/fd")} - before) == (reasons, set())
-    assert world.revision_board.offered == 1
+    assert world.revision_board.offered_revision_number == 1
 
 
 def test_trial_waits_for_idle_workers_and_ends_on_exit_despite_open_pipe():
     world = World()
     world.generations.can_start_generation = False
-    world.changes.reload(), world.tick()
+    world.changes.queue_reload(), world.tick()
     assert world.trials == 0
     world.generations.can_start_generation = True
     world.tick(1.0)
@@ -293,18 +301,20 @@ def test_reload_command_receives_first_errors():
         (ConfigError(["x" * MAX_OUTPUT_BYTES + "y"]), ExitCode.CONFIG_ERROR, "x"),
     ],
 )
-@pytest.mark.parametrize("where", ["memory.set_memory_limit", "read_revision"])
+@pytest.mark.parametrize("where", ["memory.set_memory_limit", "load_config_revision"])
 def test_any_failure_in_trial_gives_an_exit_status(where, error, status, said, monkeypatch):
     def failing(*args: object) -> None:
         raise error
 
     entered: list[bool] = []
-    monkeypatch.setattr("workers.supervisor.signals.enter_child", partial(entered.append, True))
+    monkeypatch.setattr(
+        "workers.supervisor.signals.init_child_signals", partial(entered.append, True)
+    )
     for name in ("signal.alarm", "memory.set_memory_limit"):
         monkeypatch.setattr(f"workers.supervisor.reload.{name}", lambda *args: None)
     monkeypatch.setattr(f"workers.supervisor.reload.{where}", failing)
     os.set_blocking(write := os.memfd_create("said"), False)
-    work = partial(validate_config_files, RevisionBoard(), OLD, b"", 0)
+    work = partial(validate_config_files, ConfigRevisionBoard(), OLD, b"", 0)
     assert (run_validation(work, write), entered) == (status, [True])
     assert os.get_blocking(write), "a program that says much is held up, and does not fail"
     assert os.pread(write, 2 * MAX_OUTPUT_BYTES, 0).decode().endswith(said)
@@ -313,9 +323,9 @@ def test_any_failure_in_trial_gives_an_exit_status(where, error, status, said, m
 
 def test_trial_has_time_and_memory_limits_and_idle_priority(monkeypatch):
     bound = {}
-    for name in ("signal.alarm", "memory.set_memory_limit", "priority.run_when_idle"):
+    for name in ("signal.alarm", "memory.set_memory_limit", "priority.use_idle_scheduling"):
         monkeypatch.setattr(f"workers.supervisor.reload.{name}", partial(bound.__setitem__, name))
-    monkeypatch.setattr("workers.supervisor.reload.read_revision", lambda *_: None)
+    monkeypatch.setattr("workers.supervisor.reload.load_config_revision", lambda *_: None)
     assert (
         validate_config_files(SimpleNamespace(store_revision=bool), OLD, b"", 7, -1) == ExitCode.OK
     )
@@ -329,7 +339,7 @@ def test_trial_has_time_and_memory_limits_and_idle_priority(monkeypatch):
 def test_fork_failure_rejects_reload(error, why):
     world = World()
     world.fork_fails = error
-    world.changes.reload()
+    world.changes.queue_reload()
     assert world.changes.next_deadline(5.0) == 5.0
     world.tick()
     assert world.reasons == [f"cannot fork the validation process: {why}"]
@@ -340,7 +350,7 @@ def test_requests_during_reload_cause_one_more_reload():
     world = World()
     world.tried(ConfigRevision(NEW, CODE))
     for _ in range(10):
-        world.changes.reload()
+        world.changes.queue_reload()
     world.answers()
     assert world.trials == 2
     world.trial_ends(ProcessExit(77, ExitCode.CRASHED))
@@ -349,11 +359,13 @@ def test_requests_during_reload_cause_one_more_reload():
 
 def test_continuous_reloads_do_not_starve_upgrade(monkeypatch):
     trials = []
-    monkeypatch.setattr(Upgrade, "steps", lambda _: trials.append(world.trials) or iter(()))
+    monkeypatch.setattr(
+        LiveUpgradeProcedure, "dry_run_and_exec", lambda _: trials.append(world.trials) or iter(())
+    )
     world = World()
     world.tried(ConfigRevision(NEW, CODE))
-    world.changes.upgrade()
-    world.changes.reload()
+    world.changes.queue_upgrade()
+    world.changes.queue_reload()
     for child in world.children:
         child.look()
     for _ in range(3):
@@ -365,10 +377,10 @@ def test_continuous_reloads_do_not_starve_upgrade(monkeypatch):
 def test_changed_settings_that_need_restart_are_reported(tmp_path):
     file = tmp_path / "a.toml"
     file.write_text("")
-    running = load(file)
+    running = load_config(file)
     file.write_text("[node]\nid = 2\n")
     with pytest.raises(ConfigError, match=r"a\.toml: \[node\] id cannot be changed"):
-        read_revision(running, CODE)
+        load_config_revision(running, CODE)
     other = Config.model_validate({"node": {"id": 2}, "location": {"capacity": 99}, "log": {}})
     assert restart_required_errors(restart_only_settings(OLD), NEW) == []
     assert [
@@ -391,11 +403,11 @@ def test_identical_files_have_no_changes(tmp_path):
     file.write_text(
         '[ratelimit]\npipes = [{name = "a", limit = 3}]\n[flood]\ntrusted = ["::/64"]\n'
     )
-    assert changed_settings(load(file), load(file)) == []
+    assert changed_settings(load_config(file), load_config(file)) == []
     file.write_text('[listen]\nudp = ["127.0.0.1=192.0.2.1"]\n')
-    known = load(file)
+    known = load_config(file)
     file.write_text('[listen]\nudp = ["127.0.0.1=192.0.2.2"]\n')
-    assert changed_settings(known, load(file)) == [("listen", "udp")], (
+    assert changed_settings(known, load_config(file)) == [("listen", "udp")], (
         "though it is the same socket"
     )
 
@@ -404,12 +416,12 @@ def test_changed_gateway_set_is_reported_and_reloadable(tmp_path):
     file = tmp_path / "a.toml"
     text = '[gateways.carriers.members]\nnorth = {{ uri = "sip:192.0.2.50", weight = {} }}\n'
     file.write_text(text.format(1))
-    before = load(file)
+    before = load_config(file)
     file.write_text(text.format(2))
-    assert changed_settings(before, load(file)) == [("gateways", "carriers")]
-    assert restart_required_errors(restart_only_settings(before), load(file)) == []
+    assert changed_settings(before, load_config(file)) == [("gateways", "carriers")]
+    assert restart_required_errors(restart_only_settings(before), load_config(file)) == []
     file.write_text(f"{text.format(1)}[gateways.more]\n")
-    more = load(file)
+    more = load_config(file)
     assert (
         changed_settings(before, more) == changed_settings(more, before) == [("gateways", "more")]
     )
@@ -423,19 +435,19 @@ def test_running_policy_may_keep_its_lint_errors_but_gain_none(pipe, more, slips
     text = '[routing]\nscript = "policy.py"\n[ratelimit]\npipes = [{name = "old", limit = 3}]\n'
     policy.write_text("async def on_request(r):\n    r.pipe('new'), r.pipe('old')\n")
     file.write_text(text)
-    running, serving = load(file), compile_script(policy)
+    running, serving = load_config(file), compile_script(policy)
     file.write_text(text.replace("old", pipe))
     policy.write_text(policy.read_text() + more)
     found = []
     try:
-        read_revision(running, serving)
+        load_config_revision(running, serving)
     except ConfigError as error:
         found = [each.partition("pipe(): ")[2].split()[0] for each in error.errors]
     assert found == slips
 
 
 def test_oversized_policy_gives_readable_error():
-    board = RevisionBoard()
+    board = ConfigRevisionBoard()
     room = AREA_BYTES - len(ConfigRevision(NEW, b"").to_bytes()) - 100
     with pytest.raises(ConfigError, match="too large"):
         board.store_revision(ConfigRevision(NEW, bytes(room)))

@@ -31,22 +31,22 @@ from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import steering
 from workers.supervisor.resources import SupervisorResources, _predecessors
-from workers.supervisor.slots import ChildSlot, Generation, GenerationStep
+from workers.supervisor.slots import ChildSlot, WorkerGeneration, WorkerGenerationState
 from workers.supervisor.sockets import (
+    ReuseportSocketGroup,
     SocketError,
-    SocketGroup,
-    adopt_group,
+    adopt_inherited_socket_group,
     fd_store_name,
     has_listening_address,
-    open_group,
+    open_socket_group,
 )
-from workers.supervisor.steering import SEARCH_LIMITS, attach_steering
+from workers.supervisor.steering import SEARCH_LIMITS, attach_call_id_steering
 from workers.system import bpf
 from workers.system.kernel_sockets import (
     IP_FREEBIND,
     create_freebind_socket,
     describe_bind_error,
-    proc_net_address,
+    format_proc_net_address,
 )
 from workers.system.stream_listeners import (
     KEEP_COUNT,
@@ -54,22 +54,22 @@ from workers.system.stream_listeners import (
     KEEP_INTERVAL_S,
     USER_TIMEOUT_MS,
     StreamListener,
-    open_listeners,
-    open_socket,
+    open_listening_socket,
+    open_stream_listeners,
 )
 from workers.testing.fake_worker import RecordingLog
 from workers.udp.overload import CALM_S, OverloadLogger
 from workers.udp.socket_filter import (
-    SocketFilter,
-    attach_filter,
+    LoadSheddingSocketFilter,
+    attach_socket_filter,
     build_shedding_filter,
-    detach_filter,
+    detach_socket_filter,
 )
 
 
 @pytest.fixture
-def group() -> Iterator[SocketGroup]:
-    made = open_group(Endpoint("127.0.0.1", free_port()), 3, 262_144, [])
+def group() -> Iterator[ReuseportSocketGroup]:
+    made = open_socket_group(Endpoint("127.0.0.1", free_port()), 3, 262_144, [])
     yield made
     for fd in made.fds:
         os.close(fd)
@@ -94,31 +94,33 @@ CALL_IDS = (
 
 def test_narrowing_group_keeps_bound_sockets(group):
     for _ in range(2):
-        group.grow_to(5)
+        group.add_sockets_until_count(5)
         group.close_unbound()
         assert len(group.fds) == 3
-    group.grow_to(5)
+    group.add_sockets_until_count(5)
     group.bind()
     group.close_unbound()
     assert len(group.fds) == 5
     with socket.socket(fileno=os.dup(group.fds[4])) as last:
         assert last.getsockname() == ("127.0.0.1", group.endpoint.port)
-        assert last.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 2 * group.receive_buffer
+        assert (
+            last.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 2 * group.receive_buffer_bytes
+        )
     with socket.socket() as stream:
         stream.bind(("127.0.0.1", 0))
         with pytest.raises(SocketError, match="is not the socket for udp"):
-            open_group(Endpoint(*stream.getsockname()), 1, 65_536, [stream.fileno()])
+            open_socket_group(Endpoint(*stream.getsockname()), 1, 65_536, [stream.fileno()])
     with (
         socket.socket(type=socket.SOCK_DGRAM) as other,
         pytest.raises(SocketError, match="is not the socket"),
     ):
-        adopt_group(group.endpoint, [group.fds[0], other.fileno()])
+        adopt_inherited_socket_group(group.endpoint, [group.fds[0], other.fileno()])
     stranger = os.dup(group.fds[0])
     os.set_blocking(stranger, True)  # as a service manager passes it
-    again = open_group(group.endpoint, 1, 65_536, kept := [group.fds[1], stranger])
-    assert (again.fds, again.bound, os.get_blocking(stranger)) == (kept, 2, False)
+    again = open_socket_group(group.endpoint, 1, 65_536, kept := [group.fds[1], stranger])
+    assert (again.fds, again.bound_socket_count, os.get_blocking(stranger)) == (kept, 2, False)
     with pytest.raises(SocketError, match="is not the socket for udp"):
-        open_group(Endpoint("127.0.0.1", free_port()), 1, 65_536, [stranger])
+        open_socket_group(Endpoint("127.0.0.1", free_port()), 1, 65_536, [stranger])
     os.close(stranger)
 
 
@@ -133,7 +135,7 @@ def test_each_worker_reads_own_and_neighbour_sockets():
     one, two = (Endpoint(f"127.0.0.{n}", 5060) for n in (1, 2))
     groups = {one: SimpleNamespace(fds=[10, 11, 12, 13]), two: SimpleNamespace(fds=[20, 21])}
     slots = [worker_of(1, 0), worker_of(1, 1)]
-    generation = Generation(1, (one, two), slots, GenerationStep.SERVING)
+    generation = WorkerGeneration(1, (one, two), slots, WorkerGenerationState.SERVING)
     held: Any = SimpleNamespace(groups=groups)
     found = [
         [SupervisorResources._sockets(held, each, generation, n) for n in (0, 1, 2)]
@@ -145,11 +147,11 @@ def test_each_worker_reads_own_and_neighbour_sockets():
 
 def test_listeners_are_mapped_to_predecessor_numbers():
     one, two, three = (Endpoint(f"127.0.0.{n}", 5060) for n in (1, 2, 3))
-    older = Generation(1, (one, two), [worker_of(1, 0)], GenerationStep.DRAINING)
-    newer = Generation(2, (two, three), [worker_of(2, 0)], GenerationStep.SERVING)
+    older = WorkerGeneration(1, (one, two), [worker_of(1, 0)], WorkerGenerationState.DRAINING)
+    newer = WorkerGeneration(2, (two, three), [worker_of(2, 0)], WorkerGenerationState.SERVING)
     assert _predecessors(newer, [older, newer]) == {2: (1, -1)}
     assert _predecessors(older, [older, newer]) == {}
-    third = Generation(3, (three,), [worker_of(3, 0)], GenerationStep.PREPARING)
+    third = WorkerGeneration(3, (three,), [worker_of(3, 0)], WorkerGenerationState.PREPARING)
     assert _predecessors(third, [older, newer, third]) == {2: (-1,), 4: (1,)}
 
 
@@ -159,14 +161,14 @@ def test_wake_all_signals_shared_and_worker_eventfds():
     held: Any = SimpleNamespace(
         wakeup_fd=bell, inbox_eventfds=own, tables=SimpleNamespace(places=places)
     )
-    SupervisorResources.wake_all(held)
+    SupervisorResources.wake_all_children(held)
     assert [os.eventfd_read(each) for each in (bell, *own[1:])] == [1, 1, 1]
     for each in (bell, *own):
         os.close(each)
 
 
 def test_kernel_steers_datagram_to_owner_of_call_id(group):
-    attach_steering([group], 3, RecordingLog())
+    attach_call_id_steering([group], 3, RecordingLog())
     members = [socket.socket(fileno=os.dup(fd)) for fd in group.fds]
     here = "127.0.0.1", group.endpoint.port
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
@@ -186,7 +188,7 @@ LIKE_IT = ('From: "Caller" <sip:a@b>', "Call-Info: <http://a/b>", "Session-ID: a
 
 @pytest.mark.parametrize("reach", SEARCH_LIMITS)
 def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
-    bpf.attach_program(
+    bpf.attach_bpf_program(
         group.fds[0], bpf.SO_ATTACH_REUSEPORT_CBPF, steering.build_steering_program(3, reach)
     )
     members = [socket.socket(fileno=os.dup(fd)) for fd in group.fds]
@@ -199,10 +201,13 @@ def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
             )
             owner = (datagram_call_id_hash(sent) % SHARDS) % 3
             assert members[owner].recv(2_000) == sent, sent
-        far = ((0, "Call-ID: "), (393, f"{LIKE_IT[1]}{'a' * (reach.second - 48)}\r\nCall-ID: "))
+        far = (
+            (0, "Call-ID: "),
+            (393, f"{LIKE_IT[1]}{'a' * (reach.max_second_search_bytes - 48)}\r\nCall-ID: "),
+        )
         for number, (less, name) in product(range(9), far):  # at the limit of the search range
-            call_id = f"{number}".ljust(reach.call_id - 1, "a")
-            sent = message_with(call_id, name, reach.first - 80 - less)
+            call_id = f"{number}".ljust(reach.max_call_id_bytes - 1, "a")
+            sent = message_with(call_id, name, reach.max_first_search_bytes - 80 - less)
             client.sendto(sent, ("127.0.0.1", group.endpoint.port))
             assert members[(datagram_call_id_hash(sent) % SHARDS) % 3].recv(2_000) == sent, sent
     for each in members:
@@ -220,8 +225,8 @@ def test_shorter_bpf_program_is_tried_after_enomem(group, errors, told, monkeypa
             raise OSError(number, os.strerror(number))
 
     tried, log = [], RecordingLog()
-    monkeypatch.setattr(bpf, "attach_program", attach_program)
-    attach_steering([group], 3, log)
+    monkeypatch.setattr(bpf, "attach_bpf_program", attach_program)
+    attach_call_id_steering([group], 3, log)
     assert tried == [
         steering.build_steering_program(3, each) for each in SEARCH_LIMITS[: 1 + (ENOMEM in errors)]
     ]
@@ -239,7 +244,7 @@ Path("/proc/sys/net/core/optmem_max").write_text("20480")
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours:
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     ours.bind(("127.0.0.1", 0))
-    bpf.attach_program(ours.fileno(), bpf.SO_ATTACH_REUSEPORT_CBPF,
+    bpf.attach_bpf_program(ours.fileno(), bpf.SO_ATTACH_REUSEPORT_CBPF,
         build_steering_program(16, SEARCH_LIMITS[-1]))
 """
     run_in_a_network_of_its_own(script)
@@ -257,7 +262,7 @@ def poll_one(member: socket.socket) -> bool:
 def test_datagrams_are_spread(group, workers, method):
     sent = message_with("a").replace(b"INVITE", method) if method else b"\r\n\r\n"
     if workers:  # datagrams without a Call-ID or a transaction keep the default distribution
-        attach_steering([group], workers, RecordingLog())
+        attach_call_id_steering([group], workers, RecordingLog())
     for _ in range(60):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.sendto(sent, ("127.0.0.1", group.endpoint.port))
@@ -279,11 +284,11 @@ def test_datagrams_are_spread(group, workers, method):
 def test_receive_buffer_reports_size_granted_by_kernel(group):
     with socket.socket(fileno=os.dup(group.fds[0])) as member:
         granted = member.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
-    assert group.receive_buffer == granted // 2
+    assert group.receive_buffer_bytes == granted // 2
 
 
 def test_nonlocal_address_can_be_bound():
-    made = open_group(Endpoint("192.0.2.77", free_port()), 1, 65_536, [])
+    made = open_socket_group(Endpoint("192.0.2.77", free_port()), 1, 65_536, [])
     os.close(made.fds[0])
 
 
@@ -312,8 +317,11 @@ def test_ipv6_sockets_are_v6only():
         port = free_port("::1")
     except OSError:
         pytest.skip("no IPv6 here")
-    made = open_group(Endpoint("::1", port), 1, 65_536, [])
-    assert (adopt_group(made.endpoint, made.fds), fd_store_name(made.endpoint)) == (
+    made = open_socket_group(Endpoint("::1", port), 1, 65_536, [])
+    assert (
+        adopt_inherited_socket_group(made.endpoint, made.fds),
+        fd_store_name(made.endpoint),
+    ) == (
         made,
         f"udp-..1-{port}",
     )
@@ -327,7 +335,7 @@ def test_ipv6_sockets_are_v6only():
 def test_unprivileged_process_gets_normal_receive_buffer():
     """The buffer is no smaller than requested; the kernel doubles it for its own overhead."""
     with without_root_privileges():
-        made = open_group(Endpoint("127.0.0.1", free_port()), 1, 32_768, [])
+        made = open_socket_group(Endpoint("127.0.0.1", free_port()), 1, 32_768, [])
     with socket.socket(fileno=made.fds[0]) as member:
         assert member.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 65_536
 
@@ -345,9 +353,9 @@ def test_stream_listener_uses_advertised_address():
     for advertised, host in ((None, b"127.0.0.1:5060"), (known, b"203.0.113.5:5070")):
         endpoint = Endpoint("127.0.0.1", 5060, advertised)
         listener = StreamListener(1, WS, endpoint, None)  # type: ignore[arg-type]
-        assert listener.address.transport == listener.advertised.transport == WS
+        assert listener.address.transport == listener.advertised_address.transport == WS
         assert listener.address.hostport == b"127.0.0.1:5060"
-        assert listener.advertised.hostport == host
+        assert listener.advertised_address.hostport == host
 
 
 @pytest.mark.parametrize(
@@ -368,7 +376,7 @@ def test_bind_error_gives_readable_message(number, why):
 def test_port_in_use_gives_readable_error(group):
     endpoint = group.endpoint
     with pytest.raises(SocketError, match=rf"^udp {endpoint} is already in use by another program"):
-        open_group(endpoint, 1, 65_536, [])
+        open_socket_group(endpoint, 1, 65_536, [])
 
 
 def test_group_does_not_join_foreign_reuseport_socket():
@@ -376,7 +384,7 @@ def test_group_does_not_join_foreign_reuseport_socket():
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         other.bind(("127.0.0.1", 0))
         with pytest.raises(SocketError, match="is already in use"):
-            open_group(Endpoint("127.0.0.1", other.getsockname()[1]), 2, 65_536, [])
+            open_socket_group(Endpoint("127.0.0.1", other.getsockname()[1]), 2, 65_536, [])
 
 
 # -------------------------------------------------------------------------------------------------
@@ -419,14 +427,14 @@ def passed(ours: socket.socket, sent: list[bytes]) -> list[bytes]:
 
 def test_filter_drops_same_requests_as_shedder(ours):
     sent = [request(b"REGISTER", number, 256 + number % 200) for number in range(400)]
-    attach_filter(ours.fileno(), build_shedding_filter(SALT, HALF))
+    attach_socket_filter(ours.fileno(), build_shedding_filter(SALT, HALF))
     found = passed(ours, sent)
     assert found == [data for data in sent if shedding_hash(data, SALT) >> 16 >= HALF]
     assert 100 < len(found) < 300
-    attach_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
+    attach_socket_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
     assert passed(ours, sent) == []
-    detach_filter(ours.fileno())
-    detach_filter(ours.fileno())
+    detach_socket_filter(ours.fileno())
+    detach_socket_filter(ours.fileno())
     assert passed(ours, sent) == sent
 
 
@@ -435,11 +443,11 @@ def test_filter_can_be_replaced_with_small_optmem_max():
     script = f"""
 import socket
 from pathlib import Path
-from {attach_filter.__module__} import attach_filter, build_shedding_filter
+from {attach_socket_filter.__module__} import attach_socket_filter, build_shedding_filter
 Path("/proc/sys/net/core/optmem_max").write_text("20480")
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours:
     for below in range(3):
-        attach_filter(ours.fileno(), build_shedding_filter({SALT}, below))
+        attach_socket_filter(ours.fileno(), build_shedding_filter({SALT}, below))
 """
     run_in_a_network_of_its_own(script)
 
@@ -457,7 +465,7 @@ def test_filter_passes_everything_but_long_registers(ours):
     sent = [request(method, 1) for method in methods]
     sent += [b"SIP/2.0 200 OK\r\n".ljust(400), b"", b"\r\n", b"R", b"\0" * 400]
     sent += [request(b"REGISTER", number, 255) for number in range(20)]  # short ones
-    attach_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
+    attach_socket_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
     assert passed(ours, sent) == sent
 
 
@@ -481,18 +489,18 @@ def press(shedder: LoadShedder) -> None:
     """Overload the shedder until it drops most REGISTER refreshes without a response."""
     for number in range(100):
         shedder.decide_admission(REFRESH, 0)
-        shedder.observe_delay(1.0, 1.0, 1.0 + number * 0.05)
-    assert shedder.threshold(REFRESH) * shedder.silent_drop_fraction > HALF
+        shedder.observe_queue_delay(1.0, 1.0, 1.0 + number * 0.05)
+    assert shedder.shedding_threshold(REFRESH) * shedder.silent_drop_fraction > HALF
 
 
 def test_filters_are_attached_under_overload_and_removed_after(ours, shedder):
     sent = [request(b"REGISTER", number) for number in range(50)]
     # left behind by a killed worker
-    attach_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
+    attach_socket_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
     counting, reading = Counting(ours), [[]]
     counters = ProcessTable.create(None, 1, measures.TOTAL_COLUMNS).counters(0)
     log = RecordingLog()
-    early = SocketFilter(shedder, lambda: reading[-1], counters, log)  # type: ignore[arg-type]
+    early = LoadSheddingSocketFilter(shedder, lambda: reading[-1], counters, log)  # type: ignore[arg-type]
     reading.append([counting])  # the worker serves from now on
     early.update_filters(100.0)
     assert passed(ours, sent) == sent
@@ -501,7 +509,7 @@ def test_filters_are_attached_under_overload_and_removed_after(ours, shedder):
     early.update_filters(100.05)  # too soon
     assert passed(ours, sent) == sent
     early.update_filters(100.2)
-    below = int(shedder.threshold(REFRESH) * shedder.silent_drop_fraction)
+    below = int(shedder.shedding_threshold(REFRESH) * shedder.silent_drop_fraction)
     assert passed(ours, sent) == [data for data in sent if shedding_hash(data, SALT) >> 16 >= below]
     counting.dropped += 50
     early.update_filters(100.3)
@@ -522,9 +530,13 @@ def test_filters_are_attached_under_overload_and_removed_after(ours, shedder):
 
 def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(ours):
     sent, shedder = [request(b"REGISTER", number) for number in range(50)], SimpleNamespace()
-    shedder.salt, shedder.threshold, shedder.count_kernel_drops = SALT, lambda kind: 65_536, int
+    shedder.salt, shedder.shedding_threshold, shedder.count_kernel_drops = (
+        SALT,
+        lambda kind: 65_536,
+        int,
+    )
     counters, reading = ProcessTable.create(None, 1, measures.TOTAL_COLUMNS).counters(0), []
-    early = SocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
+    early = LoadSheddingSocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
     reading += [Counting(ours), Counting(ours)]
     for now, shedder.silent_drop_fraction in ((1.0, 1.0), (2.0, 0.5)):
         early.update_filters(now)
@@ -540,11 +552,13 @@ def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(ours):
 
 def test_every_socket_gets_filter_and_loses_it_after_overload(ours):
     sent, found = [request(b"REGISTER", 1)], []
-    shedder: Any = SimpleNamespace(salt=SALT, threshold=lambda kind: 65_536, count_kernel_drops=int)
+    shedder: Any = SimpleNamespace(
+        salt=SALT, shedding_threshold=lambda kind: 65_536, count_kernel_drops=int
+    )
     counters = ProcessTable.create(None, 1, measures.TOTAL_COLUMNS).counters(0)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as first:
         reading: Any = [Counting(first), Counting(ours)]
-        early = SocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
+        early = LoadSheddingSocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
         for now, shedder.silent_drop_fraction in ((1.0, 1.0), (2.0, 0.0)):
             early.update_filters(now)
             found.append(passed(ours, sent))
@@ -553,7 +567,7 @@ def test_every_socket_gets_filter_and_loses_it_after_overload(ours):
 
 def test_socket_filter_does_not_close_descriptors(ours, shedder):
     counters = ProcessTable.create(None, 1, measures.TOTAL_COLUMNS).counters(0)
-    early = SocketFilter(shedder, lambda: [Counting(ours)], counters, RecordingLog())  # type: ignore
+    early = LoadSheddingSocketFilter(shedder, lambda: [Counting(ours)], counters, RecordingLog())  # type: ignore
     del early
     assert os.fstat(ours.fileno())
 
@@ -564,21 +578,21 @@ def test_reload_creates_configured_sockets_and_releases_unused_ones():
     files: list[tuple[int, int]] = []
     forgotten: list[str] = []
     held: Any = SupervisorResources.__new__(SupervisorResources)
-    held.config, held.groups = Config.model_validate(given), {}
+    held.config, held.socket_groups = Config.model_validate(given), {}
     held.tables = SimpleNamespace(
         prepare_worker_slot=lambda place, _, size: files.append((place, size))
     )
-    held.manager = SimpleNamespace(remove_stored_fds=forgotten.append)
+    held.service_manager = SimpleNamespace(remove_stored_fds=forgotten.append)
     held.allocate_for_workers([endpoint], [3, 4])
-    group = held.groups[endpoint]
-    assert (len(group.fds), group.receive_buffer) == (2, 65_536)
+    group = held.socket_groups[endpoint]
+    assert (len(group.fds), group.receive_buffer_bytes) == (2, 65_536)
     assert files == [(3, 262_144), (4, 262_144)]
     held.allocate_for_workers([endpoint], [5, 6, 7])
-    assert (held.groups, len(group.fds)) == ({endpoint: group}, 3)
+    assert (held.socket_groups, len(group.fds)) == ({endpoint: group}, 3)
     held.close_unused_sockets({endpoint})
     assert len(group.fds) == 2, "the third was for a reload that has come to nothing"
     held.close_unused_sockets(set())
-    assert (held.groups, group.fds, len(forgotten)) == ({}, [], 1)
+    assert (held.socket_groups, group.fds, len(forgotten)) == ({}, [], 1)
 
 
 def test_overload_start_and_end_are_logged_once(log, lines):
@@ -607,7 +621,7 @@ def test_connections_use_tcp_keepalive_to_detect_dead_peers():
         socket.TCP_KEEPCNT: KEEP_COUNT,
         socket.TCP_USER_TIMEOUT: USER_TIMEOUT_MS,
     }
-    with open_socket(TCP, Endpoint("127.0.0.1", 0)) as listener:
+    with open_listening_socket(TCP, Endpoint("127.0.0.1", 0)) as listener:
         phone = socket.create_connection(listener.getsockname())
         listener.setblocking(True)
         with phone, listener.accept()[0] as let_in:
@@ -621,25 +635,25 @@ def test_connections_use_tcp_keepalive_to_detect_dead_peers():
 
 
 def test_stream_port_is_reusable_but_cannot_be_bound_twice():
-    with open_socket(WS, Endpoint("127.0.0.1", 0)) as listener:
+    with open_listening_socket(WS, Endpoint("127.0.0.1", 0)) as listener:
         assert listener.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR)
         endpoint = Endpoint(*listener.getsockname())
         with pytest.raises(
             SocketError, match=rf"^ws {endpoint} is already in use by another program"
         ):
-            open_socket(WS, endpoint)
+            open_listening_socket(WS, endpoint)
 
 
 def test_kernel_name_pads_port_to_four_hex_digits():
-    assert proc_net_address(Endpoint("127.0.0.1", 443)) == "0100007F:01BB"
+    assert format_proc_net_address(Endpoint("127.0.0.1", 443)) == "0100007F:01BB"
 
 
 def test_each_listener_of_streams_has_a_number_of_its_own():
     listen = {name: [f"127.0.0.{n}:{free_tcp_port()}"] for n, name in ((1, "ws"), (2, "tcp"))}
-    found = open_listeners(Config.model_validate({"listen": listen}))
+    found = open_stream_listeners(Config.model_validate({"listen": listen}))
     for each in found:
         each.sock.close()
-    assert [(each.number - FIRST_STREAM_LISTENER, each.transport) for each in found] == [
+    assert [(each.listener_id - FIRST_STREAM_LISTENER, each.transport) for each in found] == [
         (0, TCP),
         (1, WS),
     ]

@@ -15,7 +15,7 @@ from workers.runtime.log_levels import FIRST_WORKER_ROW as FIRST_ROW
 from workers.supervisor import signals
 from workers.supervisor.generations import create_initial_slots
 from workers.supervisor.process import ERROR_PAUSE_S, FLUSH_S, MAX_FAILED_ITERATIONS, Supervisor
-from workers.supervisor.slots import Children, ProcessExit
+from workers.supervisor.slots import ChildProcesses, ProcessExit
 
 
 @pytest.fixture
@@ -46,7 +46,9 @@ def test_awaited_children_are_forked_before_workers_and_others_after(world):
     children = create_initial_slots(specs, ())
     world.supervisor = Supervisor(children, world.property, world.machine)
     world.supervisor._spawn_all()
-    forked = [(slot.title, slot.row) for slot in sorted(children.slots, key=lambda slot: slot.pid)]
+    forked = [
+        (slot.process_title, slot.row) for slot in sorted(children.slots, key=lambda slot: slot.pid)
+    ]
     assert forked == [("storage", 3), ("worker 1", FIRST_ROW), ("streams 1", 1), ("streams 2", 2)]
 
 
@@ -67,7 +69,7 @@ def test_it_serves_once_every_process_is_up(world, late):
 
 def test_watchdog_is_fed_while_all_children_are_alive(world):
     fed: list[float] = []
-    manager = world.property.manager
+    manager = world.property.service_manager
     manager.watchdog_s = 1.5
     manager.notify_watchdog = lambda: fed.append(world.machine.clock)  # type: ignore[method-assign]
     hangs = [world.silent(2.0, FIRST_ROW)] * 3
@@ -77,8 +79,8 @@ def test_watchdog_is_fed_while_all_children_are_alive(world):
 
 def test_pending_restart_does_not_starve_watchdog(world):
     fed: list[float] = []
-    world.property.manager.watchdog_s = 1.5
-    world.property.manager.notify_watchdog = lambda: fed.append(world.machine.clock)
+    world.property.service_manager.watchdog_s = 1.5
+    world.property.service_manager.notify_watchdog = lambda: fed.append(world.machine.clock)
 
     def kill() -> None:
         world.machine.fork_fails = 100
@@ -182,7 +184,7 @@ def once(world: World, holder: Any, name: str, error: Exception, times: int = 1)
 )
 def test_fork_is_retried_after_any_error(world, error, said):
     def kill() -> None:
-        once(world, world.property, "open_slot", error)
+        once(world, world.property, "open_stop_eventfd", error)
         world.machine.end(world.pids[2], None, signal.SIGKILL)
 
     def wait() -> None:
@@ -195,7 +197,7 @@ def test_fork_is_retried_after_any_error(world, error, said):
 
 def test_signal_is_handled_in_next_iteration_after_memory_error(world):
     def term() -> None:
-        once(world, world.property.manager, "notify_stopping", MemoryError(), times=3)
+        once(world, world.property.service_manager, "notify_stopping", MemoryError(), times=3)
         world.machine.signals = [signal.SIGTERM]
 
     nothing = [lambda: None] * 3
@@ -228,7 +230,7 @@ def test_readiness_is_recorded_in_next_iteration_after_error(world):
 @pytest.mark.parametrize("name", ["store_sockets_in_systemd", "gauges", "notify_ready"])
 def test_ready_notification_is_retried_after_error(world, name):
     told: list[str] = []
-    manager = world.property.manager
+    manager = world.property.service_manager
     manager.notify_ready = told.append  # type: ignore[method-assign]
     holder = {"notify_ready": manager, "gauges": world.property.tables.location}
     once(world, holder.get(name, world.property), name, MemoryError())
@@ -273,7 +275,7 @@ def test_children_that_run_already_are_neither_forked_nor_announced_again(world)
     slots, serving = world.supervisor.slots, world.supervisor.generations.serving
     for slot in serving.slots:
         slot.pid = world.machine.fork(int)
-    world.supervisor = Supervisor(Children(slots, [serving]), world.property, world.machine)
+    world.supervisor = Supervisor(ChildProcesses(slots, [serving]), world.property, world.machine)
     assert world.run() == 0
     assert (world.machine.forks, world.property.done["sockets kept"]) == (2, 0)
 

@@ -17,10 +17,10 @@ from tests.support.workers.sockets import free_port, is_open
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor.resources import SupervisorResources, _open_groups
-from workers.supervisor.sockets import SocketGroup
-from workers.supervisor.systemd import MAX_FDS_PER_MESSAGE, ServiceManager, take_systemd_fds
+from workers.supervisor.sockets import ReuseportSocketGroup
+from workers.supervisor.systemd import MAX_FDS_PER_MESSAGE, SystemdNotifier, take_systemd_fds
 
-Make = Callable[[dict[str, str]], ServiceManager]
+Make = Callable[[dict[str, str]], SystemdNotifier]
 
 
 @pytest.fixture
@@ -33,11 +33,11 @@ def listener(tmp_path: Path) -> Iterator[socket.socket]:
 
 @pytest.fixture
 def make() -> Iterator[Make]:
-    """Yield a factory that creates a `ServiceManager` from environment variables."""
-    made: list[ServiceManager] = []
+    """Yield a factory that creates a `SystemdNotifier` from environment variables."""
+    made: list[SystemdNotifier] = []
 
-    def manager(environment: dict[str, str]) -> ServiceManager:
-        made.append(ServiceManager.from_environment(environment))
+    def manager(environment: dict[str, str]) -> SystemdNotifier:
+        made.append(SystemdNotifier.from_environment(environment))
         return made[-1]
 
     yield manager
@@ -106,9 +106,9 @@ def test_reloading_notification_has_time_in_microseconds(listener, make):
 
 def test_fd_store_is_cleared_before_sockets_are_stored(listener, make):
     endpoints = [Endpoint("127.0.0.1", port) for port in (5060, 5070)]
-    groups = {each: SocketGroup(each, [listener.fileno()] * 2, 0, 2) for each in endpoints}
+    groups = {each: ReuseportSocketGroup(each, [listener.fileno()] * 2, 0, 2) for each in endpoints}
     manager = make({"NOTIFY_SOCKET": listener.getsockname()})
-    holdings: Any = SimpleNamespace(groups=groups, manager=manager)
+    holdings: Any = SimpleNamespace(socket_groups=groups, service_manager=manager)
     SupervisorResources.store_sockets_in_systemd(holdings)
     said = []
     for _ in range(4):

@@ -24,10 +24,10 @@ from workers.supervisor import upgrade_state
 from workers.supervisor.slots import ProcessExit
 from workers.supervisor.upgrade import parse_dry_run_result
 from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
-from workers.supervisor.upgrade_restore import adopt_children, describe_rollback_target
+from workers.supervisor.upgrade_restore import adopt_inherited_children, build_rollback_target
 from workers.supervisor.upgrade_state import (
     PreviousProgram,
-    Program,
+    ProgramCommand,
     ProgramHistory,
     SavedChild,
     SavedGeneration,
@@ -37,8 +37,10 @@ from workers.system import priority
 from workers.system.version import VERSION
 
 
-def command(version: str = "1") -> Program:
-    return Program(executable="/opt/a/bin/python", arguments=("-m", "x"), path="", version=version)
+def command(version: str = "1") -> ProgramCommand:
+    return ProgramCommand(
+        executable="/opt/a/bin/python", arguments=("-m", "x"), path="", version=version
+    )
 
 
 def place(row: int, **values: Any) -> SavedChild:
@@ -74,8 +76,8 @@ def test_state_round_trips_through_file():
     fd = upgrade_state.write_upgrade_state(given)
     found = upgrade_state.read_upgrade_state({HANDOVER_ENV_VAR: str(fd)})
     assert found == given
-    found.check()
-    assert {*found.descriptors()["/"]} >= {found.lock, found.files["x.table"], before.area}
+    found.check_compatibility()
+    assert {*found.fds_to_keep_open()["/"]} >= {found.lock, found.files["x.table"], before.area}
 
 
 def test_unknown_fields_of_other_version_are_ignored():
@@ -107,11 +109,11 @@ def test_unknown_fields_of_other_version_are_ignored():
 )
 def test_incompatible_state_is_rejected(change, said):
     with pytest.raises(SipherdError, match=said):
-        form(**change()).check()
+        form(**change()).check_compatibility()
 
 
 def test_state_with_fewer_counters_is_accepted():
-    form(counters=counters.NAMES[:-3]).check()
+    form(counters=counters.NAMES[:-3]).check_compatibility()
 
 
 @pytest.mark.parametrize(
@@ -145,9 +147,9 @@ def test_program_record_contains_its_configuration_revision():
         SimpleNamespace(fd=create_memfd(64)),
     )
     resources: Any = SimpleNamespace(
-        config=Config(), script=b"code", lineage=lineage, revision_board=board
+        config=Config(), policy_bytecode=b"code", program_history=lineage, revision_board=board
     )
-    image = describe_rollback_target(resources)
+    image = build_rollback_target(resources)
     assert (image.number, image.command, image.area) == (3, command("3"), board.fd)
     edition = ConfigRevision.from_bytes(base64.b64decode(image.edition))
     assert edition == ConfigRevision(resources.config, b"code")
@@ -172,13 +174,13 @@ def test_rollback_state_uses_format_of_previous_program():
     assert all(getattr(back, name) == getattr(came, name) for name in same)
     assert [(child.role, child.pid) for child in back.children] == [("control", 7)]
     lineage = ProgramHistory.from_upgrade_state(back)
-    assert (lineage.number, lineage.previous, lineage.rollback_reason) == (
+    assert (lineage.program_count, lineage.rollback_target, lineage.rollback_reason) == (
         1,
         None,
         "version 2: too bad",
     )
     assert (lineage.command, lineage.received_state) == (command(VERSION), back)
-    assert ProgramHistory.from_upgrade_state(came).previous == before
+    assert ProgramHistory.from_upgrade_state(came).rollback_target == before
     assert upgrade_state.build_rollback_state(now, now, "").streams == {"16": 9}
 
 
@@ -189,7 +191,7 @@ def test_pinned_program_resolves_symlinks_as_of_start(tmp_path):
     link = tmp_path / "current"
     link.symlink_to("1")
     script = str(link / "bin" / "sipherd")
-    program = Program(
+    program = ProgramCommand(
         executable=str(link / "bin" / "python"),
         arguments=(script, "run"),
         path=str(link),
@@ -197,7 +199,7 @@ def test_pinned_program_resolves_symlinks_as_of_start(tmp_path):
     )
     before, sys.argv[0] = sys.argv[0], script
     try:
-        pinned = program.pinned()
+        pinned = program.with_symlinks_resolved()
     finally:
         sys.argv[0] = before
     first = tmp_path / "1"
@@ -214,7 +216,10 @@ def test_executable_script_is_run_without_explicit_interpreter(mode, python, tmp
     monkeypatch.setattr(sys, "orig_argv", ["python", str(link), "run"])
     monkeypatch.setattr(sys, "argv", sys.orig_argv[1:])
     monkeypatch.setenv("PYTHONPATH", f":{tmp_path}")
-    running, pinned = Program.running(), Program.running().pinned()
+    running, pinned = (
+        ProgramCommand.from_current_process(),
+        ProgramCommand.from_current_process().with_symlinks_resolved(),
+    )
     assert (str(running), running.path) == (f"{python}{link} run", f":{tmp_path}")
     assert running.version == VERSION
     assert (str(pinned), pinned.path) == (f"{python}{script} run", str(tmp_path))
@@ -227,7 +232,9 @@ def test_next_program_starts_at_normal_priority():
     if not pid:
         try:
             os.dup2(write, 1)
-            program = Program(executable="/bin/sh", arguments=("-c", "nice"), path="", version="2")
+            program = ProgramCommand(
+                executable="/bin/sh", arguments=("-c", "nice"), path="", version="2"
+            )
             upgrade_state.exec_with_state(program, form(nice=nice), {})
         finally:
             os._exit(1)
@@ -247,7 +254,7 @@ def test_exec_passes_all_descriptors_and_failure_makes_them_private(path, monkey
         raise FileNotFoundError
 
     state, ahead = form(nice=priority.current_nice()), []
-    fds = [*chain(*state.descriptors().values())]
+    fds = [*chain(*state.fds_to_keep_open().values())]
     monkeypatch.setenv("PYTHONPATH", "/opt/a")
     monkeypatch.setattr(os, "execve", execve)
     monkeypatch.setattr(priority, "raise_priority", lambda: ahead.append(True))
@@ -361,7 +368,7 @@ def test_new_process_roles_get_rows_after_inherited_ones():
         ChildSpec("udp worker", int, reads_sockets=True),
         ChildSpec("storage", int),
     ]
-    family = adopt_children(form(children=kept), specs)
+    family = adopt_inherited_children(form(children=kept), specs)
     assert [(slot.role, slot.index, slot.row, slot.pid) for slot in family.slots] == [
         ("control", 0, 1, 101),
         ("storage", 0, 2, 102),
@@ -378,4 +385,4 @@ def test_new_process_roles_get_rows_after_inherited_ones():
         (Endpoint("127.0.0.1", 5060),),
     )
     with pytest.raises(SipherdError, match="this version has no storage"):
-        adopt_children(form(children=kept), specs[:-1])
+        adopt_inherited_children(form(children=kept), specs[:-1])

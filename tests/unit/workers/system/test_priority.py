@@ -11,8 +11,8 @@ import pytest
 
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.forked_process import process
-from workers.control.statistics import private_memory
-from workers.runtime.child import set_title
+from workers.control.statistics import read_private_memory_stats
+from workers.runtime.child import set_process_title
 from workers.streams import process as streams
 from workers.system import memory, priority
 from workers.udp import process as udp
@@ -42,7 +42,9 @@ def test_memory_limit_is_capped_by_hard_limit(hard, megabytes, soft):
     with process(act) as pid:
         assert resource.prlimit(pid, resource.RLIMIT_DATA) == (soft, hard)
         installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-        assert private_memory(pid)["total_size"] == min(soft, installed), "as metrics have it"
+        assert read_private_memory_stats(pid)["total_size"] == min(soft, installed), (
+            "as metrics have it"
+        )
 
 
 @pytest.mark.parametrize(("module", "section"), [(streams, "streams"), (udp, "workers")])
@@ -50,7 +52,7 @@ def test_memory_limit_follows_section_setting(child, module, section):
     child.config = with_setting(child.config, section, "memory_mb", 2_500)
 
     def act() -> None:
-        child.tables = child.streams = None  # makes run() fail right after its setup
+        child.tables = child.stream_tables = None  # makes run() fail right after its setup
         resource.setrlimit(resource.RLIMIT_NOFILE, (256, 512))
         with suppress(Exception):
             module.run(child)
@@ -68,25 +70,25 @@ def test_idle_scheduling_can_be_set_and_reverted():
 
     def act() -> None:
         priority.raise_priority()
-        priority.run_when_idle(nice)
+        priority.use_idle_scheduling(nice)
 
     with process(act) as pid:
         assert os.sched_getscheduler(pid) == os.SCHED_IDLE
         assert os.getpriority(os.PRIO_PROCESS, pid) == nice
-        priority.run_normally(pid)
+        priority.use_normal_scheduling(pid)
         assert os.sched_getscheduler(pid) == os.SCHED_OTHER
         assert os.getpriority(os.PRIO_PROCESS, pid) == nice
 
 
 def test_idle_scheduling_is_skipped_if_it_could_not_be_reverted():
-    with process(lambda: priority.run_when_idle(priority.current_nice())) as pid:
+    with process(lambda: priority.use_idle_scheduling(priority.current_nice())) as pid:
         assert os.sched_getscheduler(pid) == os.SCHED_OTHER
 
 
 def test_restoring_priority_of_exited_process_is_harmless():
     with process(lambda: None) as pid:
         pass
-    priority.run_normally(pid)
+    priority.use_normal_scheduling(pid)
 
 
 @pytest.mark.parametrize(("given", "wanted"), [(0, -10), (15, 5), (-15, -20)])
@@ -107,7 +109,7 @@ def test_memory_is_trimmed_repeatedly_as_large_flood_subsides():
     trims = []
     trimmer = memory.MemoryTrimmer(trims.append)
     for floods in (20, 4, 0):
-        trimmer.record_usage(floods * memory.FLOOD_TRANSACTIONS)
+        trimmer.record_transaction_count(floods * memory.FLOOD_TRANSACTIONS)
     assert trims == [0, 0]
 
 
@@ -115,12 +117,12 @@ def test_flood_is_over_below_quarter_of_its_peak():
     trims, found = [], []
     trimmer = memory.MemoryTrimmer(trims.append)
     for taken in (8_000, 2_000, 1_999):
-        trimmer.record_usage(taken), found.append(len(trims))
+        trimmer.record_transaction_count(taken), found.append(len(trims))
     assert found == [0, 0, 1]
 
 
 def test_process_title_has_role_and_full_config_path(monkeypatch):
     titles = []
     monkeypatch.setattr("workers.runtime.child.setproctitle", titles.append)
-    set_title("udp worker 2", Path("/etc/one/sipherd.toml"))
+    set_process_title("udp worker 2", Path("/etc/one/sipherd.toml"))
     assert titles == ["sipherd: udp worker 2 (/etc/one/sipherd.toml)"]

@@ -12,8 +12,8 @@ from workers.system.pure_python import (
     PURE,
     ROOT,
     SourceOnlyFinder,
-    clear_pure_override,
-    select_module_variant,
+    select_compiled_or_source,
+    unset_pure_python_env_var,
 )
 
 
@@ -30,7 +30,7 @@ def test_plain_sources_are_used_only_until_all_is_compiled(is_compiled, monkeypa
     monkeypatch.setattr(pure_python, "is_compiled", lambda: is_compiled)
     monkeypatch.setattr(sys, "meta_path", [None])
     monkeypatch.setenv(PURE, "1")
-    select_module_variant(), clear_pure_override()
+    select_compiled_or_source(), unset_pure_python_env_var()
     found = isinstance(sys.meta_path[0], SourceOnlyFinder), PURE in os.environ
     monkeypatch.undo()
     assert found == (not is_compiled, not is_compiled)

@@ -11,7 +11,7 @@ from proxy.registrar.commit import commit_bindings
 from proxy.shm.changes import ChangeRing
 from proxy.shm.inbox import Inbox
 from tests.support.workers.child_fixtures import is_readable
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.mailbox import Mailbox
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.system.wakeups import (
@@ -50,8 +50,8 @@ def test_change_in_any_table_wakes_sleeping_readers():
     ring = ChangeRing.create(None, 64)
     eventfds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(3)]
     readers = ChangeRingReaders(ring, eventfds)
-    assert ring.announce_sleep(1, ring.head)
-    assert ring.announce_sleep(2, ring.head)
+    assert ring.request_reader_wakeup(1, ring.head_position)
+    assert ring.request_reader_wakeup(2, ring.head_position)
     readers.wake()
     assert not is_readable(eventfds[1])
     ring.append_change(6, b"key")
@@ -80,7 +80,7 @@ def test_wakeup_causes_one_iteration_which_wakes_change_readers(child):
     def turn(now: float, wall_ms: int) -> int:
         turns.append(now)
         if len(turns) == 1:
-            assert ring.announce_sleep(0, ring.head)
+            assert ring.request_reader_wakeup(0, ring.head_position)
             ring.append_change(6, b"key"), signal_eventfd(news)
         elif len(turns) == 3:
             # a pending wakeup does not delay the exit
@@ -108,7 +108,7 @@ def test_sleep_ends_on_wakeup_or_in_time_for_heartbeat(child, has_news, monkeypa
         return 3_600_000
 
     turns = []
-    monkeypatch.setattr(Child, "max_sleep_s", 3_600 if has_news else 0.03)
+    monkeypatch.setattr(ChildProcessContext, "max_sleep_s", 3_600 if has_news else 0.03)
     child.stop_fd, child.parent_fd, news = fds = [os.eventfd(0) for _ in range(3)]
     assert (run_periodic_loop(child, turn, news), len(turns)) == (0, 2)
     assert has_news or turns[1] - turns[0] > 0.025
@@ -120,13 +120,17 @@ def test_an_owner_is_woken_once_for_each_sleep():
     eventfd = os.eventfd(0, os.EFD_NONBLOCK)
     mailbox = Mailbox(Inbox.create(None, 4_096), eventfd)
     other = Inbox.create(None, 4_096)
-    assert (mailbox.may_sleep(), other.announce_sleep()) == (True, True)
+    assert (mailbox.prepare_to_sleep(), other.request_wakeup()) == (True, True)
     wake_inbox_owners(sleepers := {1: mailbox.inbox, 2: other}, [-1, eventfd, eventfd])
     assert (os.eventfd_read(eventfd), sleepers) == (2, {})
     wake_inbox_owners({1: mailbox.inbox, 2: other}, [-1, eventfd, eventfd])
-    assert (mailbox.may_sleep(), mailbox.pop_messages(9), mailbox.put(b"x")) == (True, [], True)
+    assert (mailbox.prepare_to_sleep(), mailbox.pop_messages(9), mailbox.put(b"x")) == (
+        True,
+        [],
+        True,
+    )
     assert not is_readable(eventfd), "who takes is awake"
-    assert (mailbox.put(b"y"), mailbox.pop_messages(1), mailbox.may_sleep()) == (
+    assert (mailbox.put(b"y"), mailbox.pop_messages(1), mailbox.prepare_to_sleep()) == (
         True,
         [b"x"],
         False,

@@ -6,15 +6,15 @@ import pytest
 
 from proxy.shm.continuity import (
     complete_since_ms,
+    init_complete_since,
     last_shutdown,
-    mark_complete,
+    mark_table_complete,
     record_shutdown,
-    resume_continuity,
 )
 from proxy.shm.location_table import LocationTable
 from workers.settings.sections import Config
-from workers.tables.opening import OpenContext
-from workers.tables.persistent import open_with_capacity
+from workers.tables.opening import SharedFileOpenContext
+from workers.tables.persistent import open_and_resize_table
 
 BOOT = b"this boot"
 
@@ -24,11 +24,11 @@ def lasting(tmp_path, log):
     """Return a function that opens the location table as a server starting in `boot` would."""
 
     def opened(capacity=64, boot=BOOT, now=100.0):
-        opening = OpenContext(tmp_path, Config(), log, boot)
-        table = open_with_capacity(
+        opening = SharedFileOpenContext(tmp_path, Config(), log, boot)
+        table = open_and_resize_table(
             opening, "location.table", LocationTable, capacity, lambda payload: 1
         )
-        resume_continuity(table, now)
+        init_complete_since(table, now)
         return table
 
     return opened
@@ -38,7 +38,7 @@ def test_new_table_is_complete_since_its_creation(lasting):
     """A missing call that began after that time has ended; one that began before it was lost."""
     table = lasting(now=100.25)
     assert complete_since_ms(table) == 100_250
-    mark_complete(table, 200)
+    mark_table_complete(table, 200)
     assert complete_since_ms(table) == 100_250
 
 
@@ -49,7 +49,7 @@ def test_timestamp_written_by_earlier_version_is_honoured(lasting):
     assert complete_since_ms(table) == 301_000
     before = table.arena.copy(0, 4_096)
     table.set_legacy_timestamp(400)
-    mark_complete(table, 500)
+    mark_table_complete(table, 500)
     assert table.arena.copy(0, 4_096) == before, "nor does it delete rows after an undone upgrade"
 
 
@@ -61,7 +61,7 @@ def test_power_failure_resets_timestamp_once(lasting):
     table.close()
     table = lasting(boot=b"the next", now=200.5)
     assert last_shutdown(table) == (0, 0)
-    mark_complete(table, 300)
+    mark_table_complete(table, 300)
     assert complete_since_ms(table) == 200_500, (
         "the storage process that begins anew changes nothing"
     )
@@ -72,7 +72,9 @@ def test_dropping_corrupt_record_resets_timestamp(lasting):
     table = lasting()
     assert table.commit(b"alice", 0, b"record", 0, 1)
     record_shutdown(table, 5, 120)
-    table.arena.put(table.slabs.follow_link(table.bucket_at(table.hash_of(b"alice"))) + 40, b"?")
+    table.arena.put(
+        table.slabs.follow_link(table.bucket_head_offset(table.hash_key(b"alice"))) + 40, b"?"
+    )
     table.close(clean=True)
     table = lasting(now=200)
     assert (table.count, complete_since_ms(table), last_shutdown(table)) == (0, 200_000, (0, 0))

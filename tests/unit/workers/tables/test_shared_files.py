@@ -9,8 +9,8 @@ from loadtests.machine.ports import free_port
 from proxy.registrar.binding import Binding, encode
 from workers.settings.sections import Config
 from workers.tables.inherited import inherit_tables, mapped_files
-from workers.tables.opening import OpenContext
-from workers.tables.shared_files import open_tables
+from workers.tables.opening import SharedFileOpenContext
+from workers.tables.shared_files import open_shared_tables
 from workers.tables.streams import MAX_STREAMS_SLOTS, StreamTables
 
 
@@ -24,7 +24,7 @@ def test_each_start_has_new_hash_seeds_and_removes_upgrade_counters(config, log,
     seeds = set()
     for _ in range(2):
         (tmp_path / "processes-2.table").touch()
-        tables = open_tables(config, log)
+        tables = open_shared_tables(config, log)
         seeds |= {each.seed for each in (tables.profiles, tables.pipes, tables.sources)}
         assert not (tmp_path / "processes-2.table").exists()
         tables.close(clean=True)
@@ -33,17 +33,20 @@ def test_each_start_has_new_hash_seeds_and_removes_upgrade_counters(config, log,
 
 def test_upgrade_inherits_inbox_of_every_worker(config, log, tmp_path):
     config = with_all(config, workers={"udp": 3})
-    tables = open_tables(config, log)
+    tables = open_shared_tables(config, log)
     tables.inbox(2).push(0, b"", 0, b"late")
     fds = {name: arena.descriptor for name, arena in mapped_files(tables).items()}
-    assert inherit_tables(fds, OpenContext(tmp_path, config, log)).inbox(2).pop_next() == b"late"
+    assert (
+        inherit_tables(fds, SharedFileOpenContext(tmp_path, config, log)).inbox(2).pop_next()
+        == b"late"
+    )
     tables.close(clean=True)
 
 
 def test_synced_state_is_per_cluster(config, log):
     first = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": ["location"]}
     second = {"id": 5, "peers": {3: "tcp://127.0.0.3"}, "contents": ["limits"]}
-    tables = open_tables(with_all(config, cluster=first | {"further": [second]}), log)
+    tables = open_shared_tables(with_all(config, cluster=first | {"further": [second]}), log)
     tables.cluster.set_synced(5, True)
     assert [tables.cluster.is_synced(each) for each in (1, 5)] == [False, True]
     tables.close(clean=True)
@@ -51,7 +54,7 @@ def test_synced_state_is_per_cluster(config, log):
 
 def test_capacity_change_outcome_is_logged(config, log, lines):
     for capacity in (300, 100, 400):
-        tables = open_tables(with_all(config, location={"capacity": capacity}), log)
+        tables = open_shared_tables(with_all(config, location={"capacity": capacity}), log)
         for number in range(tables.location.count, 101):
             tables.location.commit(b"%d" % number, 0, encode([Binding(b"sip:a@b")]), 2**31, 1)
         tables.close(clean=True)
@@ -66,7 +69,7 @@ def test_every_stream_listener_is_handed_over_and_closed(config):
     hosts = [f"127.0.0.{number}:{free_port()}" for number in (1, 2)]
     config = with_all(config, listen={"tcp": hosts})
     streams = StreamTables.open(config)
-    assert len(streams.mailboxes) == len(streams.flows.tables) == MAX_STREAMS_SLOTS
+    assert len(streams.mailboxes) == len(streams.flow_tables.tables) == MAX_STREAMS_SLOTS
     assert all(streams.mailboxes[0].put(bytes(30_000)) for _ in range(9)), "a burst has room"
     sockets = {number: os.dup(fd) for number, fd in streams.listener_descriptors().items()}
     eventfds = tuple(each.eventfd for each in streams.mailboxes)
@@ -74,6 +77,6 @@ def test_every_stream_listener_is_handed_over_and_closed(config):
         streams,
         StreamTables.from_descriptors(config, sockets, streams.file_descriptors(), eventfds),
     ):
-        assert [address.hostport.decode() for address in each.addresses] == hosts
+        assert [address.hostport.decode() for address in each.listen_addresses] == hosts
         each.stop_listening()
         assert [listener.sock.fileno() for listener in each.listeners] == [-1, -1]

@@ -16,7 +16,7 @@ import pytest
 from loadtests.machine.ports import free_port
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode as encode_dialog
-from proxy.dialog.record import gauge_units
+from proxy.dialog.record import dialog_gauge_weight
 from proxy.dialog.states import DialogState
 from proxy.errors import ShmError, ShmUnavailable
 from proxy.limits.measures import TOTAL_COLUMNS
@@ -37,17 +37,17 @@ from workers.system.clocks import wall_ms
 from workers.tables import runtime_dir as module
 from workers.tables.inherited import inherit_tables, mapped_files
 from workers.tables.location import FILES, create_private_location
-from workers.tables.opening import OpenContext
+from workers.tables.opening import SharedFileOpenContext
 from workers.tables.persistent import quarantine_file
 from workers.tables.runtime_dir import (
     LOCK_FILE,
+    load_or_create_node_secret,
     lock_runtime_dir,
-    node_secret,
     prepare_runtime_dir,
     read_boot_id,
     supervisor_pid,
 )
-from workers.tables.shared_files import EVENT_RING_BYTES, EVENTS_FILE, open_tables
+from workers.tables.shared_files import EVENT_RING_BYTES, EVENTS_FILE, open_shared_tables
 from workers.tables.streams import StreamTables
 
 
@@ -58,7 +58,7 @@ def record(contact: bytes) -> bytes:
 def test_start_creates_expected_files_and_removes_stale_ones(config, log, tmp_path):
     for name in ("sources.table", "cluster.state", "worker-1.private"):
         (tmp_path / name).write_text("of the last start")
-    open_tables(config, log).close(clean=True)
+    open_shared_tables(config, log).close(clean=True)
     create_private_location(config, "worker-1").close(clean=True)
     assert sorted(path.name for path in tmp_path.iterdir()) == [
         "changes.ring",
@@ -88,10 +88,10 @@ def test_start_creates_expected_files_and_removes_stale_ones(config, log, tmp_pa
 
 
 def test_records_survive_restart(config, log, lines):
-    tables = open_tables(config, log)
+    tables = open_shared_tables(config, log)
     tables.location.commit(b"a@x", 0, record(b"sip:a@b"), 99, 2)
     tables.close(clean=True)
-    again = open_tables(config, log)
+    again = open_shared_tables(config, log)
     assert again.location.read_with_stamp(b"a@x")[0] == record(b"sip:a@b")
     assert complete_since_ms(again.location) > 0
     assert "table attached" in lines[-1]
@@ -100,20 +100,20 @@ def test_records_survive_restart(config, log, lines):
 
 
 def test_records_are_migrated_when_capacity_changes(config, log, tmp_path):
-    tables = open_tables(config, log)
+    tables = open_shared_tables(config, log)
     for number in range(300):
         tables.location.commit(b"u%d@x" % number, 0, record(b"sip:a@b"), 99 + number, 2)
     tables.close(clean=True)
     (tmp_path / "location.table.new").write_text("as far as a server came that was killed")
     larger = config.model_copy(update={"location": LocationSettings(capacity=5_000)})
-    again = open_tables(larger, log)
+    again = open_shared_tables(larger, log)
     table = again.location
-    assert (table.capacity, table.count, table.units) == (5_000, 300, 600)
+    assert (table.capacity, table.count, table.gauge_total) == (5_000, 300, 600)
     assert again.location.expires_at(b"u7@x") == 106
     again.close(clean=True)
     for wanted, capacity in ((299, 5_000), (300, 300)):
         smaller = config.model_copy(update={"location": LocationSettings(capacity=wanted)})
-        kept = open_tables(smaller, log)
+        kept = open_shared_tables(smaller, log)
         assert (kept.location.capacity, kept.location.count) == (capacity, 300)
         kept.close(clean=True)
 
@@ -122,7 +122,7 @@ def test_capacity_is_kept_if_records_do_not_fit_smaller_table(config, log, lines
     large = record(b"sip:a@" + b"b" * 900) + bytes(20_000)
     for capacity in (30_000, 500):
         location = LocationSettings(capacity=capacity)
-        tables = open_tables(config.model_copy(update={"location": location}), log)
+        tables = open_shared_tables(config.model_copy(update={"location": location}), log)
         for number in range(tables.location.count, 500):
             tables.location.commit(b"u%d@x" % number, 0, large, 99, 2)
         assert (tables.location.capacity, tables.location.count) == (30_000, 500)
@@ -135,7 +135,7 @@ def test_removed_policy_entries_stay_uncounted_after_resize(config, log):
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     for capacity in (100, 5_000):
         given = {"tables": {"notes": {"capacity": capacity}}}
-        tables = open_tables(Config.model_validate({**kept, **given}), log)
+        tables = open_shared_tables(Config.model_validate({**kept, **given}), log)
         records = tables.scripts["notes"]
         if not records.count:
             writer = ScriptTableContext(1, HybridClock(), wall_ms, tables.slots.counters(0))
@@ -143,32 +143,37 @@ def test_removed_policy_entries_stay_uncounted_after_resize(config, log):
             for name in ("alice", "bob"):
                 notes.set(name, b"away")
             notes.remove("bob")
-        assert (records.capacity, records.count, records.units) == (capacity, 2, 1)
+        assert (records.capacity, records.count, records.gauge_total) == (capacity, 2, 1)
         tables.close(clean=True)
 
 
 def test_dialog_gauges_are_preserved_by_resize(config, log):
     for capacity in (100, 5_000):
         dialog = DialogSettings(enabled=True, capacity=capacity)
-        tables = open_tables(config.model_copy(update={"dialog": dialog}), log)
+        tables = open_shared_tables(config.model_copy(update={"dialog": dialog}), log)
         states = (DialogState.EARLY, *[DialogState.CONFIRMED] * 2, DialogState.DELETED)
         for number, state in enumerate(states if capacity == 100 else ()):
-            call = DialogRecord(key=b"%d\0a" % number, node=7, did_number=number, state=state)
-            tables.dialogs.commit(call.key, 0, encode_dialog(call), 2**31, gauge_units(state))
-        assert (tables.dialogs.capacity, tables.dialogs.gauges()) == (capacity, (1, 2))
+            call = DialogRecord(key=b"%d\0a" % number, node=7, dialog_id_number=number, state=state)
+            tables.dialogs.commit(
+                call.key, 0, encode_dialog(call), 2**31, dialog_gauge_weight(state)
+            )
+        assert (tables.dialogs.capacity, tables.dialogs.count_early_and_active()) == (
+            capacity,
+            (1, 2),
+        )
         tables.close(clean=True)
 
 
 def test_profiles_without_values_have_room_for_all_calls_too(config, log):
     dialog = DialogSettings(enabled=True, capacity=5_000, profiles_no_value=("a", "b", "c"))
-    tables = open_tables(config.model_copy(update={"dialog": dialog}), log)
+    tables = open_shared_tables(config.model_copy(update={"dialog": dialog}), log)
     assert tables.profiles.members >= 40_000
     tables.close(clean=True)
 
 
 def test_table_records_unclean_shutdown(config, log):
-    open_tables(config, log).close(clean=False)
-    tables = open_tables(config, log)
+    open_shared_tables(config, log).close(clean=False)
+    tables = open_shared_tables(config, log)
     assert (
         tables.location.recovery_result.was_clean,
         tables.location.recovery_result.same_boot,
@@ -181,7 +186,7 @@ def test_table_records_unclean_shutdown(config, log):
 def test_each_table_reports_changes_under_its_id(config, log):
     given = {"dialog": {"enabled": True, "capacity": 100}, "tables": {"notes": {"capacity": 100}}}
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    tables = open_tables(Config.model_validate({**kept, **given}), log)
+    tables = open_shared_tables(Config.model_validate({**kept, **given}), log)
     noted = {
         table_ids.LOCATION: tables.location,
         table_ids.DIALOGS: tables.dialogs,
@@ -208,7 +213,7 @@ def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, h
     # left by a version with a smaller ring
     Inbox.create(str(tmp_path / EVENTS_FILE), 4_096).arena.close()
     for begins in (True, False):
-        tables = open_tables(config, log)
+        tables = open_shared_tables(config, log)
         assert (tables.events is not None) == is_kept
         if is_kept:
             assert tables.events.size == EVENT_RING_BYTES
@@ -219,20 +224,20 @@ def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, h
 
 
 def test_reused_worker_position_starts_empty(config, log, tmp_path):
-    tables = open_tables(config, log)
-    assert {tables.shards.owner(call) for call in range(9)} == {0, 1}, "both have calls"
+    tables = open_shared_tables(config, log)
+    assert {tables.shards.owning_worker(call) for call in range(9)} == {0, 1}, "both have calls"
     assert tables.inbox(0).push(0, b"", 0, b"late")
     assert tables.kept[0].add(7)
     tables.prepare_worker_slot(0, tmp_path, 4_096)
     assert tables.inbox(0).is_empty
-    assert not tables.kept[0].has(7)
+    assert not tables.kept[0].contains_call(7)
     tables.close(clean=True)
 
 
 def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_path):
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     config = Config.model_validate({**kept, "tables": {"notes": {"capacity": 100}}})
-    tables = open_tables(config, log)
+    tables = open_shared_tables(config, log)
     # from a version with fewer counters
     tables.slots = ProcessTable.create(None, tables.slots.rows, 5)
     path = str(tmp_path / "processes-2.table")  # from the next version, which lacks one counter
@@ -246,18 +251,20 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
     earlier = []
     for number in (1, 2):
         earlier.append(tables)
-        tables = inherit_tables(fds, OpenContext(tmp_path, config, log))
+        tables = inherit_tables(fds, SharedFileOpenContext(tmp_path, config, log))
         tables.slots.counters(3).add(TOTAL_COLUMNS - 1)
-        assert (tables.slots.column_count, tables.slots.total(TOTAL_COLUMNS - 1)) == (
+        assert (tables.slots.column_count, tables.slots.counter_total(TOTAL_COLUMNS - 1)) == (
             TOTAL_COLUMNS,
             number,
         )
         fds = {name: arena.descriptor for name, arena in mapped_files(tables).items()}
         assert {*fds} == {path.name for path in tmp_path.iterdir()} >= {"processes-3.table"}
-    assert (tables.inbox(1).pop_next(), tables.kept[1].has(7)) == (b"late", True)
+    assert (tables.inbox(1).pop_next(), tables.kept[1].contains_call(7)) == (b"late", True)
     assert (tables.scripts["notes"].read(b"key"), tables.inboxes[2]) == (b"record", None)
     with pytest.raises(ShmError, match="is not a location file: restart the server instead"):
-        inherit_tables({"location.table": fds["shards.table"]}, OpenContext(tmp_path, config, log))
+        inherit_tables(
+            {"location.table": fds["shards.table"]}, SharedFileOpenContext(tmp_path, config, log)
+        )
 
 
 def test_flow_ids_differ_between_starts_and_survive_upgrade(config):
@@ -268,25 +275,29 @@ def test_flow_ids_differ_between_starts_and_survive_upgrade(config):
     for _ in range(2):
         streams = StreamTables.open(config)
         assert streams is not None
-        numbers |= {each.open(0, 0, 0, False, 0, b"") for each in streams.flows.tables}
+        numbers |= {
+            each.add_connection(0, 0, 0, False, 0, b"") for each in streams.flow_tables.tables
+        }
         sockets = {number: os.dup(fd) for number, fd in streams.listener_descriptors().items()}
         eventfds = tuple(each.eventfd for each in streams.mailboxes)
         streams.mailboxes[-1].put(b"late")
         upgraded = StreamTables.from_descriptors(
             config, sockets, streams.file_descriptors(), eventfds
         )
-        assert upgraded.addresses == streams.addresses
+        assert upgraded.listen_addresses == streams.listen_addresses
         assert upgraded.mailboxes[-1].pop_messages(9) == [b"late"]
-        assert [each.process_index for each in upgraded.flows.tables] == [*range(len(eventfds))]
+        assert [each.process_index for each in upgraded.flow_tables.tables] == [
+            *range(len(eventfds))
+        ]
         streams.stop_listening(), upgraded.stop_listening()
-    assert len({number & 0xFFFF_FFFF for number in numbers}) == 2 * len(streams.flows.tables)
+    assert len({number & 0xFFFF_FFFF for number in numbers}) == 2 * len(streams.flow_tables.tables)
 
 
 def test_dialog_ids_differ_between_starts(config, log):
     began = int(time.time())
     config = config.model_copy(update={"dialog": DialogSettings(enabled=True, capacity=100)})
     for start in range(2):
-        tables = open_tables(config, log)
+        tables = open_shared_tables(config, log)
         assert tables.dialogs.id_epoch() >= began + start
         tables.close(clean=True)
 
@@ -296,22 +307,22 @@ def test_profiles_are_rebuilt_from_dialogs_at_start(config, log, lines):
     dialog = {"enabled": True, "capacity": 100, "profiles": ["trunk"], "profiles_no_value": ["all"]}
     config = config.model_copy(update={"dialog": DialogSettings(**dialog)})
     said = [(b"trunk", b"a"), (b"trunk", b""), (b"all", b""), (b"all", b"b"), (b"other", b"c")]
-    tables = open_tables(config, log)
+    tables = open_shared_tables(config, log)
     for number, state in enumerate((DialogState.CONFIRMED, DialogState.EARLY, DialogState.DELETED)):
         key, leg = b"call%d\0a" % number, Leg(state=state)
-        record = DialogRecord(key=key, node=7, did_number=number, state=state, callees=[leg])
+        record = DialogRecord(key=key, node=7, dialog_id_number=number, state=state, callees=[leg])
         record.profiles = said
         assert tables.dialogs.commit(key, 0, encode_dialog(record), 2**31, 0)
     for number in range(50):
         assert tables.dialogs.commit(b"damaged%d" % number, 0, b"", 2**31, 0)
     tables.close(clean=True)
-    again = open_tables(config, log)
+    again = open_shared_tables(config, log)
     assert sorted(again.profiles.counts_by_prefix(b"", 0)) == [
         (b"all\0", 2, 0),
         (b"trunk\0a", 2, 0),
     ]
     assert sorted(again.profiles.list_dialog_hashes(b"all\0")) == sorted(
-        again.dialogs.hash_of(b"call%d\0a" % number) for number in (0, 1)
+        again.dialogs.hash_key(b"call%d\0a" % number) for number in (0, 1)
     )
     assert sum("dialog profiles rebuilt members=4" in line for line in lines) == 1
     again.close(clean=True)
@@ -333,7 +344,7 @@ def test_profiles_have_room_for_all_calls(config, log, contents, groups, members
     dialog = DialogSettings(enabled=True, capacity=5_000, profiles=("caller", "trunk"))
     for capacity in (5_000, 100):  # a lower capacity, but existing calls keep their slots
         dialog = dialog.model_copy(update={"capacity": capacity})
-        tables = open_tables(config.model_copy(update={"dialog": dialog}), log)
+        tables = open_shared_tables(config.model_copy(update={"dialog": dialog}), log)
         assert groups <= tables.profiles.groups < 2 * groups
         assert members <= tables.profiles.members < 2 * members
         for number in range(101):
@@ -347,7 +358,7 @@ def test_auth_cache_and_nonce_table_follow_configured_size(config, log, before, 
     for room in (before, now):
         storage = {"urls": ["sqlite:///a.db"], "list_bytes": 64 * room}
         given = {"auth": {"enabled": True, "cache": room, "nonces": room}, "storage": storage}
-        tables = open_tables(Config.model_validate(kept | given), log)
+        tables = open_shared_tables(Config.model_validate(kept | given), log)
         assert tables.answers.capacity == room <= tables.nonces.capacity < 2 * room
         assert tables.lists.max_list_bytes >= 64 * max(before, room), "a larger page keeps its rows"
         tables.close(clean=True)
@@ -357,7 +368,7 @@ def test_nonce_older_than_new_table_file_is_rejected(config, log):
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     given = {"auth": {"enabled": True, "nonces": 100}, "storage": {"urls": ["sqlite:///a.db"]}}
     before_ms = wall_ms() - 1_000
-    tables = open_tables(Config.model_validate(kept | given), log)
+    tables = open_shared_tables(Config.model_validate(kept | given), log)
     now_ms = wall_ms() + 1
     used = [tables.nonces.record_use(at, at, 1, 1, now_ms // 1_000) for at in (before_ms, now_ms)]
     assert used == [FORGOTTEN, ACCEPTED]
@@ -367,8 +378,8 @@ def test_nonce_older_than_new_table_file_is_rejected(config, log):
 def test_new_table_gets_random_hash_seed(config, log, tmp_path):
     found = set()
     for _ in range(3):
-        tables = open_tables(config, log)
-        found.add(tables.location.hash_of(b"a@x"))
+        tables = open_shared_tables(config, log)
+        found.add(tables.location.hash_key(b"a@x"))
         tables.close(clean=True)
         (tmp_path / "location.table").unlink()
     assert len(found) > 1
@@ -376,7 +387,7 @@ def test_new_table_gets_random_hash_seed(config, log, tmp_path):
 
 def test_corrupt_table_file_is_renamed(config, log, lines, tmp_path):
     (tmp_path / "location.table").write_bytes(os.urandom(65_536))
-    tables = open_tables(config, log)
+    tables = open_shared_tables(config, log)
     assert tables.location.count == 0
     assert (tmp_path / "location.table.bad-1").exists()
     assert "table file refused" in lines[-1]
@@ -385,7 +396,7 @@ def test_corrupt_table_file_is_renamed(config, log, lines, tmp_path):
 
 
 def test_file_is_not_renamed_on_temporary_os_error(config, log, tmp_path):
-    tables = open_tables(config, log)
+    tables = open_shared_tables(config, log)
     tables.location.commit(b"a@x", 0, record(b"sip:a@b"), 99, 2)
     tables.close(clean=True)
     (location, *_) = FILES
@@ -393,10 +404,10 @@ def test_file_is_not_renamed_on_temporary_os_error(config, log, tmp_path):
     resource.setrlimit(resource.RLIMIT_NOFILE, (1, hard))
     try:
         with pytest.raises(ShmUnavailable, match="cannot be mapped: Too many open"):
-            location.open(OpenContext(tmp_path, config, log, b""))
+            location.open(SharedFileOpenContext(tmp_path, config, log, b""))
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    again = location.open(OpenContext(tmp_path, config, log, b""))
+    again = location.open(SharedFileOpenContext(tmp_path, config, log, b""))
     assert again.read_with_stamp(b"a@x")[0] == record(b"sip:a@b")
     again.close(clean=True)
 
@@ -455,27 +466,27 @@ def test_uncreatable_runtime_directory_gives_readable_error(tmp_path):
 
 
 def test_node_secret_is_generated_stored_and_replaced_if_corrupt(config, tmp_path):
-    made = node_secret(config)
+    made = load_or_create_node_secret(config)
     assert len(made) == 32
-    assert node_secret(config) == made
+    assert load_or_create_node_secret(config) == made
     assert (tmp_path / "secret").stat().st_mode & 0o777 == 0o600
     # the secret is binary and must not be stripped
     for kept in (b" " + bytes(31), bytes(31) + b"\n"):
         (tmp_path / "secret").write_bytes(kept)
-        assert node_secret(config) == kept
+        assert load_or_create_node_secret(config) == kept
     for damaged in (b"cut", bytes(33)):
         (tmp_path / "secret").write_bytes(damaged)
-        anew = node_secret(config)
-        assert (len(anew), node_secret(config)) == (32, anew)
-    assert node_secret(config) != made
+        anew = load_or_create_node_secret(config)
+        assert (len(anew), load_or_create_node_secret(config)) == (32, anew)
+    assert load_or_create_node_secret(config) != made
     found = set()
     for folder in (tmp_path, tmp_path / "of another node"):
         node = {"secret": "0123456789abcdef", "runtime_dir": folder}
         node = config.node.model_copy(update=node)
-        found.add(node_secret(config.model_copy(update={"node": node})))
+        found.add(load_or_create_node_secret(config.model_copy(update={"node": node})))
     key = blake2b(b"0123456789abcdef", digest_size=32).digest()
     assert found == {key}, "nodes with one secret go on with each other's calls, of any version"
-    assert found.isdisjoint({made, node_secret(config)})
+    assert found.isdisjoint({made, load_or_create_node_secret(config)})
 
 
 def test_full_disk_error_names_directory(tmp_path):

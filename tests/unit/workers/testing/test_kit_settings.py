@@ -197,7 +197,7 @@ def test_address_without_mask_matches_only_itself(kit):
     office, hosts = kit(), ("192.0.2.9", "2001:db8::9", "192.0.2.8", "2001:db8::8")
     for host in hosts[:2]:
         office.add_address(2, host)
-    group_of = office.world.worker.features[AddressGroups].group_of
+    group_of = office.world.worker.features[AddressGroups].find_group_id
     assert [group_of(host, 5060) == 2 for host in hosts] == [True, True, False, False]
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from proxy.limits.bounds import MAX_POLICY_METRICS
 from proxy.shm.figures import PolicyCounters
-from proxy.shm.named_words import NamedWords
+from proxy.shm.named_words import NamedSharedIntegers
 from tests.support.shm.processes import spawn, wait
 from workers.testing.policy_kit import PolicyKit
 
 
 def test_counters_are_shared_across_processes_by_name():
-    words = NamedWords.create(None, 4 * MAX_POLICY_METRICS)
+    words = NamedSharedIntegers.create(None, 4 * MAX_POLICY_METRICS)
     names = [f"figure{number}" for number in range(MAX_POLICY_METRICS)]
 
     def count() -> None:
@@ -23,7 +23,7 @@ def test_counters_are_shared_across_processes_by_name():
 
 
 def test_new_counter_names_reuse_slots_of_old_ones():
-    words = NamedWords.create(None, 4)
+    words = NamedSharedIntegers.create(None, 4)
     for number in range(1, 9):
         figures = PolicyCounters(words, [f"new{number}", "idle", f"other{number}"])
         figures.count(f"new{number}", 5)

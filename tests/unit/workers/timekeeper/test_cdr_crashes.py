@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, encode
-from proxy.dialog.profiles import Profiles
-from proxy.dialog.record import dialog_key, gauge_units
-from proxy.dialog.rules import DialogRules
+from proxy.dialog.profiles import DialogProfiles
+from proxy.dialog.record import dialog_gauge_weight, dialog_key
+from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.store import DialogStore
 from proxy.dialog.tracker import DialogTracker
@@ -28,7 +28,7 @@ from proxy.shm.profile_table import ProfileTable
 from proxy.versions.hlc import HybridClock
 from tests.support.shm.processes import run
 from workers.timekeeper import dialogs
-from workers.timekeeper.dialogs import CdrFile, DialogExpirySweep, last_dialog_ids
+from workers.timekeeper.dialogs import CdrFile, DialogExpirySweep, read_last_cdr_dialog_ids
 
 NOW = 1_700_000_000
 DEATHS = 50
@@ -40,7 +40,9 @@ class Place:
 
     def __init__(self, folder: Path) -> None:
         self.table = DialogTable.create(str(folder / "dialogs"), 2_000, seed=7)
-        self.profiles = Profiles(ProfileTable.create(str(folder / "profiles"), 16, 64), (), ())
+        self.profiles = DialogProfiles(
+            ProfileTable.create(str(folder / "profiles"), 16, 64), (), ()
+        )
         self.slots = ProcessTable.create(None, 4, counters.COUNT)
         self.path = folder / "cdr.jsonl"
         self.made = 0
@@ -53,7 +55,7 @@ class Place:
                 key=dialog_key(b"call-%d" % self.made, b"tag"),
                 node=1,
                 epoch=5,
-                did_number=self.made,
+                dialog_id_number=self.made,
                 state=DialogState.DELETED,
                 created_ms=(NOW - 60) * 1000,
                 ended_ms=(NOW - 50) * 1000,
@@ -62,14 +64,16 @@ class Place:
             )
             payload = encode(record)
             assert self.table.commit(
-                record.key, 0, payload, NOW - 1, gauge_units(DialogState.DELETED)
+                record.key, 0, payload, NOW - 1, dialog_gauge_weight(DialogState.DELETED)
             )
 
     def lifetimes(self) -> DialogExpirySweep:
         tally = self.slots.counters(0)
-        store = DialogStore(self.table, self.profiles, DialogRules(), HybridClock(), tally)
+        store = DialogStore(
+            self.table, self.profiles, DialogTrackingSettings(), HybridClock(), tally
+        )
         store.set_time(NOW * 1000)
-        log = SimpleNamespace(enabled=lambda _: False, error=self.say)
+        log = SimpleNamespace(is_level_enabled=lambda _: False, error=self.say)
         tables = SimpleNamespace(slots=self.slots)
         child: Any = SimpleNamespace(
             tables=tables, slot=0, log=log, heartbeat_and_yield=lambda: None
@@ -85,7 +89,9 @@ class Place:
         A partial line remains in a file that is rotated right after a crash.
         """
         return Counter(
-            did for path in self.path.parent.glob("cdr.jsonl*") for did in last_dialog_ids(path)
+            did
+            for path in self.path.parent.glob("cdr.jsonl*")
+            for did in read_last_cdr_dialog_ids(path)
         )
 
     def all_dids(self) -> list[str]:
@@ -134,7 +140,7 @@ def test_each_cdr_is_written_once_despite_crashes(place):
             if in_file:
                 dialogs.os = DyingOs(in_file)  # type: ignore[attr-defined]
             arm_crash(store)
-            place.lifetimes().sweep()
+            place.lifetimes().process_due_dialogs()
             arm_crash(0)
 
         in_file = chance.choice((0, 0, 1, 2, 3))
@@ -146,9 +152,9 @@ def test_each_cdr_is_written_once_despite_crashes(place):
             next_rename += DEATHS // 3
             place.path.rename(place.path.with_name(f"cdr.jsonl.{deaths}"))
     heir = place.lifetimes()
-    heir.sweep()
+    heir.process_due_dialogs()
     # not `count_commit_error`, because a stripe is only recounted when next locked
-    assert heir.sweep() == 0
+    assert heir.process_due_dialogs() == 0
     assert place.written() == Counter(place.all_dids())
     assert not place.errors
 
@@ -157,22 +163,22 @@ def test_a_full_disk_keeps_the_dialogs(place):
     place.end_calls(3)
     place.path = Path("/dev/full")
     lifetimes = place.lifetimes()
-    lifetimes.sweep()
-    lifetimes.sweep()  # no immediate retry
+    lifetimes.process_due_dialogs()
+    lifetimes.process_due_dialogs()  # no immediate retry
     assert place.table.count == 3
     assert place.errors == ["cannot write CDRs, will retry"]
-    assert place.slots.total(counters.CDR_FAILURES) == 1
+    assert place.slots.counter_total(counters.CDR_FAILURES) == 1
 
 
 def test_cdrs_are_written_once_file_becomes_writable(place):
     place.end_calls(3)
     place.path = place.path.parent / "not yet" / "cdr.jsonl"
     lifetimes = place.lifetimes()
-    lifetimes.sweep()
+    lifetimes.process_due_dialogs()
     assert place.table.count == 3
     place.path.parent.mkdir()
     lifetimes.tracker.store.set_time((NOW + 60) * 1000)
-    lifetimes.sweep()
+    lifetimes.process_due_dialogs()
     assert place.table.count == 0
     assert place.written() == Counter(place.all_dids())
-    assert place.slots.total(counters.CDR_WRITTEN) == 3
+    assert place.slots.counter_total(counters.CDR_WRITTEN) == 3

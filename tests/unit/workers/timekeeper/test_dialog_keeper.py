@@ -20,7 +20,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import BYES_PENDING, MEDIA, OPENSIPS_DID_BIT
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits import counters
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.history import HistoryEvent
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import DIALOGS
@@ -30,9 +30,9 @@ from tests.support.calls.call_messages import invite, response
 from tests.support.shm.processes import run
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.expiring_records import put
-from workers.control.commands import Commands
-from workers.runtime.child import Child
-from workers.runtime.day_samples import load_samples
+from workers.control.commands import CommandRegistry
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.day_samples import load_metric_samples
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
@@ -40,14 +40,14 @@ from workers.settings.cluster import ClusterSettings
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 from workers.tables.runtime_dir import DAILY_STATS_FILE
-from workers.timekeeper.day import DaySampler
+from workers.timekeeper.day import DailyMetricsSampler
 from workers.timekeeper.dialogs import (
     CdrFile,
     DialogExpirySweep,
     DialogMaintenance,
-    last_dialog_ids,
+    read_last_cdr_dialog_ids,
 )
-from workers.timekeeper.history import HistoryWriter
+from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.process import TableSweeper
 
 NOW = 1_700_000_000
@@ -68,7 +68,7 @@ def config(tmp_path: Path) -> Config:
 class Node:
     """Timekeeper together with a worker's dialog tracker."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self.child = child
         tracker = create_dialog_tracker(child, HybridClock())
         self.tracker, self.table = tracker, tracker.store.table
@@ -102,7 +102,7 @@ class Node:
 
 
 @pytest.fixture
-def node(child: Child) -> Node:
+def node(child: ChildProcessContext) -> Node:
     return Node(child)
 
 
@@ -122,7 +122,7 @@ def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
     assert synced == [(sum(len(line) + 1 for line in written), 2)], "on the disk before they go"
     details = [build_cdr(each.record(), [b"price"]) for each in (dialog, other)]
     assert sorted(map(orjson.loads, written), key=itemgetter("call_id")) == details
-    assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 2
+    assert node.child.tables.slots.counter_total(counters.CDR_WRITTEN) == 2
     (said,) = (line for line in lines if "call ended" in line and details[0]["did"] in line)
     assert ("price" in said, "secret" in said, node.told()) == (True, False, [])
 
@@ -132,12 +132,14 @@ def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
     assert second.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     assert file.append([build_cdr(first.record(), [])])
     assert node.tick(5) == 0
-    assert last_dialog_ids(file.path) == [each.record().unique_did for each in (first, second)]
-    assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 1
+    assert read_last_cdr_dialog_ids(file.path) == [
+        each.record().unique_did for each in (first, second)
+    ]
+    assert node.child.tables.slots.counter_total(counters.CDR_WRITTEN) == 1
     # OpenSIPS dialog IDs have another format
-    adopted = replace(first.record(), did_number=OPENSIPS_DID_BIT | 7)
+    adopted = replace(first.record(), dialog_id_number=OPENSIPS_DID_BIT | 7)
     assert all(node.keeper._lifetimes._write(file, [adopted]) for _ in range(2))
-    assert last_dialog_ids(file.path)[2:] == [adopted.unique_did]
+    assert read_last_cdr_dialog_ids(file.path)[2:] == [adopted.unique_did]
 
 
 def test_many_calls_are_processed_in_batches_with_heartbeats(node, pauses, monkeypatch):
@@ -146,13 +148,13 @@ def test_many_calls_are_processed_in_batches_with_heartbeats(node, pauses, monke
     for number in range(90):
         assert node.call(number).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     node.child.config = with_setting(node.child.config, "webhook", "url", "http://127.0.0.1:1/")
-    history = HistoryWriter(node.child)
+    history = EventHistoryWriter(node.child)
     history.tick(0.0, NOW * 1_000)
     DialogMaintenance(node.child, history).report_answered_calls(0.0, NOW * 1_000)
     assert len(pauses) > 40
     pauses.clear()
     node.tracker.store.set_time((NOW + 5) * 1_000)
-    DialogExpirySweep(node.child, node.tracker, None).sweep()
+    DialogExpirySweep(node.child, node.tracker, None).process_due_dialogs()
     assert (node.table.count, len(pauses)) == (0, 2)
 
 
@@ -161,16 +163,16 @@ def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
     child, pauses, is_crowded, graves, monkeypatch
 ):
     """While nothing changes, one batch runs per second."""
-    monkeypatch.setattr(Config, "replicates", lambda self, content: True)
-    child.tables.cluster = ClusterPage.create(None, 7)
+    monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: True)
+    child.tables.cluster = SharedClusterState.create(None, 7)
     node, done = Node(child), Counter()
     node.call()
     node.keeper._lifetimes = SimpleNamespace(
         **dict.fromkeys(("tombstone_cursor", "member_cursor"), 1),
         is_table_nearly_full=is_crowded,
-        sweep=int,
+        process_due_dialogs=int,
         sweep_tombstones=lambda before: done.update(["graves"]),
-        sweep_profiles=lambda: done.update(["members"]) or 0,
+        remove_stale_profile_members=lambda: done.update(["members"]) or 0,
     )
     for second, wanted in enumerate(zip(graves, (10, 1), strict=True), 1):
         done.clear(), pauses.clear(), node.tick(second)
@@ -188,7 +190,7 @@ def test_cdr_is_not_written_for_concurrently_changed_call(node):
     assert dialog.set_variable(b"price", b"3")
     lifetimes.on_batch_done()
     assert node.table.count == 1
-    assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 0
+    assert node.child.tables.slots.counter_total(counters.CDR_WRITTEN) == 0
 
 
 def test_call_stays_ended_in_table_while_cdr_cannot_be_written(child, tmp_path, lines):
@@ -198,7 +200,7 @@ def test_call_stays_ended_in_table_while_cdr_cannot_be_written(child, tmp_path, 
     assert node.call(3).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     for seconds in (5, 9, 10):
         assert node.tick(seconds) == 2
-        failures.append(child.tables.slots.total(counters.CDR_FAILURES))
+        failures.append(child.tables.slots.counter_total(counters.CDR_FAILURES))
     assert failures == [1, 1, 2]
     assert (
         f'cannot write CDRs, will retry file={tmp_path} reason="Is a directory" calls=2'
@@ -218,10 +220,10 @@ def test_ended_calls_are_logged_without_cdr_file(child, tmp_path, lines):
 
 @pytest.mark.parametrize("acts", [True, False])
 def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, acts):
-    page = child.tables.cluster = ClusterPage.create(None, 7, ("east",))
-    page.set_tag(b"east", 1, acts)
-    child.clusterer = Mailbox.open(4_096)
-    node, history = Node(child), HistoryWriter(child)
+    page = child.tables.cluster = SharedClusterState.create(None, 7, ("east",))
+    page.set_sharing_tag_state(b"east", 1, acts)
+    child.clusterer_mailbox = Mailbox.open(4_096)
+    node, history = Node(child), EventHistoryWriter(child)
     history.tick(0.0, NOW * 1_000)
     node.keeper = DialogMaintenance(child, history)
     missed = node.tracker.create(invite(3), b"s:1", tag=b"east")
@@ -229,12 +231,12 @@ def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, acts):
     calls = [node.ended(tag=b"east").call_id, missed.call_id]
     assert node.call(5, tag=b"east").is_live
     node.tick(5), node.tick(60)  # by then the live call's timer is due
-    found = [Commands(child).call("history", [each.decode()])["events"] for each in calls]
+    found = [CommandRegistry(child).call("history", [each.decode()])["events"] for each in calls]
     assert ["talked for" in events[0]["event"] for events in found if events] == [
         True,
         False,
     ] * acts
-    told = [HistoryEvent.decode(message[1:]) for message in child.clusterer.pop_messages(9)]
+    told = [HistoryEvent.decode(message[1:]) for message in child.clusterer_mailbox.pop_messages(9)]
     assert {(each.call_id, each.node) for each in told} == {(each, 7) for each in calls * acts}
 
 
@@ -267,9 +269,11 @@ def test_leaks_of_crashed_writers_are_recovered_and_counted(node, tmp_path):
             == 0
         )
     node.tick(1), TableSweeper(node.child).tick(1.0, NOW)
-    assert [(table.leaks_recovered, table.repair_count) for table in written] == [(1, 1)] * 3
+    assert [(table.recovered_slot_count, table.recovered_lock_count) for table in written] == [
+        (1, 1)
+    ] * 3
     columns = (counters.SLOTS_SCAVENGED, counters.REPAIRS)
-    assert [tables.slots.total(column) for column in columns] == [2, 2]
+    assert [tables.slots.counter_total(column) for column in columns] == [2, 2]
 
 
 def test_day_sample_counts_all_calls_and_each_aor_once(node, lines):
@@ -277,7 +281,7 @@ def test_day_sample_counts_all_calls_and_each_aor_once(node, lines):
     ringing.on_provisional(response(180, number=3), b"s:2", b"192.0.2.2:5060")
     node.call(1)
     put(node.child, b"alice@x", NOW + 60, NOW + 90)
-    day = DaySampler(node.child)
+    day = DailyMetricsSampler(node.child)
     for begun, failed in ((NOW, 4), (NOW - 3_600, 0)):  # the clock was set back
         day.failures = failed
         day.tick(begun), day.tick(begun + 60)
@@ -288,19 +292,23 @@ def test_day_sample_counts_all_calls_and_each_aor_once(node, lines):
 
 
 def test_day_samples_are_checked_every_10_s_and_written_on_change(child):
-    day, path, found = DaySampler(child), child.config.node.runtime_dir / DAILY_STATS_FILE, []
+    day, path, found = (
+        DailyMetricsSampler(child),
+        child.config.node.runtime_dir / DAILY_STATS_FILE,
+        [],
+    )
     for seconds, failed in ((0, 0), (9, 2), (10, 1), (20, 0)):
         day.failures += failed
         day.tick(NOW + seconds)
-        found.append(load_samples(path))
+        found.append(load_metric_samples(path))
         path.unlink(missing_ok=True)
     assert found == [[[NOW, 0, 0, 0]], [], [[NOW, 0, 0, 3]], []]
 
 
 def test_five_minute_samples_are_kept_for_a_day_across_restarts(child):
     for seconds in (0, 299, 300, 86_400):
-        DaySampler(child).tick(NOW + seconds)
-    kept = load_samples(child.config.node.runtime_dir / DAILY_STATS_FILE)
+        DailyMetricsSampler(child).tick(NOW + seconds)
+    kept = load_metric_samples(child.config.node.runtime_dir / DAILY_STATS_FILE)
     assert [begun - NOW for begun, *_ in kept] == [300, 86_400]
 
 
@@ -308,7 +316,7 @@ def test_new_revision_takes_effect_on_commit(node, tmp_path):
     node.ended()
     later = copy(node.child)
     later.config = configured(tmp_path, delete_delay=30)
-    commit = node.keeper.prepare(later)
+    commit = node.keeper.prepare_reload(later)
     commit()
     assert [node.tick(seconds) for seconds in (29, 30)] == [1, 0]
 
@@ -316,20 +324,20 @@ def test_new_revision_takes_effect_on_commit(node, tmp_path):
 def test_orphaned_profile_members_are_removed(node, lines):
     dialog = node.call()
     assert dialog.join_profile(b"all", b"", 0)
-    node.tracker.store.remove(dialog.key, dialog.stamp)
+    node.tracker.store.remove_record(dialog.key, dialog.stamp)
     for seconds, size in ((4, 1), (5, 0)):
         node.tick(seconds)
-        assert node.tracker.store.profiles.size(b"all", None, NOW) == size
+        assert node.tracker.store.profiles.count_dialogs(b"all", None, NOW) == size
     assert any("stale profile members removed" in line for line in lines)
 
 
 def test_calls_of_failed_node_are_checked_shortly_after_failover(child):
     """The delay lets that node's last changes arrive first."""
-    page = child.tables.cluster = ClusterPage.create(None, 7, ("east",))
+    page = child.tables.cluster = SharedClusterState.create(None, 7, ("east",))
     node = Node(child)
     node.ended(tag=b"east")
     assert node.tick(10) == 1
-    page.set_tag(b"east", 1, True)
+    page.set_sharing_tag_state(b"east", 1, True)
     assert [node.tick(seconds) for seconds in (11, 12)] == [1, 0]
 
 
@@ -338,12 +346,12 @@ def test_tombstone_is_removed_once_all_nodes_and_database_have_it(child, tmp_pat
     pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": ["dialogs"]}
     cluster = {"cluster": ClusterSettings.model_validate(pair)}
     child.config = configured(tmp_path, db_mode=mode).model_copy(update=cluster)
-    page = child.tables.cluster = ClusterPage.create(None, 7)
+    page = child.tables.cluster = SharedClusterState.create(None, 7)
     node, late, left = Node(child), 1 << 62, []
     node.ended()
     assert node.tick(5) == 1
     for seconds, (nodes, database) in enumerate([(late, 0), (0, late), (late, late)], 6):
-        page.set_expiry_horizon(*((nodes, 0) if mode == "realtime" else (0, nodes)), 0)
+        page.set_expiry_cutoffs(*((nodes, 0) if mode == "realtime" else (0, nodes)), 0)
         child.tables.storage.write(orjson.dumps({REMOVALS_WRITTEN_KEY: {str(DIALOGS): database}}))
         left.append(node.tick(seconds))
     assert left == [1, 1, 0]

@@ -9,19 +9,19 @@ import pytest
 from proxy.constants import TLS
 from proxy.dialog import rejection_sources
 from proxy.dialog.decoded import DialogRecord, decode, encode
-from proxy.dialog.ended_call import call_history_event, log_answered_call
+from proxy.dialog.ended_call import add_answered_call_to_history, call_history_event
 from proxy.dialog.layout import BYES_PENDING, CDR_WRITTEN
-from proxy.dialog.profiles import Profiles
-from proxy.dialog.record import gauge_units
-from proxy.dialog.rules import DialogRules
+from proxy.dialog.profiles import DialogProfiles
+from proxy.dialog.record import dialog_gauge_weight
+from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import DialogStore
 from proxy.limits import counters
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
-from proxy.registrar.expire import ExpiryHorizon, standalone_horizon
+from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
 from proxy.registrar.layout import PUSH_TOKEN
-from proxy.registrar.tombstones import tombstone_of
+from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import EventRing
@@ -30,20 +30,20 @@ from proxy.shm.history import EventKind, History, HistoryEvent
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.versions.hlc import HybridClock
-from workers.control.commands import Commands
+from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError
 from workers.control.event_text import (
     EVENT_TEXTS,
-    describe_event,
-    describe_rejection,
     format_clock_time,
+    format_event_sentence,
+    format_rejection_sentence,
 )
-from workers.runtime.day_samples import load_samples
+from workers.runtime.day_samples import load_metric_samples
 from workers.runtime.mailbox import Mailbox
 from workers.tables.runtime_dir import DAILY_STATS_FILE, HISTORY_FILE
 from workers.tables.streams import StreamTables
 from workers.timekeeper.event_files import open_event_file
-from workers.timekeeper.history import HistoryWriter, expired_binding_events
+from workers.timekeeper.history import EventHistoryWriter, expired_binding_events
 from workers.timekeeper.process import TableSweeper
 
 NOW = int(time.time())
@@ -53,20 +53,20 @@ CALL = HistoryEvent(EventKind.CALL, NOW * 1_000, ALICE, BOB, b"203.0.113.8:5060"
 
 @pytest.fixture
 def keeper(child):
-    keeper = HistoryWriter(child)
+    keeper = EventHistoryWriter(child)
     keeper.tick(0.0, NOW * 1_000)
     return keeper
 
 
 def told(child, about: str) -> list[str]:
-    return [each["event"] for each in Commands(child).call("history", [about])["events"]]
+    return [each["event"] for each in CommandRegistry(child).call("history", [about])["events"]]
 
 
 def test_history_explains_missed_call_by_expired_registration(child, keeper):
-    commands, later = Commands(child), int(time.time()) + 90
+    commands, later = CommandRegistry(child), int(time.time()) + 90
     contact = {"contact": "sip:4930222@203.0.113.9:40001", "expires": 60}
     commands.call("ul_add", {"table_name": "location", "aor": BOB.decode(), **contact})
-    assert TableSweeper(child, keeper).sweep(later) == 1
+    assert TableSweeper(child, keeper).remove_expired_bindings(later) == 1
     missed = CALL._replace(at_ms=later * 1_000, code=404, refuser=rejection_sources.NO_PHONE)
     keeper.record_event(missed)
     keeper.record_event(missed._replace(other=b"nobody@example.com", call_id=b"c2@x"))
@@ -93,7 +93,7 @@ def test_later_rejections_do_not_change_time_since_phone_left(child, keeper):
         )
     keeper.record_event(missed)
     assert told(child, "4930111")[0].endswith(f"registered since {format_clock_time(NOW - 600)}")
-    (phone,) = Commands(child).call("phone_list", [])["Phones"]
+    (phone,) = CommandRegistry(child).call("phone_list", [])["Phones"]
     assert (phone["state"], phone["since"]) == ("gone", format_clock_time(NOW - 600))
 
 
@@ -116,10 +116,10 @@ def test_unregistered_phone_is_listed_by_its_latest_event(child, keeper):
         )
         keeper.record_event(event._replace(at_ms=event.at_ms - 120_000))
         keeper.record_event(event)
-        (phone,) = Commands(child).call("phone_list", ["bob"])["Phones"]
+        (phone,) = CommandRegistry(child).call("phone_list", ["bob"])["Phones"]
         state = "gone" if kind == EventKind.EXPIRED else "wrong password"
         assert (phone["state"], phone["since"]) == (state, format_clock_time(NOW - ago))
-    times = {each["time"] for each in Commands(child).call("history", ["bob"])["events"]}
+    times = {each["time"] for each in CommandRegistry(child).call("history", ["bob"])["events"]}
     assert times == {time.strftime("%F %T", time.localtime(NOW - ago)) for ago in (600, 300)}
 
 
@@ -127,14 +127,14 @@ def test_push_phone_is_present_while_connected_then_asleep(child):
     flows = FlowTable.create(0, 5)
     flows.reset()
     phone = Binding(b"sip:bob@192.0.2.8")
-    flow = flows.open(0, 1, TLS, False, NOW, b"")
+    flow = flows.add_connection(0, 1, TLS, False, NOW, b"")
     phone.received = b"192.0.2.8:5060;transport=tls;flow=%x" % flow
     phone.extensions = {PUSH_TOKEN: b"apns x y"}
     child.tables.location.commit(BOB, 0, encode_bindings([phone]), 2**31, 1)
-    for child.streams in (None, StreamTables((), (), FlowTables([flows]))):
-        assert Commands(child).call("phone_list", [])["there"] == 1
-    child.streams = StreamTables((), (), FlowTables([FlowTable.create(0, 5)]))
-    assert Commands(child).call("phone_list", [])["asleep"] == 1
+    for child.stream_tables in (None, StreamTables((), (), FlowTables([flows]))):
+        assert CommandRegistry(child).call("phone_list", [])["there"] == 1
+    child.stream_tables = StreamTables((), (), FlowTables([FlowTable.create(0, 5)]))
+    assert CommandRegistry(child).call("phone_list", [])["asleep"] == 1
 
 
 def test_exact_number_match_excludes_similar_numbers(child, keeper):
@@ -142,11 +142,11 @@ def test_exact_number_match_excludes_similar_numbers(child, keeper):
     for number, name in enumerate(names):
         keeper.record_event(CALL._replace(who=name.encode(), call_id=b"%d@x" % number))
     keeper.record_event(CALL._replace(who=b"4930777200@a.example"))
-    removed = encode_bindings([tombstone_of(Binding(b"sip:a@192.0.2.8"), NOW, 7)])
+    removed = encode_bindings([make_binding_tombstone(Binding(b"sip:a@192.0.2.8"), NOW, 7)])
     child.tables.location.commit(b"4950555100@a.example", 0, removed, 2**31, 0)
 
     def found(about: str) -> tuple[int, int]:
-        answer = Commands(child).call("history", [about])
+        answer = CommandRegistry(child).call("history", [about])
         return len(answer["events"]), len(answer.get("perhaps", []))
 
     asked = ("555100", "030 555100", "030 777200", "040 777200", "0555100")
@@ -157,9 +157,9 @@ def test_unregistered_contact_does_not_also_expire():
     phones = [Binding(b"sip:%d@192.0.2.1" % number) for number in range(3)]
     for phone, expires in zip(phones, (NOW, NOW, NOW + 1), strict=True):
         phone.expires = expires
-    payload = encode_bindings([tombstone_of(phones[0], NOW, 7), *phones[1:]])
+    payload = encode_bindings([make_binding_tombstone(phones[0], NOW, 7), *phones[1:]])
     found = [
-        expired_binding_events(ALICE, data, standalone_horizon(7, NOW))
+        expired_binding_events(ALICE, data, standalone_expiry_cutoffs(7, NOW))
         for data in (payload, b"damaged", None)
     ]
     assert [[each.who for each in events] for events in found] == [[ALICE], [], []]
@@ -171,29 +171,32 @@ def test_each_contact_expires_and_peer_contact_after_grace_period(child, keeper)
         phone.expires, phone.origin = NOW, origin
     payload = encode_bindings(phones)
     found = [
-        expired_binding_events(BOB, payload, ExpiryHorizon(7, NOW + late, 5, 0)) for late in (4, 5)
+        expired_binding_events(BOB, payload, BindingExpiryCutoffs(7, NOW + late, 5, 0))
+        for late in (4, 5)
     ]
     assert [*map(len, found)] == [2, 3]
     phones[0].expires, phones[1].expires = NOW - 2, NOW - 1
     child.tables.location.commit(BOB, 0, encode_bindings(phones), NOW - 2, 3)
-    assert TableSweeper(child, keeper).sweep(NOW) == len(told(child, "4930222")) == 3
+    assert (
+        TableSweeper(child, keeper).remove_expired_bindings(NOW) == len(told(child, "4930222")) == 3
+    )
 
 
 def test_each_rejection_source_has_its_own_message():
     named = [each + b"x" * each.endswith(b" ") for each in rejection_sources.REJECTION_SOURCES]
     events = [CALL._replace(code=403, refuser=each) for each in named]
-    sentences = {describe_rejection(each._replace(phrase=b"No")) for each in events}
+    sentences = {format_rejection_sentence(each._replace(phrase=b"No")) for each in events}
     assert len(sentences) == len(named)
     assert not any("rejected (" in each for each in sentences)
     taken = CALL._replace(code=486, refuser=b"limit parked")
-    assert describe_rejection(taken) == "rejected locally: the parking slot is occupied"
-    assert describe_rejection(CALL._replace(code=487)) == "the caller cancelled"
+    assert format_rejection_sentence(taken) == "rejected locally: the parking slot is occupied"
+    assert format_rejection_sentence(CALL._replace(code=487)) == "the caller cancelled"
 
 
 def test_each_event_message_includes_its_details():
     facts = {"source": b"203.0.113.8:5060", "phrase": b"Snom", "duration_ms": 3_660_000, "node": 3}
     event = HistoryEvent(EventKind.REGISTERED, NOW * 1_000, ALICE, **facts)
-    told = {kind: describe_event(event._replace(kind=kind), ALICE) for kind in EVENT_TEXTS}
+    told = {kind: format_event_sentence(event._replace(kind=kind), ALICE) for kind in EVENT_TEXTS}
     assert len({*told.values()}) == len(EVENT_TEXTS)
     for kind in (EventKind.REGISTERED, EventKind.MOVED, EventKind.UNREGISTERED, EventKind.EXPIRED):
         assert told[kind].endswith(" 203.0.113.8:5060 (Snom)")
@@ -201,15 +204,20 @@ def test_each_event_message_includes_its_details():
     assert told[EventKind.GATEWAY_DOWN].endswith(" (Snom)"), "why"
     assert "node 3" in told[EventKind.NODE_LOST]
     plain = f"{ALICE.decode()}: registered from 203.0.113.8:5060"
-    assert describe_event(event._replace(phrase=b""), BOB) == plain
-    assert describe_event(event._replace(source=b"", phrase=b""), ALICE) == "registered from here"
+    assert format_event_sentence(event._replace(phrase=b""), BOB) == plain
+    assert (
+        format_event_sentence(event._replace(source=b"", phrase=b""), ALICE)
+        == "registered from here"
+    )
     often = event._replace(at_ms=86_400_000, times=2, until_s=NOW)
-    assert describe_event(often, ALICE).endswith(f", 2 times since {format_clock_time(86_400)}")
+    assert format_event_sentence(often, ALICE).endswith(
+        f", 2 times since {format_clock_time(86_400)}"
+    )
 
 
 def test_unknown_event_kind_is_shown_by_number(child, keeper):
     keeper.record_event(CALL._replace(kind=99))
-    (event,) = Commands(child).call("history", [ALICE.decode(), 9, True])["events"]
+    (event,) = CommandRegistry(child).call("history", [ALICE.decode(), 9, True])["events"]
     assert (event["event"], event["kind"]) == ("event 99", "")
 
 
@@ -217,10 +225,13 @@ def test_calls_are_described_from_view_of_queried_party():
     event = CALL._replace(code=200, duration_ms=252_000, gateways=b"north south")
     alice, bob = ALICE.decode(), BOB.decode()
     talked = "talked for 4 min 12 s, via south"
-    assert describe_event(event, b"4930111") == f"called {bob}, {talked}"
-    assert describe_event(event, b"4930222") == f"{alice} called, {talked}"
-    assert describe_event(event, b"c1@x") == f"{alice} called {bob}, {talked}"
-    assert describe_event(event._replace(who=b"@a", other=b"@b"), b"") == f"@a called @b, {talked}"
+    assert format_event_sentence(event, b"4930111") == f"called {bob}, {talked}"
+    assert format_event_sentence(event, b"4930222") == f"{alice} called, {talked}"
+    assert format_event_sentence(event, b"c1@x") == f"{alice} called {bob}, {talked}"
+    assert (
+        format_event_sentence(event._replace(who=b"@a", other=b"@b"), b"")
+        == f"@a called @b, {talked}"
+    )
 
 
 def test_transferred_call_names_transferor(keeper, child):
@@ -230,13 +241,15 @@ def test_transferred_call_names_transferor(keeper, child):
         b"phone",
         b"carl@x.org",
     )
-    record.phrase = b"Busy Here"
+    record.rejection_phrase = b"Busy Here"
     keeper.record_event(call_history_event(decode(record.key, encode(record))))
     said = ', transferred by carl@x.org: the callee responded 486 "Busy Here"'
     assert told(child, "4930111") == [f"called {BOB.decode()}{said}"]
     assert told(child, "4930222") == [f"{ALICE.decode()} called{said}"]
     moved = CALL._replace(code=200, duration_ms=5_000, transferred_by=b"b2b_bridge")
-    assert describe_event(moved, BOB).endswith(" called, by the command b2b_bridge, talked for 5 s")
+    assert format_event_sentence(moved, BOB).endswith(
+        " called, by the command b2b_bridge, talked for 5 s"
+    )
 
 
 def test_transferor_history_shows_transfer_result(keeper, child):
@@ -251,16 +264,16 @@ def test_transferor_history_shows_transfer_result(keeper, child):
 
 def test_an_ended_call_is_counted_once_however_long_it_stays(keeper, child, tmp_path):
     slots = ProcessTable.create(None, 1, counters.COUNT)
-    profiles = Profiles(ProfileTable.create(None, 16, 64), (), ())
+    profiles = DialogProfiles(ProfileTable.create(None, 16, 64), (), ())
     table = DialogTable.create(str(tmp_path / "dialogs"), 64, seed=7)
-    store = DialogStore(table, profiles, DialogRules(), HybridClock(), slots.counters(0))
+    store = DialogStore(table, profiles, DialogTrackingSettings(), HybridClock(), slots.counters(0))
     # BYES_PENDING: not finished yet; WRITTEN: already recorded
     for number, flags in enumerate((0, 0, 0, BYES_PENDING, CDR_WRITTEN)):
         record = DialogRecord(b"c%d\0a" % number, from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB)
         record.flags = flags
         record.created_ms, record.end_code = NOW * 1_000 + number, 486
         record.state = DialogState.DELETED
-        assert table.commit(record.key, 0, encode(record), NOW, gauge_units(record.state))
+        assert table.commit(record.key, 0, encode(record), NOW, dialog_gauge_weight(record.state))
         for _ in range(4):  # as when the CDR file cannot be written
             keeper.record_ended_call(store, record.key)
     (one,) = told(child, ALICE.decode())
@@ -271,30 +284,30 @@ def test_answered_call_is_sent_to_peers_and_dedup_set_is_limited(
     keeper, child, tmp_path, monkeypatch
 ):
     monkeypatch.setattr("workers.timekeeper.history.MAX_REMEMBERED_CALLS", 2)
-    child.clusterer = Mailbox.open(4_096)
+    child.clusterer_mailbox = Mailbox.open(4_096)
     table = DialogTable.create(str(tmp_path / "dialogs"), 64, seed=7)
-    profiles = Profiles(ProfileTable.create(None, 16, 64), (), ())
-    store = DialogStore(table, profiles, DialogRules(node=7), HybridClock(), None)
+    profiles = DialogProfiles(ProfileTable.create(None, 16, 64), (), ())
+    store = DialogStore(table, profiles, DialogTrackingSettings(node=7), HybridClock(), None)
     for name in b"abcd":
         record = DialogRecord(b"%c\0a" % name, from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB)
         record.created_ms = record.ended_ms = NOW * 1_000
-        record.source, record.owner = b"203.0.113.8:5060", 7
+        record.source, record.owner_node = b"203.0.113.8:5060", 7
         record.answered_ms, record.state = NOW * 1_000 * (name == ord("d")), DialogState.DELETED
-        assert table.commit(record.key, 0, encode(record), NOW, gauge_units(record.state))
+        assert table.commit(record.key, 0, encode(record), NOW, dialog_gauge_weight(record.state))
     for name in b"abacbcad":
         keeper.record_ended_call(store, b"%c\0a" % name)
-    heard = [HistoryEvent.decode(each[1:]) for each in child.clusterer.pop_messages(9)]
+    heard = [HistoryEvent.decode(each[1:]) for each in child.clusterer_mailbox.pop_messages(9)]
     assert [(each.call_id, each.node) for each in heard] == [(b"%c" % name, 7) for name in b"abcad"]
-    record = decode(b"a\0a", store.read(b"a\0a")[0])
+    record = decode(b"a\0a", store.read_record(b"a\0a")[0])
     record.created_ms += 1  # the same phone tries again
-    assert table.commit(record.key, store.read(record.key)[1], encode(record), NOW, 0)
+    assert table.commit(record.key, store.read_record(record.key)[1], encode(record), NOW, 0)
     keeper.record_ended_call(store, record.key)
-    assert len(child.clusterer.pop_messages(9)) == 1
+    assert len(child.clusterer_mailbox.pop_messages(9)) == 1
 
 
 def test_queued_events_wait_for_history_file_while_space_remains(child, keeper, pauses, lines):
     """An undecodable event does not block the queue."""
-    events, later = child.tables.events, HistoryWriter(child)
+    events, later = child.tables.events, EventHistoryWriter(child)
     events.push(0, b"", 0, b"of another version")
     for number in range(200):
         child.log.add_to_history(CALL._replace(code=200, call_id=b"c%d@x" % number))
@@ -340,7 +353,7 @@ def test_history_file_size_is_configured_or_automatic(child):
     for wanted, size in ((0, MIN_FILE_BYTES), (3 << 20, 3 << 20)):
         control = child.config.control.model_copy(update={"history_bytes": wanted})
         child.config = child.config.model_copy(update={"control": control})
-        keeper = HistoryWriter(child)
+        keeper = EventHistoryWriter(child)
         keeper.tick(0.0, NOW * 1_000)
         assert path.stat().st_size == size
         keeper.close()
@@ -349,7 +362,7 @@ def test_history_file_size_is_configured_or_automatic(child):
 def test_events_expire_after_history_hours(child):
     control = child.config.control.model_copy(update={"history_hours": 2})
     child.config = child.config.model_copy(update={"control": control})
-    keeper, ends_ms = HistoryWriter(child), (NOW + 2 * 3_600) * 1_000
+    keeper, ends_ms = EventHistoryWriter(child), (NOW + 2 * 3_600) * 1_000
     keeper.tick(0.0, NOW * 1_000)
     keeper.record_event(CALL._replace(who=BOB, call_id=b"c0@x")), keeper.record_event(CALL)
     keeper.tick(1.0, ends_ms - 1)
@@ -374,7 +387,7 @@ def test_resized_history_file_keeps_events(child, keeper, lines):
     open_event_file(History, path, 2 << 20, lambda *said, **more: complaints.append(more)).close()
     assert complaints[0]["kept_as"].read_bytes() == b"no history"
     path.write_bytes(b"nor this")
-    HistoryWriter(child).tick(0.0, NOW * 1_000)
+    EventHistoryWriter(child).tick(0.0, NOW * 1_000)
     assert ("error" in lines[-1].lower(), "kept_as=" in lines[-1]) == (True, True)
 
 
@@ -383,33 +396,33 @@ def test_zero_history_hours_disables_history(child):
     child.config = child.config.model_copy(update={"control": control})
     path = child.config.node.runtime_dir / HISTORY_FILE
     path.write_bytes(b"of before")
-    keeper = HistoryWriter(child)
+    keeper = EventHistoryWriter(child)
     child.log.add_to_history(CALL), child.log.add_to_history(CALL._replace(code=503, times=3))
     keeper.tick(0.0, NOW * 1_000)
     assert keeper.day.failures == 3
-    assert [since for since, *_ in load_samples(path.with_name(DAILY_STATS_FILE))] == [NOW]
+    assert [since for since, *_ in load_metric_samples(path.with_name(DAILY_STATS_FILE))] == [NOW]
     assert not path.exists()
     with pytest.raises(CommandError, match="history_hours is 0"):
         told(child, "4930111")
-    assert Commands(child).call("phone_list", [])["Phones"] == []
+    assert CommandRegistry(child).call("phone_list", [])["Phones"] == []
 
 
 @pytest.mark.parametrize("host", [b"203.0.113.8", b"2001:db8::8"])
 def test_fast_path_for_answered_calls_stores_same_event(host):
-    record = DialogRecord(b"C1@x\0tag", created_ms=NOW * 1_000, owner=7)
+    record = DialogRecord(b"C1@x\0tag", created_ms=NOW * 1_000, owner_node=7)
     record.answered_ms, record.ended_ms = NOW * 1_000 + 5_000, NOW * 1_000 + 65_000
     record.from_uri = b"sip:4930111@example.com;user=phone"
     record.to_uri = b"sip:4930222@example.com"
     record.source, record.state = (b"[%b]:5060" if b":" in host else b"%b:5060") % host, 5
     short, general = (EventRing.create(None, MIN_FILE_BYTES) for _ in range(2))
-    assert log_answered_call(short, record.key, encode(record), 7)
+    assert add_answered_call_to_history(short, record.key, encode(record), 7)
     # repeated after a crash before the dialog was removed
-    assert log_answered_call(short, record.key, encode(record), 7)
+    assert add_answered_call_to_history(short, record.key, encode(record), 7)
     History(general).add(call_history_event(record)._replace(node=7))
     for about in (b"4930111", BOB, host, b"C1@x", b"c1"):
         assert History(short).search(about, 9) == History(general).search(about, 9) != []
-    record.gateways = b"south"
-    assert not log_answered_call(short, record.key, encode(record), 7)
+    record.gateways_tried = b"south"
+    assert not add_answered_call_to_history(short, record.key, encode(record), 7)
 
 
 def test_flood_of_invented_names_evicts_no_real_events(child, keeper):

@@ -15,7 +15,7 @@ from proxy.features.gateways.registration import (
     REGISTRAR_ERROR,
     GatewayRegistration,
 )
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.gateway_table import (
     DISABLED,
     REGISTERED_AT,
@@ -24,11 +24,11 @@ from proxy.shm.gateway_table import (
     GatewayTable,
 )
 from tests.support.workers.changed_settings import with_setting
-from workers.runtime.child import Child
-from workers.runtime.gateways import Groups, build_gateway_groups, gateway_account_fields
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.gateways import Groups, build_gateway_set_definitions, gateway_account_fields
 from workers.settings.gateways import GatewaySetSettings
 from workers.timekeeper import registrations
-from workers.timekeeper.registrations import RegistrationScheduler
+from workers.timekeeper.registrations import OutboundRegisterScheduler
 
 WALL = 1_700_000_000
 NORTH = {"uri": "sip:192.0.2.50", "username": "us", "password": "x", "register_seconds": 300}
@@ -36,7 +36,7 @@ NORTH = {"uri": "sip:192.0.2.50", "username": "us", "password": "x", "register_s
 
 def described(**member: object) -> Groups:
     members = {"north": NORTH | member} if member != {"gone": True} else {}
-    return build_gateway_groups(
+    return build_gateway_set_definitions(
         {"trunk": GatewaySetSettings.model_validate({"members": members})}, {}
     )
 
@@ -44,10 +44,10 @@ def described(**member: object) -> Groups:
 class Keeper:
     """The timekeeper's trunk registration logic, with the requests it sent to workers."""
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcessContext) -> None:
         self.table = child.tables.gateways
         self.row = self.table.claim_row(b"north", WALL)
-        self.registrations = RegistrationScheduler(child)
+        self.registrations = OutboundRegisterScheduler(child)
         self.said: list[GatewayRegistration] = []
         self.wall = WALL
         self.is_heard = True
@@ -56,7 +56,7 @@ class Keeper:
         """Advance time; return the AoR and expiry of each REGISTER that is then requested."""
         self.wall += seconds
         self.said.clear()
-        self.registrations.run_due(groups, acts, self.wall)
+        self.registrations.start_due_registrations(groups, acts, self.wall)
         return [(each.entry.aor, each.entry.register) for each in self.said]
 
     def registered(self, seconds: int) -> None:
@@ -65,19 +65,19 @@ class Keeper:
 
 
 @pytest.fixture
-def make(child: Child, monkeypatch: pytest.MonkeyPatch) -> Callable[[], Keeper]:
+def make(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Callable[[], Keeper]:
     keepers: list[Keeper] = []
 
-    def send(_child: Child, _call_id: bytes, _message: int, data: bytes) -> bool:
+    def send(_child: ChildProcessContext, _call_id: bytes, _message: int, data: bytes) -> bool:
         if keepers[-1].is_heard:
-            keepers[-1].said.append(GatewayRegistration.read(data))
+            keepers[-1].said.append(GatewayRegistration.decode(data))
         return keepers[-1].is_heard
 
     def made() -> Keeper:
         keepers.append(Keeper(child))
         return keepers[-1]
 
-    monkeypatch.setattr(registrations, "send_to_owner", send)
+    monkeypatch.setattr(registrations, "send_to_call_owner", send)
     return made
 
 
@@ -152,16 +152,16 @@ def test_backup_node_neither_registers_nor_unregisters(keeper: Keeper) -> None:
 
 
 def test_trunk_sharing_tag_selects_registering_node(
-    child: Child, make: Callable[[], Keeper]
+    child: ChildProcessContext, make: Callable[[], Keeper]
 ) -> None:
-    page = child.tables.cluster = ClusterPage.create(None, 1, ("trunks",))
+    page = child.tables.cluster = SharedClusterState.create(None, 1, ("trunks",))
     keeper, groups = make(), described()
     members = groups["trunk"].members
     members[:] = [each._replace(tag="elsewhere") for each in members]
     assert len(keeper.look(groups, acts=True)) == 1, "that tag says nothing"
     members[:] = [each._replace(tag="trunks") for each in members]
     assert keeper.look(groups, acts=True) == []
-    page.set_tag(b"trunks", 1, active=True)
+    page.set_sharing_tag_state(b"trunks", 1, active=True)
     assert len(keeper.look(groups, acts=False)) == 1
     assert len(keeper.look(described(uri="sip:192.0.2.51"), acts=True)) == 2, "without a tag"
 
@@ -169,7 +169,7 @@ def test_trunk_sharing_tag_selects_registering_node(
 def test_many_trunks_are_registered_in_batches(make: Callable[[], Keeper]) -> None:
     keeper = make()
     members = {f"g{number}": NORTH for number in range(60)}
-    many = build_gateway_groups(
+    many = build_gateway_set_definitions(
         {"trunk": GatewaySetSettings.model_validate({"members": members})}, {}
     )
     for name in [*members][1:]:  # the first has no row yet
@@ -204,7 +204,7 @@ def test_new_password_is_tried_as_soon_as_worker_accepts_request(keeper: Keeper)
 
 
 def test_changed_provider_is_detected_after_restart(
-    child: Child, keeper: Keeper, make: Callable[[], Keeper]
+    child: ChildProcessContext, keeper: Keeper, make: Callable[[], Keeper]
 ) -> None:
     """A new Call-ID is used, because the CSeq numbers may have been lost."""
     keeper.registered(300)
@@ -259,7 +259,7 @@ def test_removed_trunk_is_unregistered(keeper: Keeper) -> None:
 
 
 def test_first_table_row_works_and_each_node_has_own_call_id(
-    child: Child, make: Callable[[], Keeper]
+    child: ChildProcessContext, make: Callable[[], Keeper]
 ) -> None:
     call_ids = set()
     for node in (1, 2):

@@ -18,10 +18,10 @@ from proxy.limits import counters
 from proxy.limits.algorithms import FEEDBACK, NETWORK, SBT
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.tombstones import tombstone_of
+from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm import pipe_view
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.gateway_table import CHANGED_AT, DOWN
 from proxy.shm.history import EventKind, History
 from proxy.shm.layout import KIND_WORDS_AT
@@ -31,27 +31,31 @@ from proxy.shm.table_ids import LOCATION
 from proxy.storage.status import REMOVALS_WRITTEN_KEY
 from proxy.versions.hlc import HybridClock
 from tests.support.workers.expiring_records import put
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.settings.contents import DESTINATIONS, TABLES
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import ListenSettings
 from workers.settings.sections import Config
 from workers.settings.storage import StorageSettings
 from workers.settings.value_types import Endpoint
-from workers.system.kernel_sockets import proc_net_address, read_proc_file, receive_queue_bytes
+from workers.system.kernel_sockets import (
+    format_proc_net_address,
+    read_proc_file,
+    receive_queue_bytes,
+)
 from workers.system.memory import FLOOD_TRANSACTIONS, MemoryTrimmer
 from workers.tables.runtime_dir import HISTORY_FILE
 from workers.timekeeper import process
 from workers.timekeeper.load import (
     SAMPLE_S,
     CpuTicks,
-    ProcessLoad,
+    ProcessCpuSampler,
     SystemLoadSampler,
     cpu_load_between,
     cpu_time_ns,
     parse_cpu_ticks,
 )
-from workers.timekeeper.process import AlarmLogger, TableSweeper
+from workers.timekeeper.process import ErrorCounterLogger, TableSweeper
 from workers.timekeeper.sweep_schedule import SweepSchedule
 
 NOW = 1_000_000
@@ -62,11 +66,11 @@ def test_sweep_removes_only_expired_bindings(child):
     put(child, b"half@x", NOW - 1, NOW + 60)
     put(child, b"live@x", NOW + 60)
     put(child, b"ever@x", 0)
-    assert TableSweeper(child).sweep(NOW) == 3
+    assert TableSweeper(child).remove_expired_bindings(NOW) == 3
     location = child.tables.location
-    assert (location.count, location.units) == (3, 3)
+    assert (location.count, location.gauge_total) == (3, 3)
     assert location.read_with_stamp(b"gone@x") == (None, 0)
-    assert child.tables.slots.total(counters.USRLOC_LOCATION_EXPIRES) == 3
+    assert child.tables.slots.counter_total(counters.USRLOC_LOCATION_EXPIRES) == 3
 
 
 def test_large_sweep_sends_heartbeats(child, pauses, monkeypatch):
@@ -77,10 +81,10 @@ def test_large_sweep_sends_heartbeats(child, pauses, monkeypatch):
     assert [rest.is_sweep_needed(NOW - 2) for _ in range(2)] == [True, False]
     assert len(pauses) >= 900 // 16
     pauses.clear()
-    assert TableSweeper(child).sweep(NOW) == 900
+    assert TableSweeper(child).remove_expired_bindings(NOW) == 900
     assert len(pauses) >= 900 // process.SWEEP_BATCH
     assert child.tables.location.count == 0
-    assert child.tables.slots.row(child.slot).heartbeat > 0
+    assert child.tables.slots.read_row(child.slot).last_heartbeat_at > 0
 
 
 def test_sweep_runs_once_a_second(child):
@@ -96,13 +100,13 @@ def test_sweep_runs_once_a_second(child):
 def test_a_repair_is_counted_once(child):
     sweeper = TableSweeper(child)
     child.tables.location.arena.add_u64(KIND_WORDS_AT + 16, 2)
-    assert child.tables.location.repair_count == 2
+    assert child.tables.location.recovered_lock_count == 2
     for second in (10.0, 11.0):
         sweeper.tick(second, NOW)
-        assert child.tables.slots.total(counters.REPAIRS) == 2
+        assert child.tables.slots.counter_total(counters.REPAIRS) == 2
 
 
-def a_gateway(child: Child, now_ms: int) -> None:
+def a_gateway(child: ChildProcessContext, now_ms: int) -> None:
     members = {"members": {"north": {"uri": "sip:192.0.2.50"}}}
     sets = {"carriers": GatewaySetSettings.model_validate(members)}
     child.config = child.config.model_copy(update={"gateways": sets})
@@ -115,7 +119,10 @@ def a_gateway(child: Child, now_ms: int) -> None:
         (a_gateway, True),
         # from a database
         (lambda child, now_ms: child.tables.gateways.publish_generation(1), True),
-        (lambda child, now_ms: child.tables.pipes.check(b"busy", 100, NETWORK, now_ms), True),
+        (
+            lambda child, now_ms: child.tables.pipes.check_request(b"busy", 100, NETWORK, now_ms),
+            True,
+        ),
     ],
 )
 def test_loop_runs_each_second_or_more_often_when_needed(child, monkeypatch, reason, is_often):
@@ -132,7 +139,7 @@ def test_loop_runs_each_second_or_more_often_when_needed(child, monkeypatch, rea
     pause_ms = turns[0](now, 1_000 * NOW)
     assert pause_ms == 200 if is_often else 500_000 < pause_ms <= 601_000
     assert [key for key, _ in child.tables.location.scan(0, 100)[0]] == [b"live@x"]
-    assert child.tables.slots.total(counters.SHMEM_MAX_USED_SIZE) > 0
+    assert child.tables.slots.counter_total(counters.SHMEM_MAX_USED_SIZE) > 0
     kinds = [
         each.kind
         for each in History.open_shared(str(child.config.node.runtime_dir / HISTORY_FILE)).events()
@@ -143,7 +150,7 @@ def test_loop_runs_each_second_or_more_often_when_needed(child, monkeypatch, rea
 def test_full_table_is_logged_once_a_minute_per_node(child, lines):
     workers = [child.tables.slots.counters(row) for row in (3, 4)]
     workers[0].add(counters.TABLE_FULL, 7)  # before this timekeeper started
-    alarms = AlarmLogger(child)
+    alarms = ErrorCounterLogger(child)
     alarms.tick(10.0)
     assert lines == []
     for second in range(30):
@@ -161,10 +168,10 @@ def test_full_table_is_logged_once_a_minute_per_node(child, lines):
 
 
 def test_alarms_survive_statistics_reset(child, lines):
-    worker, alarms = child.tables.slots.counters(3), AlarmLogger(child)
+    worker, alarms = child.tables.slots.counters(3), ErrorCounterLogger(child)
     worker.add(counters.INBOX_FULL, 9)
     alarms.tick(10.0)
-    child.tables.slots.reset(counters.INBOX_FULL)
+    child.tables.slots.reset_counter(counters.INBOX_FULL)
     for second in (20.0, 80.0):
         worker.add(counters.INBOX_FULL, 6)
         alarms.tick(second)
@@ -172,7 +179,7 @@ def test_alarms_survive_statistics_reset(child, lines):
 
 
 def test_each_exceeded_limit_has_its_log_line(child, lines):
-    worker, alarms = child.tables.slots.counters(3), AlarmLogger(child)
+    worker, alarms = child.tables.slots.counters(3), ErrorCounterLogger(child)
     said = {
         counters.TRANSACTIONS_REFUSED: "too many transactions refused=1",
         counters.INBOX_FULL: "inbox full lost=2",
@@ -188,108 +195,113 @@ def test_each_exceeded_limit_has_its_log_line(child, lines):
 
 
 def test_peer_bindings_and_tombstones_follow_cluster_horizon(child, monkeypatch):
-    monkeypatch.setattr(Config, "replicates", lambda self, content: content == "location")
-    page = ClusterPage.create(None, 7, [], [1], 5)
+    monkeypatch.setattr(
+        Config, "is_content_replicated", lambda self, content: content == "location"
+    )
+    page = SharedClusterState.create(None, 7, [], [1], 5)
     child.tables.cluster = page
     for name, origin in ((b"ours@x", 7), (b"theirs@x", 8)):
         binding = Binding(b"sip:a@192.0.2.1")
         binding.expires, binding.origin, binding.version = NOW, origin, 1
         commit_bindings(child.tables.location, name, 0, [binding])
-    gone = tombstone_of(Binding(b"sip:a@192.0.2.1"), NOW, 7)
+    gone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW, 7)
     gone.version = (NOW - 900) * 1_000 << 16
     commit_bindings(child.tables.location, b"gone@x", 0, [gone])
     sweeper = TableSweeper(child)
-    assert sweeper.sweep(NOW + 4) == 1
+    assert sweeper.remove_expired_bindings(NOW + 4) == 1
     assert child.tables.location.count == 2
-    assert sweeper.sweep(NOW + 5) == 1
-    assert (child.tables.location.count, child.tables.location.gauges()) == (1, (0, 0))
-    page.set_expiry_horizon(gone.version + 1, 0, 5)
-    assert sweeper.sweep(NOW + 6) == 0
+    assert sweeper.remove_expired_bindings(NOW + 5) == 1
+    assert (child.tables.location.count, child.tables.location.count_aors_and_bindings()) == (
+        1,
+        (0, 0),
+    )
+    page.set_expiry_cutoffs(gone.version + 1, 0, 5)
+    assert sweeper.remove_expired_bindings(NOW + 6) == 0
     assert child.tables.location.count == 0
 
 
 def test_unreplicated_bindings_expire_without_grace_period(child):
-    child.tables.cluster = ClusterPage.create(None, 7, [], [1], 5)
+    child.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
     put(child, b"gone@x", NOW)
-    assert TableSweeper(child).sweep(NOW) == 1
+    assert TableSweeper(child).remove_expired_bindings(NOW) == 1
 
 
 def test_active_tag_holder_expires_all_bindings_without_grace_period(child, monkeypatch):
-    monkeypatch.setattr(Config, "replicates", lambda self, content: True)
-    page = child.tables.cluster = ClusterPage.create(None, 7, ["vip"], [1], 5)
+    monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: True)
+    page = child.tables.cluster = SharedClusterState.create(None, 7, ["vip"], [1], 5)
     location = child.config.location.model_copy(update={"sharing_tag": "vip"})
     child.config = child.config.model_copy(update={"location": location})
     binding = Binding(b"sip:a@192.0.2.1")
     binding.expires, binding.origin, binding.version = NOW, 8, 1
     commit_bindings(child.tables.location, b"theirs@x", 0, [binding])
-    assert TableSweeper(child).sweep(NOW) == 0
-    page.set_tag(b"vip", 1, active=True)
-    assert TableSweeper(child).sweep(NOW) == 1
+    assert TableSweeper(child).remove_expired_bindings(NOW) == 0
+    page.set_sharing_tag_state(b"vip", 1, active=True)
+    assert TableSweeper(child).remove_expired_bindings(NOW) == 1
 
 
 def test_a_tombstone_stays_until_the_database_and_every_node_have_it(child, monkeypatch):
-    monkeypatch.setattr(Config, "replicates", lambda self, content: True)
-    nodes = child.tables.cluster = ClusterPage.create(None, 7, [], [1], 5)
+    monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: True)
+    nodes = child.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
     storage = StorageSettings(mode="single-instance-sql-write-back")
     child.config = child.config.model_copy(update={"storage": storage})
-    gone = tombstone_of(Binding(b"sip:a@192.0.2.1"), NOW - 900, 7)
+    gone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW - 900, 7)
     gone.version = (NOW - 900) * 1_000 << 16
     commit_bindings(child.tables.location, b"gone@x", 0, [gone])
     sweeper, page = TableSweeper(child), child.tables.storage
     late = gone.version + 1
     for stored, known, left in ((gone.version, late, 1), (late, gone.version, 1), (late, late, 0)):
         page.write(orjson.dumps({REMOVALS_WRITTEN_KEY: {str(LOCATION): stored}}))
-        nodes.set_expiry_horizon(known, 0, 5)
-        sweeper.sweep(NOW)
+        nodes.set_expiry_cutoffs(known, 0, 5)
+        sweeper.remove_expired_bindings(NOW)
         assert child.tables.location.count == left
 
 
 @pytest.mark.parametrize("shared", [TABLES, DESTINATIONS])
 def test_tombstone_is_removed_once_every_node_has_it(child, tmp_path, monkeypatch, shared):
     """Otherwise a node that was offline would restore the entry."""
-    monkeypatch.setattr(Config, "replicates", lambda self, content: content == shared)
+    monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: content == shared)
     records = ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)
     child.tables.scripts = {"a": records}
-    page = child.tables.cluster = ClusterPage.create(None, 7, [], [1], 5)
+    page = child.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
     long_ago = time.time_ns() // 1_000_000 - 700_000
     writer = ScriptTableContext(7, HybridClock(), lambda: long_ago, child.tables.slots.counters(3))
     table = ScriptTable("a", records, 60, writer)
     table.set("key", 1, seconds=0), table.remove("key")
     gateways = GatewayStateStore(child.tables.destinations, 7, HybridClock())
     (
-        gateways.put(ADMIN_STATE_RECORD, b"north", b"\1", long_ago),
-        gateways.remove(ADMIN_STATE_RECORD, b"north", long_ago),
+        gateways.write_state(ADMIN_STATE_RECORD, b"north", b"\1", long_ago),
+        gateways.remove_state(ADMIN_STATE_RECORD, b"north", long_ago),
     )
     sweeper, left, tables = TableSweeper(child), [], (records, child.tables.destinations)
     locks = [(each, number) for each in tables for number in range(each.stripe_mask + 1)]
     late = 1 << 62
     turns = ((late, 0, []), (0, late, []), (late, late, locks), (late, late, []))
     for turn, (before, known, busy) in enumerate(turns):
-        page.set_expiry_horizon(before, known, 5)
+        page.set_expiry_cutoffs(before, known, 5)
         for table, number in busy:
             table.lock_stripe(number)
         sweeper.tick(100.0 * turn, int(time.time()))
         for table, number in busy:
-            table.arena.unlock(table.stripe_at(number))
+            table.arena.unlock(table.stripe_lock_offset(number))
         left.append(tuple(table.count for table in tables))
     assert left == [*[(shared == TABLES, shared == DESTINATIONS)] * 3, (0, 0)]
-    assert child.tables.slots.total(counters.LOCK_TIMEOUTS) == 1
+    assert child.tables.slots.counter_total(counters.LOCK_TIMEOUTS) == 1
 
 
 def test_tombstones_are_evicted_to_make_space_for_bindings(child, lines, monkeypatch, pauses):
     """Tombstones may fill a quarter of the table, even if some nodes have not received them."""
-    monkeypatch.setattr(Config, "replicates", lambda self, content: True)
-    child.tables.cluster = ClusterPage.create(None, 7, [], [1], 5)
+    monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: True)
+    child.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
     for number in range(9):
         put(child, b"here%d@x" % number, 0)
     for number in range(255):
-        gone = tombstone_of(Binding(b"sip:a@192.0.2.1"), NOW, 7)
+        gone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW, 7)
         gone.version = number + 1
         commit_bindings(child.tables.location, b"gone%d@x" % number, 0, [gone])
     sweeper = TableSweeper(child)
     for seconds in (10, 20, 30, 40):
         sweeper.tick(float(seconds), NOW)
-    assert child.tables.slots.total(counters.REMOVALS_FORGOTTEN) == 5
+    assert child.tables.slots.counter_total(counters.REMOVALS_FORGOTTEN) == 5
     child.tables.slots.counters(3).add(counters.TABLE_FULL)
     sweeper.tick(50.0, NOW)
     assert any("refused=1 registered=9 removed=250 capacity=1000" in line for line in lines)
@@ -308,7 +320,7 @@ def test_policy_entry_is_kept_while_peers_may_renew_it(child, tmp_path, pauses):
     writer = ScriptTableContext(8, HybridClock(), lambda: long_ago, child.tables.slots.counters(3))
     ScriptTable("a", records, 60, writer).set("key", 1)
     for grace_s in (9_000, 5):
-        child.tables.cluster = ClusterPage.create(None, 7, [], [1], grace_s)
+        child.tables.cluster = SharedClusterState.create(None, 7, [], [1], grace_s)
         TableSweeper(child).sweep_script_tables()
         left.append(records.count)
     assert (left, len(pauses)) == ([1, 0], 4)
@@ -323,10 +335,10 @@ def test_locked_binding_is_counted_and_expired_in_next_sweep(child, monkeypatch)
 
     with monkeypatch.context() as patched:
         patched.setattr(process, "expire_bindings", busy)
-        assert sweeper.sweep(NOW) == 0
-    assert child.tables.slots.total(counters.LOCK_TIMEOUTS) == 1
-    assert child.tables.slots.total(counters.USRLOC_LOCATION_EXPIRES) == 0
-    assert sweeper.sweep(NOW) == 1
+        assert sweeper.remove_expired_bindings(NOW) == 0
+    assert child.tables.slots.counter_total(counters.LOCK_TIMEOUTS) == 1
+    assert child.tables.slots.counter_total(counters.USRLOC_LOCATION_EXPIRES) == 0
+    assert sweeper.remove_expired_bindings(NOW) == 1
 
 
 # -- System load and socket receive queues --------------------------------------------------------
@@ -353,9 +365,9 @@ def test_the_load_between_two_readings():
 
 
 def test_queues_are_found_by_the_address_they_are_bound_to():
-    v4 = proc_net_address(Endpoint("127.0.0.1", 5060))
+    v4 = format_proc_net_address(Endpoint("127.0.0.1", 5060))
     assert v4 == "0100007F:13C4"
-    assert proc_net_address(Endpoint("::1", 5060)) == f"{'0' * 24}01000000:13C4"
+    assert format_proc_net_address(Endpoint("::1", 5060)) == f"{'0' * 24}01000000:13C4"
     assert receive_queue_bytes(UDP, {v4}) == 0x1B00
     assert receive_queue_bytes("", {v4}) == 0
     assert read_proc_file(Path("/proc/nothing")) == "", "as on a machine without IPv6"
@@ -369,14 +381,14 @@ def test_network_pipe_sees_queue_of_real_socket(child):
         gauge = SystemLoadSampler(child)
         gauge.tick(10.0)
         pipes = child.tables.pipes
-        assert pipes.check(b"busy", 100, NETWORK, 10_000) == ADMITTED
+        assert pipes.check_request(b"busy", 100, NETWORK, 10_000) == ADMITTED
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.sendto(bytes(1_000), receiver.getsockname())
         gauge.tick(11.0)  # the first tick that finds a NETWORK pipe
-        assert pipes.check(b"busy", 100, NETWORK, 11_000) == REJECTED
+        assert pipes.check_request(b"busy", 100, NETWORK, 11_000) == REJECTED
         receiver.recv(2_000)
         gauge.tick(11.2)
-        assert pipes.check(b"busy", 100, NETWORK, 11_200) == ADMITTED
+        assert pipes.check_request(b"busy", 100, NETWORK, 11_200) == ADMITTED
 
 
 def test_ipv4_and_ipv6_queues_are_summed(child, tmp_path, monkeypatch):
@@ -384,17 +396,17 @@ def test_ipv4_and_ipv6_queues_are_summed(child, tmp_path, monkeypatch):
     monkeypatch.setattr("workers.timekeeper.load.QUEUES", (queues, queues))
     listen = ListenSettings(udp=(Endpoint("127.0.0.3", 5060), Endpoint("127.0.0.2", 5060)))
     child.config = child.config.model_copy(update={"listen": listen})
-    child.tables.pipes.check(b"busy", 0x900, NETWORK, 10_000)
+    child.tables.pipes.check_request(b"busy", 0x900, NETWORK, 10_000)
     SystemLoadSampler(child).tick(10.0)
-    assert child.tables.pipes.check(b"busy", 0x900, NETWORK, 10_000) == REJECTED
+    assert child.tables.pipes.check_request(b"busy", 0x900, NETWORK, 10_000) == REJECTED
 
 
 def test_feedback_pipes_get_their_drop_rate(child):
     pipes = child.tables.pipes
     gauge = SystemLoadSampler(child)
-    pipes.check(b"calm", 90, FEEDBACK, 10_000)
-    pipes.check(b"strict", 50, FEEDBACK, 10_000)
-    pipes.check(b"other", 50, SBT, 10_000)
+    pipes.check_request(b"calm", 90, FEEDBACK, 10_000)
+    pipes.check_request(b"strict", 50, FEEDBACK, 10_000)
+    pipes.check_request(b"other", 50, SBT, 10_000)
     for _ in range(2):
         gauge.update_feedback_pipes(0.6, 10_000)
     rates = {pipe.name: pipe.drop_rate for pipe in pipe_view.list_pipes(pipes, 10_000)}
@@ -414,7 +426,7 @@ def test_load_is_measured_per_second(child, tmp_path, monkeypatch):
             steps.append((now_ms, load))
 
     gauge = Noting(child)
-    child.tables.pipes.check(b"calm", 90, FEEDBACK, 10_000)
+    child.tables.pipes.check_request(b"calm", 90, FEEDBACK, 10_000)
     for tenth in range(100, 131, 2):
         busy = max(0, tenth - 116)  # busy from 11.6 s on
         stat.write_text(f"cpu {busy} 0 0 {tenth - busy} 0")
@@ -425,7 +437,7 @@ def test_load_is_measured_per_second(child, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("is_followed", [False, True])
 def test_new_calls_are_polled_each_iteration_and_rest_each_second(child, monkeypatch, is_followed):
-    def turns(_: Child, turn: Callable[[float, int], int]) -> list[int]:
+    def turns(_: ChildProcessContext, turn: Callable[[float, int], int]) -> list[int]:
         return [turn(clock[0], NOW * 1_000) for clock[0] in (100.5, 101.0, 101.75, 102.0)]
 
     clock, followed, swept = [100.0], [], []
@@ -443,11 +455,11 @@ def test_new_calls_are_polled_each_iteration_and_rest_each_second(child, monkeyp
 def test_unused_pipes_expire(child):
     pipes = child.tables.pipes
     gauge = SystemLoadSampler(child)
-    pipes.check(b"p", 1, SBT, 10_000)
+    pipes.check_request(b"p", 1, SBT, 10_000)
     gauge.tick(20.0)
-    assert pipes.count == 1
+    assert pipes.pipe_count == 1
     gauge.tick(20.0 + 3_700)
-    assert pipes.count == 0
+    assert pipes.pipe_count == 0
 
 
 # -- Per-process CPU load -------------------------------------------------------------------------
@@ -468,11 +480,11 @@ def test_cpu_load_of_workers_and_of_all_processes(child):
         slots.claim_row(row, pid, role, 0)
     slots.claim_row(7, 1_003, "control", 0)
     used = dict.fromkeys([1_001, 1_002, 1_003], 0)
-    load = ProcessLoad(child, used.__getitem__)
+    load = ProcessCpuSampler(child, used.__getitem__)
 
     def found() -> list[int]:
         columns = (counters.LOAD, counters.LOAD1M, counters.LOAD10M, counters.LOAD_ALL)
-        return [slots.total(each) for each in columns]
+        return [slots.counter_total(each) for each in columns]
 
     load.tick(10.0)
     assert found() == [0, 0, 0, 0]
@@ -498,7 +510,7 @@ def test_cpu_load_of_workers_and_of_all_processes(child):
     used[1_003] += 7_200_000_000
     load.tick(85.0)
     columns = (counters.LOAD_ALL, counters.LOAD1M_ALL, counters.LOAD10M_ALL)
-    assert [slots.total(each) for each in columns] == [60, 60 // 60, 100 // 72]
+    assert [slots.counter_total(each) for each in columns] == [60, 60 // 60, 100 // 72]
     slots.release_row(16), slots.release_row(17)
     used[1_003] += 250_000_000
     load.tick(86.0)
@@ -506,7 +518,7 @@ def test_cpu_load_of_workers_and_of_all_processes(child):
 
 
 def test_peak_memory_usage_is_retained(child):
-    load, most, found = ProcessLoad(child), child.tables.slots.counters(child.slot), []
+    load, most, found = ProcessCpuSampler(child), child.tables.slots.counters(child.slot), []
     for second, before in enumerate((0, 1 << 40), 10):
         most.set(counters.SHMEM_MAX_USED_SIZE, before)
         load.tick(float(second))
@@ -533,11 +545,11 @@ def test_memory_is_trimmed_once_after_each_flood():
         FLOOD_TRANSACTIONS * 2,
         FLOOD_TRANSACTIONS,
     ):
-        ebb.record_usage(taken)
+        ebb.record_transaction_count(taken)
     assert trims == []
     for taken in (FLOOD_TRANSACTIONS // 2 - 1, 3, 0, FLOOD_TRANSACTIONS - 1, 0):
-        ebb.record_usage(taken)
+        ebb.record_transaction_count(taken)
     assert trims == [0]
-    ebb.record_usage(FLOOD_TRANSACTIONS)
-    ebb.record_usage(0)
+    ebb.record_transaction_count(FLOOD_TRANSACTIONS)
+    ebb.record_transaction_count(0)
     assert trims == [0, 0]

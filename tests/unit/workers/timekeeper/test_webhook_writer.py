@@ -12,7 +12,7 @@ from proxy.dialog.layout import CDR_WRITTEN
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits.counters import WEBHOOK_DROPPED
 from proxy.shm.changes import ChangeRing
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.table_ids import DIALOGS, LOCATION
@@ -20,15 +20,15 @@ from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import in_dialog_request, invite, response
 from tests.support.workers.changed_settings import with_setting
 from workers.runtime.dialogs import create_dialog_tracker
-from workers.runtime.log_levels import LogLevels
+from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log, LogStyle
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.settings.webhook import EVENTS, WebhookSettings
 from workers.tables.runtime_dir import WEBHOOK_FILE
-from workers.tables.shared_files import CHANGE_RING_UNITS, open_tables
+from workers.tables.shared_files import CHANGE_RING_UNITS, open_shared_tables
 from workers.timekeeper.dialogs import DialogMaintenance
-from workers.timekeeper.history import HistoryWriter
+from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.webhook import (
     LATE_MS,
     MAX_OPEN_FAILURES,
@@ -45,12 +45,12 @@ PAGE = Path(__file__).parents[4] / "docs" / "webhook.md"
 def keeper(child):
     settings = WebhookSettings(url="http://127.0.0.1:1/", queue_bytes=MIN_FILE_BYTES)
     child.config = child.config.model_copy(update={"webhook": settings})
-    keeper = HistoryWriter(child)
+    keeper = EventHistoryWriter(child)
     keeper.tick(0.0, NOW_MS)
     return keeper
 
 
-def told(keeper: HistoryWriter) -> list[dict[str, Any]]:
+def told(keeper: EventHistoryWriter) -> list[dict[str, Any]]:
     outbox = keeper.webhook.outbox
     assert outbox is not None
     return [json.loads(each.text) for each in outbox.pending_events(9_999)]
@@ -92,7 +92,7 @@ def test_duplicate_event_is_queued_once_and_peer_event_not_at_all(child, keeper)
     ("failures", "types"), [(MAX_OPEN_FAILURES, ["moved"]), (MAX_OPEN_FAILURES + 1, [])]
 )
 def test_events_wait_limited_time_for_outbox_file(child, keeper, lines, failures, types):
-    before, keeper = keeper, HistoryWriter(child)  # a previous version still holds the file
+    before, keeper = keeper, EventHistoryWriter(child)  # a previous version still holds the file
     child.log.add_to_history(HistoryEvent(EventKind.MOVED, NOW_MS, ALICE))
     for number in range(failures):
         (
@@ -108,7 +108,7 @@ def test_events_wait_limited_time_for_outbox_file(child, keeper, lines, failures
 
 def test_unavailable_history_delays_webhook_for_at_most_a_minute(child, keeper):
     keeper.webhook.outbox.close()
-    later, found = HistoryWriter(child), []
+    later, found = EventHistoryWriter(child), []
     child.log.add_to_history(HistoryEvent(EventKind.REFUSED, NOW_MS, ALICE, code=403))
     for second in range(62):
         later.tick(float(second), NOW_MS)
@@ -119,7 +119,7 @@ def test_unavailable_history_delays_webhook_for_at_most_a_minute(child, keeper):
 def test_events_before_files_are_open_are_kept(child, keeper):
     """This happens in the timekeeper's first second, or while a previous version holds them."""
     keeper.close(), keeper.webhook.outbox.close()
-    keeper = HistoryWriter(child)
+    keeper = EventHistoryWriter(child)
     keeper.record_event(HistoryEvent(EventKind.GATEWAY_DOWN, NOW_MS, b"north"))
     keeper.tick(1.0, NOW_MS)
     assert [each["type"] for each in told(keeper)] == ["gateway_down"]
@@ -145,7 +145,7 @@ def test_flood_of_rejections_evicts_no_other_events(child, keeper):
         keeper.record_event(refusal._replace(who=b"%d@x" % number))
     keeper.record_event(HistoryEvent(EventKind.MOVED, NOW_MS, BOB))
     assert len(told(keeper)) == 2 * MAX_REJECTIONS_PER_TICK + 1
-    assert child.tables.slots.total(WEBHOOK_DROPPED) == MAX_REJECTIONS_PER_TICK + 1
+    assert child.tables.slots.counter_total(WEBHOOK_DROPPED) == MAX_REJECTIONS_PER_TICK + 1
     keeper.tick(1.0, NOW_MS)
     keeper.record_event(refusal._replace(who=b"late@x"))
     assert len(told(keeper)) == 2 * MAX_REJECTIONS_PER_TICK + 2
@@ -167,7 +167,7 @@ def calls(child, config, log, tmp_path):
             "webhook": {"url": "http://127.0.0.1:1/", "queue_bytes": MIN_FILE_BYTES},
         }
     )
-    child.tables = open_tables(child.config, log)
+    child.tables = open_shared_tables(child.config, log)
     yield child
     child.tables.close(clean=True)
 
@@ -177,7 +177,7 @@ class Node:
 
     def __init__(self, child):
         self.history, self.tracker = (
-            HistoryWriter(child),
+            EventHistoryWriter(child),
             create_dialog_tracker(child, HybridClock()),
         )
         self.tracker.store.set_time(NOW_MS)
@@ -243,7 +243,7 @@ def test_short_call_is_kept_until_its_events_are_queued(
     """This holds even when nothing else needs the ended dialog."""
     calls.config = with_setting(calls.config, "dialog", "cdr_file", None)
     calls.config = with_setting(calls.config, "webhook", "events", wanted)
-    calls.log = Log(LogStyle("test", 0, False), LogLevels("info"), lines.take)
+    calls.log = Log(LogStyle("test", 0, False), SharedLogLevels("info"), lines.take)
     node = Node(calls)
     call = node.call(is_answered)
     node.tracker.store.set_time(NOW_MS + 500)
@@ -318,14 +318,14 @@ def test_reported_ended_call_does_not_start_again(node):
 
 
 def test_only_active_node_reports_call(calls):
-    page = calls.tables.cluster = ClusterPage.create(None, 7, ["vip"])
+    page = calls.tables.cluster = SharedClusterState.create(None, 7, ["vip"])
     calls.config = with_setting(calls.config, "dialog", "sharing_tag", "vip")
     node, found = Node(calls), []
     node.history.tick(0.0, NOW_MS)
     node.call()
     for turn in range(1, 5):
         if turn == 3:
-            page.set_tag(b"vip", 1, active=True)
+            page.set_sharing_tag_state(b"vip", 1, active=True)
         node.keeper.report_answered_calls(float(turn), NOW_MS + 1_000 * turn)
         found.append(len(node.told()))
     assert found == [0, 0, 1, 1]
@@ -344,13 +344,13 @@ def test_outbox_size_follows_queue_bytes(child, keeper):
     assert MIN_FILE_BYTES <= path.stat().st_size < 2 * MIN_FILE_BYTES
     keeper.webhook.outbox.close()
     child.config = with_setting(child.config, "webhook", "queue_bytes", 3 * MIN_FILE_BYTES)
-    HistoryWriter(child).webhook.tick(0.0)
+    EventHistoryWriter(child).webhook.tick(0.0)
     assert 3 * MIN_FILE_BYTES <= path.stat().st_size < 4 * MIN_FILE_BYTES
 
 
 def test_no_outbox_file_without_webhook_url(child, keeper):
     child.config = child.config.model_copy(update={"webhook": WebhookSettings()})
-    keeper = HistoryWriter(child)
+    keeper = EventHistoryWriter(child)
     keeper.tick(0.0, NOW_MS)
     assert not (child.config.node.runtime_dir / "webhook.ring").exists()
     assert keeper.webhook.is_ready, "nobody waits for it"
@@ -371,4 +371,4 @@ def test_the_timekeeper_follows_a_reload(calls):
     calls.config = calls.config.model_copy(update={"dialog": dialog})
     calls.prepare(calls)()
     intervals = keeper._tracker.store.rules.intervals
-    assert (intervals.race_condition, intervals.delete_delay) == (9, 8)
+    assert (intervals.race_condition_timeout_s, intervals.delete_delay) == (9, 8)

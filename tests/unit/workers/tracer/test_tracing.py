@@ -30,15 +30,15 @@ from tests.support.calls.call_messages import invite
 from tests.support.sip import hep
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import is_readable
-from workers.runtime.child import RevisionFollower
+from workers.runtime.child import ConfigReloadFollower
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.tracing import TraceSettings
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
-from workers.tracer.collectors import MAX_BUFFERED_BYTES, RECONNECT_S, create_collector
+from workers.tracer.collectors import MAX_BUFFERED_BYTES, RECONNECT_S, create_trace_collector
 from workers.tracer.process import BATCH, BATCH_INTERVAL_MS, IDLE_MS, TRACE_BITS, Tracer
-from workers.tracer.trace_store import TraceStore
+from workers.tracer.trace_store import TracedMessageRecorder
 from workers.udp.tap import TraceTap
-from workers.udp.tracing import TraceFollower
+from workers.udp.tracing import TraceTapInstaller
 from workers.udp.traffic import TrafficStats
 
 SERVER, PHONE = parse_address(b"192.0.2.1", 5060), parse_address(b"192.0.2.2", 5062)
@@ -56,7 +56,7 @@ def test_received_and_sent_messages_are_copied_in_order(child):
     ring = child.tables.traced
     tap = tap_of(child, ring)
     phone = PHONE.sockaddr
-    tap.received(
+    tap.trace_received(
         [
             (0, phone, MOMENT_NS, BYE),
             (0, phone, MOMENT_NS, b"\r\n\r\n"),
@@ -66,7 +66,7 @@ def test_received_and_sent_messages_are_copied_in_order(child):
             (INTERNAL_LISTENER, b"", MOMENT_NS, b"BYE"),
         ]
     )
-    tap.sent([(b"\r\n", PHONE, 0, None), (b"ACK" + BYE[3:], BY_TLS, 0, None)])
+    tap.trace_sent([(b"\r\n", PHONE, 0, None), (b"ACK" + BYE[3:], BY_TLS, 0, None)])
     copies = ring.pop_batch(10)
     ways = [(4, SERVER.sockaddr + phone)] * 2 + [
         (4 | OUTGOING_FLAG, SERVER.sockaddr + BY_TLS.sockaddr)
@@ -74,9 +74,10 @@ def test_received_and_sent_messages_are_copied_in_order(child):
     assert [(wanted, way) for wanted, way, _, _ in copies] == ways
     times = [moment for _, _, moment, _ in copies]
     assert times[:2] == [MOMENT_NS, MOMENT_NS + 1_000]
-    tap.received([(0, phone, times[2] - 500, BYE)])  # a response timestamped before its request
+    # a response timestamped before its request
+    tap.trace_received([(0, phone, times[2] - 500, BYE)])
     assert ring.pop_batch(1)[0][2] == times[2] + 1_000
-    tap.received([(0, phone, times[2] - 10**9, BYE)])  # after the clock was set back
+    tap.trace_received([(0, phone, times[2] - 10**9, BYE)])  # after the clock was set back
     assert ring.pop_batch(1)[0][2] == times[2] - 10**9
 
 
@@ -86,20 +87,20 @@ def test_unmatched_message_does_not_hide_later_ones_in_batch(child):
     traffic.tap = TraceTap(ring, selection, (PHONE.sockaddr, SERVER.sockaddr), traffic.counters)
     wanted = invite().data
     others = wanted.replace(b"alice", b"carol").replace(b"call-1", b"call-2")
-    traffic.received([(1, PHONE.sockaddr, MOMENT_NS, data) for data in (others, wanted)])
-    traffic.sent([(data, PHONE, 1, None) for data in (others, wanted)])
+    traffic.count_received([(1, PHONE.sockaddr, MOMENT_NS, data) for data in (others, wanted)])
+    traffic.count_sent([(data, PHONE, 1, None) for data in (others, wanted)])
     way = SERVER.sockaddr + PHONE.sockaddr
     assert [(each[1], each[3]) for each in ring.pop_batch(9)] == [(way, wanted)] * 2
 
 
 def test_full_ring_drops_copies_without_blocking(child):
     tap = tap_of(child, Inbox.create(None, 4_096))
-    tap.received([(0, PHONE.sockaddr, MOMENT_NS, BYE * 20)] * 10)
+    tap.trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE * 20)] * 10)
     dropped = tap.counters.get(TRACE_DROPS)
     assert 0 < dropped == 10 - len(tap.ring.pop_batch(10)) < 10
-    tap.received([(0, PHONE.sockaddr, MOMENT_NS, BYE * 20)] * 10)
+    tap.trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE * 20)] * 10)
     dropped = tap.counters.get(TRACE_DROPS)
-    tap.sent([(BYE * 20, PHONE, 0, None)] * 10)
+    tap.trace_sent([(BYE * 20, PHONE, 0, None)] * 10)
     assert tap.counters.get(TRACE_DROPS) == dropped + 10
 
 
@@ -109,7 +110,7 @@ def test_worker_follows_current_traces(child):
     worker: Any = SimpleNamespace(internal_messages={})
     traffic = TrafficStats(child.tables.slots.counters(3))
     worker.identity = SimpleNamespace(listeners=[SERVER])
-    follower = TraceFollower(child, worker, traffic)
+    follower = TraceTapInstaller(child, worker, traffic)
     first = (
         b"INVITE sip:b@b SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.2;branch=z9hG4bK1\r\nCall-ID: 1\r\n"
         b"From: <sip:alice@a>;tag=1\r\nTo: <sip:b@b>\r\nCSeq: 1 INVITE\r\n\r\n"
@@ -121,7 +122,7 @@ def test_worker_follows_current_traces(child):
     for wanted, data in (([], first), ([alice], first), ([alice, all_of_it], BYE), ([], BYE)):
         traces.write(encode_traces(wanted))
         worker.internal_messages[InternalMessage.TRACES](b"")
-        traffic.received([(0, PHONE.sockaddr, MOMENT_NS, data)])
+        traffic.count_received([(0, PHONE.sockaddr, MOMENT_NS, data)])
         seen.append([copy[0] for copy in child.tables.traced.pop_batch(9)])
     assert seen == [[], [1 << 1], [1 << 1 | 1 << 2], []]
     traces.write(encode_traces([all_of_it]))
@@ -136,7 +137,7 @@ def test_worker_follows_current_traces(child):
         tap = traffic.tap
         follower.update_tap()
         assert traffic.tap is tap, "nothing has changed since"
-        traffic.received([(1, PHONE.sockaddr, MOMENT_NS, BYE)])
+        traffic.count_received([(1, PHONE.sockaddr, MOMENT_NS, BYE)])
         ((_, way, _, _),) = child.tables.traced.pop_batch(9)
         assert way == shown.sockaddr + PHONE.sockaddr
 
@@ -212,8 +213,8 @@ def test_copy_has_source_and_destination_but_no_credentials(child, own, phone, p
         ):
             world.begin(name, where)
         tap = world.tap(own)
-        tap.received([(0, phone.sockaddr, MOMENT_NS, login)])
-        tap.sent([(BYE, phone, 0, None)])
+        tap.trace_received([(0, phone.sockaddr, MOMENT_NS, login)])
+        tap.trace_sent([(BYE, phone, 0, None)])
         assert world.tracer.run_iteration(0.0, 1_000_000) == BATCH_INTERVAL_MS
         there, back = collector.wait_for_line("BYE", 2)
     source, to = (each.decode().replace("[", "").replace("]", "") for each in ends)
@@ -234,11 +235,11 @@ def test_configured_trace_never_expires(child):
     """Copies that no collector receives are counted."""
     with World(child) as world:
         world.begin("for ever", f"udp:127.0.0.1:{free_port()}", ends_at=0)
-        world.tap(SERVER).received([(0, PHONE.sockaddr, MOMENT_NS, BYE)] * 3)
+        world.tap(SERVER).trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE)] * 3)
         world.tracer.run_iteration(0.0, 9_000_000), world.tracer.run_iteration(0.0, 9_000_000)
         assert [each.name for each in decode_traces(child.tables.traces.read())] == ["for ever"]
-        assert child.tables.slots.total(TRACE_DROPS) == 2
-        world.tap(SERVER).received([(0, PHONE.sockaddr, MOMENT_NS, BYE)] * BATCH)
+        assert child.tables.slots.counter_total(TRACE_DROPS) == 2
+        world.tap(SERVER).trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE)] * BATCH)
         turns = [world.tracer.run_iteration(0.0, 9_000_000) for _ in range(2)]
         assert turns == [0, BATCH_INTERVAL_MS], "there may be more"
 
@@ -246,7 +247,10 @@ def test_configured_trace_never_expires(child):
 @pytest.mark.parametrize(("hours", "kept"), [(2, [2, 0, 0]), (48, [2, 2, 0]), (0, [])])
 def test_traced_messages_are_kept_as_long_as_the_history(child, hours, kept):
     child.config = with_setting(child.config, "control", "history_hours", hours)
-    memory, path = TraceStore(child), child.config.node.runtime_dir / TRACED_MESSAGES_FILE
+    memory, path = (
+        TracedMessageRecorder(child),
+        child.config.node.runtime_dir / TRACED_MESSAGES_FILE,
+    )
     now, found = 1_766_300_000, []
     for message in (BYE, BYE.replace(b"sip:a", b"sip:" + b"a" * 5_000)):
         memory.store_message(PHONE.sockaddr, SERVER.sockaddr, now * 1_000_000, message)
@@ -257,7 +261,10 @@ def test_traced_messages_are_kept_as_long_as_the_history(child, hours, kept):
 
 
 def test_disabling_history_stops_storing_traced_messages(child):
-    memory, path = TraceStore(child), child.config.node.runtime_dir / TRACED_MESSAGES_FILE
+    memory, path = (
+        TracedMessageRecorder(child),
+        child.config.node.runtime_dir / TRACED_MESSAGES_FILE,
+    )
     for turn, (hours, is_kept) in enumerate(((24, True), (0, False), (24, True))):
         child.config = with_setting(child.config, "control", "history_hours", hours)
         memory.tick(100.0 * turn, 1_766_300_000)
@@ -274,7 +281,7 @@ def test_unavailable_message_file_is_retried(child, lines, is_held, kept, told):
     before = TracedMessageStore.open_exclusive(str(path))
     if not is_held:
         before.close(), path.write_bytes(b"half of it")
-    memory = TraceStore(child)
+    memory = TracedMessageRecorder(child)
     for now in (1.0, 5.0, 11.0):
         memory.tick(now, 1_766_300_000)
         memory.store_message(PHONE.sockaddr, SERVER.sockaddr, MOMENT_NS // 1_000, BYE)
@@ -321,9 +328,9 @@ def test_disabled_trace_stays_disabled_after_tracer_crash(child, orders, reloads
     with World(child) as world:
         for order in orders:
             world.order(b'{"on":%b}' % order)
-    child.revision_board.offer(), child.revision_board.settle(holds=reloads)
+    child.revision_board.offer_revision(), child.revision_board.commit_or_withdraw(holds=reloads)
     for _ in range(2):
-        RevisionFollower(child.revision_board, child.slot)  # as at the start of every process
+        ConfigReloadFollower(child.revision_board, child.slot)  # as at the start of every process
         with World(child):
             assert len(decode_traces(child.tables.traces.read())) == is_on
 
@@ -371,7 +378,7 @@ def test_copy_goes_to_matching_traces_and_expires(child, lines):
                 assert [each.name for each in decode_traces(child.tables.traces.read())] == ["one"]
             world.order(b'{"end":"two"}')
             assert 'trace ended name=two reason="stopped by command"' in lines[-1]
-            assert (two.recv(9), child.tables.slots.total(TRACED)) == (b"", 1)
+            assert (two.recv(9), child.tables.slots.counter_total(TRACED)) == (b"", 1)
         for wall_ms, kept in ((1_100_000, 1), (9_000_000_000, 0)):
             wait_ms = world.tracer.run_iteration(time.monotonic() + wall_ms, wall_ms)
             assert len(TracedMessageStore.open_shared(str(path)).messages_for_call(b"1", 9)) == kept
@@ -380,7 +387,7 @@ def test_copy_goes_to_matching_traces_and_expires(child, lines):
 
 def test_buffer_for_stalled_collector_is_limited(child):
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        collector = create_collector(
+        collector = create_trace_collector(
             Trace(0, "hep", f"tcp:127.0.0.1:{listener.getsockname()[1]}"), 0.0
         )
         packet = bytes(60_000)
@@ -409,7 +416,7 @@ def test_buffer_for_stalled_collector_is_limited(child):
 def test_unsent_packets_count_as_lost_when_collector_disconnects():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8_192)
-        collector = create_collector(
+        collector = create_trace_collector(
             Trace(0, "hep", f"tcp:127.0.0.1:{listener.getsockname()[1]}"), 0.0
         )
         while not collector.is_up:
@@ -428,7 +435,7 @@ def test_unsent_packets_count_as_lost_when_collector_disconnects():
 def test_reconnected_collector_gets_each_packet_once():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url, said = f"tcp:127.0.0.1:{listener.getsockname()[1]}", []
-        collector = create_collector(Trace(0, "hep", url), 0.0)
+        collector = create_trace_collector(Trace(0, "hep", url), 0.0)
         for began in (0.0, 1.0 + RECONNECT_S):
             for number in (b"1", b"2", b"3"):
                 collector.send(number)
@@ -445,7 +452,7 @@ def test_slow_collector_gets_remaining_data_and_may_then_disconnect():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8_192)
         url = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
-        collector = create_collector(Trace(1, "x", url, ends_at=9), 0.0)
+        collector = create_trace_collector(Trace(1, "x", url, ends_at=9), 0.0)
         while not collector.is_up:
             collector.poll(0.0)
         collector.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8_192)
@@ -467,7 +474,7 @@ def test_slow_collector_gets_remaining_data_and_may_then_disconnect():
 @pytest.mark.parametrize(("ends_at", "ended"), [(0, ""), (9, "the collector is not listening")])
 def test_only_requested_trace_ends_when_collector_is_not_listening(ends_at, ended):
     """The configured collector may come back."""
-    collector = create_collector(
+    collector = create_trace_collector(
         Trace(1, "x", f"udp:127.0.0.1:{free_port()}", ends_at=ends_at), 0.0
     )
     for _ in range(3):
@@ -484,7 +491,7 @@ def test_initially_unreachable_collector_gets_later_packets():
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as there:
         there.bind(("127.0.0.1", 0))
         # rejected locally
-        collector = create_collector(Trace(0, "hep", "udp:127.255.255.255:9"), 0.0)
+        collector = create_trace_collector(Trace(0, "hep", "udp:127.255.255.255:9"), 0.0)
         collector.send(b"first")
         collector.address = there.getsockname()
         collector.send(b"second"), collector.close()
@@ -494,7 +501,7 @@ def test_initially_unreachable_collector_gets_later_packets():
 def test_requested_trace_allows_five_seconds_for_collector_to_listen():
     """The collector ends the trace by closing the connection."""
     port = free_port()
-    asker = create_collector(Trace(1, "x", f"tcp:127.0.0.1:{port}", ends_at=9), 0.0)
+    asker = create_trace_collector(Trace(1, "x", f"tcp:127.0.0.1:{port}", ends_at=9), 0.0)
     for now, ended in ((0.0, ""), (4.9, ""), (5.0, "Connection refused")):
         while asker.try_at <= now:
             asker.poll(now)
@@ -525,5 +532,5 @@ def test_collector_may_have_ipv4_or_ipv6_address():
     """The addresses are documentation addresses, and no connection is made."""
     for host, family in (("192.0.2.1", socket.AF_INET), ("[2001:db8::1]", socket.AF_INET6)):
         for transport, kind in (("udp", socket.SOCK_DGRAM), ("tcp", socket.SOCK_STREAM)):
-            collector = create_collector(Trace(1, "x", f"{transport}:{host}:9060"), 0.0)
+            collector = create_trace_collector(Trace(1, "x", f"{transport}:{host}:9060"), 0.0)
             assert (*collector.address, *collector.kind) == (host.strip("[]"), 9060, family, kind)

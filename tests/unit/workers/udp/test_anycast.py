@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from proxy.core.local_names import ServerIdentity
-from proxy.dialog.rules import DialogRules
+from proxy.dialog.rules import DialogTrackingSettings
 from proxy.errors import BadFrame
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.sip.address import Address
@@ -28,10 +28,10 @@ def siblings_at(world: World, mailbox: Mailbox, number: int = 2) -> AnycastRoute
     """Create the anycast forwarder for a worker of node `number`."""
     cluster = SimpleNamespace(anycast=True)
     config = SimpleNamespace(node=SimpleNamespace(id=number), cluster=cluster)
-    child: Any = SimpleNamespace(config=config, clusterer=mailbox)
+    child: Any = SimpleNamespace(config=config, clusterer_mailbox=mailbox)
     world.worker.identity = ServerIdentity(world.listeners, (b"example.com",), node=number)
     siblings = setup_anycast_router(child, world.worker)
-    assert world.worker.internal_messages[ANYCAST_COPY] == siblings.on_copy
+    assert world.worker.internal_messages[ANYCAST_COPY] == siblings.on_copy_from_peer
     return siblings
 
 
@@ -56,7 +56,7 @@ class Node:
 
     def gets(self, data: bytes) -> int:
         """Receive `data` and return the node it is forwarded to, or 0 if it is handled here."""
-        taken = self.siblings.takes(0, PHONE, data)
+        taken = self.siblings.divert_if_not_local(0, PHONE, data)
         node = self.told(data)
         assert taken == bool(node)
         return node
@@ -101,7 +101,7 @@ def test_response_is_forwarded_to_node_that_sent_request(node, via, to):
 def test_response_is_matched_by_listener_via_and_keeps_listener(node):
     node.world.listeners = (*node.world.listeners, Address.parse(b"198.51.100.1", 5070))
     response = b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=1;branch=z9\r\n\r\n"
-    assert siblings_at(node.world, node.mailbox).takes(1, PHONE, response)
+    assert siblings_at(node.world, node.mailbox).divert_if_not_local(1, PHONE, response)
     assert AnycastDatagram.decode(node.mailbox.pop_messages(9)[0][3:]) == (1, PHONE, response)
     assert node.gets(b"SIP/2.0 200 " + b"1;" * 40) == node.gets(b"SIP/2.0 200 1" + b"1;" * 40) == 0
 
@@ -131,7 +131,7 @@ def test_invite_retransmission_and_cancel_go_to_node_setting_up_call(node):
 def test_cancel_goes_to_node_that_last_changed_early_dialog(node):
     """The dialog record belongs to another node, which has forwarded the same INVITE."""
     alice, tracker = node.flow.phones["alice"], node.world.worker.dialogs
-    tracker.store.rules = DialogRules(node=3, anycast=True)
+    tracker.store.rules = DialogTrackingSettings(node=3, anycast=True)
     ((key, _),) = tracker.store.table.scan(0, 100)[0]
     assert tracker.get_dialog(key).edit_record(bool)
     assert node.gets(alice.cancel()) == 3
@@ -141,7 +141,7 @@ def test_cancel_goes_to_node_that_last_changed_early_dialog(node):
 
 def test_ack_for_failure_goes_to_node_that_retransmits_it(node):
     alice = node.flow.phones["alice"]
-    node.world.worker.dialogs.store.rules = DialogRules(node=3, anycast=True)
+    node.world.worker.dialogs.store.rules = DialogTrackingSettings(node=3, anycast=True)
     node.flow.run(["reply bob 603"])
     assert node.gets(alice.ack(alice.final_response())) == 3
 
@@ -171,7 +171,7 @@ def test_cancel_waits_for_dialog_replication(node):
     alice = node.flow.phones["alice"]
     invite = alice.request("INVITE", "sip:bob@example.com")
     cancel = alice.cancel()
-    assert node.siblings.takes(0, PHONE, cancel)
+    assert node.siblings.divert_if_not_local(0, PHONE, cancel)
     assert node.told() == 0
     node.flow.deliver(alice, invite)
     node.flow.run(["wait 0.1"])
@@ -182,7 +182,7 @@ def test_cancel_waits_for_dialog_replication(node):
 def test_cancel_of_local_invite_does_not_wait(node):
     store = node.world.worker.dialogs.store
     ((key, _),) = store.table.scan(0, 100)[0]
-    assert store.remove(key, store.read(key)[1])
+    assert store.remove_record(key, store.read_record(key)[1])
     assert node.gets(node.flow.phones["alice"].cancel()) == 0
 
 
@@ -192,13 +192,13 @@ def test_reinvite_waits_for_dialog_replication(node):
     again = alice.in_dialog("INVITE")
     store = node.world.worker.dialogs.store
     call = node.world.worker.dialogs.match_dialog(parse(again))
-    assert store.remove(call.key, call.stamp)
+    assert store.remove_record(call.key, call.stamp)
     assert node.gets(again.replace(b"INVITE", b"ACK")) == 0, "it says itself where it goes"
     assert node.gets(again.replace(DIALOG_ID_PARAM, b"")) == 0, "of such a call there is no news"
     assert node.gets(again.replace(b";tag=" + parse(again).to_tag, b"")) == 0, "it begins a call"
-    assert node.siblings.takes(0, PHONE, again)
+    assert node.siblings.divert_if_not_local(0, PHONE, again)
     assert node.told() == 0
-    store.write(call.key, 0, call.payload)
+    store.commit_record(call.key, 0, call.encoded_record)
     node.flow.run(["wait 1"])
     assert node.told(again) == 1
 
@@ -221,13 +221,13 @@ def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy,
     assert node.gets(shown) == 0, "this call is not hidden"
     broken = request.replace(request.split()[1], b"sip:192.0.2.100;=;th=2")
     assert node.gets(broken) == 0, "it is refused here, and the worker lives on"
-    assert store.remove(key, store.read(key)[1])
+    assert store.remove_record(key, store.read_record(key)[1])
     node.world.worker.features[TopologyHiding].used_by_policy = False
     assert node.gets(request) == 0, "who hides no calls hears of none"
     node.world.worker.features[TopologyHiding].used_by_policy = True
-    assert node.siblings.takes(0, PHONE, request)
+    assert node.siblings.divert_if_not_local(0, PHONE, request)
     assert node.told() == 0
-    store.write(key, 0, call)
+    store.commit_record(key, 0, call)
     node.flow.run(["wait 1"])
     assert node.told(request) == 2
     assert node.siblings.held_count == 0
@@ -235,7 +235,7 @@ def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy,
 
 def test_cancel_of_unknown_call_is_handled_locally_after_timeout(node):
     node.flow.phones["alice"].request("INVITE", "sip:bob@example.com")
-    assert node.siblings.takes(0, PHONE, node.flow.phones["alice"].cancel())
+    assert node.siblings.divert_if_not_local(0, PHONE, node.flow.phones["alice"].cancel())
     told = []
     for pause in (0.49, 0.02, 1):
         node.flow.run([f"wait {pause}"])
@@ -247,9 +247,9 @@ def test_cancel_waits_long_enough_for_announcement_of_pending_invite(node):
     """The INVITE's node announces it after 0.2 s, and delivery may take 0.3 s."""
     alice = node.flow.phones["alice"]
     invite, cancel = alice.request("INVITE", "sip:bob@example.com"), alice.cancel()
-    assert node.siblings.takes(0, PHONE, cancel)
+    assert node.siblings.divert_if_not_local(0, PHONE, cancel)
     node.flow.run(["wait 0.49"])
-    node.siblings.on_copy(b"\1\0" + invite)
+    node.siblings.on_copy_from_peer(b"\1\0" + invite)
     node.flow.run(["wait 0.02"])
     assert node.told(cancel) == 1
 
@@ -259,13 +259,13 @@ def test_node_without_dialog_tracking_handles_all_calls(tmp_path):
     flow.run(["world", "phone alice 192.0.2.1:5060"])
     siblings = siblings_at(flow.world, Mailbox.open(1 << 16))
     invite = flow.phones["alice"].request("INVITE", "sip:bob@example.com")
-    assert not siblings.takes(0, PHONE, invite)
+    assert not siblings.divert_if_not_local(0, PHONE, invite)
 
 
 def test_invite_and_cancel_go_to_node_whose_policy_is_waiting(node):
     alice = node.flow.phones["alice"]
     invite = alice.request("INVITE", "sip:bob@example.com")
-    node.siblings.on_copy(b"\1\1" + invite)
+    node.siblings.on_copy_from_peer(b"\1\1" + invite)
     assert node.gets(invite) == node.gets(alice.cancel()) == 257
     assert node.gets(alice.request("INVITE", "sip:bob@example.com")) == 0
 
@@ -277,7 +277,7 @@ def test_call_owner_takes_precedence_over_nonce_issuer(node):
 
 def test_reload_keeps_announced_invites_and_uses_new_via(node):
     alice, before = node.flow.phones["alice"], node.siblings
-    before.on_copy(b"\1\0" + alice.request("INVITE", "sip:bob@example.com"))
+    before.on_copy_from_peer(b"\1\0" + alice.request("INVITE", "sip:bob@example.com"))
     node.world.worker.identity = ServerIdentity((Address.parse(b"198.51.100.1", 5070),), (), node=2)
     assert setup_anycast_router(before.child, node.world.worker, before) is before, (
         "neighbours have it"
@@ -291,7 +291,7 @@ def test_oldest_announced_invites_are_evicted(node, monkeypatch):
     alice = node.flow.phones["alice"]
     invites = [alice.request("INVITE", "sip:bob@example.com") for _ in range(3)]
     for invite in invites:
-        node.siblings.on_copy(b"\1\0" + invite)
+        node.siblings.on_copy_from_peer(b"\1\0" + invite)
     assert [node.gets(invite) for invite in invites] == [0, 1, 1]
 
 
@@ -311,14 +311,14 @@ def test_response_to_several_nodes_is_copied_to_all(node):
     node.flow.run(["again bob"])
     answer = node.flow.phones["bob"].sent_before("200")
     assert node.mailbox.pop_messages(9) == [bytes((ANYCAST_COPY,)) + answer]
-    node.siblings.on_copy(b"\1\0" + answer)
+    node.siblings.on_copy_from_peer(b"\1\0" + answer)
     assert node.mailbox.pop_messages(9) == [], "it is told once"
 
 
 def test_response_copied_from_peer_stops_retransmissions(node):
     node.flow.run(["request alice MESSAGE sip:bob@example.com"])
     bob = node.flow.phones["bob"]
-    node.siblings.on_copy(b"\1\0" + bob.reply(200, "MESSAGE"))
+    node.siblings.on_copy_from_peer(b"\1\0" + bob.reply(200, "MESSAGE"))
     assert node.siblings.remote_invites == {}
     (answer,) = node.world.collect()
     assert (answer.to, answer.message.status) == (node.flow.phones["alice"].at, 200)
@@ -339,12 +339,12 @@ def test_branch_on_other_node_is_cancelled_when_call_setup_ends(tmp_path, ending
     one.run([ending])
     ended = told.pop()
     there = siblings_at(two.world, mailbox := Mailbox.open(1 << 16))
-    there.on_copy(b"\1\0" + ended), there.on_copy(b"\1\0" + ended)
+    there.on_copy_from_peer(b"\1\0" + ended), there.on_copy_from_peer(b"\1\0" + ended)
     (cancel,) = two.world.collect()
     assert two.describe([cancel]) == ["bob <- CANCEL sip:bob@192.0.2.2:5060 [vias 1, mf 70]"]
     assert cancel.message.named(b"Reason") == parse(ended).named(b"Reason")
     assert len(two.run(["reply bob 200 CANCEL", "reply bob 487", "wait 40"])) == 1, "an ACK"
-    there.on_copy(b"\1\0" + ended)
+    there.on_copy_from_peer(b"\1\0" + ended)
     assert (told, two.world.collect()) == ([], []), "it is long over"
     assert (there.remote_invites, mailbox.pop_messages(9)) == ({}, []), (
         "nobody has it, or is told again"
@@ -371,18 +371,18 @@ def test_requests_waiting_for_replication_are_limited(node, monkeypatch):
     alice, taken = node.flow.phones["alice"], []
     for _ in range(3):
         alice.request("INVITE", "sip:bob@example.com")
-        taken.append(node.siblings.takes(0, PHONE, alice.cancel()))
+        taken.append(node.siblings.divert_if_not_local(0, PHONE, alice.cancel()))
     assert taken == [True, True, False]
 
 
 def test_message_stays_local_if_mailbox_is_full(node):
     cancel = node.flow.phones["alice"].cancel()
-    node.siblings.broadcast_copy(cancel)
+    node.siblings.broadcast_copy_to_peers(cancel)
     for size in (4_000, 1):
         while node.mailbox.put(bytes(size)):
             pass
-    assert not node.siblings.takes(0, PHONE, cancel)
-    node.siblings.broadcast_copy(cancel)
+    assert not node.siblings.divert_if_not_local(0, PHONE, cancel)
+    node.siblings.broadcast_copy_to_peers(cancel)
     assert node.world.count("sipherd:inbox_full") == 1
 
 

@@ -227,7 +227,9 @@ def test_redirected_or_banned_datagram_does_not_block_later_ones(ours, peers, di
     )
     sources.insert_and_ban(parse_source_key(stranger), 9_000, 0)
     ours.guard = FloodGuard(sources, dispatch.counters, ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED, int)
-    ours.siblings = SimpleNamespace(takes=lambda listener, sockaddr, data: b"theirs" in data)
+    ours.siblings = SimpleNamespace(
+        divert_if_not_local=lambda listener, sockaddr, data: b"theirs" in data
+    )
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as banned:
         banned.bind((stranger, 0))
         banned.sendto(b"REGISTER banned", port_of(ours))
@@ -240,13 +242,15 @@ def test_redirected_or_banned_datagram_does_not_block_later_ones(ours, peers, di
 
 
 def test_only_few_banned_datagrams_are_checked_for_emergency_calls(peers, dispatch):
-    from workers.udp.datagrams import stops
+    from workers.udp.datagrams import is_dropped_by_flood_guard
 
     sources, searched = FloodSourceTable.create(None, 64, unit=1_000, density=99, seed=7), []
     sources.insert_and_ban(parse_source_key("127.0.0.1"), 9_000, 0)
     columns = ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED
     guard = FloodGuard(sources, dispatch.counters, *columns, int, searched.append)
-    assert all(stops(guard, to(peers[0]).sockaddr, bytes(3_000)) for _ in range(9))
+    assert all(
+        is_dropped_by_flood_guard(guard, to(peers[0]).sockaddr, bytes(3_000)) for _ in range(9)
+    )
     assert searched == [bytes(2_048)] * 4
 
 
@@ -254,12 +258,14 @@ def test_receive_honours_batch_limit_and_reports_listener(ours, peers, dispatch)
     from workers.udp.datagrams import DatagramSocket
 
     third, asked = DatagramSocket(ours.fd, 2), []
-    third.siblings = SimpleNamespace(takes=lambda listener, *_: asked.append(listener))
+    third.siblings = SimpleNamespace(
+        divert_if_not_local=lambda listener, *_: asked.append(listener)
+    )
     for _ in range(3):
         peers[0].sendto(b"REGISTER", port_of(ours))
     assert (third.receive(dispatch, 0, 0, [], 2), asked) == (2, [2, 2])
     del third
-    assert ours.discard() == 1, "the descriptor is not its own to close"
+    assert ours.discard_queued() == 1, "the descriptor is not its own to close"
 
 
 def test_register_backlog_is_spread_across_workers(ours, peers, dispatch, inboxes):
@@ -288,10 +294,12 @@ def test_backlog_means_consecutive_full_batches_of_any_size(ours, peers, dispatc
 def test_register_that_needs_state_is_handed_to_owner(ours, peers, dispatch, inboxes):
     sockaddr = to(peers[0]).sockaddr
     register = of_the_other(b"REGISTER sip:a")
-    assert dispatch.hand_over(3, sockaddr, register)
+    assert dispatch.hand_over_stateful_request(3, sockaddr, register)
     assert inboxes[1].pop_batch(9) == [(3, sockaddr, 0, register)]
     own = next(n for n in range(1000) if not hash_call_id(b"%d" % n) & 1)
-    assert not dispatch.hand_over(3, sockaddr, b"REGISTER a\r\nCall-ID: %d\r\n\r\n" % own)
+    assert not dispatch.hand_over_stateful_request(
+        3, sockaddr, b"REGISTER a\r\nCall-ID: %d\r\n\r\n" % own
+    )
 
 
 def test_discard_drops_queued_datagrams(ours, peers, dispatch):
@@ -299,8 +307,8 @@ def test_discard_drops_queued_datagrams(ours, peers, dispatch):
         address = same.getsockname()
     for number in range(100):
         peers[0].sendto(datagram(1, number, 200), address)
-    assert ours.discard() == 100
-    assert ours.discard() == 0
+    assert ours.discard_queued() == 100
+    assert ours.discard_queued() == 0
     peers[0].sendto(datagram(1, 100, 200), address)
     batch: list[tuple[int, bytes, int, bytes]] = []
     assert ours.receive(dispatch, 0, 0, batch) == 1

@@ -21,15 +21,15 @@ from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from workers.runtime.internal_messages import (
     CLUSTERER,
     MAX_QUEUED_MESSAGES,
-    RetryingSender,
+    RetryingInboxSender,
     broadcast_to_workers,
-    send_internal,
-    send_to_owner,
+    send_internal_message,
+    send_to_call_owner,
 )
 from workers.streams.worker_dispatch import WorkerDispatcher
-from workers.tables.shared_files import draining_calls_file, inbox_file
+from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
 from workers.udp.dispatch import CallDispatcher, DrainingWorker
-from workers.udp.draining import DrainingPublisher
+from workers.udp.draining import DrainingCallPublisher
 
 OURS, THEIRS, BEFORE = 0, 1, 5
 
@@ -96,9 +96,9 @@ def test_sleeping_worker_is_woken_for_handed_over_request():
     post, bell = Post(), os.eventfd(0, os.EFD_NONBLOCK)
     counters = post.slots.counters(0)
     dispatch = CallDispatcher(0, ShardTable.create(None, 2), post.inboxes, [-1, bell], counters)
-    assert post.inboxes[1].announce_sleep()
-    assert not dispatch.hand_over(0, b"address", invite(OURS)[0])
-    assert dispatch.hand_over(0, b"address", invite(THEIRS)[0])
+    assert post.inboxes[1].request_wakeup()
+    assert not dispatch.hand_over_stateful_request(0, b"address", invite(OURS)[0])
+    assert dispatch.hand_over_stateful_request(0, b"address", invite(THEIRS)[0])
     assert os.eventfd_read(bell) == 1
     os.close(bell)
 
@@ -109,7 +109,7 @@ def test_handoffs_and_inbox_overflows_are_counted():
     assert post.inboxes[1] is not None
     given = len(post.inboxes[1].pop_batch(20))
     assert 0 < given < 20
-    assert [post.slots.total(each) for each in (ids.HANDED_OFF, ids.INBOX_FULL)] == [
+    assert [post.slots.counter_total(each) for each in (ids.HANDED_OFF, ids.INBOX_FULL)] == [
         given,
         20 - given,
     ]
@@ -117,9 +117,9 @@ def test_handoffs_and_inbox_overflows_are_counted():
 
 def test_call_mapped_to_unused_worker_position_stays_local():
     post = Post()
-    post.dispatch.shards.distribute([2])
+    post.dispatch.shards.distribute_shards([2])
     assert post.gets(invite(THEIRS)[0]) == OURS
-    post.dispatch.shards.distribute([3])
+    post.dispatch.shards.distribute_shards([3])
     assert post.gets(invite(THEIRS)[0]) == OURS
 
 
@@ -128,8 +128,8 @@ def test_call_mapped_to_unused_worker_position_stays_local():
 
 def test_internal_message_wakes_sleeping_worker(child):
     child.inbox_eventfds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in child.tables.inboxes]
-    assert child.tables.inbox(1).announce_sleep()
-    assert send_internal(child, 1, 3, b"do it")
+    assert child.tables.inbox(1).request_wakeup()
+    assert send_internal_message(child, 1, 3, b"do it")
     assert os.eventfd_read(child.inbox_eventfds[1]) == 1
     assert child.tables.inbox(1).pop_batch(10) == [(INTERNAL_LISTENER, b"", 0, b"\x03do it")]
     for fd in child.inbox_eventfds:
@@ -138,14 +138,14 @@ def test_internal_message_wakes_sleeping_worker(child):
 
 def test_internal_message_goes_to_owner_of_call(child):
     for call_id in (b"a@b", b"c", b"d-e-f"):
-        owner = child.tables.shards.owner(hash_call_id(call_id))
-        assert send_to_owner(child, call_id, 1, call_id)
+        owner = child.tables.shards.owning_worker(hash_call_id(call_id))
+        assert send_to_call_owner(child, call_id, 1, call_id)
         assert [data for *_, data in child.tables.inbox(owner).pop_batch(10)] == [b"\x01" + call_id]
 
 
 def test_full_inbox_rejects_message(child):
     sent = 0
-    while send_internal(child, 0, 1, b"x" * 60_000):
+    while send_internal_message(child, 0, 1, b"x" * 60_000):
         sent += 1
     assert 60 < sent < 80
 
@@ -156,7 +156,7 @@ def test_broadcast_reaches_all_workers(child):
     child.tables.places.announce_change()
     broadcast_to_workers(child, 1, b"news")
     assert [child.tables.inbox(place).pop_batch(9)[0][-1] for place in (0, 1)] == [b"\1news"] * 2
-    while send_internal(child, 0, 1, bytes(60_000)):
+    while send_internal_message(child, 0, 1, bytes(60_000)):
         pass
     broadcast_to_workers(child, 1, bytes(60_000))
     assert len(child.tables.inbox(1).pop_batch(9)) == 1, "though the one before has no room"
@@ -165,38 +165,38 @@ def test_broadcast_reaches_all_workers(child):
 def test_worker_started_after_sender_receives_messages(child):
     """The worker's files are mapped on demand."""
     place, folder, tables = 5, child.config.node.runtime_dir, child.tables
-    inbox = Inbox.create(str(folder / inbox_file(place)), 65_536)
-    kept = DrainingCalls.create(str(folder / draining_calls_file(place)))
+    inbox = Inbox.create(str(folder / inbox_file_name(place)), 65_536)
+    kept = DrainingCalls.create(str(folder / draining_calls_file_name(place)))
     for each in (0, place):  # the first has no draining calls
         tables.places.init_slot(each, 2, WorkerCommand.DRAIN)
     tables.places.announce_change()
     kept.add(hash_call_id(b"old"))
     assert [tables.inboxes[place], tables.kept[place]] == [None, None]
     for number in (1, 2):
-        assert send_internal(child, place, number, b"errand")
-        assert send_to_owner(child, b"old", number, b"call")
+        assert send_internal_message(child, place, number, b"errand")
+        assert send_to_call_owner(child, b"old", number, b"call")
     told = [data for *_, data in inbox.pop_batch(9)]
     assert told == [b"\1errand", b"\1call", b"\2errand", b"\2call"]
     assert None not in (tables.inboxes[place], tables.kept[place]), "each is mapped once"
-    assert not send_internal(child, CLUSTERER, 1, b"there is none")
+    assert not send_internal_message(child, CLUSTERER, 1, b"there is none")
     streams = WorkerDispatcher(child)
-    streams.refresh_draining()
+    streams.refresh_draining_workers()
     phone = parse_address(b"192.0.2.1", 5060)
     streams.dispatch(hash_call_id(b"old"), FIRST_STREAM_LISTENER, phone, 9, b"BYE")
     assert inbox.pop_batch(9) == [(FIRST_STREAM_LISTENER, phone.sockaddr, 9, b"BYE")]
-    assert tables.slots.total(ids.HANDED_OFF) == 1
+    assert tables.slots.counter_total(ids.HANDED_OFF) == 1
     for _ in range(9):
         streams.dispatch(hash_call_id(b"old"), FIRST_STREAM_LISTENER, phone, 9, bytes(20_000))
     lost = 9 - len(inbox.pop_batch(9))
     assert lost
-    counted = [tables.slots.total(each) for each in (ids.HANDED_OFF, ids.INBOX_FULL)]
+    counted = [tables.slots.counter_total(each) for each in (ids.HANDED_OFF, ids.INBOX_FULL)]
     assert counted == [10 - lost, lost]
 
 
 def test_messages_rejected_by_full_inbox_are_retried_in_order(child):
-    deliveries = RetryingSender(child)
+    deliveries = RetryingInboxSender(child)
     inbox = child.tables.inbox(0)
-    while send_internal(child, 0, 1, b"x" * 60_000):
+    while send_internal_message(child, 0, 1, b"x" * 60_000):
         pass
     for number in range(3):
         deliveries.send(0, 2, b"%d" % number + b"x" * 60_000)
@@ -213,8 +213,8 @@ def test_messages_rejected_by_full_inbox_are_retried_in_order(child):
 
 
 def test_expired_messages_are_not_retried(child):
-    deliveries, big = RetryingSender(child), b"x" * 60_000
-    while send_internal(child, 0, 1, b"x" * 60_000):
+    deliveries, big = RetryingInboxSender(child), b"x" * 60_000
+    while send_internal_message(child, 0, 1, b"x" * 60_000):
         pass
     for _ in range(MAX_QUEUED_MESSAGES + 1):
         deliveries.send(0, 2, big)
@@ -231,17 +231,17 @@ def test_expired_messages_are_not_retried(child):
 def test_draining_worker_keeps_calls_it_sent_requests_in():
     kept, live = DrainingCalls.create(), {5, 6}
     layer: Any = SimpleNamespace(call_id_hashes=lambda: set(live))
-    publisher = DrainingPublisher(kept, layer)
+    publisher = DrainingCallPublisher(kept, layer)
     texts = [b"BYE sip:a SIP/2.0\r\nCall-ID: %b\r\n\r\n" % name for name in (b"x", b"y")]
     sent = [(texts[0], 7), (texts[0], 0)]
-    publisher.publish_outgoing(
+    publisher.publish_outgoing_calls(
         [(text, None, 0, SimpleNamespace(call_id_hash=call)) for text, call in sent]
     )
-    publisher.publish_outgoing([(texts[1], None, 0, None)])
+    publisher.publish_outgoing_calls([(texts[1], None, 0, None)])
     calls = 5, 7, *map(datagram_call_id_hash, texts)
-    assert [kept.has(call) for call in (6, *calls)] == [True, True, True, True, False]
+    assert [kept.contains_call(call) for call in (6, *calls)] == [True, True, True, True, False]
     live.symmetric_difference_update({5, 7})
-    publisher.sweep()
-    assert [kept.has(call) for call in calls] == [False, True, False, False]
-    publisher.add(5)
-    assert kept.has(5), "another call of the same name"
+    publisher.unpublish_finished_calls()
+    assert [kept.contains_call(call) for call in calls] == [False, True, False, False]
+    publisher.publish_call(5)
+    assert kept.contains_call(5), "another call of the same name"

@@ -27,7 +27,7 @@ from tests.support.calls.world import World
 from tests.support.workers.transaction_user import Caller
 from workers.system.wakeups import ChangeRingReaders
 from workers.udp.dispatch import CallDispatcher
-from workers.udp.event_loop import IDLE_SECONDS, EventLoop
+from workers.udp.event_loop import IDLE_SECONDS, WorkerEventLoop
 
 BATCH = 64
 FEWEST = 8
@@ -54,13 +54,13 @@ def world(tmp_path: Path) -> World:
 
 
 @pytest.fixture
-def loop(world: World) -> EventLoop:
+def loop(world: World) -> WorkerEventLoop:
     resolver: Any = Silent()
     wake_fd = os.eventfd(0, os.EFD_NONBLOCK)
     inbox = Inbox.create(size=4096)
     readers = ChangeRingReaders(ChangeRing.create(None, 64), [])
     dispatch = CallDispatcher(0, ShardTable.create(None, 1), [inbox], [wake_fd], world.counters)
-    return EventLoop(world.core, [], dispatch, inbox, wake_fd, readers, resolver)
+    return WorkerEventLoop(world.core, [], dispatch, inbox, wake_fd, readers, resolver)
 
 
 def test_failing_periodic_callback_does_not_affect_others(loop, world):
@@ -88,7 +88,7 @@ def test_send_failure_is_logged_with_reason(loop, world):
         everybody = parse_address(b"127.255.255.255", 5060)
         gone = address_with_transport(PEER, TLS, 7)
         loop.layer.outbox = [(QUESTION, everybody, 0, None)] * 2
-        loop.flush()
+        loop.send_outbox()
         assert (loop.counters.get(ids.SEND_ERRORS), loop.counters.get(ids.SENT_DATAGRAMS)) == (2, 0)
         del world.log.events[1:]
         loop.on_send_failures([(b"SIP/2.0 200 OK\r\nVia: x", gone, 0, None)])
@@ -178,7 +178,7 @@ class Waiting:
     ) -> int:
         return 0
 
-    def discard(self) -> int:
+    def discard_queued(self) -> int:
         count, self.waits = self.waits, 0
         return count
 
@@ -377,7 +377,7 @@ def test_loop_does_not_sleep_while_inbox_has_messages(loop):
     loop.inbox.pop_batch(64)
     loop.wait_for_events(sleep)
     assert slept == [IDLE_SECONDS]
-    assert not loop.inbox.sleep_id(), "nobody has to wake it now"
+    assert not loop.inbox.wakeup_request_id(), "nobody has to wake it now"
 
 
 def test_all_sockets_use_current_flood_guard(loop):
@@ -426,7 +426,7 @@ def test_messages_are_sent_from_their_listeners_socket(loop, world):
     loop.layer.send_stateless(b"x" * 999, nobody, 3)
     loop.layer.send_request(b"z9hG4bKw", "OPTIONS", QUESTION % 2, nobody, 0, Clumsy(), 0.0)
     loop.layer.send_request(b"z9hG4bKx", "OPTIONS", QUESTION % 1, nobody, 3, caller, 0.0)
-    loop.flush()
+    loop.send_outbox()
     assert [each.sent for each in senders.values()] == [[b"to 0"], [b"to 3"]]
     assert (caller.failures, loop.counters.get(ids.INTERNAL_ERRORS)) == (1, 1)
     assert loop.counters.get(ids.SENT_DATAGRAMS) == 2
@@ -464,12 +464,12 @@ def test_loop_sleeps_until_next_timer(loop, monkeypatch):
     loop.wait_for_events(sleep)
     assert slept == [0.3, 0.2, IDLE_SECONDS, 0.05, BRIEF, 0], "each second something is looked at"
     loop.layer.outbox, loop.max_sleep_s, now = [], 0.5, now + 0.4
-    assert loop.poll_timeout() == 0.0, "to epoll less would be for ever"
+    assert loop.poll_timeout_s() == 0.0, "to epoll less would be for ever"
 
 
 def test_dns_queries_are_expired_only_while_any_is_pending(loop):
     expired: list[float] = []
-    loop.resolver.expire = lambda: expired.append(1)
+    loop.resolver.process_timeouts = lambda: expired.append(1)
     loop.run_timers(1.0)
     for waits in (loop.resolver.running, loop.resolver.waiting):
         waits[b"gw"] = 1

@@ -14,11 +14,11 @@ from proxy.registrar.nat_pings import parse_ping_response
 from proxy.shm.worker_table import WorkerCommand
 from tests.support.calls.world import World, address
 from tests.support.workers.changed_settings import with_setting
-from workers.runtime.child import Child
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.udp.nat_pinger import PONGS_PER_MESSAGE, NatPinger
-from workers.udp.revision import build_identity
+from workers.udp.revision import build_server_identity
 from workers.udp.tap import TraceTap
 from workers.udp.traffic import TrafficStats
 
@@ -34,7 +34,7 @@ REGISTER = (
 class Office:
     """Phones behind one NAT and the pinger of worker 0 of two."""
 
-    def __init__(self, child: Child, world: World) -> None:
+    def __init__(self, child: ChildProcessContext, world: World) -> None:
         child.index, child.slot = 0, 3
         self.child, self.world = child, world
         for n in range(PHONES):
@@ -59,7 +59,7 @@ class Office:
 
 
 @pytest.fixture
-def office(child: Child, tmp_path_factory: pytest.TempPathFactory) -> Office:
+def office(child: ChildProcessContext, tmp_path_factory: pytest.TempPathFactory) -> Office:
     return Office(child, World(tmp_path_factory.mktemp("world")))
 
 
@@ -87,7 +87,7 @@ def test_two_workers_ping_each_phone_once_between_them(office):
 def test_sole_worker_pings_all_phones_with_current_listeners_and_rules(office):
     tables, worker, office.child.index = office.child.tables, office.world.worker, 1
     tables.places.set_command(0, WorkerCommand.GONE)
-    tables.places.announce_change(), tables.shards.distribute([1])
+    tables.places.announce_change(), tables.shards.distribute_shards([1])
     worker.identity = ServerIdentity([address("192.0.2.200:5060"), *office.world.listeners], ())
     office.child.listeners = office.world.listeners
     worker.registrar.rules = build_registrar_rules(office.child)
@@ -109,7 +109,7 @@ def test_worker_without_shards_sends_no_pings(office):
     worker.identity = ServerIdentity([address("192.0.2.200:5060")], ())  # as after a reload
     assert office.pinged() == 0
     worker.identity = identity
-    office.child.tables.shards.distribute([1])
+    office.child.tables.shards.distribute_shards([1])
     assert office.pinged() == 0
 
 
@@ -130,7 +130,7 @@ def test_anycast_nodes_mark_their_pings(office, anycast, named):
     office.child.config = config.model_copy(update={"cluster": cluster})
     office.pinged(1)
     office.child.listeners = [address("192.0.2.1:5060")]
-    (via,) = build_identity(office.child).vias
+    (via,) = build_server_identity(office.child).vias
     assert (office.pinger.pings.node_parameter, b";node=17" in via) == (named, anycast)
 
 
@@ -159,7 +159,9 @@ def test_ping_response_received_by_other_worker_is_recorded(office):
     assert office.pinged(2 * INTERVAL)
     one, other = [each & 0xFFFFFFFF for each in office.pongs[-2:]]
     office.world.worker.internal_messages[InternalMessage.PONGS](array("I", [one]).tobytes())
-    assert office.pinger.pings.record_responses([one, other], office.world.worker.wall_ms) == [one]
+    assert office.pinger.pings.record_ping_responses([one, other], office.world.worker.wall_ms) == [
+        one
+    ]
 
 
 def test_tracing_also_sees_ping_responses(office):

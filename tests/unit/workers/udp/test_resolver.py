@@ -22,11 +22,11 @@ from proxy.errors import ConfigError
 from tests.support.workers.child_fixtures import is_readable
 from tests.support.workers.dns_server import DnsServer
 from workers.udp.resolver import (
-    Resolver,
+    DnsResolver,
     WatchedFile,
     make_dns_answer,
     parse_nameservers,
-    read_hosts,
+    read_hosts_file,
     read_search_list,
 )
 
@@ -56,7 +56,7 @@ class Loop:
         self.found: list[NextHopResult] = []
         settings = {"timeout": 0.05, "tries": 1, "deadline": 30.0, "hosts_file": NO_FILE} | settings
         named = settings.pop("named", [] if "servers_file" in settings else [server.address])
-        self.resolver = Resolver(
+        self.resolver = DnsResolver(
             named,
             on_socket=self.on_socket,
             clock=self.clock,
@@ -77,17 +77,17 @@ class Loop:
         if events:
             self.watched[fd] = readable, writable
             self.has_wanted_to_write |= writable
-        assert self.resolver.fds() == self.watched
+        assert self.resolver.sockets_to_watch() == self.watched
 
     def tick(self) -> None:
         ready = self.epoll.poll(0.05)
         if not ready:
-            self.resolver.expire()
+            self.resolver.process_timeouts()
         for fd, events in ready:
             if fd == self.server.socket.fileno():
                 self.server.handle()
             else:
-                self.resolver.process(
+                self.resolver.process_ready_socket(
                     fd, bool(events & ~select.EPOLLOUT), bool(events & select.EPOLLOUT)
                 )
 
@@ -102,7 +102,7 @@ class Loop:
         self.found = []
         self.resolver.resolve(host, port, transport, self.found.append)
         (located,) = self.run(1)
-        self.failure = located.failure
+        self.failure = located.failure_reason
         return [target.hostport for target in located.targets]
 
     def close(self) -> None:
@@ -159,7 +159,7 @@ def test_naptr_and_srv_lead_to_addresses(loop, server):
     assert found[2:] == [b"192.0.2.3:5060"]
     assert server.asked[:2] == [("example.com", "NAPTR"), ("_sip._udp.example.com", "SRV")]
     assert (loop.resolver.queries, loop.resolver.failures) == (4, 0)
-    assert loop.resolver.outstanding == 0
+    assert loop.resolver.outstanding_query_count == 0
 
 
 def test_lookup_continues_past_cached_and_pending_names(make_loop, server):
@@ -267,7 +267,7 @@ def test_failing_nameserver_gives_lookup_failure(loop, server, fault):
     setattr(server, fault, {"h.example"})
     assert loop.resolve(b"h.example", 5060) == []
     assert loop.failure == "DNS timeout"
-    assert (loop.resolver.failures, loop.resolver.outstanding) == (1, 0)
+    assert (loop.resolver.failures, loop.resolver.outstanding_query_count) == (1, 0)
 
 
 def test_truncated_response_is_retried_over_tcp(make_loop, server):
@@ -326,10 +326,10 @@ def test_lookup_times_out_after_five_query_timeouts(server, make_loop):
     loop = make_loop(timeout=30.0, deadline=None)
     server.zone = {("h.example", "A"): ["192.0.2.1"]}
     for loop.clock.ahead in (0.0, 140.0, 150.0):
-        loop.resolver.expire()
+        loop.resolver.process_timeouts()
         loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
-    assert [located.failure for located in loop.found] == ["DNS timeout"] * 2
-    while loop.resolver.outstanding:
+    assert [located.failure_reason for located in loop.found] == ["DNS timeout"] * 2
+    while loop.resolver.outstanding_query_count:
         loop.tick()
     assert [len(located.targets) for located in loop.found] == [0, 0, 1]
     assert loop.resolve(b"h.example", 5060) == [b"192.0.2.1:5060"]
@@ -341,8 +341,8 @@ def test_all_overdue_lookups_expire_together(make_loop):
     for name in (b"a.example", b"b.example"):
         loop.resolver.resolve(name, 5060, b"", loop.found.append)
     loop.clock.ahead = 30.0
-    loop.resolver.expire()
-    assert [located.failure for located in loop.found] == ["DNS timeout"] * 2
+    loop.resolver.process_timeouts()
+    assert [located.failure_reason for located in loop.found] == ["DNS timeout"] * 2
 
 
 def test_concurrent_lookups_of_one_name_share_a_query(loop, server):
@@ -364,8 +364,10 @@ def test_outstanding_queries_are_limited(server, make_loop):
     server.zone = {(f"h{n}.example", "A"): ["192.0.2.1"] for n in range(30)}
     for number in range(30):
         loop.resolver.resolve(b"h%d.example" % number, 5060, b"", loop.found.append)
-    assert loop.resolver.outstanding == 10
-    assert [located.failure for located in loop.found] == ["too many pending DNS queries"] * 20
+    assert loop.resolver.outstanding_query_count == 10
+    assert [located.failure_reason for located in loop.found] == [
+        "too many pending DNS queries"
+    ] * 20
     assert loop.resolver.refused == 20
     loop.run(30)
     assert sum(bool(located.targets) for located in loop.found) == 10
@@ -379,10 +381,10 @@ def test_cache_hits_succeed_when_query_limit_is_reached(server, make_loop):
     loop.resolver.resolve(b"slow.example", 5060, b"", lambda _: None)
     assert loop.resolve(b"gw.example", 5070) == [b"192.0.2.1:5070"]
     assert (loop.resolve(b"gw.example"), loop.failure) == ([], "too many pending DNS queries")
-    assert (loop.resolver.refused, loop.resolver.outstanding) == (1, 2)
+    assert (loop.resolver.refused, loop.resolver.outstanding_query_count) == (1, 2)
     loop.clock.ahead = 31.0  # the negative AAAA entry has expired, the A record has not
     loop.resolver.resolve(b"gw.example", 5060, b"", loop.found.append)
-    assert (loop.resolver.refused, loop.resolver.outstanding) == (2, 2)
+    assert (loop.resolver.refused, loop.resolver.outstanding_query_count) == (2, 2)
 
 
 def test_literals_hosts_file_and_invalid_names_need_no_query(server, tmp_path, make_loop):
@@ -401,7 +403,7 @@ def test_literals_hosts_file_and_invalid_names_need_no_query(server, tmp_path, m
         found: list[NextHopResult] = []
         loop.resolver.resolve(host, 0, b"", found.append)
         assert [target.hostport for target in found[0].targets] == expected
-    assert loop.resolver.fds() == {}
+    assert loop.resolver.sockets_to_watch() == {}
 
 
 def replace(file: Path, text: str) -> None:
@@ -493,10 +495,10 @@ def test_close_fails_pending_lookups_and_releases_sockets(server, make_loop):
     assert loop.watched
     loop.resolver.close()
     assert len(loop.found) == 5
-    assert all(located.failure for located in loop.found)
-    assert (loop.watched, loop.resolver.outstanding) == ({}, 0)
+    assert all(located.failure_reason for located in loop.found)
+    assert (loop.watched, loop.resolver.outstanding_query_count) == ({}, 0)
     loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
-    assert [located.failure != "" for located in loop.found] == [True] * 6, "at once"
+    assert [located.failure_reason != "" for located in loop.found] == [True] * 6, "at once"
     assert loop.resolver.refused == 1
 
 
@@ -506,7 +508,7 @@ def test_callbacks_stay_in_the_callers_thread(loop, server):
     loop.resolver.resolve(b"h.example", 5060, b"", lambda _: threads.add(threading.get_ident()))
     loop.resolver.resolve(b"gone.example", 5060, b"", loop.found.append)
     loop.run(1)
-    while loop.resolver.outstanding:
+    while loop.resolver.outstanding_query_count:
         loop.tick()
     assert threads == {threading.get_ident()}
 
@@ -560,4 +562,4 @@ def test_each_bad_nameserver_is_named():
 
 
 def test_missing_hosts_file_gives_no_names(tmp_path):
-    assert read_hosts(str(tmp_path / "none")) == {}
+    assert read_hosts_file(str(tmp_path / "none")) == {}

@@ -10,15 +10,15 @@ import pytest
 from proxy.constants import FIRST_STREAM_LISTENER, TCP
 from proxy.sip.address import Address, address_with_transport
 from tests.support.workers.netlink import address, attribute, completed, link, message
-from workers.system.kernel_addresses import AddressTable
+from workers.system.kernel_addresses import LocalAddressTable
 from workers.udp.routes import (
     MAX_CACHED_ROUTES,
     KernelRoute,
-    ListenerRoutes,
-    create_listener_routes,
-    own_addresses,
-    parse_route_response,
+    ListenerSelector,
+    create_listener_selector,
+    parse_netlink_route,
     query_kernel_route,
+    read_local_addresses,
 )
 
 LISTENERS = [
@@ -28,20 +28,20 @@ INTERFACES = {"10.0.0.5": 2, "10.0.0.6": 2, "203.0.113.5": 3, "2001:db8::5": 3}
 WAYS = {b"10.0.0.9": KernelRoute(2), b"198.51.100.1": KernelRoute(3), b"127.0.0.9": KernelRoute(1)}
 
 
-def machine(interfaces: dict[str, int], prefix: int = 24) -> AddressTable:
+def machine(interfaces: dict[str, int], prefix: int = 24) -> LocalAddressTable:
     """Return the address table of a host with these addresses and interfaces."""
     found = [address(ipaddress.ip_address(ip), at, prefix=prefix) for ip, at in interfaces.items()]
     return completed(*map(link, set(interfaces.values())), *found)
 
 
 class Ruler:
-    """`ListenerRoutes` on a fake routing table that records each lookup."""
+    """`ListenerSelector` on a fake routing table that records each lookup."""
 
     def __init__(self) -> None:
         self.asked: list[bytes] = []
         self.now = 0.0
         listeners = dict(enumerate(LISTENERS))
-        self.ways = ListenerRoutes(
+        self.ways = ListenerSelector(
             listeners, self.to, lambda: machine(INTERFACES), lambda: self.now
         )
 
@@ -75,7 +75,7 @@ def test_one_interface_may_be_in_two_networks(source, prefix, bits):
     ips = ("10.0.0.5", "10.0.0.6", "10.0.0.7", "203.0.113.5", "198.51.100.5")
     own = machine(dict.fromkeys(ips, 2), prefix)
     way = KernelRoute(2, ipaddress.ip_address(source))
-    ways = ListenerRoutes(dict(enumerate(LISTENERS[:3])), lambda _: way, lambda: own)
+    ways = ListenerSelector(dict(enumerate(LISTENERS[:3])), lambda _: way, lambda: own)
     assert ways(Address.parse(b"192.0.2.1", 5060)) == bits
 
 
@@ -86,12 +86,12 @@ def test_host_address_or_address_in_wider_network_counts_as_near(prefixes):
     found = [address(ip, prefix=n) for ip, n in zip(ips, (*prefixes, 24, 24), strict=True)]
     own, way = completed(link(2), *found), KernelRoute(2, ipaddress.ip_address("10.1.0.7"))
     listeners = dict(enumerate([*LISTENERS[:2], Address.parse(b"10.1.0.8", 5060)]))
-    ways = ListenerRoutes(listeners, lambda _: way, lambda: own)
+    ways = ListenerSelector(listeners, lambda _: way, lambda: own)
     assert ways(LISTENERS[2]) == (0b111 if prefixes[1] == 32 else 0b101)
 
 
 def test_listener_with_absent_address_does_not_match_missing_route():
-    ways = ListenerRoutes(dict(enumerate(LISTENERS)), lambda _: KernelRoute(), completed)
+    ways = ListenerSelector(dict(enumerate(LISTENERS)), lambda _: KernelRoute(), completed)
     assert ways(LISTENERS[0]) == 0
 
 
@@ -109,26 +109,28 @@ def test_route_is_cached_for_ten_seconds():
 def test_new_local_address_is_used_within_seconds():
     now, machines = [0.0], iter([machine({"10.0.0.5": 2}), machine(INTERFACES)])
     listeners = dict(enumerate(LISTENERS))
-    ways = ListenerRoutes(listeners, lambda _: KernelRoute(2), machines.__next__, lambda: now[0])
+    ways = ListenerSelector(listeners, lambda _: KernelRoute(2), machines.__next__, lambda: now[0])
     assert [ways(LISTENERS[1]) for now[0] in (0.0, 10.0)] == [0b001, 0b101]
 
 
 def test_one_listener_needs_no_routes():
-    assert create_listener_routes(LISTENERS[:1]) is None
-    assert create_listener_routes([LISTENERS[0], LISTENERS[3]]) is None
+    assert create_listener_selector(LISTENERS[:1]) is None
+    assert create_listener_selector([LISTENERS[0], LISTENERS[3]]) is None
     assert (
-        create_listener_routes(LISTENERS[:1], [address_with_transport(LISTENERS[0], TCP)]) is None
+        create_listener_selector(LISTENERS[:1], [address_with_transport(LISTENERS[0], TCP)]) is None
     )
-    assert create_listener_routes([LISTENERS[3], Address.parse(b"2001:db8:1::5", 5060)]) is not None
+    assert (
+        create_listener_selector([LISTENERS[3], Address.parse(b"2001:db8:1::5", 5060)]) is not None
+    )
 
 
 def test_listeners_of_streams_have_their_own_numbers():
-    ways = create_listener_routes(
+    ways = create_listener_selector(
         [Address.parse(b"127.0.0.1", 5060)], [Address.parse(b"192.0.2.1", 5060)]
     )
     assert ways is not None
     assert ways(Address.parse(b"127.0.0.9", 5060)) == 1
-    ways = create_listener_routes(
+    ways = create_listener_selector(
         [Address.parse(b"192.0.2.1", 5060)], [Address.parse(b"127.0.0.1", 5060)]
     )
     assert ways is not None
@@ -139,21 +141,21 @@ def test_netlink_route_responses_are_parsed():
     route = struct.pack("=BBBBBBBBI", 2, 32, 0, 0, 254, 0, 0, 1, 0)
     out = struct.pack("=HHI", 8, 4, 70_000) + struct.pack("=HH4B", 8, 7, 10, 0, 0, 5)
     head = struct.pack("=IHHII", 16 + len(route) + len(out), 24, 0, 0, 0)
-    assert parse_route_response(head + route + out) == KernelRoute(
+    assert parse_netlink_route(head + route + out) == KernelRoute(
         70_000, ipaddress.ip_address("10.0.0.5")
     )
-    assert parse_route_response(head + route) == KernelRoute()
-    assert parse_route_response(message(2, route + out)) == KernelRoute(), (
+    assert parse_netlink_route(head + route) == KernelRoute()
+    assert parse_netlink_route(message(2, route + out)) == KernelRoute(), (
         "an error repeats the question"
     )
     v6 = ipaddress.ip_address("2001:db8::5")
-    assert parse_route_response(message(24, route + attribute(7, v6.packed))) == KernelRoute(0, v6)
-    assert parse_route_response(b"") == KernelRoute()
+    assert parse_netlink_route(message(24, route + attribute(7, v6.packed))) == KernelRoute(0, v6)
+    assert parse_netlink_route(b"") == KernelRoute()
 
 
 def test_the_kernel_knows_its_loopback():
-    loopback = own_addresses().interface_of(ipaddress.ip_address("127.0.0.1"))
-    assert query_kernel_route(b"127.0.0.9").interface == loopback != 0
-    there_or_none = own_addresses().interface_of(ipaddress.ip_address("::1"))
-    assert query_kernel_route(b"::1").interface == there_or_none
-    assert own_addresses().interface_of(ipaddress.ip_address("192.0.2.1")) == 0
+    loopback = read_local_addresses().interface_index_of_address(ipaddress.ip_address("127.0.0.1"))
+    assert query_kernel_route(b"127.0.0.9").interface_index == loopback != 0
+    there_or_none = read_local_addresses().interface_index_of_address(ipaddress.ip_address("::1"))
+    assert query_kernel_route(b"::1").interface_index == there_or_none
+    assert read_local_addresses().interface_index_of_address(ipaddress.ip_address("192.0.2.1")) == 0

@@ -19,8 +19,8 @@ from proxy.transaction.states import TransactionStat
 from proxy.transaction.timers import TimerConfig
 from tests.support.calls.call_messages import invite
 from workers.udp.datagrams import DatagramSocket
-from workers.udp.resolver import Resolver
-from workers.udp.tallies import COUNTERS, TRANSACTION_COUNTERS, CounterCollector
+from workers.udp.resolver import DnsResolver
+from workers.udp.tallies import COUNTERS, TRANSACTION_COUNTERS, WorkerCounterPublisher
 from workers.udp.traffic import TrafficStats, histogram_bucket, method_index, status_code_of
 
 PEER = parse_address(b"192.0.2.1", 5060)
@@ -74,9 +74,9 @@ def test_batch_is_counted_and_its_latency_recorded(counters):
     traffic = TrafficStats(counters)
     register, ringing = b"REGISTER sip:b SIP/2.0\r\n", b"SIP/2.0 180 Ringing\r\n"
     here = [(0, b"", 0, register), (0, b"", 0, register), (1, b"", 0, ringing)]
-    traffic.received(here)
-    traffic.received([(INTERNAL_LISTENER, b"", 0, b"\x01INVITE")])
-    traffic.sent([(b"SIP/2.0 200 OK\r\n", PEER, 0, None), (b"BYE sip:a SIP", PEER, 0, None)])
+    traffic.count_received(here)
+    traffic.count_received([(INTERNAL_LISTENER, b"", 0, b"\x01INVITE")])
+    traffic.count_sent([(b"SIP/2.0 200 OK\r\n", PEER, 0, None), (b"BYE sip:a SIP", PEER, 0, None)])
     traffic.record_latency(2_000_000, 400_000)
     traffic.record_latency(5_000_000, 5_000_000)  # no messages, so nothing is recorded
     method = measures.METHODS.index
@@ -101,7 +101,7 @@ def test_batch_is_counted_and_its_latency_recorded(counters):
 
 def test_last_histogram_ends_at_last_column(counters):
     traffic = TrafficStats(counters)
-    traffic.received([(0, b"", 0, b"SIP/2.0 699 No\r\n"), (0, b"", 0, b"SIP/2.0 200 ")])
+    traffic.count_received([(0, b"", 0, b"SIP/2.0 699 No\r\n"), (0, b"", 0, b"SIP/2.0 200 ")])
     traffic.record_latency(10**13, 0)
     assert counters.get(measures.TOTAL_COLUMNS - 1) == 2 * 10**10
 
@@ -120,18 +120,20 @@ def test_every_tally_has_a_counter_of_its_own():
 def test_differences_are_added_and_gauges_set(child):
     slots = child.tables.slots
     layer, faults = TransactionLayer(TimerConfig(), 100), LocationErrorCounts()
-    resolver = Resolver(hosts_file="/dev/null")
-    tallies = CounterCollector(slots.counters(3), layer, resolver, faults, [])
+    resolver = DnsResolver(hosts_file="/dev/null")
+    tallies = WorkerCounterPublisher(slots.counters(3), layer, resolver, faults, [])
     layer.send_request(b"z9hG4bKx", "MESSAGE", b"MESSAGE", SOMEWHERE, 0, TransactionUser(), 0.0)
-    layer.create_server(invite(), SOMEWHERE, 0, TransactionUser())
+    layer.create_server_transaction(invite(), SOMEWHERE, 0, TransactionUser())
     layer.timers.fire_due(0.5)
     faults.full = 3
-    tallies.flush_counts()
+    tallies.publish_counts()
     faults.full, faults.lock_timeouts, faults.corrupt, faults.conflicts = 5, 6, 7, 8
     resolver.queries, resolver.slow, resolver.failures = 13, 11, 12
-    tallies.flush_counts()
-    tallies.flush_counts()
-    found = {name: n for name, n in zip(ids.NAMES, slots.totals(ids.COUNT), strict=True) if n}
+    tallies.publish_counts()
+    tallies.publish_counts()
+    found = {
+        name: n for name, n in zip(ids.NAMES, slots.counter_totals(ids.COUNT), strict=True) if n
+    }
     assert found == {
         "tm:inuse_transactions": 2,
         "tm:retransmission_req_T1_1": 1,
@@ -148,12 +150,12 @@ def test_differences_are_added_and_gauges_set(child):
 def test_drop_count_handles_kernel_counter_wraparound(counters):
     """The kernel's counter has 32 bits per socket, and sockets outlive workers."""
     counted, found = [2**32 - 5, 30], []
-    sockets: Any = [SimpleNamespace(drops=lambda n=n: counted[n]) for n in (0, 1)]
-    layer, resolver = TransactionLayer(TimerConfig(), 100), Resolver(hosts_file="/dev/null")
-    tallies = CounterCollector(counters, layer, resolver, LocationErrorCounts(), sockets)
+    sockets: Any = [SimpleNamespace(kernel_drop_count=lambda n=n: counted[n]) for n in (0, 1)]
+    layer, resolver = TransactionLayer(TimerConfig(), 100), DnsResolver(hosts_file="/dev/null")
+    tallies = WorkerCounterPublisher(counters, layer, resolver, LocationErrorCounts(), sockets)
     tallies.start_counting_drops(None)
     for counted[:] in ((2**32 - 1, 40), (6, 40), (2**30, 50)):
-        tallies.flush_counts()
+        tallies.publish_counts()
         found.append(counters.get(ids.RECEIVE_DROPS))
     assert found == [14, 21, 2**30 + 25]
 
@@ -166,10 +168,10 @@ def test_receive_drops_are_read_from_socket(child):
         ours.bind(("127.0.0.1", 0))
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
         layer = TransactionLayer(TimerConfig(), 100)
-        tallies = CounterCollector(
+        tallies = WorkerCounterPublisher(
             child.tables.slots.counters(3),
             layer,
-            Resolver(hosts_file="/dev/null"),
+            DnsResolver(hosts_file="/dev/null"),
             LocationErrorCounts(),
             [DatagramSocket(ours.fileno(), 0)],
         )
@@ -178,14 +180,14 @@ def test_receive_drops_are_read_from_socket(child):
         assert tallies.start_counting_drops(None) == -7
         for _ in range(50):
             theirs.sendto(b"x" * 1_000, ours.getsockname())
-        tallies.flush_counts()
-        tallies.flush_counts()
-        dropped = slots.total(ids.RECEIVE_DROPS) - 7
+        tallies.publish_counts()
+        tallies.publish_counts()
+        dropped = slots.counter_total(ids.RECEIVE_DROPS) - 7
         assert 0 < dropped < 50
         row.set(ids.SHED_UNREAD, 2)  # dropped on purpose by the overload filter
         tallies.stop_counting_drops()
-        assert slots.total(ids.RECEIVE_DROPS) - 7 == dropped - 2
+        assert slots.counter_total(ids.RECEIVE_DROPS) - 7 == dropped - 2
         row.set(ids.RECEIVE_DROPS, 0)
-        tallies.flush_counts()
-        assert slots.total(ids.RECEIVE_DROPS) == 0, "somebody else counts them"
+        tallies.publish_counts()
+        assert slots.counter_total(ids.RECEIVE_DROPS) == 0, "somebody else counts them"
         assert tallies.start_counting_drops(None) == dropped - 2

@@ -19,7 +19,7 @@ import orjson
 import pytest
 
 from loadtests.nodes.servers import wait_for
-from loadtests.phones.wire import register
+from loadtests.phones.wire import build_register
 from proxy.cluster.destinations import GatewayStateStore
 from proxy.constants import FIRST_STREAM_LISTENER, TCP, TLS, UDP
 from proxy.core.local_names import ServerIdentity
@@ -36,20 +36,20 @@ from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.registration import GatewayRegistration
-from proxy.features.home_nodes.forwarding import HomeNodes
+from proxy.features.home_nodes.forwarding import HomeNodeRouter
 from proxy.features.lookups.http_lookup import HttpLookupClient, HttpLookupRequest
-from proxy.features.lookups.sql_query import SqlQueries
+from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.push.wake_up import PushNotifier
-from proxy.features.sql_location.delayed_responses import DelayedResponses
+from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
 from proxy.features.sql_location.sql_only import SqlOnlyClient
 from proxy.features.stored_requests.request_store import RequestStore, StoredRequest
 from proxy.gateways.gateway import GatewayEntry
 from proxy.gateways.route_table import RouteTable
 from proxy.limits.counters import INBOX_FULL, RECEIVED_DATAGRAMS, TURNS
 from proxy.shm.changes import MAX_READERS
-from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.gateway_table import DOWN
 from proxy.shm.table_ids import READER_STORAGE
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
@@ -64,8 +64,8 @@ from tests.support.calls.telephone import Telephone
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.dns_server import DnsServer
 from tests.support.workers.udp_worker import Office
-from workers.control.commands import Commands
-from workers.runtime.child import Child
+from workers.control.commands import CommandRegistry
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import gateway_snapshot_path
 from workers.runtime.internal_messages import InternalMessage, find_call_owner
 from workers.runtime.mailbox import Mailbox
@@ -75,7 +75,7 @@ from workers.settings.policy_script import RoutingScript, compile_script
 from workers.settings.routing import ResolverSettings as Settings
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.tables.shared_files import open_tables
+from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
 from workers.testing.fake_worker import FakeWorker
 from workers.udp.authentication import ROWS_PER_STEP, setup_database_access
@@ -87,8 +87,8 @@ from workers.udp.neighbours import (
     START_HELPING_BATCH,
     STATELESS_METHOD_COUNTERS,
     STOP_HELPING_BATCH,
-    NeighbourSockets,
-    should_watch_neighbour,
+    NextWorkerSocketWatcher,
+    should_watch_next_worker,
 )
 from workers.udp.process import (
     MAX_DEFERRED_DATAGRAMS,
@@ -96,11 +96,11 @@ from workers.udp.process import (
     create_http_lookups,
     create_resolver,
     create_task_scheduler,
-    datagram_sockets,
     load_initial_policy,
+    wrap_datagram_sockets,
 )
-from workers.udp.request_recovery import SWEEP_S, RequestRecovery
-from workers.udp.revision import build_identity
+from workers.udp.request_recovery import SWEEP_S, StoredRequestRecovery
+from workers.udp.revision import build_server_identity
 
 V4, V6 = Address.parse(b"127.0.0.1", 5060), Address.parse(b"::1", 5060)
 
@@ -125,8 +125,8 @@ def test_resolver_queries_only_address_families_of_listeners(listeners, asked, c
 
 def test_the_resolver_knows_each_name_server_and_each_transport(child):
     child.config = with_setting(child.config, "resolver", "nameservers", ["127.0.0.2", "127.0.0.3"])
-    child.streams = SimpleNamespace(
-        addresses=[address_with_transport(V4, each) for each in (TLS, TCP)]
+    child.stream_tables = SimpleNamespace(
+        listen_addresses=[address_with_transport(V4, each) for each in (TLS, TCP)]
     )
     resolver = create_resolver(child, lambda fd, readable, writable: None)
     assert resolver._servers == ["127.0.0.2", "127.0.0.3"]
@@ -136,7 +136,7 @@ def test_the_resolver_knows_each_name_server_and_each_transport(child):
 def test_host_name_is_recognized_as_local(child, monkeypatch):
     monkeypatch.setattr(socket, "gethostname", lambda: "Edge.example.net")
     child.listeners = [V4]
-    assert build_identity(child).is_ours(parse_uri(b"sip:edge.example.net"))
+    assert build_server_identity(child).is_local_uri(parse_uri(b"sip:edge.example.net"))
 
 
 def test_the_registrar_follows_its_settings(child):
@@ -234,7 +234,9 @@ def learnt(
         ),
     )
     places = SimpleNamespace(get_command=lambda _: next(ordered))
-    worker.lifecycle = SimpleNamespace(places=places, place=0, wait=lambda _: is_supervised)
+    worker.lifecycle = SimpleNamespace(
+        places=places, place=0, wait_for_supervisor=lambda _: is_supervised
+    )
     UdpWorker.wait_for_initial_data(worker)
     return taken, said
 
@@ -287,7 +289,7 @@ def test_first_worker_rejects_policy_with_missing_await(child, tmp_path):
     file = tmp_path / "policy.py"
     file.write_text("async def on_request(request):\n    if request.authorize(): request.relay()")
     child.config = with_setting(child.config, "routing", "script", file)
-    child.script = compile_script(file)
+    child.policy_bytecode = compile_script(file)
     with pytest.raises(ConfigError, match="await"):
         load_initial_policy(child)
     for child.first, child.previous_heartbeat_at in ((False, 0.0), (True, 5.0)):
@@ -307,7 +309,7 @@ def test_ready_worker_stands_by_until_next_command(child, tmp_path, command, ser
         assert places.phase(0) is WorkerPhase.READY
         places.set_command(0, WorkerCommand.PREPARE)
         os.eventfd_write(child.stop_fd, 1)
-        assert lifecycle.wait(20_000), "there are orders"
+        assert lifecycle.wait_for_supervisor(20_000), "there are orders"
         assert lifecycle.bell.poll(0) == [], "and they have been heard"
         os.eventfd_write(child.parent_fd, 1)
         assert not lifecycle.wait_until_started(), "the supervisor is gone"
@@ -319,10 +321,12 @@ def test_ready_worker_stands_by_until_next_command(child, tmp_path, command, ser
 def stopping(states: list[TransactionState]) -> tuple[WorkerLifecycle, Any]:
     """Return a lifecycle with INVITEs in these states that rejects new requests from t = 100."""
     invites = [SimpleNamespace(state=state) for state in states]
-    servers = SimpleNamespace(with_method=lambda method: invites)
+    servers = SimpleNamespace(list_by_method=lambda method: invites)
     layer = SimpleNamespace(
         servers=servers,
-        count_pending=lambda: sum(each.state < TransactionState.COMPLETED for each in invites),
+        count_pending_transactions=lambda: sum(
+            each.state < TransactionState.COMPLETED for each in invites
+        ),
     )
     worker = SimpleNamespace(
         now=100.0, layer=layer, features=Features(), pendings=SimpleNamespace(count=0)
@@ -355,11 +359,11 @@ def test_newer_worker_at_predecessor_position_is_not_a_predecessor():
 
 def test_answered_calls_are_no_unfinished_work():
     lifecycle, _ = stopping([TransactionState.ACCEPTED, TransactionState.COMPLETED])
-    assert (lifecycle.count_unfinished(), lifecycle.expects_more_messages()) == (0, False)
-    lifecycle.worker.features[DelayedResponses] = SimpleNamespace(queue=["phone"])  # type: ignore[assignment]
-    assert lifecycle.count_unfinished() == 1, "who waits for the database is"
+    assert (lifecycle.count_unfinished_requests(), lifecycle.expects_more_messages()) == (0, False)
+    lifecycle.worker.features[DelayedRegisterResponses] = SimpleNamespace(queue=["phone"])  # type: ignore[assignment]
+    assert lifecycle.count_unfinished_requests() == 1, "who waits for the database is"
     lifecycle.worker.pendings.count = 2
-    assert lifecycle.count_unfinished() == 3, "and what a policy has asked for"
+    assert lifecycle.count_unfinished_requests() == 3, "and what a policy has asked for"
 
 
 @pytest.mark.parametrize("state", [TransactionState.ACCEPTED, TransactionState.COMPLETED])
@@ -367,11 +371,13 @@ def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
     lifecycle, invites = stopping([TransactionState.PROCEEDING])
     assert not lifecycle.expects_more_messages()
     lifecycle.worker.now, lifecycle.places.is_stopping = 200.0, False
-    assert lifecycle.count_unfinished() == 1, "who has handed over waits for as long as it rings"
+    assert lifecycle.count_unfinished_requests() == 1, (
+        "who has handed over waits for as long as it rings"
+    )
     lifecycle.places.is_stopping = True
     invites[0].state = state
     assert lifecycle.expects_more_messages()
-    assert lifecycle.count_unfinished() == 0
+    assert lifecycle.count_unfinished_requests() == 0
     lifecycle.worker.now += ACK_S
     assert not lifecycle.expects_more_messages()
 
@@ -380,17 +386,19 @@ def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
 
 
 def test_neighbour_reading_starts_on_small_batches_and_stops_on_large():
-    assert should_watch_neighbour(False, 0, 0, 0)
-    assert should_watch_neighbour(False, 100, 100 * START_HELPING_BATCH, 100 * START_HELPING_BATCH)
-    assert not should_watch_neighbour(
+    assert should_watch_next_worker(False, 0, 0, 0)
+    assert should_watch_next_worker(
+        False, 100, 100 * START_HELPING_BATCH, 100 * START_HELPING_BATCH
+    )
+    assert not should_watch_next_worker(
         False, 100, 100 * START_HELPING_BATCH + 1, 100 * START_HELPING_BATCH + 1
     )
-    assert should_watch_neighbour(True, 100, 100 * STOP_HELPING_BATCH, 100 * STOP_HELPING_BATCH)
-    assert not should_watch_neighbour(
+    assert should_watch_next_worker(True, 100, 100 * STOP_HELPING_BATCH, 100 * STOP_HELPING_BATCH)
+    assert not should_watch_next_worker(
         True, 100, 100 * STOP_HELPING_BATCH + 1, 100 * STOP_HELPING_BATCH + 1
     )
-    assert should_watch_neighbour(True, 100, 100, 50)
-    assert not should_watch_neighbour(True, 100, 100, 49), "the others are of calls"
+    assert should_watch_next_worker(True, 100, 100, 50)
+    assert not should_watch_next_worker(True, 100, 100, 49), "the others are of calls"
 
 
 class Counted(dict[int, int]):
@@ -424,7 +432,7 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
     )
     quiet, borrowed = (SimpleNamespace(fd=each.fileno(), guard=None) for each in (theirs, ours))
     with select.epoll() as poller:
-        neighbours = NeighbourSockets([quiet, borrowed], turn, poller)
+        neighbours = NextWorkerSocketWatcher([quiet, borrowed], turn, poller)
         theirs.send(b"one")
         assert poller.poll(0) == []
         neighbours.update_watch(serves=True)
@@ -464,7 +472,7 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
 def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
     """No process has the highest possible PID."""
     acts = {(b"vip", 8)}
-    heir = RequestRecovery.__new__(RequestRecovery)
+    heir = StoredRequestRecovery.__new__(StoredRequestRecovery)
     heir.child = SimpleNamespace(config=SimpleNamespace(node=SimpleNamespace(id=7)))
     heir.tag = b"vip"
     found = []
@@ -473,7 +481,9 @@ def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
         SimpleNamespace(is_responsible_for=lambda tag, node: (tag, node) in acts),
     ):
         rows = [(7, os.getpid()), (7, 2**31 - 1), (8, os.getpid()), (9, 2**31 - 1)]
-        found.append([heir._is_orphaned(SimpleNamespace(origin=o, process=p)) for o, p in rows])
+        found.append(
+            [heir._is_orphaned(SimpleNamespace(owner_node=o, owner_pid=p)) for o, p in rows]
+        )
     assert found == [[False, True, False, False], [False, True, True, False]]
 
 
@@ -486,7 +496,7 @@ def test_replacement_worker_answers_stored_requests(child, tmp_path):
             office.worker.stored_requests,
         )
         phone, now = Address.parse(b"127.0.0.1", own[1]), int(time.time())
-        requests = [register(f"u{n}", own[1], domain="example.com") for n in range(20)]
+        requests = [build_register(f"u{n}", own[1], domain="example.com") for n in range(20)]
         ours = [
             each
             for each in requests
@@ -498,11 +508,12 @@ def test_replacement_worker_answers_stored_requests(child, tmp_path):
         for number, (data, process, left) in enumerate([*rows, (ours[2], dead, -1)]):
             row = StoredRequest(now + left, 7, process, 0, phone.sockaddr, data)
             assert kept._write(b"%016d" % number, row.to_binding())
-        heir = RequestRecovery(child, core, kept)
-        core.worker.shedder.observe_delay(9.0, 0.0, core.worker.now)  # the other traffic was stale
+        heir = StoredRequestRecovery(child, core, kept)
+        # the other traffic was stale
+        core.worker.shedder.observe_queue_delay(9.0, 0.0, core.worker.now)
         core.worker.shedder.set_age_cutoffs(9.0, 0.0, time.time_ns())
-        heir.resume_orphaned()
-        office.worker.loop.flush()
+        heir.resume_orphaned_requests()
+        office.worker.loop.send_outbox()
         (answer,) = (parse(office.phone.recv(4_096)),)
         assert (answer.status, answer.call_id) == (200, parse(ours[0]).call_id)
         with pytest.raises(BlockingIOError):
@@ -521,11 +532,11 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_pa
     """It does so after loading its lists, and later removes the expired ones."""
     with office_with(child, tmp_path / "own", 2, nat={"ping": 0}) as office:
         worker, own, slept = office.worker, office.phone.getsockname()[1], []
-        child.tables.shards.distribute([0])
+        child.tables.shards.distribute_shards([0])
         office.phone.connect(("127.0.0.1", child.listeners[1].port))
         phone = Address.parse(b"127.0.0.1", own)
         for number, left in enumerate((60, 60, -1)):
-            request = register(f"u{number}", own, domain="example.com")
+            request = build_register(f"u{number}", own, domain="example.com")
             row = StoredRequest(int(time.time()) + left, 7, 2**31 - 1, 1, phone.sockaddr, request)
             assert worker.stored_requests._write(b"%016d" % number, row.to_binding())
         worker.wait_for_initial_data = lambda: slept.append(worker.layer.outbox.copy())
@@ -543,11 +554,11 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_pa
 
 def test_stored_requests_of_peer_expire_by_location_sharing_tag(child, tmp_path):
     with office_with(child, tmp_path / "own") as office:
-        page = child.tables.cluster = ClusterPage.create(None, 7, ["vip"])
-        page.set_expiry_horizon(77, 88, 5)
+        page = child.tables.cluster = SharedClusterState.create(None, 7, ["vip"])
+        page.set_expiry_cutoffs(77, 88, 5)
         child.config = with_setting(child.config, "location", "sharing_tag", "vip")
         before = int(time.time())
-        node, now, *rest = RequestRecovery(child, office.worker.loop.core, None)._horizon()
+        node, now, *rest = StoredRequestRecovery(child, office.worker.loop.core, None)._horizon()
         assert (node, before <= now <= time.time(), rest) == (0, True, [5, 77])
 
 
@@ -567,9 +578,9 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
             )
             assert office.worker.stored_requests._write(b"%016d" % number, row.to_binding())
             invites.append(ann.invite)
-        RequestRecovery(
+        StoredRequestRecovery(
             child, office.worker.loop.core, office.worker.stored_requests
-        ).resume_orphaned()
+        ).resume_orphaned_requests()
         for invite in invites:
             dialog = office.worker.worker.dialogs.match_invite(invite, invite.branch)
             assert [leg.flags & LEG_LOST for leg in dialog.record().callees] == [LEG_LOST]
@@ -580,11 +591,13 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
 
 def test_tag_takeover_resumes_stored_requests_at_once(monkeypatch):
     taken: list[int] = []
-    heir: Any = RequestRecovery.__new__(RequestRecovery)
+    heir: Any = StoredRequestRecovery.__new__(StoredRequestRecovery)
     heir.kept = SimpleNamespace(table=SimpleNamespace(count=1), sweep=lambda horizon: None)
     heir.core = SimpleNamespace(worker=SimpleNamespace(now=100.0))
     heir.tags, heir.swept_at = 4, 100.0
-    monkeypatch.setattr(RequestRecovery, "resume_orphaned", lambda _: taken.append(heir.tags))
+    monkeypatch.setattr(
+        StoredRequestRecovery, "resume_orphaned_requests", lambda _: taken.append(heir.tags)
+    )
     for changes in (4, 5, 5):
         heir.cluster = SimpleNamespace(tag_change_count=lambda changes=changes: changes)
         heir.tick()
@@ -596,13 +609,13 @@ def test_tag_takeover_resumes_stored_requests_at_once(monkeypatch):
 
 @contextmanager
 def office_with(
-    child: Child, folder: Path, listeners: int = 1, **sections: Any
+    child: ChildProcessContext, folder: Path, listeners: int = 1, **sections: Any
 ) -> Iterator[Office]:
     """Yield a serving UDP worker built from these configuration sections."""
     folder.mkdir()
     node = child.config.node.model_copy(update={"runtime_dir": folder}).model_dump()
     child.config = Config.model_validate({"node": node, **sections})
-    child.tables = open_tables(child.config, child.log)
+    child.tables = open_shared_tables(child.config, child.log)
     child.reader_eventfds = [-1] * MAX_READERS  # no reader needs a wakeup
     with ExitStack() as opened:
         office = Office(child, opened, listeners)
@@ -618,9 +631,9 @@ def test_register_gets_503_when_database_write_times_out(child, tmp_path):
         worker = office.worker.worker
         assert (
             worker.internal_messages[InternalMessage.DURABLE]
-            == worker.features[DelayedResponses].send_durable
+            == worker.features[DelayedRegisterResponses].send_responses_once_stored
         )
-        parked = worker.features.get(DelayedResponses)
+        parked = worker.features.get(DelayedRegisterResponses)
         assert (parked.reader, parked.wait_s, parked.limit) == (READER_STORAGE, 0.1, 77)
         parked.counters.add(INBOX_FULL, 1)
         assert worker.counters.get(INBOX_FULL) == 1, "in its own row"
@@ -636,12 +649,12 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
     push, storage = {"url": "http://127.0.0.1:1/"}, {"mode": "sql-only", "urls": ["sqlite:///x.db"]}
     with office_with(child, tmp_path / "one", push=push, limits={"timer_c_seconds": 500}) as office:
         first = office.worker.worker
-        assert (first.features[RequestStore].process, SqlQueries in first.features) == (
+        assert (first.features[RequestStore].process, PolicySqlClient in first.features) == (
             os.getpid(),
             True,
         )
         assert (PushNotifier in first.features, first.timer_c) == (True, 500.0)
-        assert (first.features.get(HomeNodes), first.signer.key0) == (
+        assert (first.features.get(HomeNodeRouter), first.signer.key0) == (
             None,
             Signer(child.secret).key0,
         )
@@ -650,7 +663,8 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
         worker = office.worker.worker
         assert (
             worker.features.get(PushNotifier),
-            worker.features[SqlOnlyClient].expire in office.worker.loop.timeout_checks,
+            worker.features[SqlOnlyClient].expire_fetched_records
+            in office.worker.loop.timeout_checks,
         ) == (None, True)
         worker.set_time(time.monotonic() + 2.0, worker.wall_ms)
         assert office.worker.max_sleep_s() == IDLE_SECONDS
@@ -668,7 +682,7 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
     others = {node: b"10.%d.0.10:5060" % site for node, site in ((3, 1), (4, 2), (5, 2), (6, 3))}
     with office_with(child, tmp_path / "own", 2, cluster=cluster, tables={"kept": {}}) as office:
         worker, sockets = office.worker.worker, office.worker.loop.sockets
-        assert (worker.features[HomeNodes].own, worker.features[HomeNodes].others) == (
+        assert (worker.features[HomeNodeRouter].own, worker.features[HomeNodeRouter].others) == (
             b"10.0.0.10:5060",
             others,
         )
@@ -676,7 +690,7 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
         assert worker.features[PolicyServices].tables["kept"]._writer.node == 7, (
             "other nodes know who wrote it"
         )
-        assert [each.siblings.broadcast_copy for each in sockets] == [
+        assert [each.siblings.broadcast_copy_to_peers for each in sockets] == [
             worker.send_to_anycast_peers
         ] * 2
         assert wakes_only_one(office.worker.poller, sockets[1].fd)
@@ -686,9 +700,9 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
         assert sockets[1].siblings is siblings, "a reload forgets nothing that others have told"
         by_tcp = address_with_transport(V4, TCP)
         child.listeners[1] = Address.parse(b"192.0.2.1", 5060)
-        listener = SimpleNamespace(advertised=by_tcp)
-        child.streams = SimpleNamespace(addresses=(by_tcp,), listeners=[listener])
-        identity = build_identity(child)
+        listener = SimpleNamespace(advertised_address=by_tcp)
+        child.stream_tables = SimpleNamespace(listen_addresses=(by_tcp,), listeners=[listener])
+        identity = build_server_identity(child)
         assert (identity.routable_listeners(V4), identity.streams) == (
             1 | 1 << FIRST_STREAM_LISTENER,
             (by_tcp,),
@@ -699,31 +713,31 @@ def test_worker_uses_inbox_eventfd_and_shards_of_its_position(child, tmp_path):
     with office_with(child, tmp_path / "own", 2) as office:
         child.index, child.predecessors = 1, {0: (0, 1), 1: (1, 0)}
         child.inbox_eventfds[1] = 99_999
-        child.tables.shards.distribute([1])
+        child.tables.shards.distribute_shards([1])
         child.tables.inbox(1).push(0, V4.sockaddr, 0, b"\r\n")
         second = UdpWorker(child)
         assert (second.loop.wake_fd, second.loop.inbox.is_empty) == (99_999, False)
-        assert second.loop.dispatch.owns(b"any")
+        assert second.loop.dispatch.owns_call_id(b"any")
         assert [each.listeners for each in second.lifecycle.predecessors] == [(0, 1), (1, 0)]
         one, other = (each.fd for each in office.worker.loop.sockets)
-        both = [(each.fd, each.listener) for each in datagram_sockets([[], [one, other]])]
+        both = [(each.fd, each.listener) for each in wrap_datagram_sockets([[], [one, other]])]
         assert both == [(one, 1), (other, 1)], "as when there are fewer workers than before"
 
 
 def test_http_lookup_carries_worker_position_and_unique_number(child, tmp_path):
     """The number includes the PID, so results for a previous worker do not match."""
-    child.lookups = Mailbox.open(1 << 16)
+    child.lookups_mailbox = Mailbox.open(1 << 16)
     with office_with(child, tmp_path / "own") as office:
         worker, child.index = office.worker.worker, 1
         assert (
             worker.internal_messages[InternalMessage.HTTP_RESULT]
             == worker.features[HttpLookupClient].on_result
         )
-        create_http_lookups(child, child.lookups, worker).start_lookup(
+        create_http_lookups(child, child.lookups_mailbox, worker).start_lookup(
             "http://127.0.0.1/", None, "", 1.0, worker.now
         )
-    (question,) = map(HttpLookupRequest.decode, child.lookups.pop_messages(9))
-    assert (question.worker, question.number >> 32) == (1, os.getpid())
+    (question,) = map(HttpLookupRequest.decode, child.lookups_mailbox.pop_messages(9))
+    assert (question.worker_index, question.lookup_id >> 32) == (1, os.getpid())
 
 
 def test_user_lookups_query_database_and_are_shared_with_other_workers(child, tmp_path):
@@ -731,11 +745,13 @@ def test_user_lookups_query_database_and_are_shared_with_other_workers(child, tm
     auth = {"enabled": True, "nonce_lifetime": 77}
     with office_with(child, tmp_path / "own", auth=auth, **sections) as office:
         worker, child.index = office.worker.worker, 1
-        child.tables.access.lists.publish(DOMAINS_LIST, [[b"new.example", None, b"0"]])
+        child.tables.access_tables.row_lists.publish_rows(
+            DOMAINS_LIST, [[b"new.example", None, b"0"]]
+        )
         setup_database_access(
             child, worker, lambda kind, fields, pending: asked.append((kind, fields))
         )
-        assert worker.identity.domains.serves(b"new.example"), "from the start"
+        assert worker.identity.domains.is_local_host(b"new.example"), "from the start"
         assert worker.features[Authentication].nonces.lifetime_ms == 77_000
         for kind in (SUBSCRIBER, ALIAS, URIS):
             worker.features[UserLookup].send_query(kind, [kind], Pending())
@@ -759,11 +775,13 @@ def test_reload_keeps_domains_from_database(child, tmp_path):
     storage = {"urls": ["sqlite:///x.db"]}
     with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
         worker = office.worker.worker
-        child.tables.access.lists.publish(DOMAINS_LIST, [[b"new.example", None, b"0"]])
+        child.tables.access_tables.row_lists.publish_rows(
+            DOMAINS_LIST, [[b"new.example", None, b"0"]]
+        )
         office.worker.loop.run_timers(worker.now + 1.0)
         child.prepare(child)()
-        assert worker.identity.domains.serves(b"new.example")
-        assert worker.registrar.rules.domains.serves(b"new.example")
+        assert worker.identity.domains.is_local_host(b"new.example")
+        assert worker.registrar.rules.domains.is_local_host(b"new.example")
         questions = child.tables.questions
         questions.pop_batch(99)
         worker.internal_messages[InternalMessage.RELOAD_LIST](bytes((ADDRESSES_LIST,)))
@@ -774,21 +792,23 @@ def test_reload_keeps_domains_from_database(child, tmp_path):
             == worker.features[UserLookup].on_worker_notification
         )
         assert worker.features.get(Authentication) is not None
-        child.tables.access.lists.publish(DOMAINS_LIST, [])
+        child.tables.access_tables.row_lists.publish_rows(DOMAINS_LIST, [])
         office.worker.loop.run_timers(worker.now + 2.0)
-        assert not worker.identity.domains.serves(b"new.example"), "it looks each second"
+        assert not worker.identity.domains.is_local_host(b"new.example"), "it looks each second"
 
 
 def test_address_is_untrusted_after_last_table_row_is_removed(child, tmp_path):
     """This holds even though the dialplan list has been empty all along."""
     storage, groups = {"urls": ["sqlite:///x.db"]}, []
     with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
-        page, place = child.tables.access.locate_list(DIALPLAN_LIST)
-        page.publish(place, [])
+        page, place = child.tables.access_tables.locate_row_list(DIALPLAN_LIST)
+        page.publish_rows(place, [])
         for rows in ([[b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]], []):
-            child.tables.access.lists.publish(ADDRESSES_LIST, rows)
-            office.worker.database_lists.refresh()
-            groups.append(office.worker.worker.features[AddressGroups].group_of("192.0.2.9", 5060))
+            child.tables.access_tables.row_lists.publish_rows(ADDRESSES_LIST, rows)
+            office.worker.database_lists.apply_published_lists()
+            groups.append(
+                office.worker.worker.features[AddressGroups].find_group_id("192.0.2.9", 5060)
+            )
     assert groups == [4, -1]
 
 
@@ -818,20 +838,20 @@ def test_later_of_two_list_loads_wins(child, tmp_path):
             )
         for step in range(1, 4):
             worker.layer.timers.fire_due(worker.now + step)
-        assert child.tables.access.lists.read(DOMAINS_LIST)[1] == []
+        assert child.tables.access_tables.row_lists.read_rows(DOMAINS_LIST)[1] == []
         rows = [[b"%d.example" % n, None, b"0"] for n in range(ROWS_PER_STEP + 1)]
-        steps = lists.publish(DOMAINS_LIST, rows)
+        steps = lists.publish_list(DOMAINS_LIST, rows)
         # publishing another list does not interfere
-        next(steps), deque(lists.publish(ADDRESSES_LIST, [])), deque(steps)
-        assert child.tables.access.lists.read(DOMAINS_LIST)[1] == rows
+        next(steps), deque(lists.publish_list(ADDRESSES_LIST, [])), deque(steps)
+        assert child.tables.access_tables.row_lists.read_rows(DOMAINS_LIST)[1] == rows
 
 
 def test_tagged_periodic_task_runs_on_active_node_only(child):
-    page = ClusterPage.create(None, 7, ["vip"])
+    page = SharedClusterState.create(None, 7, ["vip"])
     found = []
     for child.tables.cluster in (None, page):
         found.append(create_task_scheduler(child, None)._is_active_for_tag("vip"))  # type: ignore[arg-type]
-    page.set_tag(b"vip", 1, active=True)
+    page.set_sharing_tag_state(b"vip", 1, active=True)
     found.append(create_task_scheduler(child, None)._is_active_for_tag("vip"))  # type: ignore[arg-type]
     assert found == [True, False, True]
 
@@ -854,9 +874,9 @@ def test_worker_waits_for_first_load_of_gateway_and_relay_tables(child, tmp_path
     for n, sections in enumerate((named, gateways, engines)):
         storage = {"urls": ["sqlite:///x.db"]}
         with office_with(child, tmp_path / f"own{n}", storage=storage, **sections) as office:
-            found.append(office.worker.gateways.is_complete)
-            child.tables.gateways.count_load()
-            found.append(office.worker.gateways.is_complete)
+            found.append(office.worker.gateways.is_initial_load_done)
+            child.tables.gateways.count_db_load_attempt()
+            found.append(office.worker.gateways.is_initial_load_done)
     assert found == [True, True, False, True, False, True]
 
 
@@ -869,19 +889,24 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(child, tmp_pat
     with office_with(child, tmp_path / "own", **sections) as office:
         worker = office.worker.worker
         read = {"groups": {"out": {"1": [["a", "sip:192.0.2.1"]]}}, "engines": ["192.0.2.7:2223"]}
-        book = RouteTable.write(
+        book = RouteTable.create_table_file(
             str(gateway_snapshot_path(tmp_path / "own", 1)), {}, 0, orjson.dumps(read)
         )
         child.tables.gateways.publish_generation(1)
         office.worker.loop.run_timers(worker.now + 1.0)
-        assert (office.worker.gateways.is_complete, child.tables.gateways.load_count) == (
+        assert (
+            office.worker.gateways.is_initial_load_done,
+            child.tables.gateways.db_load_attempts,
+        ) == (
             True,
             0,
         )
         config, groups = child.config, child.config.gateways
         for more, is_complete in (({}, True), ({**groups, "new": groups["out"]}, False)):
             child.config = config.model_copy(update={"gateways": more})
-            assert office.worker.gateways.is_complete == is_complete, "the book is of before"
+            assert office.worker.gateways.is_initial_load_done == is_complete, (
+                "the book is of before"
+            )
         child.config = config
         assert [*worker.features[Gateways].sources.addresses_by_name()] == ["a"]
         assert [*worker.features[MediaAnchor].engines.members] == ["192.0.2.7:2223"]
@@ -902,7 +927,7 @@ def test_reload_applies_gateways_and_worker_registers_trunk_on_request(child, tm
         assert [*worker.features[Gateways].sets] == ["out"]
         entry = GatewayEntry("a", uri, register=60, registrar=uri, aor="sip:we@example.com")
         worker.internal_messages[InternalMessage.REGISTER](
-            GatewayRegistration("c", 1, 0, entry).message
+            GatewayRegistration("c", 1, 0, entry).encoded_message
         )
         assert office.ask(b"\r\n")[0].method == "REGISTER"
 
@@ -911,7 +936,7 @@ def test_disabled_media_relay_is_unused_within_a_second(child, tmp_path):
     media = {"rtpengine": ["192.0.2.7", "192.0.2.8", "3 == 192.0.2.7"]}
     with office_with(child, tmp_path / "own", dialog={"enabled": True}, media=media) as office:
         worker = office.worker.worker
-        assert Commands(child).call("rtpengine_enable", ["192.0.2.7:2223", "0", "0"]) == "OK"
+        assert CommandRegistry(child).call("rtpengine_enable", ["192.0.2.7:2223", "0", "0"]) == "OK"
         office.worker.loop.run_timers(worker.now + 1.0)
         used = {
             n: [e.name for e in each.members]
@@ -944,7 +969,7 @@ def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
             office.worker.loop.run_timers(worker.now + 1.0)
             ping, source = engine.recvfrom(999)
             assert b"ping" in ping
-            office.worker.resolver.process = lambda *how: heard.append(how)
+            office.worker.resolver.process_ready_socket = lambda *how: heard.append(how)
             office.worker.on_socket_event(99_999, select.EPOLLIN)
             assert heard == [(99_999, True, False)], "a name server is heard beside it"
             engine.sendto(ping.split()[0] + b" d6:result4:ponge", source)
@@ -989,7 +1014,7 @@ def test_worker_sleeps_longer_while_no_timer_is_pending(child, tmp_path, setting
             worker.set_time(worker.now + later, worker.wall_ms)
             rests.append(office.worker.max_sleep_s())
         question = Pending()
-        worker.pendings.begin(question, 1.0, worker.now)
+        worker.pendings.start_operation(question, 1.0, worker.now)
         rests.append(office.worker.max_sleep_s())
         question.finish(None)
         office.worker.resolver.running[b"gw"] = question

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from loadtests.machine.ports import free_port
-from loadtests.phones.wire import register
+from loadtests.phones.wire import build_register
 from proxy.constants import FIRST_STREAM_LISTENER, TCP, UDP, WS
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -36,8 +36,8 @@ from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.forked_process import process
 from tests.support.workers.udp_worker import Office
 from workers.control.commands.dialog_base import mark_for_termination
-from workers.runtime.child import Child
-from workers.runtime.internal_messages import InternalMessage, send_internal
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.settings.node import ListenSettings
 from workers.settings.phones import RegistrarSettings
 from workers.settings.policy_script import compile_script
@@ -48,7 +48,7 @@ from workers.tables.streams import StreamTables
 from workers.udp.event_loop import IDLE_SECONDS
 from workers.udp.lifecycle import RESPONSE_WAIT_S, reject_new_requests
 from workers.udp.process import UdpWorker, run
-from workers.udp.socket_filter import attach_filter, build_shedding_filter
+from workers.udp.socket_filter import attach_socket_filter, build_shedding_filter
 
 BYE = (
     b"BYE sip:a@example.com SIP/2.0\r\nVia: SIP/2.0/UDP 127.0.0.1;branch=z9hG4bKbye;rport\r\n"
@@ -78,7 +78,7 @@ def config(config: Config) -> Config:
 
 
 @pytest.fixture
-def office(child: Child) -> Iterator[Office]:
+def office(child: ChildProcessContext) -> Iterator[Office]:
     with ExitStack() as open:
         yield Office(child, open)
 
@@ -89,7 +89,7 @@ def test_worker_reads_sockets_once_told_to_serve(office):
     assert office.order(WorkerCommand.SERVE)
     assert office.places.phase(0) is WorkerPhase.SERVING
     assert office.places.acknowledged_version(0) == office.places.version
-    assert office.places.drop_baseline(0) == 0, "for who comes here after a kill"
+    assert office.places.socket_drop_baseline(0) == 0, "for who comes here after a kill"
     assert [each.status for each in office.ask()] == [200]
     assert office.counted(ids.RECEIVED_DATAGRAMS) == 1
     office.ask()
@@ -102,11 +102,11 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(office, is_told):
     """On LEAVE it first processes its inbox. It also handles DNS events and helps neighbours."""
     worker, child, heard, serves, beats = office.worker, office.child, [], [], []
     phone = Address.parse(b"127.0.0.1", office.phone.getsockname()[1])
-    requests = [register(f"u{n}", phone.port, domain="example.com") for n in range(200)]
+    requests = [build_register(f"u{n}", phone.port, domain="example.com") for n in range(200)]
 
     def wakings() -> Iterator[list[tuple[int, int]]]:
         yield [(server, select.EPOLLIN), (server, select.EPOLLOUT)]
-        assert child.tables.slots.row(child.slot).heartbeat
+        assert child.tables.slots.read_row(child.slot).last_heartbeat_at
         for data in requests:
             worker.loop.inbox.push(0, phone.sockaddr, 0, data)
         worker.resolver.queries += 2
@@ -117,7 +117,7 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(office, is_told):
 
     events, server = wakings(), 99_999
     worker.watched_fds.add(server)
-    worker.resolver.process = lambda *how: heard.append(how)
+    worker.resolver.process_ready_socket = lambda *how: heard.append(how)
     worker.neighbours.update_watch = serves.append
     watched: dict[int, int] = {}
     worker.poller = SimpleNamespace(register=watched.__setitem__, poll=lambda *_: next(events))
@@ -136,7 +136,7 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(office, is_told):
 def test_worker_is_ready_after_storage_and_runs_without_gc(office, monkeypatch):
     child, steps = office.child, []
     child.config = with_setting(child.config, "workers", "memory_mb", 16_000)
-    monkeypatch.setattr("workers.udp.process.await_storage", steps.append)
+    monkeypatch.setattr("workers.udp.process.wait_for_storage_ready", steps.append)
     child._ready = lambda: steps.append((gc.isenabled(), gc.get_freeze_count() > 0))
     office.places.set_command(0, WorkerCommand.LEAVE)
 
@@ -149,7 +149,7 @@ def test_worker_is_ready_after_storage_and_runs_without_gc(office, monkeypatch):
 
 
 def test_worker_told_to_leave_before_serving_handles_nothing(office):
-    request = register("u", office.phone.getsockname()[1], domain="example.com")
+    request = build_register("u", office.phone.getsockname()[1], domain="example.com")
     office.worker.loop.inbox.push(0, office.child.listeners[0].sockaddr, 0, request)
     office.places.set_command(0, WorkerCommand.LEAVE)
     assert (office.worker.serve(), office.child.tables.location.count) == (0, 0)
@@ -159,7 +159,7 @@ def test_leaving_worker_drains_inbox_messages_without_timestamp(office):
     """Such messages, like REGISTERs handed over for state, never mark a batch as full."""
     office.worker.worker.internal_messages[99] = (heard := []).append
     for _ in range(BATCH + 1):
-        send_internal(office.child, 0, 99, b"")
+        send_internal_message(office.child, 0, 99, b"")
     assert (office.worker.finish_and_exit(), len(heard)) == (0, BATCH + 1)
 
 
@@ -171,7 +171,9 @@ def test_overloaded_worker_still_handles_dns_and_media_relay_sockets(office, by_
     def another_comes(*_: object) -> bool:
         came.append(None)
         if not heard and len(came) < 20 * BATCH:
-            send_internal(office.child, 0, 99, b"") if by_inbox else office.phone.send(b"SIP/2.0")
+            send_internal_message(office.child, 0, 99, b"") if by_inbox else office.phone.send(
+                b"SIP/2.0"
+            )
         return True
 
     def hear(fd: int, events: int) -> None:
@@ -180,7 +182,7 @@ def test_overloaded_worker_still_handles_dns_and_media_relay_sockets(office, by_
 
     worker.on_socket_event = hear
     worker.worker.internal_messages[99] = another_comes
-    worker.loop.sockets[0].siblings = SimpleNamespace(takes=another_comes)
+    worker.loop.sockets[0].siblings = SimpleNamespace(divert_if_not_local=another_comes)
     worker.watch_socket(server := os.eventfd(1), True, False)
     office.order(WorkerCommand.SERVE)
     for _ in range(BATCH):
@@ -190,7 +192,7 @@ def test_overloaded_worker_still_handles_dns_and_media_relay_sockets(office, by_
 
 
 def test_exception_in_dns_callback_does_not_end_worker(office):
-    office.worker.resolver.process = lambda *_: 1 / 0
+    office.worker.resolver.process_ready_socket = lambda *_: 1 / 0
     before = time.monotonic()
     office.worker.on_socket_event(99_999, select.EPOLLIN)
     assert before <= office.worker.worker.now, "timers begin now, not when it fell asleep"
@@ -263,7 +265,7 @@ def test_each_counter_is_incremented_once_per_request(office):
     received = {"sipherd:received_datagrams": 1}
     assert office.statistics() == dict.fromkeys(each, 1) | received
     phone = Address.parse(b"127.0.0.1", office.phone.getsockname()[1])
-    second = register("second", phone.port, domain="example.com")
+    second = build_register("second", phone.port, domain="example.com")
     office.worker.loop.inbox.push(0, phone.sockaddr, 0, second)  # handed over by another worker
     office.worker.loop.run_iteration()
     assert office.statistics() == dict.fromkeys(each, 2) | received | {"sipherd:handed_in": 1}
@@ -281,13 +283,13 @@ def test_worker_checks_overload_and_traces_each_second(office):
 def test_worker_runs_periodic_tasks_while_serving_and_clears_old_filter(office):
     worker, done = office.worker, []
     worker.periodic_tasks = SimpleNamespace(run_due_jobs=lambda: done.append("work"))
-    worker.trimmer = SimpleNamespace(record_usage=done.append)
+    worker.trimmer = SimpleNamespace(record_transaction_count=done.append)
     # left by a killed worker
-    attach_filter(office.child.sockets[0][0], build_shedding_filter(1, 65_536))
+    attach_socket_filter(office.child.sockets[0][0], build_shedding_filter(1, 65_536))
     office.order(WorkerCommand.SERVE)
-    worker.layer.create_server(invite(), SOMEWHERE, 0, TransactionUser())
+    worker.layer.create_server_transaction(invite(), SOMEWHERE, 0, TransactionUser())
     worker.loop.run_iteration()
-    assert office.ask(register("u" * 60, office.phone.getsockname()[1], domain="example.com"))
+    assert office.ask(build_register("u" * 60, office.phone.getsockname()[1], domain="example.com"))
     office.order(WorkerCommand.DRAIN)
     done[2:] = []
     worker.loop.run_timers(worker.worker.now + 1.0)
@@ -300,9 +302,9 @@ def test_sleeping_processes_are_woken_for_their_work(office):
     office.child.inbox_eventfds[1] = bells[1]
     office.child.readers.eventfds.append(bells[0])
     office.order(WorkerCommand.SERVE)
-    assert tables.inbox(1).announce_sleep()
-    assert tables.changes.announce_sleep(0, tables.changes.head)
-    theirs = next(n for n in range(99) if tables.shards.owner(hash_call_id(b"%d" % n)) == 1)
+    assert tables.inbox(1).request_wakeup()
+    assert tables.changes.request_reader_wakeup(0, tables.changes.head_position)
+    theirs = next(n for n in range(99) if tables.shards.owning_worker(hash_call_id(b"%d" % n)) == 1)
     assert office.ask(BYE.replace(b"of-before", b"%d" % theirs)) == []
     assert [each.status for each in office.ask()] == [200]
     assert [os.eventfd_read(bell) for bell in bells] == [1, 1]
@@ -328,7 +330,7 @@ def test_reload_applies_new_settings_and_policy(office, tmp_path):
     child.prepare(child)()
     assert granted() <= 90
     file.write_bytes(REFUSES)
-    child.script = compile_script(file)
+    child.policy_bytecode = compile_script(file)
     commit = child.prepare(child)
     assert granted() <= 90, "not before all processes are ready"
     commit()
@@ -338,7 +340,7 @@ def test_reload_applies_new_settings_and_policy(office, tmp_path):
 def test_reload_applies_all_policy_features_and_releases_old_policy(office, tmp_path):
     worker, core, file = office.worker.worker, office.worker.loop.core, tmp_path / "policy.py"
     file.write_bytes(SAYS_ALL)
-    office.child.script = compile_script(file)
+    office.child.policy_bytecode = compile_script(file)
     before = office.worker.script.namespace
     office.child.prepare(office.child)()
     script = office.worker.script
@@ -385,7 +387,7 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(office):
     assert office.counted(ids.REFUSED_STOPPING) == 1
     assert office.places.phase(0) is WorkerPhase.EMPTY
     worker, phases = office.worker.worker, []
-    office.worker.layer.create_server(invite(), SOMEWHERE, 0, TransactionUser())
+    office.worker.layer.create_server_transaction(invite(), SOMEWHERE, 0, TransactionUser())
     for seconds in (0.0, RESPONSE_WAIT_S - 1.0, 1.0):
         worker.set_time(worker.now + seconds, worker.wall_ms)
         office.worker.lifecycle.poll_command()
@@ -416,27 +418,31 @@ def test_draining_worker_reads_only_listeners_left_to_it(office, left, answers):
     assert office.worker.poller.poll(0) == [], "nor is it woken for that"
     layer.send_request(b"z9hG4bKbye", "BYE", request, phone, 0, TransactionUser(), now)
     loop.run_iteration()
-    assert kept.has(datagram_call_id_hash(request)), "its answer comes back here"
+    assert kept.contains_call(datagram_call_id_hash(request)), "its answer comes back here"
     office.worker.lifecycle.poll_command()
     assert (office.places.phase(0), office.places.active_calls(0)) == (WorkerPhase.DRAINING, 1)
-    layer.receive(parse(b"SIP/2.0 200 OK\r\n" + request.partition(b"\n")[2]), now)
+    layer.match_received_message(parse(b"SIP/2.0 200 OK\r\n" + request.partition(b"\n")[2]), now)
     office.worker.lifecycle.poll_command()
     assert (office.places.phase(0), office.places.active_calls(0)) == (WorkerPhase.DRAINING, 0), (
         "repeated"
     )
     loop.run_timers(now + 40.0)
-    assert not kept.has(datagram_call_id_hash(request)), "nobody waits for it any more"
-    layer.create_server(invite(), phone, 0, TransactionUser()).respond(486, response(486).data, now)
+    assert not kept.contains_call(datagram_call_id_hash(request)), "nobody waits for it any more"
+    layer.create_server_transaction(invite(), phone, 0, TransactionUser()).send_response(
+        486, response(486).data, now
+    )
     office.worker.lifecycle.poll_command()
     assert (office.places.phase(0), office.places.active_calls(0)) == (WorkerPhase.DRAINING, 0), (
         "its ACK"
     )
     shards = office.child.tables.shards
-    calls = {shards.owner(hash_call_id(each)): each for each in (b"%d" % n for n in range(99))}
-    shards.distribute([1])
+    calls = {
+        shards.owning_worker(hash_call_id(each)): each for each in (b"%d" % n for n in range(99))
+    }
+    shards.distribute_shards([1])
     keeping = loop.draining_publisher
     assert office.order(WorkerCommand.CLOSE, left)
-    owned = [loop.dispatch.owns(calls[place]) for place in (0, 1)]
+    owned = [loop.dispatch.owns_call_id(calls[place]) for place in (0, 1)]
     assert (owned, loop.draining_publisher) == ([True, False], keeping)
 
 
@@ -452,7 +458,7 @@ def test_draining_worker_keeps_only_the_removed_listener(child, left):
                 found.append([each.status for each in office.ask()])
         assert found == [[200], [200], [503], []]
         phone = Address.parse(b"127.0.0.1", office.phone.getsockname()[1])
-        request = register("back", phone.port, domain="example.com")
+        request = build_register("back", phone.port, domain="example.com")
         office.worker.loop.inbox.push(1 - left, phone.sockaddr, 0, request)
         assert [each.status for each in office.ask()] == [200]
 
@@ -464,7 +470,7 @@ def test_worker_answers_datagram_on_neighbours_socket(office):
         worker = office.worker = UdpWorker(office.child)
         office.order(WorkerCommand.SERVE)
         worker.neighbours.update_watch(serves=True)
-        office.phone.sendto(register("u", own, domain="example.com"), theirs.getsockname())
+        office.phone.sendto(build_register("u", own, domain="example.com"), theirs.getsockname())
         worker.loop.wait_for_events(worker.poller.poll), worker.loop.run_iteration()
     assert parse(office.phone.recv(4_096)).status == 200
 
@@ -474,9 +480,9 @@ def test_draining_call_is_passed_to_predecessor(child):
     bell = child.inbox_eventfds[1] = os.eventfd(0, os.EFD_NONBLOCK)
     tables.places.init_slot(0, 2, WorkerCommand.PREPARE)
     tables.places.init_slot(1, 1, WorkerCommand.DRAIN)
-    tables.shards.distribute([0])
+    tables.shards.distribute_shards([0])
     tables.kept[1].add(datagram_call_id_hash(BYE))
-    assert tables.inbox(1).announce_sleep()
+    assert tables.inbox(1).request_wakeup()
     with ExitStack() as open:
         open.callback(os.close, bell)
         office = Office(child, open)
@@ -493,12 +499,12 @@ def test_udp_size_limit_applies_only_with_tcp_listener(child, by, udp_bytes, lim
     listen = ListenSettings.model_validate({by: [f"127.0.0.1:{free_port()}"]})
     update = {"listen": listen, "streams": StreamSettings(udp_bytes=udp_bytes)}
     child.config = child.config.model_copy(update=update)
-    child.streams = StreamTables.open(child.config)
+    child.stream_tables = StreamTables.open(child.config)
     with ExitStack() as open:
         worker = Office(child, open).worker
-        large, flows = worker.worker.large_requests, child.streams.flows.tables[0]
+        large, flows = worker.worker.large_requests, child.stream_tables.flow_tables.tables[0]
         assert (None if large is None else large.limit) == limit
-        assert worker.worker.flows is child.streams.flows
+        assert worker.worker.flows is child.stream_tables.flow_tables
         assert worker.resolver._transports == (UDP, TCP if by == "tcp" else WS)
         assert InternalMessage.UNSENT in worker.worker.internal_messages
         flows.reset()
@@ -507,27 +513,27 @@ def test_udp_size_limit_applies_only_with_tcp_listener(child, by, udp_bytes, lim
             worker.layer.send_stateless(
                 data, address_with_transport(SOMEWHERE, TCP), FIRST_STREAM_LISTENER
             )
-        worker.loop.flush()
-        assert len(child.streams.mailboxes[0].inbox.pop_batch(9)) == 2
+        worker.loop.send_outbox()
+        assert len(child.stream_tables.mailboxes[0].inbox.pop_batch(9)) == 2
         for data in (response(200).data, BYE):  # over a closed connection
             worker.layer.send_stateless(
                 data, address_with_transport(SOMEWHERE, WS, 7), FIRST_STREAM_LISTENER
             )
-        worker.loop.flush()
+        worker.loop.send_outbox()
         byes = measures.SENT_METHOD + measures.METHODS.index("BYE")
         assert [worker.loop.counters.get(each) for each in (byes, ids.SEND_ERRORS)] == [2, 2]
-    child.streams.stop_listening()
+    child.stream_tables.stop_listening()
 
 
 def test_kernel_drops_after_handover_are_not_counted_here(office):
     def overflow() -> int:
         for _ in range(9):
             office.phone.send(bytes(2_000))
-        return office.worker.loop.sockets[0].drops()
+        return office.worker.loop.sockets[0].kernel_drop_count()
 
     with socket.socket(fileno=os.dup(office.child.sockets[0][0])) as ours:
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
-    office.places.set_drop_baseline(0, 0)  # noted by a worker that died before any drops
+    office.places.set_socket_drop_baseline(0, 0)  # noted by a worker that died before any drops
     overflow()
     office.order(WorkerCommand.SERVE)
     dropped = overflow()
@@ -537,7 +543,7 @@ def test_kernel_drops_after_handover_are_not_counted_here(office):
 
 
 def test_replacement_worker_counts_drops_since_crash(office):
-    office.places.set_drop_baseline(0, office.worker.loop.sockets[0].drops() - 5)
+    office.places.set_socket_drop_baseline(0, office.worker.loop.sockets[0].kernel_drop_count() - 5)
     office.order(WorkerCommand.SERVE)
     assert office.statistics()["sipherd:receive_drops"] == 5
 
@@ -561,7 +567,7 @@ def test_draining_worker_rejects_only_on_removed_listeners(office):
 
 def test_iteration_with_only_other_workers_calls_is_counted(office, monkeypatch):
     shards, now = office.child.tables.shards, time.monotonic()
-    theirs = next(n for n in range(99) if shards.owner(hash_call_id(b"%d" % n)) == 1)
+    theirs = next(n for n in range(99) if shards.owning_worker(hash_call_id(b"%d" % n)) == 1)
     office.order(WorkerCommand.SERVE)
     for later in (0.0, 0.001):
         monkeypatch.setattr(time, "monotonic", lambda later=later: now + later)
@@ -576,10 +582,10 @@ def test_dialog_update_blocked_by_lock_is_retried_later(office, lines):
     office.ask()
     tracker, table = office.worker.worker.dialogs, office.child.tables.dialogs
     call = tracker.create(invite(), b"s:1")
-    hashed = table.hash_of(call.key)
+    hashed = table.hash_key(call.key)
     table.lock_stripe(hashed & table.stripe_mask)
     call.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
-    table.arena.unlock(table.stripe_at(hashed))
+    table.arena.unlock(table.stripe_lock_offset(hashed))
     assert call.state == DialogState.UNCONFIRMED
     office.worker.worker.set_time(office.worker.worker.now + 2.0, office.worker.worker.wall_ms)
     assert office.worker.max_sleep_s() == IDLE_SECONDS, "it does not sleep long over that"
@@ -591,7 +597,7 @@ def test_dialog_update_blocked_by_lock_is_retried_later(office, lines):
 def test_flooding_source_is_dropped_except_emergency_calls(office):
     office.order(WorkerCommand.SERVE)
     bans = office.worker.worker.features[PolicyServices].bans
-    bans.note_wrong_password("127.0.0.1")  # must not be counted
+    bans.count_wrong_password("127.0.0.1")  # must not be counted
     # at the very start of a sampling interval
     bans.on_rate_exceeded(parse_source_key("127.0.0.9"), 60_000)
     heard = [len(office.ask()) for _ in range(30)]
@@ -602,6 +608,6 @@ def test_flooding_source_is_dropped_except_emergency_calls(office):
         0,
     )
     phone = Telephone("ann", Address.parse(b"127.0.0.1", office.phone.getsockname()[1]))
-    office.child.tables.shards.distribute([0])
+    office.child.tables.shards.distribute_shards([0])
     assert not office.ask(phone.request("INVITE", "sip:113@example.com"))
     assert office.ask(phone.request("INVITE", "sip:112@example.com")), "but in an emergency"
