@@ -55,7 +55,7 @@ async def route(request: sipherd.Request) -> None:
             return
         request.remove_auto_answer()
 
-    if method in ("PUBLISH", "SUBSCRIBE"):
+    if method in {"PUBLISH", "SUBSCRIBE"}:
         if not request.accept_quality_report():
             request.reply(489)  # no other event package is supported
     elif method == "REFER":  # do not fork: only one phone should place the call

@@ -130,7 +130,8 @@ def _may_end_here(request: InternalRequest) -> bool:
 
 def _default_in_dialog(request: InternalRequest) -> Any:
     """Carry out a REFER that must not be passed on, and relay any other in-dialog request."""
-    if request.method == "REFER" and not request.other_side.takes("REFER"):
+    may_be_refer = request.message.data[request.message.start] == ord("R")  # cheaper than a str
+    if may_be_refer and request.method == "REFER" and not request.other_side.takes("REFER"):
         return transfer_call(request)
     return _action(request, 0)
 
