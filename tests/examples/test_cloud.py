@@ -97,6 +97,12 @@ def test_agent_transfers_only_to_listed_numbers(tmp_path, number, is_called):
     assert [*map(str, invites)] == [f"{CARRIER} INVITE sip:{number}@192.0.2.50"] * is_called
 
 
+def test_agent_cannot_call_a_listed_number_without_a_transfer(tmp_path):
+    kit = example("voice_agent", tmp_path)
+    sent = kit.request("INVITE", "sip:+4930123456@example.com", source="198.51.100.1:5060")
+    assert sent[-1].line == "403 Forbidden"
+
+
 SOURCES = {
     "wide": {"uri": "sip:192.0.2.60", "sources": ["198.51.100.0/24", "2001:db8:5::/48"]},
     "narrow": {"uri": "sip:192.0.2.61", "sources": ["198.51.100.16/28"]},

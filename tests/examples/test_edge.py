@@ -79,6 +79,13 @@ def test_phone_rings_with_its_own_contact_however_pbx_rewrites_it(kit, contact, 
     assert str(invite) == f"{PHONE} INVITE {contact}"
 
 
+def test_options_along_the_path_reaches_a_phone_without_a_user_part(kit):
+    sent = register(kit, Contact="<sip:10.0.0.7:5062>")
+    uri, source, route = f"sip:{EDGE}", pbx_of(sent), {"Route": str(sent.header("Path"))}
+    assert pbx_of(kit.request("OPTIONS", uri, source=source, headers=route)[-1]) == PHONE
+    assert kit.request("OPTIONS", uri, source=source)[-1].message.status == 200
+
+
 def test_path_of_released_version_stays_valid(kit):
     sent = register(kit)
     released = re.sub(r";contact=[^>]*", "", str(sent.header("Path")))

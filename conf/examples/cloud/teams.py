@@ -1,37 +1,53 @@
 """Connects Microsoft Teams Direct Routing to a carrier. Not tried with Teams itself."""
 
-from proxy.routing.request import Request
+import sipherd
 
 
-async def on_request(request: Request) -> None:
-    """Route a new SIP request."""
-    sender = request.gateway
-    is_from_teams = sender is not None and sender.name.startswith("teams")
-    if is_from_teams and request.transport != "tls":  # a UDP source address can be forged
+@sipherd.on_request("OPTIONS")
+async def ping(request: sipherd.Request) -> None:
+    """Respond only to the OPTIONS pings of Teams and the carrier."""
+    request.reply(200 if request.gateway and not is_spoofable(request) else 403)
+
+
+@sipherd.on_request("INVITE")
+async def call(request: sipherd.Request) -> None:
+    """Route a call from Teams to the carrier, and a call from the carrier to Teams."""
+    if not request.gateway or is_spoofable(request):
         request.reply(403)
-    elif request.in_dialog:
-        if not request.came_by_our_route:
-            request.reply(404, "Not here")
-        elif request.method != "REFER":
-            request.relay()
-        elif not is_from_teams:
-            request.reply(403, "Transfer Forbidden")
-        elif call := await request.transfer():
-            # Teams expects the new INVITE back, with its Refer-To as the Request-URI.
-            call.record_route()
-            call.anchor_media("rtp", "srtp")
-            await call.relay_to("teams")
-    elif sender is None or request.has_route:
-        request.reply(403)
-    elif request.method == "OPTIONS":
-        request.reply(200)
-    elif request.method != "INVITE":
-        request.reply(405, headers=b"Allow: INVITE, ACK, CANCEL, BYE, OPTIONS\r\n")
-    elif is_from_teams:
-        request.record_route()
-        request.anchor_media("srtp", "rtp")
+    elif is_from_teams(request) and not is_transfer(request):
+        if not request.create_dialog():  # with a full table, this could be an untracked transfer
+            request.reply(503)
+            return
+        request.anchor_media(caller="srtp", callee="rtp")
         await request.relay_to("carrier")
     else:
-        request.record_route()
-        request.anchor_media("rtp", "srtp")
+        # Teams expects the INVITE of its own transfer back, with its Refer-To as the Request-URI.
+        request.anchor_media(caller="rtp", callee="srtp")
         await request.relay_to("teams")
+
+
+@sipherd.on_in_dialog()
+async def in_dialog(request: sipherd.Request) -> None:
+    """Let only Teams transfer a call. The server relays the other in-dialog requests."""
+    if is_spoofable(request):
+        request.reply(403)
+    elif request.method == "REFER":
+        if is_from_teams(request):
+            await request.transfer()
+        else:
+            request.reply(403, "Transfer Forbidden")
+
+
+def is_from_teams(request: sipherd.Request) -> bool:
+    """Return True if the source address belongs to Teams."""
+    return request.gateway is not None and request.gateway.name.startswith("teams")
+
+
+def is_spoofable(request: sipherd.Request) -> bool:
+    """Return True for a Teams address without TLS, because a UDP source address can be forged."""
+    return is_from_teams(request) and request.transport != "tls"
+
+
+def is_transfer(request: sipherd.Request) -> bool:
+    """Return True for the INVITE of a transfer, which is tracked before its handler runs."""
+    return request.dialog is not None

@@ -1,39 +1,41 @@
 """Sends a carrier's calls to a hosted voice agent. Not tried with a real service."""
 
-from proxy.routing.request import Request
+import sipherd
 
 # A caller can talk the agent into a transfer, so only these numbers are allowed as its target.
-STAFF_NUMBERS = {b"+4930123456"}
+STAFF_NUMBERS = {"+4930123456"}
 
 
-async def on_request(request: Request) -> None:
-    """Route a new SIP request."""
+@sipherd.on_request("OPTIONS")
+async def ping(request: sipherd.Request) -> None:
+    """Respond only to the OPTIONS pings of the carrier and the agent."""
+    request.reply(200 if request.gateway else 403)
+
+
+@sipherd.on_request("INVITE")
+async def call(request: sipherd.Request) -> None:
+    """Route the carrier's calls to the agent, and the agent's transfers to the staff."""
     sender = request.gateway.name if request.gateway else ""
-    if request.in_dialog:
-        if not request.came_by_our_route:
-            request.reply(404, "Not here")
-        elif request.method != "REFER":
-            request.relay()
-        elif sender != "agent":
-            request.reply(403, "Transfer Forbidden")
-        elif call := await request.transfer():
-            await call_staff(call)
-    elif not sender or request.has_route:
-        request.reply(403)
-    elif request.method == "OPTIONS":
-        request.reply(200)
-    elif request.method == "INVITE" and sender == "carrier":
-        request.record_route()
-        request.anchor_media("rtp", "srtp")
+    if sender == "carrier":
+        request.anchor_media(caller="rtp", callee="srtp")
         await request.relay_to("agent")  # To tells the agent which number was dialled
-    else:
+    elif sender != "agent" or not is_transfer(request):
         request.reply(403)
-
-
-async def call_staff(call: Request) -> None:
-    """Route the INVITE with which the agent transfers its caller."""
-    if call.uri.user in STAFF_NUMBERS:
-        call.record_route()
-        await call.relay_to("carrier")
+    elif request.uri.user in STAFF_NUMBERS:
+        await request.relay_to("carrier")
     else:
-        call.reply(403, "Transfer Target Forbidden")
+        request.reply(403, "Transfer Target Forbidden")
+
+
+@sipherd.on_in_dialog("REFER")
+async def refer(request: sipherd.Request) -> None:
+    """Let only the agent transfer a call. The INVITE to the transfer target enters `call`."""
+    if request.gateway and request.gateway.name == "agent":
+        await request.transfer()
+    else:
+        request.reply(403, "Transfer Forbidden")
+
+
+def is_transfer(request: sipherd.Request) -> bool:
+    """Return True for the INVITE of a transfer, which is tracked before its handler runs."""
+    return request.dialog is not None

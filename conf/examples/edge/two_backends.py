@@ -1,21 +1,13 @@
 """An edge proxy in front of two PBXs, which authenticate and register the phones."""
 
-from proxy.routing.request import Request
+import sipherd
 
 
-async def on_request(request: Request) -> None:
-    """Route a new SIP request."""
-    if request.in_dialog:
-        if request.came_by_our_route:
-            request.relay()
-        else:
-            request.reply(404, "Not here")
-        return
-    has_route_to_us = bool(request.message.named(b"Route"))
-    if request.method == "OPTIONS" and not request.uri.user and not has_route_to_us:
-        request.reply(200)  # a keepalive of a phone, or a health check of a PBX
-    elif request.gateway and has_route_to_us:  # a PBX reaches one of its phones along the Path
-        request.record_route()
+# A PBX sends more than one Route if the phone's REGISTER already had a Path.
+@sipherd.on_request(preloaded_route=True)
+async def forward(request: sipherd.Request) -> None:
+    """Forward the phones' requests to a PBX, and a PBX's requests to its phones."""
+    if request.gateway and "Route" in request.headers:  # the Path leads to the phone
         request.relay()
     elif request.gateway:
         request.reply(404, "No Path")
@@ -24,6 +16,19 @@ async def on_request(request: Request) -> None:
     else:
         if request.method == "REGISTER":
             request.add_path()
-        else:
-            request.record_route()
         await request.relay_to("pbx")  # each user stays on one PBX
+
+
+@sipherd.on_request("OPTIONS", preloaded_route=True)
+async def ping(request: sipherd.Request) -> None:
+    """Respond to keepalives and health checks, but forward a PBX's ping of a phone."""
+    if request.uri.user or "Route" in request.headers:
+        await forward(request)
+    else:
+        request.reply(200)
+
+
+@sipherd.on_in_dialog("REFER")
+async def refer(request: sipherd.Request) -> None:
+    """Relay a REFER, because the PBX carries out transfers itself."""
+    request.relay()

@@ -7,28 +7,21 @@ If the lookup fails, the call goes out without `npdi`, so that the carrier does 
 
 import re
 
-from proxy.routing.request import Request
+import sipherd
 
 LOOKUP_URL = "http://127.0.0.1:8080/lrn/"
 E164 = re.compile(r"\+[1-9][0-9]{6,14}")
 
 
-async def on_request(request: Request) -> None:
-    """Route a new request."""
-    if request.in_dialog:
-        if request.came_by_our_route:
-            request.relay()
-        else:
-            request.reply(404, "Not here")
-    elif request.method != "INVITE":
-        request.reply(405, headers=b"Allow: INVITE, ACK, CANCEL, BYE\r\n")
-    elif request.has_route or not request.is_for_us:
+@sipherd.on_request("INVITE")
+async def call(request: sipherd.Request) -> None:
+    """Send an authenticated user's call to a carrier."""
+    if not request.is_for_us:
         request.reply(403, "Relay Forbidden")
     elif await request.authorize():
-        request.record_route()
         if not request.is_emergency:
             # Drop the caller's own parameters: a forged rn would route the call elsewhere.
-            number = request.uri.user.partition(b";")[0].decode("latin-1")
+            number = request.uri.user.partition(";")[0]
             if not E164.fullmatch(number):
                 request.reply(404)
                 return
@@ -36,7 +29,7 @@ async def on_request(request: Request) -> None:
         await request.relay_to("carriers")
 
 
-async def portability_parameters(request: Request, number: str) -> str:
+async def portability_parameters(request: sipherd.Request, number: str) -> str:
     """Return `;npdi`, with `;rn=` for a ported number; an empty string if the lookup fails."""
     response = await request.http_get(LOOKUP_URL + number, timeout=0.5)
     if response.status == 404:

@@ -8,32 +8,31 @@ The billing server charges the account when it receives the webhook event `call_
 import re
 from urllib.parse import urlencode
 
-from proxy.routing.request import Request
+import sipherd
 
 CREDIT_URL = "http://127.0.0.1:8080/credit?"
-E164 = re.compile(rb"\+[1-9]\d{6,14}")
+E164 = re.compile(r"\+[1-9][0-9]{6,14}")
 MAX_CALL_SECONDS = 4 * 3600
 
 
-async def on_request(request: Request) -> None:
-    """Route a new request."""
-    if request.in_dialog:
-        # A carrier would call the target of a REFER without a credit check.
-        if request.came_by_our_route and request.method != "REFER":
-            request.relay()
-        else:
-            request.reply(403)
-    elif request.method != "INVITE":
-        request.reply(405, headers=b"Allow: INVITE, ACK, CANCEL, BYE\r\n")
-    elif request.has_route or not request.is_for_us:
+@sipherd.on_request("INVITE")
+async def call(request: sipherd.Request) -> None:
+    """Send an authenticated user's call to a carrier, if the account has credit."""
+    if not request.is_for_us:
         request.reply(403, "Relay Forbidden")
-    elif account := await request.authorize():
-        request.record_route()
-        if request.is_emergency or await reserve_credit(request, account.aor):
-            await request.relay_to("carriers")
+        return
+    account = await request.authorize()
+    if account and (request.is_emergency or await reserve_credit(request, account.aor)):
+        await request.relay_to("carriers")
 
 
-async def reserve_credit(request: Request, account: bytes) -> bool:
+@sipherd.on_in_dialog("REFER")
+async def refer(request: sipherd.Request) -> None:
+    """Reject transfers, because the account may pay for only one call at a time."""
+    request.reply(403)
+
+
+async def reserve_credit(request: sipherd.Request, account: str) -> bool:
     """Limit the call to the account's credit; reject it and return False if there is none."""
     number = request.uri.user
     if not E164.fullmatch(number):

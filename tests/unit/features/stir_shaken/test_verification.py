@@ -255,9 +255,9 @@ def test_examples_in_the_manual(tmp_path):
     page = (Path(__file__).parents[4] / "docs" / "stir-shaken.md").read_text()
     functions = "\n".join(re.findall(r"(?ms)^```python\n(.*?)^```", page))
     (tmp_path / "policy.py").write_text(
-        f"{functions}\nasync def on_request(request):\n"
-        "    name = request.message.named(b'Subject')[0].decode()\n"
-        f"    arguments = {{'call_out': [{{b'+{CALLER}'}}], 'forward': ['+{MOBILE}']}}\n"
+        f"{functions}\n@sipherd.on_request('INVITE')\nasync def route(request):\n"
+        "    name = request.headers['Subject']\n"
+        f"    arguments = {{'call_out': [{{'+{CALLER}'}}], 'forward': ['+{MOBILE}']}}\n"
         "    await globals()[name](request, *arguments.get(name, []))\n"
     )
     kit = PolicyKit(settings=write_settings(tmp_path))
