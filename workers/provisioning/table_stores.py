@@ -31,8 +31,7 @@ from workers.provisioning.store import BodyT, Changes, Document, Entry, Page, St
 from workers.settings.sections import Config
 from workers.storage import gateway_rows
 from workers.storage.gateway_rows import read_text_column
-from workers.storage.gateway_tables import ADDRESS_COLUMNS
-from workers.storage.query_handlers import DOMAIN_COLUMNS
+from workers.storage.query_handlers import ADDRESS_COLUMNS, DOMAIN_COLUMNS
 from workers.storage.row_writer import split_into_write_chunks
 
 MAX_ADDRESS_GROUP: Final = 65_535
