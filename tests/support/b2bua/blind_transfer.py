@@ -80,14 +80,14 @@ def follow(office, asked) -> list[str]:
 
     Return the methods of all requests that the new worker sends to that phone.
     """
-    before = asked.last_line("INVITE")
+    before = asked.last("INVITE")
     office.news(asked)
     office.world.start_worker()
     office.world.joints.sender.run_due_actions(transferred_call_key(office))
     office.hand_out(office.world.collect())
     heard = office.news(asked)
     assert heard[-1] == "INVITE"
-    assert asked.last_line("INVITE").branch == before.branch
+    assert asked.last("INVITE").branch == before.branch
     return heard
 
 

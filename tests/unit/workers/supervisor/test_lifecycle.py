@@ -117,7 +117,7 @@ class Life(System):
             "tell", text.partition("\nMONO")[0]
         )
         held.tables.places = self.generations._places = Noted(self.places, PLACES, self.note)
-        held.tables.shards = Noted(held.tables.shards, ("distribute",), self.note)
+        held.tables.shards = Noted(held.tables.shards, ("distribute_shards",), self.note)
         held.log_output.forward_child_lines = lambda: self.note("pass on the log")
         held.tables.slots = Noted(rows, ("release_row",), self.note)
         self.fork, machine.fork = machine.fork, self.note_fork  # type: ignore[method-assign]
