@@ -141,7 +141,7 @@ def _watch(environment: object, **_: object) -> None:
 
     @environment.events.request.add_listener
     def note(response_time: float, exception: object, **_: object) -> None:
-        course.note(time.monotonic() - began, response_time, exception is not None)
+        course.record_operation(time.monotonic() - began, response_time, exception is not None)
 
     @environment.events.quitting.add_listener
     def finish(**_: object) -> None:
