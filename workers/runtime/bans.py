@@ -103,7 +103,7 @@ class SourceBanManager:
 
 
 def create_ban_manager(child: ChildProcessContext) -> SourceBanManager | None:
-    """Create the `Bans` object for a process, or return None if the flood guard is off."""
+    """Create the `SourceBanManager` for a process, or return None if the flood guard is off."""
     settings, sources = child.config.flood, child.tables.sources
     if sources is None:
         return None

@@ -32,7 +32,7 @@ class RoutingSettings(Section):
     """The policy (routing script)."""
 
     script: Annotated[FilePath, AfterValidator(require_readable_file), RELOADABLE] = DEFAULT_SCRIPT
-    """Python file that defines `on_request`; see docs/policy.md."""
+    """The routing policy, a Python file; see docs/policy.md."""
 
     answer_seconds: Annotated[WholeSeconds, Field(ge=0, le=3_600), RELOADABLE] = 0
     """Ring timeout for calls for which the policy sets no `timeout`; the caller then gets 408. 0:
@@ -70,7 +70,7 @@ class ResolverSettings(Section):
 
     failover_seconds: Annotated[Seconds, Field(ge=0.5, le=32)] = 4.0
     """Response timeout for a next hop before its next DNS address is tried, unless the policy sets
-    `silence`.
+    `response_timeout`.
     """
 
     @model_validator(mode="after")

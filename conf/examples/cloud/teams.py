@@ -28,7 +28,7 @@ async def call(request: sipherd.Request) -> None:
 
 @sipherd.on_in_dialog()
 async def in_dialog(request: sipherd.Request) -> None:
-    """Let only Teams transfer a call. The server relays the other in-dialog requests."""
+    """Accept a REFER only from Teams. The server relays the other in-dialog requests."""
     if is_spoofable(request):
         request.reply(403)
     elif request.method == "REFER":

@@ -29,7 +29,7 @@ async def call(request: sipherd.Request) -> None:
 
 @sipherd.on_in_dialog("REFER")
 async def refer(request: sipherd.Request) -> None:
-    """Let only the agent transfer a call. The INVITE to the transfer target enters `call`."""
+    """Accept a REFER only from the agent. The INVITE to the transfer target enters `call`."""
     if request.gateway and request.gateway.name == "agent":
         await request.transfer()
     else:
