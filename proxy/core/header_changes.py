@@ -180,7 +180,7 @@ def contact_set_by_policy(changes: HeaderChanges | None, identity: ServerIdentit
     value = b"" if changes is None else changes.changed_value(CONTACT)
     uri = contact_uri(value) if value else b""
     try:
-        ours = len(uri) > DIALOG_CONTACT_BYTES or identity.is_local_uri(parse_uri(uri))
+        ours = len(uri) > DIALOG_CONTACT_BYTES or identity.is_ours(parse_uri(uri))
     except BadMessage:
         return b""
     return b"" if ours else uri

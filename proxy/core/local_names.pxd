@@ -27,7 +27,7 @@ cdef class ServerIdentity:
     cdef readonly int v6
     cpdef bint is_listening_address(self, bytes host, int port) except *
     cpdef bint serves_domain(self, bytes host) except *
-    cpdef bint is_local_uri(self, Uri uri) except *
+    cpdef bint is_ours(self, Uri uri) except *
     cpdef Uri get_cached_local_uri(self, bytes text)
     cpdef cache_local_uri(self, Uri uri)
     cpdef bint is_local_user_uri(self, Uri uri) except *

@@ -109,7 +109,8 @@ class ServerIdentity:
         """Return True if a URI's host is one of the served domains."""
         return self.domains.is_local_host(host)
 
-    def is_local_uri(self, uri: Uri) -> bool:
+    # Converted policies call this method, so its name is part of the policy API.
+    def is_ours(self, uri: Uri) -> bool:
         """Return True if a URI names one of this server's domains or listeners."""
         if self.domains.is_local_host(uri.host):
             return uri.port == 0 or uri.port == SIP_PORT or uri.port in self.ports
@@ -131,7 +132,7 @@ class ServerIdentity:
 
     def is_local_user_uri(self, uri: Uri) -> bool:
         """Return True if a URI's host is local, so that its sender claims to be a local user."""
-        return self.domains.is_local_host(uri.host) or self.is_local_uri(uri)
+        return self.domains.is_local_host(uri.host) or self.is_ours(uri)
 
     def listener_of_route(self, uri: Uri, other: int) -> int:
         """Return the index of the listener named by one of this server's Route entries.

@@ -50,7 +50,7 @@ class ProxyRequest(ServerRequest):
             if self._uri is not None:
                 return True
         uri = self._parsed_uri()
-        if identity.is_local_uri(uri):
+        if identity.is_ours(uri):
             if plain:
                 identity.cache_local_uri(uri)
             return True

@@ -36,7 +36,7 @@ def remove_own_routes(relay: Relay) -> bool:
         relay.drop_last = True
     for route in routes[relay.drop_routes :]:
         uri = parse_uri(route.uri)
-        if uri.user or not identity.is_local_uri(uri):
+        if uri.user or not identity.is_ours(uri):
             break
         relay.drop_routes += 1
         if not cookie_seen:
@@ -106,7 +106,7 @@ def _is_own_record_route(identity: ServerIdentity, uri: Uri) -> bool:
         not uri.user
         and uri.params != b""
         and (uri.param(b"k") is not None or uri.param(b"did") is not None)
-        and identity.is_local_uri(uri)
+        and identity.is_ours(uri)
     )
 
 

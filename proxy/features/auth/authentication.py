@@ -274,7 +274,7 @@ class Authentication(Feature):
         except BadMessage:
             return False
         if request.own_route and request.relaying.hiding is not None:
-            return request.worker.identity.is_local_uri(uri)
+            return request.worker.identity.is_ours(uri)
         if not uri.is_sip or not asked.is_sip:
             return uri_equal(uri, asked)
         if asked.user and unescape_user(uri.user) != unescape_user(asked.user):

@@ -410,7 +410,7 @@ def _build_transfer_invite(
     refer, record = parse(plan.refer), dialog.record()
     identity = stored_identity(dialog, transferee)
     # Otherwise a transferor could learn a restricted number at a server of its own choice.
-    if is_restricted(identity) and not worker.identity.is_local_uri(parse_uri(wish.uri)):
+    if is_restricted(identity) and not worker.identity.is_ours(parse_uri(wish.uri)):
         identity = strip_identity_headers(identity)
     if key != plan.target_call_key:  # music on hold
         identity = b""

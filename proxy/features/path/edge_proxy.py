@@ -92,7 +92,7 @@ class EdgeProxy(Feature):
         if relay.get_remaining_routes():
             return _target_behind_proxy(target, relay.get_remaining_routes()[0])
         if not target.received:
-            if relay.worker.identity.is_local_uri(parse_uri(target.uri)):
+            if relay.worker.identity.is_ours(parse_uri(target.uri)):
                 raise RequestRejected("Flow Failed", FLOW_FAILED)
             return None
         target.methods = ALL_METHODS  # like a local contact, so a large request does not try TCP

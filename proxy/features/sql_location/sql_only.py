@@ -106,7 +106,7 @@ class SqlOnlyClient(Feature):
             return False
         try:
             uri = parse_uri(request.message.request_uri)
-            if not self.worker.identity.is_local_uri(uri):
+            if not self.worker.identity.is_ours(uri):
                 return False
             key = self.worker.registrar.rules.domains.aor_key_for_uri(uri)
         except BadMessage:

@@ -75,7 +75,7 @@ def unhide_request(
     side, did = uri.param(b"th"), uri.param(b"did")
     if side is None and party is not None:
         side, did, ways = party.side, party.did, TRANSLATE_TAGS
-    if side not in (TO_CALLER, TO_CALLEE) or not worker.identity.is_local_uri(uri):
+    if side not in (TO_CALLER, TO_CALLEE) or not worker.identity.is_ours(uri):
         return None
     from_callee = side == TO_CALLER
     found = _state_from_contact(worker, uri)

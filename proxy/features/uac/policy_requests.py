@@ -135,7 +135,7 @@ class PolicyRequestSender(Pending):
         """Return the registered contacts of a local user, else the URI itself."""
         worker, uri = self.worker, parse_uri(self.spec.uri)
         is_user = worker.registrar.rules.domains.is_local_host(uri.host) and not uri.port
-        if not is_user and not worker.identity.is_local_uri(uri):
+        if not is_user and not worker.identity.is_ours(uri):
             return [target_for(self.spec.uri)]
         phones = worker.registrar.lookup_targets(uri, self.spec.method, worker.wall)
         if is_sips(self.spec.uri):

@@ -38,21 +38,19 @@ def identity(*listeners: str) -> ServerIdentity:
     ],
 )
 def test_is_ours(uri, ours):
-    assert identity().is_local_uri(parse_uri(uri.encode())) is ours
+    assert identity().is_ours(parse_uri(uri.encode())) is ours
 
 
 def test_domain_is_local_at_default_port_and_named_at_any_port():
     one = identity("198.51.100.1:5080")
     uris = [parse_uri(b"sip:bob@example.com:%d" % port) for port in (5060, 5070)]
-    assert [one.is_local_uri(uri) for uri in uris] == [True, False]
+    assert [one.is_ours(uri) for uri in uris] == [True, False]
     assert all(map(one.is_local_user_uri, uris))
 
 
 def test_own_host_name_is_local():
     one = ServerIdentity([address(each) for each in LISTENERS], (b"example.com",), hosts=[b"sip1"])
-    found = {
-        port: one.is_local_uri(parse_uri(b"sip:sip1" + port)) for port in (b"", b":5080", b":5070")
-    }
+    found = {port: one.is_ours(parse_uri(b"sip:sip1" + port)) for port in (b"", b":5080", b":5070")}
     assert found == {b"": True, b":5080": True, b":5070": False}
 
 
@@ -124,8 +122,8 @@ def test_listener_with_route_to_destination_is_chosen(leading, preferred, listen
 def test_advertised_address_is_local():
     ours = ServerIdentity([address("10.0.0.5:5060")], (), (), [address("203.0.113.5:5070")])
     for known in ("sip:10.0.0.5", "sip:bob@203.0.113.5:5070"):
-        assert ours.is_local_uri(parse_uri(known.encode()))
-    assert not ours.is_local_uri(parse_uri(b"sip:203.0.113.5"))
+        assert ours.is_ours(parse_uri(known.encode()))
+    assert not ours.is_ours(parse_uri(b"sip:203.0.113.5"))
     assert ours.vias[0].startswith(b"Via: SIP/2.0/UDP 203.0.113.5:5070;")
     assert ours.sockets == {b"203.0.113.5:5070": 0, b"10.0.0.5:5060": 0}
 
@@ -194,7 +192,7 @@ def test_our_name_aliases_are_local():
         (b"sip:sbc.example.net:5071;lr", -1),  # UDP: any listener with a route
         (b"sip:plain.example.net:5060;lr", -1),
     ):
-        assert ours.is_local_uri(parse_uri(uri))
+        assert ours.is_ours(parse_uri(uri))
         assert ours.listener_of_route(parse_uri(uri), 7) == side
     assert ours.domains.aor_key_for_uri(parse_uri(b"sip:bob@sbc.example.net")) == b"bob@example.com"
     assert ours.is_listening_address(b"sbc.example.net", 5071)

@@ -126,10 +126,10 @@ def test_node_serves_the_domains_in_the_domain_table(tmp_path):
     here = World(tmp_path)
     rows = [[b"example.net", None, b"1"]]
     there = parse_uri(b"sip:bob@x.example.net")
-    assert not here.worker.identity.is_local_uri(there)
+    assert not here.worker.identity.is_ours(there)
     here.worker.identity.domains.load_rows(rows)
     here.worker.registrar.rules.domains.load_rows(rows)
-    assert here.worker.identity.is_local_uri(there)
+    assert here.worker.identity.is_ours(there)
     assert here.worker.identity.serves_domain(b"x.example.net")
     assert here.worker.registrar.rules.domains.is_local_host(there.host)
 
