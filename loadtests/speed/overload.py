@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine import processes
-from loadtests.nodes.servers import ROOT, Server, Sipherd
+from loadtests.nodes.servers import Server, Sipherd
 from loadtests.phones.generating import run_load_generator
 from loadtests.results.command import build_option_parser
 
@@ -53,16 +53,24 @@ SUMMED: Final = (
     "byes_answered",
 )
 BURN: Final = """import time
-from importlib.machinery import SourceFileLoader
 
-usual = SourceFileLoader("usual", {usual!r}).load_module()
+import sipherd
 
 
-async def on_request(request):
+@sipherd.on_in_dialog()
+async def burn(request):
     until = time.thread_time() + {seconds}
     while time.thread_time() < until:
         pass
-    await usual.on_request(request)
+
+
+@sipherd.on_request()
+async def route(request):
+    await burn(request)
+    if request.method == "REGISTER":
+        request.save()
+    else:
+        request.relay(request.lookup())
 """
 
 
@@ -119,8 +127,7 @@ def create_server(folder: Path, policy_us: int) -> Sipherd:
     settings = ""
     if policy_us:
         script = folder / "burn.py"
-        usual = str(ROOT / "conf" / "routing.py")
-        script.write_text(BURN.format(usual=usual, seconds=policy_us / 1e6))
+        script.write_text(BURN.format(seconds=policy_us / 1e6))
         settings = f"[routing]\nscript = {json.dumps(str(script))}\n"
     return Sipherd(folder, capacity=20_000, settings=settings, sheds_load=True)
 

@@ -79,7 +79,8 @@ def test_leg_can_be_bridged_repeatedly(sipherd, talking):
     # Now Carl stays in the call and Ann is replaced.
     (dora, emil, _), theirs = talking("-other")
     bridge(sipherd, shown["key"], f"sip:{dora.user}@example.com", flag=1)
-    dora.expect("ACK", "m=audio")
+    dora.expect("INVITE", "m=audio")  # Carl's stored SDP is the offer
+    dora.expect("ACK")
     ann.expect("BYE")
     dora.wait_until_bridged(dora.incoming_dialog(), carl)
 

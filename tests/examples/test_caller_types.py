@@ -35,10 +35,10 @@ class Rules:
     def __init__(self, kit: PolicyKit) -> None:
         self.members = kit.world.worker.features[Gateways].get_gateway_set("carriers").members
 
-    def group_of(self, user: str, host: str) -> int:
+    def find_caller_group(self, user: str, host: str) -> int:
         return 0
 
-    def routes(self, number: str, group: int, uniform: Any) -> Routes:
+    def select_gateways(self, number: str, group: int, uniform: Any) -> Routes:
         return Routes(self.members if number.removeprefix("+").isdigit() else [])
 
 

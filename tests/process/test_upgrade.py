@@ -166,7 +166,7 @@ def test_incompatible_version_is_rejected_with_reason(running, programs):
 
 def with_more(target: str) -> dict[str, tuple[str, str]]:
     """Return the edits for a version with an extra process role and more counters."""
-    point = '        ChildSpec("timekeeper", "workers.timekeeper.process", grace_s=grace_s),\n'
+    point = '"workers.timekeeper.process", shutdown_grace_s=grace_s),\n'
     return {
         "cli/roles": (point, f'{point}        ChildSpec("further", {target}),\n'),
         "tables/inherited": ("measures.TOTAL_COLUMNS -", "measures.TOTAL_COLUMNS + 9 -"),
@@ -199,7 +199,7 @@ def test_upgrade_to_version_with_more_roles_and_counters(running, programs):
 
 def test_failure_after_validation_is_rolled_back(running, programs):
     before = running.children()
-    point = "    handover.check()\n"
+    point = "    handover.check_compatibility()\n"
     fails = "    if 'SIPHERD_TRIAL' not in os.environ:\n        raise ValueError('too bad')\n"
     programs.install("2", {"supervisor/upgrade_restore": (point, point + fails)})
     upgrade(running, "upgrade failed")

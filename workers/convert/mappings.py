@@ -323,7 +323,7 @@ implement the allow or deny lists in the policy | missing safety
     secf_check_country
 use the Python package maxminddb for GeoIP lookups | missing safety
     mmg_lookup geoip2_match
-STIR/SHAKEN is not supported | missing safety
+use request.attest() and request.verify_caller() | missing safety
     stir_shaken_auth stir_shaken_verify stirshaken_add_identity_with_key
     stirshaken_check_identity secsipid_add_identity secsipid_check_identity
     stirshaken_add_identity stirshaken_check_identity_with_cert
@@ -373,7 +373,7 @@ a policy cannot send in-dialog requests of its own | missing calls
     t_cancel_branches uac_reg_request_to
 request.count("name") | own comfort
     update_stat reset_stat
-the status of a relayed response cannot be changed | missing comfort
+use reply.change_status() of `import sipherd` | missing comfort
     change_reply_status set_reason t_set_reason
 use the command ul_rm | missing calls
     unregister ul_rm reg_free_contacts reg_send_reply_contacts

@@ -184,7 +184,7 @@ class DialogSettings(Section):
     hash_size: Annotated[WholeNumber, Field(ge=1, le=1 << 24)] = 4_096
     """The `hash_size` of an OpenSIPS server that shares the `dialog` table."""
 
-    cdr_file: Annotated[FilePath | None, Field(examples=["/var/spool/sipherd/cdr.jsonl"])] = None
+    cdr_file: Annotated[FilePath | None, Field(examples=["/var/lib/sipherd/cdr.jsonl"])] = None
     """CDR file, which gets one JSON line per ended call; see
     docs/dialogs.md#call-detail-records.
     """

@@ -27,12 +27,12 @@ class World:
     def __init__(self) -> None:
         self.revision_board = ConfigRevisionBoard()
         self.config = OLD
-        self.script = CODE
-        self.manager = SystemdNotifier()
+        self.policy_bytecode = CODE
+        self.service_manager = SystemdNotifier()
         self.said: list[tuple[str, dict[str, object]]] = []
         self.killed: list[int] = []
         self.hurried: list[int] = []
-        self.nice = 7
+        self.child_nice_value = 7
         self.fork_fails: Exception | None = None
         say = lambda event, **fields: self.said.append((event, fields))  # noqa: E731
         self.log = SimpleNamespace(notice=say, warning=say, error=say)
@@ -42,7 +42,7 @@ class World:
         )
         self.slots = [slot(1), slot(2)]
         self.children = [Process(self.revision_board, 1), Process(self.revision_board, 2)]
-        self.lineage = ProgramHistory()
+        self.program_history = ProgramHistory()
         self.generations = SimpleNamespace(  # a stub: no new workers are needed here
             can_start_generation=True,
             target_count=2,
@@ -61,7 +61,12 @@ class World:
         if self.fork_fails:
             raise self.fork_fails
         self.trials += 1
-        assert child.args[0].args == (self.revision_board, self.config, self.script, self.nice)
+        assert child.args[0].args == (
+            self.revision_board,
+            self.config,
+            self.policy_bytecode,
+            self.child_nice_value,
+        )
         assert not os.get_inheritable(child.args[1])
         self.said_by_trial = os.dup(child.args[1])
         return 77
@@ -72,7 +77,7 @@ class World:
     def restore_scheduling(self, pid: int) -> None:
         self.hurried.append(pid)
 
-    def wake_all(self) -> None:
+    def wake_all_children(self) -> None:
         pass
 
     def apply_revision(self, revision: ConfigRevision) -> None:
@@ -112,7 +117,7 @@ class Process:
 
     def __init__(self, board: ConfigRevisionBoard, row: int) -> None:
         self.config = OLD
-        self.script = CODE
+        self.policy_bytecode = CODE
         self.row = row
         self.willing = True
         self.is_busy = False

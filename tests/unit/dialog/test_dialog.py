@@ -1343,9 +1343,15 @@ def test_options_ping_does_not_replace_session_refresh(method):
         (DialogState.CONFIRMED_NA, b"t", 20, {}, 2),  # the ACK may have been lost in a worker crash
         (DialogState.CONFIRMED_NA, b"t", 1, {}, 1),
         (DialogState.CONFIRMED_NA, b"", 20, {}, 20),  # another server plays the music on hold
-        (DialogState.CONFIRMED_NA, b"t", 20, {"bridge": Bridge(is_caller_vacant=1).encode()}, 20),
+        (
+            DialogState.CONFIRMED_NA,
+            b"t",
+            20,
+            {"bridge_state": Bridge(is_caller_vacant=1).encode()},
+            20,
+        ),
         (DialogState.CONFIRMED, b"t", 20, {}, 20),
-        (DialogState.CONFIRMED, b"t", 1, {"transfer": b"x"}, 2),
+        (DialogState.CONFIRMED, b"t", 1, {"transfer_state": b"x"}, 2),
     ],
 )
 def test_next_due_time_of_parked_call(state, tag, until, more, due):
@@ -1354,7 +1360,7 @@ def test_next_due_time_of_parked_call(state, tag, until, more, due):
         [(b"later", b"x")]
     )
     assert next_check_time(record, T0, EVERY) == T0 + due
-    if "transfer" not in more:
+    if "transfer_state" not in more:
         assert [is_parked_call_check_due(record, T0 + now) for now in (due - 1, due)] == [
             False,
             True,

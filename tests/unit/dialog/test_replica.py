@@ -162,7 +162,7 @@ def talking(state: DialogState = DialogState.CONFIRMED, **more: Any) -> Leg:
 
 
 def gone(flags: int = at.LEG_HAS_BYE, ended_ms: int = HUNG_UP) -> Leg:
-    end = {"ended_ms": ended_ms, "end_reason": EndReason.UPSTREAM_BYE}
+    end = {"ended_at_ms": ended_ms, "end_reason": EndReason.UPSTREAM_BYE}
     return talking(DialogState.DELETED, flags=flags, **end)
 
 
@@ -273,9 +273,9 @@ def test_ack_survives_merge():
 @pytest.mark.parametrize("known", [[Leg(b"to", state=DialogState.EARLY)], []])
 def test_bye_that_overtakes_2xx_survives_merge(known):
     """The node that sees the 2xx last has the higher version because its clock is ahead."""
-    over = {"ended_ms": HUNG_UP, "end_reason": EndReason.DOWNSTREAM_BYE}
+    over = {"ended_at_ms": HUNG_UP, "end_reason": EndReason.DOWNSTREAM_BYE}
     hung_up = Leg(b"to", state=DialogState.EARLY, flags=at.LEG_HAS_BYE, caller_cseq=7, **over)
-    ringing = {"state": DialogState.EARLY, "answered_ms": 0}
+    ringing = {"state": DialogState.EARLY, "answered_at_ms": 0}
     both = FORM.merge(
         body(version=9, callees=known, **ringing),
         body(version=2, callees=[hung_up], **ringing),
@@ -411,14 +411,14 @@ def test_record_with_maximum_values_is_accepted():
     last, text = 0xFFFFFFFF * 1_000, b"x" * 512
     sides = {
         "contact": text,
-        "routes": b"r" * 2_048,
+        "route_set": b"r" * 2_048,
         "socket": b"s" * 64,
         "sdp": b"\r\n" + b"v" * 4_094,
     }
     numbers = dict.fromkeys(
         ("cseq", "caller_cseq", "generated_cseq", "caller_previous_cseq_offset"), 2**31 - 1
     )
-    times = {"answered_ms": last, "ended_ms": last, "end_reason": max(EndReason)}
+    times = {"answered_at_ms": last, "ended_at_ms": last, "end_reason": max(EndReason)}
     leg = Leg(b"t" * 255, state=DialogState.DELETED, destination=b"d" * 64, **sides, **numbers)
     most = ended(
         created_ms=last,

@@ -32,7 +32,7 @@ class Node:
         self.slots = ProcessTable.create(None, 1, ids.COUNT)
         self.eventfd = os.eventfd(0, os.EFD_NONBLOCK)
         places = SimpleNamespace(draining_slots=list, active_slots=lambda: [0, 1])
-        shards = SimpleNamespace(owner=lambda call: int(call == hash_call_id(b"x")))
+        shards = SimpleNamespace(owning_worker=lambda call: int(call == hash_call_id(b"x")))
         tables = SimpleNamespace(
             slots=self.slots, places=places, shards=shards, inboxes=[self.first, self.inbox]
         )

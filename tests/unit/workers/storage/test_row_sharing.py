@@ -437,7 +437,7 @@ def test_recent_update_time_is_not_trusted_as_change_marker(is_new):
     """MariaDB reports a table's update time in whole seconds."""
     rows = [SimpleNamespace(table_name="domain", update_time="09:00:07", is_new=is_new)]
     rows.append(SimpleNamespace(table_name="uri", update_time=None, is_new=None))
-    found = SimpleNamespace(all_generations=lambda: rows)
+    found = SimpleNamespace(all=lambda: rows)
     dialect = SimpleNamespace(name="mysql", is_mariadb=True)
     connection: Any = SimpleNamespace(dialect=dialect, execute=lambda *_: found)
     assert (_read_change_token(connection, ["domain"]) == rows) is not is_new

@@ -43,7 +43,7 @@ from workers.supervisor.upgrade_state import UpgradeState, build_rollback_state
 from workers.system.version import FOLDER, VERSION
 from workers.tables.runtime_dir import RuntimeDirInUse
 
-SPECS = [ChildSpec("stream_tables", int), ChildSpec("udp worker", int, count=3, reads_sockets=True)]
+SPECS = [ChildSpec("streams", int), ChildSpec("udp worker", int, count=3, reads_sockets=True)]
 
 
 @pytest.fixture

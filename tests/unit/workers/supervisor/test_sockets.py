@@ -136,7 +136,7 @@ def test_each_worker_reads_own_and_neighbour_sockets():
     groups = {one: SimpleNamespace(fds=[10, 11, 12, 13]), two: SimpleNamespace(fds=[20, 21])}
     slots = [worker_of(1, 0), worker_of(1, 1)]
     generation = WorkerGeneration(1, (one, two), slots, WorkerGenerationState.SERVING)
-    held: Any = SimpleNamespace(groups=groups)
+    held: Any = SimpleNamespace(socket_groups=groups)
     found = [
         [SupervisorResources._sockets(held, each, generation, n) for n in (0, 1, 2)]
         for each in slots
@@ -476,7 +476,7 @@ class Counting:
         self.fd = sock.fileno()
         self.dropped = 0
 
-    def drops(self) -> int:
+    def kernel_drop_count(self) -> int:
         return self.dropped
 
 

@@ -227,12 +227,14 @@ def test_readiness_is_recorded_in_next_iteration_after_error(world):
     assert sum(line.startswith("running ") for line in world.property.said) == 1
 
 
-@pytest.mark.parametrize("name", ["store_sockets_in_systemd", "gauges", "notify_ready"])
+@pytest.mark.parametrize(
+    "name", ["store_sockets_in_systemd", "count_aors_and_bindings", "notify_ready"]
+)
 def test_ready_notification_is_retried_after_error(world, name):
     told: list[str] = []
     manager = world.property.service_manager
     manager.notify_ready = told.append  # type: ignore[method-assign]
-    holder = {"notify_ready": manager, "gauges": world.property.tables.location}
+    holder = {"notify_ready": manager, "count_aors_and_bindings": world.property.tables.location}
     once(world, holder.get(name, world.property), name, MemoryError())
     assert world.run(world.later(1.0)) == 0
     assert any(line.startswith("running ") for line in world.property.said)

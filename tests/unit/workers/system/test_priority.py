@@ -66,7 +66,7 @@ def test_memory_limit_follows_section_setting(child, module, section):
 def test_idle_scheduling_can_be_set_and_reverted():
     if not may_go_ahead():
         pytest.skip("needs CAP_SYS_NICE")
-    nice = priority.current_nice()
+    nice = priority.INITIAL_NICE  # the level that raise_priority() starts from
 
     def act() -> None:
         priority.raise_priority()

@@ -136,7 +136,7 @@ def test_the_resolver_knows_each_name_server_and_each_transport(child):
 def test_host_name_is_recognized_as_local(child, monkeypatch):
     monkeypatch.setattr(socket, "gethostname", lambda: "Edge.example.net")
     child.listeners = [V4]
-    assert build_server_identity(child).is_local_uri(parse_uri(b"sip:edge.example.net"))
+    assert build_server_identity(child).is_ours(parse_uri(b"sip:edge.example.net"))
 
 
 def test_the_registrar_follows_its_settings(child):
@@ -204,10 +204,10 @@ class Lists:
     """Fake list holder that becomes complete when refreshed after publication."""
 
     def __init__(self) -> None:
-        self.is_published = self.is_complete = False
+        self.is_published = self.is_initial_load_done = False
 
-    def refresh(self) -> None:
-        self.is_complete = self.is_published
+    def apply_published_lists(self) -> None:
+        self.is_initial_load_done = self.is_published
 
 
 def learnt(
@@ -227,6 +227,8 @@ def learnt(
         ),
         database_lists=lists[0],
         gateways=lists[1],
+        worker=SimpleNamespace(set_time=lambda *_: None),
+        policy_tasks=SimpleNamespace(run_start_handlers=lambda: None),
         loop=SimpleNamespace(
             process_internal_messages=listen,
             core=SimpleNamespace(receive_batch=taken.extend),

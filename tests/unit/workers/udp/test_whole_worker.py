@@ -210,7 +210,7 @@ def test_closed_nameserver_port_fails_lookup_at_once(child):
         for _ in range(2):  # tries
             for fd, events in [] if found else worker.poller.poll(20):
                 worker.on_socket_event(fd, events)
-        assert [each.failure for each in found] == ["DNS timeout"]
+        assert [each.failure_reason for each in found] == ["DNS timeout"]
         assert worker.poller.poll(0) == []
 
 
@@ -364,7 +364,7 @@ def test_reload_applies_all_policy_features_and_releases_old_policy(office, tmp_
 def test_old_policies_are_released_after_their_last_request(office):
     worker, calls, names = office.worker, [], []
     for _ in range(2):
-        calls.append(worker.script.on_request(None))
+        calls.append(worker.script.namespace["route"](None))
         names.append(worker.script.namespace)
         office.child.prepare(office.child)()
     for second, left in enumerate(([True, True], [True, False], [False, False]), 1):
