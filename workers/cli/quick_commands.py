@@ -138,10 +138,22 @@ def _help(subject: str) -> int:
         _print_error({"code": error.code, "message": str(error), "data": error.advice})
         return ExitStatus.FAILED
     if os.isatty(1):
-        print(*format_help_lines(texts, os.get_terminal_size(1).columns or COLUMNS), sep="\n")
+        format_lines = format_help_lines if subject else format_help_by_topic
+        print(*format_lines(texts, os.get_terminal_size(1).columns or COLUMNS), sep="\n")
     else:
         print(_indented(texts))
     return 0
+
+
+def format_help_by_topic(texts: dict[str, str], width: int) -> Iterator[str]:
+    """Yield lines that list the commands under their topics, wrapped to `width`."""
+    from workers.control.commands import commands_by_topic
+
+    for number, (topic, names) in enumerate(commands_by_topic().items()):
+        if number:
+            yield ""
+        yield f"{topic}:"
+        yield from format_help_lines({GAP + name: texts[name] for name in names}, width)
 
 
 def format_help_lines(texts: dict[str, str], width: int) -> Iterator[str]:

@@ -168,6 +168,37 @@ class CommandRegistry(CommandGroup):
         return command_help(mi_cmd)
 
 
+# The topics under which `sipherd ctl help` and the manual list the commands.
+TOPICS: Final[dict[str, tuple[type[CommandGroup], ...]]] = {
+    "Server and statistics": (CommandRegistry, CoreCommands, StatusReportCommands),
+    "Registrations": (LocationCommands,),
+    "Authentication and access": (AccessCommands,),
+    "Dialogs": (DialogCommands,),
+    "Transfers, B2BUA and call parking": (B2bCommands, ParkingCommands),
+    "Gateways and routing": (GatewayCommands,),
+    "Rate limits and blocking": (LimitCommands,),
+    "Media relays": (MediaCommands,),
+    "Connections": (ConnectionCommands,),
+    "Policy tables": (ScriptTableCommands,),
+    "Databases": (DatabaseCommands,),
+    "Cluster": (ClusterCommands,),
+    "Tracing and history": (TraceCommands, HistoryCommands),
+}
+
+
+def commands_by_topic() -> dict[str, dict[str, Callable[..., Any]]]:
+    """Return the unbound method of every command, by topic and then by name."""
+    return {
+        topic: {
+            name: method
+            for group in groups
+            for name, method in vars(group).items()
+            if getattr(method, "is_command", False)
+        }
+        for topic, groups in TOPICS.items()
+    }
+
+
 def command_help(subject: str = "") -> dict[str, str]:
     """Return the output of the `help` command. No running server is needed."""
     if subject == STATISTICS:
