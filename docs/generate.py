@@ -1,4 +1,4 @@
-"""Generate conf/sipherd.toml and the parts of the manual that come from the code.
+"""Generate conf/sipherd.toml, the man page and the parts of the manual that come from the code.
 
 Usage: `python docs/generate.py [--check]`
 
@@ -13,6 +13,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import tables
+from man_page import render_man_page
+from reference_commands import render_commands
+from reference_metrics import render_metrics
+from reference_policy import render_policy_api
+from reference_rest import render_rest_api
+from reference_settings import render_settings
 
 ROOT = Path(__file__).resolve().parent.parent
 # Generators of the text between `<!-- NAME: written by docs/generate.py -->` and `<!-- end -->`.
@@ -21,6 +27,12 @@ SECTION_GENERATORS: dict[str, Callable[[], str]] = {
 }
 FILE_GENERATORS: dict[str, Callable[[], str]] = {
     "conf/sipherd.toml": tables.render_sample_config,
+    "docs/reference/commands.md": render_commands,
+    "docs/reference/metrics.md": render_metrics,
+    "docs/reference/policy-api.md": render_policy_api,
+    "docs/reference/rest-api.md": render_rest_api,
+    "docs/reference/settings.md": render_settings,
+    "docs/sipherd.1": render_man_page,
 }
 GENERATED_SECTION = re.compile(
     r"(<!-- (\w+): written by docs/generate\.py -->\n).*?(?=<!-- end -->)", re.DOTALL
@@ -45,10 +57,11 @@ def generate_files() -> dict[Path, str]:
 
 def main() -> int:
     """Write the generated files or, with --check, list those that are out of date."""
-    stale = [path for path, text in generate_files().items() if path.read_text() != text]
+    files = generate_files()
+    stale = [path for path, text in files.items() if not path.exists() or path.read_text() != text]
     if "--check" not in sys.argv[1:]:
-        for path, text in generate_files().items():
-            path.write_text(text)
+        for path in stale:
+            path.write_text(files[path])
         return 0
     for path in stale:
         print(f"{path.relative_to(ROOT)} is out of date: run python docs/generate.py")
