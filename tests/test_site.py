@@ -1,0 +1,80 @@
+"""The manual builds as a MkDocs site, with working links, GitHub's anchors and a search index."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.markdown import anchors
+from workers.cli.quick_commands import format_help_by_topic
+from workers.control.commands import command_help
+
+ROOT = Path(__file__).resolve().parent.parent
+DOCS = ROOT / "docs"
+
+
+def build(project: Path, site: Path) -> subprocess.CompletedProcess[str]:
+    """Build the site of the project in strict mode, in which a warning is an error."""
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(site)]
+    return subprocess.run(command, cwd=project, capture_output=True, text=True)
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory) -> Path:
+    directory = tmp_path_factory.mktemp("site")
+    done = build(ROOT, directory)
+    assert done.returncode == 0, done.stderr
+    return directory
+
+
+def test_headings_have_the_same_anchors_as_on_github(site):
+    for page in DOCS.rglob("*.md"):
+        html = (site / page.relative_to(DOCS)).with_suffix(".html").read_text()
+        assert anchors(page) <= set(re.findall(r'<h\d id="(.*?)"', html)), page.name
+
+
+def test_linked_files_outside_docs_are_part_of_the_site(site):
+    assert (
+        'href="../source/conf/sipherd-toml.html"' in (site / "reference/settings.html").read_text()
+    )
+    assert "runtime_dir" in (site / "source/conf/sipherd-toml.html").read_text()
+
+
+def test_search_index_covers_the_reference(site):
+    entries = json.loads((site / "search/search_index.json").read_text())["docs"]
+    assert {
+        "reference/commands.html#dlg_list",
+        "reference/policy-api.html#requestrelay",
+        "reference/settings.html#node-domains",
+    } <= {entry["location"] for entry in entries}
+
+
+def test_mermaid_blocks_become_diagrams(site):
+    written = sum(page.read_text().count("```mermaid") for page in DOCS.glob("*.md"))
+    rendered = sum(page.read_text().count('<pre class="mermaid">') for page in site.glob("*.html"))
+    assert rendered == written > 0
+
+
+def test_broken_links_fail_the_build(tmp_path):
+    settings = (ROOT / "mkdocs.yml").read_text().partition("\nnav:")[0]
+    (tmp_path / "mkdocs.yml").write_text(settings.replace("- docs/", f"- {DOCS}/"))
+    (tmp_path / "SECURITY.md").write_text("# Security\n")
+    (tmp_path / "docs").mkdir()
+    (tmp_path / "docs/index.md").write_text("[a](../missing.toml) [b](../SECURITY.md#absent)\n")
+    done = build(tmp_path, tmp_path / "site")
+    assert done.returncode != 0
+    assert re.search(r"WARNING.*missing\.toml", done.stderr)
+    assert re.search(r"WARNING.*#absent", done.stderr)
+
+
+def test_help_and_reference_list_every_command_under_one_topic():
+    texts = command_help()
+    lines = list(format_help_by_topic(texts, 100))
+    assert lines[0] == "Server and statistics:"
+    assert sorted(re.findall(r"^  (\w+)", "\n".join(lines), re.MULTILINE)) == sorted(texts)
+    assert set(texts) <= anchors(DOCS / "reference/commands.md")
