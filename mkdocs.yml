@@ -52,14 +52,17 @@ nav:
       - Your first call: first-call.md
       - A provider with two nodes: provider.md
   - How-to guides:
-      - Install and upgrade: install.md
-      - Operate a server: operate.md
+      - Installation: install.md
+      - Upgrades and rollback: upgrade.md
+      - Running sipherd: operate.md
       - Write a routing policy: policy.md
       - Authentication: authentication.md
       - Provisioning: provisioning.md
-      - TCP, TLS and WebSocket: transports.md
+      - TCP, TLS and WebSocket (WebRTC): transports.md
       - PBX edge proxy: edge-proxy.md
-      - Gateways, SIP trunks and LCR: gateways.md
+      - Gateways and load balancing: gateways.md
+      - SIP trunking: trunking.md
+      - Least-cost routing (LCR): lcr.md
       - Media relay with rtpengine: media.md
       - Mobile push notifications: mobile.md
       - Call transfer, parking and pickup: transfers.md
@@ -67,8 +70,13 @@ nav:
       - Billing and CDRs: billing.md
       - STIR/SHAKEN: stir-shaken.md
       - Rate limits and flood protection: limits.md
-      - Databases: storage.md
-      - Clustering: cluster.md
+      - SQL databases and Redis: storage.md
+      - High availability (HA) and clustering: cluster.md
+      - HA with a virtual IP: ha-virtual-ip.md
+      - HA with a shared database: ha-shared-database.md
+      - HA with a database per node: ha-database-per-node.md
+      - HA with two data centres: ha-data-centres.md
+      - HA with anycast: ha-anycast.md
       - Monitoring: monitoring.md
       - Webhooks: webhook.md
       - SIP tracing: tracing.md
@@ -81,9 +89,11 @@ nav:
       - Statistics and metrics: reference/metrics.md
       - REST API: reference/rest-api.md
       - The first policy API: policy-first-api.md
-      - SIP interoperability: interop.md
+      - Supported RFCs and interoperability: interop.md
       - Performance: performance.md
   - Concepts:
-      - What sipherd does not do: scope.md
+      - Scope and limitations: scope.md
+      - What survives which failure: ha-failover.md
       - Dialog tracking: dialogs.md
+      - NAT traversal: nat.md
       - Glossary: glossary.md

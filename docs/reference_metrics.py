@@ -16,8 +16,8 @@ This page lists every statistic and every Prometheus metric. Statistics have Ope
 `sipherd ctl get_statistics all` prints them. The `/metrics` endpoint exports the node-wide
 statistics, and also the metrics in [the last section](#other-prometheus-metrics).
 
-The Prometheus name of a statistic consists of `sipherd_`, the group and the name, followed by
-`_total` for a counter. Counters that a policy defines are in the group `policy`."""
+Each row shows the name of a statistic and then its Prometheus name. Counters that a policy defines
+are in the group `policy`."""
 
 
 def render_metrics() -> str:

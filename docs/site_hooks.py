@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import posixpath
 import re
+import textwrap
 from collections.abc import Callable
 from pathlib import Path
 
@@ -23,6 +24,9 @@ CODE_OR_LINK = re.compile(
 )
 TABLE_ROW = re.compile(r"^\|.*", re.MULTILINE)
 CODE_SPAN = re.compile(r"`[^`]*`")
+FENCE_OR_LIST_ITEM = re.compile(
+    r"^```(?s:.*?)^```|^(?P<marker>[-*] |\d\. )(?P<first>.*)(?P<rest>(?:\n+  .*)*)", re.MULTILINE
+)
 LANGUAGES = {".py": "python", ".toml": "toml", ".yaml": "yaml"}
 
 
@@ -88,10 +92,19 @@ def _as_markdown(path: Path, root: Path) -> str:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    """Unescape pipes in code in tables, and keep the copies of source files out of the search."""
+    """Adapt GitHub's lists and tables, and keep the copies of source files out of the search."""
     if page.file.src_uri.startswith(f"{SOURCE}/") and markdown.startswith("# `"):
         page.meta["search"] = {"exclude": True}
         return markdown
+    markdown = FENCE_OR_LIST_ITEM.sub(_indent_list_content, markdown)
     return TABLE_ROW.sub(
         lambda row: CODE_SPAN.sub(lambda code: code[0].replace(r"\|", "|"), row[0]), markdown
     )
+
+
+def _indent_list_content(match: re.Match[str]) -> str:
+    """Indent the content of a list item by the four spaces that Python-Markdown requires."""
+    if match["marker"] is None:
+        return match[0]
+    padding = " " * (4 - len(match["marker"]))
+    return match["marker"] + match["first"] + textwrap.indent(match["rest"], padding)

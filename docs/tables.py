@@ -38,7 +38,7 @@ FILE_HEADER = """\
 # and calls.
 """
 EXAMPLE_GATEWAY = 'north = { uri = "sip:192.0.2.50", weight = 3, calls = 200, per_second = 20 }'
-NAMED_SECTIONS = {"gateways": GatewaySetSettings, "tables": TableSettings}
+NAMED_SECTIONS: dict[str, type[Section]] = {"gateways": GatewaySetSettings, "tables": TableSettings}
 
 
 def sections() -> Iterator[tuple[str, type[Section]]]:
@@ -196,7 +196,7 @@ def value_hint(field: FieldInfo) -> str:
 
 def wrap_comment(text: str) -> list[str]:
     """Wrap text into TOML comment lines."""
-    marks = {"initial_indent": "# ", "subsequent_indent": "# "}
+    marks: dict[str, Any] = {"initial_indent": "# ", "subsequent_indent": "# "}
     return textwrap.wrap(text, COLUMNS, break_long_words=False, break_on_hyphens=False, **marks)
 
 

@@ -60,13 +60,27 @@ def test_mermaid_blocks_become_diagrams(site):
     assert rendered == written > 0
 
 
-def test_broken_links_fail_the_build(tmp_path):
+def build_one_page(project: Path, text: str) -> subprocess.CompletedProcess[str]:
+    """Build a site that has the manual's settings and a single page."""
     settings = (ROOT / "mkdocs.yml").read_text().partition("\nnav:")[0]
-    (tmp_path / "mkdocs.yml").write_text(settings.replace("- docs/", f"- {DOCS}/"))
+    (project / "mkdocs.yml").write_text(settings.replace("- docs/", f"- {DOCS}/"))
+    (project / "docs").mkdir()
+    (project / "docs/index.md").write_text(text)
+    return build(project, project / "site")
+
+
+def test_lists_and_tables_render_as_on_github(tmp_path):
+    text = "1. Run:\n\n       sipherd run\n\n2. Call.\n\n| A |\n|---|\n| `x \\| y` |\n"
+    assert build_one_page(tmp_path, text).returncode == 0
+    html = (tmp_path / "site/index.html").read_text()
+    assert html.count("<ol>") == 1
+    assert "<code>sipherd run\n</code></pre>" in html
+    assert "<td><code>x | y</code></td>" in html
+
+
+def test_broken_links_fail_the_build(tmp_path):
     (tmp_path / "SECURITY.md").write_text("# Security\n")
-    (tmp_path / "docs").mkdir()
-    (tmp_path / "docs/index.md").write_text("[a](../missing.toml) [b](../SECURITY.md#absent)\n")
-    done = build(tmp_path, tmp_path / "site")
+    done = build_one_page(tmp_path, "[a](../missing.toml) [b](../SECURITY.md#absent)\n")
     assert done.returncode != 0
     assert re.search(r"WARNING.*missing\.toml", done.stderr)
     assert re.search(r"WARNING.*#absent", done.stderr)
