@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import tables
 from pydantic.fields import FieldInfo
@@ -61,6 +62,8 @@ def _default(field: FieldInfo) -> str:
         return "Default: computed at start-up"
     if field.is_required():
         return "Required"
+    if isinstance(field.default, Path) and field.default.is_absolute():  # depends on the machine
+        return f"Default: `conf/{field.default.name}` in the source directory"
     default = tables.default_of(field)
     return "Default: " + (
         "not set" if default is None else f"`{tables.format_toml_value(default)}`"
