@@ -63,7 +63,7 @@ def _default(field: FieldInfo) -> str:
     if field.is_required():
         return "Required"
     if isinstance(field.default, Path) and field.default.is_absolute():  # depends on the machine
-        return f"Default: `conf/{field.default.name}` in the source directory"
+        return f"Default: the bundled `conf/{field.default.name}`"
     default = tables.default_of(field)
     return "Default: " + (
         "not set" if default is None else f"`{tables.format_toml_value(default)}`"
