@@ -1,6 +1,6 @@
 """Call detail records (CDRs): builds one line of the CDR file from a dialog record.
 
-The fields are described in docs/dialogs.md.
+The fields are described in docs/billing.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Values of the CDR field `refused_by`: the sources of a call's rejection.
 
-docs/dialogs.md explains each value.
+docs/billing.md explains each value.
 """
 
 from typing import Final

@@ -6,7 +6,7 @@
   each with its own state. The call follows the transitions of all its legs, but a BYE ends it only
   on the last confirmed leg.
 
-The diagram in docs/dialogs.md is generated from this table.
+docs/dialogs.md describes the states.
 """
 
 from __future__ import annotations

@@ -22,10 +22,10 @@ PICK_UP = """
         return
 """
 SENDERS = {
-    "strangers": ("sip:eve@example.net", "198.51.100.9:5060", ""),
-    "users of another domain": ("sip:dave@other.example", "198.51.100.8:5060", "secret"),
-    "users of the same domain": ("sip:alice@example.com", "198.51.100.1:5060", "wonderland"),
-    "`address`": ("sip:+4930@carrier.example", "203.0.113.50:5060", ""),
+    "Unauthenticated callers": ("sip:eve@example.net", "198.51.100.9:5060", ""),
+    "Users of another domain": ("sip:dave@other.example", "198.51.100.8:5060", "secret"),
+    "Users of the same domain": ("sip:alice@example.com", "198.51.100.1:5060", "wonderland"),
+    "Trusted addresses": ("sip:+4930@carrier.example", "203.0.113.50:5060", ""),
 }
 
 
@@ -130,7 +130,7 @@ def end(office: Office) -> bool:
     """Try to end a call knowing its Call-ID and tags, but not the server's signed Route."""
     kit, invite = office.kit, office.call_of_others()
     answer = kit.answer(invite, 200)[-1].message
-    if office.who == "operators":  # dlg_end_dlg makes the call's worker do this
+    if office.who == "Operators":  # dlg_end_dlg makes the call's worker do this
         tracker = kit.world.worker.dialogs
         ((key, _),) = tracker.store.table.scan(0, 100)[0]
         own_requests = InDialogSender(kit.world.worker, tracker)
@@ -151,15 +151,15 @@ def end(office: Office) -> bool:
 
 
 ACTIONS: dict[str, Callable[[Office], bool]] = {
-    "register a phone of their own": register,
-    "call a user, and write to him": call,
-    "call others by way of the server": call_elsewhere,
-    "let a phone answer by itself": force_auto_answer,
-    "let a phone restart (NOTIFY)": restart,
-    "let a phone call somebody (REFER)": send_refer,
-    "see when a user is in a call": watch,
-    "take a call that rings at him": pick_up_call,
-    "end a call of others": end,
+    "Register their own phone": register,
+    "Call a user or send a MESSAGE": call,
+    "Call external destinations": call_elsewhere,
+    "Make a phone auto-answer (intercom)": force_auto_answer,
+    "Reboot a phone (NOTIFY)": restart,
+    "Make a phone place a call (REFER)": send_refer,
+    "Monitor a user's calls (BLF)": watch,
+    "Pick up a user's ringing call, if the policy calls `pick_up()`": pick_up_call,
+    "End other users' calls": end,
 }
 
 

@@ -313,7 +313,7 @@ def validation_pid(server: Server) -> int:
 
 
 class Installation:
-    """Versions in side-by-side virtual environments with a symlink, as in docs/install.md."""
+    """Versions in side-by-side virtual environments with a symlink, as in docs/upgrade.md."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

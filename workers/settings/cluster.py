@@ -193,7 +193,7 @@ class ClusterMembershipSettings(Section):
         SettingValueDocLabel("up to 64 tags"),
         Field(examples=[{"vip": {"address": "10.0.0.10"}}]),
     ] = Field(default={})
-    """Sharing tags, which select the active node; see docs/cluster.md#who-acts-sharing-tags."""
+    """Sharing tags, which select the active node; see docs/cluster.md#sharing-tags."""
 
     homes: Annotated[
         dict[HomeAddress, tuple[NodeNumber, ...]],
@@ -201,7 +201,7 @@ class ClusterMembershipSettings(Section):
         Field(examples=[{"10.0.0.10:5060": [1, 2], "10.1.0.10:5060": [3, 4]}]),
     ] = Field(default={})
     """SIP addresses, each with the nodes whose registered phones are reached through it; see
-    docs/cluster.md#several-addresses.
+    docs/ha-data-centres.md#routing-calls-through-the-phones-home-site.
     """
 
     @model_validator(mode="after")
@@ -252,13 +252,13 @@ class ClusterSettings(ClusterMembershipSettings):
         Field(max_length=64, examples=[True]),
     ] = ()
     """Database tables to replicate between nodes that each have their own database; see
-    docs/cluster.md#users-and-gateways. `true` selects all tables of users, domains, addresses and
+    docs/ha-database-per-node.md#replicating-users-and-gateways. `true` selects all tables of users, domains, addresses and
     gateways.
     """
 
     from_database: StrictBool = False
     """Load the node list from OpenSIPS' `clusterer` table in the `[storage]` database; see
-    docs/cluster.md#nodes-from-a-database.
+    docs/cluster.md#node-list-in-the-database.
     """
 
     beat_ms: Annotated[Milliseconds, Field(ge=20, le=10_000)] = DEFAULT_TIMING.heartbeat_ms
@@ -290,7 +290,7 @@ class ClusterSettings(ClusterMembershipSettings):
 
     anycast: StrictBool = False
     """Anycast: all nodes listen on the same address, and any node may receive any datagram. Use the
-    same value on all nodes; see docs/cluster.md#one-address-many-nodes.
+    same value on all nodes; see docs/ha-anycast.md#high-availability-activeactive-with-anycast.
     """
 
     enable_rerouting: StrictBool = True

@@ -23,7 +23,7 @@ def _parse_control_address(value: object) -> object:
 
 
 class ControlSettings(Section):
-    """HTTP management interface (MI) and status page; see docs/operate.md#opensips-tools."""
+    """HTTP management interface (MI) and status page; see docs/operate.md#mi-over-http."""
 
     http: Annotated[
         Endpoint | None,
@@ -50,7 +50,7 @@ class ControlSettings(Section):
     """Add buttons to the status page that end a call and disable or enable a gateway."""
 
     history_hours: Annotated[WholeNumber, Field(ge=0, le=8_760)] = 24
-    """Retention time of the registration and call history; see docs/trouble.md#history. The history
+    """Retention time of the registration and call history; see docs/trouble.md#registration-and-call-history. The history
     records who called whom; 0 disables it.
     """
 

@@ -91,7 +91,7 @@ class RatelimitSettings(Section):
 
 
 class FloodSettings(Section):
-    """Flood protection; see docs/limits.md#the-flood-guard."""
+    """Flood protection; see docs/limits.md#flood-protection-pike."""
 
     enabled: StrictBool = False
     """Ban sources that exceed the request rate. List your trunks in `trusted` first."""
@@ -131,7 +131,7 @@ class FloodSettings(Section):
 
 
 class OverloadSettings(Section):
-    """Overload control; see docs/operate.md#overload."""
+    """Overload control; see docs/limits.md#overload-control."""
 
     target_ms: Annotated[Milliseconds, Field(ge=1, le=1_000), RELOADABLE] = 5
     """Queue delay above which a worker starts to reject new requests. A lower value also rejects

@@ -188,7 +188,7 @@ CounterName = Annotated[
 
 
 class MetricSettings(Section):
-    """Prometheus metrics; see docs/operate.md#metrics."""
+    """Prometheus metrics; see docs/monitoring.md#prometheus-metrics."""
 
     listen: Annotated[
         Endpoint | None,

@@ -51,7 +51,7 @@ class StorageSettings(Section):
     """
 
     mode: LocationMode = NO_DB
-    """When registrations are written to the database; see docs/storage.md#modes. With `redis://`
+    """When registrations are written to the database; see docs/storage.md#storage-modes. With `redis://`
     the default is `full-sharing-cachedb-cluster`.
     """
 
@@ -62,7 +62,7 @@ class StorageSettings(Section):
     """
 
     policy: DatabaseSelection = "failover"
-    """How multiple databases are used; see docs/storage.md#several-databases."""
+    """How multiple databases are used; see docs/storage.md#multiple-databases-and-database-failover."""
 
     interval_seconds: Annotated[Seconds, Field(ge=0.1, le=3_600)] = 10.0
     """Interval between writes in write-back mode."""
@@ -151,12 +151,12 @@ class DialogSettings(Section):
 
     renegotiate: Annotated[StrictBool, RELOADABLE] = False
     """When a management command transfers a call, request a new SDP offer from the transferee; see
-    docs/dialogs.md#by-a-command.
+    docs/transfers.md#transfer-by-command.
     """
 
     sharing_tag: StrictStr = ""
     """One of `[cluster] tags`. The node on which it is active sends pings, enforces timeouts and
-    writes CDRs; see docs/cluster.md#who-acts-sharing-tags.
+    writes CDRs; see docs/cluster.md#sharing-tags.
     """
 
     lamps_show_callers: Annotated[StrictBool, RELOADABLE] = False
@@ -176,7 +176,7 @@ class DialogSettings(Section):
     """Delay before a call is ended whose 2xx crossed a CANCEL (dialog flag `E`)."""
 
     db_mode: DialogMode = NONE
-    """When established dialogs are written to the database; see docs/storage.md#calls."""
+    """When established dialogs are written to the database; see docs/storage.md#dialogs-in-the-database."""
 
     db_update_period: Annotated[WholeSeconds, Field(ge=1, le=86_400)] = 60
     """Interval between writes when `db_mode` is `delayed`."""
@@ -186,7 +186,7 @@ class DialogSettings(Section):
 
     cdr_file: Annotated[FilePath | None, Field(examples=["/var/lib/sipherd/cdr.jsonl"])] = None
     """CDR file, which gets one JSON line per ended call; see
-    docs/dialogs.md#call-detail-records.
+    docs/billing.md#cdr-fields.
     """
 
     cdr_tables: StrictBool = False

@@ -68,7 +68,7 @@ def _default_connections() -> int:
 
 
 class StreamSettings(Section):
-    """TCP, TLS and WebSocket connections; see docs/transports.md#bounds."""
+    """TCP, TLS and WebSocket connections; see docs/transports.md#connection-limits-and-timeouts."""
 
     processes: Annotated[WholeNumber, Field(ge=1, le=4)] = 1
     """Number of processes that handle connections. One serves about 50,000 phones over TLS."""
@@ -103,7 +103,7 @@ class StreamSettings(Section):
 
     udp_bytes: Annotated[WholeNumber, Field(ge=0, le=65_535), SettingValueDocLabel("bytes")] = 1_300
     """Requests to a carrier that exceed this size are tried over TCP first; see
-    docs/transports.md#how-phones-are-reached. 0: use UDP for any size.
+    docs/transports.md#transport-selection. 0: use UDP for any size.
     """
 
     unsent_bytes: Annotated[Bytes, Field(ge=65_536, le=1 << 26)] = 1 << 18

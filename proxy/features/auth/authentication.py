@@ -347,7 +347,7 @@ class Authentication(Feature):
     ) -> None:
         """Log a failed authentication and count it towards a ban.
 
-        See docs/authentication.md#who-guesses-passwords.
+        See docs/authentication.md#brute-force-protection.
         """
         answer = self._cached_subscriber(given, domain)
         request.refuser = PASSWORD

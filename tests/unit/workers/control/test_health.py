@@ -675,10 +675,8 @@ def test_the_dashboard_names_only_what_is_exported(whole):
 
 
 def test_manual_names_only_exported_metrics(whole):
-    text = (ROOT / "docs" / "operate.md").read_text()
-    named = set(
-        re.findall(r"\bsipherd_\w+", text.partition("\n## Metrics\n")[2].partition("\n## ")[0])
-    )
+    text = (ROOT / "docs" / "monitoring.md").read_text()
+    named = set(re.findall(r"\bsipherd_\w+", text))
     assert named
     assert named <= exported(whole)
 
