@@ -41,7 +41,11 @@ from proxy.cluster.wire import ClusterOutbox
 
 
 class AntiEntropy:
-    """Snapshot exchange with the peers of one cluster, as both receiver and donor."""
+    """Synchronization of this node's replicated data with its peers through snapshots.
+
+    The node requests a snapshot when it may be missing records, for example after it starts. It
+    also sends snapshots to peers that request one.
+    """
 
     def __init__(
         self,
@@ -234,7 +238,10 @@ class AntiEntropy:
         self.wire.send_frame(link, FrameKind.SYNC_ASK, 0, ask.encode())
 
     def on_sync_later(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Handle SYNC_LATER: the peer is too busy to send a snapshot, so ask again later."""
+        """Handle a peer's reply that it is too busy to send a snapshot (a SYNC_LATER frame).
+
+        The snapshot is requested again after a delay.
+        """
         if self._matching_incoming(link, decode_request_id(frame.body)) is None:
             return
         pace = self.settings.timers
@@ -246,7 +253,10 @@ class AntiEntropy:
         self.incoming = None
 
     def on_snapshot(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Handle a SNAPSHOT frame: apply the donor's records if the frame is in order."""
+        """Store the records of a snapshot frame from the peer that this node is syncing from.
+
+        A frame that arrives out of order is not applied; the peer retransmits it.
+        """
         (question,) = unpack(SNAPSHOT_HEAD, frame.body, 0)
         records = decode_records(frame.body, SNAPSHOT_HEAD.size)
         self.replication.validate_records(records)
@@ -272,7 +282,10 @@ class AntiEntropy:
         return pull if is_meant else None
 
     def send_pending_sync_ack(self) -> None:
-        """Send one SYNC_ACK for all snapshot frames received in this loop iteration."""
+        """Acknowledge the snapshot frames that this node received in this event loop iteration.
+
+        One SYNC_ACK frame to the sending peer covers all of them and reports any gap.
+        """
         pull = self.incoming
         if pull is not None and pull.is_ack_pending:
             gap, pull.is_ack_pending, pull.has_missing_frames = (
@@ -291,7 +304,11 @@ class AntiEntropy:
         self.wire.send_frame(link, FrameKind.SYNC_ACK, expected, ack.encode())
 
     def on_snapshot_end(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Handle SNAPSHOT_END: verify the count and digest, then finish or abort the snapshot."""
+        """Handle a peer's SNAPSHOT_END frame, which ends the snapshot that this node is receiving.
+
+        The snapshot is complete if the record count and digest in the frame match the received
+        data. Otherwise it is aborted.
+        """
         end = SnapshotEnd.decode(frame.body)
         pull = self._matching_incoming(link, end.request_id)
         if pull is None:
@@ -328,9 +345,11 @@ class AntiEntropy:
             )
 
     def on_peer_root_digest(self, link: PeerLink, root: int, now: int) -> None:
-        """Compare the root digest in a peer's heartbeat with the local one.
+        """Check whether a peer holds the same replicated data as this node.
 
-        If they are equal, nothing is missing, so the next comparison is postponed.
+        `root` is the checksum over all of the peer's records, taken from its heartbeat. If it
+        equals the local checksum, nothing is missing, so the next snapshot request to that peer is
+        postponed.
         """
         if self.replication.are_digests_complete and root == self.replication.digests.root:
             link.verified_at = now
@@ -343,7 +362,11 @@ class AntiEntropy:
     # -- serving snapshots -------------------------------------------------------------------------
 
     def on_sync_ask(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Handle SYNC_ASK: queue the snapshot for the next iteration, or send SYNC_LATER."""
+        """Handle a peer's request for a snapshot of this node's data (a SYNC_ASK frame).
+
+        The snapshot is queued to start in the next event loop iteration. If this node is busy, it
+        replies with SYNC_LATER instead.
+        """
         ask = SyncRequest.decode(frame.body)
         serving = self.outgoing
         if serving is not None and serving.peer == link.peer:
@@ -364,8 +387,8 @@ class AntiEntropy:
     def _begin_serving(self, now: int) -> None:
         """Start sending the snapshot that a peer has requested.
 
-        The start is delayed until the digests include all local changes, because they select the
-        records to send.
+        The start is delayed until this node's record checksums include all local changes, because
+        the checksums decide which records are sent.
         """
         if self._queued_request is None or not self.replication.is_drained:
             return
@@ -377,7 +400,11 @@ class AntiEntropy:
         )
 
     def on_sync_ack(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Handle SYNC_ACK: release the acknowledged frames and retransmit after a gap."""
+        """Handle a peer's acknowledgement (SYNC_ACK) of the snapshot frames that this node sent.
+
+        Acknowledged frames are discarded. If the peer reports a gap, the remaining frames are
+        retransmitted.
+        """
         ack = SyncAck.decode(frame.body)
         serving = self.outgoing
         if serving is None or serving.peer != link.peer or serving.request_id != ack.request_id:
@@ -446,9 +473,9 @@ class AntiEntropy:
         )
 
     def count_snapshots_to_serve(self, now: int) -> int:
-        """Return the number of snapshots that this node is serving or has deferred.
+        """Return how many peers are receiving a snapshot from this node or waiting for one.
 
-        Joining nodes choose the donor with the lowest value.
+        A node that joins the cluster requests its snapshot from the peer with the lowest number.
         """
         waiting = sum(until > now for until in self.deferred_peers.values())
         return waiting + (self.outgoing is not None)

@@ -26,9 +26,10 @@ PAGE_ENTRIES = 1_024  # entries per page (the last batch may exceed it); a page 
 
 
 class ReplicationBacklog:
-    """The most recent `capacity` local changes.
+    """Bounded log of recently changed record keys, from which a lagging peer can catch up.
 
-    The position of a change is the number of changes before it in this node's current epoch.
+    It holds the last `capacity` local changes. The position of a change is the number of changes
+    before it in this node's current epoch (process run).
     """
 
     def __init__(self, capacity: int) -> None:
@@ -39,7 +40,10 @@ class ReplicationBacklog:
         self._starts: deque[int] = deque()  # the position of each page's first entry
 
     def extend(self, notes: bytes, count: int) -> None:
-        """Append `count` encoded entries and discard the oldest ones beyond the capacity."""
+        """Append `count` encoded keys of changed records to the replication backlog.
+
+        The oldest entries are discarded when the capacity is exceeded.
+        """
         if not self._pages or self.head - self._starts[-1] >= PAGE_ENTRIES:
             self._pages.append(bytearray())
             self._starts.append(self.head)
@@ -55,7 +59,10 @@ class ReplicationBacklog:
         self.extend(encode_backlog_entry(table, key), 1)
 
     def mark_changes_lost(self) -> None:
-        """Record that changes were lost, so that no peer can resume from an earlier position."""
+        """Record that local changes were missed, so that every peer must resync with a snapshot.
+
+        No peer can resume from an earlier backlog position afterwards.
+        """
         self.add(0, b"")
         self.tail = self.head
 

@@ -32,10 +32,10 @@ _BATCH_BYTES = bounds.BATCH_BYTES
 
 
 class ChangeEncoder:
-    """Encoder of locally changed records into batches for the peers.
+    """Encoder that packs locally changed records into batches to send to the cluster peers.
 
-    It works on one event loop iteration at a time, and also produces the backlog entries from which
-    batches can be retransmitted.
+    It handles the changes of one event loop iteration at a time. It also collects their keys for
+    the replication backlog, from which lost batches are rebuilt.
     """
 
     def __init__(
@@ -81,10 +81,11 @@ class ChangeEncoder:
         return 0
 
     def add_record_state(self, body: bytes | None) -> int:
-        """Update the selected record's digest and encode `body` if the record has changed.
+        """Add the record chosen with `select_record` to the outgoing batch if it has changed.
 
-        `body` is None if the record no longer exists. Expiry is not replicated, because each node
-        expires records by its own clock.
+        `body` is the record's current content, or None if the record no longer exists. The record's
+        checksum is updated in either case. Expiry is not replicated, because each node expires
+        records by its own clock.
         """
         form = self._form
         assert form is not None
@@ -118,7 +119,10 @@ class ChangeEncoder:
         return 0
 
     def finish_iteration(self) -> bytes:
-        """Close the open batch and return this iteration's encoded backlog entries."""
+        """Complete the last batch of changes for this event loop iteration.
+
+        Return the encoded keys of all changed records, to be appended to the replication backlog.
+        """
         if self.start + self.count > self._after:
             self._close_batch()
         return self._notes.to_bytes()

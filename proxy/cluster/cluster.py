@@ -42,7 +42,11 @@ ROUTINE_FRAME_KINDS = (FrameKind.DATA, FrameKind.ACK, FrameKind.BEAT)
 
 
 class Cluster:
-    """One node's state and protocol logic for one cluster."""
+    """This node's side of the replication protocol with the peers of one cluster.
+
+    It handles heartbeats, record replication, snapshots, sharing tags and shared counts. It does no
+    I/O: frames and the time are passed in, and frames to send are returned.
+    """
 
     def __init__(
         self,
@@ -202,7 +206,10 @@ class Cluster:
         return now if more else self.next_deadline()
 
     def _next_link_check(self, now: int) -> int:
-        """Return the time of the next link and snapshot check, unless a frame triggers one."""
+        """Return the time at which the peer links and snapshot transfers must be checked next.
+
+        A received frame can trigger an earlier check.
+        """
         self.is_idle = self._has_nothing_to_do()
         if not self.is_idle:
             return now + LINK_CHECK_INTERVAL_MS
@@ -215,7 +222,7 @@ class Cluster:
         return max(now + LINK_CHECK_INTERVAL_MS, min(wanted, default=now + SWEEP_MS))
 
     def _has_nothing_to_do(self) -> bool:
-        """Return True if only heartbeats need to be sent until the next event."""
+        """Return True if replication is idle, so that only heartbeats must be sent for now."""
         return (
             self.anti_entropy.is_idle
             and self.replication.is_drained
@@ -224,9 +231,9 @@ class Cluster:
         )
 
     def next_deadline(self) -> int:
-        """Return the next timer deadline, or -1 if changes can be sent now.
+        """Return the time at which `tick` must next run, or -1 if changes can be sent to peers now.
 
-        Call it after `on_frame`. A local change can require an earlier wake-up.
+        Call this after `on_frame`. A later change to a local record can require an earlier wake-up.
         """
         if self.replication.has_sendable_changes():
             return -1
@@ -234,7 +241,10 @@ class Cluster:
         return min(self._link_check_at, self._heartbeat_at, self._counts_at)
 
     def _check_link(self, link: PeerLink, now: int, wall: int) -> None:
-        """Update a link's next hop, and handle the peer going up or down."""
+        """Update the route to a peer, which is direct or through another node.
+
+        If the peer has become reachable or unreachable, its replication link is started or stopped.
+        """
         takes_part = self.enabled and self.membership.is_peer_enabled(link.peer)
         hop = self.membership.next_hop(link.peer, now) if takes_part else 0
         if hop != link.next_hop:
@@ -312,9 +322,10 @@ class Cluster:
             self.quotas.on_peer_stopped(link.peer)
 
     def announce_shutdown(self, idle: bool = False) -> None:
-        """Send BYE at shutdown, so that peers need not wait for the heartbeat timeout.
+        """Tell all peers that this node is shutting down, with a cluster BYE frame (not a SIP BYE).
 
-        `idle` means that no worker is left that could route a call to a gateway.
+        The peers then need not wait for the heartbeat timeout. `idle` is True if no worker is left
+        that could route a call to a gateway.
         """
         self.wire.send_bye(tuple(self.links), bytes((idle,)))
 
@@ -327,7 +338,10 @@ class Cluster:
         return epoch
 
     def deactivate_tag(self, name: str, now: int, wall: int) -> int:
-        """Make this node backup for a sharing tag and return the tag's epoch."""
+        """Make this node backup for a sharing tag.
+
+        Return the tag's epoch, a number that increases with every change of the tag's state.
+        """
         epoch = self.tags.step_down(name, wall)
         self._announce_tags(now, f"{name} is backup here since {epoch}")
         return epoch
@@ -393,7 +407,11 @@ class Cluster:
         self._link_check_at = self._heartbeat_at = -1
 
     def set_seed(self, seed: bool) -> None:
-        """Set whether this node is a seed, because its database row can change at runtime."""
+        """Set whether this node is a seed, which may declare its own data complete at startup.
+
+        A seed does so if it finds no peer to copy from. The setting comes from a database row, so
+        it can change at runtime.
+        """
         self.settings = self.anti_entropy.settings = replace(self.settings, seed=seed)
 
     def set_table_replication(self, table: int, enabled: bool, now: int) -> None:

@@ -22,7 +22,10 @@ PeerCountKey = tuple[int, int, bytes]  # node, kind, name
 
 @dataclass(slots=True)
 class _PeerCounts:
-    """One peer's counts, as a map from name to (count, sequence number, receive time)."""
+    """The dialog profile and rate-limit counts most recently received from one peer.
+
+    Each kind and name maps to (count, sequence number, receive time).
+    """
 
     epoch: int = 0
     counts: dict[CountKey, tuple[int, int, int]] = field(default_factory=dict)
@@ -60,13 +63,20 @@ class ClusterWideCounts:
         self._changed[kind, name] = count
 
     def drain_changed_counts(self) -> list[tuple[int, bytes, int]]:
-        """Return the local counts that have changed since the last call."""
+        """Return this node's changed dialog profile and rate-limit counts, to be sent to the peers.
+
+        Each entry is (kind, name, count). A change is returned only once.
+        """
         found = [(kind, name, count) for (kind, name), count in self._changed.items()]
         self._changed.clear()
         return found
 
     def drain_all_local_counts(self) -> list[tuple[int, bytes, int]]:
-        """Return all local counts, including those that fell to zero since the last call."""
+        """Return all of this node's dialog profile and rate-limit counts, to refresh the peers.
+
+        Each entry is (kind, name, count). Counts that have fallen to zero since this method last
+        ran are included.
+        """
         told = {**dict.fromkeys(self._zeroed, 0), **self.local_counts}
         self._changed.clear()
         self._zeroed.clear()
@@ -75,9 +85,11 @@ class ClusterWideCounts:
     def on_peer_counts(
         self, node: int, epoch: int, stamp: int, told: list[tuple[int, bytes, int]], now: int
     ) -> int:
-        """Store the counts that a peer sent in `epoch`; a higher `stamp` is newer.
+        """Store the dialog profile and rate-limit counts received from a peer.
 
-        Return the number of counts dropped because the per-node limit was reached.
+        `epoch` identifies the peer's process run, and `stamp` is the sequence number of the report;
+        a higher one is newer. Return the number of counts dropped because the per-node limit was
+        reached.
         """
         slot, refused = self._slots.setdefault(node, _PeerCounts(epoch)), 0
         if epoch < slot.epoch:
@@ -100,7 +112,10 @@ class ClusterWideCounts:
         return refused
 
     def set_enabled(self, kind: int, enabled: bool) -> None:
-        """Enable or disable sharing of one kind of count (clusterer_set_cap_status)."""
+        """Enable or disable the exchange of dialog profile counts or rate-limit counts with peers.
+
+        `kind` selects which of the two. This implements `clusterer_set_cap_status`.
+        """
         if enabled:
             self.disabled.discard(kind)
             return
@@ -128,7 +143,11 @@ class ClusterWideCounts:
             self._updates[node, kind, name] = None
 
     def drain_peer_updates(self, limit: int, now: int) -> list[tuple[int, int, bytes, int]]:
-        """Return up to `limit` received counts as (node, kind, name, count), changes first."""
+        """Return up to `limit` counts received from peers that have not been returned yet.
+
+        Each entry is (node, kind, name, count). Counts whose value changed come before those that
+        were only refreshed.
+        """
         found: list[tuple[int, int, bytes, int]] = []
         for news in (self._updates, self._refreshes):
             for told in list(islice(news, limit - len(found))):
@@ -137,12 +156,12 @@ class ClusterWideCounts:
         return found
 
     def peer_count(self, node: int, kind: int, name: bytes, now: int) -> int:
-        """Return a peer's count, or 0 if it is unknown or has expired."""
+        """Return a peer's dialog profile or rate-limit count; 0 if unknown or expired."""
         slot = self._slots.get(node)
         told = slot.counts.get((kind, name)) if slot is not None else None
         return told[0] if told is not None and now - told[2] < self.expire_ms else 0
 
     def cluster_total(self, kind: int, name: bytes, now: int) -> int:
-        """Return the sum of a count over this node and all peers."""
+        """Return the sum of a dialog profile or rate-limit count over this node and all peers."""
         peers = sum(self.peer_count(node, kind, name, now) for node in self._slots)
         return self.local_counts.get((kind, name), 0) + peers

@@ -55,9 +55,10 @@ class GatewayStateStore:
         self.clock = clock
 
     def write_state(self, kind: bytes, about: bytes, payload: bytes, now_ms: int) -> bool:
-        """Write a state record; return False if it already had this value.
+        """Write a piece of replicated gateway state, such as a gateway's health.
 
-        If `TableFull` is raised, nothing has changed.
+        `kind` is the type of state and `about` names the gateway or node that it describes. Return
+        False if the record already had this value. If `TableFull` is raised, nothing has changed.
         """
         return self._write(
             state_record_key(kind, about), payload[: bounds.DESTINATION_REASON_BYTES], now_ms
@@ -68,13 +69,17 @@ class GatewayStateStore:
         return self._write(state_record_key(kind, about), None, now_ms)
 
     def get(self, kind: bytes, about: bytes) -> GatewayStateRecord | None:
-        """Return the state record of one kind for a subject, or None if there is none."""
+        """Return a piece of replicated gateway state, or None if it is not stored.
+
+        `kind` is the type of state, such as health, and `about` names the gateway or node that it
+        describes.
+        """
         key = state_record_key(kind, about)
         body = self.table.read_with_stamp(key)[0]
         return None if body is None else decode_state_record(key, body)
 
     def records_of_kind(self, kind: bytes) -> Iterator[GatewayStateRecord]:
-        """Yield all state records of one kind."""
+        """Yield all replicated gateway state records of one type, such as `HEALTH_RECORD`."""
         for records in iter_batches(self.table.scan, SCAN_BATCH_SIZE):
             for key, body in records:
                 found = decode_state_record(key, body) if key.startswith(kind + b"\0") else None

@@ -67,7 +67,7 @@ def part_fingerprint(identity: int, version: int, origin: int) -> int:
 
 
 def digest_bucket_index(table: int, key: bytes) -> int:
-    """Return the digest bucket of a key."""
+    """Return the index of the checksum bucket that covers the record with this table and key."""
     return hash_bytes(key, table) & _BUCKET_MASK
 
 
@@ -77,7 +77,11 @@ def _record_checksum(key_hash: int, live: int, dead: int) -> int:
 
 
 class AntiEntropyDigests:
-    """Bucket checksums over one node's records, and the fingerprints of each record."""
+    """Checksums of this node's replicated records, used to find differences from a peer's data.
+
+    Each record has fingerprints (hashes of its content). Records are grouped into buckets with one
+    checksum each, so only the buckets that differ need to be transferred.
+    """
 
     def __init__(self) -> None:
         self._sums = bytearray(CHECKSUMS_BYTES)  # little-endian
@@ -110,7 +114,9 @@ class AntiEntropyDigests:
         return 0
 
     def update_by_hash(self, name: int, live: int, dead: int, rest: int) -> int:
-        """Update a record's fingerprints by key hash; the result is as for
+        """Store a record's current fingerprints and update the checksum of its bucket.
+
+        `name` is the hash of the record's key. The other arguments and the result are those of
         `AntiEntropyDigests.update_record`.
         """
         stamps = self._live
@@ -135,12 +141,19 @@ class AntiEntropyDigests:
         return found
 
     def is_record_unchanged(self, table: int, key: bytes, live: int, dead: int) -> bool:
-        """Return True if the stored fingerprints of a record equal `live` and `dead`."""
+        """Return True if a record's content is the same as when its checksum was last updated.
+
+        `live` and `dead` are the current fingerprints of the record's live parts and of its
+        tombstones.
+        """
         name = hash_bytes(key, table)
         return self._live.get_fingerprint(name) == live and self._dead.get(name, 0) == dead
 
     def update_records(self, forms: Mapping[int, RecordCodec], records: Sequence[Record]) -> None:
-        """Update the digests with records that not every peer has received."""
+        """Add records to this node's checksums without assuming that the peers have received them.
+
+        The next change to such a record is therefore sent in full.
+        """
         for record in records:
             table, key, body = record
             form = forms[table]
@@ -154,7 +167,7 @@ class AntiEntropyDigests:
 
     @property
     def live_record_count(self) -> int:
-        """The number of records that have a live part."""
+        """The number of replicated records that hold data other than tombstones."""
         return self._live.count
 
     @property
@@ -163,7 +176,10 @@ class AntiEntropyDigests:
         return len(self._dead)
 
     def differing_buckets(self, sums: bytes) -> bytes:
-        """Return one byte per bucket: 1 where `sums` differs from the local checksum, else 0."""
+        """Compare a peer's bucket checksums (`sums`) with this node's to find differences.
+
+        Return one byte per bucket of records: 1 if the checksums differ, otherwise 0.
+        """
         if len(sums) != CHECKSUMS_BYTES:
             raise ValueError(f"invalid checksum list of {len(sums)} bytes")
         p = self._sums

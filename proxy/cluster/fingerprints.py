@@ -17,7 +17,10 @@ MIN_CELLS = 64  # initial number of cells
 
 
 class FingerprintTable:
-    """Hash table from key hashes to record fingerprints; a value of 0 means absent."""
+    """Compact hash table that stores a fingerprint (content hash) for each replicated record.
+
+    It is keyed by the hash of the record's key. A fingerprint of 0 means that the record is absent.
+    """
 
     def __init__(self) -> None:
         self.count = 0
@@ -41,15 +44,19 @@ class FingerprintTable:
         return get_u64(p, at + 8)
 
     def static_hash_in_cell(self, at: int) -> int:
-        """Return the hash of a record's static part from the table cell at offset `at`.
+        """Return the stored hash of a record's static part (the fields that rarely change).
 
-        The offset is a result of `find_cell`.
+        `at` is the offset of the record's cell in the hash table, as returned by `find_cell`.
         """
         p = self._cells
         return get_u64(p, at + 16)
 
     def write_cell(self, at: int, name: int, value: int, rest: int) -> None:
-        """Write the cell that `find_cell` returned for `name`; a value of 0 deletes the entry."""
+        """Store a record's fingerprint in the hash table cell at offset `at` (see `find_cell`).
+
+        `name` is the hash of the record's key, `value` is the fingerprint, and `rest` is the hash
+        of the record's static part. A fingerprint of 0 deletes the entry.
+        """
         p = self._cells
         if value == 0:
             if get_u64(p, at):
@@ -65,7 +72,11 @@ class FingerprintTable:
             self._grow()
 
     def find_cell(self, name: int) -> int:
-        """Return the offset of a key hash's cell, or of the free cell where it belongs."""
+        """Return the offset of the hash table cell for the key hash `name`.
+
+        If the key is not in the table, return the offset of the free cell where it would be
+        inserted.
+        """
         p = self._cells
         name = name if name else 1  # 0 marks a free cell; this affects one hash in 2^64
         index = name & self._mask

@@ -111,7 +111,7 @@ class LinkSender:
         self._ends: deque[int] = deque()  # end positions of the frames in flight
 
     def start_sending(self, position: int, now: int) -> None:
-        """Start sending changes from `position`."""
+        """Start sending this node's record changes to the peer from a backlog position."""
         self.started = True
         self.sent = self.acked = position
         self.is_peer_synced = False
@@ -137,7 +137,7 @@ class LinkSender:
         return len(self._ends)
 
     def on_frame_sent(self, upto: int, now: int) -> None:
-        """Record that a frame ending at position `upto` was sent."""
+        """Record that the changes up to backlog position `upto` were sent to the peer."""
         if not self._ends:
             self.progress_at = now
         if self.waits_since == NOT_WAITING:
@@ -146,7 +146,11 @@ class LinkSender:
         self.sent = upto
 
     def on_ack(self, position: int, credit: int, whole: bool, now: int) -> None:
-        """Record that the peer has committed all changes up to `position`."""
+        """Handle a peer's acknowledgement of all replicated changes up to `position`.
+
+        `credit` becomes the new send window, in frames. `whole` is True if the peer confirms that
+        it lacks no older changes.
+        """
         self.window = credit
         if position >= self.acked:  # otherwise the peer does not yet know that changes were skipped
             self.is_peer_synced = whole
@@ -165,9 +169,9 @@ class LinkSender:
         return 0 if self.waits_since == NOT_WAITING else max(0, now - self.waits_since)
 
     def rewind_for_retransmit(self, position: int, now: int) -> bool:
-        """Move the send position back to retransmit from `position`.
+        """Arrange to send the peer all record changes after backlog position `position` again.
 
-        Return False and do nothing if the same rewind happened very recently.
+        Return False and do nothing if the same retransmission was started very recently.
         """
         if (
             self._ends
@@ -222,7 +226,7 @@ class PeerLink:
 
     @property
     def is_idle(self) -> bool:
-        """True if the link needs no work until a frame arrives or the route changes."""
+        """True if replication with this peer has no work until a frame or a route change."""
         if not self.next_hop:
             return self.receiver.state == LinkState.DOWN
         is_following = (

@@ -70,7 +70,11 @@ class Membership:
         return beat is not None and any(heard == self.node for heard, _ in beat.live_peers)
 
     def list_live_peers(self, now: int) -> tuple[tuple[int, bool], ...]:
-        """Return (node, is two-way) for each live peer, to be sent in this node's heartbeats."""
+        """Return the peers whose heartbeats this node receives, for inclusion in its own heartbeat.
+
+        Each entry is the peer's node ID and a flag that is True if the peer also receives this
+        node's heartbeats.
+        """
         return tuple(
             (n, self.has_two_way_link(n, now)) for n in self.peers if self.is_peer_alive(n, now)
         )
@@ -98,11 +102,11 @@ class Membership:
         return beat is None or beat.is_node_enabled
 
     def allowed_clock_lead_ms(self, node: int, most_ms: int) -> int:
-        """Return how far a peer's versions may be ahead of the local clock, in milliseconds.
+        """Return how many milliseconds the timestamp of a peer's record may be in the future.
 
-        The normal limit is `most_ms`. If the peer's clock is correct now, versions that it created
-        while the clock was ahead are accepted too. They will never change, and rejecting them would
-        block all later changes.
+        The normal limit is `most_ms`. If the peer's clock is correct now, the limit is raised to
+        accept records that it wrote while its clock was ahead. Their timestamps will never change,
+        and rejecting them would block all later changes.
         """
         peer = self.peers[node]
         is_right = peer.last_heartbeat is not None and peer.clock_offset_ms <= most_ms

@@ -79,7 +79,11 @@ class WholeRecordCodec(RecordCodec):
     def remove_expired_parts(
         self, body: bytes, me: int, now_s: int, grace_s: int, before: int
     ) -> bytes | None:
-        """Return `body`, or None if the record has expired or is an obsolete tombstone."""
+        """Return the record `body` unchanged, or None if the record can be deleted.
+
+        It can be deleted if it has expired, or if it is a tombstone with a version below `before`.
+        A record written by another node is kept for `grace_s` extra seconds.
+        """
         version, origin, flags, _, expires = HEAD.unpack_from(body)
         if flags & TOMBSTONE:
             return None if version < before else body

@@ -161,7 +161,11 @@ class FrameKind(IntEnum):
 
 
 class Hello(NamedTuple):
-    """HELLO message: subscribes to a peer's changes, starting at the sender's position."""
+    """Cluster message (HELLO) with which a node subscribes to a peer's record changes.
+
+    It states up to which position the sender already has that peer's changes, so that the peer can
+    resume from there.
+    """
 
     hello_id: int
     epoch: int  # the recipient's epoch for which the sender has all changes, or 0
@@ -211,10 +215,11 @@ class Hello(NamedTuple):
 
 
 class Welcome(NamedTuple):
-    """WELCOME message: the sender's changes follow from `stream_position`.
+    """Cluster message that accepts a peer's subscription (HELLO) to the sender's record changes.
 
-    Unless `is_stream_resumed` is set, the recipient must resynchronize. A `hello_id` of 0 marks an
-    unsolicited WELCOME, for example when the recipient has fallen behind the backlog.
+    The changes follow from `stream_position`. Unless `is_stream_resumed` is set, the recipient must
+    fetch older changes with a snapshot. A `hello_id` of 0 marks an unsolicited WELCOME, for example
+    when the recipient has fallen too far behind.
     """
 
     hello_id: int
@@ -237,7 +242,11 @@ SNAPSHOT_HEAD = Struct("<Q")  # the request ID; the frame's sequence is its numb
 
 
 class ReplicationAck(NamedTuple):
-    """ACK message: the sender has committed all changes up to the frame's sequence."""
+    """Cluster message that acknowledges replicated record changes (not a SIP ACK).
+
+    The sender has stored all of the recipient's changes up to the position in the frame's sequence
+    field.
+    """
 
     epoch: int  # epoch of the acknowledged changes
     max_frames_in_flight: int  # maximum number of frames in flight
@@ -256,7 +265,11 @@ class ReplicationAck(NamedTuple):
 
 
 class SyncRequest(NamedTuple):
-    """SYNC_ASK message: requests all records of the buckets whose checksums differ."""
+    """Cluster message (SYNC_ASK) that asks a peer for a snapshot of the records that differ.
+
+    Records are grouped into buckets. The message carries the sender's checksum of each bucket, and
+    the peer sends all records of the buckets whose checksums differ from its own.
+    """
 
     request_id: int
     bucket_checksums: bytes
@@ -275,7 +288,7 @@ class SyncRequest(NamedTuple):
 
 
 class SnapshotEnd(NamedTuple):
-    """SNAPSHOT_END message: the record count and digest of the completed snapshot."""
+    """Cluster message that ends a snapshot, with a record count and checksum to verify it."""
 
     request_id: int
     record_count: int
@@ -292,7 +305,10 @@ class SnapshotEnd(NamedTuple):
 
 
 class SyncAck(NamedTuple):
-    """SYNC_ACK message: acknowledges the snapshot frames below the frame's sequence."""
+    """Cluster message (SYNC_ACK) that acknowledges received snapshot frames.
+
+    The frame's sequence field holds the number of the next snapshot frame that the sender expects.
+    """
 
     request_id: int
     has_missing_frames: bool
@@ -309,7 +325,10 @@ class SyncAck(NamedTuple):
 
 
 class ClusterHeartbeat(NamedTuple):
-    """Heartbeat (BEAT) message, with the node state that peers need continuously."""
+    """Cluster message (BEAT) that a node sends periodically to show that it is alive.
+
+    It also carries the node's sync state, the peers that it can reach and its sharing tags.
+    """
 
     wall_ms: int
     replicated_until_ms: int  # the sender's changes before this time have reached every node
@@ -386,9 +405,10 @@ class ClusterHeartbeat(NamedTuple):
 
 
 class CountsReport(NamedTuple):
-    """COUNTS message: the sender's absolute counts, as (kind, name, count) tuples.
+    """Cluster message (COUNTS) with a node's dialog profile and rate-limit counts.
 
-    The frame's sequence determines which values are newer.
+    Each entry is (kind, name, count), with an absolute count rather than an increment. The frame's
+    sequence number determines which values are newer.
     """
 
     counts: tuple[tuple[int, bytes, int], ...]

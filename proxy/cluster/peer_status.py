@@ -58,7 +58,11 @@ def _describe_unreachable(heard_at: int, is_heard: bool, now: int) -> str:
 
 
 def describe_missing_changes(backlog: ReplicationBacklog, position: int) -> str:
-    """Describe the changes since `position`: counts per table, or a total if there are many."""
+    """Return a text for operators about the changes that a peer has not yet received.
+
+    `position` is how far the peer has got in the replication backlog. The text gives counts per
+    table, such as "2 contacts, 1 call", or only a total if there are many changes.
+    """
     count = backlog.head - position
     if count > MAX_ITEMIZED_CHANGES or position < backlog.tail:
         return f"{count} changes"

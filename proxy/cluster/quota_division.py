@@ -20,7 +20,10 @@ class ChannelDemand(NamedTuple):
 
     @property
     def reserved_channels(self) -> int:
-        """The number of channels that cannot be given to other nodes."""
+        """The number of a gateway's channels that this node holds: its quota, or its calls if more.
+
+        These channels cannot be assigned to other nodes.
+        """
         return max(self.quota, self.active_calls)
 
 
@@ -39,7 +42,11 @@ def compute_target_quotas(channels: int, needs: Sequence[ChannelDemand]) -> list
 
 
 def compute_grantable_quotas(channels: int, needs: Sequence[ChannelDemand]) -> list[int]:
-    """Return the quotas that can be granted now, before other nodes release channels."""
+    """Return the share of a gateway's channels that each node can be given right now.
+
+    A node may get less than its target quota until other nodes have released channels. The total
+    never grows beyond the gateway's limit.
+    """
     free = max(0, channels - sum(need.reserved_channels for need in needs))
     given = []
     for need, share in zip(needs, compute_target_quotas(channels, needs), strict=True):

@@ -45,7 +45,11 @@ class LocalQuota:
     needs_report: bool = True
 
     def to_report(self, name: bytes) -> GatewayQuotaReport:
-        """Return this node's quota and usage in the format that peers report to the leader."""
+        """Return this node's channel quota and usage for the gateway `name` as a quota report.
+
+        The leader node, which divides a gateway's channels, gets the same kind of report from each
+        peer.
+        """
         limit, calls, wanted, left = self.usage
         return GatewayQuotaReport(
             name, self.assignment_serial, limit, ChannelDemand(self.quota, calls, wanted), left
@@ -54,7 +58,11 @@ class LocalQuota:
 
 @dataclass(slots=True)
 class PeerQuotaState:
-    """A peer's quota reports and the assignments sent to it in its current session."""
+    """The leader node's record of one peer's gateway channel quotas.
+
+    It holds the usage that the peer has reported and the quotas assigned to it since it last chose
+    a leader.
+    """
 
     quota_session_id: int
     leader: int = NO_LEADER
@@ -75,7 +83,11 @@ class PeerQuotaState:
                 self.reports[each.gateway_name] = each
 
     def follows_leader(self, leader: int, epoch: int) -> bool:
-        """Return True if the peer follows this leader and has reported all its gateways."""
+        """Return True if the peer takes its quotas from the node `leader` and has fully reported.
+
+        `epoch` identifies the leader's current process run. The peer must have reported its usage
+        of all its gateways.
+        """
         is_led = (self.leader, self.leader_epoch) == (leader, epoch)
         return is_led and len(self.reports) >= min(self.gateway_count, bounds.MAX_GATEWAYS)
 
@@ -96,7 +108,10 @@ class PeerQuotaState:
 
 
 class PeerGroups(NamedTuple):
-    """Peers grouped by whether the leader can change their quotas."""
+    """The cluster peers, grouped by whether the leader node can reach them to change quotas.
+
+    The leader uses the groups when it divides a gateway's channels among the nodes.
+    """
 
     reachable_peers: list[int]  # reachable and following this leader
     unreachable_peers: list[int]  # unreachable followers whose lease has not expired
@@ -119,9 +134,9 @@ class QuotaAllocator:
         own: dict[bytes, LocalQuota],
         take: Callable[[bytes, LocalQuota, int], None],
     ) -> None:
-        """Recompute the quotas for the named gateways and send the changes to the peers.
+        """Redistribute the channels of the named gateways among the nodes of the cluster.
 
-        `take` is called to apply a new quota on this node.
+        Changed quotas are sent to the peers. The callback `take` applies a new quota on this node.
         """
         orders: dict[int, list[QuotaAssignment]] = {}
         for name in sorted(names):
@@ -174,7 +189,7 @@ class QuotaAllocator:
         return len(range(nodes.index(peer), limit, len(nodes)))
 
     def resend_unconfirmed_quotas(self) -> None:
-        """Resend the assignments that peers have not confirmed."""
+        """Send again the gateway channel quotas that peers have not confirmed yet."""
         for number, peer in self.peers.items():
             if number in self.links and (
                 waiting := [*filter(peer.has_pending_assignment, peer.assignments)]

@@ -46,7 +46,10 @@ class GatewayQuotaReport(NamedTuple):
 
 
 class QuotaReportMessage(NamedTuple):
-    """PLACES message: the sender's leader, and its quota and usage for each gateway."""
+    """Cluster message (PLACES) in which a node reports its gateway channel quotas and usage.
+
+    It also names the leader, the node from which the sender accepts quota assignments.
+    """
 
     leader: int  # 0 if none
     leader_epoch: int
@@ -87,7 +90,11 @@ class QuotaAssignment(NamedTuple):
 
 
 class QuotaAssignmentMessage(NamedTuple):
-    """ALLOT message: the leader's quota assignments for the recipient's current session."""
+    """Cluster message (ALLOT) in which the leader node assigns gateway channel quotas to a peer.
+
+    The assignments are valid only for the peer's current session, which began when it chose this
+    leader.
+    """
 
     quota_session_id: int
     assignments: tuple[QuotaAssignment, ...]

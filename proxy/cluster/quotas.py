@@ -61,7 +61,11 @@ class ChannelCounters(Protocol):
 
 
 class QuotaCoordinator:
-    """One node's part in the gateway quota protocol, as leader or follower."""
+    """One node's agent for sharing each gateway's concurrent call limit across the cluster.
+
+    An elected leader node divides the limit into per-node quotas. The other nodes report their
+    usage and apply the quotas that the leader assigns.
+    """
 
     def __init__(
         self,
@@ -87,7 +91,11 @@ class QuotaCoordinator:
         self._stopped: set[int] = set()  # peers that announced that they accept no more calls
 
     def tick(self, now: int) -> None:
-        """Elect a leader, poll the local usage, assign quotas if leading, and send reports."""
+        """Run one periodic step of sharing gateway call limits among the nodes.
+
+        It elects a leader node if necessary, reads the local channel usage and reports it. On the
+        leader, it also assigns the quotas.
+        """
         self.next_tick_at = now + (
             FAST_POLL_MS
             if len(self.local_quotas) <= FAST_POLL_MAX_GATEWAYS
@@ -114,7 +122,7 @@ class QuotaCoordinator:
         self._send_reports(everything)
 
     def _poll_usage(self, places: ChannelCounters, now: int) -> bool:
-        """Poll this node's gateway usage; return False while it is unknown."""
+        """Read how many channels of each gateway this node uses; return False if not known yet."""
         known = {*self._seen, *self.links}
         gone = (peer for peer in known if peer not in self.links or self._is_gone(peer, now))
         trunks = places.gateway_usage(frozenset(gone))
@@ -168,7 +176,10 @@ class QuotaCoordinator:
         return link.next_hop > 0 and told is not None and told.leader != self.leader
 
     def _is_discovery_done(self, now: int) -> bool:
-        """Return True if every peer has sent HELLO or has had enough time to do so."""
+        """Return True if this node has waited long enough at startup to know which peers exist.
+
+        That is the case once every peer has sent its HELLO frame or the failure timeout has passed.
+        """
         links = self.links.values()
         is_complete = all(link.next_hop and link.supports_quotas is not None for link in links)
         return is_complete or now - self._began_at >= self.settings.timers.failure_timeout_ms
@@ -184,7 +195,11 @@ class QuotaCoordinator:
         self.wire.log_event("gateway quota leader changed", f"node {leader} assigns the quotas")
 
     def _is_gone(self, peer: int, now: int) -> bool:
-        """Return True if a peer has stopped accepting calls or its lease has expired."""
+        """Return True if a peer's share of the gateway channels can be given to other nodes.
+
+        That is the case if the peer has announced that it accepts no more calls, or has been
+        unreachable for longer than the quota lease.
+        """
         if peer in self._stopped:
             return True
         away = now - self._seen.get(peer, self._began_at)
@@ -210,9 +225,10 @@ class QuotaCoordinator:
     # -- frames ------------------------------------------------------------------------------------
 
     def _send_reports(self, everything: bool) -> None:
-        """Report changed usage to the leader.
+        """Report changes in this node's gateway channel usage to the leader, which assigns quotas.
 
-        If `everything` is set, report all gateways and announce the leader to all other peers.
+        If `everything` is True, report unchanged gateways too, and tell all other peers which node
+        is the leader.
         """
         news = [name for name, own in self.local_quotas.items() if own.needs_report or everything]
         for peer, link in self.links.items():
@@ -231,7 +247,10 @@ class QuotaCoordinator:
         self.wire.send_frame(link, FrameKind.PLACES, 0, told.encode())
 
     def on_quota_report(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Handle a PLACES frame: store the peer's leader, quotas and demand."""
+        """Store a peer's report of its gateway channel quotas and usage (a PLACES frame).
+
+        If this node is the leader, it then recomputes the quotas of the reported gateways.
+        """
         told = QuotaReportMessage.decode(frame.body)
         known = self._peers.get(link.peer)
         if known is not None and told.quota_session_id < known.quota_session_id:
@@ -243,7 +262,7 @@ class QuotaCoordinator:
             self._assign_quotas([each.gateway_name for each in told.gateways], now)
 
     def on_quota_assignment(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Handle an ALLOT frame: apply the leader's quota assignments."""
+        """Apply the gateway channel quotas that the leader node has assigned (an ALLOT frame)."""
         allotting = QuotaAssignmentMessage.decode(frame.body)
         is_leader = (link.peer, frame.epoch) == (self.leader, self._epoch)
         if not is_leader or allotting.quota_session_id != self._session:

@@ -36,7 +36,11 @@ BATCH_BYTES = bounds.BATCH_BYTES
 
 
 class Replication:
-    """Sender and receiver of one cluster's change streams on this node."""
+    """Replication of record changes between this node and the peers of one cluster.
+
+    It sends local changes to every peer in batches and merges the peers' changes into the local
+    tables.
+    """
 
     def __init__(
         self,
@@ -78,7 +82,10 @@ class Replication:
         return self.scan_cursor < 0
 
     def process_local_changes(self, now: int, wall: int) -> bool:
-        """Read the local changes and send them; return True if more work is ready now."""
+        """Send recent changes of the local tables to the peers.
+
+        Return True if work remains and this method should be called again without waiting.
+        """
         if self.scan_cursor >= 0:
             self._scan()
         self._batches.clear()
@@ -90,7 +97,10 @@ class Replication:
         return more or self.scan_cursor >= 0
 
     def _scan(self) -> None:
-        """Add the next batch of local records to the digests, at startup or after lost changes."""
+        """Add the next batch of local records to the checksums that nodes compare with each other.
+
+        A full scan is needed at startup and after local changes were missed.
+        """
         records, cursor = self.store.scan_records(self.scan_cursor, SCAN_BATCH_SIZE)
         self.digests.update_records(self.store.codecs, records)
         self.scan_cursor = cursor if cursor else -1
@@ -111,7 +121,7 @@ class Replication:
         self.schedule_resync(now)
 
     def schedule_resync(self, now: int) -> None:
-        """Schedule an immediate digest comparison with every peer."""
+        """Schedule an immediate data comparison with every peer, to fetch missing records."""
         for link in self.links.values():
             link.receiver.handle_event(LinkEvent.MISSED)
             link.receiver.resync_at = now
@@ -160,9 +170,10 @@ class Replication:
         return any(link.next_hop and link.sender.may_send(head) for link in self.links.values())
 
     def _skip_ahead(self, link: PeerLink, now: int) -> None:
-        """Restart a peer's change stream at the current position with an unsolicited WELCOME.
+        """Make a peer's change stream continue from the newest change, skipping older ones.
 
-        A peer that was behind must then resynchronize.
+        The peer is told the new position with an unsolicited WELCOME frame. If it was behind, it
+        must fetch the skipped changes with a snapshot.
         """
         link.sender.start_sending(self.backlog.head, now)
         self.wire.send_frame(
@@ -171,10 +182,11 @@ class Replication:
         self.wire.counters["skips"] += 1
 
     def _get_batch(self, after: int, may_be_brief: bool) -> Batch:
-        """Return the changes after position `after` as a DATA batch.
+        """Return a batch of the local changes that follow the backlog position `after`.
 
-        A first transmission to a synced peer may use delta records. A retransmission always uses
-        full records.
+        If `may_be_brief` is True, the batch may hold only the changed part of a record. That is
+        allowed for a first transmission to a synced peer; a retransmission always uses full
+        records.
         """
         batch = self._batches.get((after, may_be_brief))
         if batch is None:
@@ -213,7 +225,7 @@ class Replication:
         return upto, data, crc32(data), len(told), 0
 
     def _update_stable_time(self, wall: int) -> None:
-        """Advance `stable_ms`, the time up to which every peer has the local changes."""
+        """Update `stable_ms`, the time up to which all local changes have reached every peer."""
         # ACKs do not cover the changes of a disabled table
         if not self.is_drained or self.disabled:
             return
@@ -255,10 +267,11 @@ class Replication:
         self.wire.send_frame(link, FrameKind.HELLO, 0, hello.encode())
 
     def repeat_welcome(self, link: PeerLink, now: int) -> None:
-        """Send an unsolicited WELCOME periodically until the peer confirms that it is synced.
+        """Periodically tell a peer where this node's change stream starts, until the peer confirms.
 
-        A peer that sends no HELLO has not noticed that this node briefly lost or reset the link. If
-        no changes follow, nothing else would reveal that the WELCOME or its ACK was lost.
+        The message is an unsolicited WELCOME frame. It is needed because a peer that sends no HELLO
+        has not noticed that this node briefly lost or reset the link. If no changes follow, nothing
+        else would reveal that the WELCOME or its ACK was lost.
         """
         sending = link.sender
         if sending.started and (sending.is_peer_synced or sending.acked < self.backlog.head):
@@ -270,7 +283,11 @@ class Replication:
             self.wire.counters["reminders"] += 1
 
     def on_hello(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Handle HELLO: resume the change stream at the peer's position, or start it afresh."""
+        """Handle a peer's HELLO frame, which subscribes to this node's record changes.
+
+        The changes resume at the position that the peer gives, if possible, and otherwise start at
+        the newest change. A WELCOME frame tells the peer which.
+        """
         hello = Hello.decode(frame.body)
         link.hello_wait_since = now
         link.supports_opensips_dids, link.supports_quotas = (
@@ -305,7 +322,11 @@ class Replication:
         return ""
 
     def _reject_hello(self, link: PeerLink, now: int) -> None:
-        """Reject a HELLO by sending no WELCOME. The peer does the same, so both stay unsynced."""
+        """Refuse to replicate with a peer whose tables or secret differ from this node's.
+
+        The peer's HELLO frame gets no response. The peer detects the same mismatch, so both nodes
+        stay unsynced.
+        """
         self.wire.counters["hellos_refused"] += 1
         link.sender.stop_sending()
         if now - link.reject_logged_at >= REJECT_LOG_INTERVAL_MS:
@@ -313,7 +334,10 @@ class Replication:
             self.wire.log_event("node rejected", f"node {link.peer}: {link.stall_reason}")
 
     def on_welcome(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Handle WELCOME: set the position at which the peer's changes start."""
+        """Handle a peer's WELCOME frame, which says from which position it will send its changes.
+
+        If this node lacks earlier changes, it must fetch them with a snapshot.
+        """
         welcome = Welcome.decode(frame.body)
         following = link.receiver
         if welcome.hello_id == 0:
@@ -339,7 +363,10 @@ class Replication:
     # -- changes from peers ------------------------------------------------------------------------
 
     def on_data(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Handle DATA: apply the batch if it is next in order, and acknowledge after the commit."""
+        """Apply a batch of record changes from a peer (a DATA frame) if it is the next in order.
+
+        The batch is acknowledged only after its records have been stored.
+        """
         (after,) = unpack(DATA_HEAD, frame.body, 0)
         records = decode_records(frame.body, DATA_HEAD.size)
         self.validate_records(records)
@@ -420,10 +447,10 @@ class Replication:
     def _update_digests_after_merge(
         self, form: RecordCodec, table: int, key: bytes, old: bytes | None, new: bytes
     ) -> None:
-        """Update the digests after merging a peer's record, and queue any unsent local change.
+        """Update the record checksums after a peer's record was merged into the local one.
 
-        The local change must be queued here, because its change ring entry will later match the
-        digests and be skipped.
+        If the local record had a change that was not yet sent to the peers, queue it now. The
+        normal change detection would skip it later, because the checksums then already include it.
         """
         if form.was_combined and old is not None:
             form.compute_fingerprints(old)
@@ -435,7 +462,11 @@ class Replication:
         self.digests.update_record(table, key, form.live_fingerprint, form.dead_fingerprint)
 
     def _is_clock_lead_allowed(self, link: PeerLink, version: int, wall: int) -> bool:
-        """Return True if a future version is acceptable because the peer's clock was corrected."""
+        """Return True if a peer's record is acceptable although its timestamp is in the future.
+
+        A larger lead is tolerated if the peer's clock is correct now, because the record was then
+        written before the clock was corrected.
+        """
         most = self.settings.max_lead_ms
         if link.next_hop == link.peer:  # otherwise its heartbeats do not reach this node
             most = self.membership.allowed_clock_lead_ms(link.peer, most)
@@ -451,7 +482,11 @@ class Replication:
         self.wire.counters["clock_leads"] += 1
 
     def on_ack(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Handle ACK: advance the send window, or rewind if the peer reports a gap."""
+        """Handle a peer's acknowledgement of replicated changes (a cluster ACK frame).
+
+        More changes can then be sent. If the peer reports a gap, the missing changes are sent
+        again.
+        """
         ack = ReplicationAck.decode(frame.body)
         sending = link.sender
         position = frame.sequence
@@ -467,7 +502,10 @@ class Replication:
             self._skip_ahead(link, now)
 
     def send_pending_ack(self, link: PeerLink) -> None:
-        """Send one ACK for all frames received from a peer in this loop iteration."""
+        """Acknowledge the record changes received from a peer in this event loop iteration.
+
+        One cluster ACK frame covers all of them.
+        """
         if not link.owes_ack:
             return
         following = link.receiver
@@ -486,15 +524,19 @@ class Replication:
         )
 
     def replica_expiry_grace_s(self, origin: int) -> int:
-        """Return how long a replica is kept after expiry, because its origin's clock may lag."""
+        """Return how many seconds a record from the node `origin` is kept after it has expired.
+
+        The extra time allows for the offset between that node's clock and the local clock.
+        """
         offset = self.membership.worst_clock_offset_ms(origin)
         return self.settings.timers.grace_s + (2 * offset + 999) // 1000
 
     def tombstone_cutoff_version(self, wall: int) -> int:
-        """Return the version below which tombstones can be dropped.
+        """Return the record version below which tombstones (deletion markers) can be dropped.
 
-        Either everything that they could delete has expired anyway, or every node has confirmed
-        that all nodes have them and any frame then in flight has long since arrived.
+        A tombstone is no longer needed if any record that it could delete has expired anyway. It is
+        also no longer needed once every node has confirmed that all nodes have it, and any frame
+        then in flight has long since arrived.
         """
         pace = self.settings.timers
         lead = self.settings.max_lead_ms

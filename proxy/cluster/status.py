@@ -17,7 +17,10 @@ def link_state(cluster: Cluster, link: PeerLink, now: int) -> str:
 
 
 def clusterer_list(cluster: Cluster, now: int) -> StatusDict:
-    """Return one cluster's entry for clusterer_list, which excludes this node."""
+    """Return one cluster's entry in the output of the `clusterer_list` command.
+
+    It lists the link state of each peer, but not this node.
+    """
     return {
         "cluster_id": cluster.settings.cluster,
         "Nodes": [
@@ -53,7 +56,11 @@ def clusterer_list_topology(cluster: Cluster, now: int) -> StatusDict:
 
 
 def clusterer_list_cap(cluster: Cluster) -> StatusDict:
-    """Return one cluster's entry for clusterer_list_cap."""
+    """Return one cluster's entry in the output of the `clusterer_list_cap` command.
+
+    The entry lists each replicated table (an OpenSIPS capability), whether it is synced and whether
+    it is enabled.
+    """
     synced = cluster.anti_entropy.is_synced()
     return {
         "cluster_id": cluster.settings.cluster,
@@ -78,7 +85,11 @@ def clusterer_list_shtags(cluster: Cluster) -> list[StatusDict]:
 
 
 def cluster_status(cluster: Cluster, now: int) -> StatusDict:
-    """Return a cluster's sync state and its reason, each peer's lag and the last repair."""
+    """Return a report for operators on this node's replication state in one cluster.
+
+    It says whether the node is synced and why, how far each peer lags, and when the last snapshot
+    was received.
+    """
     replication, links = cluster.replication, cluster.links
     last = dict(cluster.anti_entropy.last_snapshot)
     if last:

@@ -28,7 +28,10 @@ class ReplicatedTables(Protocol):
     body_before_merge: bytes | None
 
     def exclude_tables(self, tables: set[int]) -> None:
-        """Exclude exactly these tables from replication, in both directions."""
+        """Set the tables whose changes are neither sent to peers nor accepted from them.
+
+        The new set replaces the previous one.
+        """
 
     def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
         """Pass the current state of the next changed records to the encoder `encoder`.
@@ -43,7 +46,7 @@ class ReplicatedTables(Protocol):
         """Return a record's current body, or None if it does not exist."""
 
     def prefetch(self, records: list[Record]) -> int:
-        """Prefetch the table memory for records that are about to be applied."""
+        """Load the memory of these records into the CPU cache before they are merged, for speed."""
 
     def merge_peer_record(
         self, table: int, key: bytes, body: bytes, horizon: ExpiryCutoffs

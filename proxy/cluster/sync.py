@@ -59,7 +59,10 @@ def snapshot_checksum(records: list[Record]) -> int:
 
 
 def _filter_by_bucket(records: list[Record], wanted: bytes) -> list[Record]:
-    """Return the records whose bucket is marked with 1 in `wanted`."""
+    """Return the records that belong in a snapshot because their checksum bucket differs.
+
+    `wanted` has one byte per bucket, which is 1 if the peer's checksum differs from the local one.
+    """
     found: list[Record] = []
     p = wanted
     for record in records:
@@ -83,7 +86,7 @@ def count_records_fitting_frame(records: list[Record]) -> int:
 
 @dataclass(slots=True)
 class IncomingSnapshot:
-    """Progress of a snapshot that this node has requested from a donor."""
+    """The progress of a snapshot of replicated records that this node is receiving from a peer."""
 
     source_node: int
     request_id: int
@@ -99,7 +102,10 @@ class IncomingSnapshot:
     has_missing_frames: bool = False  # the pending SYNC_ACK requests a retransmission
 
     def accept_frame(self, number: int, records: list[Record], now: int) -> bool:
-        """Count a snapshot frame; return False if it is out of order and must be ignored."""
+        """Add a received snapshot frame to the running record count and checksum.
+
+        Return False if the frame is out of order and must be ignored.
+        """
         if number != self.next_frame_number:
             return False
         self.next_frame_number += 1
@@ -110,7 +116,11 @@ class IncomingSnapshot:
         return True
 
     def is_complete(self, number: int, end: SnapshotEnd) -> bool:
-        """Return True if the frames, records and digest received match SNAPSHOT_END."""
+        """Return True if the whole snapshot has arrived.
+
+        The frame count, record count and checksum must all match those in the peer's SNAPSHOT_END
+        message.
+        """
         return (number, end.record_count, end.digest) == (
             self.next_frame_number,
             self.record_count,
@@ -183,7 +193,7 @@ class OutgoingSnapshot:
         return frame
 
     def on_ack(self, number: int, now: int) -> None:
-        """Release the frames below `number`, which the peer has acknowledged."""
+        """Discard the sent snapshot frames below `number`, which the peer has acknowledged."""
         while self.frames_in_flight and self.frames_in_flight[0][0] < number:
             self.frames_in_flight.popleft()
             self.last_progress_at = now

@@ -23,7 +23,10 @@ BACKUP = "backup"
 
 @dataclass(frozen=True, slots=True)
 class SharingTagState:
-    """A sharing tag's latest epoch and the node that is active in it (0 if none)."""
+    """The cluster-wide state of one sharing tag: which node is active for it (0 if none).
+
+    The epoch is a number that increases with every change of state, so the higher epoch wins.
+    """
 
     epoch: int = 0
     active_node: int = 0
@@ -56,13 +59,18 @@ class SharingTags:
         return ACTIVE if self.is_active(name) else BACKUP
 
     def activate(self, name: str, wall: int) -> int:
-        """Make this node active for a sharing tag and return the new epoch."""
+        """Make this node active for a sharing tag.
+
+        Return the tag's new epoch, a number that increases with every change so that the latest
+        activation wins on all nodes.
+        """
         return self._set_holder(name, wall, self.node)
 
     def restore_saved_state(self, name: str, epoch: int, holder: int) -> None:
         """Restore a sharing tag's saved state after the clusterer process restarts.
 
-        No new epoch is created, so a node that was activated meanwhile keeps the tag.
+        The restored state does not count as a new activation, so a peer that was activated in the
+        meantime keeps the tag.
         """
         if name in self._tags and self.is_newer_epoch(epoch, self._tags[name].epoch):
             self._tags[name] = SharingTagState(epoch, holder)
@@ -80,9 +88,10 @@ class SharingTags:
         return self._tags[name].epoch
 
     def on_peer_tag(self, name: str, epoch: int, holder: int, wall: int, lead_ms: int = 0) -> bool:
-        """Apply the tag state from a peer's heartbeat; return True if the local state changed.
+        """Adopt a sharing tag's state from a peer's heartbeat if it is newer than ours.
 
-        `lead_ms` can raise the limit on how far the epoch may be ahead of the local clock.
+        Return True if the local state changed. A state with a timestamp too far in the future is
+        ignored; `lead_ms` can raise that limit.
         """
         tag = self._tags.get(name)
         if tag is None or not self.is_newer_epoch(epoch, tag.epoch):
@@ -97,7 +106,7 @@ class SharingTags:
         return True
 
     def is_newer_epoch(self, epoch: int, known: int) -> bool:
-        """Return True if `epoch` supersedes `known`: the higher epoch wins."""
+        """Return True if a sharing tag state with `epoch` is newer than one with `known`."""
         return epoch > known
 
     def heartbeat_entries(self) -> list[tuple[str, int, int]]:

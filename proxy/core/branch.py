@@ -41,7 +41,10 @@ UNREACHED_STATUSES = (408, FLOW_FAILED)
 
 
 class BranchOwner:
-    """Base class of `Fork`: receives branch events and exposes the fork's shared state."""
+    """The interface through which a branch reports its events to the fork that it belongs to.
+
+    It also declares the state that all branches share. `Fork` is the implementation.
+    """
 
     worker: WorkerContext
     relay: Relay
@@ -69,7 +72,10 @@ class BranchOwner:
         """Handle the result of a branch's DNS lookup."""
 
     def on_slow_response(self, now: float) -> None:
-        """Handle a request that is still waiting for a response after some time."""
+        """Handle the notice that a branch has had no response for some time.
+
+        This is not a timeout: the branch keeps waiting.
+        """
 
     def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
         """Handle a branch's transaction timeout or transport error."""
@@ -78,7 +84,7 @@ class BranchOwner:
         """Handle a branch that got no response within its response timeout."""
 
     def abandon_branch(self, branch: Branch, now: float) -> None:
-        """Abandon a branch that a CANCEL did not end."""
+        """Stop waiting for a branch that sent no final response after it was cancelled."""
 
     def on_timer_c(self, branch: Branch, now: float) -> None:
         """Handle the expiry of timer C on a branch."""
@@ -112,7 +118,10 @@ class Branch(TransactionUser):
         self.attempt = 0
 
     def record_provisional(self, status: int, now: float) -> int:
-        """Record a provisional response and the start of ringing; return `status`."""
+        """Note that the branch has received a provisional response, and when it began to ring.
+
+        Return `status` unchanged.
+        """
         self.has_provisional = True
         context = self.context
         if self.rang_at == 0 and 180 <= status < 190 and context is not None:
@@ -120,7 +129,7 @@ class Branch(TransactionUser):
         return status
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """Pass a response to the fork, unless it comes from an abandoned address."""
+        """Pass a response to the fork, unless the branch has failed over to another address."""
         context = self.context
         if client is not self.client or context is None:
             return
@@ -147,7 +156,10 @@ class Branch(TransactionUser):
             self.context = None
 
     def on_transaction_timeout(self, transaction: Transaction, now: float) -> None:
-        """Handle a transaction timeout: next address (RFC 3263 §4.3), else 408 (§16.8)."""
+        """Tell the fork that the branch's client transaction has timed out.
+
+        The fork tries the next address (RFC 3263 §4.3), or else treats the branch as a 408 (§16.8).
+        """
         context = self.context
         if transaction is self.client and context is not None:
             context.on_branch_failed(self, 408, now)
@@ -234,7 +246,10 @@ def best_response_index(statuses: Sequence[int]) -> int:
 
 
 def merge_challenge_headers(chosen: Message, others: Sequence[Message]) -> bytes:
-    """Return the challenge header lines of the other 401 and 407 responses (§16.7 step 7)."""
+    """Return the extra challenge header lines to add to the 401 or 407 that goes upstream.
+
+    They are collected from the 401 and 407 responses of the other branches (§16.7 step 7).
+    """
     if chosen.status not in CHALLENGES:
         return b""
     lines: list[bytes] = []
@@ -249,7 +264,11 @@ def merge_challenge_headers(chosen: Message, others: Sequence[Message]) -> bytes
 
 
 def responder_nat_address(response: Message, target: Target, seen: Address) -> bytes:
-    """Return a responder's real address, or empty bytes if its Contact is reachable."""
+    """Return the address behind which a responding phone is reached, for NAT traversal.
+
+    `seen` is the address that the request was sent to. The result is empty if the Contact of the
+    response is reachable as it is.
+    """
     value = response.header(CONTACT)
     if value is None or target.path or (not target.received and uri_has_host(value, seen.host)):
         return b""

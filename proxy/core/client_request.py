@@ -30,7 +30,7 @@ BuildRequest = Callable[[str, bytes, bytes], bytes]
 
 
 def ignore_status(status: int) -> None:
-    """Discard a final status; the report callback for requests whose result is unused."""
+    """Do nothing; this is the result callback for requests whose final status is not needed."""
 
 
 class ClientRequest(TransactionUser):

@@ -59,7 +59,11 @@ Resolve = Callable[[bytes, int, bytes, Callable[[Any], None]], None]
 
 
 class WorkerContext:
-    """One worker's services and clock; `now`, `wall` and `wall_ms` are set each loop iteration."""
+    """The services and the clock that all requests in one worker process share.
+
+    The services include the transaction layer, DNS, the location table and the log. The times
+    `now`, `wall` and `wall_ms` are set once per iteration of the event loop.
+    """
 
     def __init__(
         self,

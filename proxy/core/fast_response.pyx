@@ -96,7 +96,10 @@ cdef inline int ends_line(Bytes p, int i) noexcept:
 
 
 cdef inline int branch_at(WorkerContext worker, Bytes p, int end, int listener) noexcept:
-    """Return the offset of the branch if the first header is a Via in our format, else 0."""
+    """Return the offset of the branch parameter in a response's top Via.
+
+    The result is 0 unless the first header line is a Via exactly as this server writes it.
+    """
     cdef int line
     cdef bytes via
     cdef int size
@@ -117,7 +120,11 @@ cdef inline int branch_at(WorkerContext worker, Bytes p, int end, int listener) 
 
 
 cdef inline int via_end_after_flow(Bytes p, int i, int end, Address source) noexcept:
-    """Return the end of our Via, whose branch ends at `i`; 0 if its flow is not `source`'s."""
+    """Return the offset at which this server's Via ends in a response, given its branch's end `i`.
+
+    The result is 0 if the connection named in the Via is not the one on which the request came from
+    `source`.
+    """
     cdef int size
     if source.flow == 0:
         return i if ends_line(p, i) else 0
@@ -254,7 +261,10 @@ cdef inline void copy_shifted_offsets(int *to, int *at, int by) noexcept:
 
 
 cdef int complete_message(Message made, int status, Message sent, bytes branch) except -1:
-    """Complete a response's `Message` fields from its request `sent`, as `parse` would."""
+    """Fill in the fields of a response's `Message` that the fast path has not parsed.
+
+    They are copied from the request `sent`, whose headers the response repeats.
+    """
     cdef Bytes p = made.data
     cdef int at = made._first[FROM] - 1
     cdef int to = made._first[TO] - 1
@@ -315,9 +325,10 @@ cdef inline int skip_if_equal(Bytes p, int i, int end, Bytes text, int start, in
 cdef bint headers_match_request(
     Bytes p, int i, int end, Relay relay, Found *found, Message made
 ) except -1:
-    """Return True if the headers from `i` on match the request's and the rest are well-formed.
+    """Return True if a response repeats its request's Via, From, To, Call-ID and CSeq.
 
-    Our own Via precedes `i`. If `made` is given, all header lines are recorded in it.
+    All other headers must be well-formed. The scan starts at offset `i`, after this server's own
+    Via. If the `Message` `made` is given, all header lines are recorded in it.
     """
     cdef Message sent = relay.message
     cdef Bytes q = sent.data
@@ -423,7 +434,11 @@ cdef bint headers_match_request(
 cdef bint is_contact_reachable(
     Bytes p, Found *found, Fork context, Branch branch, Transaction client
 ) except -1:
-    """Return True if the callee's Contact is reachable or the caller has its real address."""
+    """Return True if a response's Contact needs no NAT handling before it is forwarded.
+
+    That is so if the Contact is reachable as it is, or if the caller already has the callee's real
+    address.
+    """
     cdef Target target = branch.target
     cdef Address seen = client.address
     cdef bytes text

@@ -119,9 +119,9 @@ class Fork(BranchOwner):
     # -- starting ---------------------------------------------------------------------------
 
     def start(self, targets: list[Target], now: float) -> None:
-        """Fork to at most BRANCHES targets by descending q, with equal q in parallel.
+        """Forward the request to its targets, in parallel for equal q and serially by descending q.
 
-        A NOTIFY goes to all targets at once.
+        At most `MAX_BRANCHES` targets are used. A NOTIFY goes to all targets at once.
         """
         groups = group_by_q(targets)
         if len(groups) > 1 and self.relay.message.method == "NOTIFY":
@@ -177,7 +177,10 @@ class Fork(BranchOwner):
         return branch
 
     def count_earlier_attempts(self, branch: Branch) -> int:
-        """Count the earlier branches to the same target, so that each gets a unique Via branch."""
+        """Return how many earlier branches of this fork went to the same target as `branch`.
+
+        The count is used to give each attempt its own Via branch parameter.
+        """
         times = 0
         target = branch.target
         for other in self.branches:
@@ -287,7 +290,10 @@ class Fork(BranchOwner):
             self._start_response_timer(branch, worker.dns_failover_s, now)
 
     def _try_tcp_first(self, branch: Branch, address: Address, now: float) -> bool:
-        """Try TCP first for a large request; return False if it should go by UDP."""
+        """Send a request that is large for UDP over TCP first, with UDP as the fallback.
+
+        Return False, without sending anything, if TCP is not to be tried for this destination.
+        """
         large_requests = self.worker.large_requests
         assert large_requests is not None
         way = large_requests.tcp_address(self.relay.message, branch.target, address, now)
@@ -444,7 +450,11 @@ class Fork(BranchOwner):
             self.calls.on_branch_ended(self, branch, message)
 
     def _on_no_open_branches(self, now: float) -> None:
-        """With no branch open, start the next q group or notify the fork's owner."""
+        """Continue after the last open branch has failed.
+
+        The targets with the next lower q value are tried. If there are none, the fork's owner is
+        told that all branches have failed.
+        """
         if self.untried_groups and not self.cancelled:
             self._start_next_group(now)
             return
@@ -455,10 +465,11 @@ class Fork(BranchOwner):
     # -- upstream ---------------------------------------------------------------------------
 
     def on_slow_response(self, now: float) -> None:
-        """Send one 100 Trying upstream for a slow non-INVITE request (RFC 4320 §4.1).
+        """Handle a branch that has had no response for some time.
 
-        For an INVITE, which already had its 100, check before retransmitting whether another node
-        receives the responses.
+        For a non-INVITE request, send one 100 Trying upstream (RFC 4320 §4.1). An INVITE has
+        already had its 100; before it is retransmitted, check whether another anycast node receives
+        the responses.
         """
         if self.invite:
             self._yield_to_peer(now)
@@ -528,7 +539,11 @@ class Fork(BranchOwner):
         self.response_rewriter = None
 
     def _send_failure(self, chosen: Branch, now: float) -> None:
-        """Send one branch's failure upstream, or a local substitute (§16.7 steps 6 to 9)."""
+        """Forward the failure response of the branch `chosen` to the caller (§16.7 steps 6 to 9).
+
+        A response is generated locally instead if the branch has none, or has one that must not be
+        forwarded, such as 503.
+        """
         message = chosen.response
         if message is None or message.status == 503 or (message.status == 408 and not self.invite):
             # a downstream 503 must not be forwarded (§16.7 step 6)
@@ -611,7 +626,10 @@ class Fork(BranchOwner):
     # -- cancelling -------------------------------------------------------------------------
 
     def cancel(self, reason: bytes, now: float) -> None:
-        """Cancel all branches on the caller's CANCEL (§16.10); `reason` has its Reason lines."""
+        """Cancel all branches because the caller sent a CANCEL (§16.10).
+
+        `reason` holds the Reason header lines to put into the outgoing CANCEL requests.
+        """
         if self.final_status or self.cancelled:
             return
         self.cancelled = True
@@ -620,7 +638,10 @@ class Fork(BranchOwner):
         self._cancel_open_branches(now)
 
     def end_with_status(self, status: int, now: float) -> None:
-        """Cancel all branches because the request got the final `status` outside this fork."""
+        """End the fork and cancel its branches, because the request is finished by other means.
+
+        `status` is the final status that the request has got, for example from the policy.
+        """
         self.user = self.response_rewriter = None
         if not self.final_status:
             self.final_status = status
@@ -659,7 +680,11 @@ class Fork(BranchOwner):
         return True
 
     def _unresponsive_branches(self) -> list[Branch]:
-        """Return the sent branches without a response, which another anycast node may have got."""
+        """Return the branches that were sent but have had no response on this node.
+
+        With anycast, their responses may have reached another node. Without anycast the list is
+        empty.
+        """
         tracker = self.worker.dialogs
         if self.calls is None or tracker is None or not tracker.store.rules.anycast:
             return []
@@ -670,9 +695,10 @@ class Fork(BranchOwner):
         ]
 
     def end_without_response(self, status: int, now: float) -> None:
-        """End the fork without sending a response, because another node has the call.
+        """End the fork without responding to the caller, because another anycast node handles the
+        call.
 
-        That anycast node also keeps the dialog record.
+        That node also keeps the dialog record.
         """
         user = self.user
         self.calls = None
@@ -789,7 +815,10 @@ class Fork(BranchOwner):
     def _send_cancel(
         self, client: Transaction, request: Message, address: Address, owner: TimerOwner, now: float
     ) -> None:
-        """Send a CANCEL once (§9.1), and start a 64*T1 timer that fires on `owner`."""
+        """Send a CANCEL for a client transaction, unless one was already sent (§9.1).
+
+        A timer notifies `owner` after 64*T1, in case the INVITE gets no final response.
+        """
         layer = self.worker.layer
         key = client.key
         if layer.find_client_transaction(key, "CANCEL") is None:

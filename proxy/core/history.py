@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 
 
 def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: int) -> None:
-    """Add a rejected REGISTER or untracked INVITE to the history."""
+    """Record a rejected REGISTER, or a rejected INVITE without dialog tracking, in the event
+    history.
+    """
     log = request.worker.log
     if not log.has_history or request.method not in ("INVITE", "REGISTER"):
         return
@@ -45,7 +47,11 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
 
 
 def add_failed_call_event(request: ServerRequest) -> None:
-    """Add an untracked call to the history when its best failure is forwarded upstream."""
+    """Record a failed call without dialog tracking in the event history.
+
+    This is called when the best failure response is forwarded upstream. An ordinary authentication
+    challenge is not recorded.
+    """
     context = request.context
     if context is None or not context.branches:
         return

@@ -43,14 +43,24 @@ class Feature:
     # -- a request is received --------------------------------------------------------------------
 
     def on_foreign_route(self, request: Any) -> None:
-        """Inspect a request whose Route does not carry our signature for a dialog."""
+        """Hook for a request whose Route header lacks the signature that this server adds for a
+        dialog.
+        """
 
     def on_in_dialog_request(self, relay: Relay, policy: Handler) -> Handler:
-        """Return the handler for an in-dialog request; it runs once the Route is processed."""
+        """Choose the coroutine function that routes an in-dialog request.
+
+        This hook runs after the Route header is processed. Return `policy`, the handler chosen so
+        far, to leave the routing unchanged.
+        """
         return policy
 
     def on_request(self, request: Any, policy: Handler) -> Handler | None:
-        """Return the handler to run for a new request; None if the feature starts it later."""
+        """Choose the coroutine function that routes a new request.
+
+        Return `policy`, the handler chosen so far, to leave the routing unchanged. Return None if
+        the feature starts the handler itself later.
+        """
         return policy
 
     # -- a REGISTER is saved ----------------------------------------------------------------------
@@ -60,7 +70,10 @@ class Feature:
         return False
 
     def delay_register_response(self, request: Any, result: RegisterResult) -> bool:
-        """Return True if the feature sends the response to an accepted REGISTER itself."""
+        """Give a feature the chance to send the 200 to an accepted REGISTER later.
+
+        Return True if the feature takes over sending that response.
+        """
         return False
 
     # -- peers are identified ---------------------------------------------------------------------
@@ -86,7 +99,11 @@ class Feature:
     # -- targets are selected ---------------------------------------------------------------------
 
     def select_contacts(self, request: Any, called: bytes, contacts: list[Target]) -> list[Target]:
-        """Return the targets to fork to for the registered contacts of the user `called`."""
+        """Filter or replace the registered contacts of the user `called` before the request is
+        forked.
+
+        Return the targets to use.
+        """
         return contacts
 
     def can_wake(self, method: str) -> bool:
@@ -97,11 +114,17 @@ class Feature:
         return False
 
     def find_target(self, relay: Relay) -> Target | None:
-        """Return the target that a token in our Route names for an initial request, if any."""
+        """Return the target of an initial request that is encoded in this server's Route entry.
+
+        Return None if the entry has no token of this feature.
+        """
         return None
 
     def on_default_target(self, relay: Relay, target: Target, own_route: bool) -> None:
-        """Inspect the target of a request that follows its own Route or Request-URI."""
+        """Hook for the target of a request that the policy forwards without naming one.
+
+        Such a request follows its own Route or Request-URI.
+        """
 
     def check_destination(
         self, relay: Relay, target: Target, address: Address, by_dns: bool
@@ -112,25 +135,36 @@ class Feature:
     # -- a fork starts and ends -------------------------------------------------------------------
 
     def before_relay(self, request: Any, targets: list[Target] | None) -> None:
-        """Inspect a request that the policy relays; a final response here stops the relay."""
+        """Hook that runs just before the policy forwards a request to `targets`.
+
+        If the feature sends a final response here, the request is not forwarded.
+        """
 
     def create_fork(self, relay: Relay) -> Any:
         """Return an instance of a `Fork` subclass for this request; None for the plain class."""
         return None
 
     def on_long_wait(self, relay: Relay, until: int) -> bytes:
-        """Handle an INVITE that has been ringing for a second and has a timeout at `until`.
+        """Hook for an INVITE that has been ringing for a second and whose timeout expires at
+        `until`.
 
-        To be notified when the wait is over, return a key; `on_wait_ended` is then called with that
-        key. Otherwise return empty bytes.
+        A feature can use it to store the request for crash recovery. To be notified when the
+        ringing is over, return a key; `on_wait_ended` is then called with that key. Otherwise
+        return empty bytes.
         """
         return b""
 
     def on_wait_ended(self, key: bytes) -> None:
-        """Handle the end of a relay for which `on_long_wait` returned `key`."""
+        """Hook that runs when an INVITE reported to `on_long_wait` is no longer waiting.
+
+        `key` is the value that `on_long_wait` returned for that INVITE.
+        """
 
     def on_fork_failed(self, request: Any, fork: Any, now: float) -> bool:
-        """Handle the failure of all branches; return True if the feature has resumed the fork."""
+        """Hook that runs when all branches of a forwarded request have failed.
+
+        Return True if the feature has started a new attempt, for example with credentials.
+        """
         return False
 
     def on_fork_succeeded(self, relay: Relay) -> None:
@@ -215,7 +249,10 @@ class DialogObserver:
         """Handle a response that is forwarded without a transaction."""
 
     def on_unmatched_response(self, response: Message) -> bool:
-        """Handle a response to a local request that has no transaction; True if it was used."""
+        """Handle a response to a request that this server originated, if no transaction matches it.
+
+        Return True if the observer has consumed the response.
+        """
         return False
 
 

@@ -89,9 +89,10 @@ class ServerIdentity:
         self.domains.add_hosts([host for host, _ in self.names])
 
     def _add_name(self, name: bytes, uri: Uri) -> None:
-        """Treat Route entries with this host name as local, for every transport.
+        """Register a host name of this server, so that Route entries with it count as local.
 
-        For UDP the name is tied to no listener; the route to the destination selects one.
+        This applies to every transport. For UDP the name is tied to no listener; the network route
+        to the destination selects one.
         """
         self.names[uri.host, uri.port] = name
         self.ports.add(uri.port)
@@ -144,7 +145,10 @@ class ServerIdentity:
         return found
 
     def contact_address(self, listener: int, name: bytes) -> bytes:
-        """Return a listener's URI without `sip:`; `name`, if given, replaces its address."""
+        """Return the address that stands for a listener in a Contact, as a URI without `sip:`.
+
+        If the host name `name` is given, it replaces the listener's advertised host and port.
+        """
         shown: Address = self.advertised_addresses[listener]
         return name + shown.uri_target[len(shown.hostport) :] if name else shown.uri_target
 
@@ -173,7 +177,11 @@ class ServerIdentity:
         )
 
     def select_listener(self, address: Address, chosen: int, came_by: int) -> int:
-        """Return the listener to send from: `chosen` if set, else one with a route to `address`."""
+        """Return the index of the listener from which to send to `address`, or -1 if none fits.
+
+        The listener `chosen` is preferred unless it is negative. Otherwise a listener with a
+        network route to `address` is used, preferably `came_by`, on which the request arrived.
+        """
         if chosen >= 0:
             return self.find_compatible_listener(address, chosen)
         return self.find_listener_with_route(address, came_by)

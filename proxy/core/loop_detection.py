@@ -40,7 +40,10 @@ def has_looped(relay: Relay, source: Address) -> bool:
 
 
 def _is_same_sender(before: Via, now: Via, source: Address) -> bool:
-    """Return True if a Via from an earlier pass belongs to the current sender."""
+    """Return True if a looping request came from the same sender as on its earlier pass.
+
+    `before` is the sender's Via on that pass, and `now` its Via on this one.
+    """
     origin = before.received or before.host
     return before.host == now.host and before.port == now.port and origin == source.host
 

@@ -85,7 +85,11 @@ def retry_after_header(shedder: LoadShedder, drawn: int) -> bytes:
 
 
 def classify_for_load_shedding(worker: WorkerContext, message: Message, source: Address) -> int:
-    """Return a request's load shedding class; a REGISTER needs a location table lookup."""
+    """Return the priority class that decides whether a request is rejected under overload.
+
+    The class follows from the method and the To tag. For a REGISTER, the location table is
+    consulted to tell a refresh from a new registration.
+    """
     kind: int = CLASS_BY_METHOD.get(message.method, OTHER)
     if kind == REGISTER:
         return REFRESH if _is_known_registrant(worker, message, source) else REGISTER

@@ -34,7 +34,10 @@ class PendingResultWaiter(Protocol):
 
 
 class Pending(TimerOwner):
-    """A future that a policy can await; `in_progress` is True while its completion is expected."""
+    """The future result of an asynchronous operation, which a policy can await.
+
+    `in_progress` is True while the operation is running and is expected to complete.
+    """
 
     def __init__(self) -> None:
         self.init_state()
@@ -82,7 +85,10 @@ class Pending(TimerOwner):
 
 
 class PendingOperations:
-    """One worker's pending operations, limited in number and duration."""
+    """The asynchronous operations, such as lookups, that one worker's policies are waiting for.
+
+    The class limits how many may be pending and gives each a timeout.
+    """
 
     def __init__(self, timers: Timers, counters: Counters) -> None:
         self.timers = timers

@@ -66,7 +66,11 @@ class CheckedAwaitable:
 
 @lru_cache(256)
 def _awaits_variable(code: CodeType) -> bool:
-    """Return True if a function awaits a variable, so it may validly skip that await."""
+    """Return True if a function contains `await variable`, as opposed to `await call()`.
+
+    Such a function stores an awaitable and may rightly not await it on some paths, so it is not
+    reported for a missing `await`.
+    """
     steps = pairwise(step for step in dis.get_instructions(code) if step.opname != "CACHE")
     return any(
         after.opname == "GET_AWAITABLE" and "CALL" not in step.opname for step, after in steps

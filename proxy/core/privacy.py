@@ -97,7 +97,11 @@ def is_trusted(worker: WorkerContext, address: Address) -> bool:
 def identity_removal_edits(
     worker: WorkerContext, answer: Message, caller: Address
 ) -> tuple[tuple[int, None], ...]:
-    """Return the edits that remove a withheld identity from a response to an untrusted peer."""
+    """Return the header edits that hide the responder's identity from an untrusted caller.
+
+    They remove P-Asserted-Identity and similar headers. There are none if the response does not ask
+    for privacy or the caller is trusted.
+    """
     if not withholds_identity(answer, None) or is_trusted(worker, caller):
         return ()
     return tuple(

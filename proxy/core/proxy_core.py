@@ -74,7 +74,11 @@ PARSE_GROUP_SIZE = 32  # messages parsed together before any is handled (see ARC
 
 
 class ProxyCore:
-    """One worker's proxy: it receives datagrams and queues output in `worker.layer.outbox`."""
+    """The entry point for all datagrams that one worker receives.
+
+    It parses them and passes them to their transaction or to the policy. Messages to send are
+    queued in `worker.layer.outbox`.
+    """
 
     def __init__(self, worker: WorkerContext, policy: Handler) -> None:
         self.worker = worker
@@ -116,7 +120,10 @@ class ProxyCore:
     def _handle_selected(
         self, part: list[tuple[int, bytes, int, bytes]], parsed: list[object], mask: int
     ) -> None:
-        """Handle the parsed datagrams that are selected by the bitmask `mask`."""
+        """Handle those datagrams of a parsed group whose bit is set in `mask`.
+
+        This lets the responses of a group be handled before its requests.
+        """
         shedder = self.worker.shedder
         for index in range(len(part)):
             if not mask >> index & 1:
@@ -127,7 +134,10 @@ class ProxyCore:
             self._handle_datagram(parsed[index], data, sockaddr, listener)
 
     def _handle_datagram(self, parsed: object, data: bytes, sockaddr: bytes, listener: int) -> None:
-        """Handle one result of `_parse_datagram`; an exception affects only this datagram."""
+        """Handle one received datagram, given the result of parsing it.
+
+        An exception is caught and logged, so that it affects only this datagram.
+        """
         try:
             if listener == INTERNAL_LISTENER:
                 self._run_internal_message(data)

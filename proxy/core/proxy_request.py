@@ -26,7 +26,10 @@ if not cython.compiled:
 
 
 class ProxyRequest(ServerRequest):
-    """A request that can be inspected, looked up, replied to and relayed."""
+    """A received SIP request with the routing operations that policies and features share.
+
+    They can inspect it, look up the called user's contacts, reply to it and forward it.
+    """
 
     @property
     def uri(self) -> Uri:
@@ -102,7 +105,11 @@ class ProxyRequest(ServerRequest):
         return self._is_from_colleague()
 
     def _is_from_colleague(self) -> bool:
-        """Compute `is_from_colleague`, quickly if From and Request-URI have the same host."""
+        """Return True if the caller claims to be a user of the called domain (the same tenant).
+
+        This implements the property `is_from_colleague`, with a fast path for a From and a
+        Request-URI that have the same host.
+        """
         domains, host = self.worker.registrar.rules.domains, self._parsed_uri().host
         home = domains.local_domain_for_host(host)
         if self.forwarder is not None:
@@ -232,9 +239,10 @@ def _check_targets(worker: WorkerContext, targets: list[Target]) -> None:
 
 
 def is_same_tenant(worker: WorkerContext, user: Uri, home: bytes) -> bool:
-    """Return True if `user` is in the domain `home`; without `use_domain`, any local domain.
+    """Return True if the URI `user` belongs to the tenant whose local domain is `home`.
 
-    A URI with a local address but a foreign port does not count, because it is never challenged.
+    Without the `use_domain` setting, all local domains form one tenant. A URI with a local address
+    but a foreign port does not count, because it is never challenged.
     """
     domains = worker.registrar.rules.domains
     own = domains.local_domain_for_host(user.host)
@@ -245,7 +253,10 @@ def is_same_tenant(worker: WorkerContext, user: Uri, home: bytes) -> bool:
 def make_request(
     worker: WorkerContext, message: Message, source: Address, listener: int
 ) -> ProxyRequest:
-    """Create a `Request` without calling the class, which costs as much as most policies."""
+    """Create the request object that the policy receives for a SIP message.
+
+    The constructor is bypassed, because calling the class costs as much as running most policies.
+    """
     kind: type[ProxyRequest] = worker.request_class
     made = kind.__new__(kind)
     made.init_request(worker, message, source, listener)

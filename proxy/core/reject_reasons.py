@@ -41,7 +41,11 @@ CdrFields = dict[bytes, bytes]  # extension fields of a dialog record
 def record_rejection(
     relay: Relay, branch: Branch | None, refuser: bytes, status: int, phrase: bytes
 ) -> CdrFields:
-    """Count a rejected call and return its CDR fields; `branch` is the branch tried, if any."""
+    """Count a rejected call, and return the CDR fields that say who rejected it and why.
+
+    `refuser` names the check that denied the call, if one did. `branch` is the branch that was
+    tried, if any.
+    """
     if refuser == NO_PHONE and status not in NO_CONTACT_STATUSES:
         refuser = POLICY
     told = {} if branch is None else route_cdr_fields(relay, branch.target)
@@ -63,10 +67,11 @@ def record_branch_failure(relay: Relay, branch: Branch) -> CdrFields:
 
 
 def is_ordinary_challenge(relay: Relay, branch: Branch) -> bool:
-    """Return True if a branch ended with a server's challenge that the sender will respond to.
+    """Return True if a branch ended with a 401 or 407 that the caller can respond to.
 
-    A sender that has authenticated to this server has no credentials for the next hop. For that
-    sender a challenge is a failure, usually of a trunk that lacks its `username`.
+    Such a challenge is not a call failure. A caller that has authenticated to this server has no
+    credentials for the next hop, however. For that caller a challenge is a failure, usually of a
+    trunk that lacks its `username`.
     """
     is_challenge = branch.status in CHALLENGES and branch.response is not None
     return is_challenge and not relay.account and not branch.target.methods

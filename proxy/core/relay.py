@@ -60,11 +60,11 @@ _draft = BytesBuilder()
 @cython.freelist(64)
 @cython.cclass
 class Relay:
-    """The forwarding state of one request; `build` creates the datagram for a branch.
+    """The data that all branches of one forwarded request share and are built from.
 
-    The first `drop_routes` Route values are ours and are removed. With `drop_last` so is the last
-    one, where a strict router put the Request-URI. `changes` has the policy's header changes, and
-    `originals` the received values of a rewritten From or To.
+    The first `drop_routes` Route values are this server's and are removed. With `drop_last` so is
+    the last one, where a strict router put the Request-URI. `changes` has the policy's header
+    changes, and `originals` the received values of a rewritten From or To.
     """
 
     def init_relay(
@@ -243,7 +243,10 @@ class Relay:
             self.worker.address_cache[text] = address
 
     def _address_cache_key(self, target: Target) -> bytes:
-        """Return a target's address cache key: its URI, plus the listener for stream transports."""
+        """Return the key under which the address of a target is cached.
+
+        It is the target's URI, plus the outgoing listener if that is not UDP.
+        """
         if self.outgoing_listener < FIRST_STREAM_LISTENER:
             return target.uri
         return b"%d %b" % (self.outgoing_listener, target.uri)
@@ -296,7 +299,7 @@ class Relay:
     def build_branch_request(
         self, target: Target, branch: bytes, listener: int, breadth: int
     ) -> bytes:
-        """Build the request for one branch, sent from `listener`; `breadth` 0 omits Max-Breadth."""
+        """Build the request to send to `target` from `listener`; `breadth` 0 omits Max-Breadth."""
         if self.hiding is not None:
             topology = self.worker.features.topology
             assert topology is not None
@@ -374,7 +377,10 @@ class Relay:
         return min(int(value), DEFAULT_BREADTH)
 
     def _add_record_routes(self, insert: BytesBuilder, listener: int, target: Target) -> None:
-        """Add our Record-Route; two entries if the sides see different addresses (RFC 5658)."""
+        """Add this server's Record-Route header to the outgoing request.
+
+        It has two entries if caller and callee reach this server at different addresses (RFC 5658).
+        """
         message = self.message
         cookie = self.worker.signer.route_cookie(message.call_id, message.from_tag, self.did)
         tokens = self._flow_tokens(target)
@@ -410,9 +416,10 @@ class Relay:
         return name
 
     def _replaces_contact(self, target: Target) -> bool:
-        """Return True if Contact is replaced by our host name for this target.
+        """Return True if the Contact sent to `target` gets this server's host name.
 
-        That requires our Route to carry the caller's real Contact.
+        The caller's real Contact must then travel in this server's Route entry, so that it can be
+        restored in in-dialog requests.
         """
         message = self.message
         contact = message.header(CONTACT)
@@ -437,9 +444,10 @@ class Relay:
                 self.request_uri = contact
 
     def _flow_tokens(self, target: Target) -> bytes:
-        """Return our Record-Route's flow tokens for a caller or callee behind NAT.
+        """Return the Record-Route parameters that carry the real addresses of parties behind NAT.
 
-        They include the original and rewritten From and To, if the policy changed them.
+        Besides these flow tokens, they include the original and rewritten From and To, if the
+        policy changed them.
         """
         signer = self.worker.signer
         call_id = self.message.call_id

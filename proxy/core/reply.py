@@ -111,7 +111,11 @@ class ReplyRewriter:
         return build_forwarded_response(reply.sent, changes.edits, changes.added_lines() + lines)
 
     def _restore_headers(self, reply: Reply) -> None:
-        """Restore the request's From, To (plus tag) and Call-ID, and remove Path if unsupported."""
+        """Undo in a response the changes that this server made to the request's headers.
+
+        The sender gets back its original From, To (with the responder's tag) and Call-ID. Path is
+        removed if the sender does not support it.
+        """
         message = reply.message
         if self.relay.hides_path:
             reply.changes.remove(b"Path")

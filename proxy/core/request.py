@@ -113,7 +113,11 @@ class Outcome(Pending):
             timers.start(now, STORE_AFTER_S, self, STORE_TIMER)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Handle the relay's timeout, or store a request that has been ringing for a while."""
+        """Handle a timer of a running `relay()`.
+
+        Either its timeout has expired and the open branches are given up, or the INVITE has rung
+        long enough to be stored for crash recovery.
+        """
         context = self.context
         if context is not None and timer == STORE_TIMER:
             self._store_request(context)
@@ -121,7 +125,10 @@ class Outcome(Pending):
             context.time_out_open_branches(now)
 
     def _store_request(self, context: Fork) -> None:
-        """Store the request, so that another worker can rerun the policy after a crash (R20)."""
+        """Offer a ringing INVITE to the features that store it for crash recovery (R20).
+
+        Another worker can then run the policy for it again if this worker crashes.
+        """
         worker, relay = context.worker, context.relay
         if self.waiter is not None:
             until = worker.wall + int(self.timeout)
@@ -139,7 +146,11 @@ def _new_fork(relay: Relay) -> Fork:
 
 
 def default_target(relay: Relay, own_route: bool) -> Target:
-    """Return the default target (Route or Request-URI), applying in-dialog identity privacy."""
+    """Return the target of a request for which the policy has named none.
+
+    The request follows its Route or Request-URI. A withheld identity is removed from an in-dialog
+    request if the next hop is untrusted.
+    """
     target = target_for_request_uri(relay)
     for feature in relay.worker.features.on_default_target:
         feature.on_default_target(relay, target, own_route)
@@ -149,7 +160,9 @@ def default_target(relay: Relay, own_route: bool) -> Target:
 
 
 class ServerRequest(PolicyRunner):
-    """A new request with its running policy and its response and forwarding state."""
+    """A received request that the server processes, from running the policy to the final
+    response.
+    """
 
     def __init__(
         self, worker: WorkerContext, message: Message, source: Address, listener: int
@@ -217,7 +230,10 @@ class ServerRequest(PolicyRunner):
         self.start(policy)
 
     def is_valid_await_target(self, pending: Pending) -> bool:
-        """Return True if `pending` is going to complete and has no other waiter."""
+        """Return True if the policy may await the operation `pending`.
+
+        The operation must be certain to complete, and nothing else may be waiting for it.
+        """
         if isinstance(pending, Outcome) and pending is not self.outcome:
             return False
         return pending.in_progress and pending.waiter is None
@@ -290,7 +306,10 @@ class ServerRequest(PolicyRunner):
                 feature.on_foreign_route(self)
 
     def undo_topology_hiding(self) -> bool:
-        """Undo topology hiding for a request to a masked Contact; return True if it was one."""
+        """Undo topology hiding in a request that is addressed to a Contact masked by this server.
+
+        Return True if the request was restored, and False if it needed no restoring.
+        """
         found = get_topology_filter(self.worker).restore_request(self.message)
         if found is None:
             return False
@@ -464,7 +483,10 @@ class ServerRequest(PolicyRunner):
         return True
 
     def _is_admitted(self, calls: DialogObserver) -> bool:
-        """Pass the request to dialog tracking; reply and return False if that rejects it."""
+        """Ask dialog tracking whether the request may be forwarded.
+
+        If not, send the error response and return False.
+        """
         status = calls.before_forward(self.relaying)
         if status:
             self._reject_no_capacity(status)
@@ -537,7 +559,7 @@ class ServerRequest(PolicyRunner):
         context.end_with_status(status, self.worker.now)
 
     def on_handed_to_other_worker(self) -> None:
-        """Abandon the server transaction after the policy run was dispatched elsewhere."""
+        """Drop the server transaction, because the request was handed to another worker."""
         if self.server is not None and self.context is None:
             self.dropped = True
             self.worker.layer.abandon_transaction(self.server)
@@ -568,7 +590,7 @@ class ServerRequest(PolicyRunner):
         context.forward_best_response(self.worker.now)
 
     def on_fork_succeeded(self, context: Fork, now: float) -> None:
-        """Complete the outcome after the fork has forwarded its first 2xx."""
+        """Resume the policy with the result of `relay()`, after the first 2xx was forwarded."""
         self.answered = context.final_status
         self.context = None  # the fork stays alive for 2xx retransmissions
         if context.calls is None and self.relaying.dialog is not None and not self.in_dialog:
@@ -608,7 +630,10 @@ class ServerRequest(PolicyRunner):
             self.send_response(100, b"Trying", b"", b"")
 
     def _is_unrecoverable(self) -> bool:
-        """Return True while no branch is sent or stored, so a crash would lose the request."""
+        """Return True if the request would be lost if this worker crashed now.
+
+        That is so until a branch has been sent or the request has been stored for recovery.
+        """
         context = self.context
         if context is not None:
             for branch in context.branches:

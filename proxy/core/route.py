@@ -18,9 +18,11 @@ COOKIE_BYTES = 16
 
 
 def remove_own_routes(relay: Relay) -> bool:
-    """Undo a strict router's rewriting, then remove our own entries from the Route.
+    """Remove this server's own entries from a request's Route (RFC 3261 §16.4).
 
-    Return True if one of them has this dialog's cookie or belongs to a tracked dialog.
+    A strict router's rewriting is undone first. Return True if an entry proves that the request
+    belongs to a dialog routed through this server, by its signed cookie or by matching a tracked
+    dialog.
     """
     if consume_route_fast(relay):
         return True
@@ -60,9 +62,10 @@ def remove_own_routes(relay: Relay) -> bool:
 
 
 def consume_route_fast(relay: Relay) -> bool:
-    """Consume a single Route that is exactly our entry for this dialog, without parsing.
+    """Remove this server's Route entry without parsing it (fast path); return True on success.
 
-    This is the fast path; return False in any other case.
+    This works only if the request has a single Route value, exactly as this server wrote it for the
+    dialog. Otherwise the result is False.
     """
     message = relay.message
     index = message.first_header_index(ROUTE)

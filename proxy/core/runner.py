@@ -67,9 +67,10 @@ class PolicyRunner(ForkOwner):
         return b"%d %d %d" % (worker.registrar.rules.node, worker.counters.at, version)
 
     def ensure_worker_owns_request(self) -> None:
-        """Make sure that this worker is the right one to perform the policy's side effects.
+        """Make sure that the request stays on this worker before the policy causes side effects.
 
-        Raise `Dispatched` if the request was handed to the worker that owns its Call-ID.
+        Raise `PolicyAborted` if the request was rejected or handed to the worker that owns its
+        Call-ID.
         """
         if not self.prepare_to_suspend():
             raise PolicyAborted
@@ -152,7 +153,10 @@ class PolicyRunner(ForkOwner):
         return self.start_pending_timeout(Sleep(), seconds)
 
     def start_pending_timeout(self, pending: Pending, seconds: float) -> Pending:
-        """Give `pending` a deadline of `seconds`; raise Refused (503) if too many are pending."""
+        """Start the timeout of the asynchronous operation `pending`, and return the operation.
+
+        Raise `RequestRejected` (503) if too many operations are pending already.
+        """
         self.count_policy_operation()
         if not self.worker.pendings.start_operation(pending, seconds, self.worker.now):
             raise RequestRejected("Too Many Pending Requests", 503, b"Retry-After: 5\r\n")

@@ -53,7 +53,11 @@ def _is_delayed(
     resume: Callable[[Message], None],
     receiver: Address | None,
 ) -> bool:
-    """Return True if a feature holds the message back, and will call `resume` with it."""
+    """Return True if a feature delays the forwarding of an ACK or response, e.g. to rewrite its
+    SDP.
+
+    The feature then calls `resume` with the message when it is ready.
+    """
     hooks = worker.features.delay_stateless
     return any(feature.delay_stateless(message, resume, receiver) for feature in hooks)
 
@@ -160,10 +164,11 @@ def _responder_nat_edits(
 
 
 def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, listener: int) -> bool:
-    """Forward the ACK of an ordinary call along our Route (fast path); False otherwise.
+    """Forward the ACK for a 2xx along this server's Route by the fast path.
 
-    No policy runs, so no `Request` is created. An ACK without our Route, or one that has passed a
-    proxy before, is left unchanged for `handle_unmatched_ack`.
+    No policy runs, so no `Request` is created. Return False if the fast path does not apply, for
+    example to an ACK without this server's Route or one that has passed a proxy before. Such an ACK
+    is left unchanged for `handle_unmatched_ack`.
     """
     if ack.via_count > 1 or ack.max_forwards == 0 or ack.has(MAX_BREADTH):
         return False
@@ -208,7 +213,11 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
 
 
 def handle_unmatched_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
-    """Handle an ACK without a transaction (§16.11): for a 2xx, or after a worker crash."""
+    """Handle an ACK that matches no transaction, usually by forwarding it statelessly (§16.11).
+
+    This is the ACK for a 2xx, or one whose transaction was lost in a worker crash. The ACK for this
+    server's own stateless rejection is absorbed.
+    """
     worker = request.worker
     request.undo_topology_hiding()
     tag = request.message.to_tag
@@ -265,10 +274,10 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
 
 
 def _stateless_targets(request: ProxyRequest) -> list[Target]:
-    """Return the targets of a stateless ACK or CANCEL: those that its INVITE would have.
+    """Return the targets for an ACK or CANCEL whose INVITE transaction this worker does not have.
 
-    It may follow its dialog's Route, go to local bindings, or leave the domain if a registered
-    phone sent it.
+    They are those that the INVITE would get. The request may follow its dialog's Route, go to local
+    bindings, or leave the domain if a registered phone sent it.
     """
     if request.own_route:
         return [target_for_request_uri(request.relaying)]

@@ -89,7 +89,11 @@ def retarget_if_flow_closed(relay: Relay, target: Target) -> None:
 
 
 def _addressed_aor(relay: Relay) -> bytes:
-    """Return the AoR that a request is for. After a transfer, To still names the old party."""
+    """Return the address of record of the party to which a request is going.
+
+    This is normally the To URI. After a transfer To still names the former party, so the dialog
+    record is used instead.
+    """
     dialog = relay.dialog
     if dialog is None or not relay.message.to_tag or not has_bridge_state(dialog.encoded_record):
         return relay.message.to_addr.uri
@@ -124,7 +128,11 @@ def _out_of_dialog_target(worker: WorkerContext, request: Message, request_uri: 
 
 
 def target_from_source(contact: bytes, reached: bytes, socket: bytes) -> Target:
-    """Build a target for an unregistered phone from the source and socket of its call."""
+    """Build a target for a phone from the address that its call came from, not its registration.
+
+    `contact` is the phone's Contact URI, `reached` its real address, and `socket` the listener to
+    send from.
+    """
     target = target_for(contact, b"", socket)
     target.received = reached
     return target
@@ -133,7 +141,11 @@ def target_from_source(contact: bytes, reached: bytes, socket: bytes) -> Target:
 def _target_from_replaces(
     worker: WorkerContext, replaces: bytes, request_uri: bytes
 ) -> Target | None:
-    """Return the target for a Contact in the dialog that Replaces names, or None."""
+    """Return the target of an INVITE with Replaces that is addressed to a phone's Contact.
+
+    The phone's real address is taken from the tracked dialog that Replaces names. The result is
+    None if no such dialog has that Contact.
+    """
     tracker = worker.dialogs
     if tracker is None:
         return None

@@ -24,7 +24,10 @@ CALLEE: Final = b"callee"
 
 
 class CallEnd(NamedTuple):
-    """Reference to the caller's or the callee's end of the dialog with callee tag `tag`."""
+    """A reference to one party's end of a call: the caller's or the callee's.
+
+    `key` and `did` identify the dialog record, and `tag` is the To tag of the callee leg.
+    """
 
     key: bytes
     did: bytes
@@ -68,7 +71,11 @@ class StoredFields:
 
 @dataclass(slots=True)
 class Bridge(StoredFields):
-    """A call's vacant end, and the vacant end of the call that is bridged to it."""
+    """The stored state that links two calls, each of which has lost one party.
+
+    It names the end of this call whose party has left (the vacant end), and the vacant end of the
+    other call. Messages are then passed between the two remaining parties.
+    """
 
     callee_tag: bytes = b""  # callee tag of the dialog with the vacant end
     is_caller_vacant: int = 0  # 1 if the caller's end is the vacant one
@@ -92,7 +99,7 @@ class Bridge(StoredFields):
 
     @property
     def partner(self) -> CallEnd | None:
-        """The vacant end of the bridged call, or None if no call is bridged."""
+        """The end that a party has left in the other, bridged call; None if no call is bridged."""
         if not self.partner_key:
             return None
         return CallEnd(
@@ -102,7 +109,7 @@ class Bridge(StoredFields):
 
 @dataclass(slots=True)
 class TransferState(StoredFields):
-    """State of a transfer in progress, stored in the call in which it was requested."""
+    """The state of a call transfer in progress, stored with the call in which it was requested."""
 
     step: bytes = b""
     refer: bytes = b""  # the REFER as received, or a synthetic one for a control command
@@ -211,9 +218,10 @@ class TransferState(StoredFields):
         return not self.transferor_left and not self.bye_pending
 
     def is_caller_replaced(self, key: bytes) -> bool:
-        """Return True if this transfer replaces the caller of the consultation call `key`.
+        """Return True if this transfer is bridged and replaces the caller of the call `key`.
 
-        That caller then only has to leave the call.
+        `key` names the consultation call to the transfer target. Its caller then only has to leave
+        that call.
         """
         return (
             self.step == STEP_BRIDGED
@@ -222,15 +230,17 @@ class TransferState(StoredFields):
         )
 
     def transferor_end(self, key: bytes) -> CallEnd:
-        """Return the transferor's end of call `key`, the call that stores this transfer."""
+        """Return a reference to the transferor's end of the call `key`, in which it sent the
+        REFER.
+        """
         return CallEnd(key, b"", self.callee_tag, bool(self.transferor_is_caller))
 
 
 @dataclass(slots=True)
 class ParkingState(StoredFields):
-    """State of a caller whose callee is this server or a music on hold source.
+    """The stored state of a call that is parked, or that retrieves a parked call.
 
-    The caller is either parked and waiting to be retrieved, or is retrieving a parked call.
+    The callee of such a call is this server itself or a music on hold source.
     """
 
     local_tag: bytes = b""  # our To tag; empty if another UA is the callee
@@ -334,8 +344,9 @@ def vacate_end(
 ) -> None:
     """Record that one party has left a call, and optionally bridge the call to another.
 
-    `end` is the departed party's end of the call. `partner`, if given, is the vacant end of the
-    other call. `call` is the CDR ID of that call, or of the call that was bridged last.
+    `end` is the departed party's end of the call. `partner`, if given, is the end of the other call
+    whose party has left too. `call` is the CDR ID of that call, or of the call that was bridged
+    last.
     """
     joint = Bridge(end.tag, int(end.is_caller), partner_unique_did=call, transfer_call_key=asked_in)
     if partner is not None:
@@ -386,7 +397,7 @@ def _name_addr_with_tag(uri: bytes, tag: bytes) -> bytes:
 
 
 def last_received_cseq(leg: Leg, from_caller: bool) -> int:
-    """Return the last CSeq received from the caller or the callee, before any shift."""
+    """Return the last CSeq number that the caller or the callee sent, before any renumbering."""
     return leg.caller_cseq if from_caller else leg.cseq
 
 

@@ -53,10 +53,11 @@ def original_cseq(payload: bytes, leg: int, to_caller: bool, number: int) -> int
 
 
 def allocate_cseq(leg: Leg, to_caller: bool, number: int = 0) -> int:
-    """Allocate a CSeq for a locally generated request; return 0 if none is left.
+    """Return the next CSeq number for a request that this server sends within a dialog.
 
-    Pass `number` to resend a request that was received with that CSeq; its ACK is then shifted by
-    the same amount.
+    The leg is updated so that later forwarded requests get higher numbers. The result is 0 if no
+    number is left. Pass `number` to resend a request that was received with that CSeq; its ACK is
+    then renumbered by the same amount.
     """
     if to_caller:
         last = max(leg.cseq, number)

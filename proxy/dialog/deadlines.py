@@ -113,7 +113,11 @@ def confirm_without_ack(record: DialogRecord) -> None:
 
 
 def pings_due(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> list[DialogPing]:
-    """Return the pings that are due. A re-INVITE or refresh replaces OPTIONS to that party."""
+    """Return the keepalive requests that must now be sent to the parties of a confirmed call.
+
+    Each party gets at most one: a re-INVITE or a session refresh takes the place of an OPTIONS
+    ping.
+    """
     if record.state != DialogState.CONFIRMED or not 0 < record.next_check_at <= now:
         return []
     answered = record.answered_ms // 1000
@@ -142,9 +146,10 @@ def is_parked_call_check_due(record: DialogRecord, now: int) -> bool:
 
 
 def _parking_deadline(record: DialogRecord) -> int:
-    """Return when a parked call must be checked next.
+    """Return the time at which a parked call must be checked next, normally for its recall.
 
-    This is early while the caller's ACK is missing, because it may have been lost with a worker.
+    While the caller's ACK is missing, the check comes sooner, because the ACK may have been lost in
+    a worker crash.
     """
     parked = ParkingState.decode(record.parking_state)
     if not is_parked_call_unacked(record, parked):
@@ -159,7 +164,10 @@ def is_parked_call_unacked(record: DialogRecord, parked: ParkingState) -> bool:
 
 
 def next_check_time(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> int:
-    """Return when an answered or ended dialog must be checked next, as Unix time."""
+    """Return the Unix time at which the next timer of an answered or ended dialog expires.
+
+    The periodic sweep then looks at the dialog, for example to ping, end or remove it.
+    """
     if record.state == DialogState.DELETED:
         if record.flags & at.CLEANUP_PENDING:
             return now + BYE_RECHECK_S

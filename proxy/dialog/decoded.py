@@ -33,13 +33,20 @@ def _string_field(index: int) -> Any:
 
 
 def extension_field(name: bytes) -> Any:
-    """Declare an extension field, stored by name. Versions that do not know it preserve it."""
+    """Declare a dataclass field that the dialog record stores as a name/value pair under `name`.
+
+    Such extension fields have no fixed position, and sipherd versions that do not know one preserve
+    it.
+    """
     return field(default=b"", metadata={"later": name})
 
 
 @dataclass(slots=True)
 class Leg:
-    """One party of a dialog. A callee's leg also holds the caller's CSeq state towards it."""
+    """The state of one party of a tracked call: its tag, Contact, route set and CSeq.
+
+    The leg of a callee also holds the CSeq numbers that the caller uses towards that callee.
+    """
 
     tag: bytes = _string_field(at.LEG_TAG)
     contact: bytes = _string_field(at.LEG_CONTACT)  # remote target (RFC 3261 §12.1)
@@ -168,10 +175,11 @@ class DialogRecord:
 
     @property
     def db_id(self) -> int:
-        """OpenSIPS' `dlg_id` for the database: a hash table index and a 32-bit number.
+        """The value for the `dlg_id` column of OpenSIPS' `dialog` table.
 
-        OpenSIPS crashes on an index beyond its table, so a dialog ID from version 0.1.0 is mapped
-        using the default table size.
+        It consists of an index into OpenSIPS' hash table and a 32-bit number. OpenSIPS crashes on
+        an index beyond its table, so a dialog ID from sipherd 0.1.0 is mapped using the default
+        table size.
         """
         if self.dialog_id_number & at.OPENSIPS_DID_BIT:
             return self.dialog_id_number ^ at.OPENSIPS_DID_BIT
@@ -197,7 +205,10 @@ def _format_did(node: int, epoch: int, counter: int) -> str:
 
 
 class RecordLayout:
-    """Binary layout of a dataclass: integers in a fixed header, followed by strings."""
+    """The mapping between the fields of a dialog or leg dataclass and their binary storage.
+
+    Integers are stored in a fixed header, which is followed by the strings.
+    """
 
     def __init__(self, kind: type[Any], strings: int) -> None:
         said = [(each.name, each.metadata) for each in fields(kind)]

@@ -103,10 +103,10 @@ REPLICATION_WAIT_MS = 30_000  # long enough to cover a brief outage of the clust
 @cython.freelist(64)
 @cython.cclass
 class Dialog:
-    """Handle to a dialog record, holding the copy that was read last.
+    """A handle for reading and changing one call's record in the shared dialog table.
 
-    `callee_leg_offset` and `from_caller` identify the leg and the sender of the message for which
-    it was looked up.
+    It holds the copy of the record that was read last. `callee_leg_offset` and `from_caller`
+    identify the leg and the sender of the SIP message for which the dialog was looked up.
     """
 
     store: DialogStore
@@ -203,9 +203,10 @@ class Dialog:
                 return
 
     def on_ack(self, to_success: bool = False) -> None:
-        """Record the ACK for a 2xx.
+        """Record the ACK for a 2xx, which confirms the dialog.
 
-        `to_success` means that a 2xx was certainly sent, even if this node has not seen it.
+        Pass `to_success` if the ACK is known to be for a 2xx. The leg is then marked as answered
+        even if this node has not seen that 2xx.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             leg = self.callee_leg_offset
@@ -283,10 +284,11 @@ class Dialog:
     def on_target_refresh(
         self, contact: bytes, reached: bytes, other_contact: bytes, other_reached: bytes
     ) -> None:
-        """Update both remote targets after a 2xx to a re-INVITE or UPDATE (RFC 3261 §12.2).
+        """Store both parties' new Contacts after a 2xx to a re-INVITE or UPDATE (RFC 3261 §12.2).
 
-        `contact` and `reached` belong to the party whose message this handle was looked up for. An
-        empty contact, which this node has not seen, leaves that party's target unchanged.
+        `contact` and `reached` are the Contact URI and real (NAT) address of the party whose
+        message this handle was looked up for; the `other_` arguments are those of its peer. An
+        empty Contact, one that this node has not seen, leaves that party's remote target unchanged.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             leg = self.callee_leg_offset
@@ -370,9 +372,10 @@ class Dialog:
         return False
 
     def update_extensions(self, fields: Callable[[bytes], dict[bytes, bytes]]) -> None:
-        """Update only extension fields, which is cheaper than `edit_record`.
+        """Change named extension fields of the dialog record without decoding all of it.
 
-        `fields` returns the new values for the current encoded record.
+        This is cheaper than `edit_record`. The callback `fields` gets the current encoded record
+        and returns the new values by name.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             self.pending_extensions = fields(self.encoded_record) or None
@@ -450,10 +453,10 @@ class Dialog:
     # -- internals ----------------------------------------------------------------------------
 
     def _commit(self, draft: bytearray) -> bool:
-        """Commit a modified record; return False if the caller must retry on the reloaded one.
+        """Write the changed record `draft`; return False if another process wrote first.
 
-        Also return True if nothing can be done now: the record is gone, or the write failed and
-        `commit_failed` is set.
+        The record is then reloaded for a retry. True means success, or that nothing can be done
+        now: the record is gone, or the write failed and `commit_failed` is set.
         """
         store = self.store
         is_awaited = self.stamp == UNREPLICATED
@@ -559,7 +562,10 @@ class Dialog:
                 self._remove_profile_member(name + b"\0" + value)
 
     def _rejoin_profiles(self) -> None:
-        """Rejoin all profiles, ignoring their limits, after a late 2xx revived the dialog."""
+        """Count the dialog in its profiles again, because a late 2xx has revived it after it ended.
+
+        The limits of the profiles are ignored.
+        """
         for name, value in self.profiles():
             self._add_profile_member(name + b"\0" + value, 0)
 

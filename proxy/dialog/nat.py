@@ -51,7 +51,10 @@ def real_address_for_contact(contact: bytes, known_private_uri: bytes, source: A
 
 
 def caller_real_address(request: Message, source: Address) -> bytes:
-    """Return the real address of an adjacent caller, or empty bytes if its Contact is usable."""
+    """Return the address at which a caller behind NAT is reached instead of its Contact.
+
+    The result is empty if the Contact is usable or the request came through another proxy.
+    """
     value = request.header(CONTACT)
     if value is None or request.via_count > 1 or request.has(RECORD_ROUTE):
         return b""

@@ -83,7 +83,10 @@ def _unescape(text: bytes) -> bytes:
 def extract_opensips_data(
     row: Mapping[str, Any], ours: int, variables: Sequence[TypedVariable], profiles: bytes
 ) -> bytes:
-    """Serialize the OpenSIPS-only data of a row; `ours` masks the flags that sipherd uses."""
+    """Serialize the data in a `dialog` table row that only OpenSIPS uses, so that it can be kept.
+
+    `ours` is the bitmask of the flags that sipherd handles itself, which are left out.
+    """
     found = [(name.encode(), str(row[name] or "").encode()) for name in COLUMNS]
     found = [(name, value) for name, value in found if value not in (b"", b"0")]
     flags = _to_u32(row["flags"]) & ~(ours | TRANSIENT_FLAGS)

@@ -25,7 +25,10 @@ _QUOTA_BASE = QUOTA_BASE
 
 
 class DialogProfiles:
-    """This node's declared dialog profiles, backed by the shared profile table."""
+    """The dialog profiles of this node: named sets of calls, used to count and limit calls.
+
+    The names are declared in the configuration, and the members are stored in shared memory.
+    """
 
     def __init__(
         self,
@@ -107,7 +110,10 @@ class DialogProfiles:
 
 
 def gateway_quota_key(gateway: bytes) -> bytes:
-    """Return the key of the group that counts this node's calls against its gateway quota."""
+    """Return the profile table key under which this node's calls to a gateway are counted.
+
+    That count is checked against the node's quota, its share of the gateway's call limit.
+    """
     return QUOTA_KEY_PREFIX + _GATEWAY_KEY_PREFIX + gateway
 
 

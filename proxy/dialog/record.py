@@ -80,7 +80,10 @@ def dialog_key(call_id: bytes, caller_tag: bytes) -> bytes:
 
 
 def dialog_gauge_weight(state: int) -> int:
-    """Return the weight that a record in `state` adds to the table's dialog gauges."""
+    """Return the amount that a dialog in `state` adds to the counts of early and active dialogs.
+
+    Both counts share one integer: early dialogs in the low half, and active ones in the high half.
+    """
     if state in (CONFIRMED, CONFIRMED_NA):
         return UNITS_ACTIVE
     return UNITS_EARLY if state == EARLY else 0

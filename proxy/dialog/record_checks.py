@@ -124,7 +124,11 @@ def is_valid_dialog_key(key: bytes) -> bool:
 
 
 def is_valid_dialog_record(payload: bytes) -> bool:
-    """Return True if a record is well formed, with header-safe strings and in-range numbers."""
+    """Return True if a dialog record from a peer or the database is safe to use.
+
+    It must be well formed, its strings must be safe in SIP headers, and its numbers must be in
+    range.
+    """
     if not is_record_well_formed(payload):
         return False
     p = payload

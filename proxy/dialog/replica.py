@@ -157,7 +157,11 @@ def _is_same_call(theirs: bytes, ours: bytes) -> bool:
 
 
 def progress_rank(payload: bytes) -> int:
-    """Return a rank for a dialog's irreversible progress: answered, CDR started, CDR written."""
+    """Return a number that says how far a call has progressed, for merging replicated records.
+
+    A written CDR ranks highest, then a CDR that is being written, then an answer. None of these
+    steps is ever undone.
+    """
     flags = get_u32(payload, AT_FLAGS)
     known = 4 if flags & CDR_WRITTEN else 0
     if flags & CDR_STARTED:
@@ -166,11 +170,11 @@ def progress_rank(payload: bytes) -> int:
 
 
 def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
-    """Return the winning record, updated with any ACK or BYE that only the loser has seen.
+    """Add to a dialog record any ACK or BYE that only another node's copy of it has seen.
 
-    Messages of one call can reach different nodes within milliseconds. The node that saw the ACK or
-    BYE may have the lower version, because of its clock or because the other node made a later
-    change.
+    `winner` is the copy that replication keeps, and `loser` the one that it discards. Messages of
+    one call can reach different nodes within milliseconds. The node that saw the ACK or BYE may
+    have the lower version, because of its clock or because the other node made a later change.
     """
     p = loser
     if winner[AT_STATE] == DELETED or p[AT_LEGS] == 0 or not _is_same_call(winner, loser):
@@ -194,9 +198,10 @@ def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
 
 
 def _add_hung_up_legs(winner: bytes, loser: bytes) -> bytes:
-    """Return the winner plus the legs that only the loser has and that have seen a BYE.
+    """Add to a dialog record the legs that have seen a BYE but exist only in another node's copy.
 
-    The 2xx of such a leg may still be on its way to the winner's node.
+    `winner` is the copy that replication keeps, and `loser` the one that it discards. The 2xx of
+    such a leg may still be on its way to the winner's node.
     """
     p = loser
     at = HEADER_BYTES
@@ -224,9 +229,11 @@ def _add_hung_up_legs(winner: bytes, loser: bytes) -> bytes:
 
 
 def _is_leg_further(w: bytes, leg: int, p: bytes, at: int) -> bool:
-    """Return True if the leg at `at` in record `p` is further advanced than `leg` in `w`.
+    """Return True if another copy of a dialog record has a later state for a callee leg.
 
-    A leg that has seen a BYE stays ended. Otherwise the state after the later answer wins.
+    `w` is the record that wins the merge and `p` the other copy; `leg` and `at` are the leg's
+    offsets in them. A leg that has seen a BYE stays ended. Otherwise the state after the later
+    answer wins.
     """
     state = w[leg + LEG_STATE]
     if state == EARLY:
@@ -251,7 +258,10 @@ def _copy_leg_progress(draft: bytearray, leg: int, p: bytes, at: int) -> int:
 
 
 def _derive_state_from_legs(draft: bytearray) -> int:
-    """Derive a call's state from its legs: it ends with the last leg that was answered."""
+    """Set the overall state of a merged dialog record from the states of its callee legs.
+
+    The call ends when its last answered leg has ended.
+    """
     p = draft
     if not get_u64(p, AT_ANSWERED):
         return 0
@@ -325,8 +335,9 @@ class DialogCodec(RecordCodec):
     def remove_expired_parts(
         self, body: bytes, me: int, now_s: int, grace_s: int, before: int
     ) -> bytes | None:
-        """Return `body`, or None if it is a tombstone that every node has.
+        """Return the dialog record `body` unchanged, or None if it may be deleted.
 
-        A call whose lifetime has expired is not dropped here; the active node ends it.
+        Only the tombstone of an ended call is deleted, once every node has it. A call whose
+        lifetime has expired is not dropped here; the active node ends it.
         """
         return None if is_dialog_tombstone(body) and get_u64(body, AT_VERSION) < before else body

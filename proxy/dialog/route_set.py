@@ -76,7 +76,10 @@ def routes_to_callee(response: Message, did: bytes) -> bytes:
 
 
 def _is_own_record_route(response: Message, first: int, did: bytes) -> bool:
-    """Return True if the first value of header number `first` is our own Record-Route."""
+    """Return True if a response's top Record-Route value is this server's entry for dialog `did`.
+
+    `first` is the index of the first Record-Route header line.
+    """
     data = response.data
     start = response.value_start[first]
     end = find_byte(data, start, response.value_end[first], ord(">")) - COOKIE_BYTES

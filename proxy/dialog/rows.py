@@ -144,7 +144,10 @@ def ascii_only_row(row: Row) -> Row:
 
 
 def read_row_version(row: Mapping[str, Any]) -> int:
-    """Return the version at the start of a row's `vars`, or 0 if another program wrote it."""
+    """Return the record version that sipherd wrote at the start of a row's `vars` column.
+
+    The result is 0 if the column does not start with one, because another program wrote the row.
+    """
     blob = _bytes(row["vars"])
     for mark in (VARS_PREFIX, LEGACY_VARS_PREFIX):
         digits = blob[len(mark) : len(mark) + 16]
@@ -154,9 +157,10 @@ def read_row_version(row: Mapping[str, Any]) -> int:
 
 
 def read_row_base_version(row: Mapping[str, Any]) -> int:
-    """Return the version variable from anywhere in `vars`, or 0 if it was removed.
+    """Return the record version that a row had before another program, such as OpenSIPS, changed
+    it.
 
-    It identifies the version on which another program based its change.
+    The version is searched anywhere in the `vars` column. The result is 0 if it was removed.
     """
     digits = dict(parse_opensips_list(_bytes(row["vars"]))).get(VERSION_VARIABLE, b"")
     return 0 if len(digits) != 16 or digits.strip(HEX) else int(digits, 16)

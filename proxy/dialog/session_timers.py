@@ -72,10 +72,10 @@ def active_session_timers(record: DialogRecord) -> SessionTimersByLeg:
 
 
 def record_session_refresh(record: DialogRecord, to_caller: bool, now: int, soon: int = 0) -> bool:
-    """Record that this server refreshes one leg's session; return False if it has no timer.
+    """Record that this server refreshes the session with the caller (`to_caller`) or the callee.
 
-    If `soon` is set, schedule the next refresh that many seconds from now instead, to retry after
-    glare.
+    Return False if that leg has no session timer. If `soon` is set, the next refresh is scheduled
+    that many seconds from now instead, to retry after glare.
     """
     timers = decode_session_timers(record.session_timers)
     timer = timers.get(to_caller)

@@ -145,7 +145,10 @@ EVENT_COUNT = len(DialogEvent)
 
 
 def flatten_transitions() -> bytes:
-    """Return the transition table as bytes indexed by state * EVENTS + event; 0 is IGNORE."""
+    """Return the dialog state machine's transition table as a flat byte string.
+
+    The byte at `state * EVENT_COUNT + event` is the next state, or 0 if the event is ignored.
+    """
     flat = bytearray((max(DialogState) + 1) * EVENT_COUNT)
     for state, row in TABLE.items():
         for event, to in row.items():

@@ -61,9 +61,10 @@ ABANDONED_AFTER_S = ADOPTION_S
 
 
 class DialogStore:
-    """One process's interface to the dialog table and the profiles.
+    """One process's access to the dialog records and dialog profiles in shared memory.
 
-    The process must call `set_time` in every loop iteration.
+    It reads and writes records, assigns dialog IDs and retries failed writes. The process must call
+    `set_time` in every loop iteration.
     """
 
     def __init__(
@@ -151,7 +152,10 @@ class DialogStore:
         )
 
     def with_new_version(self, draft: bytearray, floor: int) -> bytes:
-        """Return a modified record with a new version above `floor` and this node as its owner."""
+        """Return the final bytes of a modified dialog record, marked as this node's change.
+
+        The record gets a new version above `floor`, so that replication prefers it to older copies.
+        """
         p = draft
         put_u16(p, AT_OWNER, self.rules.node)
         put_u64(p, AT_VERSION, self.clock.next_version(self.wall_ms, floor))
@@ -175,9 +179,10 @@ class DialogStore:
         return self.table.last_commit_stamp
 
     def release_ended_dialog(self, key: bytes, stamp: int, payload: bytes) -> bool:
-        """Remove an ended dialog, or replace it with a tombstone if dialogs are replicated.
+        """Remove an ended dialog's record from the table.
 
-        Return False if the record has changed in the meantime.
+        If dialogs are replicated, a tombstone takes its place to tell the other nodes. Return False
+        if the record has changed in the meantime.
         """
         if not self.rules.replicated:
             return self.remove_record(key, stamp)
@@ -251,7 +256,10 @@ def dialog_record_version(payload: bytes) -> int:
 
 
 def is_dialog_long_overdue(payload: bytes, wall: int) -> bool:
-    """Return True if a dialog's timeout or cleanup is long overdue. Pings are not considered."""
+    """Return True if a dialog should have been ended or removed at least ten minutes ago.
+
+    Its node is then assumed to have abandoned it. Overdue keepalive pings do not count.
+    """
     p = payload
     due = get_u32(p, AT_DUE)
     answered = p[AT_STATE] == CONFIRMED or p[AT_STATE] == CONFIRMED_NA

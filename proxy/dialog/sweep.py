@@ -32,10 +32,11 @@ REQUEST_TIMEOUT = 408
 
 
 class DialogSweep:
-    """Incremental sweep over the dialogs and the profile members.
+    """The periodic scan that handles expired dialog timers and removes stale profile members.
 
-    Subclasses decide what happens to due dialogs. By default a dialog ends when its lifetime
-    expires, and an ended dialog is removed.
+    A dialog is due when the next-check time in its record has passed. Subclasses decide what
+    happens then. By default a dialog ends when its lifetime expires, and an ended dialog is
+    removed.
     """
 
     def __init__(self, tracker: DialogTracker) -> None:
@@ -45,22 +46,27 @@ class DialogSweep:
         self.group_cursor = 0
 
     def is_responsible_for(self, dialog: Dialog) -> bool:
-        """Return True if this node is responsible for a dialog."""
+        """Return True if this cluster node handles the dialog's pings, timeout, CDR and removal."""
         return self.tracker.store.is_responsible_for(dialog.encoded_record)
 
     def on_live_dialog_due(self, dialog: Dialog) -> None:
-        """Handle a live dialog that is due; by default, end it with a lifetime timeout."""
+        """Handle an ongoing call whose timer has expired.
+
+        By default the call is ended, because its maximum lifetime is over.
+        """
         dialog.end(DialogEvent.TIMEOUT, EndReason.LIFETIME_TIMEOUT, 0)
 
     def on_ended_dialog_due(self, dialog: Dialog) -> None:
-        """Handle an ended dialog that has been kept long enough; by default, release it."""
+        """Handle an ended call whose record has been kept long enough; by default, remove the
+        record.
+        """
         self.tracker.store.release_ended_dialog(dialog.key, dialog.stamp, dialog.encoded_record)
 
     def on_batch_done(self) -> None:
         """Hook called after each batch of dialogs; does nothing by default."""
 
     def process_due_dialogs(self) -> int:
-        """Process all dialogs that are due and return their number."""
+        """Handle every dialog whose next-check time has passed, and return how many there were."""
         store = self.tracker.store
         seen = 0
         for keys in iter_batches(partial(store.table.scan_expired, store.wall), KEY_BATCH_SIZE):
@@ -71,7 +77,11 @@ class DialogSweep:
         return seen
 
     def process_due_dialog(self, key: bytes) -> None:
-        """Process one dialog that is due."""
+        """Handle the dialog with this key, whose next-check time has passed.
+
+        An unanswered call is ended with a setup timeout. Other calls go to `on_live_dialog_due` or
+        `on_ended_dialog_due`. A dialog for which another node is responsible is skipped.
+        """
         dialog = self.tracker.get_dialog(key)
         if dialog is None:
             self.tracker.delete_record_if_corrupt(key)
@@ -142,7 +152,10 @@ class DialogSweep:
 
 
 def _needs_worker(dialog: Dialog) -> bool:
-    """Return True if a worker must handle a dialog: its end was requested or it has a transfer."""
+    """Return True if a dialog must be passed to a worker because SIP requests have to be sent.
+
+    That is so if its termination was requested or a transfer is in progress.
+    """
     flags = get_u32(dialog.encoded_record, AT_FLAGS)
     return bool(flags & END_REQUESTED) or (
         flags & HAS_BRIDGE_STATE > 0 and read_transfer_state(dialog.encoded_record) is not None

@@ -153,9 +153,10 @@ def hiding_state_for_bridge(hidden: TopologyHidingState) -> TopologyHidingState:
 def hiding_state_extension_fields(
     payload: bytes, tag: bytes, hidden: TopologyHidingState, call_id: bytes
 ) -> dict[bytes, bytes]:
-    """Return the extension fields that store a callee's hiding state and rewritten Call-ID.
+    """Return the dialog record fields that store the topology hiding state for one callee.
 
-    Return an empty dict if the record already contains them.
+    They include the Call-ID that the callee sees. The dict is empty if the record already contains
+    them.
     """
     notes = _read_hiding_field(payload)
     if find_pair_value(notes, tag) == hidden.own_routes:
@@ -171,9 +172,10 @@ def hiding_state_extension_fields(
 
 
 def cseq_offset_extension_fields(payload: bytes, leg: int, number: int) -> dict[bytes, bytes]:
-    """Return the extension fields that store a callee's CSeq offset from its first request.
+    """Return the dialog record fields that store how a callee's CSeq numbers are renumbered.
 
-    If this server has already sent a request on the callee's behalf, the offset is 0.
+    The offset makes the callee's first request, with CSeq `number`, reach the caller as CSeq 1. If
+    this server has already sent a request on the callee's behalf, the offset is 0.
     """
     known = dict(decode_pairs(_read_hiding_field(payload)))
     name = read_leg_string(payload, leg, LEG_TAG) + CSEQ_OFFSET_SUFFIX
@@ -188,9 +190,10 @@ def cseq_offset_extension_fields(payload: bytes, leg: int, number: int) -> dict[
 def build_hiding_contact(
     hidden: TopologyHidingState, side: bytes, contact: bytes, info: bytes = b""
 ) -> bytes:
-    """Return the Contact that points to this server and replaces `contact` of party `side`.
+    """Build the Contact value that hides a party's real Contact behind this server's address.
 
-    `info` is the URI parameter that identifies the call if there is no dialog record.
+    `side` says whether the party is the caller or the callee, and `contact` is its real URI. `info`
+    is the URI parameter that identifies the call if there is no dialog record.
     """
     route = hidden.own_routes
     if contains_text(route, b","):  # use the address that the recipient knows us by
@@ -217,9 +220,10 @@ def find_parameter_value(text: bytes, name: bytes) -> bytes:
 
 
 def restore_hiding_parameters(uri: bytes) -> bytes:
-    """Move hiding parameters from a URI's user part back into URI parameters.
+    """Turn topology hiding data in a URI's user part back into URI parameters.
 
-    Any other URI is returned unchanged.
+    For example, `sip:did.1.2.3.th.2@host` becomes `sip:host;did=1.2.3;th=2`. Any other URI is
+    returned unchanged.
     """
     if not contains_text(uri, b".th."):
         return uri

@@ -144,7 +144,10 @@ def storable_sdp(message: Message) -> bytes:
 
 
 def is_setup_deadline_fresh(payload: bytes, store: DialogStore) -> bool:
-    """Return True if an early dialog's setup deadline does not need extending yet."""
+    """Return True if an unanswered call's setup timeout was renewed recently enough.
+
+    The record then needs no write just to show that the call is still being handled.
+    """
     rest = store.rules.setup_seconds - SETUP_REFRESH_INTERVAL_S
     return get_u32(payload, AT_DUE) > store.wall + rest
 
@@ -256,10 +259,10 @@ def _leg_contact(payload: bytes, leg: int) -> bytes:
 
 
 def _find_reusable_leg(payload: bytes) -> int:
-    """Return the offset of an unanswered leg that a 2xx can reuse in a full record, or -1.
+    """Return the offset of an unanswered callee leg that may be overwritten, or -1 if none.
 
-    Otherwise a callee could create many early dialogs and then answer without being tracked or
-    billed.
+    A 2xx uses it when the dialog record has no room for another leg. Otherwise a callee could
+    create many early dialogs and then answer without being tracked or billed.
     """
     p = payload
     at = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES - LEG_BYTES
@@ -286,7 +289,11 @@ def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled:
 
 
 def schedule_early_check(draft: bytearray, store: DialogStore) -> None:
-    """Schedule an earlier check if the dialog needs pings, race handling or termination."""
+    """Bring forward the time at which the periodic sweep next looks at a dialog, if necessary.
+
+    This applies to a dialog that needs keepalive pings, must be ended if a CANCEL crosses its 2xx,
+    or has another timer before its lifetime expires.
+    """
     if get_u32(draft, AT_FLAGS) & NEEDS_CHECK_FLAGS:
         record = decode(b"", bytes(draft))
         put_u32(draft, AT_DUE, next_check_time(record, store.wall, store.rules.intervals))

@@ -18,9 +18,10 @@ def placeholder_dialog(
     from_caller: bool = True,
     did: bytes = b"",
 ) -> Dialog:
-    """Return a placeholder `Dialog` whose changes are retried until the record arrives.
+    """Return a stand-in `Dialog` for a call whose record has not yet been replicated to this node.
 
-    Retries stop after `REPLICATION_WAIT_MS`. Without a dialog ID, the two tags may be swapped.
+    Changes made through it are retried until the record arrives, for at most `REPLICATION_WAIT_MS`.
+    Without a dialog ID, the caller's and the callee's tags may be given in either order.
     """
     key = dialog_key(call_id, caller)
     ringing = Leg(callee, state=DialogState.EARLY)

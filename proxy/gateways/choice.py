@@ -139,7 +139,7 @@ class GatewaySelector:
         return among[len(among) - 1]
 
     def _pick_best_score(self, among: list[Gateway]) -> Gateway:
-        """Return the gateway with the best key score or the most free capacity.
+        """Choose one gateway from `among`, by hashing the request's key or else by free capacity.
 
         Ties in capacity are broken at random. In a large set only two random gateways are compared,
         which is faster and still balances a hundred gateways about evenly.

@@ -64,7 +64,11 @@ class GatewayEntry(NamedTuple):
 
     @property
     def resource_limits(self) -> dict[bytes, int]:
-        """The call limits by profile value for each resource; empty if there is only one."""
+        """The concurrent call limit of each of the gateway's load_balancer resources.
+
+        The keys are the dialog profile values under which those calls are counted. The result is
+        empty if the gateway has only one resource.
+        """
         if "=" not in self.resource:
             return {}
         return {
@@ -79,12 +83,12 @@ class GatewayEntry(NamedTuple):
 
     @property
     def legacy_fields(self) -> tuple[Any, ...]:
-        """The fields that earlier versions can read, as a tuple for publishing."""
+        """The values of the fields that earlier sipherd versions know, in the order they expect."""
         return tuple(self)[:LEGACY_FIELD_COUNT]
 
     @property
     def extension_fields(self) -> dict[str, Any]:
-        """The non-empty fields that earlier versions do not know, by name."""
+        """The non-empty fields that earlier sipherd versions do not know, as a dict by name."""
         known = zip(
             self._fields[LEGACY_FIELD_COUNT:], tuple(self)[LEGACY_FIELD_COUNT:], strict=True
         )
@@ -131,7 +135,11 @@ class Gateway:
         return target
 
     def target(self, request_uri: bytes, user: bytes, as_dialled: bool = False) -> Target:
-        """Return the target for a request to this gateway; `as_dialled` skips strip and prefix."""
+        """Return the target for sending a request for the number `user` to this gateway.
+
+        The gateway's `strip` and `prefix` settings are applied to the number, unless `as_dialled`
+        is set.
+        """
         if self.user:
             target = target_for(b"sip:" + self.user + b"@" + self.address)
         elif self.keeps_uri:
@@ -147,7 +155,10 @@ class Gateway:
 
 
 def gateway_profile_value(name: str, resource: str) -> str:
-    """Return the profile value that counts the calls on a gateway or on one of its resources."""
+    """Return the dialog profile value under which calls to a gateway are counted.
+
+    It is the gateway's name, followed by the load_balancer `resource` if one is given.
+    """
     return f"{name} {resource}" if resource else name
 
 

@@ -88,7 +88,11 @@ def suspend_gateway(table: GatewayTable, row: int, seconds: int, wall_ms: int) -
 
 
 def record_trial_call(table: GatewayTable, row: int, wall_ms: int) -> None:
-    """Record a call attempt to a gateway and, if it is down, delay the next trial call."""
+    """Note that a call is being sent to a gateway.
+
+    A gateway that is down gets one real call per interval as a test, so the next such call is
+    postponed.
+    """
     if table.read_u32(row, DOWN):
         table.write_u64(row, RETRY_AT, wall_ms + TRIAL_CALL_INTERVAL_MS)
 

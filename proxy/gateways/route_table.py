@@ -40,10 +40,11 @@ class RouteTable:
     def create_table_file(
         path: str | None, rules: Mapping[tuple[int, bytes], bytes], times: int, text: bytes
     ) -> RouteTable:
-        """Create a prefix routing table file from `rules`, keyed by (group, prefix).
+        """Create the shared file with the prefix routing `rules`, which are keyed by (group,
+        prefix).
 
-        `text` is stored along with the rules. `times` is the number of time recurrences that the
-        rules refer to; all start as active.
+        `text` is additional data to store in the file. `times` is the number of time windows
+        (recurrences) that the rules refer to; all start as active.
         """
         count = 8
         while count < 2 * len(rules):
@@ -79,7 +80,7 @@ class RouteTable:
 
     @property
     def accompanying_text(self) -> bytes:
-        """The text stored together with the rules."""
+        """The additional data that was stored with the routing rules when the file was created."""
         return self.arena.copy(self._text_at, self._text_bytes)
 
     def matching_prefixes(self, group: int, number: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -105,11 +106,17 @@ class RouteTable:
         return None
 
     def is_recurrence_active(self, time: int) -> bool:
-        """Return True if the time recurrence with index `time` currently applies."""
+        """Return True if the time window of a routing rule applies now; `time` is the window's
+        index.
+        """
         return self.arena.u32(_TIMES_AT + 4 * time) != 0
 
     def set_recurrence_active(self, time: int, holds: bool) -> None:
-        """Set whether a time recurrence currently applies. Only the timekeeper calls this."""
+        """Record whether the time window of a routing rule applies now; `time` is the window's
+        index.
+
+        Only the `timekeeper` process calls this.
+        """
         self.arena.put_u32(_TIMES_AT + 4 * time, holds)
 
 

@@ -57,7 +57,11 @@ class Routes(GatewaySet):
 
 
 class DynamicRouter:
-    """Dynamic routing lookup in a `RouteTable`; `decode` parses a stored value into rules."""
+    """The router that chooses gateways for a dialled number by prefix, like OpenSIPS' drouting.
+
+    The rules are looked up in a `RouteTable`. The callback `decode` parses a stored value into
+    rules.
+    """
 
     def __init__(
         self,

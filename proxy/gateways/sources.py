@@ -16,7 +16,10 @@ SourceKey = tuple[bytes | None, int | None]
 
 
 class SourceNetworks:
-    """The `sources` networks of all gateways; `in` also finds the single addresses in `hosts`."""
+    """The IP networks from which gateways send requests, according to their `sources` setting.
+
+    `host in networks` is also true for the gateways' own addresses, which are given as `hosts`.
+    """
 
     def __init__(self, gateways: Iterable[Gateway], hosts: Container[bytes]) -> None:
         self.entries: list[tuple[Network, Gateway]] = [
@@ -47,7 +50,10 @@ class SourceNetworks:
 
 
 class GatewaySources:
-    """Index from source addresses to gateways; `gateways` contribute their `sources` networks."""
+    """An index that identifies the gateway that sent a request by its source address.
+
+    It covers each gateway's resolved addresses and the networks in its `sources` setting.
+    """
 
     def __init__(self, gateways: Iterable[Gateway] = ()) -> None:
         # host -> (our listener, the gateway's port) -> gateways, in the order of the sets

@@ -8,7 +8,11 @@ DROP_ALL: Final = 10_000  # drop rates are in hundredths of a percent
 
 
 class PidGains(NamedTuple):
-    """The integral, proportional and derivative gains, in percent per unit of error."""
+    """The gains of the PID controller that sets the drop rate of FEEDBACK rate limits.
+
+    Each gain is in percent of requests dropped per unit of error, which is the target CPU load
+    minus the actual load.
+    """
 
     ki: float = -25.0
     kp: float = 0.0
@@ -25,10 +29,13 @@ class PidControllerState(NamedTuple):
 def run_pid_step(
     gains: PidGains, target: float, load: float, state: PidControllerState
 ) -> tuple[int, PidControllerState]:
-    """Return the next drop rate and state; `target` and `load` are CPU fractions from 0 to 1.
+    """Run one step of the PID controller that drops requests to hold a target CPU load.
 
-    The integral is clamped to prevent windup: it stays at or below zero, so that idle time earns
-    no credit, and above the value that drops everything, so that the controller recovers at once.
+    Return the new drop rate and controller state. `target` and `load` are CPU fractions from 0 to
+    1.
+
+    The integral is clamped to prevent windup: it stays at or below zero, so that idle time earns no
+    credit, and above the value that drops everything, so that the controller recovers at once.
     """
     error = target - load
     total = (

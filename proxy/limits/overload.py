@@ -127,10 +127,11 @@ class LoadShedder:
         self.retry_after = rules.retry_after
 
     def observe_queue_delay(self, waited: float, standing: float, now: float) -> None:
-        """Record the queueing delays of one loop iteration, and update the controller if due.
+        """Report the queueing delays of one event loop iteration to the overload controller.
 
-        `waited` is the age of the oldest message, and `standing` the age of the oldest message of a
-        queue that was not drained, both in seconds.
+        The controller periodically recomputes from them how much load to shed. `waited` is the age
+        of the oldest message, and `standing` is the age of the oldest message in a queue that was
+        not drained, both in seconds.
         """
         if standing < self._min_delay:
             self._min_delay = standing
@@ -139,9 +140,11 @@ class LoadShedder:
         self.active = self.pressure > 0 or standing > self.target_delay or waited > self.stale_after
 
     def set_age_cutoffs(self, waited: float, standing: float, now_ns: int) -> None:
-        """Compute the receive times before which messages are too old in this iteration.
+        """Compute the arrival times before which queued messages count as too old to be served.
 
-        `waited` and `standing` are the values passed to `observe_queue_delay`.
+        The cutoffs apply to the current event loop iteration. `waited` is the age of the oldest
+        message, and `standing` is the age of the oldest message in a queue that could not be
+        drained, both in seconds.
         """
         self.is_aged = self.is_late = False
         self.late_before_ns = (
@@ -160,7 +163,11 @@ class LoadShedder:
         self.is_late = 0 < received_ns < self.late_before_ns
 
     def _update_pressure(self, now: float) -> None:
-        """Run one PI controller step, then update the drop fraction and the thresholds."""
+        """Recompute the fraction of new requests to shed from the recent queueing delay.
+
+        This is one step of a PI controller. The share of silent drops and the threshold of each
+        request class are then updated to match.
+        """
         elapsed = min(now - self._updated_at, MAX_INTERVAL_S)
         delay = min(self._min_delay, self._previous_min_delay)
         if self.pressure > 0 or delay > self.target_delay:
@@ -184,7 +191,11 @@ class LoadShedder:
         self.shed_count = 0
 
     def _update_thresholds(self) -> None:
-        """Compute the shedding threshold of each request class from its recent load."""
+        """Decide what fraction of each class of requests, such as OPTIONS or INVITE, to shed.
+
+        The total to shed is taken from the least important classes first, based on their recent
+        load.
+        """
         total = 0.0
         for kind in _SHED_ORDER:
             self.smoothed_loads[kind] = (
@@ -207,8 +218,8 @@ class LoadShedder:
     def decide_admission(self, kind: int, request_hash: int) -> int:
         """Decide whether a new request is processed, rejected with 503 or silently dropped.
 
-        `kind` is the request's load shedding class and `request_hash` its `shedding_hash`. The
-        result is the constant for that decision.
+        `kind` is the request's class for load shedding, such as `INVITE`, and `request_hash` is its
+        `shedding_hash`. Return `ADMIT`, `REFUSE` or `DROP`.
         """
         if kind <= 0 or kind >= _REQUEST_KIND_COUNT:
             return _ADMIT
@@ -223,9 +234,12 @@ class LoadShedder:
         return _DROP if place < threshold * self.silent_drop_fraction else _REFUSE
 
     def shedding_threshold(self, kind: int) -> int:
-        """Return the hash value below which requests of this class are shed."""
+        """Return the threshold that decides how many requests of one class are shed under overload.
+
+        A request is shed if its 16-bit hash is below the threshold, so 0 means that none is.
+        """
         return self.thresholds[kind]
 
     def count_kernel_drops(self, count: int) -> None:
-        """Count requests that the kernel dropped on this worker's behalf as shed."""
+        """Count requests that the kernel's socket filter dropped during overload as shed."""
         self.shed_count += count

@@ -20,9 +20,9 @@ def sliding_window_count(previous: int, current: int, elapsed: int, period: int)
 
 
 def is_sampled(number: int, part: int, whole: int) -> bool:
-    """Return True for an evenly spread `part`/`whole` fraction of consecutive numbers.
+    """Return True if the event with the sequence number `number` falls into a sample.
 
-    Multiples of the golden ratio cover the unit interval evenly for any fraction, even while the
-    fraction changes.
+    Of any long run of consecutive numbers, the fraction `part`/`whole` is selected, evenly spread.
+    Multiples of the golden ratio achieve this for any fraction, even while the fraction changes.
     """
     return ((number * _GOLDEN_RATIO_32) & _MASK32) * whole < part << 32

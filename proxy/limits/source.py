@@ -20,7 +20,10 @@ Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 def parse_source_key(text: str) -> int:
-    """Return the source key of an IP address or "prefix/64" string, or raise ValueError."""
+    """Convert an IP address or "prefix/64" string to the integer key used by flood protection.
+
+    Raise ValueError if the text is invalid.
+    """
     address = ipaddress.ip_address(text.removesuffix("/64").strip("[]"))
     if isinstance(address, ipaddress.IPv6Address):
         if address.ipv4_mapped is None:
@@ -30,7 +33,7 @@ def parse_source_key(text: str) -> int:
 
 
 def source_key_from_sockaddr(sockaddr: bytes) -> int:
-    """Return the source key of a raw sockaddr_in or sockaddr_in6."""
+    """Convert a raw sockaddr_in or sockaddr_in6 to the integer key used by flood protection."""
     if int.from_bytes(sockaddr[:2], sys.byteorder) != AF_INET6:
         return V4_MARKER | int.from_bytes(sockaddr[4:8], "big")
     prefix = int.from_bytes(sockaddr[8:16], "big")

@@ -42,7 +42,11 @@ class BindingUpdate:
 
     @property
     def history_event_kind(self) -> int:
-        """The kind of history event: 0 none, 1 added, 2 moved, 3 removed."""
+        """The code of the history event for this update.
+
+        It is 1 if a contact was added, 2 if one changed its address, 3 if one was removed, and 0
+        for no event.
+        """
         if self.moved or (self.added and self.removed):
             return 2
         return 1 if self.added else 3 if self.removed else 0
@@ -126,10 +130,10 @@ def _remove(plan: BindingUpdate, binding: Binding) -> None:
 
 
 def _has_moved(binding: Binding, uri: Uri, wanted: Registration) -> bool:
-    """Return True if a flow that is being removed by its old contact has a new contact now.
+    """Return True if a REGISTER removes an old Contact of a flow that already has a new one.
 
-    A phone whose address changes binds the new contact and removes the old one, in one request or
-    two. Both contacts identify the same flow.
+    The binding must then be kept. A phone whose address changes binds the new contact and removes
+    the old one, in one request or two. Both contacts identify the same flow.
     """
     if _is_equal(binding.contact, uri):
         return False
@@ -171,7 +175,7 @@ def _remove_old_addresses(plan: BindingUpdate, wanted: Registration) -> None:
 def _is_retransmission(
     binding: Binding, contact: ContactValue, seconds: int, wanted: Registration
 ) -> bool:
-    """Return True if this REGISTER already created the binding, as a retransmission has.
+    """Return True if a REGISTER is a retransmission of the one that last updated `binding`.
 
     Raise `BadMessage` if its CSeq is out of order.
     """

@@ -14,9 +14,10 @@ CONTACT_BITS_MASK: Final = 0x3FFF
 
 
 def contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
-    """Return a contact's ID, which is the same on every node and across restarts.
+    """Return the value for the `contact_id` column of OpenSIPS' `location` table.
 
-    Pass `call_id` if contacts are distinguished by Call-ID.
+    It is the same on every node and across restarts. Pass `call_id` if contacts are distinguished
+    by Call-ID.
 
     Bits 46 to 61 are OpenSIPS' hash of the AoR; it skips rows without it. Bits 14 to 45 are the
     same for all contacts of a user, because OpenSIPS uses them to find contacts when it pings.

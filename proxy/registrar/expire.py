@@ -17,7 +17,7 @@ CODEC = BindingsCodec()
 
 
 class BindingExpiryCutoffs(NamedTuple):
-    """Cutoffs that decide which bindings and tombstones have expired."""
+    """The times and the version that decide which bindings and removal markers have expired."""
 
     local_node_id: int  # this node's ID
     now: int  # Unix time

@@ -64,7 +64,10 @@ cdef inline bint has_zero_port(Bytes p, int start, int end) noexcept:
 cdef inline bint match_next_string(
     Bytes stored, int field, Py_ssize_t *at, Bytes p, Py_ssize_t size
 ) noexcept:
-    """Return True if stored string `field` equals `p[:size]`, and advance `at` past it."""
+    """Return True if the binding's stored string number `field` equals the `size` bytes at `p`.
+
+    `at` is the string's offset in the record, and is advanced to the next string.
+    """
     cdef Py_ssize_t start = at[0]
     at[0] += get_u16(stored, HEADER_BYTES + AT_LENGTHS + 2 * field)
     return at[0] - start == size and memcmp(stored + start, p, size) == 0
@@ -277,7 +280,11 @@ cdef class FastRefresh:
         self, Message message, Bytes stored, int *contact, Address source, bytes listener,
         bytes tag
     ) except -1:
-        """Return True if a REGISTER is newer than the stored binding and has the same strings."""
+        """Return True if a REGISTER only refreshes the stored binding.
+
+        It must be newer, and have the same Contact, source address, instance, User-Agent and other
+        text fields.
+        """
         cdef Bytes p = message.data
         cdef Py_ssize_t at = get_u32(stored, HEADER_BYTES + AT_STRINGS)
         cdef Py_ssize_t end = at

@@ -135,7 +135,10 @@ def lookup(
 
 
 def _one_flow_per_phone(targets: list[Target]) -> list[Target]:
-    """Keep each phone's newest flow and chain the others as fallbacks (RFC 5626 §7)."""
+    """Return the targets with only the newest outbound flow of each phone (RFC 5626 §7).
+
+    The phone's other flows are linked through `Target.other_flow`, to be tried if that one fails.
+    """
     last: dict[bytes, Target] = {}
     others: list[Target] = []
     for target in sorted(targets, key=_flow_sort_key, reverse=True):

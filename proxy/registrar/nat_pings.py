@@ -91,7 +91,11 @@ def parse_ping_response(data: bytes) -> int:
 
 
 class NatPingScheduler:
-    """One worker's NAT keepalive pings; `listeners` maps our host:port to a listener index."""
+    """The scheduler of one worker's OPTIONS pings, which keep the NAT mappings of phones open.
+
+    It also detects contacts that no longer respond. `listeners` maps each local host:port to its
+    listener index.
+    """
 
     def __init__(
         self,
@@ -158,10 +162,12 @@ class NatPingScheduler:
             self.bucket += 1
 
     def _needs_ping(self, payload: bytes, at: int, now: int, interval: int) -> bool:
-        """Return True for a live NAT binding of this node, unless its refreshes replace pings.
+        """Return True if this node must send NAT keepalive pings to the binding at offset `at`.
 
-        They do so if it was granted at most one interval. A recent REGISTER is no reason to skip a
-        ping, because the next one would then come up to two intervals after that REGISTER.
+        The binding must be live and behind NAT. One whose expiry is no longer than the ping
+        `interval` needs none, because its refreshes keep the NAT open. A recent REGISTER is no
+        reason to skip a ping, because the next one would then come up to two intervals after that
+        REGISTER.
         """
         return (
             get_u16(payload, at + AT_FLAGS) & BEHIND_NAT != 0

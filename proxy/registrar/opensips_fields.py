@@ -60,7 +60,10 @@ def _restore_opensips_data(row: Row, kept: OpensipsContactData) -> None:
 
 
 class OpensipsDataCache:
-    """Preserved OpenSIPS-only data, by AoR and the text of the `contact` column."""
+    """A cache of the data in `location` rows that only OpenSIPS uses, so that rewriting keeps it.
+
+    Entries are keyed by AoR and by the text of the `contact` column.
+    """
 
     def __init__(self) -> None:
         self._parts: dict[bytes, dict[str, OpensipsContactData]] = {}

@@ -183,7 +183,11 @@ def _feature_caps_lines(providers: tuple[bytes, ...], renews: bool) -> bytes:
 def find_push_binding(
     bindings: list[Binding], contact: ContactValue, token: bytes
 ) -> Binding | None:
-    """Return the push binding with this token or, if `token` is empty, the same instance."""
+    """Return the binding that has this push token, or None.
+
+    If `token` is empty, return the binding with any push token and the same +sip.instance as
+    `contact`.
+    """
     for binding in bindings:
         known = binding.extensions.get(PUSH_TOKEN)
         if known and (

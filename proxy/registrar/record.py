@@ -125,7 +125,11 @@ def find_contact_offset(payload: bytes, count: int, contact: bytes) -> int:
 
 
 def next_expiry(payload: bytes, count: int) -> int:
-    """Return when a record's first binding expires or a tombstone may be dropped, or `NEVER`."""
+    """Return the Unix time at which a location record next needs cleaning up, or `NEVER`.
+
+    That is when its first binding expires, or when the tombstone of a removed binding may be
+    dropped.
+    """
     p = payload
     earliest = NEVER
     at = HEADER_BYTES

@@ -195,9 +195,10 @@ def _check_required(options: list[bytes], rules: RegistrarRules) -> None:
 
 
 def _read_path(wanted: Registration, request: Message) -> None:
-    """Read the Path headers (RFC 3327 §5.3).
+    """Read and validate the Path headers of a REGISTER (RFC 3327 §5.3).
 
-    The RFC recommends the `strict` mode, but most phones need `lazy`.
+    With the path mode `strict`, a REGISTER that lacks `Supported: path` gets 420. The RFC
+    recommends that, but most phones need the mode `lazy`, which accepts it.
     """
     values = request.values(PATH)
     wanted.path = b", ".join(values)

@@ -110,7 +110,10 @@ def is_peer_binding_newer(theirs: bytes, at: int, ours: bytes, our_at: int) -> b
 
 
 def _tie_breaker(payload: bytes, at: int) -> tuple[bool, bytes, bytes]:
-    """Return the tie-breaker for two states with the same version, which only an error causes."""
+    """Return the sort key that decides between two copies of a binding with the same version.
+
+    Such copies differ only as the result of an error.
+    """
     removed = get_u16(payload, at + AT_FLAGS) & REMOVED != 0
     head = payload[at : at + AT_STRINGS] + payload[at + AT_STRINGS + 4 : at + BINDING_BYTES]
     return removed, head, _strings(payload, at)
@@ -143,7 +146,11 @@ def merge(ours: bytes, theirs: bytes) -> bytes:
 
 
 def _without_removed(chosen: dict[bytes, tuple[bytes, int]], ours: bytes, theirs: bytes) -> bytes:
-    """Return the record of the chosen bindings, minus those removed by a `*` tombstone."""
+    """Build the merged location record, without the bindings that a `Contact: *` has removed.
+
+    `chosen` holds the newer copy of each binding from the local record `ours` and the peer's
+    `theirs`.
+    """
     everything, everything_at = chosen[ALL_CONTACTS]
     if get_u16(everything, everything_at + AT_FLAGS) & REMOVED:
         for name in list(chosen):
@@ -179,7 +186,10 @@ def _keep_newer(chosen: dict[bytes, tuple[bytes, int]], payload: bytes, at: int)
 
 
 def _assemble(chosen: dict[bytes, tuple[bytes, int]]) -> bytes:
-    """Build a record from the chosen bindings; if not all fit, prefer live and newer ones."""
+    """Build a location record from the bindings that a merge has selected.
+
+    If not all of them fit, live and newer bindings are preferred.
+    """
     names = sorted(chosen)
     if _count_fitting(chosen, names) < len(names):
         names.sort(key=lambda name: _retention_rank(*chosen[name]), reverse=True)
@@ -277,7 +287,11 @@ class BindingsCodec(RecordCodec):
         return highest
 
     def compute_fingerprints(self, body: bytes) -> int:
-        """Compute the fingerprint sums of the live bindings and of the tombstones."""
+        """Compute the checksums by which cluster nodes compare their copies of a location record.
+
+        The sum for the live bindings is stored in `live_fingerprint`, and that for the tombstones
+        of removed bindings in `dead_fingerprint`.
+        """
         live = 0
         dead = 0
         for index in range(binding_count(body)):
@@ -313,9 +327,10 @@ class BindingsCodec(RecordCodec):
         return draft.to_bytes()
 
     def expand_delta(self, body: bytes, ours: bytes | None) -> bytes | None:
-        """Expand a delta record with the local strings; return None if they do not match.
+        """Rebuild a full location record from the short form that a peer sent for a refresh.
 
-        A full record is returned unchanged.
+        The omitted strings are taken from the local record `ours`. The result is None if they do
+        not match the hash that was sent. A full record is returned unchanged.
         """
         if body[0] != DELTA_FORMAT:
             return body
@@ -345,9 +360,10 @@ class BindingsCodec(RecordCodec):
     def remove_expired_parts(
         self, body: bytes, me: int, now_s: int, grace_s: int, before: int
     ) -> bytes | None:
-        """Return the record without expired bindings and tombstones below `before`, or None.
+        """Return a location record without its expired bindings; None if nothing is left.
 
-        A binding registered on another node expires `grace_s` later than by the local clock.
+        Tombstones with a version below `before` are dropped too. A binding registered on another
+        node than `me` expires `grace_s` seconds later than by the local clock.
         """
         count = binding_count(body)
         over = 0

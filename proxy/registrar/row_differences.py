@@ -45,11 +45,11 @@ class KnownDatabaseRows(NamedTuple):
 
 
 class RowChanges(NamedTuple):
-    """The database writes needed for one AoR.
+    """The database writes that bring the `location` rows of one AoR up to date.
 
-    `rows` are written. `deleted` maps row IDs to versions; a row is deleted unless it is newer.
-    `unwritten_tombstones` are tombstones not yet written to the database. `known` is the state
-    afterwards, or None if nothing is left.
+    `rows_to_delete` maps row IDs to versions; a row is deleted unless it is newer.
+    `unwritten_tombstones` are the removals not yet written to the database. `known_rows_after`
+    describes the rows afterwards, and is None if nothing is left.
     """
 
     rows_to_write: list[Row]

@@ -37,7 +37,11 @@ MAX_DB_CSEQ = 0x7FFF_FFFF  # cseq is signed in OpenSIPS' table
 
 
 class ClassifiedChanges(NamedTuple):
-    """Changed records, split into plain refreshes (with the resulting row state) and others."""
+    """Changed location records, sorted by how they are written to the database.
+
+    A plain registration refresh needs only a short UPDATE; `known_rows_after` describes the rows
+    after those updates. All other changes need the general path.
+    """
 
     refresh_updates: list[RefreshValues]
     known_rows_after: dict[bytes, KnownDatabaseRows]
@@ -68,7 +72,10 @@ def classify_changes(
     node: int,
     as_time: DatetimeConverter,
 ) -> ClassifiedChanges:
-    """Separate the plain refreshes received by this node from all other changed records."""
+    """Sort changed location records into plain registration refreshes and all other changes.
+
+    A refresh that this node received can be written to the database with a short UPDATE.
+    """
     refreshed: list[RefreshValues] = []
     after: dict[bytes, KnownDatabaseRows] = {}
     others: list[tuple[bytes, bytes | None]] = []

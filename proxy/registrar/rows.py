@@ -123,7 +123,11 @@ def _encode_kv_store(version: int, more: Mapping[str, str]) -> str:
 
 
 def fit_to_column(column: str, value: bytes, more: dict[str, str]) -> str:
-    """Return `value` as its column can store it; if that is lossy, add it in full to `more`."""
+    """Return `value` as text that fits a column of the `location` table.
+
+    If the text had to be cut or altered, the full value is added to `more`, the dict for the
+    `kv_store` column.
+    """
     text = value.decode("utf-8", "replace")
     is_whole = "\0" not in text and "\ufffd" not in text
     if is_whole and len(text) <= COLUMN_WIDTHS[column] and text[-1:] != " ":

@@ -69,7 +69,7 @@ class RegisterResult:
 
 
 def _make_result(status: int, reason: bytes, headers: bytes, aor: bytes) -> RegisterResult:
-    """Return a `RegisterResult` with `changed` set to False."""
+    """Create a `RegisterResult` for a REGISTER that has not changed the location record."""
     result = RegisterResult.__new__(RegisterResult)
     result.status = status
     result.reason = reason
@@ -161,7 +161,11 @@ class Registrar:
         return targets
 
     def try_register(self, wanted: Registration) -> RegisterResult | None:
-        """Try once to read, update and commit the AoR; return None on a commit conflict."""
+        """Make one attempt to apply a REGISTER to the location table, and return the response.
+
+        Return None if another process changed the AoR's record meanwhile, so that the attempt must
+        be repeated.
+        """
         payload, stamp = self.table.read_with_stamp(wanted.aor)
         count = 0
         if payload is not None:

@@ -18,7 +18,7 @@ RESERVE_DIVISOR = 16  # and none may remain once the last 1/16 is in use
 
 
 def has_excess_tombstones(table: SharedHashTable) -> bool:
-    """Return True if a location table has more tombstone-only records than allowed."""
+    """Return True if too many location records hold nothing but markers of removed bindings."""
     return _excess_tombstones(table) > 0
 
 
@@ -49,9 +49,10 @@ class TombstoneCollector:
         return self._cursor != 0
 
     def scan_next_batch(self, settled: int, limit: int) -> int:
-        """Scan about `limit` records and return the number of records deleted.
+        """Scan about `limit` location records, and delete excess tombstones (removal markers).
 
-        `settled` is the version below which every node has all changes.
+        Return the number of records deleted. `settled` is the version below which every node has
+        all changes.
         """
         table = self.table
         if not has_excess_tombstones(table) or table.gauge_total < TOMBSTONE_UNITS:
@@ -81,7 +82,10 @@ class TombstoneCollector:
             return False
 
     def _cutoff_version(self, count: int) -> int:
-        """Return the version cutoff that covers the `count` oldest tombstones scanned."""
+        """Return the version below which tombstones must be deleted to remove the `count` oldest.
+
+        Only those of the last scan are considered. The result is 0 if none is to be deleted.
+        """
         versions, self._versions = sorted(self._versions), []
         if count <= 0 or not versions:
             return 0

@@ -37,14 +37,20 @@ MAX_TOMBSTONES = MAX_CONTACT_TOMBSTONES
 
 
 def binding_key(binding: Binding) -> bytes:
-    """Return the identity of a binding, as `identity` does for an encoded record."""
+    """Return the key by which two copies of a binding are recognised as the same binding.
+
+    It is the instance and reg-id for an outbound flow (RFC 5626), otherwise the contact URI.
+    """
     if binding.reg_id == 0:
         return binding.contact
     return binding.instance.lower() + b"\0%d" % binding.reg_id
 
 
 def make_binding_tombstone(binding: Binding, now: int, node: int) -> Binding:
-    """Return a tombstone with only a binding's identity; the caller assigns its version."""
+    """Return the marker (tombstone) that tells other cluster nodes that a binding was removed.
+
+    It holds only the fields that identify the binding. The calling code assigns its version.
+    """
     made = Binding(b"" if binding.reg_id else binding.contact)
     if binding.reg_id:
         made.instance = binding.instance
@@ -74,9 +80,11 @@ def make_binding_tombstones(bindings: list[Binding], now: int, node: int) -> lis
 def bindings_with_tombstones(
     kept: list[Binding], stored: list[Binding], gone: list[Binding], version: int
 ) -> list[Binding]:
-    """Return `kept` plus the tombstones in `stored` and `gone` that no kept binding replaces.
+    """Return the entries to store for an AoR: its remaining bindings and its removal markers.
 
-    A `*` tombstone replaces all older ones. If there are too many, only the newest are kept.
+    `kept` are the remaining bindings. The markers (tombstones) are the old ones in `stored` and the
+    new ones in `gone`, except where a kept binding replaces them. A `*` tombstone replaces all
+    older ones. If there are too many, only the newest are kept.
     """
     names = {binding_key(binding) for binding in kept}
     dead: dict[bytes, Binding] = {}

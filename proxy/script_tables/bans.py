@@ -15,9 +15,11 @@ def apply_ban_record(
     wall_ms: int,
     now_ms: int,
 ) -> bool:
-    """Apply a replicated ban record to the local flood guard; return True if banned.
+    """Ban or unban an IP address on this node according to a ban record shared by the cluster.
 
-    The record expires in wall-clock time (`wall_ms`); `now_ms` is the clock of `sources`.
+    Return True if the address is now banned. `wall_ms` is the current wall-clock time, in which the
+    record expires; `now_ms` is the current time on the clock of the flood protection table
+    `sources`.
     """
     try:
         source = parse_source_key(name[1:].decode())  # skip the leading zero byte

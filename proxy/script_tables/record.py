@@ -36,7 +36,11 @@ _IS_NUMBER: Final = 0xFFFF
 
 
 class RecordPart(NamedTuple):
-    """One node's contribution to a script table record."""
+    """The part of a script table value that one node has written.
+
+    A counter is the sum of its parts, so concurrent increments on different nodes are not lost. A
+    text value is that of the newest part.
+    """
 
     created_version: NodeVersion
     change_count: int
@@ -50,7 +54,7 @@ class RecordPart(NamedTuple):
 
     @property
     def merge_key(self) -> tuple[int, int, bool, Value]:
-        """The sort key for merging two states of the same part: the higher one wins."""
+        """The sort key that decides between two nodes' copies of this part (higher wins)."""
         return self.change_count, self.expires_at_ms, self.is_number, self.value
 
 
@@ -68,11 +72,18 @@ class ScriptRecord(NamedTuple):
 
     @property
     def expires_at_ms(self) -> int:
-        """The wall-clock time in ms at which all parts and the cutoff have expired."""
+        """The wall-clock time in ms after which the whole record can be discarded.
+
+        By then every value in it has expired, and so has the marker that invalidates older values.
+        """
         return max((self.invalidation_expires_at_ms, *(part.expires_at_ms for part in self.parts)))
 
     def value(self, now_ms: int) -> Value | None:
-        """Return the current text or sum, or None if the key has no value."""
+        """Return the record's current value, or None if it was removed or has expired.
+
+        The value of a text record is the newest text. The value of a counter is the sum of the
+        numbers written by all nodes.
+        """
         live = self.live_parts(now_ms)
         if not live:
             return None
@@ -82,18 +93,25 @@ class ScriptRecord(NamedTuple):
         return sum(part.value for part in live if isinstance(part.value, int))
 
     def live_parts(self, now_ms: int) -> list[RecordPart]:
-        """Return the parts that have not expired."""
+        """Return the unexpired values that the individual nodes wrote to this record."""
         return [part for part in self.parts if part.expires_at_ms > now_ms]
 
     def with_value(
         self, value: Value, ends_ms: int, mark: NodeVersion, now_ms: int
     ) -> ScriptRecord:
-        """Return a record in which `value` replaces all earlier parts."""
+        """Return a copy of the record whose value is `value`, replacing what any node wrote before.
+
+        `ends_ms` is the expiry time, and `mark` is the version and node ID of this write.
+        """
         part = RecordPart(mark, 1, ends_ms, value)
         return self.as_tombstone((mark[0], mark[1] - 1), now_ms)._replace(parts=(part,))
 
     def as_tombstone(self, mark: NodeVersion, now_ms: int) -> ScriptRecord:
-        """Return a tombstone that invalidates all parts up to `mark`."""
+        """Return a deletion marker (tombstone) for this record.
+
+        When merged with another node's copy, it invalidates all values written up to `mark`, a pair
+        of version and node ID.
+        """
         until_ms = max(
             (
                 self.invalidation_expires_at_ms,

@@ -66,7 +66,7 @@ class ScriptTable:
         self._writer = writer
 
     def with_write_hook(self, before: Callable[[], object]) -> ScriptTable:
-        """Return a view of this table that calls `before` ahead of every write."""
+        """Return a view of this table that calls the function `before` ahead of each write."""
         name = self._prefix[:-1].decode()
         return ScriptTable(name, self.records, self._default_ttl_s, self._writer, before)
 
@@ -208,9 +208,11 @@ def _validate_number(value: int) -> int:
 def commit_with_eviction(
     records: ScriptRecordStore, name: bytes, stamp: int, body: bytes | None, counters: Counters
 ) -> bool:
-    """Write `body` if the record still has `stamp` (`SharedHashTable.commit`); False on a conflict.
+    """Write a script table record, or delete it if `body` is None, evicting others if necessary.
 
-    If the table is full, evict the nearby record that expires soonest, and count the eviction.
+    Return False if another process has changed the record since it was read with the change stamp
+    `stamp` (see `SharedHashTable.commit`). If the table is full, the nearby record that expires
+    soonest is evicted and the eviction is counted.
     """
     if body is None:
         return records.commit(name, stamp, None, 0, 0)

@@ -6,9 +6,10 @@ from proxy.shm.attach import FileTable
 
 
 class QueryCacheTable(FileTable):
-    """Shared table that caches database query results.
+    """The shared memory table that caches the results of database queries.
 
-    Expiry times are in Unix seconds. The table's gauge counts the negative results.
+    Expiry times are in Unix seconds. Its statistics total (`gauge_total`) is the number of cached
+    "not found" results.
     """
 
     KIND = b"answers"

@@ -90,12 +90,18 @@ class FileTable(SharedHashTable):
 
     @classmethod
     def from_arena(cls, arena: Arena) -> Self:
-        """Return a table over a mapping that other processes are using, without changing it."""
+        """Return a table object for a shared memory mapping that other processes already use.
+
+        No recovery is run, and the memory is not modified.
+        """
         return open_table(cls, arena, layout.read_header(arena, cls.KIND, layout.TABLE_LAYOUT))
 
 
 def open_table(kind: type[TableType], arena: Arena, header: layout.FileHeader) -> TableType:
-    """Check the geometry in `header` and return a table over the unchanged mapping."""
+    """Return a table object of the class `kind` for an existing shared memory mapping.
+
+    The sizes in the file header are validated first. The memory is not modified.
+    """
     planned, size = layout.compute_table_geometry(header.geometry[0], header.geometry[9])
     layout.raise_if_header_mismatch(arena, planned != header.geometry or size != arena.size)
     return kind(arena, header.geometry, header.hash_seed)
@@ -135,7 +141,7 @@ def _recover_table(table: SharedHashTable) -> layout.RecoveryResult:
 
 
 def _clear_pages(table: SharedHashTable) -> int:
-    """Zero all unassigned pages, because a zeroed slot counts as free."""
+    """Fill a table's unused memory pages with zeros, so that all their slots count as free."""
     slabs = table.slabs
     for page in _dirty_unassigned_pages(table):
         at = slabs.pages_at + page * _PAGE
@@ -166,9 +172,10 @@ def _dirty_unassigned_pages(table: SharedHashTable) -> list[int]:
 
 
 def _mark_reachable(table: SharedHashTable, kept: bytearray, damaged: bytearray) -> int:
-    """Repair all chains and mark their slots in `kept`; return the number of dropped records.
+    """Repair all hash chains of a table and return the number of corrupt records dropped.
 
-    For each damaged bucket, `damaged` is set to 1 plus the number of records dropped from it.
+    The slots still in a chain are marked in `kept`. For each damaged bucket, its entry in `damaged`
+    is set to 1 plus the number of records dropped from it.
     """
     dropped = 0
     for bucket in range(table.bucket_mask + 1):
@@ -189,9 +196,10 @@ def _mark_reachable(table: SharedHashTable, kept: bytearray, damaged: bytearray)
 def _sweep_unlinked_slots(
     table: SharedHashTable, kept: bytearray, damaged: bytearray
 ) -> tuple[int, int]:
-    """Relink the valid records of damaged buckets and free all other unlinked slots.
+    """Deal with the slots that are in no hash chain after a crash.
 
-    Return the number of freed slots and of recovered records.
+    A valid record whose bucket was damaged is put back into its chain, and every other such slot is
+    freed. Return the number of freed slots and the number of recovered records.
     """
     slabs = table.slabs
     freed = 0
@@ -218,7 +226,11 @@ def _sweep_unlinked_slots(
 
 
 def _relink(table: SharedHashTable, slot_at: int, bucket: int) -> bool:
-    """Relink a valid orphaned record unless its key is in the chain; True if relinked."""
+    """Put a record that a crash left outside its hash chain back into the chain.
+
+    Return False and do nothing if the record is corrupt or the chain already has a record with the
+    same key.
+    """
     if not table.is_valid_record(slot_at, bucket):
         return False
     key = table.read_slot_key(slot_at)

@@ -35,7 +35,11 @@ _BROKEN = 1  # sentinel: never a valid slot offset
 
 
 class HashChains:
-    """The buckets, stripes and slots of a shared hash table. Lock-free unless stated."""
+    """Lookup and repair of the hash chains that hold the records of a shared memory table.
+
+    Buckets are grouped into stripes, each with one lock. Methods take no lock unless their
+    docstring says so.
+    """
 
     def __init__(self, arena: Arena, geometry: tuple[int, ...], seed: int) -> None:
         (self.capacity, buckets, stripes, pages, stripes_at, lists_at, table_at, buckets_at) = (
@@ -63,7 +67,7 @@ class HashChains:
         self.table_id = table_id
 
     def hash_key(self, key: bytes) -> int:
-        """Return the keyed 32-bit hash that selects a key's stripe and bucket."""
+        """Return the seeded 32-bit hash of a record key, which selects its bucket and its lock."""
         return hash64(key, self.seed) & _MASK32
 
     def stripe_lock_offset(self, hash32: int) -> int:
@@ -151,7 +155,10 @@ class HashChains:
         return self.arena.u32(at + _CHECKSUM) == self.record_checksum(at, key_length + length)
 
     def repair_stripe(self, stripe: int) -> int:
-        """Unlink corrupt records from a stripe and recount it. The lock must be held."""
+        """Remove corrupt records from a stripe (the buckets that share one lock).
+
+        The stripe's record counts are then recomputed. The stripe's lock must be held.
+        """
         stripe_at = self.stripes_at + stripe * _LINE
         records = 0
         units = 0
@@ -172,7 +179,10 @@ class HashChains:
         return 0
 
     def repair_chain(self, bucket: int) -> int:
-        """Unlink corrupt records and everything after a broken link; return the number dropped."""
+        """Remove corrupt records from one bucket's hash chain and return how many were dropped.
+
+        If a link is broken, the rest of the chain is cut off.
+        """
         link_at = self.bucket_head_offset(bucket)
         steps = 0
         dropped = 0
@@ -192,7 +202,10 @@ class HashChains:
         return dropped
 
     def recount_records(self) -> int:
-        """Reset the table's approximate record count from the exact per-stripe counts."""
+        """Correct the table's approximate record count, which can drift after a crash.
+
+        It is set to the sum of the exact counts that are kept with each lock.
+        """
         self.arena.put_u64(_RECORDS_AT, self._sum_counts())
         return 0
 

@@ -17,7 +17,11 @@ _PUBLISH_TIMEOUT_MS = PUBLISH_TIMEOUT_MS
 @cython.freelist(256)
 @cython.cclass
 class TableChange:
-    """A committed change to one record or, if `stripe` >= 0, to any record of that stripe."""
+    """A notification that a record in a shared table has been written.
+
+    It names the table and the key. If `stripe` is 0 or more, any record in that stripe (a group of
+    buckets that share one lock) may have changed.
+    """
 
     __slots__ = ("end_position", "key", "stripe", "table")
 
@@ -62,14 +66,22 @@ class ChangeReader:
         self._waiting_since_ms = -1
 
     def skip_to_ring_head(self) -> None:
-        """Skip to the head of the ring. Call this before a full resync so no change is missed."""
+        """Discard all unread entries of the change log and clear the `overrun` flag.
+
+        Call this before rereading the tables in full, so that no change made during the reread is
+        missed.
+        """
         self._lost = self.ring.lost_change_count
         self.position = self.ring.head_position
         self.overrun = False
         self._waiting_since_ms = -1
 
     def read_changes(self, limit: int, now_ms: int) -> list[TableChange]:
-        """Return up to `limit` changes; fewer at the end of the ring or on an overrun."""
+        """Return the next unread table changes from the shared change log, at most `limit`.
+
+        Fewer are returned if the log has no more entries, or if writers have overwritten unread
+        ones.
+        """
         found: list[TableChange] = []
         ring = self.ring
         while len(found) < limit:
@@ -84,10 +96,11 @@ class ChangeReader:
         return found
 
     def read_next_entry(self, now_ms: int) -> int:
-        """Read the next change ring entry into the ring's `table` and `key` attributes.
+        """Read the next entry of the shared log of table writes and return a code for its type.
 
-        The result says what was found: a change to one record, a change to a whole lock stripe, no
-        entry yet, or an overrun in which entries were lost.
+        The code means a change to one record, a change to all records under one lock (a stripe), no
+        entry yet, or an overrun in which entries were lost. The entry's table and key are left in
+        the ring's `table` and `key` attributes.
         """
         ring = self.ring
         if ring.lost_change_count != self._lost:
@@ -109,7 +122,11 @@ class ChangeReader:
         return _OVERRUN
 
     def skip_own_change(self, key: bytes, ends: int) -> bool:
-        """Skip an entry that this process wrote, if it is the next one; True if skipped."""
+        """Skip the change log entry for a write that this process made itself.
+
+        `key` is the record's key and `ends` is the log position after the entry. Return False and
+        do nothing if it is not the next unread entry.
+        """
         if self.position + ring_units_for_key(key) != ends:
             return False
         self.position = ends

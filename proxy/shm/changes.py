@@ -82,7 +82,11 @@ _STATE_BITS = 2
 
 
 class ChangeRing:
-    """A lock-free ring that logs committed changes. Positions count units and never wrap."""
+    """A lock-free ring buffer in shared memory that logs which table records were written.
+
+    Other processes read it to replicate the records or store them in a database. Positions count
+    64-byte units and never wrap.
+    """
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
@@ -118,7 +122,10 @@ class ChangeRing:
         return self._append(table, len(key), key)
 
     def append_stripe_change(self, table: int, stripe: int) -> int:
-        """Log that any record of a stripe may have changed; return the position after the entry."""
+        """Log that any record in a stripe (the buckets that share one lock) may have changed.
+
+        Return the ring position after the new entry.
+        """
         return self._append(table, _WHOLE_STRIPE, stripe.to_bytes(4, "little"))
 
     def _append(self, table: int, length: int, key: bytes) -> int:
@@ -158,7 +165,7 @@ class ChangeRing:
         return 0
 
     def _record_lost_change(self) -> int:
-        """Count a change that could not be logged, which forces every reader to resync."""
+        """Count a table write that could not be logged, so that readers reread all tables."""
         self.arena.add_u64(_LOST_AT, 1)
         self.last_appended = self.arena.fetch_add_u64(_HEAD_AT, 1) + 1
         return self.last_appended
@@ -208,9 +215,10 @@ class ChangeRing:
         return _STRIPE if length == _WHOLE_STRIPE else _READ
 
     def skip_unpublished_entry(self, position: int) -> bool:
-        """Mark a reserved but unpublished entry as skipped; return True on success.
+        """Skip a change log entry that a stalled or crashed writer reserved but never completed.
 
-        If its writer is still alive, it appends the entry again.
+        Return True if the entry was marked as skipped. If its writer is still alive, it appends the
+        entry again.
         """
         at = self._unit_offset(position)
         held = self.arena.u64(at)
@@ -238,7 +246,11 @@ class ChangeRing:
     # -- reader wake-up and progress -------------------------------------------------------------
 
     def request_reader_wakeup(self, reader: int, cursor: int) -> bool:
-        """Ask writers to wake this reader; return False if there are entries to read instead."""
+        """Ask writers to wake the reader with the index `reader` when they log the next change.
+
+        `cursor` is the reader's position. Return False, and withdraw the request, if there are
+        already unread entries.
+        """
         at = self._reader_at(reader)
         self.arena.put_u32(at, 1)
         self.arena.fence()

@@ -47,7 +47,10 @@ _EPOCH = _ACTIVE - 1
 
 
 class SharedClusterState:
-    """Shared cluster state: created by the supervisor, written by the clusterer, read by all."""
+    """The node's cluster state in shared memory: sharing tags, sync status and expiry cutoffs.
+
+    The supervisor creates it, only the clusterer process writes it, and every process reads it.
+    """
 
     def __init__(
         self, arena: Arena, node: int, tags: Sequence[str], cluster_offsets: Sequence[int]
@@ -85,7 +88,7 @@ class SharedClusterState:
     def from_arena(
         arena: Arena, node: int, tags: Sequence[str] = (), clusters: Sequence[int] = (1,)
     ) -> SharedClusterState:
-        """Return the cluster page in an existing mapping, without modifying it."""
+        """Return the shared cluster state in an existing memory mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
         layout.raise_if_header_mismatch(
             arena, header.geometry[:2] != (_TAGS, _CLUSTERS) or arena.size != _SIZE
@@ -102,9 +105,10 @@ class SharedClusterState:
         return self.arena.u64(at) & _ACTIVE != 0
 
     def is_responsible_for(self, tag: bytes, owner: int) -> bool:
-        """Return True if this node is responsible for a record with this tag and owner node.
+        """Return True if this node is responsible for a replicated record.
 
-        If the tag is empty or not configured on this node, the owner node is responsible.
+        If the record's sharing tag is configured here, the node that is active for that tag is
+        responsible. Otherwise the node `owner` is.
         """
         at = self.tag_offsets.get(tag)
         if at is None:
@@ -116,7 +120,10 @@ class SharedClusterState:
         return tag in self.tag_offsets
 
     def tag_epoch(self, tag: bytes) -> int:
-        """Return the epoch of a sharing tag's last change, or 0 if it has not changed yet."""
+        """Return a sharing tag's epoch, a number that increases whenever its state changes.
+
+        Return 0 if the tag has never changed or is not configured.
+        """
         at = self.tag_offsets.get(tag)
         return 0 if at is None else self.arena.u64(at) & _EPOCH
 
@@ -138,11 +145,14 @@ class SharedClusterState:
     # -- expiry horizon ----------------------------------------------------------------------------
 
     def expiry_cutoffs(self, tag: bytes = b"") -> tuple[int, int, int]:
-        """Return the parameters for expiring records: (own node ID, grace seconds, version).
+        """Return the values that decide when replicated records may be deleted.
 
-        Records created by another node outlive their expiry by the grace period, because that
-        node's clock decides. Tombstones below the version can be dropped. With a sharing tag, the
-        active node treats all records as its own and a backup node treats none as its own.
+        The result is (this node's ID, grace period in seconds, tombstone version). Records created
+        by another node outlive their expiry by the grace period, because that node's clock decides.
+        Tombstones below the version can be dropped.
+
+        If `tag` names a sharing tag, the active node treats all records as its own and a backup
+        node treats none as its own.
         """
         me = self.node
         grace_s = self.arena.u64(_GRACE)
@@ -155,14 +165,18 @@ class SharedClusterState:
         return me, grace_s, self.arena.u64(_TOMBSTONE_HORIZON)
 
     def fully_replicated_version(self) -> int:
-        """Return the version below which all nodes have every change and no frame is in flight."""
+        """Return the record version below which every change has reached all cluster nodes.
+
+        No replication frame with an older change is still in transit.
+        """
         return self.arena.u64(_SETTLED)
 
     def set_expiry_cutoffs(self, before: int, settled: int, grace_s: int) -> None:
-        """Publish the cutoffs by which all processes expire replicated records.
+        """Store the limits by which all processes decide when to delete replicated records.
 
-        Tombstones with versions below `before` can be dropped, all nodes have every change below
-        `settled`, and replicas outlive their expiry by `grace_s`. Only the clusterer may call this.
+        Tombstones with versions below `before` can be dropped. All nodes have every change with a
+        version below `settled`. Records from other nodes are kept for `grace_s` seconds after they
+        expire. Only the clusterer may call this.
         """
         self.arena.put_u64(_TOMBSTONE_HORIZON, before)
         self.arena.put_u64(_SETTLED, settled)
@@ -186,9 +200,15 @@ class SharedClusterState:
         self.arena.put_u64(at, word)
 
     def clusterer_start_epoch(self) -> int:
-        """Return the epoch of the clusterer's last start; 0 if none under this supervisor."""
+        """Return the number (epoch) that identifies the latest run of the clusterer process.
+
+        Return 0 if the clusterer has not been started since the supervisor started.
+        """
         return self.arena.u64(_INCARNATION)
 
     def set_clusterer_start_epoch(self, epoch: int) -> None:
-        """Publish the epoch of the clusterer's start. Only the clusterer may call this."""
+        """Store the number (epoch) that identifies the current run of the clusterer process.
+
+        Only the clusterer may call this.
+        """
         self.arena.put_u64(_INCARNATION, epoch)

@@ -49,17 +49,21 @@ def init_complete_since(table: SharedHashTable, now: float) -> None:
 
 
 def copy_completeness_state(table: SharedHashTable, larger: SharedHashTable) -> None:
-    """Copy the completeness time and shutdown token to the table that replaces this one."""
+    """Copy a table's data-loss bookkeeping to the larger table that replaces it.
+
+    This is the time since which the table has lost no records, and the token stored at the last
+    shutdown.
+    """
     record_shutdown(larger, *last_shutdown(table))
     for word in (_SINCE, _SINCE_MS) if _is_intact(table) else ():
         larger.arena.put_u64(word, table.arena.u64(word))
 
 
 def record_shutdown(table: SharedHashTable, token: int, now: int) -> None:
-    """Store a shutdown token in a table when the server stops.
+    """Store a random token and the time in a table when the server stops cleanly.
 
-    If a database has the same token at the next start, it is known to hold all of the table's
-    records.
+    The token is also written to the databases. A database that has the same token at the next start
+    is known to hold all of the table's records.
     """
     table.arena.put_u64(_SHUTDOWN_TIME, now)
     table.arena.put_u64(_SHUTDOWN_TOKEN, token)

@@ -6,6 +6,10 @@ from proxy.shm.attach import FileTable
 
 
 class DestinationTable(FileTable):
-    """Shared table of destination states. A record expires when a tombstone can be dropped."""
+    """The shared memory table that records which gateways are up and which are down.
+
+    Only tombstones (markers of deleted records) have an expiry time, which says when they can be
+    dropped.
+    """
 
     KIND = b"destinations"

@@ -23,17 +23,18 @@ class DialogTable(FileTable):
     BYTES_PER_RECORD = 1_500
 
     def begin_id_epoch(self, now: int) -> int:
-        """Start a new epoch of dialog IDs from `now` (seconds), before any ID is reserved.
+        """Choose and return a new epoch, the number that keeps dialog IDs unique across restarts.
 
-        The ID counter is not reset. An ID can repeat only if two servers start in the same second
-        of a clock that was set back, and one of them has a new file.
+        It is derived from `now` (seconds). Call this before any ID is reserved; the ID counter is
+        not reset. An ID can repeat only if two servers start in the same second of a clock that was
+        set back, and one of them has a new file.
         """
         epoch = max(self.arena.u32(_EPOCH_AT) + 1, now) & 0xFFFFFFFF
         self.arena.put_u32(_EPOCH_AT, epoch)
         return epoch
 
     def id_epoch(self) -> int:
-        """Return the current epoch of dialog IDs."""
+        """Return the number, chosen at startup, that keeps dialog IDs unique across restarts."""
         return self.arena.u32(_EPOCH_AT)
 
     def reserve_id_block(self) -> int:
@@ -53,7 +54,10 @@ class DialogTable(FileTable):
         return self.arena.u32(_HASH_SIZE_AT)
 
     def set_hash_size(self, size: int) -> None:
-        """Set the OpenSIPS dialog hash size. Called at startup and by the clusterer."""
+        """Set the size of OpenSIPS' dialog hash table, for generating dialog IDs in its format.
+
+        0 selects the format of sipherd 0.1.0. Called at startup and by the clusterer.
+        """
         self.arena.put_u32(_HASH_SIZE_AT, size)
 
     def to_opensips_id(self, did: bytes, call_id: bytes) -> bytes:
@@ -62,9 +66,10 @@ class DialogTable(FileTable):
         return opensips_dialog_id(did, call_id, size) if size else did
 
     def count_early_and_active(self) -> tuple[int, int]:
-        """Return the numbers of early and active dialogs, summed over all stripes.
+        """Return the number of early dialogs and the number of active dialogs in the table.
 
-        A stripe can count up to 65535 of each, and is recounted after a crash.
+        The counts are kept per stripe (a group of buckets that share one lock). A stripe can count
+        up to 65535 of each, and is recounted after a crash.
         """
         early = active = 0
         for line in range(self.stripes_at, self.stripes_at + (self.stripe_mask + 1) * _LINE, _LINE):

@@ -28,9 +28,10 @@ _REMOVED = 1
 
 
 class DrainingCalls:
-    """The shared set of Call-ID hashes that a draining worker still handles.
+    """The Call-IDs that a worker still handles while it is draining before it exits.
 
-    `used` counts the slots that the writer has filled, including removed entries.
+    Other workers consult this shared set of hashes to pass it the messages of those calls. `used`
+    counts the slots that have been filled, including removed entries.
     """
 
     def __init__(self, arena: Arena) -> None:
@@ -70,7 +71,10 @@ class DrainingCalls:
         return self.arena.u32(self._find_slot(call)) == call
 
     def add(self, call: int) -> bool:
-        """Add a Call-ID hash; return False if the set is full. Only the owner may write."""
+        """Add a Call-ID hash to the set; return False if the set is full.
+
+        Only the draining worker that owns the set may call this.
+        """
         call = _stored_hash(call)
         at = self._find_slot(call)
         if self.arena.u32(at) == call:
@@ -108,8 +112,9 @@ def _stored_hash(call: int) -> int:
 
 
 def _first_slot(call: int) -> int:
-    """Return the first slot to probe.
+    """Return the slot at which the search for a Call-ID hash starts.
 
-    The hash is mixed first: its low bits select the worker, so many calls share them.
+    The hash is scrambled first, because its low bits select the worker and are therefore the same
+    for many of one worker's calls.
     """
     return (call * _HASH_MULTIPLIER & _MASK32) >> _SHIFT

@@ -13,10 +13,10 @@ _EXPIRES_AT = layout.EXPIRES_AT
 
 
 def earliest_expiry(table: SharedHashTable, cursor: int, limit: int) -> tuple[int, int]:
-    """Return the earliest expiry in `limit` buckets (NEVER if empty) and the next cursor.
+    """Return the earliest record expiry time in part of a table, and the cursor to continue at.
 
-    Cursors work as in `SharedHashTable.scan`. No lock is taken; the change ring reports concurrent
-    changes.
+    `limit` buckets are examined from `cursor` on, as in `SharedHashTable.scan`. The time is `NEVER`
+    if they are empty. No lock is taken; the change ring reports concurrent changes.
     """
     bucket = cursor
     end = min(bucket + limit, table.bucket_mask + 1)

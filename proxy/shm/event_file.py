@@ -63,7 +63,10 @@ class EventFile:
             position = before
 
     def drop_oldest(self, is_old: Callable[[bytes], bool], most: int) -> None:
-        """Erase up to `most` of the oldest events, stopping at the first that fails `is_old`."""
+        """Erase the oldest events for which the function `is_old` returns True, at most `most`.
+
+        Erasing stops at the first event that is not old.
+        """
         ring = self.ring
         for _ in range(most):
             position = ring.oldest_position()

@@ -79,7 +79,11 @@ class EventRing:
     # -- writing ----------------------------------------------------------------------------------
 
     def append(self, body: bytes, who: int, other: int, source: int, call: int) -> None:
-        """Append an event and index it in four buckets, overwriting the oldest events if needed."""
+        """Append an event to the ring, overwriting the oldest events if space is needed.
+
+        `who`, `other`, `source` and `call` are the index buckets of the user, the other party, the
+        source address and the Call-ID, by which the event can be found.
+        """
         arena = self.arena
         head = arena.u64(_HEAD_AT)
         size = (_EVENT_HEADER_BYTES + len(body) + 7) & ~7
@@ -105,7 +109,7 @@ class EventRing:
         self._link(position)
 
     def discard_before(self, least: int) -> None:
-        """Discard the oldest events until none starts before position `least`."""
+        """Discard the oldest events, namely all that start before the ring position `least`."""
         floor = self.arena.u64(_FLOOR_AT)
         while floor < least:
             floor += self.event_size(floor)
@@ -131,7 +135,10 @@ class EventRing:
         return self.arena.u64(_BUCKETS_AT + 8 * bucket)
 
     def previous_in_bucket(self, position: int, bucket: int) -> int:
-        """Return the position of the previous event in a bucket (maybe overwritten); 0 if none."""
+        """Return the position of the next older event in the same index bucket; 0 if none.
+
+        That event may already have been overwritten.
+        """
         at = self.file_offset(position)
         for field in range(4):
             if self.arena.u16(at + 8 + 2 * field) == bucket:
@@ -181,8 +188,9 @@ def bucket_for_name(name: bytes) -> int:
 
 
 def bucket_for_name_slice(p: bytes, at: int, end: int) -> int:
-    """Return the index bucket for the name in `p[at:end]`, normalised as by
-    `normalize_search_name`.
+    """Return the index bucket for the user, number, host or Call-ID in `p[at:end]`.
+
+    Letter case, the domain and a leading "+" are ignored, as in `normalize_search_name`.
     """
     value = _OFFSET
     if at < end and p[at] == _PLUS:

@@ -16,13 +16,15 @@ EXEMPTIONS_PER_SECOND = 50  # per worker: enough for a few calls, but not for a 
 
 
 class FloodGuard:
-    """One worker's flood filter, which counts datagrams in the shared source table.
+    """A worker's filter that drops datagrams from source addresses banned for flooding.
 
-    The worker sets `now_ms` in every loop iteration. `dropped_column` and `evicted_column` are the
-    counter columns for dropped datagrams and evicted sources. `on_limit_exceeded(source, now_ms)`
-    is called when a source exceeds the limit, and may ban it. `is_emergency(datagram)` returns True
-    for an emergency call. A limited number of those pass despite a ban, and only a few datagrams of
-    a flood are inspected.
+    It counts datagrams in the shared source table. The worker sets `now_ms` in every loop
+    iteration. `dropped_column` and `evicted_column` are the statistics counters for dropped
+    datagrams and evicted sources.
+
+    `on_limit_exceeded(source, now_ms)` is called when a source exceeds the limit, and may ban it.
+    `is_emergency(datagram)` returns True for an emergency call. A limited number of those pass
+    despite a ban, and only a few datagrams of a flood are inspected.
     """
 
     def __init__(

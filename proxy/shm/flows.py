@@ -51,7 +51,10 @@ class Flow(NamedTuple):
 
 
 class FlowTable:
-    """The shared connection table of one streams process, whose index is `process_index`."""
+    """The shared table of the TCP, TLS and WebSocket connections of one streams process.
+
+    It lets every process check whether a connection (flow) is still open.
+    """
 
     def __init__(self, arena: Arena, process_index: int) -> None:
         self.arena = arena
@@ -59,7 +62,11 @@ class FlowTable:
 
     @staticmethod
     def create(place: int, serial: int) -> FlowTable:
-        """Create an empty table in anonymous shared memory, with any initial `serial`."""
+        """Create an empty connection table in anonymous shared memory.
+
+        `place` is the index of the streams process that owns it. `serial` is the arbitrary start
+        value of the serial numbers in its flow IDs.
+        """
         arena = Arena.anonymous(_SLOTS_AT + SLOTS * _SLOT)
         layout.write_header(arena, KIND, LAYOUT, (SLOTS, place))
         arena.put_u32(_SERIAL_AT, serial & _MASK32)
@@ -77,7 +84,7 @@ class FlowTable:
     # -- used by the owning process ------------------------------------------------------------
 
     def reset(self) -> None:
-        """Clear all connections when a new streams process starts, and set the state to OPEN."""
+        """Empty the connection table for a newly started streams process and mark it as running."""
         self.set_process_state(NO_PROCESS)
         self.arena.zero(_SLOTS_AT, self.arena.u32(_TOP_AT) * _SLOT)
         self.arena.put_u32(_TOP_AT, 0)

@@ -96,7 +96,7 @@ class GatewayTable:
 
     @property
     def snapshot_generation(self) -> int:
-        """The generation of the snapshot file with the gateways from the database; 0 if none."""
+        """The version of the current file of gateways loaded from the database; 0 if none."""
         return self.arena.u64(_GENERATION)
 
     @property
@@ -105,7 +105,10 @@ class GatewayTable:
         return self.arena.u64(_LOADS)
 
     def publish_generation(self, generation: int) -> None:
-        """Make the gateway snapshot file with this generation the current one."""
+        """Tell all processes which file holds the gateways most recently loaded from the database.
+
+        `generation` is the version number of that file.
+        """
         self.arena.put_u64(_GENERATION, generation)
 
     def count_db_load_attempt(self) -> None:
@@ -141,9 +144,9 @@ class GatewayTable:
         return -1
 
     def claim_row(self, name: bytes, now_s: int) -> int:
-        """Return the row of the named gateway, allocating one if needed; may raise TableFull.
+        """Return the index of the named gateway's row in the shared table, adding a row if needed.
 
-        If no row is free, the least recently claimed row is reused.
+        If no row is free, the one that was least recently requested is reused. May raise TableFull.
         """
         if not 0 < len(name) <= _NAME_BYTES:
             raise ShmError(f"the name of a gateway has 1 to {_NAME_BYTES} bytes")
@@ -160,9 +163,10 @@ class GatewayTable:
         return row
 
     def _lock_with_retries(self) -> int:
-        """Acquire the table lock, retrying after timeouts.
+        """Acquire the gateway table's lock, retrying after timeouts.
 
-        On a busy machine the holder may be descheduled, and no process can start without its rows.
+        On a busy machine the process holding the lock may be descheduled. Giving up is not an
+        option, because a process cannot start without the rows of its gateways.
         """
         for left in range(_TRIES, 0, -1):
             try:
@@ -237,7 +241,8 @@ class GatewayTable:
     def is_gateway_available(self, row: int, wall_ms: int) -> bool:
         """Return True if a call may be sent to the gateway in `row`.
 
-        The gateway must be up and not paused by Retry-After, or else be due for another attempt.
+        A gateway that is up is available unless a Retry-After has paused it. A gateway that is down
+        is available only once its retry time has come, so that a call can test it.
         """
         at = self._row_offset(row)
         if self.arena.u32(at + _DOWN):

@@ -45,7 +45,10 @@ _COUNT = COUNT_AT
 
 
 class ProfileCountTracker:
-    """The member count of each profile group at the last call of `changed_counts`."""
+    """Detector of changes in this node's dialog profile counts, which are sent to peer nodes.
+
+    It remembers how many dialogs each profile value had when `changed_counts` last ran.
+    """
 
     def __init__(self, table: ProfileTable) -> None:
         self.table = table
@@ -54,7 +57,10 @@ class ProfileCountTracker:
         self.groups_in_use = 0  # groups in use, with local or remote members
 
     def changed_counts(self) -> dict[bytes, int]:
-        """Return the local member count, by key, of each group whose count has changed."""
+        """Return the dialog profile counts of this node that have changed since the last check.
+
+        The result maps each profile key (name and value) to its current number of dialogs.
+        """
         table = self.table
         p = self.last_counts
         found: dict[bytes, int] = {}

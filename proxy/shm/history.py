@@ -58,7 +58,7 @@ class EventKind(IntEnum):
 
 
 class EventCategory(IntEnum):
-    """A category of history events that can be listed without a search key, newest first."""
+    """A group of history events, such as failures, that can be listed without a search term."""
 
     NONE = 0
     FAILURES = 1
@@ -168,9 +168,10 @@ class HistoryEvent(NamedTuple):
 
     @property
     def index_keys(self) -> tuple[bytes, bytes, bytes, bytes]:
-        """The four keys under which the event is indexed.
+        """The four keys under which the event is indexed for searching.
 
-        These are `search_keys`, except that a transferring user replaces the source host.
+        They are the user, the other party, the source host and the Call-ID. If a user's transfer
+        created the call, the transferor takes the place of the source host.
         """
         who, other, source, call = self.search_keys
         by = normalize_search_name(self.transferred_by) if b"@" in self.transferred_by else source
@@ -194,7 +195,11 @@ class HistoryEvent(NamedTuple):
         return is_same and self.kind != EventKind.REFUSED  # rejections can be simultaneous
 
     def is_repeat_of(self, before: HistoryEvent) -> bool:
-        """Return True if this event is a recurrence of `before`. Answered calls never are."""
+        """Return True if this event repeats the earlier event `before`, so both can be merged.
+
+        A repeat has the same parties, source host and outcome, and occurs within `MERGE_WINDOW_MS`.
+        An answered call is never a repeat.
+        """
         return (
             (self.kind, self.who, self.other) == (before.kind, before.who, before.other)
             and strip_port(self.source) == strip_port(before.source)
@@ -205,7 +210,11 @@ class HistoryEvent(NamedTuple):
         )
 
     def replaces(self, before: HistoryEvent) -> bool:
-        """Return True if this repeat is a newer call than `before`, and no part of a flood."""
+        """Return True if this repeated call should replace the stored event `before`.
+
+        Replacing it keeps the newest Call-ID in the history. During a flood of rapid repeats the
+        result is False, so that only the repeat count is increased.
+        """
         gap_ms = self.at_ms - before.last_ms
         return self.call_id not in (b"", before.call_id) and gap_ms >= (
             0 if before.times < MAX_QUICK_REPEATS else FLOOD_GAP_MS
@@ -216,7 +225,11 @@ class History(EventFile):
     """The file of registration and call events, searchable by participant."""
 
     def add(self, event: HistoryEvent) -> bool:
-        """Store an event; return False if it is a duplicate or only increased an earlier count."""
+        """Store an event in the history and return True if a new entry was written.
+
+        Return False if the event was already stored, or if it only increased the repeat count of an
+        earlier entry.
+        """
         body = event.encode()
         if len(body) >= EVENT_STRUCT.size + MAX_TEXT_BYTES:  # a text field may have been truncated
             event = HistoryEvent.decode(body)
@@ -248,7 +261,10 @@ class History(EventFile):
             self._link_to_category(self.ring.newest_in_bucket(buckets[0]), event.category)
 
     def _link_to_category(self, position: int, thread: EventCategory) -> None:
-        """Link the event at `position` into a category list. A crash may leave it unlinked."""
+        """Add the event at `position` to the linked list of its category, such as failures.
+
+        After a crash, a stored event may be missing from that list.
+        """
         arena, head = self.ring.arena, HEADS_AT + 8 * thread
         before = arena.u64(head)
         if self.ring.has_event(before):
@@ -273,7 +289,10 @@ class History(EventFile):
             position -= 8 * step
 
     def find_duplicate_or_repeat(self, event: HistoryEvent) -> tuple[int, HistoryEvent] | None:
-        """Return the position and stored event that `event` duplicates or repeats, or None."""
+        """Find a recent stored event that is the same as `event` or that `event` repeats.
+
+        Return its position and the stored event, or None if there is none.
+        """
         chain = self.bucket_events(bucket_for_name(event.search_keys[0]))
         for position, body in islice(chain, DUPLICATE_SEARCH_DEPTH + 1):
             before = HistoryEvent.decode(body)
@@ -324,10 +343,10 @@ class History(EventFile):
             position = self.ring.next_position(position)
 
     def numbers_ending_with(self, end: bytes) -> Iterator[bytes]:
-        """Yield user@domain for the numbers in any domain that end with the digits `end`.
+        """Yield user@domain for each phone number in the history that ends with the digits `end`.
 
-        The raw file is scanned, at memory speed. The bytes before a number may also be digits, so
-        each candidate is verified by a lookup.
+        For speed, the raw file is searched. The bytes before a number may also be digits, so each
+        candidate is verified by a lookup.
         """
         ring, wanted = self.ring, end + b"@"
         runs = set()

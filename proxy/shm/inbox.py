@@ -59,7 +59,10 @@ _OWNER_DIED = OWNER_DIED
 
 
 class Inbox:
-    """A multi-producer, single-consumer message ring in shared memory."""
+    """A queue in shared memory through which other processes pass messages to one process.
+
+    Any process may append a message. Only the owner of the inbox reads them.
+    """
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
@@ -132,7 +135,10 @@ class Inbox:
     def push_with_long_timeout(
         self, listener: int, sockaddr: bytes, received_ns: int, data: bytes
     ) -> int:
-        """Retry `push` with a long lock timeout, for a message that is not retransmitted."""
+        """Append a message to the inbox like `push`, but wait longer for the lock.
+
+        Use this for a message that its sender will not retransmit.
+        """
         self.arena.lock_wait_ns = LONG_WAIT_NS
         try:
             return self.push(listener, sockaddr, received_ns, data)
@@ -163,7 +169,11 @@ class Inbox:
         return True
 
     def pop_batch(self, limit: int) -> list[tuple[int, bytes, int, bytes]]:
-        """Remove and return up to `limit` (listener, sockaddr, received_ns, data). Owner only."""
+        """Remove and return up to `limit` messages from the inbox.
+
+        Each is a tuple (listener, sockaddr, received_ns, data). Only the process that owns the
+        inbox may call this.
+        """
         taken: list[tuple[int, bytes, int, bytes]] = []
         while len(taken) < limit:
             data = self.pop_next()
@@ -214,7 +224,10 @@ class Inbox:
         return None
 
     def _rewind(self, tail: int) -> int:
-        """Rewind an empty ring to its start if possible; return the resulting tail position."""
+        """Restart an empty inbox at the start of its buffer, which stays in the CPU cache.
+
+        Return the new read position. It is unchanged if the inbox is locked or no longer empty.
+        """
         got = self.arena.try_lock(_LOCK_AT)
         if got == _BUSY:
             return tail
@@ -235,10 +248,10 @@ class Inbox:
         return 0
 
     def request_wakeup(self) -> bool:
-        """Ask producers to wake the inbox's owner, which is about to sleep.
+        """Ask senders to wake the process that owns this inbox, which is about to sleep.
 
-        Return False if there are messages to read instead. Each sleep gets its own odd ID, and ends
-        when the ID is incremented.
+        Return False, and withdraw the request, if messages are already waiting. Each request gets a
+        new odd ID, which is incremented when the request ends.
         """
         number = self.arena.u32(_SLEEPING_AT)
         self.arena.put_u32(_SLEEPING_AT, (number + 1) | 1)
@@ -254,15 +267,15 @@ class Inbox:
         return 0
 
     def wakeup_request_id(self) -> int:
-        """Return the ID of the owner's current sleep, or 0 if it needs no wake-up."""
+        """Return the ID of the inbox owner's pending request to be woken, or 0 if there is none."""
         number = self.arena.u32(_SLEEPING_AT)
         return number if number & 1 else 0
 
     def mark_wakeup_sent(self, sleep: int) -> None:
-        """Record that the owner has been woken from this sleep, to avoid duplicate wake-ups.
+        """Record that the inbox's owner has been woken, so that other senders do not wake it again.
 
-        Call this after sending the wake-up, because the caller may die in between. A later sleep is
-        not affected.
+        `sleep` is the ID from `wakeup_request_id`; a newer request is not affected. Call this after
+        sending the wake-up, not before, because the sending process may crash in between.
         """
         self.arena.compare_swap_u32(_SLEEPING_AT, sleep, (sleep + 1) & _EVEN)
 

@@ -155,7 +155,11 @@ class TableCheckReport(NamedTuple):
 
 
 def compute_table_geometry(capacity: int, bytes_per_record: int) -> tuple[tuple[int, ...], int]:
-    """Compute a table's geometry and file size within `capacity * bytes_per_record` bytes."""
+    """Compute the layout of a hash table file for `capacity` records.
+
+    Return the geometry (the counts and offsets stored in the file header) and the file size, which
+    stays within `capacity * bytes_per_record` bytes.
+    """
     buckets = 64
     while buckets < capacity:
         buckets *= 2
@@ -233,7 +237,11 @@ def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
 
 
 def raise_if_header_mismatch(arena: Arena, contradicts: bool) -> None:
-    """Raise ShmError if `contradicts`: the header does not fit the file or this program."""
+    """Raise ShmError for an inconsistent shared file header if `contradicts` is True.
+
+    The calling code passes the result of its own comparison of the header with the file or with
+    this program.
+    """
     if contradicts:
         raise ShmError(f"{arena.path} has an inconsistent header")
 
@@ -244,7 +252,11 @@ def set_boot_id(arena: Arena, boot_id: bytes) -> None:
 
 
 def set_clean_shutdown_flag(arena: Arena, clean: bool) -> None:
-    """Set the clean-shutdown flag. Clearing it, on opening for use, increments the epoch."""
+    """Record in a shared file's header whether the file was closed cleanly.
+
+    The flag is cleared when the file is opened for use, which also increments the header's count of
+    openings.
+    """
     arena.put_u32(_CLEAN, 1 if clean else 0)
     if not clean:
         arena.put_u32(_EPOCH, (arena.u32(_EPOCH) + 1) & 0xFFFFFFFF)

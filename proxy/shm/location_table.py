@@ -11,10 +11,10 @@ _TOMBSTONE_UNITS = layout.TOMBSTONE_UNITS
 
 
 class LocationTable(FileTable):
-    """The shared table of registrations, keyed by AoR, with expiry in Unix seconds.
+    """The shared memory table of registrations, keyed by AoR, with expiry in Unix seconds.
 
-    A record's units are its number of live bindings, or `layout.TOMBSTONE_UNITS` if it has only
-    tombstones.
+    For statistics, each record carries a count called its units. This is its number of live
+    bindings, or `layout.TOMBSTONE_UNITS` if all its bindings were removed.
     """
 
     KIND = b"location"

@@ -28,7 +28,7 @@ class NamedSharedIntegers:
 
     @staticmethod
     def create(path: str | None, places: int) -> NamedSharedIntegers:
-        """Create an empty table with `places` slots."""
+        """Create an empty table with room for `places` named integers."""
         arena = layout.allocate_shared_file(path, _SLOTS_AT + places * _SLOT_BYTES)
         layout.write_header(arena, KIND, LAYOUT, (places,))
         return NamedSharedIntegers(arena, places)
@@ -41,18 +41,19 @@ class NamedSharedIntegers:
         return NamedSharedIntegers(arena, places)
 
     def word_offsets(self) -> list[int]:
-        """Return the offsets of the words in all slots."""
+        """Return the memory offsets of all integers in the table, even unnamed ones."""
         return [at + 8 for at in self._slot_offsets]
 
     def find_offset(self, name: bytes) -> int:
-        """Return the offset of the word for `name`, or 0 if the name has no slot."""
+        """Return the memory offset of the shared integer called `name`, or 0 if there is none."""
         wanted = _hash_of(name)
         return next((at + 8 for at in self._slot_offsets if self.arena.u64(at) == wanted), 0)
 
     def find_or_allocate(self, name: bytes, in_use: Collection[bytes] = ()) -> int:
-        """Return the offset of the word for `name`, allocating a slot if needed.
+        """Return the memory offset of the shared integer called `name`, creating it if needed.
 
-        If no slot is free, reuse the one with the smallest value whose name is not in `in_use`.
+        If the table is full, the integer with the smallest value whose name is not in `in_use` is
+        replaced.
         """
         arena = self.arena
         while not (found := self.find_offset(name)):

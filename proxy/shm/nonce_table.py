@@ -86,7 +86,11 @@ class NonceTable:
 
     @staticmethod
     def create(path: str | None, nonces: int, lifetime_ms: int, now_ms: int) -> NonceTable:
-        """Create a table for at least `nonces`. Nonces issued before `now_ms` count as used."""
+        """Create an empty replay protection table with room for at least `nonces` digest nonces.
+
+        Nonces issued before `now_ms` are treated as already used. The table is in anonymous shared
+        memory if `path` is None.
+        """
         sets = 1
         while sets * SLOTS_PER_SET < nonces:
             sets *= 2
@@ -178,7 +182,11 @@ class NonceTable:
         self.arena.close()
 
     def _checked_created_ms(self, now_s: int) -> int:
-        """Return the table's creation time in ms, reset to 0 if it is in the future."""
+        """Return the time in ms at which the nonce table was created.
+
+        If that time is in the future because the clock was set back, it is reset to 0. Otherwise
+        all new nonces would look older than the table and be rejected.
+        """
         if self.created_ms > (now_s + _MAX_CLOCK_SKEW_S) * 1000:
             self.arena.put_u64(_CREATED_AT, 0)
         self.created_ms = self.arena.u64(_CREATED_AT)
@@ -227,7 +235,11 @@ class NonceTable:
         return _ACCEPTED
 
     def _advance_nc(self, at: int, last: int, nc: int) -> int:
-        """Raise the highest nonce count to `nc`. A crash midway marks all lower counts as used."""
+        """Record `nc` as the highest nonce count that has been used with a digest nonce.
+
+        If the process crashes midway, all lower counts are left marked as used, so that no replay
+        becomes possible.
+        """
         ahead = nc - last
         window = self.arena.u64(at + _WINDOW)
         shifted = (window << ahead) & _MASK64 if ahead < 64 else 0

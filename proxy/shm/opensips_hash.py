@@ -45,10 +45,11 @@ def opensips_dialog_id(did: bytes, call_id: bytes, size: int) -> bytes:
 
 
 def shared_dialog_id(did: bytes, name: int) -> bytes:
-    """Return the dialog ID with its low 31 bits replaced by `name`, which all nodes share.
+    """Return a dialog ID that works on either node if two nodes handle the same INVITE.
 
-    If two nodes both handle one INVITE, its dialog ID then finds the record of either node. An ID
-    that is not in OpenSIPS format is returned unchanged.
+    The low 31 bits of `did` are replaced by `name`, a number that is equal on all nodes. The ID
+    then finds the dialog record of either node. An ID that is not in OpenSIPS format is returned
+    unchanged.
     """
     if not did[7] & 0x80:
         return did

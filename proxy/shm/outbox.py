@@ -35,7 +35,10 @@ class PendingEvent(NamedTuple):
 
 
 class EventOutbox(EventFile):
-    """A persistent queue of outgoing events, opened by its writer or the delivering process."""
+    """A queue in a file that keeps outgoing events until their receiver has accepted them.
+
+    One process appends events and another delivers them; each opens the file itself.
+    """
 
     def __init__(self, ring: EventRing) -> None:
         super().__init__(ring)
@@ -53,7 +56,7 @@ class EventOutbox(EventFile):
 
     @property
     def last_accepted_sequence(self) -> int:
-        """The number of the last event that the receiver accepted."""
+        """The sequence number of the last event that the receiver has accepted."""
         return self.ring.arena.u64(_ACCEPTED_AT)
 
     @last_accepted_sequence.setter
@@ -67,7 +70,10 @@ class EventOutbox(EventFile):
 
     @property
     def processed_until_ms(self) -> int:
-        """The wall-clock time in ms up to which the writer has processed all events."""
+        """The wall-clock time in ms up to which the writing process has handled all events.
+
+        It is stored in the file, so that it survives a restart of that process.
+        """
         return self.ring.arena.u64(_TIME_AT)
 
     @processed_until_ms.setter
@@ -114,7 +120,10 @@ class EventOutbox(EventFile):
         return found
 
     def newest_event_as_list(self) -> list[PendingEvent]:
-        """Return a list with the newest event, or an empty list while one is being appended."""
+        """Return the most recently appended event as a list of one element.
+
+        The list is empty if no event can be read, as happens while one is being appended.
+        """
         return [event for _, event in islice(self._events(self.ring.arena.u64(_LAST_AT)), 1)]
 
     def _events(self, position: int) -> Iterator[tuple[int, PendingEvent]]:

@@ -29,14 +29,17 @@ class SharedByteString:
 
     @staticmethod
     def create(path: str | None = None, size: int = SIZE) -> SharedByteString:
-        """Create an empty page for a text under half of `size`; anonymous if `path` is None."""
+        """Create an empty shared byte string that can hold slightly less than half of `size` bytes.
+
+        It is in anonymous shared memory if `path` is None.
+        """
         arena = layout.allocate_shared_file(path, size)
         layout.write_header(arena, KIND, LAYOUT, (size,))
         return SharedByteString(arena)
 
     @staticmethod
     def from_arena(arena: Arena) -> SharedByteString:
-        """Return the page in an existing mapping, without modifying it."""
+        """Return the shared byte string in an existing memory mapping, without modifying it."""
         layout.raise_if_header_mismatch(
             arena, layout.read_header(arena, KIND, LAYOUT).geometry[0] != arena.size
         )

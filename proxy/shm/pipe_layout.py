@@ -90,12 +90,16 @@ class PipeTiming(NamedTuple):
 
     @property
     def ring_slots(self) -> int:
-        """The number of slots stored: the window plus spare slots for a stalled process."""
+        """The number of time slots that each rate limit pipe stores counts for.
+
+        It exceeds the sliding window by a few slots, so that a process that stalled briefly still
+        finds its whole window.
+        """
         return self.window_slots + SPARE_SLOTS
 
 
 class PipeFileGeometry(NamedTuple):
-    """The geometry of the pipe file: tag count, entry offset and size, and file size."""
+    """The sizes and offsets of the parts of the shared file that holds the rate limit pipes."""
 
     capacity: int
     index_slot_count: int

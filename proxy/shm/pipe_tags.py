@@ -47,7 +47,10 @@ class PipeHashIndex:
         return 0
 
     def _probe_length(self, index: int) -> int:
-        """Return the number of probes that reach the pipe at tag `index`; 0 if it has no pipe."""
+        """Return how many index positions a lookup examines to find the pipe at position `index`.
+
+        Return 0 if that position of the hash index holds no rate limit pipe.
+        """
         number = self._arena.u64(_TAGS + 8 * index) & _MASK32
         if not 0 < number <= self._capacity:
             return 0

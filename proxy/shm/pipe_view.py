@@ -17,7 +17,10 @@ PEER_COUNT_TTL_TENTHS: Final = 100
 
 
 class PipeSnapshot(NamedTuple):
-    """A snapshot of one rate limit pipe; `counter` is what this node admitted recently."""
+    """The settings and current state of one rate limit pipe, for listing.
+
+    `admitted_count` is the number of requests that this node has admitted recently.
+    """
 
     name: bytes
     algorithm: int
@@ -28,7 +31,11 @@ class PipeSnapshot(NamedTuple):
 
 
 class PipeDump(NamedTuple):
-    """A pipe's snapshot with its SBT window slots and the counts of peer nodes."""
+    """The full state of one rate limit pipe, for inspection.
+
+    It adds to the pipe's summary the request count of each time slot in the sliding window (SBT
+    algorithm only) and the counts reported by peer nodes.
+    """
 
     pipe: PipeSnapshot
     window_slot_counts: list[int]
@@ -92,7 +99,7 @@ def dump_pipe(pipes: RateLimitTable, name: bytes, now_ms: int) -> PipeDump | Non
 
 
 def _window_counts(pipes: RateLimitTable, entry: int, now_ms: int) -> list[int]:
-    """Return the count of each slot in a pipe's window, oldest first."""
+    """Return a rate limit pipe's request count for each time slot of its window, oldest first."""
     timing = pipes.timing
     newest = now_ms // timing.slot_period
     counts = []
@@ -118,7 +125,10 @@ def reset_pipe(pipes: RateLimitTable, name: bytes) -> bool:
 
 
 def store_load_sample(pipes: RateLimitTable, load: float, waiting: int, now_ms: int) -> None:
-    """Store the CPU load (0 to 1) and the number of bytes waiting in receive queues."""
+    """Store the load measurements on which the FEEDBACK and NETWORK rate limit algorithms act.
+
+    `load` is the CPU load from 0 to 1, and `waiting` is the number of bytes in the receive queues.
+    """
     pipes.arena.put_u64(at.LOAD, round(load * 10_000))
     pipes.arena.put_u64(at.QUEUED_BYTES, waiting)
     pipes.arena.put_u64(at.SAMPLED_AT, max(now_ms, 1))
@@ -147,7 +157,7 @@ def set_drop_rate(pipes: RateLimitTable, name: bytes, drop_rate: int) -> None:
 
 
 def local_pipe_counts(pipes: RateLimitTable, now_ms: int) -> list[tuple[bytes, int]]:
-    """Return (name, local count) for every pipe that has recently admitted requests.
+    """Return (name, request count) for each recently used rate limit pipe, to send to the peers.
 
     The counts are absolute, so a duplicated or lost report is corrected by the next one.
     """
@@ -168,11 +178,11 @@ def store_peer_count(
     count: int,
     now_ms: int,
 ) -> bool:
-    """Store a peer node's count for a pipe, replacing its previous count.
+    """Store the request count that the peer `node` has reported for a rate limit pipe.
 
-    The count is valid for ten seconds. Return False if the pipe does not exist locally, already has
-    counts from eight peers, or has a count from a newer incarnation of this node. Only the
-    clusterer may call this.
+    It replaces that peer's previous count and is valid for ten seconds. Return False if the pipe
+    does not exist locally, already has counts from eight other peers, or has a count from a newer
+    process run (incarnation) of that peer. Only the clusterer may call this.
     """
     entry = pipes.find_pipe_offset(name)
     if not entry:
@@ -198,7 +208,10 @@ def store_peer_count(
 
 
 def _find_peer_slot(pipes: RateLimitTable, entry: int, node: int, now_ms: int) -> int:
-    """Return the index of a node's peer slot in a pipe, or of a reusable one; -1 if none."""
+    """Return the index of the slot in which a rate limit pipe stores the count of a peer node.
+
+    If the peer has no slot yet, return an unused or expired one, or -1 if there is none.
+    """
     free = -1
     for place in range(bounds.MAX_PIPE_NODES):
         where = entry + at.REMOTE + place * at.REMOTE_BYTES
@@ -211,8 +224,9 @@ def _find_peer_slot(pipes: RateLimitTable, entry: int, node: int, now_ms: int) -
 
 
 def _is_fresh(word: int, now_ms: int) -> bool:
-    """Return True if a peer's count is at most ten seconds old, as in
-    `RateLimitTable._peer_count`.
+    """Return True if the rate limit count received from a peer is at most ten seconds old.
+
+    `word` packs the count and its receive time. `RateLimitTable._peer_count` applies the same rule.
     """
     age = now_ms // TENTH_MS - (word >> 32)
     return word != 0 and age <= PEER_COUNT_TTL_TENTHS

@@ -163,7 +163,10 @@ class RateLimitTable:
         return ADMITTED
 
     def _count_last_second(self, at: int, now_ms: int) -> int:
-        """Return the count for the last second, prorating the oldest slot."""
+        """Return the number of requests that a rate limit pipe admitted in the last second.
+
+        The oldest time slot lies only partly within that second, so it is counted in proportion.
+        """
         period = min(self._slot_period, _SECOND_STEP_MS)
         slots = (999 + period) // period
         epoch = now_ms // period
@@ -212,7 +215,10 @@ class RateLimitTable:
         return self._sliding_count(at + _ADMITTED, now_ms)
 
     def _remaining_quota(self, at: int, most: int, now_ms: int) -> int:
-        """Return the limit `most` minus the counts of peer nodes, but at least 0."""
+        """Return how much of a cluster-wide rate limit is left for this node.
+
+        This is the limit `most` minus the requests that peer nodes have admitted, but at least 0.
+        """
         remotes = self.arena.u32(at + _PEER_SLOTS_USED)
         if remotes == 0:
             return most
@@ -220,7 +226,10 @@ class RateLimitTable:
         return most - taken if taken < most else 0
 
     def _peer_count(self, at: int, now_ms: int) -> int:
-        """Return the sum of the peer nodes' unexpired counts for the pipe at `at`."""
+        """Return how many requests the peer nodes have recently admitted through a rate limit pipe.
+
+        `at` is the offset of the pipe's entry. Expired reports are ignored.
+        """
         oldest = (now_ms // 100 - _REMOTE_TENTHS) & _MASK32
         total = 0
         for place in range(_NODES):
@@ -232,11 +241,14 @@ class RateLimitTable:
     # -- counting -----------------------------------------------------------------------------
 
     def _increment_interval(self, pair: int, epoch: int) -> int:
-        """Increment the count of the current interval and return its new value."""
+        """Count a request in a rate limit pipe's current interval and return the new count."""
         return self._add(pair + 8 * (epoch & 1), epoch & _MASK32)
 
     def _sliding_count(self, pair: int, now_ms: int) -> int:
-        """Estimate the count in a sliding window of one interval."""
+        """Estimate a rate limit pipe's request count over the last timer interval.
+
+        `pair` is the offset of the two counters for the current and the previous fixed interval.
+        """
         epoch = now_ms // self._interval
         current = self._read(pair + 8 * (epoch & 1), epoch & _MASK32)
         previous = self._read(pair + 8 * ((epoch - 1) & 1), (epoch - 1) & _MASK32)
@@ -346,7 +358,10 @@ class RateLimitTable:
         return at
 
     def _free_entry(self, now_ms: int) -> int:
-        """Return the index of a free entry, evicting an idle pipe if needed; -1 if none."""
+        """Return the index of an unused entry for a new rate limit pipe, or -1 if there is none.
+
+        If the table is full, an idle pipe is evicted.
+        """
         rover = self.arena.u32(_NEXT_FREE_HINT)
         number = -1
         if self.arena.u32(_PIPE_COUNT) >= self.capacity:
@@ -419,7 +434,10 @@ class RateLimitTable:
         return True
 
     def _repair(self) -> int:
-        """Rebuild the in-use flags and the pipe count from the tags after a crash."""
+        """Repair the rate limit table after a process crashed while holding its lock.
+
+        Each entry's in-use flag and the number of pipes are rebuilt from the hash index.
+        """
         live = 0
         for number in range(self.capacity):
             self.arena.put_u32(self._entry(number), 0)

@@ -61,9 +61,10 @@ class ProcessRow(NamedTuple):
 
 
 class Counters:
-    """The statistics counters of one process. Only that process may change them.
+    """The statistics counters of one process, in shared memory. Only that process may change them.
 
-    `extension` holds the same row's counters in an extension file, whose columns follow these.
+    Counters that do not fit in the main file are stored in a second file and accessed through
+    `extension`.
     """
 
     def __init__(
@@ -156,7 +157,10 @@ class ProcessTable:
         version: str = "",
         folder: str = "",
     ) -> None:
-        """Assign a row to a new process. The row's counters keep their values."""
+        """Register a newly started process in its row of the process table.
+
+        The row's statistics counters continue from the values of the previous process.
+        """
         at = self._row_at(row)
         self.set_version(row, version, folder)
         name = role.encode()[:_ROLE_BYTES].ljust(_ROLE_BYTES, b"\0")
@@ -209,7 +213,10 @@ class ProcessTable:
         return {row: pid for row, pid in held.items() if pid}
 
     def counters(self, row: int) -> Counters:
-        """Return a row's counters, to be written by its own process."""
+        """Return the statistics counters in a row of the process table.
+
+        Only the process that holds the row may change them.
+        """
         self._row_at(row)
         further = None if self.extension is None else self.extension.counters(row)
         at = self.matrix_at + (row + 1) * self.stride
@@ -237,7 +244,11 @@ class ProcessTable:
         return [self.counter_total(counter) for counter in range(count or self.column_count)]
 
     def reset_counter(self, counter: int) -> None:
-        """Reset a counter's total to zero by raising its baseline; the rows keep their values."""
+        """Reset the total of a statistics counter over all processes to zero.
+
+        The per-process values are not changed. Instead, the current total is added to a baseline
+        that is subtracted when the total is read.
+        """
         if counter >= self.counter_count:
             self._extension_for(counter).reset_counter(counter - self.counter_count)
             return

@@ -53,7 +53,11 @@ COUNT_AT = _COUNT
 
 
 class ProfileTable:
-    """The shared table of dialog profile members on one node. Keys and dialog IDs are bytes."""
+    """The shared memory table that counts a node's dialogs per dialog profile, to enforce limits.
+
+    A group is a profile with one value, such as the calls of one user, and its members are dialogs.
+    Group keys and dialog IDs are bytes.
+    """
 
     def __init__(self, arena: Arena, groups: int, members: int, seed: int) -> None:
         self.arena = arena
@@ -96,10 +100,11 @@ class ProfileTable:
         now: int,
         may_be_member: bool = False,
     ) -> bool:
-        """Add a dialog to a profile group; return False if it has `limit` members (0: no limit).
+        """Add a dialog to a profile group (a dialog profile with one value) if its limit allows.
 
-        Call this once per dialog, or pass `may_be_member` so that an existing member is not added
-        twice. TableFull and LockTimeout leave the table unchanged.
+        Return False if the group already has `limit` dialogs; a limit of 0 means unlimited. Call
+        this once per dialog, or pass `may_be_member` so that an existing member is not added twice.
+        TableFull and LockTimeout leave the table unchanged.
         """
         hash32 = self.hash_group_key(key)
         stripe_at = self._acquire(hash32)
@@ -127,7 +132,7 @@ class ProfileTable:
             self.arena.unlock(stripe_at)
 
     def remove_member(self, key: bytes, did: bytes, now: int) -> bool:
-        """Remove a dialog from a profile group; return False if it was not a member."""
+        """Remove a dialog from one profile value (`key`); return False if it was not in it."""
         hash32 = self.hash_group_key(key)
         stripe_at = self._acquire(hash32)
         try:
@@ -145,7 +150,11 @@ class ProfileTable:
     def store_peer_count(
         self, key: bytes, node: int, incarnation: int, count: int, expires_at: int, now: int
     ) -> bool:
-        """Store a peer node's member count for a group; False if stale or no slot is free."""
+        """Store the number of dialogs that a peer node has in a dialog profile with one value.
+
+        Return False if the report predates that node's last restart, or if there is no room for
+        another peer's count.
+        """
         hash32 = self.hash_group_key(key)
         stripe_at = self._acquire(hash32)
         try:
@@ -174,7 +183,7 @@ class ProfileTable:
     # -- lock-free queries --------------------------------------------------------------------
 
     def member_count(self, key: bytes, now: int) -> int:
-        """Return the number of members of a profile group on this node and its peers."""
+        """Return the cluster-wide number of dialogs in a dialog profile with one value (`key`)."""
         hash32 = self.hash_group_key(key)
         while True:
             group = self._find_group(key, hash32)
@@ -189,15 +198,24 @@ class ProfileTable:
                 return size
 
     def has_group(self, key: bytes) -> bool:
-        """Return True if the profile group exists, with local or remote members."""
+        """Return True if the table has an entry for a dialog profile with this value (`key`).
+
+        The entry may exist because of local dialogs or because of a peer's count.
+        """
         return self._find_group(key, self.hash_group_key(key)) >= 0
 
     def read_group_key(self, group: int) -> bytes:
-        """Return the key of group number `group`, or b"" while the group is being created."""
+        """Return the profile name and value stored at the index `group`, as one key.
+
+        Return b"" while that entry is still being created.
+        """
         return self._key_of(self.groups_at + group * _GROUP)
 
     def counts_by_prefix(self, prefix: bytes, now: int) -> list[tuple[bytes, int, int]]:
-        """Return (key, local count, peer count) for each group whose key starts with `prefix`."""
+        """Return the dialog counts of every profile value whose key starts with `prefix`.
+
+        Each item is (key, number of dialogs on this node, number on peer nodes).
+        """
         found: list[tuple[bytes, int, int]] = []
         for group in range(self.groups):
             if self.arena.u32(_INDEX_AT + 4 * group) == 0:
@@ -210,21 +228,21 @@ class ProfileTable:
         return found
 
     def list_members(self, key: bytes) -> list[bytes]:
-        """Return the dialog IDs of a group's members on this node."""
+        """Return the IDs of this node's dialogs in a dialog profile with one value (`key`)."""
         return [self.arena.copy(at + _DID, 16) for at in self._member_offsets(key)]
 
     def list_dialog_hashes(self, key: bytes) -> list[int]:
-        """Return the dialog key hashes of a group's members on this node."""
+        """Return the dialog table hashes of the local dialogs in one profile value (`key`)."""
         return [self.arena.u32(at + _DIALOG_HASH) for at in self._member_offsets(key)]
 
     def scan_members(
         self, cursor: int, limit: int
     ) -> tuple[list[tuple[int, bytes, bytes, int, int]], int]:
-        """Return up to `limit` members from `cursor` on, and the next cursor (0: start or end).
+        """Return the next batch of dialog profile memberships and the cursor to continue at.
 
-        Each item is (slot, group key, dialog ID, dialog key hash, join time). The key is empty for
-        a slot that is being assigned. A sparse table returns fewer items per call, to limit the
-        time spent scanning.
+        Cursor 0 starts a scan and marks its end. Each item is (slot, profile key, dialog ID, dialog
+        key hash, join time). The key is empty for a slot that is being assigned. A sparse table
+        returns fewer than `limit` items, to bound the time spent scanning.
         """
         found: list[tuple[int, bytes, bytes, int, int]] = []
         member = cursor
@@ -243,10 +261,12 @@ class ProfileTable:
         return found, member if member < self.members else 0
 
     def free_empty_groups(self, cursor: int, limit: int, now: int) -> int:
-        """Free the empty groups among `limit` slots from `cursor`; return the next cursor.
+        """Free the entries of dialog profile values that no longer have any dialog.
 
-        Empty groups are left by a crash or by an expired peer count. Interrupted operations are
-        completed first, so that counts are corrected even in stripes that are not in use.
+        Such entries are left by a crash or by an expired peer count. `limit` entries are examined
+        from `cursor` on, and the next cursor is returned. Updates that a crash interrupted are
+        completed first, so that counts are corrected even in parts of the table that are not in
+        use.
         """
         if cursor == 0:
             self._finish_interrupted_ops()
@@ -265,13 +285,19 @@ class ProfileTable:
     # -- crash recovery -----------------------------------------------------------------------
 
     def _finish_interrupted_ops(self) -> None:
-        """Complete the joins and leaves of lock holders that died. May raise LockTimeout."""
+        """Finish the profile membership changes of processes that crashed while holding a lock.
+
+        May raise LockTimeout.
+        """
         for stripe in range(_STRIPES):
             if self.arena.u32(_STRIPES_AT + stripe * _LINE + _OP):
                 self.arena.unlock(self._acquire(stripe))
 
     def free_abandoned_slot(self, member: int) -> bool:
-        """Free a member slot that a crashed process claimed but never filled; True if freed."""
+        """Free a profile membership slot that a crashed process reserved but never filled.
+
+        Return True if the slot was freed.
+        """
         at = self.members_at + member * _MEMBER
         owner = self.arena.u32(at + _OWNER)
         if owner & _CLAIM == 0:
@@ -291,7 +317,10 @@ class ProfileTable:
             self.arena.unlock(stripe_at)
 
     def _free_group_if_empty(self, group: int, now: int) -> bool:
-        """Free a group that is empty or was left incomplete by a crash; True if freed."""
+        """Free a dialog profile value's entry if it is empty or a crash left it incomplete.
+
+        Return True if the entry was freed.
+        """
         hash32 = self.arena.u32(_INDEX_AT + 4 * group)
         if hash32 == 0:
             return False
@@ -306,11 +335,14 @@ class ProfileTable:
     # -- internals ----------------------------------------------------------------------------
 
     def hash_group_key(self, key: bytes) -> int:
-        """Return the keyed, non-zero hash that selects a group's stripe and slot."""
+        """Return the non-zero hash of a profile name and value, to select its slot and lock."""
         return (hash64(key, self.seed) & _MASK32) or 1
 
     def _acquire(self, hash32: int) -> int:
-        """Lock a group's stripe, repairing it if its holder died; return the lock's offset."""
+        """Take the lock that protects the profile entries with this hash, and return its offset.
+
+        If the previous holder crashed, its unfinished update is repaired first.
+        """
         at = _STRIPES_AT + (hash32 & (_STRIPES - 1)) * _LINE
         if self.arena.lock(at):
             self._repair(at)
@@ -337,7 +369,11 @@ class ProfileTable:
         return 0
 
     def _write_intent(self, stripe_at: int, op: int, group: int, member: int, before: int) -> int:
-        """Write the lock holder's intent record. The last store makes it valid."""
+        """Record that a dialog is about to be added to or removed from a profile group.
+
+        If this process crashes midway, the next holder of the lock uses the record to correct the
+        group's count. The operation code is written last, because it marks the record as valid.
+        """
         self.arena.put_u32(stripe_at + _OP_GROUP, group)
         self.arena.put_u32(stripe_at + _OP_MEMBER, member)
         self.arena.put_u32(stripe_at + _OP_BEFORE, before)
@@ -357,7 +393,7 @@ class ProfileTable:
         return 0
 
     def _member_offsets(self, key: bytes) -> list[int]:
-        """Return the offsets of a group's member slots."""
+        """Return the offsets of the slots that hold the dialogs of one profile value (`key`)."""
         group = self._find_group(key, self.hash_group_key(key))
         found: list[int] = []
         if group < 0:
@@ -369,7 +405,7 @@ class ProfileTable:
         return found
 
     def _find_group(self, key: bytes, hash32: int) -> int:
-        """Return the group number for a key, or NO_GROUP if there is none."""
+        """Return the table index of a dialog profile with one value, or `NO_GROUP` if absent."""
         length = len(key)
         mask = self.groups - 1
         for step in range(_GROUP_WINDOW):
@@ -381,7 +417,10 @@ class ProfileTable:
         return NO_GROUP
 
     def _create_group(self, key: bytes, hash32: int) -> int:
-        """Create the group for a key and return its number. The stripe lock must be held."""
+        """Create the entry for a dialog profile with one value (`key`) and return its index.
+
+        The lock for the key's hash must be held.
+        """
         if not 0 < len(key) <= _KEY_BYTES:
             raise ShmError(f"a profile with its value has 1 to {_KEY_BYTES} bytes")
         mask = self.groups - 1
@@ -399,7 +438,10 @@ class ProfileTable:
         raise TableFull(f"{self.arena.path} has no room for one more value of a profile")
 
     def _release_if_empty(self, group: int, now: int) -> bool:
-        """Free a group that has no local or remote members. The stripe lock must be held."""
+        """Free the entry of a dialog profile value if no node has a dialog in it.
+
+        Return True if it was freed. The lock for the entry must be held.
+        """
         at = self.groups_at + group * _GROUP
         if self.arena.u32(at + _KEY_LENGTH) and (
             self.arena.u32(at + _COUNT) or self._peer_count(at, now)
@@ -410,7 +452,10 @@ class ProfileTable:
         return True
 
     def _claim_member_slot(self, group: int, did: bytes) -> int:
-        """Claim a free member slot for a group and return its index, or raise TableFull."""
+        """Reserve a slot for adding the dialog `did` to a profile value, and return its index.
+
+        Raise TableFull if no slot is free.
+        """
         if len(did) != 16:
             raise ShmError("the id of a dialog has 16 bytes")
         mask = self.members - 1
@@ -424,7 +469,7 @@ class ProfileTable:
         raise TableFull(f"{self.arena.path} has no room for one more member")
 
     def _find_member(self, group: int, did: bytes) -> int:
-        """Return the slot index of a dialog in a group, or -1 if it is not a member."""
+        """Return the slot that records a dialog's membership in a profile value; -1 if none."""
         mask = self.members - 1
         first = hash64(did, self.seed ^ group)
         for step in range(_MEMBER_WINDOW):
@@ -435,7 +480,10 @@ class ProfileTable:
         return -1
 
     def _peer_count(self, group_at: int, now: int) -> int:
-        """Return the sum of the peer nodes' unexpired member counts for a group."""
+        """Return how many dialogs the peer nodes have reported for a profile value.
+
+        Expired reports are ignored.
+        """
         total = 0
         for at in range(group_at + _REMOTES, group_at + _GROUP, _REMOTE):
             if self.arena.u32(at + 12) > now:
@@ -443,7 +491,10 @@ class ProfileTable:
         return total
 
     def _find_peer_slot(self, group_at: int, node: int, now: int) -> int:
-        """Return the offset for a peer node's count; 0 if seven other nodes use all slots."""
+        """Return the offset of the slot for a peer node's dialog count in a profile entry.
+
+        Return 0 if all seven slots hold unexpired counts of other nodes.
+        """
         free = 0
         for at in range(group_at + _REMOTES, group_at + _GROUP, _REMOTE):
             if self.arena.u32(at) == node:

@@ -89,7 +89,11 @@ def recover_abandoned_locks(table: SharedHashTable) -> int:
 
 
 def _free_if_leaked(table: SharedHashTable, at: int) -> bool:
-    """Free a slot if, under its stripe lock, it is neither free nor linked; True if freed."""
+    """Free a table slot if a crashed writer has leaked it, and return True if it was freed.
+
+    A slot is leaked if it is neither free nor in a hash chain. This is verified while holding the
+    lock of the slot's bucket.
+    """
     hash32 = table.arena.u32(at + _HASH)
     if _is_linked(table, at, hash32):
         return False
@@ -262,10 +266,10 @@ def _examine_lists(
 
 
 def _examine_pages(table: SharedHashTable, kept: bytearray, locking: bool) -> tuple[int, int]:
-    """Return the total number of slots and the number in neither a chain nor a free list.
+    """Return a table's total number of slots and the number of leaked slots.
 
-    With concurrent writers a slot may have moved during the check, so each suspect is checked
-    again.
+    A slot is leaked if it is in neither a hash chain nor a free list. A concurrent writer may move
+    a slot during the check, so each suspect is checked again.
     """
     slabs = table.slabs
     slots = 0

@@ -26,9 +26,10 @@ Rows = Sequence[Row]
 
 
 class SharedRowLists:
-    """Copies of small database tables in shared memory, as a fixed number of row lists.
+    """Copies of small database tables, such as `domain`, in shared memory for all workers.
 
-    Each list holds at most `max_list_bytes` bytes.
+    Each table is stored as one list of rows, of at most `max_list_bytes` bytes. The number of lists
+    is fixed.
     """
 
     def __init__(self, arena: Arena, list_count: int, max_list_bytes: int) -> None:
@@ -63,15 +64,21 @@ class SharedRowLists:
         return page
 
     def generation(self, number: int) -> int:
-        """Return a counter that changes whenever the list is published; 0 if it never was."""
+        """Return the version of the row list with the index `number`.
+
+        The version changes whenever the rows are replaced. It is 0 if they were never stored.
+        """
         return self.arena.u32(self._list_at(number) + _GENERATION)
 
     def publish_rows(self, number: int, rows: Rows) -> None:
-        """Replace a list. If the rows do not fit, raise ShmError and keep the old list."""
+        """Replace the shared copy of a database table (the list at index `number`).
+
+        If the rows do not fit, raise ShmError and keep the old ones.
+        """
         self.publish_encoded_rows(number, pack_rows(rows))
 
     def publish_encoded_rows(self, number: int, data: bytes) -> None:
-        """Replace a list with rows that `pack_rows` has already encoded."""
+        """Replace the shared copy of a database table with rows already encoded by `pack_rows`."""
         if len(data) > self.max_list_bytes:
             raise ShmError(
                 f"{self.arena.path}: a list of {len(data)} bytes exceeds the limit of "
@@ -91,12 +98,18 @@ class SharedRowLists:
             self.arena.unlock(at)
 
     def read_rows(self, number: int) -> tuple[int, list[list[bytes | None]]] | None:
-        """Return a list's generation and rows, or None if it is changing or corrupt."""
+        """Return the version and rows of the shared database table copy at index `number`.
+
+        Return None if the copy is being replaced or is corrupt.
+        """
         found = self.read_encoded_rows(number)
         return None if found is None else (found[0], list(unpack_rows(found[1])))
 
     def read_encoded_rows(self, number: int) -> tuple[int, bytes] | None:
-        """Return a list's generation and encoded rows, or None if it is changing or corrupt."""
+        """Return the version and the still encoded rows of the shared table copy at index `number`.
+
+        Return None if the copy is being replaced or is corrupt.
+        """
         at = self._list_at(number)
         generation = self.arena.u32(at + _GENERATION)
         if generation == 0:

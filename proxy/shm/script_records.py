@@ -13,14 +13,19 @@ MAX_TIMESTAMP: Final = 0xFFFF_FFFF_FFFF_FFFF
 class ScriptRecordStore(FileTable):
     """The shared memory table that stores the records of a policy's key-value table.
 
-    Expiry times are in Unix ms. The table's gauge counts the records that have a value.
+    Expiry times are in Unix ms. Its statistics total (`gauge_total`) is the number of keys that
+    have a value.
     """
 
     KIND = b"script"
     BYTES_PER_RECORD = 300  # larger records reduce the capacity
 
     def evict_soonest_expiring(self, key: bytes) -> bool:
-        """Evict the record near `key` that expires soonest; return False if none was evicted."""
+        """Make room for `key` in a full table by evicting a record that expires soon.
+
+        A few records are sampled, starting at the key's hash bucket, and the one that expires first
+        is deleted. Return False if none was evicted.
+        """
         keys, _ = self.scan_expired(
             MAX_TIMESTAMP, self.hash_key(key) & self.bucket_mask, EVICTION_SAMPLE_SIZE
         )

@@ -48,13 +48,13 @@ class ShardTable:
         return self.arena.u16(_SHARDS_AT + 2 * (call_id_hash & _MASK))
 
     def assign_shard(self, shard: int, worker: int) -> None:
-        """Assign one shard to a worker."""
+        """Make a worker responsible for one shard, a fixed subset of all Call-ID hashes."""
         if not 0 <= shard < SHARDS:
             raise ShmError(f"there is no shard {shard}")
         self.arena.put_u16(_SHARDS_AT + 2 * shard, worker)
 
     def distribute_shards(self, workers: list[int]) -> None:
-        """Distribute all shards round-robin over these workers."""
+        """Divide the Call-ID hash space (its shards) evenly among these workers, round-robin."""
         for shard in range(SHARDS):
             self.assign_shard(shard, workers[shard % len(workers)])
 

@@ -179,7 +179,10 @@ class SlabAllocator:
         return at
 
     def _allocate_from_list(self, size_class: int, free_list: int, hash32: int, how: int) -> int:
-        """Allocate from one free list; return 0 if it is empty, or `_IS_BUSY` if it is locked."""
+        """Take a slot from one free list and return its offset.
+
+        Return 0 if the list is empty, or `_IS_BUSY` if another process holds its lock.
+        """
         lock_at = self.free_list_lock_offset(size_class, free_list)
         if how & _WAIT == 0:
             got = self.arena.try_lock(lock_at)
@@ -219,7 +222,10 @@ class SlabAllocator:
         return at
 
     def _grow(self, size_class: int, free_list: int) -> bool:
-        """Add a page to a free list whose lock is held; return False if no page is left."""
+        """Assign an unused memory page to a free list, whose lock must be held.
+
+        Return False if no unused page is left.
+        """
         page = self.arena.u32(self.hint_at)
         while page < self.page_count and not self.arena.compare_swap_u32(
             self.table_at + 4 * page, 0, _page_entry(size_class, free_list)
@@ -244,9 +250,10 @@ class SlabAllocator:
         return True
 
     def release_empty_pages(self) -> int:
-        """Release empty pages if no free page is left; return the number released.
+        """Make completely empty pages available for any slot size, and return their number.
 
-        Only one process may call this at a time. A locked free list is skipped.
+        Nothing is done while the table still has unused pages. Only one process may call this at a
+        time. A free list whose lock is busy is skipped.
         """
         if self.arena.u32(self.hint_at) < self.page_count:
             return 0
@@ -283,10 +290,11 @@ class SlabAllocator:
         return released
 
     def release_page_if_empty(self, page: int) -> bool:
-        """Unassign a page if all its slots are free; return True if it was released.
+        """Release a memory page for reuse by any slot size if all its slots are free.
 
-        The caller holds the lock of the page's free list and rebuilds the list afterwards. After a
-        crash in between, the list is rebuilt from the slot states and the page is intact.
+        Return True if it was released. The calling code must hold the lock of the page's free list
+        and rebuild that list afterwards. After a crash in between, the list is rebuilt from the
+        slot states and the page is intact.
         """
         size = self.class_slot_size(self.page_size_class(page))
         first = self.pages_at + page * _PAGE
@@ -307,7 +315,11 @@ class SlabAllocator:
         return True
 
     def free_slot(self, at: int) -> bool:
-        """Free a slot. Return False if its list stays locked; the scavenger then frees it later."""
+        """Return the slot at offset `at` to its free list.
+
+        Return False if the list's lock could not be taken. The periodic scan for leaked slots then
+        frees it later.
+        """
         page = (at - self.pages_at) // _PAGE
         entry = self.arena.u32(self.table_at + 4 * page)
         size_class = (entry & 0xFF) - 1
@@ -332,7 +344,10 @@ class SlabAllocator:
         return True
 
     def rebuild_free_list(self, size_class: int, free_list: int) -> int:
-        """Rebuild a free list from the slot states. The lock must be held, or the table unused."""
+        """Rebuild a list of free slots from each slot's state, for example after a crash.
+
+        The list's lock must be held, unless no other process uses the table.
+        """
         entry = _page_entry(size_class, free_list)
         size = self.class_slot_size(size_class)
         head = 0

@@ -121,7 +121,11 @@ class FloodSourceTable:
         return _ALLOWED if least == 0 else _EVICTED_OTHER
 
     def _eviction_cost(self, at: int, unit: int, now_ms: int) -> int:
-        """Return a slot's eviction cost: 0 if stale, else its count, or more for an active ban."""
+        """Return a score for keeping a source address in the flood table; the lowest is evicted.
+
+        The score is 0 for an unused or outdated slot, and otherwise the source's current datagram
+        count. A banned source scores higher than any count.
+        """
         source = self.arena.u64(at)
         if source == 0:
             return 0
@@ -131,7 +135,10 @@ class FloodSourceTable:
         return word & _MASK32 if word >> 32 == unit else 0
 
     def _add(self, at: int, unit: int) -> int:
-        """Increment a slot's count for this time unit and return it; 0 on heavy contention."""
+        """Count one datagram for the source address in a slot, in the sampling interval `unit`.
+
+        Return the new count, or 0 if concurrent updates by other processes prevented the increment.
+        """
         unit &= _MASK32
         for _ in range(_TRIES):
             word = self.arena.u64(at + _COUNT)
@@ -149,7 +156,11 @@ class FloodSourceTable:
         return _SETS_AT + ((mixed >> 32) & (self.sets - 1)) * _SET
 
     def _tag(self, source: int) -> int:
-        """Return the 16-bit hash that ties a ban to its source, because slots are reused."""
+        """Return a 16-bit hash of a source address, which is stored with its ban.
+
+        Slots are reused, so the hash prevents a ban from applying to another address in the same
+        slot.
+        """
         return ((((source ^ self.seed) * _HASH_MULTIPLIER) & _MASK64) >> 8) & _TAG
 
     def _find_slot(self, source: int) -> int:
@@ -161,7 +172,7 @@ class FloodSourceTable:
         return 0
 
     def ban(self, source: int, until_ms: int) -> bool:
-        """Ban a source that is in the table; return False if it has been evicted meanwhile."""
+        """Ban a source address until `until_ms`; return False if it is not in the flood table."""
         at = self._find_slot(source)
         if at:
             self.arena.put_u64(at + _BAN, until_ms << 16 | self._tag(source))
@@ -169,7 +180,10 @@ class FloodSourceTable:
         return at != 0
 
     def insert_and_ban(self, source: int, until_ms: int, now_ms: int) -> bool:
-        """Ban a source, adding it to the table if needed; False if it lost a race for a slot."""
+        """Ban a source address until `until_ms`, first adding it to the flood table if necessary.
+
+        Return False if another process took its slot in the meantime, so that no ban was stored.
+        """
         if self._find_slot(source) == 0:
             self._insert_source(self._set_of(source), source, now_ms)
         return self.ban(source, until_ms)

@@ -177,7 +177,10 @@ class SharedHashTable(HashChains):
         return 0
 
     def scan(self, cursor: int, limit: int) -> tuple[list[tuple[bytes, bytes]], int]:
-        """Return about `limit` records from `cursor` on, and the next cursor (0: start or end)."""
+        """Return the next batch of about `limit` (key, payload) records and the next cursor.
+
+        Pass cursor 0 to start a scan. A returned cursor of 0 means that the scan is complete.
+        """
         found: list[tuple[bytes, bytes]] = []
         bucket = cursor
         end = min(bucket + 16 * limit + 64, self.bucket_mask + 1)
@@ -197,7 +200,10 @@ class SharedHashTable(HashChains):
         return [(row[0], row[1]) for row in self._read_bucket(bucket, False, 0)]
 
     def scan_stripe(self, stripe: int) -> list[tuple[bytes, bytes]]:
-        """Return (key, payload) for all records in a stripe, to handle a whole-stripe change."""
+        """Return (key, payload) for all records in a stripe (the buckets that share one lock).
+
+        This is needed when the change log reports that any record of the stripe may have changed.
+        """
         found: list[tuple[bytes, bytes]] = []
         for bucket in range(stripe, self.bucket_mask + 1, self.stripe_mask + 1):
             for row in self._read_bucket(bucket, False, 0):
@@ -205,7 +211,10 @@ class SharedHashTable(HashChains):
         return found
 
     def scan_expired(self, now: int, cursor: int, limit: int) -> tuple[list[bytes], int]:
-        """Return keys that expire at or before `now`, and the next cursor, as `scan` does."""
+        """Return the next batch of keys whose records have expired by `now`, and the next cursor.
+
+        Cursor 0 starts a scan and marks its end.
+        """
         found: list[bytes] = []
         bucket = cursor
         end = min(bucket + 64 * limit + 1024, self.bucket_mask + 1)
@@ -225,9 +234,9 @@ class SharedHashTable(HashChains):
 
     @property
     def gauge_total(self) -> int:
-        """The sum of the amounts that all records contribute to the table's statistics gauge.
+        """The table's statistics total: the sum of a count that is stored with each record.
 
-        Its meaning depends on the table; the location table counts live bindings.
+        What is counted depends on the table. In the location table it is the live bindings.
         """
         lines = range(self.stripes_at, self.stripes_at + (self.stripe_mask + 1) * _LINE, _LINE)
         return sum(self.arena.u64(line + _UNITS_SUM) for line in lines)
@@ -254,7 +263,10 @@ class SharedHashTable(HashChains):
         return self.arena.u64(_RECOVERED_AT)
 
     def set_legacy_timestamp(self, now: int) -> int:
-        """Store the time up to which the table is complete, which only older versions read."""
+        """Store a timestamp in the file header that only older sipherd versions read.
+
+        They take it as the time up to which the table has lost no records.
+        """
         self.arena.put_u64(_TOUCHED_AT, now)
         return 0
 
@@ -267,7 +279,11 @@ class SharedHashTable(HashChains):
     # -- internals -------------------------------------------------------------------------------
 
     def _read_locked(self, key: bytes, hash32: int) -> bytes | None:
-        """Read a record under the stripe lock, after lock-free reads failed or found damage."""
+        """Read a record while holding the lock of its bucket.
+
+        This is the fallback when lock-free reads keep conflicting with writers or find corrupt
+        data.
+        """
         stripe_at = self.stripe_lock_offset(hash32)
         self.lock_stripe(hash32 & self.stripe_mask)
         try:
@@ -335,7 +351,8 @@ class SharedHashTable(HashChains):
     def _check_capacity(self) -> int:
         """Raise TableFull if no record can be added.
 
-        The approximate count may drift after a crash, so the stripes are recounted first.
+        The record count is approximate and may drift after a crash, so the records are recounted
+        before the table is declared full.
         """
         if self.arena.u64(_RECORDS_AT) >= self.capacity:
             self.recount_records()
@@ -354,7 +371,10 @@ class SharedHashTable(HashChains):
         units: int,
         replaces: int,
     ) -> int:
-        """Write a record into a newly allocated, still unlinked slot and return its offset."""
+        """Write a record into a newly allocated slot and return the slot's offset.
+
+        The slot is not in a hash chain yet, so readers cannot see the record.
+        """
         key_length = len(key)
         length = len(payload)
         at = self.slabs.allocate_slot(_HEADER + key_length + length, hash32, replaces)

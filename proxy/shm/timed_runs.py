@@ -16,7 +16,10 @@ _RUNNER: Final = 0xFFFF
 
 
 class PeriodicTaskRuns:
-    """The run state of a node's periodic tasks. Times are monotonic ms; `row` is this process."""
+    """Coordinator that lets only one process of a node run each periodic policy task at a time.
+
+    `row` is the current process's row in the process table. Times are monotonic ms.
+    """
 
     def __init__(self, words: NamedSharedIntegers, row: int) -> None:
         self._words = words
@@ -28,7 +31,11 @@ class PeriodicTaskRuns:
     def try_begin_run(
         self, name: bytes, every_ms: int, now_ms: int, is_row_alive: Callable[[int], bool]
     ) -> bool:
-        """Claim a run of the named task; return True if it is due and not running elsewhere."""
+        """Try to start a run of a periodic policy task in this process.
+
+        Return True if this process should run it now. That requires that `every_ms` has passed
+        since the last run started and that no live process is still running it.
+        """
         at = self._words.find_or_allocate(name)
         word = self._arena.u64(at)
         runner = word & _RUNNER

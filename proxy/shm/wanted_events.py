@@ -23,7 +23,10 @@ _IN_USE: Final = 1 << 62
 
 
 def publish_wanted_events(words: NamedSharedIntegers, names: Iterable[str]) -> None:
-    """Tell the timekeeper, which does not load the policy, for which events it has handlers."""
+    """Store in shared memory the names of the events for which the policy has handlers.
+
+    The timekeeper process needs this list because it does not load the policy itself.
+    """
     bits = sum(1 << _FIRST_BIT + EVENT_NAMES.index(name) for name in names)
     offset = words.find_or_allocate(_WANTED_EVENTS) if bits else words.find_offset(_WANTED_EVENTS)
     if offset:

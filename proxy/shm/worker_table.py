@@ -71,7 +71,11 @@ ACTIVE_COMMANDS: Final = frozenset(
 
 
 class WorkerTable:
-    """The shared table of worker slots, with each worker's command and phase."""
+    """The shared memory table through which the supervisor controls the workers.
+
+    Each worker has a slot. The supervisor writes a command to it, such as serve or drain, and the
+    worker reports its lifecycle phase.
+    """
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
@@ -98,7 +102,7 @@ class WorkerTable:
 
     @property
     def version(self) -> int:
-        """A counter that the supervisor increments to announce a change."""
+        """A counter that the supervisor increments to make the workers reread this table."""
         return self.arena.u32(_VERSION_AT)
 
     # -- written by the supervisor -----------------------------------------------------------------
@@ -110,7 +114,10 @@ class WorkerTable:
         return version
 
     def init_slot(self, place: int, generation: int, order: WorkerCommand) -> None:
-        """Initialise a slot for a new worker of this generation."""
+        """Initialise the slot with the index `place` for a new worker and set its first command.
+
+        `generation` identifies the set of workers that it belongs to.
+        """
         at = _slot_offset(place)
         self.arena.put_u32(at + _GENERATION, generation)
         self.arena.put_u32(at + _LIVE, 0)
@@ -120,7 +127,11 @@ class WorkerTable:
         self.set_command(place, order)
 
     def reset_phase(self, place: int) -> None:
-        """Reset a slot's phase and acknowledged version for a newly started process."""
+        """Reset the state that a worker reports to the supervisor when a new process starts.
+
+        Its lifecycle phase becomes `BEGINNING`, and all changes to the table so far count as
+        acknowledged.
+        """
         at = _slot_offset(place)
         self.arena.put_u32(at + _PHASE, WorkerPhase.BEGINNING)
         self.arena.put_u32(at + _SEEN, self.version)
@@ -134,7 +145,10 @@ class WorkerTable:
         self.arena.put_u32(_STOPPING_AT, 1)
 
     def set_retained_listeners(self, place: int, listeners: int) -> None:
-        """Set the mask of listeners that a draining worker still reads, in its numbering."""
+        """Set which listening sockets a draining worker must continue to read.
+
+        `listeners` is a bit mask that uses that worker's own listener indexes.
+        """
         self.arena.put_u64(_slot_offset(place) + _LISTENERS, listeners)
 
     # -- written by the worker ---------------------------------------------------------------------
@@ -145,9 +159,10 @@ class WorkerTable:
         self.arena.put_u32(_slot_offset(place) + _PHASE, phase)
 
     def set_socket_drop_baseline(self, place: int, before: int) -> None:
-        """Store the kernel's drop count of a worker's sockets, as the baseline for counting drops.
+        """Store the number of datagrams that the kernel had dropped on a worker's sockets so far.
 
-        If the worker is killed, its successor continues from this value.
+        Later drops are counted relative to this baseline. If the worker is killed, its successor
+        continues from this value.
         """
         self.arena.put_u64(_slot_offset(place) + _DROPS, before & _MASK64)
 
@@ -159,7 +174,7 @@ class WorkerTable:
         return word if word < _UNKNOWN else word - _MASK64 - 1
 
     def acknowledge_version(self, place: int, version: int) -> None:
-        """Acknowledge that a worker has applied all changes up to `version`."""
+        """Tell the supervisor that a worker has applied this table's changes up to `version`."""
         self.arena.put_u32(_slot_offset(place) + _SEEN, version)
 
     # -- read by any process -----------------------------------------------------------------------
@@ -178,7 +193,7 @@ class WorkerTable:
         return WorkerPhase(self.arena.u32(_slot_offset(place) + _PHASE))
 
     def acknowledged_version(self, place: int) -> int:
-        """Return the last version that the worker in a slot has acknowledged."""
+        """Return the version of the worker table up to which a worker has applied all changes."""
         return self.arena.u32(_slot_offset(place) + _SEEN)
 
     def active_calls(self, place: int) -> int:
@@ -190,7 +205,10 @@ class WorkerTable:
         return self.arena.u64(_slot_offset(place) + _LISTENERS)
 
     def generation(self, place: int) -> int:
-        """Return the generation of the worker in a slot; meaningless for an empty slot."""
+        """Return the generation of a slot's worker, which identifies those started with it.
+
+        The value is meaningless for an empty slot.
+        """
         return self.arena.u32(_slot_offset(place) + _GENERATION)
 
     def active_slots(self) -> list[int]:
@@ -198,7 +216,7 @@ class WorkerTable:
         return self._cached_slots()[1]
 
     def draining_slots(self) -> list[int]:
-        """Return the slots whose workers have handed over but still handle their active calls."""
+        """Return the slots of the workers that take no new calls but finish their active ones."""
         return self._cached_slots()[2]
 
     def _cached_slots(self) -> tuple[int, list[int], list[int]]:

@@ -27,10 +27,11 @@ _recent: list[Address | None] = [None] * 256  # front cache that avoids hashing 
 @cython.no_gc
 @cython.cclass
 class Address:
-    """An immutable transport address: host, port, transport, flow and raw sockaddr.
+    """An immutable transport address: IP address, port, transport and, if any, connection (flow).
 
     `uri_target` is the text after `sip:` in a URI that leads to this address, over the same
-    connection if there is one. `via_flow_text` caches how our Via identifies that connection.
+    connection if there is one. `via_flow_text` caches how this proxy's Via identifies that
+    connection.
     """
 
     __slots__ = (

@@ -100,7 +100,10 @@ def parse_credentials(value: bytes) -> Credentials | None:
 
 
 def _param_index(p: bytes, start: int, end: int) -> int:
-    """Return the index in `found` for a parameter name, or -1 for an ignored parameter."""
+    """Return the index in `_PARAM_NAMES` of the Digest parameter named by `p[start:end]`.
+
+    Return -1 for a parameter that is ignored.
+    """
     length = end - start
     first = p[start] | 32
     slot = -1

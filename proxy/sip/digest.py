@@ -59,7 +59,10 @@ def build_challenge(realm: bytes, nonce: bytes, algorithm: int, qop: bytes, stal
 
 
 class DigestVerifier:
-    """A verifier of digest responses that caches H(A2), which contains no secret."""
+    """Verifier of the digest responses in Authorization and Proxy-Authorization headers.
+
+    It caches H(A2), the hash of the method and URI, which contains no secret.
+    """
 
     def __init__(self) -> None:
         self.secret_hash_count = 0  # number of hashes computed over a secret

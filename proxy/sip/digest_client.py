@@ -43,9 +43,10 @@ class DigestChallenge(NamedTuple):
 
 
 class DigestClient:
-    """The client's digest state for one request, across all its challenges (RFC 3261 §22).
+    """Digest authentication (RFC 3261 §22) for one request that this server sends as a client.
 
-    The password may be an HA1, written as 0x followed by hex digits.
+    It collects the 401 and 407 challenges and builds the credentials for the retry. The password
+    may be an HA1, written as 0x followed by hex digits.
     """
 
     def __init__(self, username: bytes, password: bytes) -> None:

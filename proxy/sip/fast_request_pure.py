@@ -4,5 +4,8 @@ from __future__ import annotations
 
 
 def fast_forwarded_request(*request: object) -> bytes | None:
-    """Return None, so that the caller always falls back to `build_forwarded_request`."""
+    """Return None, because the request forwarding fast path exists only in the compiled build.
+
+    The calling code then falls back to `build_forwarded_request`.
+    """
     return None

@@ -88,7 +88,10 @@ cdef inline unsigned long long word_at(const unsigned char *p, Py_ssize_t i) noe
     return word
 
 cdef inline unsigned long long packed_name_at(Bytes p, int start, int end, int limit) noexcept:
-    """Pack a token of up to eight characters, lower-cased, into an integer; 0 if longer."""
+    """Pack the lower-cased token in `p[start:end]` into an integer for fast comparison.
+
+    Return 0 if it is longer than eight characters.
+    """
     cdef unsigned long long name = 0
     cdef int at = end
     cdef int other = 64 - 8 * (end - start)

@@ -118,7 +118,10 @@ if not cython.compiled:
         return int.from_bytes(p[i : i + 8], "little")
 
     def packed_name_at(p: bytes, start: int, end: int, limit: int) -> int:
-        """Pack a token of up to eight characters, lower-cased, into an integer; 0 if longer."""
+        """Pack the lower-cased token in `p[start:end]` into an integer for fast comparison.
+
+        Return 0 if it is longer than eight characters.
+        """
         return 0 if end - start > 8 else int.from_bytes(p[start:end].lower(), "little")
 
     def name_length(p: bytes, i: int, end: int) -> int:
@@ -126,7 +129,11 @@ if not cython.compiled:
         return max(p.find(b":", i, min(i + 16, end)) - i, 0)
 
     def span(p: bytes, i: int, end: int, members: bytes) -> int:
-        """Return the first index from `i`, at most `end`, whose byte is not in `members`."""
+        """Skip the bytes of one character class from index `i` on, and return the index after them.
+
+        `members` is a 256-byte table that is nonzero for each byte of the class. The result is at
+        most `end`.
+        """
         while i < end and members[p[i]]:
             i += 1
         return i
@@ -179,10 +186,11 @@ def skip_quoted(p: bytes, i: int, end: int) -> int:
 
 
 def scan_param(p: bytes, i: int, end: int, out: list[int]) -> int:
-    """Scan the parameter after a ';' and return the index after it and any white space.
+    """Scan the header parameter that follows a ';' and return the index after it.
 
-    Sets out[20:24] to name start, name end, value start (-1 if none) and value end. The name is
-    empty if nothing follows the ';', because some devices send an extra one.
+    Trailing white space is skipped too. `out[20:24]` receives the offsets of the name start, name
+    end, value start (-1 if there is no value) and value end. The name is empty if nothing follows
+    the ';', because some devices send an extra one.
     """
     start = i = skip_lws(p, i, end)
     while TOKEN[p[i]]:  # stops at the terminating NUL at the latest
@@ -320,5 +328,8 @@ def as_bytes(text: str | bytes) -> bytes:
 
 
 def as_text(text: str | bytes) -> str:
-    """Decode bytes as UTF-8, so that `as_bytes` restores invalid bytes; leave a str unchanged."""
+    """Decode bytes as UTF-8, or return a str unchanged.
+
+    Invalid bytes are preserved as surrogates, so that `as_bytes` restores them exactly.
+    """
     return text.decode("utf-8", "surrogateescape") if isinstance(text, bytes) else text

@@ -211,9 +211,9 @@ def _check_irregular_name(p: bytes, start: int, i: int, end: int) -> int:
 
 
 def skip_special_byte(p: bytes, start: int, i: int, end: int) -> int:
-    """Check a non-printable or non-ASCII byte in a header value; return the next index.
+    """Validate a non-printable or non-ASCII byte in a header value and return the next index.
 
-    Return -1 for a bare LF.
+    Return -1 for an LF without a CR, which means that the message must be normalised first.
     """
     byte = p[i]
     if byte == ord("\r"):
@@ -251,9 +251,10 @@ def _skip_fold(p: bytes, i: int) -> int:
 
 
 def _skip_quoted_pairs(p: bytes, start: int, end: int) -> int:
-    """Return the end of a header line with control characters, or -1 for a bare LF.
+    """Validate a header line that contains control characters and return the index of its end.
 
-    Control characters are allowed only in quoted-pairs (RFC 3261 §25.1).
+    Control characters are allowed only when escaped in a quoted-pair (RFC 3261 §25.1). Return -1 if
+    the line has an LF without a CR, so that the message must be normalised.
     """
     quoted = False
     i = start

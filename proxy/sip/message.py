@@ -404,7 +404,10 @@ def _read_required_headers(made: Message, p: bytes) -> int:
 
 
 def _read_vias(made: Message, p: bytes) -> int:
-    """Scan the topmost Via into `via_at`, and validate and count the other Via values."""
+    """Parse the topmost Via of a message, and validate and count its other Via values.
+
+    The offsets of the topmost Via's parts are stored in `Message.via_at`.
+    """
     if not cython.compiled:
         out = [0] * 24
     index = made._first[VIA] - 1

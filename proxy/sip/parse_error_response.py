@@ -40,9 +40,10 @@ def _extract_headers(data: bytes, start: int) -> tuple[list[bytes], dict[int, by
 
 
 def _top_via(value: bytes, source: Address | None) -> bytes:
-    """Return the top Via line for the error response, with received and rport filled in.
+    """Return the top Via for the response to a malformed request, with received and rport set.
 
-    A malformed Via is copied unchanged if it at least names a hop.
+    A Via that cannot be parsed is copied unchanged if it at least starts with a protocol and a
+    host. Otherwise BadMessage is raised.
     """
     first, *rest = split_commas(value)
     try:

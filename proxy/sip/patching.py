@@ -156,7 +156,11 @@ def _via_matches_source(data: bytes, at: list[int], source: Address) -> bool:
 
 
 def _rewrite_top_via(data: bytes, at: list[int], source: Address) -> bytes:
-    """Rebuild the top Via without the sender's received and rport, then add ours (slow path)."""
+    """Rebuild the top Via with received and rport set from the actual source address.
+
+    Values that the sender put into these parameters are removed. This is the slow path of
+    `top_via_with_received`.
+    """
     p = data
     if not cython.compiled:
         p = data + b"\0"
@@ -297,11 +301,12 @@ def build_forwarded_request(
     edits: tuple[tuple[int, bytes | None], ...] = (),
     branch: bytes = b"",
 ) -> bytes:
-    """Build the request to forward (§16.6), with `via` and `insert` before the first header.
+    """Build the forwarded copy of a request (RFC 3261 §16.6).
 
-    If `branch` is given, `via` is the Via line up to the branch value. `top_via` replaces the
-    previously topmost Via value. `edits` are (header index, new value or None to remove the line).
-    A negative `max_forwards` leaves that header unchanged.
+    This proxy's Via line `via` and the extra header lines `insert` go before the first header. If
+    `branch` is given, `via` ends where the branch value starts. `top_via` replaces the sender's Via
+    value. `edits` are pairs of header index and new value, where None removes the line. A negative
+    `max_forwards` leaves that header unchanged.
     """
     draft = _draft
     draft.reset()
@@ -382,7 +387,10 @@ def _raw_header_lines(message: Message, number: int) -> bytes:
 def _build_hop_by_hop_request(
     sent: Message, method: bytes, to_line: bytes, max_forwards: int, more: bytes = b""
 ) -> bytes:
-    """Build an ACK or CANCEL with the branch, Request-URI, Route and Call-ID of `sent`."""
+    """Build a CANCEL or a non-2xx ACK that matches the previously sent request `sent`.
+
+    The new request has the same Via branch, Request-URI, Route and Call-ID.
+    """
     return b"".join(
         (
             method + b" " + sent.request_uri + b" SIP/2.0\r\nVia: ",

@@ -22,9 +22,11 @@ DEFAULT_AUDIO_SECTION: Final = (
 def build_placeholder_sdp(
     offer: bytes, local_address: Address, version: int, plays_audio: bool
 ) -> bytes:
-    """Build a placeholder SDP answer to `offer`, or an offer if `offer` is empty.
+    """Build SDP on behalf of a party that has no media endpoint.
 
-    `plays_audio` means that audio will be played. Return b"" if the offer has no audio stream.
+    The result is an answer to `offer`, or an offer if `offer` is empty. `plays_audio` is True if
+    audio, such as music on hold, will be played on that party's behalf. Return b"" if the offer has
+    no audio stream.
     """
     sections = MEDIA_SECTION_START.split(offer)
     said = (

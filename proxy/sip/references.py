@@ -23,9 +23,11 @@ SAME_DIRECTION_METHODS: Final = ("PRACK", "SUBSCRIBE")
 
 
 def shift_cseq_references(request: Message, shift: Callable[[int], int]) -> dict[int, bytes]:
-    """Apply `shift` to the CSeq in RAck or Event; return the new values by header index.
+    """Renumber the CSeq that a request's RAck or `Event: refer;id=` header refers to.
 
-    Lines without a valid CSeq number are left out.
+    This is needed when the proxy has changed the CSeq of the earlier request. `shift` maps the old
+    number to the new one. Return the new header values by header index, omitting lines without a
+    valid CSeq number.
     """
     name, pattern = CSEQ_REFERENCE_BY_METHOD[request.method]
     values = {}

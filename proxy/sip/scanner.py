@@ -30,9 +30,10 @@ _CALL_ID_PREFIX = int.from_bytes(b"call-id:", "little")
 
 
 def classify_datagram(data: bytes) -> int:
-    """Return whether a datagram is a keepalive, a STUN message or (possibly) SIP.
+    """Classify a received datagram before parsing, as `KEEPALIVE`, `STUN` or `SIP`.
 
-    A keepalive consists only of CR, LF and NUL, or is a single byte.
+    A keepalive consists only of CR, LF and NUL, or is a single byte. Anything else that is not STUN
+    is assumed to be SIP.
     """
     p = data
     end = len(data)
@@ -133,7 +134,10 @@ def datagram_call_id_hash(data: bytes) -> int:
 
 
 def hash_call_id_in_header(p: bytes, start: int, end: int) -> int:
-    """Return the FNV-1a hash of the Call-ID value that follows the colon before `start`."""
+    """Return the FNV-1a hash of the value of a Call-ID header, or 0 if it has no value.
+
+    `start` is the index just after the header's colon.
+    """
     if not cython.compiled:
         p += b"\0"
     found = _value_span(p, start, end)

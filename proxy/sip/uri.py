@@ -259,7 +259,11 @@ def _read_params(made: Uri, p: bytes, i: int, end: int) -> int:
 
 
 def _check_single_value(before: bytes, value: bytes, name: str) -> bytes:
-    """Return a routing parameter's value; raise BadUri if it differs from an earlier one."""
+    """Return the value of the URI parameter `name`, checking that a repeat does not contradict it.
+
+    `before` is the value of an earlier occurrence in the same URI, if any. Raise BadUri if the two
+    differ.
+    """
     if before and value != before:
         raise BadUri(f"A URI with two different {name} parameters")
     return value

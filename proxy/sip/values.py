@@ -155,7 +155,11 @@ def _scan_via_fast(p: bytes, i: int, end: int, out: list[int]) -> int:
 
 
 def _scan_via_param_fast(p: bytes, i: int, end: int, out: list[int]) -> int:
-    """Scan a first, lower-case `;branch=`, `;rport` or `;received=`; -1 for anything else."""
+    """Fast path for scanning a Via parameter that starts with `;branch=`, `;rport` or `;received=`.
+
+    Return the index after the parameter. Return -1 if the full scan is needed, because the
+    parameter has another name or spelling or is a repeat.
+    """
     if i + 8 <= end and word_at(p, i) == _BRANCH_PREFIX:
         slot = 5
         at = i + 8
@@ -442,7 +446,10 @@ def scan_from_and_to(
 
 
 def _scan_party_lenient(p: bytes, start: int, end: int, out: list[int], name: str) -> int:
-    """Scan a From or To value leniently, and name the header in any error."""
+    """Scan a From or To value, also accepting an unquoted display name that contains a comma.
+
+    If the value is invalid, the BadMessage error starts with the header name `name`.
+    """
     try:
         scan_single_address(p, start, end, out)
         _check_tag(out)

@@ -49,7 +49,11 @@ DEFAULT_SHARED_TABLES: Final = (
 
 
 class ProvisionedRecordState(NamedTuple):
-    """The version and checksums that a node stores for one provisioned record."""
+    """The replication state of one provisioned record, such as a subscriber or a gateway.
+
+    A record is the set of database rows that share a key. Its version and checksums tell the nodes
+    whether their copies differ and which one is newer.
+    """
 
     version: int  # when the writing node detected the change, and that node's id
     told: int  # checksum of the rows on the writing node; 0 if the record was deleted
@@ -68,7 +72,10 @@ def row_checksum(names: Sequence[str], row: Sequence[Any]) -> int:
 
 
 def combine_checksums(total: int, more: int) -> int:
-    """Combine row checksums in an order-independent way. 0 means no rows."""
+    """Add a row's checksum to the checksum of a set of rows, regardless of their order.
+
+    The checksum of an empty set is 0.
+    """
     return (total + more) % MAX_BIGINT
 
 
@@ -86,12 +93,20 @@ def initial_record_version(node: int) -> int:
 
 
 def next_record_version(now_ms: int, node: int, former: int) -> int:
-    """Return the version for a change detected now, above `former` despite clock skew."""
+    """Return the version to assign to a provisioned record whose rows have just changed.
+
+    It is built from the time and the node ID, and is always higher than the record's previous
+    version `former`, even with clock skew.
+    """
     return max(now_ms, (former >> NODE_BITS) + 1) << NODE_BITS | node
 
 
 class ProvisionedRecordIndex:
-    """All provisioned records known to a node, with the bucket checksums that peers compare."""
+    """Index of the provisioned records, such as subscribers, that the nodes replicate.
+
+    It stores each record's version and checksums. Records are grouped into buckets, whose checksums
+    the nodes compare to find differences.
+    """
 
     def __init__(self, tables: Sequence[str]) -> None:
         self.tables: dict[str, dict[int, ProvisionedRecordState]] = {table: {} for table in tables}
@@ -106,7 +121,10 @@ class ProvisionedRecordIndex:
         self.tables[table][number] = state
 
     def _toggle_in_bucket(self, number: int, checksum: int) -> None:
-        """XOR a record into its bucket's checksum. A second call removes it again."""
+        """Add a record's checksum to the checksum of its bucket, or remove it if already included.
+
+        Both are the same XOR operation.
+        """
         if checksum:  # a deleted record counts as if it had never existed
             mixed = (number ^ checksum * _HASH_MULTIPLIER) & 0xFFFF_FFFF_FFFF_FFFF
             self.bucket_checksums[number >> _BUCKET_SHIFT] ^= mixed
@@ -119,20 +137,28 @@ class ProvisionedRecordIndex:
         )
 
     def needs_update(self, table: str, number: int, version: int, checksum: int) -> bool:
-        """Return True if a peer's record is unknown here, or is newer and has other contents."""
+        """Return True if a peer's copy of a provisioned record should replace the local one.
+
+        That is the case if the record is unknown here, or if the peer's copy is newer and has
+        different contents.
+        """
         state = self.tables[table].get(number)
         return state is None or (checksum != state.told and version > state.version)
 
     def differing_buckets(self, theirs: Sequence[int], first: int) -> Iterator[int]:
-        """Iterate over the buckets, starting at `first`, whose checksums differ from a peer's."""
+        """Yield the indexes of the record buckets whose checksums differ from a peer's.
+
+        The comparison starts at the bucket `first`.
+        """
         return (n for n in range(first, BUCKETS) if self.bucket_checksums[n] != theirs[n])
 
     def changed_record_ids(
         self, table: str, numbers: Iterable[int], sums: Mapping[int, int]
     ) -> list[int]:
-        """Return the ids among `numbers` whose rows have changed in the local database.
+        """Return the IDs of the provisioned records whose rows have changed in the local database.
 
-        `sums` holds the current checksums of the records that exist.
+        Only the IDs in `numbers` are checked. `sums` holds the current checksums of the records
+        that still exist.
         """
         states = self.tables[table]
         return [
@@ -143,12 +169,16 @@ class ProvisionedRecordIndex:
 
 
 def is_mass_deletion(gone: int, left: int) -> bool:
-    """Return True if so many records vanished at once that a re-import may be under way."""
+    """Return True if so many provisioned records vanished that a re-import may be under way.
+
+    `gone` is the number of records that disappeared from the table at once, and `left` is the
+    number that remain.
+    """
     return gone > MASS_DELETE_THRESHOLD and gone > left
 
 
 def record_bucket_index(number: int) -> int:
-    """Return the bucket number for a record id."""
+    """Return the index of the checksum bucket to which a provisioned record's ID belongs."""
     return number >> _BUCKET_SHIFT
 
 

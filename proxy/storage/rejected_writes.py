@@ -28,7 +28,10 @@ def aor_change_hash(aor: bytes, version: int) -> int:
 
 
 class RejectedWrites:
-    """A worker's cached view of the rejected registration writes."""
+    """A worker's cached copy of the list of registration writes that the database rejected.
+
+    The storage process publishes the list in shared memory.
+    """
 
     def __init__(self, page: SharedByteString) -> None:
         self.page = page
@@ -37,7 +40,10 @@ class RejectedWrites:
         self._serial = 0
 
     def reload_if_changed(self) -> bool:
-        """Re-read the page if it has changed. Return True if it has ever been written."""
+        """Reload the list of rejected database writes from shared memory if it has changed.
+
+        Return True if the storage process has ever published a rejected write.
+        """
         serial = self.page.change_serial
         if serial != self._serial:
             self._serial = serial
@@ -58,7 +64,11 @@ class RejectedWriteLog:
         self.change_hashes = deque(marks, MAX_REJECTED_WRITES)
 
     def add(self, marks: Iterable[int], position: int) -> None:
-        """Publish rejected writes, all of which precede `position` in the change ring."""
+        """Tell the workers, through shared memory, which registration writes the database rejected.
+
+        `marks` are the writes' hashes from `aor_change_hash`. All of the writes precede `position`
+        in the change ring.
+        """
         new = list(marks)
         if new:
             if len(new) > MAX_REJECTED_WRITES:

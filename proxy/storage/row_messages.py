@@ -41,7 +41,11 @@ Row = list[Any]
 
 
 class ProvisionedRecord(NamedTuple):
-    """All rows that share a key, as stored on the node that wrote them last."""
+    """One replicated unit of provisioning data, such as a subscriber: all rows that share a key.
+
+    The rows are as stored in the database of the node that wrote them last. A record without rows
+    was deleted.
+    """
 
     table: str
     key: list[str]
@@ -51,7 +55,11 @@ class ProvisionedRecord(NamedTuple):
 
 
 class RowSyncResponse(NamedTuple):
-    """A sync response: the records of the buckets whose checksums differ."""
+    """A node's response to a peer's request to synchronize provisioned database rows.
+
+    It holds the records of the buckets whose checksums differ between the two nodes. `next_bucket`
+    is where the next request should continue, or 0 at the end.
+    """
 
     columns: dict[str, list[str]]
     records: list[ProvisionedRecord]
@@ -65,19 +73,26 @@ def table_names_hash(tables: Sequence[str]) -> int:
 
 
 def encode_root_announcement(mark: int, root: int) -> bytes:
-    """Serialize a message that announces this node's root hash."""
+    """Serialize the message that tells peers the checksum over all of this node's provisioned rows.
+
+    A peer whose own checksum differs then requests the differing rows.
+    """
     return _HEAD.pack(ROOT_ANNOUNCEMENT, mark) + _ROOT.pack(root)
 
 
 def encode_sync_request(mark: int, first: int, sums: array[int]) -> bytes:
-    """Serialize a sync request with the bucket checksums and the first bucket to compare."""
+    """Serialize a request for the provisioned rows in which a peer differs from this node.
+
+    `sums` holds this node's checksum for each bucket of records, and `first` is the bucket at which
+    the peer starts comparing.
+    """
     return (
         _HEAD.pack(SYNC_REQUEST, mark) + _BUCKET.pack(first) + _swap_if_big_endian(sums).tobytes()
     )
 
 
 def encode_sync_response(mark: int, answer: RowSyncResponse) -> bytes:
-    """Serialize a sync response with the records of differing buckets."""
+    """Serialize the response that sends a peer the provisioned rows in which it differs."""
     records = [tuple(record) for record in answer.records]
     told = {"columns": answer.columns, "rows": records, "next": answer.next_bucket}
     return _HEAD.pack(SYNC_RESPONSE, mark) + _json(told)
@@ -93,7 +108,11 @@ def _json(value: object) -> bytes:
 
 
 def decode(data: bytes) -> tuple[int, int, int | tuple[int, array[int]] | RowSyncResponse]:
-    """Parse a message into (type, table hash, payload). Raise ValueError if malformed."""
+    """Parse a provisioning replication message; raise ValueError if it is malformed.
+
+    Return the message type, the hash of the names of the sender's replicated tables, and the
+    payload.
+    """
     try:
         kind, mark = _HEAD.unpack_from(data)
         if kind == ROOT_ANNOUNCEMENT:

@@ -37,7 +37,11 @@ MAX_VERSION_HEX: Final = "f" * 16
 
 
 class VersionColumn(NamedTuple):
-    """The column that stores a row's version: a marker prefix followed by 16 hex digits."""
+    """Description of the column in which sipherd stores a row's version in an OpenSIPS table.
+
+    The version prevents an older write from replacing a newer one. It is stored as a marker prefix
+    followed by 16 hex digits.
+    """
 
     table: Table
     column: str
@@ -49,18 +53,25 @@ class VersionColumn(NamedTuple):
         return len(self.marker)
 
     def sql_literal(self, text: str, dialect: str, behind_mark: bool = False) -> str:
-        """Return an SQL literal for version digits, optionally preceded by the marker."""
+        """Return an SQL literal for the hex digits of a row version.
+
+        If `behind_mark` is True, the literal starts with the prefix that marks a column value as a
+        sipherd version.
+        """
         if isinstance(self.marker, bytes):
             digits = ((self.marker if behind_mark else b"") + text.encode()).hex()
             return f"'\\x{digits}'::bytea" if dialect == POSTGRESQL else f"X'{digits}'"
         return f"'{self.marker if behind_mark else ''}{text}'"
 
     def invalid_version_sql(self, dialect: str, row: str = "") -> str:
-        """Return an SQL condition that is true if the text after the marker is not a version."""
+        """Return an SQL condition that is true if a row's version column holds no valid version."""
         return f"{self.version_sql(dialect, row)} > {self.sql_literal(MAX_VERSION_HEX, dialect)}"
 
     def version_sql(self, dialect: str, row: str = "") -> str:
-        """Return an SQL expression for the version, compared by character code, not locale."""
+        """Return an SQL expression that extracts the hex digits of a row's version from its column.
+
+        The result compares by character code rather than by locale.
+        """
         found = f"substr({row}{self.column}, {self.marker_length + 1}, 16)"
         if dialect == POSTGRESQL and isinstance(self.marker, str):
             return f'{found} COLLATE "C"'
@@ -112,12 +123,15 @@ def upsert_unless_older(rows: VersionColumn, dialect: str) -> Insert:
 
 
 def update_refreshed_contact(dialect: str) -> TextClause:
-    """Build an update of four columns of a `location` row whose version is `known`.
+    """Build the statement that updates a `location` row for a registration refresh.
 
-    The parameters `known` and `now` are versions including the marker. The MySQL form updates
-    thousands of rows in one statement, which an UPDATE could not. It counts each updated row as two
-    and each missing row as one; if a row was missing, the transaction must not be committed. The
-    other dialects count each row as one.
+    It changes only the expiry, CSeq, modification time and version, and only if the row still has
+    the version in the parameter `known`. The parameter `now` is the new version; both include the
+    marker prefix.
+
+    The MySQL form updates thousands of rows in one statement, which an UPDATE could not. It counts
+    each updated row as two and each missing row as one; if a row was missing, the transaction must
+    not be committed. The other dialects count each row as one.
     """
     end = LOCATION.marker_length + 16
     if dialect in ON_CONFLICT_INSERTS:

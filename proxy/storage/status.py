@@ -8,9 +8,10 @@ REMOVALS_WRITTEN_KEY = "removals_written"
 
 
 def persisted_removal_version(page: bytes, table_id: int) -> int:
-    """Return the version below which a table's removals are all in the databases.
+    """Return the version below which all deletions from a table have been written to the databases.
 
-    The result is 0 until the storage process has published one.
+    `page` is the JSON status that the storage process publishes. The result is 0 until that process
+    has published a version for the table.
     """
     said = orjson.loads(page).get(REMOVALS_WRITTEN_KEY, {}) if page else {}
     return int(said.get(str(table_id), 0))

@@ -22,7 +22,11 @@ class StreamLimits:
 
 
 class ConnectionAdmission:
-    """Counts of open connections, in total and per source key (see `source_of`)."""
+    """Admission control for TCP, TLS and WebSocket connections.
+
+    It counts the open connections, in total and per source address, and checks them against the
+    configured limits.
+    """
 
     def __init__(self, limits: StreamLimits) -> None:
         self.limits = limits

@@ -45,7 +45,7 @@ _SIX_BYTE_MASK = 0xFFFFFFFFFFFF
 
 
 class HeaderScan:
-    """The result of a light header scan of one message.
+    """The few facts about a SIP message that stream transports need without a full parse.
 
     `branch_start` is the offset of the topmost Via's branch (0: none). `method_kind` is ord("A")
     for ACK, ord("C") for a CANCEL or its response, 1 for other methods, and 0 if not determined.
@@ -182,9 +182,10 @@ def message_size(data: bytes, start: int, end: int) -> int:
 
 
 def cache_last_scan(message: bytes, start: int) -> None:
-    """Keep the result of the last `message_size` call, so that `message` is not scanned twice.
+    """Remember that the latest header scan belongs to `message`, so that it is not scanned again.
 
-    `start` is the offset at which the message began in the scanned data.
+    Call this after `message_size`. `start` is the offset at which the message began in the scanned
+    data.
     """
     _head.data = message
     if _head.branch_start > 0:
@@ -200,9 +201,10 @@ def scan_headers(message: bytes) -> HeaderScan:
 
 
 def scan_branch_and_method(message: bytes, with_kind: bool) -> HeaderScan:
-    """Scan only a message's branch and method; the result is valid until the next scan.
+    """Find only the top Via branch and the method of a message, for transaction matching.
 
-    The method of a response is in CSeq, further down, and is read only if `with_kind`.
+    The method of a response is in its CSeq header and is read only if `with_kind` is True. The
+    returned object is reused, so it is valid only until the next scan.
     """
     _head.data = b""
     _head.scan_transaction_id(message, with_kind)

@@ -35,10 +35,10 @@ _SECRET = hash(b"branches") & _64_BITS
 @cython.no_gc
 @cython.cclass
 class PendingStreamRequest(TimerOwner):
-    """A stream request that awaits its first response.
+    """A request received over TCP, TLS or WebSocket that has not had a response yet.
 
-    `connection` is the connection that it arrived on, and `next_in_bucket` is the next entry in its
-    hash chain.
+    It is kept so that it can be passed to a worker again. `connection` is the connection that it
+    arrived on, and `next_in_bucket` is the next entry in its hash chain.
     """
 
     next_in_bucket: PendingStreamRequest | None
@@ -63,10 +63,12 @@ class PendingStreamRequest(TimerOwner):
 
 
 class StreamRetransmitter:
-    """The stream requests that await a response and are retransmitted to workers meanwhile.
+    """Retransmitter that repeats TCP, TLS and WebSocket requests until a worker responds.
 
-    They occupy at most `max_bytes` bytes. `resend` retransmits a request and returns whether its
-    connection is still open. Retransmission starts after `first_s` and stops at `GIVE_UP_AFTER_S`.
+    Phones do not retransmit over these transports, so a request would otherwise be lost if its
+    worker crashed. Stored requests occupy at most `max_bytes` bytes. `resend` retransmits a request
+    and returns whether its connection is still open. Retransmission starts after `first_s` and
+    stops at `GIVE_UP_AFTER_S`.
     """
 
     def __init__(
@@ -90,7 +92,10 @@ class StreamRetransmitter:
         self.retransmission_count = 0
 
     def track_request(self, way: Any, head: HeaderScan, data: bytes, now: float) -> None:
-        """Store a request for retransmission, unless it is a duplicate or memory is full."""
+        """Keep a request from a stream connection so that it can be passed to a worker again.
+
+        It is not stored if it is already being tracked or the memory limit has been reached.
+        """
         mark = _hash_branch(data, head.branch_start, head.branch_end)
         held = self._find_request(head, data, mark)
         if held is not None:
@@ -119,9 +124,9 @@ class StreamRetransmitter:
     def _find_request(
         self, head: HeaderScan, data: bytes, mark: int
     ) -> PendingStreamRequest | None:
-        """Return the pending request with this branch and method kind, or None.
+        """Return the pending request with the same Via branch and type of method, or None.
 
-        The kind is needed because a CANCEL has the same branch as its INVITE.
+        The method must be compared because a CANCEL has the same branch as its INVITE.
         """
         size = head.branch_end - head.branch_start
         held = self.buckets[mark & _MASK]
@@ -154,7 +159,11 @@ class StreamRetransmitter:
         held.connection = held.next_in_bucket = None
 
     def retransmit(self, held: PendingStreamRequest, now: float) -> None:
-        """Retransmit a request if it is still pending; otherwise recycle its object."""
+        """Pass a request to a worker again when its retransmission timer fires.
+
+        If the request has had a response, has timed out or has lost its connection, its object is
+        returned to the pool instead.
+        """
         if held.data:
             held.waited_s += held.interval
             if held.waited_s < _GIVE_UP_AFTER_S and self.resend(held.connection, held.data):

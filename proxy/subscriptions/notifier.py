@@ -54,9 +54,10 @@ class NotifiedState(NamedTuple):
     state: str | None  # the state sent; None if delivery is in doubt
 
     def is_up_to_date(self, wanted: NotifiedState) -> bool:
-        """Return True if `wanted` needs no new NOTIFY.
+        """Return True if this state, already sent to a watcher, makes a NOTIFY for `wanted`
+        unnecessary.
 
-        After termination the state is irrelevant.
+        Once the subscription is terminated, the call or presence state is not compared.
         """
         return self[1:3] == wanted[1:3] and (self.is_terminated or self.state == wanted.state)
 
@@ -115,10 +116,10 @@ class Notifier:
         self._calls_to_probe: list[bytes] = []  # calls that may have ended
 
     def on_user_scanned(self, aor: bytes, now: float, wall: int) -> None:
-        """Schedule a check of a watched user found by a full scan of the subscriptions.
+        """Schedule a BLF update for a watched user that a full scan of the subscriptions has found.
 
-        Unless a subscription is recent, the watchers were notified before, so checks are spread
-        over `FULL_CHECK_INTERVAL_S`.
+        Unless a subscription is recent, the watchers were notified before, so these updates are
+        spread over `FULL_CHECK_INTERVAL_S`.
         """
         is_new = any(
             each.modified >= wall - DELIVERY_WINDOW_S
@@ -128,12 +129,12 @@ class Notifier:
         self.on_subscription_change(aor, now + spread * FULL_CHECK_INTERVAL_S)
 
     def on_subscription_change(self, aor: bytes, now: float) -> None:
-        """Schedule a check of a user whose subscriptions have changed."""
+        """Schedule NOTIFYs as needed for a user whose watchers have subscribed or unsubscribed."""
         self._watched.setdefault(aor, WatchedUser())
         self._schedule_check(aor, now)
 
     def on_registration_change(self, aor: bytes, now: float, wall: int) -> None:
-        """Schedule a check of a watched user if a registration has changed the user's phones."""
+        """Schedule a BLF and presence update if a REGISTER has changed a watched user's phones."""
         watched = self._watched.get(aor)
         if watched is None:
             return
@@ -144,7 +145,9 @@ class Notifier:
             self._connections[aor] = [*phones.values()], self._connections[aor][1]
 
     def on_call_change(self, parties: Iterable[bytes], now: float) -> None:
-        """Schedule a check of the watched users among the parties of changed calls."""
+        """Schedule a BLF update for each watched user among the `parties` of calls that have
+        changed.
+        """
         for party in parties:
             aor = self._users.get(party, party)
             if aor in self._watched:
@@ -174,7 +177,10 @@ class Notifier:
                     watched.notified[name] = told._replace(state=None)
 
     def probe_watched_calls(self) -> None:
-        """Queue a probe of every watched call, because its end may have been missed."""
+        """Queue a check of whether each call of a watched user is still up.
+
+        The end of a call may have been missed, which would leave its BLF state busy.
+        """
         watched = (
             key
             for key, parties in self.calls.live_calls()
@@ -183,7 +189,11 @@ class Notifier:
         self._calls_to_probe = list(watched)
 
     def tick(self, now: float, wall_ms: int) -> None:
-        """Send the queued call probes and check the users that are due."""
+        """Do the notifier's periodic work.
+
+        Workers are asked to verify the queued calls that may have ended. NOTIFYs are sent as needed
+        for the watched users whose scheduled update time has come.
+        """
         for _ in range(min(PROBES_PER_TICK, len(self._calls_to_probe))):
             if not self._probe_call(self._calls_to_probe[-1]):
                 break

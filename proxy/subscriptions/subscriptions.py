@@ -121,7 +121,10 @@ class Subscriptions:
         return [each for each in self._watchers_containing(aor, contact) if each.contact == contact]
 
     def _watchers_containing(self, aor: bytes, text: bytes) -> Iterator[Binding]:
-        """Yield the subscriptions of the records that contain `text`, to avoid decoding all."""
+        """Yield the subscriptions to a user that are stored in a record whose bytes contain `text`.
+
+        This quick filter avoids decoding all of the user's records.
+        """
         for key in subscription_keys(aor):
             payload = self.table.read(key)
             if payload is not None and text in payload:
@@ -151,7 +154,10 @@ class Subscriptions:
     def _find_record(
         self, aor: bytes, watcher: Binding, now: int
     ) -> tuple[bytes, bytes | None, int] | None:
-        """Return (key, payload, stamp) of the record for a subscription, or None if full."""
+        """Find the table record in which to store a subscription to the user `aor`.
+
+        Return its key, content and change stamp, or None if the user has too many watchers.
+        """
         found, watching = None, 0
         size = RECORD_BYTES - len(encode([watcher]))
         for key in subscription_keys(aor):

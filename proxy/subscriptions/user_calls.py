@@ -37,15 +37,20 @@ def normalize_contact(uri: bytes) -> bytes:
 
 
 def phone_id(phone: Target) -> bytes:
-    """Return the phone ID of a registered contact: its normalized URI and real host."""
+    """Return the ID by which a registered phone is recognised in calls, for BLF.
+
+    It consists of the normalized Contact URI and the host at which the phone is really reached.
+    """
     place = normalize_contact(phone.uri)
     return place + b" " + extract_host(phone.received or _first_route_address(phone.path) or place)
 
 
 def possible_phone_ids(contact: bytes, reached: bytes, routes: bytes, seen: bytes) -> set[bytes]:
-    """Return the possible phone IDs of a call party whose messages come from address `seen`.
+    """Return the IDs of the registered phones that a party of a call may be, for BLF.
 
-    If its real address `reached` is known, there is exactly one.
+    Each ID is the normalized `contact` plus a host. If the party's real address `reached` is known,
+    there is exactly one. Otherwise the host is that of the first route or the Contact, or that of
+    `seen`, the address that its messages come from.
     """
     place = normalize_contact(contact)
     if reached:
@@ -83,7 +88,10 @@ class CallRole(NamedTuple):
 
 
 class UserCalls:
-    """Index of live calls by party. Call `update_call` whenever a dialog record changes."""
+    """An index from users and their phones to their ongoing calls, for BLF and call pickup.
+
+    `update_call` must be invoked whenever a dialog record changes.
+    """
 
     def __init__(self, calls: SharedHashTable, phones: SharedHashTable, domains: Domains) -> None:
         self._table = calls

@@ -95,7 +95,10 @@ class TraceFilter:
 
 
 class TraceSelector:
-    """One worker's matcher for all active traces. Each trace is one bit in a mask."""
+    """A worker's filter that decides which of the active SIP traces capture a message.
+
+    The result is a bit mask with one bit per trace.
+    """
 
     def __init__(self, traces: Iterable[Trace]) -> None:
         self.unfiltered_mask = 0  # mask of the traces without a filter
@@ -129,13 +132,21 @@ class TraceSelector:
         return self.unfiltered_mask | found
 
     def _follow_call(self, call: int, wanted: int) -> None:
-        """Trace the rest of a call with this mask, evicting the oldest call if at the limit."""
+        """Capture all further messages of a call for the traces in the bit mask `wanted`.
+
+        `call` is the hash of the Call-ID. If too many calls are being traced, the oldest is
+        dropped.
+        """
         if len(self.mask_by_call) >= MAX_FOLLOWED_CALLS:
             del self.mask_by_call[next(iter(self.mask_by_call))]
         self.mask_by_call[call] = wanted
 
     def inherit_followed_calls(self, before: TraceSelector) -> None:
-        """Copy the followed calls from the previous selector, for the traces that still exist."""
+        """Keep tracing the calls that were being traced before the list of traces changed.
+
+        `before` is the selector that this one replaces. Only traces that still exist are carried
+        over.
+        """
         bits = 0
         for each in self.filters:
             bits |= each.bit

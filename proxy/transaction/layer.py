@@ -435,7 +435,7 @@ class TransactionLayer:
         self.timers.start(now, interval, transaction, RETRANSMIT)
 
     def _retransmit_column(self, interval: float) -> int:
-        """Return the `TransactionStat` column for a request retransmitted after `interval`."""
+        """Return the index of the statistic that counts requests retransmitted after `interval`."""
         if interval >= 8 * self.t1:
             return RESENT_T2
         return RESENT_T1 + (interval >= 2 * self.t1) + (interval >= 4 * self.t1)
@@ -457,7 +457,10 @@ class TransactionLayer:
             user.on_slow_response(client, now)
 
     def _pass_to_user(self, transaction: Transaction, message: Message | None, now: float) -> None:
-        """Pass a response to the transaction user; `receive` reports an ACK instead."""
+        """Pass a response to the transaction user.
+
+        An ACK is not passed on here; `match_received_message` reports it through its result.
+        """
         user = transaction.user
         if user is not None and message is not None and not message.is_request:
             user.on_response_received(transaction, message, now)

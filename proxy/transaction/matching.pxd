@@ -23,7 +23,10 @@ cdef int BRANCH_BYTES, COOKIE_BYTES
 cdef unsigned long long HASH_MULTIPLIER
 
 cdef inline Py_hash_t hash_random_bytes(const unsigned char *key, int at) noexcept:
-    """Derive a hash from the eight random characters at offset `at`."""
+    """Return a hash of a Via branch that this server generated, from its random characters.
+
+    The eight characters at offset `at` are used.
+    """
     return <Py_hash_t>((word_at(key, at) * HASH_MULTIPLIER) >> 32)
 
 cdef class TransactionEntry(TimerOwner):

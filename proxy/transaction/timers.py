@@ -57,7 +57,10 @@ class TimerQueue:
         return NEVER if self.deadline == NEVER else self.entries[0][0]
 
     def fire_due(self, now: float) -> int:
-        """Fire the due timers and return their number. An exception loses only its own timer."""
+        """Fire the timers that have expired, and return their number.
+
+        If a callback raises an exception, only that timer is lost; the others stay queued.
+        """
         fired = 0
         while self.next_deadline() <= now:
             waiting = self.entries[0][1]

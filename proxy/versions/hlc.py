@@ -16,7 +16,11 @@ LAST_VERSION = 0xFFFF_FFFF_FFFF_FFFF
 
 
 class HybridClock:
-    """One process's version clock; `max_lead_ms` limits how far ahead a peer's clock may be."""
+    """A hybrid logical clock that gives each change to a replicated record an increasing version.
+
+    Each process has its own. `max_lead_ms` limits how far ahead of the local time a peer's version
+    may be.
+    """
 
     def __init__(self, max_lead_ms: int = 60_000) -> None:
         if max_lead_ms < 0:

@@ -27,14 +27,19 @@ class RecordCodec:
         raise NotImplementedError
 
     def compute_fingerprints(self, body: bytes) -> int:
-        """Compute the 64-bit fingerprint sums of a record's live parts and of its tombstones.
+        """Compute the two 64-bit hashes by which nodes compare their copies of a record.
 
-        The results are stored in `RecordCodec.live_fingerprint` and `RecordCodec.dead_fingerprint`.
+        The hash of the record's live data is stored in `RecordCodec.live_fingerprint`, and that of
+        its tombstones (deletion markers) in `RecordCodec.dead_fingerprint`.
         """
         raise NotImplementedError
 
     def fingerprints(self, body: bytes) -> tuple[int, int]:
-        """Return the fingerprint sums of a record's live parts and tombstones; 0 if it has none."""
+        """Return the two hashes by which nodes compare their copies of a record.
+
+        The first covers the record's live data and the second its tombstones (deletion markers).
+        Each is 0 if the record has no such part.
+        """
         self.compute_fingerprints(body)
         return self.live_fingerprint, self.dead_fingerprint
 
@@ -46,10 +51,10 @@ class RecordCodec:
         return 0
 
     def encode_delta(self, body: bytes, rest: int) -> bytes:
-        """Return a short form of the record `body` for peers that already have its static part.
+        """Return a shortened form of a changed record, to reduce replication traffic.
 
-        The static part is the data that most changes leave untouched. Its hash `rest` takes its
-        place.
+        It omits the record's static part, the data that most changes leave untouched, and carries
+        that part's hash `rest` instead. Only peers that already have the static part can use it.
         """
         return body
 

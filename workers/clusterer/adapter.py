@@ -7,7 +7,10 @@ from proxy.versions.record_codec import RecordCodec
 
 
 class ReplicationAdapter:
-    """Base adapter for a table whose records are replicated exactly as they are stored."""
+    """Base class through which cluster replication reads and writes one shared memory table.
+
+    By default, records are sent to peers exactly as they are stored.
+    """
 
     def __init__(self, table_id: int, table: SharedHashTable, codec: RecordCodec) -> None:
         self.table_id = table_id
@@ -19,7 +22,7 @@ class ReplicationAdapter:
         return self.table
 
     def scan(self, cursor: int, limit: int) -> tuple[list[tuple[bytes, bytes]], int]:
-        """Scan all records of the adapter, like `SharedHashTable.scan`."""
+        """Return a batch of records and the next cursor, like `SharedHashTable.scan`."""
         return self.table.scan(cursor, limit)
 
     def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:

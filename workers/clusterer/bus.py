@@ -59,10 +59,10 @@ _NO_NODES: Final[frozenset[int]] = frozenset()
 
 
 class ZapAuthenticator:
-    """ZAP authenticator: the list of allowed peers and the user IDs that their messages carry.
+    """Authenticator that admits only configured peers to the cluster bus, using ZeroMQ's ZAP.
 
-    With CURVE, a peer is identified by its public key. Without keys it is identified by its source
-    address, which is why every node connects from its own address.
+    With CURVE encryption, a peer is identified by its public key. Without keys it is identified by
+    its source address, which is why every node connects from its own address.
     """
 
     def __init__(self, uses_curve: bool) -> None:
@@ -80,7 +80,11 @@ class ZapAuthenticator:
         self._nodes = {name: frozenset(nodes) for name, nodes in found.items()}
 
     def node_ids_for_user(self, user: bytes) -> frozenset[int]:
-        """Return the node IDs that a connection with this ZAP user ID may send as."""
+        """Return the node IDs that an authenticated connection may use as the sender of its frames.
+
+        `user` is the connection's ZeroMQ user ID: its public key or, without keys, its source
+        address.
+        """
         return self._nodes.get(user, _NO_NODES)
 
     def handle_zap_request(self, request: list[bytes]) -> tuple[list[bytes], str]:
@@ -322,7 +326,10 @@ class ClusterBus:
     # -- authentication ----------------------------------------------------------------------------
 
     def authenticate_peers(self, ready: Container[object]) -> None:
-        """Respond to pending ZAP authentication requests and count the rejections."""
+        """Accept or reject the clients that are connecting to the cluster bus.
+
+        Pending ZeroMQ authentication (ZAP) requests get their replies, and rejections are counted.
+        """
         while self._zap in ready and (request := _receive_nowait(self._zap)):
             reply, refused = self._admission.handle_zap_request(request)
             if reply:

@@ -71,7 +71,10 @@ class ClusterCountExchange:
             self._publish_profiles(self._members)
 
     def apply_peer_counts(self, now: int, wall: int) -> bool:
-        """Write received peer counts into the shared tables; return True if more are pending."""
+        """Store the peers' dialog profile and rate-limit counts where the workers can read them.
+
+        Return True if more received counts are waiting to be stored.
+        """
         more = False
         for cluster in self._clusters.values():
             news = cluster.counts.drain_peer_updates(UPDATE_BATCH_SIZE, now)
@@ -106,7 +109,10 @@ class ClusterCountExchange:
         self._busy = set(counts)
 
     def _catch_up(self, cluster: Cluster, name: bytes, now: int) -> None:
-        """Apply the peers' earlier counts to a pipe that may be new on this node."""
+        """Store the request counts already received from peers in the local rate limit pipe `name`.
+
+        The pipe may have been created on this node after those counts arrived.
+        """
         for node in cluster.links:
             if told := cluster.counts.peer_count(node, PIPE, name, now):
                 pipe_view.store_peer_count(self._pipes, name, node, TABLE_EPOCH, told, now)
@@ -124,7 +130,11 @@ class ClusterCountExchange:
                 cluster.counts.set_local_count(PROFILE, key, count)
 
     def _dialog_peers(self) -> set[int]:
-        """Return the peers that replicate dialogs to this node, whose calls are already counted."""
+        """Return the IDs of the peers that replicate their dialogs to this node.
+
+        Their calls are already in the local dialog profile counts, so their reported counts must
+        not be added again.
+        """
         found: set[int] = set()
         for number in self._dialog_clusters:
             if number in self._clusters:
@@ -199,9 +209,10 @@ class LocalProfileCounts:
 
 
 class ActiveCallCounter:
-    """Counts the replicated calls for which this node is the active node.
+    """Counter of the replicated calls for which this node is active, per dialog profile value.
 
-    The sharing tag of a call decides which node is active for it.
+    The sharing tag of a call decides which node is active for it. Only that node reports the call
+    to peers, so that it is counted once.
     """
 
     def __init__(self, page: SharedClusterState, dialogs: DialogTable, all_have_tags: bool) -> None:
@@ -212,14 +223,22 @@ class ActiveCallCounter:
         self._counted: Counter[bytes] = Counter()
 
     def is_active_for_all_calls(self) -> bool | None:
-        """Return True if this node is active for all calls, False for none, None if it varies."""
+        """Return whether this node is the active node, by sharing tag, for every replicated call.
+
+        True means that it is active for all calls, and False that it is active for none. None means
+        that each call must be checked individually.
+        """
         if not self._all_have_tags:
             return None
         acts = {self._page.is_active_for_tag(tag.encode()) for tag in self._page.tags}
         return acts.pop() if len(acts) == 1 else None
 
     def count_next_batch(self, table: ProfileTable) -> dict[bytes, int] | None:
-        """Count the next batch of profile members; return the totals when done, otherwise None."""
+        """Continue counting, per dialog profile value, the calls for which this node is active.
+
+        Each step scans one batch of the profile table. Return the counts by profile key when the
+        scan is complete, and None before that.
+        """
         rows, self._cursor = table.scan_members(self._cursor, MEMBER_BATCH_SIZE)
         for _, key, did, dialog_hash, _ in rows:
             if key and not key.startswith(QUOTA_KEY_PREFIX) and self._is_ours(did, dialog_hash):

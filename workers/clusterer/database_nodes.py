@@ -41,7 +41,7 @@ class NodeListLoader:
         self._began = False
 
     def tick(self, now: int) -> None:
-        """Send or retry the query for the node table when it is due."""
+        """Query the `clusterer` database table for the node list when a poll or a retry is due."""
         if not self._in_database:
             return
         if not self._began:
@@ -73,7 +73,11 @@ class NodeListLoader:
         self._asked_at = -QUERY_TIMEOUT_MS
 
     def on_query_result(self, message: bytes) -> bool:
-        """Handle part of a query result; return False if the message is of another kind."""
+        """Handle one part of the storage process's result for the query of the `clusterer` table.
+
+        The node list is applied once the result is complete. Return False if `message` is not a
+        query result.
+        """
         if message[:1] != bytes((InternalMessage.STORAGE_RESULT,)):
             return False
         try:

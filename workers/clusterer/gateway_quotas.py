@@ -29,7 +29,11 @@ DID_NODE_OFFSET: Final = 12
 
 
 class SharedChannelCounters:
-    """Implementation of `ChannelCounters` on the shared profile and gateway tables."""
+    """Access to this node's gateway channel quotas and usage in shared memory.
+
+    The cluster's quota protocol uses it, as its `ChannelCounters`, to read the calls per gateway
+    and to set the quotas that workers enforce.
+    """
 
     def __init__(self, child: ChildProcessContext, members: ProfileTable) -> None:
         self._child = child
@@ -84,7 +88,10 @@ class SharedChannelCounters:
         return self._channels_in_use(name)
 
     def _channels_in_use(self, name: bytes) -> int:
-        """Return a gateway's channels in use, or the whole quota while an update is pending."""
+        """Return the number of a gateway's channels that this node's calls occupy.
+
+        While a new quota could not be stored yet, the whole of the old quota is reported as in use.
+        """
         share = self._quotas.get(name, 0)
         if name in self._pending_quotas:
             return share
@@ -133,7 +140,11 @@ class GatewayCallScan:
         self._needs_retry = False  # a call could not be assigned a channel in this scan
 
     def tick(self, names: frozenset[bytes], gone: frozenset[int], now: float) -> bool:
-        """Continue the scan if one is needed; return True once all calls have been scanned."""
+        """Scan the next batch of calls through gateways that have a call limit, if a scan is due.
+
+        `names` are those gateways, and `gone` are the nodes that no longer route calls. Return True
+        once a complete scan has been made for these values.
+        """
         if self._began_at < 0:
             self._began_at = now
         if (names, gone) != self._scope:

@@ -99,7 +99,11 @@ def _number(text: str | None) -> int:
 
 
 def node_failure_timeout_ms(config: Config, own: ClusterNode) -> int:
-    """Return the heartbeat timeout: the setting, scaled by this node's no_ping_retries."""
+    """Return how many milliseconds without a heartbeat make a peer count as down.
+
+    If this node is defined in the `clusterer` table, the configured timeout is scaled by the
+    `no_ping_retries` column of its row.
+    """
     if own.db_id == NOT_STORED:
         return config.cluster.silence_ms
     return config.cluster.silence_ms * own.no_ping_retries // NO_PING_RETRIES

@@ -83,7 +83,10 @@ class ClusterCommandExecutor:
         memory.write()
 
     def replay_saved_commands(self) -> None:
-        """Apply again the persistent commands saved by an earlier clusterer process."""
+        """Repeat the operator's cluster commands after the clusterer process has restarted.
+
+        This covers commands with a lasting effect, such as disabling or removing a node.
+        """
         for name, arguments in self._topology.saved_state.persistent_commands:
             if name in PERSISTENT_COMMANDS:
                 with suppress(ClusterCommandError, TypeError):

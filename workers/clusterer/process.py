@@ -54,9 +54,10 @@ YIELD_AFTER_NS: Final = 300_000  # CPU time after which the process yields
 
 
 class TickPacer:
-    """Rate limiter for the clusterer's ticks and for its sleeps under load; times are in ms.
+    """Pacing for the clusterer's main loop, so that record changes are replicated in batches.
 
-    Batching spreads the fixed cost of a tick over more changes.
+    It limits how often a replication step (tick) runs and computes how long to sleep under load.
+    Batching spreads the fixed cost of a step over more changes. Times are in ms.
     """
 
     def __init__(self) -> None:
@@ -67,13 +68,17 @@ class TickPacer:
         self.was_long = False  # the last iteration exceeded `YIELD_AFTER_NS`
 
     def on_tick(self, now: int) -> None:
-        """Record the start of a tick, which may be early if work was left over."""
+        """Record that a replication step is starting, and set the earliest time of the next.
+
+        A step may start before its scheduled time if work was left over.
+        """
         self.next_tick_at = min(max(self.next_tick_at, now - TICK_BURST_MS), now) + TICK_MS
 
     def batch_sleep_ms(self, sent: int, applied: int, used_ns: int) -> int:
-        """Return how long to sleep for batching if the last iteration was busy, otherwise 0.
+        """Return how many ms the clusterer should sleep so that changes accumulate into a batch.
 
-        The arguments are running totals of records sent, records applied and CPU time.
+        The result is 0 unless the last loop iteration was busy. The arguments are running totals of
+        records sent, records applied and CPU time.
         """
         turn_ns, self._used_ns = used_ns - self._used_ns, used_ns
         self.was_long = turn_ns >= YIELD_AFTER_NS
@@ -86,7 +91,7 @@ class TickPacer:
 
 
 class ClustererProcess:
-    """The clusterer process: this node's clusters, their table stores and the bus."""
+    """The process that replicates this node's shared tables to and from its cluster peers."""
 
     def __init__(self, child: ChildProcessContext) -> None:
         config = child.config
@@ -176,7 +181,10 @@ class ClustererProcess:
         return self.bus.poller.poll(poll_timeout)
 
     def _batch_sleep_ms(self) -> int:
-        """Return how long to sleep for batching, in milliseconds; 0 during a snapshot."""
+        """Return how many ms to sleep so that record changes accumulate and are sent as a batch.
+
+        Return 0 if the load is low, or while a snapshot is being transferred and a peer is waiting.
+        """
         clusters = self.clusters.values()
         told = sum(cluster.wire.counters["records"] for cluster in clusters)
         taken = sum(cluster.wire.counters["applied"] for cluster in clusters)
@@ -187,7 +195,11 @@ class ClustererProcess:
         return 0 if waited_for else nap  # the peer is waiting for snapshot frames
 
     def prepare_poll_timeout_ms(self) -> int:
-        """Return the poll timeout in milliseconds, and request wake-ups if the loop will sleep."""
+        """Return how many ms the main loop may wait for events.
+
+        If it will sleep, other processes are asked to wake it when they send a message or change a
+        table.
+        """
         now = monotonic_ms()
         if not self.mailbox.prepare_to_sleep():
             return 0
@@ -244,7 +256,7 @@ class ClustererProcess:
 
     @property
     def is_idle(self) -> bool:
-        """True if neither an early status report nor the accompanying maintenance is needed."""
+        """True if the clusterer has no activity, so its status report can wait."""
         return (
             self.record_count == self.reported_record_count
             and not self.child.config.cluster.from_database
@@ -294,9 +306,10 @@ class ClustererProcess:
                 self.bus.send(node, channel, frame)
 
     def request_immediate_tick(self) -> None:
-        """Schedule an immediate timer tick and sharing tag check.
+        """Make the main loop run the cluster timers and check the sharing tags without delay.
 
-        A newly created cluster then has its sharing tags before the first frame.
+        A newly created cluster then knows the state of its sharing tags before it handles its first
+        frame.
         """
         self.next_tick_at = self.tags_at = 0
 

@@ -59,7 +59,7 @@ class LocationAdapter(ReplicationAdapter):
         return payload if self.codec.is_valid_body(payload) else None
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Commit a location record with its next expiry time and binding count."""
+        """Write a location record merged from a peer into the table; return False on a conflict."""
         return commit_location_record(self.table, key, stamp, body)
 
 
@@ -71,7 +71,10 @@ class GatewayStateAdapter(ReplicationAdapter):
         self._destinations = table
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Commit a gateway state record, with the expiry time if it is a tombstone."""
+        """Write a gateway state record from a peer into the table; return False on a conflict.
+
+        A tombstone (deletion marker) is stored with the time at which it may be dropped.
+        """
         return commit_state_record(self._destinations, key, stamp, body)
 
 
@@ -120,7 +123,11 @@ class DialogAdapter(ReplicationAdapter):
         return done
 
     def _memberships(self, payload: bytes | None) -> set[ProfileMembership]:
-        """Return a live dialog's memberships in the profiles that this node declares."""
+        """Return (dialog ID, profile key) for each dialog profile that a stored dialog belongs to.
+
+        Profiles that are not configured on this node are omitted. The set is empty for an ended
+        dialog or an invalid record.
+        """
         if payload is None or not is_record_well_formed(payload):
             return set()
         if payload[AT_STATE] == DialogState.DELETED or not payload[AT_PROFILES]:

@@ -172,8 +172,10 @@ class ClusterStatusReporter:
         }
 
     def _node_list(self, cluster: Cluster, now: int) -> dict[str, Any]:
-        """Return the clusterer_list entry with each node's table columns, including disabled
-        nodes.
+        """Return one cluster's entry in the output of the `clusterer_list` command.
+
+        Each peer is listed with its columns from the `clusterer` table. Disabled peers are
+        included.
         """
         topology = self._topology
         number = cluster.settings.cluster

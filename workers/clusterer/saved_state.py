@@ -29,7 +29,12 @@ SavedCommand = tuple[str, dict[str, Any]]  # command name and arguments
 
 @dataclass(slots=True)
 class ClustererSavedState:
-    """The clusterer's saved state: epoch, table identities, synced clusters and node list."""
+    """The state that the clusterer process keeps in a file so that it survives a restart.
+
+    It records which clusters were synced, the last node list and the operator's persistent
+    commands. Its epoch is a number that increases with every start, so that peers can detect a
+    restart.
+    """
 
     child: ChildProcessContext
     file: Path
@@ -74,7 +79,11 @@ class ClustererSavedState:
 
 
 def load_saved_state(child: ChildProcessContext, wall: int) -> ClustererSavedState:
-    """Load the saved state that is still valid, and save it with a new, higher epoch."""
+    """Load the clusterer's state file at startup, keeping only the parts that are still valid.
+
+    The state is then saved again with a higher epoch, the number that identifies this run of the
+    process to its peers.
+    """
     file = child.config.node.runtime_dir / STATE_FILE_NAME
     before = _read(file)
     epoch, page = before.get("epoch"), child.tables.cluster

@@ -25,7 +25,11 @@ _WAITING = WAITING
 
 
 class ReplicatedTableStore:
-    """One cluster's access to the replicated tables, with its own change ring position."""
+    """The interface through which one cluster reads and writes this node's replicated tables.
+
+    It finds local changes by reading the change ring, the shared log of table writes, at its own
+    position.
+    """
 
     def __init__(self, changes: ChangeRing, adapters: list[ReplicationAdapter]) -> None:
         self._all = adapters
@@ -115,7 +119,7 @@ class ReplicatedTableStore:
         return None if payload is None else adapter.body_to_replicate(key, payload)
 
     def prefetch(self, records: list[Record]) -> int:
-        """Prefetch the table memory for records that are about to be applied."""
+        """Load the memory of these records into the CPU cache before they are merged, for speed."""
         keys: list[bytes] = []
         adapter: ReplicationAdapter | None = None
         for table, key, _ in records:

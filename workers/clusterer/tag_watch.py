@@ -87,7 +87,10 @@ class SharingTagManager:
 
     @property
     def are_tags_settled(self) -> bool:
-        """True if no sharing tag may have to be taken over from an unreachable or absent node."""
+        """True if no sharing tag is held by a node that is unreachable or has left the cluster.
+
+        Otherwise this node may have to take a tag over, so the tags are checked more often.
+        """
         if self._clusters.keys() - self._restored_clusters:
             return False
         for cluster in self._clusters.values():
@@ -106,7 +109,10 @@ class SharingTagManager:
         return True
 
     def _restore(self, cluster: Cluster) -> None:
-        """Restore the tag epochs that an earlier clusterer process left on the shared page."""
+        """Restore a cluster's sharing tag states after the clusterer process has restarted.
+
+        The previous process left the states in shared memory.
+        """
         for name in cluster.tags.names:
             tag = name.encode()
             epoch = self._page.tag_epoch(tag)
@@ -137,14 +143,22 @@ class SharingTagManager:
     def _warn_on_split_brain(
         self, name: str, address: Address, holder: int, cluster: Cluster
     ) -> None:
-        """Log a warning if a peer is active for an address that is local too (split brain)."""
+        """Log a warning if a virtual IP address is on this node while a peer is active for it.
+
+        This indicates a split brain. `holder` is the node that is active for the sharing tag
+        `name`, or 0 if there is no conflict.
+        """
         other = holder if holder != cluster.settings.node else 0
         if other and self._conflicting_holder.get(name, 0) != other:
             self._log.warning("address is on two nodes", address=address, tag=name, node=other)
         self._conflicting_holder[name] = other
 
     def _take_over_tags(self, now: int, wall: int) -> None:
-        """Take over the address-less sharing tags of a node that has shut down cleanly."""
+        """Become active for the sharing tags of a peer that has shut down cleanly.
+
+        This applies only to tags that do not follow a virtual IP address, and only if this node is
+        the peer's successor.
+        """
         for cluster in self._clusters.values():
             for name in cluster.tags.names:
                 holder = cluster.tags.get(name).active_node
@@ -159,7 +173,10 @@ class SharingTagManager:
             self._page.set_sharing_tag_state(tag, self._page.tag_epoch(tag), False)
 
     def publish_tag_states(self) -> bool:
-        """Write tag and sync states to the shared page; return True if a tag has changed."""
+        """Write the sharing tag states and sync status to shared memory for other processes.
+
+        Return True if the state of a sharing tag has changed.
+        """
         page, changed = self._page, False
         for number, cluster in self._clusters.items():
             for name in cluster.tags.names:
@@ -174,7 +191,11 @@ class SharingTagManager:
         return changed
 
     def _publish_horizon(self, wall: int) -> None:
-        """Publish the most conservative expiry cutoffs of all clusters and the dialog ID format."""
+        """Tell the other processes, through shared memory, when replicated records may be deleted.
+
+        The most conservative expiry cutoffs of all clusters are used. The dialog ID format is also
+        updated, because OpenSIPS-style IDs can be used only while all reachable peers support them.
+        """
         if self._dialogs is not None:
             links = [link for cluster in self._clusters.values() for link in cluster.links.values()]
             unaware = any(link.next_hop and not link.supports_opensips_dids for link in links)
@@ -231,7 +252,10 @@ def is_successor_node(cluster: Cluster, leaver: int, now: int) -> bool:
 
 
 def _former_holder(page: SharedClusterState, tag: bytes) -> int:
-    """Return the node that held a tag according to the shared page, or 0 if none."""
+    """Return the node that was active for a sharing tag before the clusterer restarted, or 0.
+
+    The result is derived from the cluster state in shared memory.
+    """
     if page.is_active_for_tag(tag):
         return page.node
     claimed_by = page.tag_epoch(tag) & NODE_MASK

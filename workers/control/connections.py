@@ -115,7 +115,10 @@ class LimitedConnectionServer:
         self._listener: socket.socket | None = None
 
     def listen(self, listener: socket.socket) -> None:
-        """Start accepting connections, or resume after accept() has failed."""
+        """Start accepting connections on a listening socket.
+
+        Call this again to resume after a failure of accept() has suspended accepting.
+        """
         self._listener = listener
         asyncio.get_running_loop().add_reader(listener, self._accept, listener)
 

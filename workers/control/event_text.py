@@ -80,11 +80,14 @@ class HistoryEventFormatter:
         return decode_for_json(words)
 
     def format_name(self, who: bytes) -> str:
-        """Format a searchable name: a phone, gateway or Call-ID."""
+        """Format a name that an operator can search for: an AoR, a gateway name or a Call-ID."""
         return self.format_text(who)
 
     def format_address(self, source: bytes) -> str:
-        """Format an address and port. Searches use the address without the port."""
+        """Format the IP address and port that an event came from.
+
+        A subclass that links the address to a search leaves the port out of the search term.
+        """
         return self.format_text(source)
 
 
@@ -94,7 +97,11 @@ PLAIN_FORMATTER: Final = HistoryEventFormatter()
 def format_event_sentence(
     event: HistoryEvent, about: bytes, words: HistoryEventFormatter = PLAIN_FORMATTER
 ) -> str:
-    """Describe an event as seen from `about`, the phone, address or Call-ID searched for."""
+    """Describe a history event in one English sentence.
+
+    `about` is the phone, address or Call-ID that the operator searched for. The sentence is worded
+    from its point of view, such as "bob called" in the history of the callee.
+    """
     source = words.format_address(event.source) if event.source else "here"
     if event.kind == EventKind.CALL:
         told = _describe_call(event, about, words)

@@ -74,7 +74,10 @@ class HealthSources(NamedTuple):
 
 
 def get_health_sources(tables: SharedTables) -> HealthSources:
-    """Return the shared memory areas for a health check from inside a server process."""
+    """Return the shared memory areas that a health check reads, taken from already open tables.
+
+    This is for checks that run inside a server process.
+    """
     return HealthSources(tables.slots, tables.places, tables.storage, tables.cluster_status)
 
 
@@ -203,7 +206,10 @@ def _not_serving_reason(pages: HealthSources, now_ms: int) -> str:
 
 
 def database_not_loaded_reason(pages: HealthSources) -> str:
-    """Return a reason if a reachable database is not loaded yet, otherwise ""."""
+    """Return why the node is still waiting for its initial database load, or "" if it is not.
+
+    A node does not wait if it has no storage process or if all its databases are down.
+    """
     if not _has_process(pages, "storage"):
         return ""
     storage = _read_json_page(pages.storage_status)
@@ -216,10 +222,10 @@ def database_not_loaded_reason(pages: HealthSources) -> str:
 
 
 def _frozen_ms(pages: HealthSources, now_ms: int) -> int:
-    """Return the time since any worker's last heartbeat, or 0 if below the freeze limit.
+    """Return for how many milliseconds all workers have been frozen, or 0 if they are not frozen.
 
-    The limit is longer while the supervisor is alive, because all workers may be running a slow
-    policy at once.
+    They count as frozen once none of them has sent a heartbeat within a time limit. The limit is
+    longer while the supervisor is alive, because all workers may be running a slow policy at once.
     """
     workers_ms = min(_heartbeat_ages_ms(pages, now_ms).values(), default=0)
     supervisor = pages.process_table.read_row(0)

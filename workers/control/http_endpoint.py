@@ -195,7 +195,11 @@ class HttpEndpoint(ABC):
         self.check_request(request)
 
     async def _delay_failed_auth(self, stream: BufferedSocketStream, user: str) -> None:
-        """Log a wrong password, delay the response and mark the connection for eviction."""
+        """Log a wrong HTTP password and delay the response, to slow down password guessing.
+
+        During the delay, this connection is the first to be closed if the connection limit is
+        reached.
+        """
         self._log.warning("login refused", source=stream.source, user=user, reason="wrong password")
         source = _source_key(stream)
         self._auth_delays[source] += 1
@@ -268,9 +272,10 @@ async def _read_body(stream: BufferedSocketStream, http: h11.Connection) -> byte
 
 
 async def _drain(stream: BufferedSocketStream) -> None:
-    """Discard input until the client closes, as a TCP reset could destroy the response.
+    """Read and discard the rest of a rejected request until the client closes the connection.
 
-    See RFC 9112 §9.6.
+    Closing a socket with unread input causes a TCP reset, which could make the client lose the
+    response (RFC 9112 §9.6).
     """
     with suppress(OSError):  # includes the timeout
         stream.connection.shutdown(socket.SHUT_WR)

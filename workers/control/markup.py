@@ -78,7 +78,10 @@ def render_search_link(query: str, label: str = "") -> str:
 
 
 class HtmlEventFormatter(HistoryEventFormatter):
-    """An HTML formatter for event sentences that links each name and address."""
+    """Formats the values in a history event's description as HTML for the status page.
+
+    Each name and address becomes a link to a search for it.
+    """
 
     def format_text(self, words: bytes) -> str:
         """Return plain text, escaped for HTML."""
@@ -89,7 +92,10 @@ class HtmlEventFormatter(HistoryEventFormatter):
         return render_search_link(decode_for_json(who)) if who else "?"
 
     def format_address(self, source: bytes) -> str:
-        """Return a link for an address. The search omits the port, which changes often."""
+        """Return an IP address and port as a link to a status page search for that address.
+
+        The search term omits the port, because a phone's port changes often.
+        """
         return render_search_link(decode_for_json(strip_port(source)), decode_for_json(source))
 
 
@@ -202,7 +208,11 @@ def _render_ladder_row(message: TracedMessage, sides: list[bytes], first_us: int
 
 
 def format_message_time(at_us: int, first_us: int) -> str:
-    """Format the first message's time as time of day, and later ones as seconds since then."""
+    """Format the time of a SIP message for a ladder diagram.
+
+    The call's first message shows the time of day. Later messages show the seconds since the first,
+    such as "+0.120 s".
+    """
     if at_us == first_us:
         return time.strftime("%H:%M:%S", time.localtime(at_us // 1_000_000))
     return f"+{(at_us - first_us) / 1e6:.3f} s"

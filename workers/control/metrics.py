@@ -293,9 +293,10 @@ def _histogram(slots: ProcessTable, at: int) -> tuple[list[tuple[str, float]], f
 
 
 def collect_kernel_drops(listeners: Iterable[Endpoint]) -> Metric:
-    """Return the number of datagrams that the kernel dropped, per listener.
+    """Return a metric that counts the UDP datagrams dropped by the kernel, per listening address.
 
-    This covers full receive buffers and drops that a worker requested.
+    It includes datagrams lost to a full receive buffer and those that a worker asked the kernel to
+    drop.
     """
     names = {format_proc_net_address(listener): str(listener) for listener in listeners}
     dropped = dict.fromkeys(names.values(), 0)
@@ -410,7 +411,11 @@ class NodePrometheusCollector(Collector):
         yield _gauge("configuration_edition", "Current configuration revision.", [({}, holds)])
 
     def _worker_metrics(self) -> Iterator[Metric]:
-        """Yield the number of workers and of calls still draining, per worker generation."""
+        """Yield gauges of the active workers and of the calls that draining workers still handle.
+
+        Both are labelled by worker generation, which distinguishes old workers from their
+        replacements.
+        """
         places = self._child.tables.places
         generations = Counter(places.generation(place) for place in places.active_slots())
         calls = Counter(dict.fromkeys(generations, 0))

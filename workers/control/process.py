@@ -152,7 +152,10 @@ class JsonRpcServer:
         child.prepare = lambda _: self.commands.rebuild_groups
 
     def on_callback_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Log a failed event loop callback and close all connections, which might hang."""
+        """Log an exception raised by an event loop callback, and close all client connections.
+
+        The failed callback could otherwise leave a connection hanging.
+        """
         self._log.on_asyncio_exception(loop, context)
         self.connections.close_all()
 

@@ -20,7 +20,10 @@ POLL_INTERVAL_S: Final = 0.02
 
 
 def reload_server(folder: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> ReloadOutcome:
-    """Send SIGHUP to the server and return the outcome. Raise an error if none arrives."""
+    """Make the server reload its configuration by sending SIGHUP, and return the outcome.
+
+    Raise an error if the server is not running or reports no outcome within the timeout.
+    """
     try:
         pid = supervisor_pid(folder)
         if not pid:

@@ -153,7 +153,10 @@ class NodeStatistics:
         }
 
     def _slow_messages(self) -> int:
-        """Count the messages in the latency histogram buckets above the slow threshold."""
+        """Return the number of SIP messages that took more than 100 ms to process.
+
+        It is the sum of the latency histogram buckets above that threshold.
+        """
         first = measures.BUCKET_BOUNDS_US.index(measures.SLOW_US) + 1
         return sum(
             self._slots.counter_total(
@@ -164,7 +167,11 @@ class NodeStatistics:
         )
 
     def _private_memory(self, wanted: list[str]) -> dict[str, int]:
-        """Return per-process memory statistics, but only if `wanted` could match them."""
+        """Return the `pkmem:` memory statistics of each process.
+
+        Return {} without reading them if none of the requested statistic names in `wanted` could
+        match.
+        """
         asked = (ALL, PRIVATE_MEMORY, *"0123456789")
         if not any(each.startswith(asked) for each in wanted):
             return {}
@@ -181,7 +188,11 @@ class NodeStatistics:
         return sum(get_worker_inbox(child, place).used_bytes for place in at_work)
 
     def _dialog_gauges(self) -> dict[str, int]:
-        """Return dialog gauges, read from the table itself so that a crash cannot skew them."""
+        """Return the current numbers of dialogs and subscriptions, and the dialog table's capacity.
+
+        They are read from the shared tables themselves, so that a process crash cannot leave them
+        wrong.
+        """
         table, watchers = self._child.tables.dialogs, self._child.tables.subscriptions
         if table is None or watchers is None:
             return {}

@@ -66,7 +66,7 @@ LABELS: Final = {
 
 
 class StatusPage:
-    """One rendering of the status page, showing the state at the time of the request."""
+    """Renders the HTML status page for one HTTP request, from the server's current state."""
 
     def __init__(
         self, child: ChildProcessContext, commands: CommandRegistry, health: HealthCheckResult
@@ -174,7 +174,10 @@ class StatusPage:
             yield time_of, said + more, is_bad
 
     def _event_row(self, event: HistoryEvent, about: bytes) -> tuple[str, str, bool]:
-        """Return an event's (time, description, is_failure). A call's time links to the call."""
+        """Return the table row for a history event, as (time, description, is_failure).
+
+        If the event belongs to a call, the time is a link to that call's details.
+        """
         moment = format_clock_time(event.last_ms // 1_000)
         if event.call_id and event.call_id != about:
             moment = render_search_link(decode_for_json(event.call_id), moment)
@@ -427,7 +430,10 @@ def _gateways_that_rejected(event: HistoryEvent) -> list[bytes]:
 
 
 def format_status_suffix(event: HistoryEvent | None) -> str:
-    """Format an event's status code and reason phrase as a suffix, or "" for None."""
+    """Return an event's SIP status as text to append to a sentence, such as ": 486 Busy Here".
+
+    Return "" if the event is None.
+    """
     if event is None:
         return ""
     phrase = event.phrase.decode("utf-8", "backslashreplace")

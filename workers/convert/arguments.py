@@ -20,14 +20,20 @@ from workers.convert.variables import translate_format_string
 
 
 def translate_argument(scope: TranslationScope, value: Expression) -> PythonExpression:
-    """Translate a call argument into Python, expanding variables in quoted strings."""
+    """Translate an argument of a script function call into a Python expression.
+
+    Script variables inside a quoted string, as in "sip:$rU@host", are translated too.
+    """
     if isinstance(value, Literal) and value.kind == QUOTED:
         return translate_format_string(scope, literal_text(scope, value))
     return scope.translate_as_value(value)
 
 
 def literal_text(scope: TranslationScope, value: Expression) -> str:
-    """Return a literal argument as unquoted text, with defined names substituted."""
+    """Return the text of a literal argument of a script function, without its quotes.
+
+    A name defined by the preprocessor (`#!define`) is replaced by its value.
+    """
     if (
         isinstance(value, BinaryOperation)
         and (text := _flatten_concatenation(scope, value)) is not None
@@ -40,7 +46,11 @@ def literal_text(scope: TranslationScope, value: Expression) -> str:
 
 
 def _flatten_concatenation(scope: TranslationScope, value: Expression) -> str | None:
-    """Flatten `"a" + $rU + "b"` into `a$(rU)b`; return None for any other kind of expression."""
+    """Rewrite a string concatenation in the script as one string with embedded variables.
+
+    For example, `"a" + $rU + "b"` becomes `a$(rU)b`. Return None if the expression contains
+    anything but strings, variables and `+`.
+    """
     if isinstance(value, Variable):
         return re.sub(r"^\$([\w.]+)$", r"$(\1)", value.text)
     if isinstance(value, Literal):
@@ -55,10 +65,13 @@ def _flatten_concatenation(scope: TranslationScope, value: Expression) -> str | 
 
 
 def argument_text(scope: TranslationScope, call: Call, at: int = 0) -> str:
-    """Return the call's argument at index `at` as text, or "" if it was omitted."""
+    """Return argument number `at` of a script function call as text, or "" if omitted."""
     return literal_text(scope, call.arguments[at]) if len(call.arguments) > at else ""
 
 
 def message_object_name(scope: TranslationScope) -> str:
-    """Return the name of the message object in the current route: "request" or "reply"."""
+    """Return the variable that holds the SIP message in the code generated for the current route.
+
+    It is "reply" in a route that handles responses and "request" in any other.
+    """
     return "reply" if scope.function.context == REPLY else "request"

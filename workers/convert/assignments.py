@@ -107,7 +107,11 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
 
 
 def _assign_return_code(scope: TranslationScope, name: str, result: PythonExpression) -> None:
-    """Assign a call's return code to a variable, and track it as a known value if it is local."""
+    """Emit the assignment of a script function's return code to a script variable.
+
+    Unless the variable is shared with other routes, the translator also remembers which result it
+    holds, for later tests of the variable.
+    """
     scope.write_variable(name, result)
     if not scope.pass_number:  # first pass: it is not yet known whether another route changes it
         scope.get_variable_usage(name).reading_routes.add(scope.function.name)
@@ -118,7 +122,10 @@ def _assign_return_code(scope: TranslationScope, name: str, result: PythonExpres
 
 
 def _is_indirect_name(scope: TranslationScope, named: ParsedVariable) -> bool:
-    """Return True for an indirectly named variable, like `$avp($var(x))`, that the script reads."""
+    """Return True if a variable's name is computed at run time and the script reads the variable.
+
+    An example of such a name is `$avp($var(x))`.
+    """
     is_said = named.base in SCRIPT_VARIABLE_CLASSES and "$" in named.argument
     return is_said and scope.is_variable_read(resolved_variable_name(scope, named))
 
@@ -157,7 +164,11 @@ def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonE
 def emit_lookup_with_outputs(
     scope: TranslationScope, lookup_code: str, given: dict[str, PythonExpression]
 ) -> PythonExpression:
-    """Emit `found = <lookup>` and, on success, assignments to the call's output variables."""
+    """Emit code for a script function that looks something up and fills output variables.
+
+    The code is `found = <lookup_code>`, followed by the assignments in `given` (script variable to
+    value), which run only if the lookup succeeds. Return the expression `found`.
+    """
     scope.emit_line(f"found = {lookup_code}")
     emit_conditional_assignments(scope, "found", given)
     return PythonExpression("found", BOOL)
@@ -181,9 +192,9 @@ def emit_conditional_assignments(
 def _copy_maybe_unset(
     scope: TranslationScope, named: ParsedVariable, source: ParsedVariable, code: PythonExpression
 ) -> PythonExpression:
-    """Return the code that copies a variable which may be unset.
+    """Return the Python expression to assign in `$a = $b`, where `$b` may be unset.
 
-    The target variable is recorded as possibly unset too.
+    The translator also records that `$a` may be unset from then on.
     """
     if source.transformations[-1:] == ("s.int",) and KAMAILIO not in scope.constants:
         scope.add_report_note("an unset value is NULL in the original, but 0 here", CALLS)
@@ -216,7 +227,10 @@ _WITH_DEFAULT: Final = re.compile(
 
 
 def _never_null(scope: TranslationScope, name: str, code: PythonExpression) -> PythonExpression:
-    """Return code that yields 0 instead of null, as Kamailio's `$var()` does."""
+    """Adapt a value that is assigned to a Kamailio `$var()`, which stores 0 instead of null.
+
+    Return a Python expression that evaluates to 0 where the original would have no value.
+    """
     if code.kind == NONE or reads_optional_part(code):
         scope.get_variable_usage(name).value_types.add(NONE)
     if code.kind == NONE:
@@ -249,7 +263,11 @@ def _assign_uri_part(
 
 
 def change_uri(scope: TranslationScope, given: dict[str, str], more: str = "") -> None:
-    """Emit a change of Request-URI parts, merged into a directly preceding `change_uri` call."""
+    """Emit code that changes parts of the Request-URI, such as its user or host.
+
+    `given` maps each part to the Python code for its new value. If the previous generated statement
+    is also a `change_uri` call, the two are merged where possible.
+    """
     if "targets" in scope.path.uri_variables:
         emit_target_uri_change(scope, given, bool(more))
         return
@@ -276,7 +294,11 @@ def change_uri(scope: TranslationScope, given: dict[str, str], more: str = "") -
 def emit_target_uri_change(
     scope: TranslationScope, given: dict[str, str], keeps_port: bool
 ) -> None:
-    """Emit a change of URI parts for the targets set by `$ru =` or lookup()."""
+    """Emit code that changes URI parts, such as user or host, in the generated `targets` list.
+
+    That list holds the destinations that the script has set with `$ru =` or lookup(). A change of
+    host also resets the port, unless `keeps_port` is true.
+    """
     if "host" in given and not keeps_port:
         given = {"port": "0"} | given
     said = ", ".join(f"{name}={argument_as_bytes(value)}" for name, value in given.items())
@@ -288,7 +310,7 @@ def emit_target_uri_change(
 
 
 def last_emitted_node(scope: TranslationScope) -> object:
-    """Return the last emitted node, or None if there is none."""
+    """Return the last Python statement generated in the current block, or None if it is empty."""
     return scope.nodes[-1] if scope.nodes else None
 
 
@@ -317,9 +339,10 @@ def emit_set_request_uri(scope: TranslationScope, code: PythonExpression) -> Non
 
 
 def _explicit_destination(where: str) -> str:
-    """Return `where` if it names a next hop or gateways, otherwise "".
+    """Return the kind of destination that stays in effect after the Request-URI is replaced.
 
-    These two kinds of destination stay in effect when the Request-URI changes.
+    `where` is the current kind. "next_hop" and "gateways" do not depend on the Request-URI and are
+    returned unchanged; any other kind gives "".
     """
     return where if where in ("next_hop", "gateways") else ""
 
@@ -421,7 +444,7 @@ def translate_dialog_timeout(
 
 
 def _walk_nodes(nodes: Nodes) -> Iterator[CodeNode]:
-    """Yield all nodes of a tree, including those inside conditionals."""
+    """Yield every statement in a block of generated code, including those inside `if` branches."""
     for node in nodes:
         if isinstance(node, IfNode):
             yield from _walk_nodes([*node.then, *node.other])
@@ -431,7 +454,10 @@ def _walk_nodes(nodes: Nodes) -> Iterator[CodeNode]:
 def _ignore_assignment(
     scope: TranslationScope, named: ParsedVariable, code: PythonExpression
 ) -> None:
-    """Ignore an assignment to an accounting or timer variable; these become settings."""
+    """Emit nothing for an assignment to an accounting or timer variable, such as `$acc_extra`.
+
+    In sipherd these values are configuration settings, not policy code.
+    """
 
 
 def _assign_send_socket(

@@ -40,7 +40,11 @@ NEW_CALL: Final = ("INVITE", False)
 
 
 def emit_failure_routes(scope: TranslationScope, name: str, unplaced: Nodes | None) -> None:
-    """Emit the code that runs the armed failure_route if the preceding relay has failed."""
+    """Emit code that runs the failure_route set by t_on_failure() if the relay has failed.
+
+    `name` is the generated variable that holds the relay's outcome. `unplaced`, if given, is the
+    code to run when no gateway could be tried at all.
+    """
     if unplaced:
         scope.nodes.append(
             IfNode(PythonExpression(f"not {name}.tried", BOOL, NEGATED), unplaced, [])
@@ -67,7 +71,10 @@ def emit_failure_routes(scope: TranslationScope, name: str, unplaced: Nodes | No
 
 
 def _record_failure_uri(scope: TranslationScope, key: str, keys: set[RequestKind]) -> None:
-    """Record that a failure_route still sees the Request-URI that lookup() set."""
+    """Record the routing state with which a failure_route is entered, for its later translation.
+
+    In particular, a failure_route still sees the Request-URI that lookup() set before the relay.
+    """
     seen = FlowState({each: scope.path.facts[each] for each in keys})
     seen.map_facts(lambda fact: [FlowFact(where=fact.uri, uri=fact.uri, acted=True)])
     calls = scope.function.flow_state_by_called_route
@@ -75,9 +82,10 @@ def _record_failure_uri(scope: TranslationScope, key: str, keys: set[RequestKind
 
 
 def consume_next_relay_setting(scope: TranslationScope, name: str) -> str:
-    """Return the code that reads a value which the script has set for the next relay.
+    """Return the Python code that reads a value meant for the next relay, such as the next hop.
 
-    If the value is shared, the generated code also consumes it.
+    If routes share the value through `request.values`, also emit a line that removes it from there,
+    so that it applies to one relay only.
     """
     code = scope.read_variable(name)
     if not scope.is_variable_shared(name):
@@ -88,7 +96,7 @@ def consume_next_relay_setting(scope: TranslationScope, name: str) -> str:
 
 
 def emit_branch_routes(scope: TranslationScope) -> None:
-    """Emit the code of the armed branch_routes before the relay."""
+    """Emit the code of the branch_routes set by t_on_branch(), placing it before the relay call."""
     armed: dict[str, set[RequestKind]] = {}
     coming = dict(scope.path.facts)
     for key, facts in coming.items():
@@ -130,7 +138,10 @@ def emit_branch_routes(scope: TranslationScope) -> None:
 
 
 def _inline_branch_route(scope: TranslationScope, name: str, keys: set[RequestKind]) -> None:
-    """Inline a branch_route that changes the destination, so that the relay uses it."""
+    """Emit the body of a branch_route that changes the destination directly before the relay.
+
+    It is inlined rather than called, so that the relay uses the changed destination.
+    """
     key, assigned = f"branch_route[{name}]", set(scope.function.assigned_variables)
     others = scope.path.filter_request_kinds(lambda each: each not in keys)
     scope.path = scope.path.filter_request_kinds(lambda each: each in keys)
@@ -146,7 +157,10 @@ def _inline_branch_route(scope: TranslationScope, name: str, keys: set[RequestKi
 
 
 def _condition_for_keys(scope: TranslationScope, keys: set[RequestKind]) -> PythonExpression:
-    """Build a condition that is true for exactly the request kinds in `keys`."""
+    """Build a Python condition that is true for exactly the given kinds of request.
+
+    Each element of `keys` is a pair of a SIP method and whether the request is in-dialog.
+    """
     if keys == set(scope.path.facts):
         return TRUE
     methods, ups = {method for method, _ in keys}, {up for _, up in keys}
@@ -163,7 +177,7 @@ def _condition_for_keys(scope: TranslationScope, keys: set[RequestKind]) -> Pyth
 
 
 def _effective_failure_route(scope: TranslationScope, route: str) -> str:
-    """Return the name of a failure_route if it has any effect, else ""."""
+    """Return the given failure_route name, or "" if the converted route would do nothing."""
     return route if scope.route_has_effect("failure_route", route) else ""
 
 
@@ -232,7 +246,10 @@ def _inline_route(scope: TranslationScope, key: str, kind: str, name: str) -> bo
 def _route_call_text(
     scope: TranslationScope, key: str, kind: str, name: str, outcome: str = ""
 ) -> str:
-    """Return the Python call for a route, such as `location(request, targets)`."""
+    """Return the Python source that calls the function generated for a route.
+
+    For example, `route(LOCATION)` may become `location(request, targets)`.
+    """
     known = scope.previous_routes.get(key)
     takes = known.parameters if known else {}
     given = {}
@@ -257,7 +274,10 @@ def _route_call_text(
 
 
 def _emit_call(scope: TranslationScope, key: str, kind: str, name: str) -> None:
-    """Emit a route call whose result is unused, followed by an exit if the route exits."""
+    """Emit a call of a route's generated function where the script ignores the return code.
+
+    If the route can `exit` the script, also emit the code that then ends the calling function.
+    """
     known, start = scope.previous_routes.get(key) or RouteSummary(), scope.path
     if known.nodes or not known.translated_entry_state:
         text = _route_call_text(scope, key, kind, name)
@@ -303,7 +323,11 @@ def _emit_call_with_result(
 def _update_facts_after_call(
     scope: TranslationScope, start: FlowState, known: RouteSummary
 ) -> None:
-    """Update the flow facts after a route call, keeping the request kinds for which it returns."""
+    """Update what the converter knows about the request after a `route()` call has returned.
+
+    The state at the end of the called route replaces the current one. Kinds of request for which
+    the route never returns are dropped, because they cannot reach the code that follows.
+    """
     after, entered = known.exit_state, known.translated_entry_state
     if after is None or entered is None:
         return

@@ -132,7 +132,10 @@ B2BUA_CALL: Final = "request.stand_between()"
 
 
 def translate_call(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate a script function call into an expression, emitting any lines it needs first."""
+    """Translate a call of an OpenSIPS or Kamailio function into a Python expression.
+
+    Any statements that must run before the expression is evaluated are added to the generated code.
+    """
     try:
         return _translate_call(scope, call)
     except IndexError:
@@ -280,7 +283,10 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_route_type_test(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Evaluate `is_reply()`, `t_is_failure_route()` and similar from the enclosing route type."""
+    """Translate `is_reply()`, `t_is_failure_route()` and similar into True or False.
+
+    The result is known at conversion time from the type of the route that contains the call.
+    """
     context = scope.function.context
     asked = {"is_reply": REPLY, "t_is_reply_route": REPLY, "t_is_failure_route": FAILURE}
     if call.name in asked:
@@ -294,7 +300,10 @@ def _convert_route_type_test(scope: TranslationScope, call: Call) -> PythonExpre
 
 
 def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `record_route()`, into `request.hide()` if the script uses topology hiding."""
+    """Translate `record_route()` into `request.record_route()`.
+
+    If the script uses topology hiding, emit `request.hide()` instead.
+    """
     if call.name != "record_route":
         text = f'{format_expression(call)}: set the advertised address with [listen] udp = ["a=b"]'
         scope.add_report_note(text, COMFORT)
@@ -346,9 +355,10 @@ def _convert_has_totag(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_check_trans(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `t_check_trans()` into a constant.
+    """Translate `t_check_trans()` into True in a reply route and False in any other route.
 
-    on_reply() only sees responses with a transaction, and on_request() sees no retransmissions.
+    In sipherd, on_reply() only receives responses that match a transaction, and on_request() never
+    receives retransmissions.
     """
     return TRUE if scope.function.context == REPLY else FALSE
 
@@ -396,7 +406,11 @@ def _convert_append_hf(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Drop `msg_apply_changes()`, warning that variables keep the received values."""
+    """Translate `msg_apply_changes()` into no code, because sipherd does not need it.
+
+    If the script changes From or To, add a warning to the report that `$fu` and `$tu` keep the
+    values that were received.
+    """
     if CHANGES_FROM_OR_TO in scope.constants:
         scope.add_report_note("$fu, $tu and their parts keep the values that were received", CALLS)
     return TRUE
@@ -547,7 +561,11 @@ def _convert_rtpengine_manage(scope: TranslationScope, call: Call) -> PythonExpr
 
 
 def _convert_rtpengine_set(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Drop `rtpengine_use_set(N)`, with a report note if it names a non-default set."""
+    """Translate `rtpengine_use_set(N)` into no code.
+
+    If N is not the default set, add a note to the conversion report on how to select it with
+    `anchor_media()`.
+    """
     if argument_text(scope, call) in ("0", "1", ""):
         return TRUE
     scope.add_report_note(
@@ -653,7 +671,10 @@ def _convert_dialog_value(scope: TranslationScope, call: Call) -> PythonExpressi
 
 
 def _convert_route_param(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `add_rr_param()` and `check_route_param()`; the core handles NAT parameters."""
+    """Translate `add_rr_param()` and `check_route_param()` using dialog variables.
+
+    Record-Route parameters that only mark NAT need no code, because sipherd handles NAT itself.
+    """
     text = argument_text(scope, call).strip("; ")
     name, _, value = text.partition("=")
     if call.name == "is_direction":
@@ -938,7 +959,11 @@ def _convert_dp_translate(scope: TranslationScope, call: Call) -> PythonExpressi
 
 
 def _convert_add_path(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `add_path_received()`, and `mid_registrar_save()` in mirror mode, into Path."""
+    """Translate `add_path_received()` and `mid_registrar_save()` into `request.add_path()`.
+
+    The generated code adds a Path header to REGISTER requests. The mid-registrar is only supported
+    in mirror mode, where it forwards every REGISTER.
+    """
     if call.name == "mid_registrar_save":
         if scope.function.context != REQUEST or KEEPS_REGISTRATIONS in scope.constants:
             return scope.report_unsupported(
@@ -1184,7 +1209,11 @@ _HANDLERS_BY_ROW: Final[dict[str, Handler]] = {
 
 
 def _handlers() -> dict[str, Handler]:
-    """Map each function name to its handler, shared by all names in its table row."""
+    """Build the map from each script function name to the Python function that translates it.
+
+    Script functions that are listed in the same entry of the `FUNCTIONS` table share one
+    translator.
+    """
     found: dict[str, Handler] = {}
     row: dict[str, Handler] = {}
     for name, word in FUNCTION_MAP.items():

@@ -124,7 +124,10 @@ def split_outside_brackets(text: str, signs: tuple[str, ...]) -> list[str]:
 def _merge_into_membership(
     left: PythonExpression, right: PythonExpression
 ) -> PythonExpression | None:
-    """Merge `x == 1` and `x == 2` into `x in (1, 2)`; return None if they do not fit."""
+    """Merge the alternatives `x == 1` and `x == 2` into `x in (1, 2)`.
+
+    Return None unless both compare the same side-effect-free expression with constants.
+    """
     one, other = _EQUALS.fullmatch(left.text), _EQUALS.fullmatch(right.text)
     if not one or not other or one[1] != other[1] or not is_side_effect_free(left):
         return None
@@ -150,7 +153,10 @@ def negate_expression(value: PythonExpression) -> PythonExpression:
 
 
 def simplify_return_code(returned: PythonExpression, known: PythonExpression) -> PythonExpression:
-    """Simplify a conditional return code, given that the condition `known` is true."""
+    """Simplify the expression for a script return code inside a branch where `known` is true.
+
+    For example, `(1 if found else -1)` becomes `1` if `found` is known to be true.
+    """
     ways = RETURN_CODE_PATTERN.fullmatch(returned.text)
     if not ways or ways[2] not in (known.text, negate_expression(known).text):
         return returned
@@ -199,14 +205,21 @@ def constant_value(value: PythonExpression) -> str | None:
 
 
 def format_text_argument(value: PythonExpression) -> str:
-    """Return the code for a str-or-bytes argument, preferring a str literal for readability."""
+    """Return the Python source for an argument of a policy function that accepts str or bytes.
+
+    A printable bytes literal is written as a str literal, which reads better: `b"abc"` becomes
+    `"abc"`.
+    """
     found = constant_value(value)
     is_plain = found is not None and found.isprintable() and value.text.startswith("b")
     return quote_python_string(found) if found is not None and is_plain else value.text
 
 
 def argument_as_bytes(argument: str) -> str:
-    """Return an argument's code with a str literal turned into a bytes literal."""
+    """Convert the Python source of a str literal to a bytes literal: `"abc"` becomes `b"abc"`.
+
+    Any other Python source is returned unchanged.
+    """
     found = _constant(argument)
     return argument if found is None else bytes_literal(found).text
 

@@ -51,7 +51,10 @@ def _definition(text: str) -> tuple[str, str]:
 
 
 def _write_converted_files(made: ConversionResult, folder: Path) -> None:
-    """Write the files of a conversion, refusing to overwrite any that already exist."""
+    """Write the generated policy, settings, report and tests to the output directory.
+
+    Raise SipherdError, writing none of them, if any of these files already exists.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     files = {name: folder / name for name in (*made.files, "test_routing.py")}
     for path in files.values():

@@ -53,7 +53,11 @@ _NUMBER: Final = re.compile(r"\$rU\s*(==|=~)\s*[\"']([^\"'$]+)[\"']")
 
 
 def compare_servers(script: Path, defined: dict[str, str], program: str) -> bool:
-    """Run the same scenarios against both servers and print the results; True if identical."""
+    """Run the same SIP scenarios against the original script and its sipherd conversion.
+
+    `program` is the original server, "opensips" or "kamailio". Print the results, and return True
+    if both servers behaved identically.
+    """
     if program not in PROGRAMS:
         raise SipherdError(f"{program} is not one of {', '.join(PROGRAMS)}")
     if not shutil.which(program) or not shutil.which("unshare"):
@@ -86,8 +90,10 @@ def compare_servers(script: Path, defined: dict[str, str], program: str) -> bool
 
 
 def _build_test_plan(made: ConversionResult, read: Preprocessor) -> dict[str, Any]:
-    """Build the test plan: the listening address and the numbers, methods and peers in the
-    script.
+    """Collect the inputs for the scenarios that compare the original server with sipherd.
+
+    They are the address to listen on, and the phone numbers, SIP methods and peer addresses that
+    the script mentions.
     """
     settings = tomllib.loads(made.files["sipherd.toml"])
     address = settings["listen"]["udp"][0].partition("=")[0]
@@ -124,7 +130,10 @@ def _is_reachable(host: str) -> bool:
 
 
 def _example_number(pattern: str) -> str:
-    """Return a short string that matches a simple number pattern, or "" if none is found."""
+    """Return a sample phone number that matches a regular expression from the script.
+
+    Only simple patterns are understood. Return "" if no matching number can be built.
+    """
     text = pattern.strip("^$").replace("\\+", "+")
     text = re.sub(r"\(([^()|]*)\|[^()]*\)", r"\1", text)
     text = re.sub(r"\[\^?(.)[^\]]*\]", r"\1", text).replace("\\d", "1").replace(".", "1")
@@ -139,7 +148,11 @@ def _example_number(pattern: str) -> str:
 def _prepare_original_server(
     folder: Path, read: Preprocessor, plan: dict[str, Any], program: str
 ) -> list[str]:
-    """Write the original script adapted to the test address and db_text; return its command."""
+    """Prepare OpenSIPS or Kamailio for the comparison run, and return its command line.
+
+    This writes a copy of the original script that listens on the test address and uses db_text
+    files in place of its database.
+    """
     tables = folder / "tables"
     if DBTEXT_TABLES.is_dir():
         shutil.copytree(DBTEXT_TABLES, tables)
@@ -172,7 +185,10 @@ def _prepare_original_server(
 
 
 def _write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> None:
-    """Write the script without uninstalled modules; raise `SipherdError` if it does not parse."""
+    """Write a copy of the original script that omits the modules which are not installed.
+
+    Raise `SipherdError` if OpenSIPS or Kamailio still rejects the script.
+    """
     text = "\n".join(line.text for line in lines) + "\n"
     missing: list[str] = []
     for _ in range(MAX_MISSING_MODULES):
@@ -195,7 +211,10 @@ _PARSE_ERROR: Final = re.compile(r"\(\): (.*)\n.*parse error in config file .*, 
 
 
 def _prepare_sipherd(folder: Path, made: ConversionResult, plan: dict[str, Any]) -> list[str]:
-    """Set up sipherd with the same users and no media relay; return its command line."""
+    """Prepare sipherd for the comparison run, and return its command line.
+
+    It gets the converted policy, the same test users as the original server, and no media relay.
+    """
     settings = tomllib.loads(made.files["sipherd.toml"])
     url = f"sqlite:///{folder / 'sipherd.db'}"
     for section in ("media", "tls", "trace", "push"):

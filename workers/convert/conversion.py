@@ -42,7 +42,11 @@ class ConversionResult(NamedTuple):
 
 
 def _report_unconverted_lines(parsed: ParsedScript, account: ReportCollector) -> None:
-    """Report unparsed lines, and give each route a default verdict that translation replaces."""
+    """Add the conversion report's initial entries, before any route is translated.
+
+    Lines that could not be parsed are marked for the operator to review. Each route is marked as
+    unused; translating the route later replaces that entry.
+    """
     for first, last in parsed.unparsed_lines:
         account.record_verdict(first, last, DECIDE, "unrecognised syntax")
     for block in parsed.blocks:
@@ -147,7 +151,10 @@ def _unused_route_reason(kind: str, name: str) -> str:
 def _collect_line_reports(
     read: Preprocessor, account: ReportCollector, source: TokenizedSource
 ) -> tuple[list[LineReport], int]:
-    """Return each significant script line with its verdict, and the number of other lines."""
+    """Return the conversion report's entry for each script line that contains code.
+
+    The second result is the number of remaining lines, which are blank or comments.
+    """
     said = {row for token in source.tokens for row in range(token.first_line, token.last_line + 1)}
     # a line may be included twice or come from an m4 macro
     verdicts: dict[str, list[ReportEntry]] = {}
@@ -168,10 +175,10 @@ def _collect_line_reports(
 
 
 def _merge_verdicts(entries: list[ReportEntry]) -> ReportEntry:
-    """Merge the verdicts on one script line into a single report entry.
+    """Merge all conversion report entries for one script line into a single entry.
 
-    Open decisions are combined at the highest severity. If there are none, the best verdict is
-    used.
+    Entries that ask the operator for a decision are joined and get the highest of their severities.
+    If there are none, "carried over" is preferred to "nothing to do".
     """
     decisions = [each for each in entries if each.verdict == DECIDE]
     if not decisions:

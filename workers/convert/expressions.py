@@ -103,7 +103,11 @@ def translate_condition(scope: TranslationScope, value: Expression) -> PythonExp
 
 
 def _presence_value(scope: TranslationScope, value: Expression) -> PythonExpression:
-    """Translate a value that is only tested for presence, omitting notes about its content."""
+    """Translate a script value of which the script only tests whether it is set.
+
+    Report notes about differences in the value's content are discarded, because they do not affect
+    such a test.
+    """
     marks, code = len(scope.report.marks), scope.translate_as_value(value)
     if isinstance(value, Variable) and parse_variable(value.text).base in PRESENCE_ONLY_VARIABLES:
         del scope.report.marks[marks:]
@@ -111,7 +115,11 @@ def _presence_value(scope: TranslationScope, value: Expression) -> PythonExpress
 
 
 def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
-    """Translate `a && b` or `a || b`, with `b` under the facts that `a` implies."""
+    """Translate the script condition `a && b` or `a || b` into Python.
+
+    `b` is only evaluated for one outcome of `a`, so it is translated and simplified assuming that
+    outcome.
+    """
     is_and = value.operator == "&&"
     left = translate_condition(scope, value.left)
     if left == (TRUE if is_and else FALSE):  # such as `!record_route() || ...`
@@ -243,7 +251,11 @@ def _compare_operands(scope: TranslationScope, value: BinaryOperation) -> Python
 def _translate_equality(
     scope: TranslationScope, left: PythonExpression, right: PythonExpression
 ) -> PythonExpression:
-    """Translate `a == b`: OpenSIPS ignores case, and Kamailio uses the left operand's type."""
+    """Translate the script comparison `a == b`, keeping the original server's semantics.
+
+    OpenSIPS compares strings case-insensitively. Kamailio converts the right operand to the type of
+    the left one.
+    """
     is_kamailio, said = KAMAILIO in scope.constants, constant_value(right)
     if INT in (left.kind, right.kind) and BYTES in (left.kind, right.kind):
         if said is not None and not re.fullmatch(r"\s*-?\d+\s*", said):
@@ -290,7 +302,11 @@ def _compare_call_result(
     asked: PythonExpression,
     number: PythonExpression,
 ) -> PythonExpression:
-    """Translate `f() == 1`: in a condition, a function counts as 1 or 0, whatever it returns."""
+    """Translate a comparison of a script function's result with a number, such as `f() == 1`.
+
+    Inside a condition, the original server treats the result as 1 (success) or 0 (failure),
+    whatever the actual return code is.
+    """
     yes, no = (
         _build_comparison(value.operator, PythonExpression(each, INT), number)
         for each in ("1", "0")

@@ -93,7 +93,10 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _may_have_value(scope: TranslationScope, target: str) -> bool:
-    """Return True if a variable may already have a value that an empty result must preserve."""
+    """Return True if a script variable may already be set before an SQL query assigns to it.
+
+    The generated code must then keep the old value when the query returns no rows.
+    """
     named = parse_variable(target)
     name = resolved_variable_name(scope, named)
     if named.base not in SCRIPT_VARIABLE_CLASSES or scope.get_variable_usage(name).writing_routes:
@@ -194,7 +197,11 @@ def convert_is_user_in(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _user_of(scope: TranslationScope, which: str) -> str:
-    """Return the code for the user name in a request field, given its name or a URI."""
+    """Return the Python code for the username that a script argument selects.
+
+    `which` is the name of a part of the request ("from", "to", "credentials" or "request-uri"), or
+    a URI whose user part is taken.
+    """
     known = {"from": "$fU", "to": "$tU", "credentials": "$au", "request-uri": "$rU", "": "$rU"}
     known |= {"$ru": "$rU", "$fu": "$fU", "$tu": "$tU"}
     if which.lower() in known:

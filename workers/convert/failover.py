@@ -32,7 +32,10 @@ DEFAULT_FAILOVER_STATUSES: Final = {408, 500, 502, 503, 504}  # the default of r
 
 @cache
 def statuses_matching_regex(pattern: str) -> tuple[int, ...] | None:
-    """Return the status codes that a regular expression matches; None if dynamic or invalid."""
+    """Return the SIP status codes from 100 to 699 that a script's regular expression matches.
+
+    Return None if the pattern is invalid or contains a script variable.
+    """
     if re.search(r"\$\(?[A-Za-z]", pattern):
         return None
     try:
@@ -57,7 +60,10 @@ _OPERATORS: Final[dict[str, Callable[[int, int], bool]]] = {
 
 
 def _evaluate_for_status(scope: TranslationScope, test: Expression, status: int) -> bool | None:
-    """Evaluate a condition for a response status; None if it depends on anything else."""
+    """Evaluate a failure_route condition at conversion time, assuming a given response status.
+
+    Return None if the result depends on anything other than the status code.
+    """
     if isinstance(test, UnaryOperation) and test.operator == "!":
         inner = _evaluate_for_status(scope, test.operand, status)
         return None if inner is None else not inner
@@ -119,7 +125,11 @@ def _tries_next_gateway(
 
 
 def _possible_branches(statement: Statement, holding: bool | None) -> list[list[Statement]]:
-    """Return the branches of a statement that may run, given its condition's value or None."""
+    """Return the branches of an `if`, `switch` or `while` statement that may be executed.
+
+    `holding` is the value of the statement's condition, or None if that is not known at conversion
+    time.
+    """
     if isinstance(statement, SwitchStatement):
         return [switch_to_if_chain(statement, statement.value)]
     if isinstance(statement, WhileStatement) and holding is not False:

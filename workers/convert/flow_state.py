@@ -27,7 +27,11 @@ RequestKind = tuple[str, bool]  # a request kind: its method and whether it is i
 
 
 class FlowFact(NamedTuple):
-    """The routing state of a request on one execution path through the script."""
+    """The converter's knowledge of a request on one execution path through the script.
+
+    It records where the request would be relayed, which failure_route and branch_route are set, and
+    whether the request has already been replied to or relayed.
+    """
 
     where: str = ""  # variable with the relay destination; "" for the Request-URI
     uri: str = ""  # variable with the current Request-URI; "" for the received one
@@ -66,7 +70,10 @@ class FlowState:
         return FlowState(self.facts)
 
     def merged_with(self, other: FlowState) -> FlowState:
-        """Return the union of two states, at a point where two paths merge."""
+        """Return the routing states that are possible where two paths through the script join.
+
+        The result is the union of both, as after the two branches of an `if`.
+        """
         made = dict(self.facts)
         # cache: most request kinds share their facts
         known: dict[tuple[FlowFacts, FlowFacts], FlowFacts] = {}
@@ -82,9 +89,10 @@ class FlowState:
         return FlowState(made)
 
     def with_all_combinations(self, ever: Iterable[set[str | bool]] = ()) -> FlowState:
-        """Return a flow state that allows every combination of the possible field values.
+        """Return a less precise flow state in which the fields of a `FlowFact` vary independently.
 
-        The values are those in this state's facts and those given in `ever`.
+        It holds every combination of the field values found in this state or given in `ever`.
+        Widening a state like this makes the repeated translation passes terminate.
         """
         known: dict[FlowFacts, FlowFacts] = {}
         more = list(ever) or [set()] * len(FlowFact._fields)
@@ -96,11 +104,17 @@ class FlowState:
         return FlowState({key: known[facts] for key, facts in self.facts.items()})
 
     def filter_request_kinds(self, holds: Callable[[RequestKind], bool]) -> FlowState:
-        """Return the state restricted to the request kinds that satisfy a predicate."""
+        """Return a copy of this state with only the kinds of request that satisfy `holds`.
+
+        The predicate receives a pair of a SIP method and whether the request is in-dialog.
+        """
         return FlowState({key: facts for key, facts in self.facts.items() if holds(key)})
 
     def with_destination(self, where: Iterable[str]) -> FlowState:
-        """Return the state restricted to the paths whose destination is in `where`."""
+        """Return this state with only the script paths that relay to certain destinations.
+
+        `where` lists the accepted kinds of destination, such as "gateways" or "next_hop".
+        """
         named = set(where)
         found = {
             key: frozenset(fact for fact in facts if fact.where in named)
@@ -109,7 +123,11 @@ class FlowState:
         return FlowState({key: facts for key, facts in found.items() if facts})
 
     def map_facts(self, change: Callable[[FlowFact], Iterable[FlowFact]]) -> None:
-        """Replace each fact, in place, with the facts that `change` returns for it."""
+        """Update what is known about the request on every script path that reaches this point.
+
+        Each `FlowFact` is replaced, in place, with the one or more facts that `change` returns for
+        it.
+        """
         known: dict[FlowFacts, FlowFacts] = {}
         for key, facts in self.facts.items():
             if facts not in known:
@@ -117,7 +135,10 @@ class FlowState:
             self.facts[key] = known[facts]
 
     def set_fact_fields(self, **fields: str | bool) -> None:
-        """Set the given fields in every fact, in place."""
+        """Record something that now holds on every script path, such as that a response was sent.
+
+        The given fields are set, in place, in every `FlowFact` of this state.
+        """
         self.map_facts(lambda fact: [fact._replace(**fields)])  # type: ignore[arg-type]
 
     @property
@@ -127,43 +148,67 @@ class FlowState:
 
     @property
     def in_dialog(self) -> bool | None:
-        """True if all requests here are in-dialog, False if none is, None if both occur."""
+        """Whether the requests that reach this point of the script are in-dialog.
+
+        The value is True if all of them are, False if none is, and None if both kinds occur.
+        """
         found = {up for _, up in self.facts}
         return found.pop() if len(found) == 1 else None
 
     @property
     def destination_variables(self) -> set[str]:
-        """The variables that may hold the relay destination; "" means the Request-URI."""
+        """The generated variables that may hold the relay destination at this point of the script.
+
+        Examples are "targets", "next_hop" and "gateways". "" means that the request goes to its
+        Request-URI.
+        """
         return {fact.where for facts in set(self.facts.values()) for fact in facts}
 
     @property
     def uri_variables(self) -> set[str]:
-        """The variables that may hold the Request-URI; "" means the received one."""
+        """The generated variables that may hold the Request-URI at this point of the script.
+
+        "" in the set means that on some path the request's own URI still applies.
+        """
         return {fact.uri for facts in set(self.facts.values()) for fact in facts}
 
     @property
     def armed_failure_routes(self) -> set[str]:
-        """The failure_routes that may be armed; "" if there may be none."""
+        """The names of the failure_routes that t_on_failure() may have set at this point.
+
+        The set contains "" if there is a path through the script on which none was set.
+        """
         return {fact.failure for facts in set(self.facts.values()) for fact in facts}
 
     @property
     def armed_branch_routes(self) -> set[str]:
-        """The branch_routes that may be armed; "" if there may be none."""
+        """The names of the branch_routes that t_on_branch() may have set at this point.
+
+        The set contains "" if there is a path through the script on which none was set.
+        """
         return {fact.branch for facts in set(self.facts.values()) for fact in facts}
 
     @property
     def replied_or_relayed_values(self) -> set[bool]:
-        """The set of possible answers to whether the request was already replied to or relayed."""
+        """Whether the request has already been replied to or relayed at this point of the script.
+
+        The value is {True} if it has on every path, {False} if on no path, and {True, False} if it
+        depends on the path.
+        """
         return {fact.acted for facts in set(self.facts.values()) for fact in facts}
 
     @property
     def may_have_failed(self) -> bool:
-        """True if some paths come from a failure_route."""
+        """True if this point of the script can be reached from a failure_route."""
         return any(fact.failed for facts in set(self.facts.values()) for fact in facts)
 
     @property
     def has_reply_headers_values(self) -> set[bool]:
-        """The set of possible answers to whether append_to_reply() has added response headers."""
+        """Whether append_to_reply() has added response headers at this point of the script.
+
+        The value is {True} if it has on every path, {False} if on no path, and {True, False} if it
+        depends on the path.
+        """
         return {fact.extended for facts in set(self.facts.values()) for fact in facts}
 
 
@@ -201,7 +246,11 @@ def _methods_in(value: Expression, defined: Mapping[str, str]) -> set[str] | Non
 
 
 def _methods_matching(words: set[str]) -> set[str]:
-    """Return the methods whose name contains one of `words`; unmatched words are kept as is."""
+    """Return the SIP methods that a pattern such as `method =~ "INV|BYE"` matches.
+
+    `words` holds the pattern's alternatives. One that is not part of any known method name is
+    returned unchanged.
+    """
     found = {word: {each for each in METHODS if word in each} or {word} for word in words}
     return {each for methods in found.values() for each in methods}
 
@@ -209,7 +258,11 @@ def _methods_matching(words: set[str]) -> set[str]:
 def narrow_state_by_condition(
     path: FlowState, test: Expression, holds: bool, defined: Mapping[str, str]
 ) -> FlowState:
-    """Return the state narrowed to the requests for which `test` can evaluate to `holds`."""
+    """Return what is known about the request inside one branch of an `if` statement.
+
+    The result keeps only the kinds of request for which the condition `test` can have the truth
+    value `holds`.
+    """
     asked = methods_tested_by_condition(test, defined)
     if asked is not None:
         named = asked & set(METHODS)
@@ -241,5 +294,9 @@ def narrow_state_by_condition(
 
 
 def _matches_other_method(asked: set[str], key: RequestKind) -> bool:
-    """Return True if `key` is the catch-all "other" method and `asked` has an unlisted method."""
+    """Return True if a method test may match the requests that are tracked as method "other".
+
+    The analysis groups all uncommon SIP methods under "other". `key` must be that group, and the
+    tested methods in `asked` must include an uncommon one.
+    """
     return key[0] == "other" and bool(asked - set(METHODS) - {"ACK", "CANCEL"})

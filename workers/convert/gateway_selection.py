@@ -54,7 +54,11 @@ _SET: Final = re.compile(r'(?:request\.values\[")?(\w+)(?:"\])? = ')
 
 
 class GatewaySelectionSite(NamedTuple):
-    """A condition that selects a gateway, with the positions of its nodes in the block."""
+    """A place where the script selects a gateway in a condition, as in `if (!ds_select_dst(...))`.
+
+    It records where the code generated for that `if` lies in the current block, and the code that
+    handles the case that no gateway is available.
+    """
 
     source_line: int
     first_node_index: int
@@ -73,7 +77,10 @@ def merge_gateway_checks(statements: list[Statement]) -> list[Statement]:
 
 
 def _split_condition(asked: IfStatement) -> IfStatement:
-    """Split `if (a && ds_select_dst(1, 4))` into nested ifs, so the selection has its own."""
+    """Split a compound condition so that a gateway selection is the only test of its `if`.
+
+    For example, `if (a && ds_select_dst(1, 4))` becomes two nested `if` statements.
+    """
     test = asked.test
     call = test.left if isinstance(test, BinaryOperation) else None
     if isinstance(call, Call) and call.name in GATEWAY_SELECTION_CALLS:
@@ -101,7 +108,11 @@ def _split_condition(asked: IfStatement) -> IfStatement:
 
 
 def _needs_own_statement(call: Call) -> bool:
-    """Return True if a call becomes a statement before the condition that contains it."""
+    """Return True if a script call translates to a Python statement rather than an expression.
+
+    That statement is placed before the enclosing `if`, so the call cannot stay inside a compound
+    condition.
+    """
     if call.name in GATEWAY_SELECTION_CALLS or call.name in STATEMENT_CALLS:
         return True
     given = call.arguments[1:2] if call.name == "check_source_address" else call.arguments[4:5]
@@ -109,7 +120,10 @@ def _needs_own_statement(call: Call) -> bool:
 
 
 def _merged_checks(statements: list[Statement]) -> Iterator[tuple[int, IfStatement]]:
-    """Yield (index, merged `If`) for each test of the preceding gateway selection's result."""
+    """Find each gateway selection that is directly followed by an `if` on its return code.
+
+    Yield the index of that `if` and a replacement that has the selection call as its condition.
+    """
     for at, (choice, asked) in enumerate(pairwise(statements), 1):
         if not isinstance(asked, IfStatement) or not isinstance(
             choice, ExpressionStatement | AssignStatement
@@ -132,7 +146,11 @@ def _merged_checks(statements: list[Statement]) -> Iterator[tuple[int, IfStateme
 
 
 def _tests_for_free_gateway(test: Expression, names: tuple[str, ...]) -> bool | None:
-    """Return True if `test` checks for a free gateway, False if for none, None otherwise."""
+    """Determine whether a test of a gateway selection's return code checks success or failure.
+
+    Return True for a success test such as `$rc > 0`, False for a failure test such as `$rc < 0`,
+    and None for any other condition. `names` lists the expressions that stand for the return code.
+    """
     if not isinstance(test, BinaryOperation) or format_expression(test.left) not in names:
         return None
     asked = re.sub(r"[\"'()]|(?<=-)\s", "", f"{test.operator} {format_expression(test.right)}")
@@ -150,7 +168,11 @@ def report_unsupported_result_use(scope: TranslationScope, value: Expression) ->
 
 
 def insert_no_gateway_fallback(nodes: Nodes, none_free: Nodes) -> Nodes:
-    """Insert `none_free` after each relay that finds no gateway; return [] if there is no relay."""
+    """Move the script's "no gateway available" handling behind the generated `relay_to()` call.
+
+    The code in `none_free` then runs if `relay_to()` could not try any gateway. Return the new
+    block, or [] if it contains no such relay.
+    """
     for at, node in enumerate(nodes):
         rest = nodes[at + 1 :]
         if isinstance(node, LineNode) and node.text.startswith(_RELAY):
@@ -171,9 +193,11 @@ def insert_no_gateway_fallback(nodes: Nodes, none_free: Nodes) -> Nodes:
 def warn_if_gateway_check_moved(
     scope: TranslationScope, choice: GatewaySelectionSite, is_left: bool
 ) -> None:
-    """Warn if code before the relay now also runs when no gateway is free.
+    """Warn in the report if generated code now runs even when no gateway is available.
 
-    `is_left` is True if the script may continue after this block.
+    The script checks availability when it selects a gateway, but sipherd only in `relay_to()`, so
+    the code between the two always runs. `is_left` is True if the script may continue after this
+    block.
     """
     nodes = scope.nodes[choice.first_node_index :]
     if "relay_to(" not in flatten_code(nodes):

@@ -75,7 +75,10 @@ def told(kit: PolicyKit, method: str, uri: str, **more: object) -> list[str]:
 
 
 def make_placeholder_gateways(policy: str, settings: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    """Return a placeholder gateway for each database gateway set that the policy uses."""
+    """Return a dummy gateway for each gateway set that the policy expects from the database.
+
+    The generated tests use these in place of the real gateways.
+    """
     names = sorted(set(re.findall(r'b?"((?:dispatcher|load_balancer):[\w.-]+)"', policy)))
     tables = settings.get("gateways", {})
     kept = {name: tables.get(name.partition(":")[0], {}).get("keep_uri", False) for name in names}
@@ -118,7 +121,10 @@ def generate_policy_tests(folder: Path, domain: str, policy: str) -> str:
 
 
 def _unconverted_location(log: list[str]) -> str:
-    """Return the location of the unconverted statement that a request reached, or ""."""
+    """Return the file and line of the unconverted script statement that a sample request hit.
+
+    It is extracted from the policy's log. Return "" if the request hit no such statement.
+    """
     found = re.search(r"NotImplementedError\(?[\"': ]*([\w./-]+:\d+)", " ".join(log))
     return found[1] if found else ""
 

@@ -88,7 +88,7 @@ Expression = Literal | Variable | Call | UnaryOperation | BinaryOperation
 
 @dataclass(slots=True)
 class Statement:
-    """Base class of statement nodes; `first` and `last` are its source line indexes."""
+    """Base class of the script's statement nodes, with their source lines and comments."""
 
     first_line: int
     last_line: int
@@ -218,7 +218,11 @@ class ScriptParser:
     # -- blocks -------------------------------------------------------------------------------
 
     def parse_route_block(self) -> RouteBlock:
-        """Parse a route block; a syntax error is stored in its `failure` and parsing continues."""
+        """Parse one route block, such as `failure_route[X] { ... }`.
+
+        A syntax error is not raised. It is stored in the block's `syntax_error`, and parsing
+        continues after the block.
+        """
         start = self.at
         head = self.consume_token()
         comments = self._comments_above(head.first_line)
@@ -270,7 +274,11 @@ class ScriptParser:
     # -- statements ---------------------------------------------------------------------------
 
     def _parse_statement(self) -> list[Statement]:
-        """Parse one statement; a nested brace block yields several, a lone semicolon none."""
+        """Parse one script statement and return it in a list.
+
+        For a nested `{ ... }` block the list holds all its statements, and for a lone semicolon it
+        is empty.
+        """
         if self.current_token_is(";"):
             self.consume_token()
             return []
@@ -345,7 +353,11 @@ class ScriptParser:
         return WhileStatement(first, self._previous_row(), test, self._parse_statement())
 
     def _for(self) -> Statement:
-        """Parse OpenSIPS' `for ($var(x) in ...)` as a loop over an unsupported call named "for"."""
+        """Parse an OpenSIPS `for ($var(x) in ...)` loop, which the converter does not support.
+
+        It is represented as a `while` loop whose condition calls an unknown function "for", so that
+        it is reported as unsupported.
+        """
         first = self.consume_token().first_line
         self.consume_token("(")
         words: list[str] = []

@@ -66,9 +66,10 @@ def uses_media_relay(statements: list[Statement]) -> bool:
 
 
 def select_media_relay_branch(choice: IfStatement) -> list[Statement]:
-    """Return the branch of a NAT test to keep when all calls use the media relay.
+    """Return the branch of an `if` on NAT that the converted policy keeps.
 
-    That is the branch that calls the media relay, or else the behind-NAT branch.
+    The policy relays the media of all calls, so it needs only one branch: the one that calls the
+    media relay, or else the one for user agents behind NAT.
     """
     sides = [choice.then, choice.other]
     if isinstance(choice.test, UnaryOperation):
@@ -77,10 +78,10 @@ def select_media_relay_branch(choice: IfStatement) -> list[Statement]:
 
 
 def is_other_branch_redundant(choice: IfStatement, jumps: tuple[str, ...]) -> bool:
-    """Return True if nothing is lost by dropping one branch of a NAT test.
+    """Return True if an `if` on NAT can be reduced to one branch without losing behaviour.
 
-    The branch is the one that `media_branch()` does not keep. It may contain only media relay
-    calls, no-ops and the statements named in `jumps`.
+    The branch to drop is the one that `select_media_relay_branch` does not return. It may contain
+    only media relay calls, calls that need no code, and jumps of the kinds listed in `jumps`.
     """
     side = select_media_relay_branch(choice)
     return _has_only_media_calls(choice.other if side is choice.then else choice.then, jumps)
@@ -147,7 +148,11 @@ def reads_return_code(following: list[Statement]) -> bool:
 
 
 def find_unconverted_actions(statements: list[Statement]) -> Iterator[tuple[int, str]]:
-    """Yield (line, text) for each action of an internal route that sipherd does not do itself."""
+    """Yield (line, text) for each call in a route such as timer_route that needs manual porting.
+
+    Routes that no incoming request triggers are not converted. Calls whose work sipherd already
+    does itself, such as logging, are left out.
+    """
     for each in statements:
         if isinstance(each, IfStatement):
             asked = [each.test]

@@ -45,7 +45,8 @@ class LineNode(CodeNode):
 class IfNode(CodeNode):
     """An `if` statement in the generated policy.
 
-    `acted` says for each branch whether the request may have been replied to or relayed.
+    For each of its two branches, it also records whether the request may have been replied to or
+    relayed.
     """
 
     test: PythonExpression
@@ -99,7 +100,11 @@ def collect_jump_kinds(nodes: Nodes) -> set[str]:
 
 
 def code_on_returning_paths(nodes: Nodes, returns: bool = True) -> tuple[str, bool]:
-    """Return the code on the paths that return to the caller, and whether such a path exists."""
+    """Return the generated code of a route that can run before the route returns to its caller.
+
+    Code on paths that `exit` the script is left out. The second result is True if at least one path
+    returns.
+    """
     text = ""
     for node in reversed(nodes):
         if isinstance(node, JumpNode):
@@ -115,7 +120,10 @@ def code_on_returning_paths(nodes: Nodes, returns: bool = True) -> tuple[str, bo
 
 
 def clean_comments(comments: list[str]) -> list[str]:
-    """Return script comments as plain lines, without commented-out code and rulers."""
+    """Convert script comments to plain text lines for the generated policy.
+
+    Comment markers, commented-out code and separator lines such as `#####` are removed.
+    """
     lines: list[str] = []
     for comment in comments:
         text = comment.strip()
@@ -306,7 +314,11 @@ def _merge_nested_ifs(fork: IfNode) -> IfNode:
 
 
 def _invert_last_guard(made: Nodes) -> Nodes:
-    """Rewrite `if done: return`, one statement and the same return as `if not done: step`."""
+    """Rewrite an early return near the end of a block as a negated condition.
+
+    `if done: return`, followed by `step()` and the same `return`, becomes `if not done: step()`
+    followed by that `return`.
+    """
     if len(made) < 3 or not isinstance(made[-1], JumpNode) or not isinstance(made[-3], IfNode):
         return made
     fork, step, end = made[-3], made[-2], made[-1]
@@ -341,7 +353,11 @@ def flatten_code(nodes: Nodes) -> str:
 
 
 def inline_variables(nodes: Nodes, names: tuple[str, ...], whole: str) -> Nodes:
-    """Inline single-use variables that are used on the next line or are constants."""
+    """Replace generated variables that are read only once with their values.
+
+    This applies to the variables in `names`, and only if the value is a constant or is read on the
+    next line.
+    """
     made: Nodes = []
     waiting: dict[str, tuple[int, str]] = {}
     for node in nodes:
@@ -400,7 +416,10 @@ def simplify_nodes(nodes: Nodes) -> Nodes:
 
 
 def _repeats_previous_test(made: Nodes, test: PythonExpression) -> bool:
-    """Return True if the previous node tests the same, unchanged variable and can be merged."""
+    """Return True if a new `if` can be merged into the generated `if` directly before it.
+
+    Both must test the same variable, and the earlier one must not change that variable.
+    """
     last = made[-1] if made else None
     if (
         not isinstance(last, IfNode)
@@ -415,7 +434,10 @@ def _repeats_previous_test(made: Nodes, test: PythonExpression) -> bool:
 
 
 def _drop_early_end(made: Nodes, end: CodeNode) -> None:
-    """Rewrite `if done(request): return` as `done(request)` if the same return follows."""
+    """Remove a redundant `if` around a route call that is followed by the same return anyway.
+
+    `if done(request): return` followed by `return` becomes `done(request)` followed by `return`.
+    """
     last = made[-1] if made else None
     if not isinstance(end, JumpNode) or not isinstance(last, IfNode) or last.other:
         return

@@ -97,7 +97,11 @@ def _level_of(text: str) -> str:
 
 
 def _parts(scope: TranslationScope, text: str) -> tuple[str, dict[str, str]]:
-    """Split a log format string into its constant phrase and its variables by field name."""
+    """Split an `xlog` format string into a constant message and named log fields.
+
+    For example, "call from $fU" gives the message "call" and a field `caller` with the Python code
+    for `$fU`.
+    """
     text = text.replace("$si:$sp", "$su").replace("$(si):$(sp)", "$su")
     words = ""
     fields: dict[str, str] = {}
@@ -143,7 +147,11 @@ def _field(variable: str) -> str:
 
 
 def _phrase(words: str) -> str:
-    """Clean up a log phrase: remove rulers, empty brackets and labels of removed variables."""
+    """Tidy the text that is left of an `xlog` message once its variables have been removed.
+
+    This removes separators such as `====`, empty brackets and words that only introduced a
+    variable.
+    """
     words = _EMPTY_BRACKETS.sub(" ", _RULERS.sub(" ", words))
     words = re.sub(r"^\s*\[?(?:ALERT|INFO|ERROR|WARNING|DEBUG|NOTICE|SCRIPT)\]?\s*:?\s", "", words)
     words = re.sub(r"\[[\w-]*\s+\]|(?<!\S)[\])}]+(?!\S)", " ", words)  # what is left of `[$ci]`

@@ -54,7 +54,10 @@ def _one_of(name: str, values: list[str], equals: str, among: str) -> PythonExpr
 def translate_regex_match(
     scope: TranslationScope, left: PythonExpression, right: Expression, by_lines: bool = False
 ) -> PythonExpression:
-    """Translate `left =~ "pattern"`, which is case-insensitive in both servers."""
+    """Translate the script's regular expression match `left =~ "pattern"` into Python.
+
+    The match is case-insensitive, as it is in both OpenSIPS and Kamailio.
+    """
     if not isinstance(right, Literal):
         pattern = as_bytes(scope.translate_as_value(right)).text
         return PythonExpression(
@@ -93,7 +96,10 @@ def translate_regex_match(
 
 
 def build_status_test(scope: TranslationScope, name: str, pattern: str) -> PythonExpression:
-    """Translate a status code pattern into numeric comparisons."""
+    """Translate a regular expression for SIP status codes into numeric comparisons.
+
+    For example, "5[0-9][0-9]" becomes `500 <= status <= 599`.
+    """
     found = statuses_matching_regex(pattern)
     if found is None:
         return scope.report_unsupported(

@@ -144,7 +144,11 @@ _CHECKS: Final = re.compile(
 
 
 class TranslationPass(RouteTranslator):
-    """One translation pass over all reachable routes; its results feed the next pass."""
+    """One pass of the converter over all routes that are reachable from the main route.
+
+    A route's translation depends on its callers and on the routes it calls. Each pass therefore
+    builds on the results of the previous one, until nothing changes any more.
+    """
 
     seen_values: list[set[str | bool]]  # all values seen in the previous pass, per `FlowFact` field
 
@@ -183,7 +187,11 @@ class TranslationPass(RouteTranslator):
             dict.__setitem__(self.previous_routes, key, replace(known, before=old.before))
 
     def _widened(self, key: str, before: FlowState | None) -> FlowState | None:
-        """Widen a route's entry facts in later passes, so that the iteration terminates."""
+        """Return a generalized version of the routing state with which a route is entered.
+
+        After the first few passes, the state is merged with that of earlier passes and can only
+        grow. This makes the repeated translation terminate.
+        """
         known = dict.get(self.previous_routes, key)
         if self.pass_number < WIDEN_AFTER or before is None:
             return before
@@ -196,7 +204,10 @@ class TranslationPass(RouteTranslator):
         )
 
     def _current_entry_facts(self, key: str, last: TranslationScope) -> FlowState | None:
-        """Return a route's entry facts, using the calls found so far in this pass."""
+        """Return the routing state with which a route is entered, or None if it is not known yet.
+
+        The state takes into account the calls of the route found so far in this pass.
+        """
         known = dict.get(self.previous_routes, key)
         if known is None:
             return None
@@ -244,7 +255,7 @@ class TranslationPass(RouteTranslator):
         )
 
     def _merge_result(self, key: str, work: RouteTranslation) -> None:
-        """Merge one route's results into the state for the next pass."""
+        """Store a route's translation summary and variable usage for the next translation pass."""
         self.route_summaries[key] = replace(work.summary)
         for name, kept in work.function.variable_usage.items():
             all_kept = self.variable_usage.setdefault(name, VariableUsage())
@@ -266,7 +277,10 @@ class TranslationPass(RouteTranslator):
             )
 
     def _incoming_facts(self, key: str, works: dict[str, RouteTranslation]) -> FlowState | None:
-        """Return the union of the facts at all calls of a route, or None if it is never called."""
+        """Return the routing states that a request can be in when a route is called.
+
+        The result is the union over all places that call the route, or None if it is never called.
+        """
         found: FlowState | None = None
         for work in works.values():
             path = work.function.flow_state_by_called_route.get(key)

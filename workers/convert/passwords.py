@@ -33,7 +33,10 @@ async def find_password(server: Server, name: bytes, realm: bytes) -> str | byte
 
 
 class SqlValueOrigin(NamedTuple):
-    """The SQL query whose result a variable holds, and optionally the column."""
+    """The SQL query, and optionally the column, from which a generated variable got its value.
+
+    It is used to trace the password in `pv_auth_check()` back to the query that read it.
+    """
 
     query: re.Match[str]
     column: str = ""
@@ -110,20 +113,31 @@ def _build_find_password(
 
 
 def _origin(value: str, held: dict[str, SqlValueOrigin | None]) -> SqlValueOrigin | None:
-    """Return the query and column that a value comes from, or None if unknown."""
+    """Return the SQL query and column from which a generated expression gets its value.
+
+    `held` maps the variables assigned so far to their origins. Return None if the origin is
+    unknown.
+    """
     found = re.fullmatch(r'\(?(.+)\.first\.get\("(\w+)"\) or b""\)?', value)
     origin = held.get(_variable_name(found[1] if found else value))
     return SqlValueOrigin(origin.query, found[2]) if origin and found else origin
 
 
 def _variable_name(text: str) -> str:
-    """Return a variable's name, whether it is local or one of request.values."""
+    """Return the name of the variable that a piece of generated code refers to.
+
+    Both the local `password` and `request.values["password"]` give "password".
+    """
     kept = re.fullmatch(r'request\.values(?:\.get\(|\[)"(\w+)".*', text)
     return kept[1] if kept else text
 
 
 def _query_parameter(value: str, sides: str) -> str | None:
-    """Map a query parameter to "name" or "realm"; keep constants; return None for anything else."""
+    """Rewrite a parameter of the script's password query for use inside `find_password()`.
+
+    Code for the username becomes "name", code for the domain becomes "realm", and a constant is
+    unchanged. Return None for any other value, which `find_password()` cannot access.
+    """
     if re.fullmatch(r'b?"[^"\\]*"|\d+', value):
         return value
     if value == "claimed_user(request)":
@@ -143,7 +157,10 @@ def drop_password_queries(nodes: Nodes, passwords: Iterable[str]) -> Nodes:
 
 
 def _drop_unused_queries(nodes: Nodes, asked: list[str], whole: str) -> Nodes:
-    """Remove the given queries and the assignments of their results, if they are unused."""
+    """Remove the SQL queries listed in `asked` from generated code if nothing reads their result.
+
+    Assignments that only copy such a result are removed too.
+    """
     made: Nodes = []
     for node in nodes:
         if isinstance(node, IfNode):

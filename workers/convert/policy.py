@@ -256,9 +256,10 @@ class PolicyBuilder:
         return f'"""{self.title}\n"""\n\n{_imports(constants + body)}{constants}\n\n{body}\n'
 
     def _add_route_checks(self) -> None:
-        """Add the preloaded Route check and the B2BUA in-dialog relay to the main route.
+        """Add code that the original script did not need to the start of the generated main route.
 
-        The original t_relay() ignores the Route of an initial request, but sipherd would follow it.
+        It rejects initial requests with a preloaded Route, which the original t_relay() ignores but
+        sipherd would follow. For B2BUA calls, it also relays in-dialog requests.
         """
         known = self.translator.route_summaries.get("route[]")
         text = "".join(
@@ -436,7 +437,11 @@ def _route_docstring(block: RouteBlock, key: str) -> str:
 
 
 def _extract_repeated_uris(nodes: Nodes) -> list[str]:
-    """Replace repeated From and To URI parsing with variables; return their assignments."""
+    """Shorten generated code that parses the From or To URI more than once.
+
+    Each repeated `parse_uri(...)` is replaced with the variable `caller` or `called`. Return the
+    lines that assign these variables.
+    """
     text = flatten_code(nodes)
     made = []
     for name, long in (

@@ -64,9 +64,10 @@ class SubstdefRule(NamedTuple):
 
 
 class PreprocessorNote(NamedTuple):
-    """A conversion report note about a line that the preprocessor has consumed.
+    """A note for the conversion report about a line that the preprocessor handled or skipped.
 
-    `needs_decision` is True if the operator must review the line.
+    Examples are a directive, an include and a line excluded by `#!ifdef`. `needs_decision` is True
+    if the operator must review the line.
     """
 
     line: SourceLine

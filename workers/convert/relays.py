@@ -184,7 +184,11 @@ def _relay(scope: TranslationScope, where: list[str]) -> None:
 
 
 def _note_repeated_relay(scope: TranslationScope) -> None:
-    """Warn that in a failure_route the original `t_relay()` reuses the previous destination."""
+    """Warn in the report about a `t_relay()` in a failure_route that sets no new destination.
+
+    The original server reuses the previous destination there, but the generated code relays to the
+    Request-URI.
+    """
     is_changed = any("host=" in getattr(node, "text", "") for node in scope.nodes)
     if scope.function.context == FAILURE and not is_changed:
         scope.add_report_note(
@@ -193,7 +197,11 @@ def _note_repeated_relay(scope: TranslationScope) -> None:
 
 
 def _relay_to_gateways_or_targets(scope: TranslationScope, where: list[str]) -> None:
-    """Emit a run-time choice: relay to gateways if any were selected, else to the other targets."""
+    """Emit a relay for a point in the script where gateways may or may not have been selected.
+
+    The generated `if` relays to the gateways if there are any, and otherwise to the targets, next
+    hop or Request-URI.
+    """
     name = consume_next_relay_setting(scope, "gateways")
     others = [each for each in where if each != "gateways"]
     path, outer = scope.path, scope.nodes
@@ -225,7 +233,11 @@ def _relay_to_gateways(scope: TranslationScope, name: str) -> None:
 
 
 def _emit_relay_call(scope: TranslationScope, text: str, name: str) -> None:
-    """Emit a relay call, awaited if its outcome is needed, and any armed failure_route."""
+    """Emit a relay call, followed by the code of any failure_route set by t_on_failure().
+
+    The call is awaited only if later code needs its outcome, which is then stored in the variable
+    `name`.
+    """
     is_armed = any(
         scope.route_has_effect("failure_route", each) for each in scope.path.armed_failure_routes
     )
@@ -243,7 +255,10 @@ def _emit_relay_call(scope: TranslationScope, text: str, name: str) -> None:
 
 
 def _failover_suffix(scope: TranslationScope) -> str:
-    """Return the failover argument for `relay_to()` with a leading comma, or ""."""
+    """Return the `relay_to()` argument that lists the status codes that cause failover.
+
+    The result looks like ", try_next={408, 503}". It is "" if the script's codes equal the default.
+    """
     found = format_failover_statuses_arg(
         scope, sorted(map(str, scope.path.armed_failure_routes - {""}))
     )
@@ -302,7 +317,10 @@ def convert_check_status(scope: TranslationScope, call: Call) -> PythonExpressio
 
 
 def _is_first_attempt(scope: TranslationScope) -> bool:
-    """Return True if the request has not been relayed yet, even via a failure_route's callee."""
+    """Return True if this point of the script can be reached before the request is relayed.
+
+    Return False in a failure_route, and in a route that is only called after a relay or reply.
+    """
     return scope.function.context == REQUEST and scope.path.replied_or_relayed_values != {True}
 
 
@@ -371,7 +389,11 @@ def convert_select_gateway(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def _apply_dispatcher_algorithm(scope: TranslationScope, call: Call, how: str) -> None:
-    """Translate the dispatcher algorithm into a hash key, or priority or weight ordering."""
+    """Map the algorithm number of `ds_select_dst()` to sipherd's gateway selection.
+
+    A hash algorithm becomes the `key` argument of `relay_to()`. The priority and weight algorithms
+    become gateway settings.
+    """
     if how == "8":
         scope.constants[BY_PRIORITY] = ""
     if how in ("9", "11"):
@@ -409,15 +431,19 @@ def _gateway_set_name(beginning: str, group: PythonExpression) -> PythonExpressi
 
 
 def convert_next_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `ds_next_dst()` and similar: True before the first relay, False after a failure.
+    """Translate `ds_next_dst()` and similar calls into a constant.
 
-    By then relay() or relay_to() has already tried all destinations.
+    It is True before the first relay. After a failure it is False, because sipherd's relay() or
+    relay_to() has already tried all destinations.
     """
     return TRUE if _is_first_attempt(scope) else FALSE
 
 
 def convert_is_from_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `ds_is_from_list()` and similar; the test cannot distinguish gateway sets."""
+    """Translate `ds_is_from_list()` and similar into a test that the source is a known gateway.
+
+    The generated test accepts a gateway of any set, even if the script named a specific set.
+    """
     if scope.function.context == REPLY:
         return scope.report_unsupported(
             format_expression(call), "use reply.target for the response's source", CALLS
@@ -483,7 +509,10 @@ def convert_setdsturi(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def convert_force_send_socket(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Drop `force_send_socket()` with a note: the listener is chosen by the destination."""
+    """Translate `force_send_socket()` into no code, and add a note to the conversion report.
+
+    sipherd chooses the sending socket by the destination.
+    """
     scope.add_report_note(
         f"{format_expression(call)}: sipherd picks the send socket by destination", COMFORT
     )
@@ -491,7 +520,10 @@ def convert_force_send_socket(scope: TranslationScope, call: Call) -> PythonExpr
 
 
 def convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Evaluate `t_is_set("failure_route")` from the routes known to be armed."""
+    """Translate `t_is_set("failure_route")` and similar into True or False.
+
+    The converter knows at this point which routes t_on_failure() and t_on_branch() have set.
+    """
     name = argument_text(scope, call).partition("_")[0]
     armed = scope.path.armed_branch_routes if name == "branch" else scope.path.armed_failure_routes
     return TRUE if armed - {""} and name != "onreply" else FALSE

@@ -15,7 +15,11 @@ CARRIED, NOTHING_TO_DO, DECIDE = "carried over", "nothing to do", "to decide"
 
 
 class ReportEntry(NamedTuple):
-    """A verdict on source lines, with an explanation and a severity (`cost`)."""
+    """The conversion report's result for some script lines, with an explanation and a severity.
+
+    The verdict is "carried over", "nothing to do" or "to decide" (the operator must review the
+    lines).
+    """
 
     verdict: str
     explanation: str
@@ -23,10 +27,10 @@ class ReportEntry(NamedTuple):
 
 
 class ReportCollector:
-    """Collects the conversion report's verdicts on ranges of script lines.
+    """Collects what happened to each range of script lines, to build the conversion report.
 
-    If ranges overlap, the verdict of the narrowest range applies. A verdict that asks the operator
-    for a decision always takes precedence.
+    The result for a range is called a verdict. If ranges overlap, the verdict of the narrowest one
+    applies, but a verdict that asks the operator for a decision always takes precedence.
     """
 
     def __init__(self, lines: list[SourceLine]) -> None:
@@ -37,7 +41,10 @@ class ReportCollector:
     def record_verdict(
         self, first: int, last: int, verdict: str, text: str, cost: str = CALLS
     ) -> None:
-        """Record a verdict for the lines with indexes `first` to `last`."""
+        """Record for the report how the script lines with indexes `first` to `last` were converted.
+
+        `text` explains the verdict, and `cost` is its severity.
+        """
         self.marks.append((first, last, ReportEntry(verdict, text, cost)))
 
     def override_verdict(
@@ -47,7 +54,11 @@ class ReportCollector:
         self.overrides.append((first, last, ReportEntry(verdict, text)))
 
     def verdicts_per_line(self) -> list[list[ReportEntry]]:
-        """Return the verdicts for each line: a single one, or all of its open decisions."""
+        """Return the conversion report entries that apply to each script line.
+
+        A line gets all entries that ask the operator for a decision. If there are none, it gets the
+        entry with the narrowest line range.
+        """
         found: list[list[ReportEntry]] = [[] for _ in self.lines]
         for first, last, entry in sorted(self.marks, key=lambda mark: mark[0] - mark[1]):
             for row in range(first, last + 1):
@@ -97,7 +108,10 @@ _SECRET: Final = re.compile(r"((?::[\w.-]+|//[\w.-]*):)[^@\s\"',)]+(?=@)")  # `/
 
 
 def format_report(told: list[LineReport], blank: int, remarks: list[str]) -> str:
-    """Format the full report, with open decisions first in order of severity."""
+    """Return the text of the conversion report, convert.txt.
+
+    The lines that need a decision by the operator come first, the most severe at the top.
+    """
     out = list(remarks)
     seen: set[tuple[SourceLine, ReportEntry]] = set()
     for cost in SEVERITIES:

@@ -68,7 +68,10 @@ def _order_expires(made: SettingsBuilder) -> None:
 
 
 def _advertise(made: SettingsBuilder) -> None:
-    """Apply `advertised_address` to each listener of its family that has none of its own."""
+    """Apply the script's global `advertised_address` to the converted listeners.
+
+    It is added to each listener of the same IP version that has no advertised address of its own.
+    """
     for host in made.advertised_hosts:
         for kind in TRANSPORTS:
             listed = made.get_list_setting("listen", kind)
@@ -141,7 +144,11 @@ def _add_dispatcher_list_sets(made: SettingsBuilder, notes: Container[str]) -> N
 
 
 def _avoid_kamailio_tables(made: SettingsBuilder) -> list[str]:
-    """Turn off the modes that would write to Kamailio's tables. Return a remark for each."""
+    """Turn off database storage of registrations and dialogs for a converted Kamailio script.
+
+    sipherd would otherwise write to Kamailio's `location` and `dialog` tables. Return a remark for
+    the report for each setting changed.
+    """
     uses_redis = any(url.startswith("redis") for url in made.get_list_setting("storage", "urls"))
     remarks = []
     for section, key, off, table in (
@@ -158,14 +165,20 @@ def _avoid_kamailio_tables(made: SettingsBuilder) -> list[str]:
 
 
 def _add_sql_beside_redis(made: SettingsBuilder) -> None:
-    """Add an SQLite database if only Redis is configured, which only stores registrations."""
+    """Add an SQLite database to the settings if the only configured storage is Redis.
+
+    Redis only stores registrations, so everything else needs an SQL database.
+    """
     urls = made.get_list_setting("storage", "urls")
     if urls and all(each.startswith("redis") for each in urls):
         made.append_to_list_setting("storage", "urls", "sqlite:///sipherd.db")
 
 
 def add_listeners_constant(policy: str, made: SettingsBuilder) -> str:
-    """Add the LISTENERS constant to the policy if it refers to the receiving listener."""
+    """Add the LISTENERS constant to the generated policy if the policy uses it.
+
+    The constant lists the host, port and name of each UDP listener.
+    """
     if "LISTENERS" not in policy:
         return policy
     rows = []

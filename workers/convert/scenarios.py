@@ -45,14 +45,20 @@ class ScenarioNetwork(Protocol):
 
 
 class StepResult(NamedTuple):
-    """Result of one scenario step: the start lines sent, each with its recipient."""
+    """The result of one scenario step: the SIP messages that the server under test sent.
+
+    Each message is recorded as its recipient and start line.
+    """
 
     step_name: str
     start_lines: list[str]
 
 
 class ScenarioPlayer:
-    """Simulated user agents that play the scenario steps; `results` collects the results."""
+    """Simulates the user agents that send test scenarios to the server under comparison.
+
+    It records the messages that the server sends in each step in `results`.
+    """
 
     def __init__(self, network: ScenarioNetwork, domain: str) -> None:
         self.network = network
@@ -146,7 +152,10 @@ class ScenarioPlayer:
         return found
 
     def send_in_dialog(self, step: str, method: str, up: Message) -> list[CapturedDatagram]:
-        """Send the caller's in-dialog request in the dialog established by the 200 `up`."""
+        """Send an in-dialog request, such as ACK or BYE, from the caller and record the result.
+
+        `up` is the 200 response that established the dialog.
+        """
         self.number += 1
         routes = [value.decode() for value in up.values(RECORD_ROUTE)][::-1]
         number = up.cseq if method == "ACK" else self.number
@@ -183,7 +192,10 @@ def _text(message: Message, header: int) -> str:
 
 
 def summarize_start_line(data: bytes) -> str:
-    """Return a start line without the SIP version, or only the code for a CANCEL's response."""
+    """Return a SIP message's start line in the form in which both servers are compared.
+
+    The SIP version is removed. For a response to CANCEL, the reason phrase is left out as well.
+    """
     message = parse(data)
     if not message.is_request and message.cseq_method == "CANCEL":
         return f"{message.status} to the CANCEL"

@@ -77,7 +77,11 @@ class StatementNeededError(Exception):
 
 @dataclass(slots=True)
 class RouteSummary:
-    """Results of translating a route, used by its callers and by the next pass."""
+    """The result of translating one script route: its Python code and what a call of it does.
+
+    It records, for example, whether the route can `exit` or change the destination. The routes that
+    call it and the next translation pass use this information.
+    """
 
     nodes: Nodes = field(default_factory=list)
     jump_kinds: set[str] = field(default_factory=lambda: {"exit", "return"})
@@ -124,7 +128,10 @@ class PreviousPassResults(dict[str, ResultT]):
         return default if found is None else found
 
     def have_dependencies_changed(self, asked: dict[str, ResultT | None]) -> bool:
-        """Return True if any recorded lookup would now give a different value."""
+        """Return True if any of the results that a route's translation used has changed since.
+
+        `asked` maps each key that was looked up to the value that was found at the time.
+        """
         return any(
             super(PreviousPassResults, self).get(key) != found for key, found in asked.items()
         )
@@ -153,7 +160,10 @@ class RouteFunction:
 
 @dataclass(slots=True)
 class RouteTranslation:
-    """A translated route with the inputs it depended on, for reuse in the next pass."""
+    """The translation of one route, stored with the inputs that it depended on.
+
+    The next translation pass reuses it if none of those inputs has changed.
+    """
 
     function: RouteFunction
     summary: RouteSummary
@@ -164,7 +174,11 @@ class RouteTranslation:
 
 
 class TranslationScope:
-    """State of one translation pass: emitted code, flow facts, variables and route results."""
+    """The converter's working state during one pass over a script's routes.
+
+    The translation functions use it to emit Python code, to add notes to the conversion report, and
+    to look up what is known about the request and the script's variables at the current statement.
+    """
 
     def __init__(
         self,
@@ -221,7 +235,10 @@ class TranslationScope:
         self.checks_identity: bool = last.checks_identity if last else False
 
     def _escaping_destinations(self) -> frozenset[str]:
-        """Return the destination variables that a called route sets for its caller."""
+        """Return the routing variables, such as `targets`, that a route sets for its caller.
+
+        Their values must outlive the generated function, so they are stored in `request.values`.
+        """
         found: set[str] = set()
         for key, known in self.route_summaries.items():
             if known.exit_state is not None and key != "route[]":
@@ -238,7 +255,7 @@ class TranslationScope:
         return frozenset(found)
 
     def _destinations_set_by(self, key: str, after: FlowState) -> set[str]:
-        """Return the destination variables that a route may have set when it returns."""
+        """Return the routing variables, such as `targets`, that a route may leave set."""
         found = set(_SETS.findall(code_on_returning_paths(self.route_summaries[key].nodes)[0])) - {
             "on_failure"
         }
@@ -266,10 +283,17 @@ class TranslationScope:
 
     @abstractmethod
     def translate_auth_return_code(self, value: Expression) -> PythonExpression | None:
-        """Translate an authentication call into its return code; None for other expressions."""
+        """Translate an authentication call, such as `www_authorize()`, whose return code is used.
+
+        Return the Python expression for that code, or None if `value` is not an authentication
+        call.
+        """
 
     def route_has_effect(self, kind: str, name: str) -> bool:
-        """Return True if an armed route exists and does more than log."""
+        """Return True if a route, such as a failure_route, exists and does more than log.
+
+        The route is also marked as reachable, so that it gets translated.
+        """
         if (kind, name) not in self.blocks:
             return False
         known = self.previous_routes.get(self.mark_route_reachable(kind, name))
@@ -300,13 +324,19 @@ class TranslationScope:
         """Translate the hash table assignment `$sht(name=>key) = value`."""
 
     def mark_route_reachable(self, kind: str, name: str) -> str:
-        """Mark a called or armed route for translation and return its key."""
+        """Record that the script uses a route, so that the route will be translated too.
+
+        Return the route's key, such as "failure_route[X]".
+        """
         key = f"{kind}[{name}]"
         self.function.reached_routes.setdefault(key)
         return key
 
     def emit_side_effects(self, code: PythonExpression) -> None:
-        """Emit an expression as a statement if it has side effects."""
+        """Emit a Python expression whose value is unused as a statement of the generated policy.
+
+        Nothing is emitted if the expression has no side effects.
+        """
         text = code.text if code.level < NEGATED else code.text.removeprefix("not ")
         missing = re.fullmatch(r"missing\((.*)\)", text)
         if missing:
@@ -323,15 +353,21 @@ class TranslationScope:
             self.nodes.append(IfNode(test, [line], []))
 
     def emit_line(self, text: str, note: str = "") -> None:
-        """Append a line to the current block; raise `StatementNeededError` inside a conditional
-        operand.
+        """Append a line of Python to the block that is being generated.
+
+        Raise `StatementNeededError` while translating an operand that is only evaluated
+        conditionally, such as the right side of `&&`, because no statement can be placed there.
         """
         if self.conditional:
             raise StatementNeededError
         self.nodes.append(LineNode(text, note))
 
     def narrow_flow_state(self, path: FlowState, test: Expression, holds: bool) -> FlowState:
-        """Return `path` narrowed to the requests for which `test` can evaluate to `holds`."""
+        """Return what is known about the request inside one branch of an `if` statement.
+
+        `path` is the state before the `if`. The result keeps only the kinds of request for which
+        the condition `test` can have the truth value `holds`.
+        """
         if self.function.context == REPLY and any(
             isinstance(each, Call) and each.name == "has_totag" for each in walk_expression(test)
         ):
@@ -360,12 +396,17 @@ class TranslationScope:
         )
 
     def add_report_note(self, text: str, cost: str) -> None:
-        """Add a report note on the current statement about a difference that needs a decision."""
+        """Add a note on the current script statement to the conversion report.
+
+        The note describes a difference in behaviour that the operator must review. `cost` is its
+        severity.
+        """
         self.report.record_verdict(self.row, self.last_row, DECIDE, text, cost)
 
     def last_assigned_literal(self, variable: str) -> str | None:
-        """Return the string literal that the directly preceding assignments gave a variable, or
-        None.
+        """Return the string constant that the script has just assigned to a variable, or None.
+
+        Only the assignments directly before the current statement are searched.
         """
         for each in reversed(self.above):
             if not isinstance(each, AssignStatement):
@@ -487,7 +528,10 @@ class TranslationScope:
         return _destinations_in(known.before) if known and known.before else set()
 
     def capture_in_variable(self, name: str, value: PythonExpression) -> PythonExpression:
-        """Return code that evaluates `value` and also stores it in `name` if that is read later."""
+        """Return a Python expression that evaluates `value` and also assigns it to a variable.
+
+        If the script never reads the variable `name`, return `value` unchanged.
+        """
         if not self.is_variable_read(name):
             self.get_variable_usage(name).value_types.add(value.kind)
             return value
@@ -507,7 +551,10 @@ class TranslationScope:
 
 
 def _destinations_in(path: FlowState) -> set[str]:
-    """Return the destination variables that may be set in a flow state."""
+    """Return the routing variables that may have a value at a point in the script.
+
+    These are the generated variables for the relay targets, next hop, gateways and failure_route.
+    """
     return (
         path.destination_variables
         | path.uri_variables
@@ -516,7 +563,11 @@ def _destinations_in(path: FlowState) -> set[str]:
 
 
 def _alternative(text: str) -> PythonExpression:
-    """Wrap the text of one `or` operand in a `Code` with the right precedence."""
+    """Convert the source text of one operand of an `or` into a `PythonExpression`.
+
+    The operator precedence is inferred from the text, so that parentheses can be added correctly
+    later.
+    """
     if len(split_outside_brackets(text, (" and ",))) > 1:
         return PythonExpression(text, BOOL, AND)
     return PythonExpression(

@@ -90,7 +90,10 @@ class SettingsBuilder:
     # -- reading ------------------------------------------------------------------------------
 
     def convert_global_settings(self, settings: list[GlobalSetting]) -> None:
-        """Convert each line outside the route blocks and record its verdict."""
+        """Convert the script's global parameters and modparam lines into sipherd settings.
+
+        The result for each line is recorded in the conversion report.
+        """
         for each in settings:
             name = ".".join(each.values[:2]) if each.name == "modparam" else each.name
             if found := re.fullmatch(r"port|proto_\w+\.(\w+)_port|(tls)_port_no", name):
@@ -145,8 +148,9 @@ class SettingsBuilder:
             _CONVERTERS[word.conversion_mode](self, word, name, value)
 
     def _custom(self, setting: GlobalSetting) -> None:
-        """Convert a custom parameter, `pstn.gw_ip = "10.0.0.1" desc "..."`, into a policy
-        constant.
+        """Convert a Kamailio custom parameter into a constant in the generated policy.
+
+        For example, `pstn.gw_ip = "10.0.0.1" desc "..."` becomes the constant PSTN_GW_IP.
         """
         value = re.split(r"\s+desc(?:r|ription)?\s", setting.values[0])[0]
         found = re.match(r"[\"']?([^\"']*)[\"']?", self._resolve_defines(value))
@@ -155,13 +159,17 @@ class SettingsBuilder:
         self.record_verdict(CARRIED, f"routing.py, {name}")
 
     def record_verdict(self, verdict: str, text: str, cost: str = CALLS) -> None:
-        """Record a report verdict for the setting that is being converted."""
+        """Record in the conversion report how the current script setting was converted."""
         self.account.record_verdict(
             self.setting.first_line, self.setting.last_line, verdict, text, cost
         )
 
     def set_setting(self, word: NameMapping | str, value: Value, note: str = "") -> None:
-        """Set the sipherd setting that `word` names as `[section] key`."""
+        """Set a value in the generated sipherd.toml, optionally with a trailing comment.
+
+        `word` names the setting. It is a string such as "[routing] script", or a mapping table
+        entry that contains one.
+        """
         text = word if isinstance(word, str) else word.sipherd_equivalent
         found = re.match(r"\[(\w+)\] (\w+)", text)
         assert found is not None
@@ -322,8 +330,9 @@ def _domain(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> 
 
 
 def _port(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
-    """Ignore a port setting, which `SettingsBuilder.convert_global_settings` has already applied to
-    the listeners.
+    """Do nothing for the script's `port` setting, which needs no conversion of its own.
+
+    `SettingsBuilder.convert_global_settings` has already stored it as the listeners' default port.
     """
 
 
@@ -449,7 +458,10 @@ def _dialog_mode(made: SettingsBuilder, word: NameMapping, name: str, value: str
 
 
 def _profiles(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
-    """Add dialog profiles; a profile declared both with and without values keeps the last kind."""
+    """Convert a modparam list of dialog profile names into the matching `[dialog]` setting.
+
+    If the script declares a profile both with and without values, the last declaration applies.
+    """
     key = word.sipherd_equivalent.partition(" ")[2]
     others = made.get_list_setting(
         "dialog", "profiles_no_value" if key == "profiles" else "profiles"
@@ -538,7 +550,10 @@ def _cdr_output(made: SettingsBuilder, word: NameMapping, name: str, value: str)
 
 
 def _cdr_fields(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
-    """Add the dialog variables of an extra accounting field list to `cdr_variables`."""
+    """Convert the acc module's extra CDR fields into `[dialog] cdr_variables`.
+
+    Only fields whose value is a `$dlg_var(name)` are carried over.
+    """
     for each in re.findall(r"\$dlg_var\((\w+)\)", value):
         made.append_to_list_setting("dialog", "cdr_variables", each, name.replace(".", " "))
 
@@ -560,7 +575,10 @@ def _certificate(made: SettingsBuilder, word: NameMapping, name: str, value: str
 
 
 def _tls_file(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
-    """Read the server certificate and key from Kamailio's tls.cfg, preferring the default."""
+    """Copy the certificate and key paths from Kamailio's tls.cfg into the `[tls]` settings.
+
+    If the file has several server sections, `[server:default]` is preferred.
+    """
     path = made.find_file(value)
     if path is None:
         why = "was not found: set the certificate in [tls]"

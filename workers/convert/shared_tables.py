@@ -32,7 +32,10 @@ BAN_TABLES = frozenset(split_words("ipban dlgban banned"))
 
 
 def _table(scope: TranslationScope, text: str) -> tuple[str, str]:
-    """Return the code for the table and the key in `name=>key`."""
+    """Translate the `name=>key` argument of `$sht()` into Python code for the table and the key.
+
+    The first result looks like `request.table("name")`.
+    """
     name, _, key = text.partition("=>")
     code = format_text_argument(as_bytes(translate_format_string(scope, key.strip().strip("\"'"))))
     plain = re.sub(r"\W+", "_", name.strip().strip("\"'"))
@@ -81,7 +84,10 @@ def translate_table_read(scope: TranslationScope, base: str, argument: str) -> P
 
 
 def translate_table_write(scope: TranslationScope, argument: str, code: PythonExpression) -> None:
-    """Translate `$sht(name=>key) = value`; adding to the old value becomes one increment."""
+    """Translate the hash table assignment `$sht(name=>key) = value` into a shared table write.
+
+    An assignment that adds a number to the entry's old value becomes one atomic increment.
+    """
     name = argument.partition("=>")[0].strip()
     table, key = _table(scope, argument)
     if _is_ban(scope, name):

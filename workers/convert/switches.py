@@ -38,7 +38,11 @@ def switch_to_if_chain(statement: SwitchStatement, value: Expression) -> list[St
 def _expand_fallthrough(
     statement: SwitchStatement,
 ) -> list[tuple[list[Expression | None], list[Statement]]]:
-    """Return the cases with fall-through code appended and `break` removed."""
+    """Return the cases of a `switch` rewritten so that each body is complete on its own.
+
+    A case that falls through gets a copy of the following case's statements, and `break` is
+    removed.
+    """
     made: list[tuple[list[Expression | None], list[Statement]]] = []
     following: list[Statement] = []
     for labels, body in reversed(statement.cases):
@@ -48,7 +52,11 @@ def _expand_fallthrough(
 
 
 def _remove_breaks(statements: list[Statement], following: list[Statement]) -> list[Statement]:
-    """Append `following` to a case body, restructuring it to remove each `break`."""
+    """Return the body of a `switch` case rewritten without `break` statements.
+
+    `following` holds the statements that the case falls through to. They are appended on each path
+    that does not `break`.
+    """
     for at, each in enumerate(statements):
         if isinstance(each, JumpStatement):
             return statements[:at] if each.kind == "break" else statements

@@ -57,9 +57,10 @@ def build_periodic_functions(
     main: RouteTranslator,
     account: ReportCollector,
 ) -> Iterator[str]:
-    """Yield an `@every(N)` function for each periodic route that needs no SIP message.
+    """Yield the source of an `@every(N)` policy function for each timer route of the script.
 
-    The other periodic routes remain open decisions in the report.
+    Only routes that need no SIP message can be converted. The others are left in the conversion
+    report for the operator to review.
     """
     others = [each for each in blocks if (each.route_type, each.name) != ("route", "")]
     taken = {

@@ -16,7 +16,7 @@ MAX_DEFINE_DEPTH: Final = 8  # maximum nesting depth of defined names
 
 
 class Token(NamedTuple):
-    """A script token; `row` is its line index and `start` its offset in the whole text."""
+    """One token of an OpenSIPS or Kamailio script, with its kind, text and position."""
 
     kind: str
     text: str
@@ -27,7 +27,7 @@ class Token(NamedTuple):
 
 
 class ScriptComment(NamedTuple):
-    """A script comment; `alone` is True if no code precedes it on its line."""
+    """A comment in the script, with its line range and whether it is on a line of its own."""
 
     text: str
     first_line: int
@@ -101,7 +101,10 @@ class TokenizedSource:
             row = last
 
     def _expanded(self, token: Token, depth: int) -> Iterator[Token]:
-        """Expand a defined name into tokens; a single-token value keeps its more readable name."""
+        """Replace a name defined by `#!define` with the tokens of its value.
+
+        If the value is a single token, the name is kept, because it is more readable.
+        """
         parts = [each for each in _scan(self.defined[token.text].strip()) if each[0] != "blank"]
         if len(parts) < 2 or depth == MAX_DEFINE_DEPTH:
             yield token
@@ -160,7 +163,10 @@ def _after_closing_bracket(text: str, at: int) -> int:
 
 
 def parse_script_number(text: str) -> int:
-    """Parse an integer as both servers do: 0x10 is 16, and 010 is 8."""
+    """Parse a decimal, hexadecimal or octal integer as OpenSIPS and Kamailio do.
+
+    For example, 0x10 is 16, and 010 is 8.
+    """
     is_octal = re.fullmatch("0[0-7]+", text)
     return int(text, 8) if is_octal else int(text, 16 if text.startswith("0x") else 10)
 

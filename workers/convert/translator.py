@@ -124,7 +124,10 @@ FAILURE_CODES: Final = (PythonExpression("-1", INT), LOOKUP_FAILURE_CODE)
 
 
 class LoopBreaks(NamedTuple):
-    """The flow states at each `break` out of a loop."""
+    """Collects what is known about the request at each `break` in a script loop.
+
+    These states are also possible in the code that follows the loop.
+    """
 
     inlining_depth: int  # inlining depth at the loop; in a deeper route, `break` ends that route
     flow_states: list[FlowState]
@@ -141,7 +144,7 @@ class RouteTranslator(TranslationScope):
     def translate_route(
         self, key: str, block: RouteBlock, before: FlowState | None
     ) -> RouteSummary:
-        """Translate one route with the entry facts `before` and return its summary."""
+        """Translate a script route into Python, given what is known of the request on entry."""
         context = ROUTE_CONTEXTS.get(key.partition("[")[0], REQUEST)
         self.path = before.copy() if before else initial_flow_state(acted=context != REQUEST)
         if context == FAILURE:
@@ -208,7 +211,11 @@ class RouteTranslator(TranslationScope):
         )
 
     def _with_implicit_return(self, key: str, body: list[Statement]) -> list[Statement]:
-        """Make a route's final call its return value if a caller uses that value."""
+        """Return a route's statements with a final call `f();` rewritten as `return f();`.
+
+        This makes the route's implicit return code explicit. It is only done if a caller uses that
+        code.
+        """
         last = body[-1] if body and self.return_kinds.get(key) else None
         if not isinstance(last, ExpressionStatement) or not isinstance(last.value, Call):
             return body
@@ -239,7 +246,11 @@ class RouteTranslator(TranslationScope):
         )
 
     def _settled(self, key: str, block: RouteBlock) -> RouteSummary:
-        """Return the summary of a route already known to only anchor media or only log."""
+        """Return the translation result for a trivial route without translating it again.
+
+        An earlier pass has found that the route only engages the media relay, or only writes to the
+        log.
+        """
         line = self.settled[key]
         self.report.record_verdict(
             block.first_line,
@@ -368,9 +379,10 @@ class RouteTranslator(TranslationScope):
             )
 
     def translate_auth_return_code(self, value: Expression) -> PythonExpression | None:
-        """Translate an authentication call whose return code is used; None for other expressions.
+        """Translate an authentication call, such as `www_authorize()`, whose return code is used.
 
-        The emitted code exits if authentication fails, so the return code is always 1.
+        The emitted code exits if authentication fails, so the return code is always 1. Return None
+        if `value` is not an authentication call.
         """
         if not self._is_auth_call(value) or self.conditional:
             return None
@@ -388,7 +400,10 @@ class RouteTranslator(TranslationScope):
         return word is not None and "authorize(" in word.sipherd_equivalent
 
     def _exit_after_challenge(self, value: Expression) -> None:
-        """Exit after a digest challenge even if the script fails to do so."""
+        """Emit an exit after `www_challenge()` or a similar call if the script has omitted it.
+
+        The generated policy thus never continues with a request that it has challenged.
+        """
         if not isinstance(value, Call) or value.name not in CHALLENGES:
             return
         route = [self.function.name, *self.function.inlined_routes][-1]
@@ -455,7 +470,11 @@ class RouteTranslator(TranslationScope):
         asked: list[tuple[int, int, ReportEntry]],
         read: set[str],
     ) -> bool:
-        """Emit a translated `if` in its simplest form; return True if it stays a conditional."""
+        """Emit an `if` whose condition and branches are translated, simplifying it if possible.
+
+        Return True if a Python `if` was emitted, and False if the condition is constant or both
+        branches are empty.
+        """
         doing = {line for line in iter_statement_texts([*then, *other]) if not is_log_line(line)}
         may_act = has_unknown_side_effects(code.text) or any(
             ON_ITS_OWN in each.explanation for *_, each in asked
@@ -485,7 +504,11 @@ class RouteTranslator(TranslationScope):
         return False
 
     def _join_results(self, after: FlowState, results: dict[str, PythonExpression]) -> None:
-        """Keep only the saved return codes on which both branches of an `if` agree."""
+        """Update the tracked return codes where the two branches of an `if` join.
+
+        The translator remembers which variables hold a saved return code, as after `$var(rc) =
+        $rc`. An entry is kept only if it is the same in both branches.
+        """
         if after:
             known = self.results if self.path else results
             self.results = {name: each for name, each in results.items() if known.get(name) == each}
@@ -504,7 +527,11 @@ class RouteTranslator(TranslationScope):
         return {name for name, kept in self.function.variable_usage.items() if kept.reading_routes}
 
     def _discard_condition(self, asked: list[tuple[int, int, ReportEntry]], read: set[str]) -> None:
-        """Undo the report notes and variable reads of a condition that has been removed."""
+        """Undo the bookkeeping for an `if` condition that was left out of the generated code.
+
+        Its conversion report notes are removed, and variables that only this condition read count
+        as unread again.
+        """
         self.report.marks = [each for each in self.report.marks if each not in asked]
         for name in self._read_so_far() - read:
             self.function.variable_usage[name].reading_routes.clear()
@@ -594,7 +621,11 @@ class RouteTranslator(TranslationScope):
     def _translate_branch(
         self, code: PythonExpression, holds: bool, statements: list[Statement]
     ) -> Nodes:
-        """Translate one branch of an `if`; the branch for a failed authorize() always exits."""
+        """Translate the `then` or `else` branch of a script `if` into Python statements.
+
+        If the branch runs after a failed authorize(), which has already replied, it is made to end
+        with an exit.
+        """
         refused = re.search(r"authorize\([^)]*\)\)? is (not )?None", code.text)
         if not (refused and (refused[1] is None) == holds and " or " not in code.text):
             return simplify_nodes(self.translate_block(statements))
@@ -607,13 +638,21 @@ class RouteTranslator(TranslationScope):
         return nodes
 
     def _allow_lookup_failure(self, value: Expression, before: FlowState) -> None:
-        """Update the flow facts for a `lookup()` whose result is ignored and may be a failure."""
+        """Account for a `lookup()` whose result the script ignores, and which may have failed.
+
+        Afterwards the translator assumes that the destination is either the contacts found or the
+        previous one.
+        """
         found = self.path.copy()
         self._apply_lookup_result(value, False, before)
         self.path = found.merged_with(self.path)
 
     def _apply_lookup_result(self, test: Expression, holds: bool, before: FlowState) -> None:
-        """Restore the previous destination in the flow facts where `lookup()` has failed."""
+        """Update the known relay destination for one branch of an `if` that tests `lookup()`.
+
+        Where the lookup has succeeded, the destination is the contacts found. Where it has failed,
+        the destination from before the call, given by `before`, still applies.
+        """
         found = _lookup_succeeded(test, holds)
         if found and "targets" in self.path.destination_variables:
             self.path = self.path.with_destination(["targets"])
@@ -635,7 +674,11 @@ class RouteTranslator(TranslationScope):
         self.path = self.path.merged_with(perhaps)
 
     def _split_external_lookup(self, statement: IfStatement) -> IfStatement | None:
-        """Split `if (a && f(x))` into nested ifs if `f` is an external lookup; else return None."""
+        """Rewrite `if (a && f(x))` as two nested `if` statements if `f` makes an SQL or HTTP query.
+
+        The query becomes a Python statement of its own, which must run only if `a` is true. Return
+        None for any other `if`.
+        """
         test = statement.test
         if statement.other or not isinstance(test, BinaryOperation) or test.operator != "&&":
             return None
@@ -656,7 +699,7 @@ class RouteTranslator(TranslationScope):
         return self.function.context != REPLY and not is_retry_of_exhausted_set(self, inner)
 
     def _translate_selection(self, statement: IfStatement, rc: PythonExpression | None) -> None:
-        """Translate `if (!ds_select_dst(...)) {...}`; the failure branch goes after relay_to()."""
+        """Translate `if (!ds_select_dst(...)) {...}`, moving its body behind `relay_to()`."""
         test, found, refused, below = statement.test, statement.then, statement.other, self.rest
         if isinstance(test, UnaryOperation):
             test, found, refused = test.operand, refused, found
@@ -713,7 +756,11 @@ class RouteTranslator(TranslationScope):
             self.path = FlowState({})
 
     def _translate_success_branch(self, statements: list[Statement]) -> Nodes:
-        """Translate the branch for a successful selection; each relay in it saves its result."""
+        """Translate the `if` branch that runs when a gateway selection has succeeded.
+
+        Each generated `relay_to()` in it stores its result, so that later code can test whether a
+        gateway was available.
+        """
         function = self.function
         outer = function.no_gateway_nodes, function.continues_without_gateway
         function.no_gateway_nodes, function.continues_without_gateway = None, True
@@ -722,13 +769,20 @@ class RouteTranslator(TranslationScope):
         return made
 
     def _defer_no_gateway_code(self, none_free: Nodes, refused: list[Statement]) -> None:
-        """Store the no-gateway code for the following relay, replacing any earlier such code."""
+        """Save the script's "no gateway available" code, to be emitted after the next `relay_to()`.
+
+        It replaces any such code saved for an earlier gateway selection.
+        """
         if flatten_code(self.function.no_gateway_nodes or []) not in ("", flatten_code(none_free)):
             self._report_lost_fallback()
         self.function.no_gateway_nodes, self.function.no_gateway_statements = none_free, refused
 
     def _report_lost_fallback(self) -> None:
-        """Report no-gateway code that is lost because the relay is in another route."""
+        """Note in the report that the script's "no gateway available" code was not converted.
+
+        That code must follow the `relay_to()` call, which is not possible if the relay is in
+        another route.
+        """
         refusal = self.function.no_gateway_statements
         if not refusal:
             return
@@ -926,7 +980,11 @@ ARMING: Final = {"t_on_failure": "failure", "t_on_branch": "branch", "t_on_reply
 
 
 def _lookup_succeeded(test: Expression, holds: bool) -> bool | None:
-    """Return whether lookup() succeeded if `test` evaluates to `holds`; None if unknown."""
+    """Infer whether `lookup()` succeeded, given that the condition `test` had the value `holds`.
+
+    For example, if `!lookup()` is true, the result is False. Return None if nothing can be
+    inferred.
+    """
     if isinstance(test, UnaryOperation) and test.operator == "!":
         return _lookup_succeeded(test.operand, not holds)
     if isinstance(test, Call) and test.name == "lookup":
@@ -939,7 +997,10 @@ def _lookup_succeeded(test: Expression, holds: bool) -> bool | None:
 
 
 def _succeeds(test: Expression, holds: bool) -> bool:
-    """Return True if `test` evaluating to `holds` implies that its last call succeeded."""
+    """Return True if the outcome of a condition proves that its last function call succeeded.
+
+    `holds` is the truth value that the condition `test` is assumed to have.
+    """
     if isinstance(test, UnaryOperation) and test.operator == "!":
         return _succeeds(test.operand, not holds)
     if isinstance(test, BinaryOperation) and test.operator == ("&&" if holds else "||"):
@@ -948,7 +1009,11 @@ def _succeeds(test: Expression, holds: bool) -> bool:
 
 
 def _nodes_from_relay(nodes: Nodes) -> Nodes:
-    """Drop the nodes before the first relay or jump, which ran before the failed relay."""
+    """Return a block of generated code from its first relay, gateway selection or jump onwards.
+
+    This is used for code that runs after a failed relay, when the earlier statements have already
+    run. Return [] if the block has no such statement.
+    """
     for at, node in enumerate(nodes):
         if isinstance(node, JumpNode) or re.search(r"relay|gateways", flatten_code([node])):
             return nodes[at:]
@@ -960,7 +1025,10 @@ def _rc_after_if(
     ends: tuple[FlowState, FlowState],
     results: tuple[PythonExpression | None, PythonExpression | None],
 ) -> PythonExpression | None:
-    """Return the value of `$rc` after an `if` if all continuing branches agree, else None."""
+    """Return the value of the script's return code `$rc` after an `if` statement.
+
+    Return None if it is unknown, or differs between the branches that reach the end of the `if`.
+    """
     ways = zip(ends, (statement.then, statement.other), results, strict=True)
     left = {None if statements else result for end, statements, result in ways if end}
     return left.pop() if len(left) == 1 else None

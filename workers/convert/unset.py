@@ -47,7 +47,10 @@ _ONE_HEADER: Final = re.compile(r'\((\w+\.message\.named\("[^"]*"\)\[[\d:-]+\]) 
 
 
 def build_header_presence_test(code: PythonExpression) -> PythonExpression | None:
-    """Return a test for the presence of the header that `code` reads; None if it reads none."""
+    """Convert generated code that reads a SIP header into a test for that header's presence.
+
+    Return None if `code` is not a plain read of a header.
+    """
     if found := _HEADER.fullmatch(code.text):
         return PythonExpression(f"{found[1]}.message.named({found[2]})")
     found = _ONE_HEADER.fullmatch(code.text)
@@ -95,7 +98,11 @@ def is_optional_integer(scope: TranslationScope, value: Expression) -> bool:
 def adjust_comparison_for_unset(
     scope: TranslationScope, value: BinaryOperation, code: PythonExpression
 ) -> PythonExpression:
-    """Adjust a translated comparison for a left operand that may be unset."""
+    """Correct a translated comparison for the case that its left variable is unset.
+
+    The result then behaves as in the original server. In OpenSIPS an unset value equals only NULL,
+    whereas Kamailio treats it as "" or 0.
+    """
     left, said = value.left, script_constant_value(scope, value.right)
     if "missing(" in code.text or not isinstance(left, Variable):
         return code
@@ -129,7 +136,11 @@ def adjust_comparison_for_unset(
 def translate_kamailio_not_empty(
     scope: TranslationScope, value: BinaryOperation
 ) -> PythonExpression | None:
-    """Translate Kamailio's `$var(x) != ""`, where 0 equals an empty string; else return None."""
+    """Translate the Kamailio test `$var(x) != ""` for a variable that may be unset.
+
+    An unset `$var()` is 0, which Kamailio treats as equal to "". Return None for any other
+    comparison.
+    """
     if KAMAILIO not in scope.constants or script_constant_value(scope, value.right) != "":
         return None
     if not isinstance(value.left, Variable) or parse_variable(value.left.text).base != "var":
@@ -161,7 +172,10 @@ def warn_if_operand_unset(scope: TranslationScope, value: BinaryOperation) -> No
 def warn_if_unset_reads_as_zero(
     scope: TranslationScope, value: BinaryOperation, first: Expression
 ) -> None:
-    """Add a report note if a Kamailio `$var()` used as a string may be unset and so be 0."""
+    """Warn in the report if a Kamailio `$var()` that is compared as a string may be unset.
+
+    An unset `$var()` is 0, so Kamailio would compare numerically, unlike the generated code.
+    """
     named = parse_variable(first.text) if isinstance(first, Variable) else None
     if not named or named.base != "var" or named.transformations or not may_be_unset(scope, first):
         return
@@ -189,7 +203,10 @@ def script_constant_value(scope: TranslationScope, value: Expression) -> str | i
 
 
 def _is_true_when_empty(sign: str, operand: str | int) -> bool:
-    """Return True if a comparison with the constant `operand` is true for an empty string or 0."""
+    """Return True if `x <sign> <operand>` is true when x is an empty string or 0.
+
+    `sign` is a comparison operator of the script, and `operand` is a constant.
+    """
     if isinstance(operand, str):
         return (sign == "=~" and bool(re.search(posix_to_python_regex(operand), ""))) or (
             sign,
@@ -233,7 +250,11 @@ def _is_number(scope: TranslationScope, value: Expression) -> bool:
 def _compared_with_zero(
     scope: TranslationScope, value: BinaryOperation, said: str | int | None, code: PythonExpression
 ) -> PythonExpression:
-    """Adjust a Kamailio `==` for an unset `$var()`, which is 0 and forces a numeric comparison."""
+    """Correct a translated Kamailio `==` whose left side is a `$var()` that may be unset.
+
+    An unset `$var()` is 0, which makes Kamailio compare numerically. Where the generated code
+    cannot match that, a warning is added to the report.
+    """
     assert isinstance(value.left, Variable)
     named = parse_variable(value.left.text)
     if value.operator != "==" or re.fullmatch(r"\s*[+-]?\d+\s*", str(said)):

@@ -77,7 +77,11 @@ def parse_variable(text: str) -> ParsedVariable:
 
 
 def _transformations_start(text: str) -> int:
-    """Return the offset of a variable's transformations, skipping nested brackets, or -1."""
+    """Return the index at which transformations such as `{s.len}` start in a variable's text.
+
+    Braces inside parentheses or square brackets are skipped. Return -1 if there is no
+    transformation.
+    """
     at = 0
     while at < len(text) and text[at] != "{":
         at = _after_closing_bracket(text, at) if text[at] in "([" else at + 1
@@ -110,7 +114,10 @@ def _identity(named: ParsedVariable) -> tuple[str, str]:
 
 
 def resolve_name_collisions(text: str, routes: Iterable[str]) -> dict[tuple[str, str], str]:
-    """Return distinct names for `$var(x)`, `$avp(x)`, flags and routes that would collide."""
+    """Choose distinct Python names for script variables and flags whose names would collide.
+
+    For example, `$var(x)`, `$avp(x)` and a route named x would otherwise all become `x`.
+    """
     found: dict[str, dict[tuple[str, str], None]] = {
         name: {("route", name): None} for name in routes
     }
@@ -244,7 +251,10 @@ def _read(scope: TranslationScope, text: str, named: ParsedVariable) -> PythonEx
 
 
 def _with_default_transport(scope: TranslationScope, text: str) -> str:
-    """Use Kamailio's upper-case "UDP" as the default transport if the script is Kamailio's."""
+    """Adapt generated code that defaults to the transport "udp" to the original server's spelling.
+
+    For a Kamailio script, `b"udp"` is replaced with `b"UDP"`. Code for OpenSIPS is unchanged.
+    """
     return text.replace('b"udp"', 'b"UDP"') if KAMAILIO in scope.constants else text
 
 
@@ -292,7 +302,11 @@ _SENDER_EXPRESSIONS: Final = frozenset(
 
 
 def _in_context(scope: TranslationScope, code: PythonExpression) -> PythonExpression:
-    """In a reply route, rewrite code to read from the response instead of the request."""
+    """Adapt generated code that reads the SIP message to the type of the current route.
+
+    In a reply route, `request.message` becomes `reply.message`, and so on. In other routes the code
+    is unchanged.
+    """
     if scope.function.context != REPLY:
         return code
     text = code.text.replace("request.message.", "reply.message.")
@@ -418,7 +432,11 @@ def _user(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
 
 
 def _accounted(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
-    """Translate `$Au`: the authenticated user, else the From user; with the domain in Kamailio."""
+    """Translate `$Au`, the username for accounting.
+
+    It is the authenticated user or, if there is none, the From user. In Kamailio the value also
+    includes the domain.
+    """
     name, caller = _user(scope, named), "parse_uri(request.message.from_uri)"
     if name.text != "user.name":
         name = PythonExpression(f"{name.text} or {caller}.user", BYTES, OR)
@@ -534,7 +552,11 @@ _OPTIONAL: Final = re.compile(
 
 
 def interpolate_unset_as_empty(scope: TranslationScope, text: str) -> None:
-    """Make an unset numeric variable interpolate as an empty string rather than as 0."""
+    """Prepare for a numeric script variable that is embedded in a string and may be unset.
+
+    The variable is marked so that the generated code inserts "" rather than "0" while it is unset,
+    as the original server does.
+    """
     named = parse_variable(text)
     if named.transformations[-1:] == ("s.int",) and reads_optional_part(_read(scope, text, named)):
         scope.add_report_note(
@@ -572,7 +594,11 @@ def translate_format_string(scope: TranslationScope, text: str) -> PythonExpress
 
 
 def _apply_transformation(code: PythonExpression, change: str) -> PythonExpression | None:
-    """Apply a transformation such as `{s.len}` to code; return None if it is unsupported."""
+    """Translate a variable transformation such as `{s.len}` into Python.
+
+    `code` is the expression for the value to transform. Return None if the transformation is not
+    supported.
+    """
     name, *given = change.split(",")
     value = as_bytes(code)
     text = value.as_operand(9)

@@ -27,7 +27,10 @@ Waiter = Callable[[CertificateResult], None]
 
 
 class CertificateCache:
-    """Fetches and validates each certificate once for all calls that wait for it."""
+    """A cache of STIR/SHAKEN signer certificates, which downloads and validates missing ones.
+
+    Concurrent calls that need the same certificate URL share one download.
+    """
 
     def __init__(
         self, settings: StirSettings, download: Download, counters: Counters, log: EventLog
@@ -54,7 +57,11 @@ class CertificateCache:
             self._valid.clear()
 
     def get(self, url: str, waiter: Waiter) -> None:
-        """Call `waiter` with the result for a URL, at once or when its download has ended."""
+        """Get the STIR/SHAKEN certificate at a URL and pass the result to a callback.
+
+        The callback runs at once if the result is cached, and otherwise when the download has
+        ended.
+        """
         now = time.time()
         for cache in (self._valid, self._failed):
             result = cache.get(url)

@@ -55,9 +55,10 @@ async def download_certificate(
 
 
 class RepositoryClient:
-    """DNS and HTTP for certificate downloads.
+    """The DNS and HTTP client that downloads STIR/SHAKEN certificates.
 
-    It shares no threads or connections with other lookups, which callers could otherwise delay.
+    It shares no threads or connections with other lookups. The SIP caller chooses the certificate
+    URL, and could otherwise delay those lookups with a slow server.
     """
 
     def __init__(self) -> None:
@@ -80,7 +81,10 @@ class RepositoryClient:
         return [str(entry[4][0]) for entry in found]
 
     async def get(self, url: CertificateUrl, address: str) -> bytes:
-        """Fetch a URL from one IP address; raise FetchError for any response but a small 200."""
+        """Download a certificate URL from the given IP address and return the response body.
+
+        Raise FetchError if the status is not 200 or the body exceeds the size limit.
+        """
         host = f"[{address}]" if ":" in address else address
         async with self._session.get(
             URL(f"{url.scheme}://{host}:{url.port}{url.path}", encoded=True),

@@ -11,7 +11,10 @@ from workers.runtime.child import ChildProcessContext
 
 
 class CertificateService:
-    """The part of the `lookups` process that serves certificates; needs `[stir] authorities`."""
+    """Provides STIR/SHAKEN signer certificates to the workers, inside the `lookups` process.
+
+    It is only used if `[stir] authorities` is configured.
+    """
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child

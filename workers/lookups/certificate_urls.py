@@ -47,7 +47,11 @@ class CertificateUrl(NamedTuple):
 
 
 def parse_certificate_url(url: str, repositories: Collection[str]) -> CertificateUrl:
-    """Parse a URL and apply the rules that need no DNS; raise FetchError if one is broken."""
+    """Parse a STIR/SHAKEN certificate URL and check that its form allows fetching it.
+
+    Raise FetchError if it does not, for example because it has a query string. The host's IP
+    addresses are checked later, after DNS resolution.
+    """
     found = _URL.fullmatch(url)
     if found is None:
         raise FetchError("the URL is not of the form https://host/path")

@@ -59,7 +59,11 @@ def run(child: ChildProcessContext) -> int:
 
 
 class HttpLookupService:
-    """Runs the HTTP queries from the mailbox and returns each result as an internal message."""
+    """Performs HTTP requests on behalf of the SIP workers, so that they never block on them.
+
+    Requests arrive in this process's mailbox. Each result is sent to the inbox of the worker that
+    asked.
+    """
 
     def __init__(self, child: ChildProcessContext, mailbox: Mailbox) -> None:
         self.child = child
@@ -135,7 +139,11 @@ class HttpLookupService:
                 return
 
     def certificate_service(self) -> CertificateService:
-        """Return the STIR/SHAKEN certificate service; a reload can make it necessary later."""
+        """Return the STIR/SHAKEN certificate service, creating it on first use.
+
+        It is created on demand because a configuration reload can enable verification after
+        startup.
+        """
         if self.certificates is None:
             from workers.lookups.certificate_service import CertificateService
 
@@ -156,7 +164,11 @@ class HttpLookupService:
             self.certificate_service().get(url, partial(self.send_certificate, question))
 
     def start_query(self, question: HttpLookupRequest) -> None:
-        """Start a task for a query, or fail it with `TOO_MANY` at the concurrency limit."""
+        """Start the HTTP request that a worker has asked for, as a background task.
+
+        If the limit on concurrent requests is reached, send the worker the failure `TOO_MANY`
+        instead.
+        """
         if question.url.startswith(CERTIFICATE_LOOKUP):
             self.start_certificate_lookup(question)
             return

@@ -130,9 +130,10 @@ class WebhookSender:
         return events
 
     async def _is_event_invalid(self, session: ClientSession, refused: list[PendingEvent]) -> bool:
-        """Return True if the server accepts later events but still rejects this one.
+        """Test whether the webhook server rejected an event because that event itself is invalid.
 
-        In that case the event is at fault, not the server.
+        Other events are posted as a probe. Return True if the server accepts one of them but
+        rejects this event again, which shows that the server is working.
         """
         assert self.outbox is not None
         others = (

@@ -61,7 +61,11 @@ def run(child: ChildProcessContext) -> int:
 
 
 class NotifierProcess:
-    """The notifier process's loop, which feeds table changes to a `Notifier`."""
+    """The main loop of the process that triggers BLF and presence NOTIFYs.
+
+    It reads changes of dialogs, subscriptions and registrations and passes them to a `Notifier`,
+    which decides which subscribers to notify.
+    """
 
     def __init__(
         self, child: ChildProcessContext, subscriptions: Subscriptions, calls: DialogTable
@@ -143,7 +147,11 @@ class NotifierProcess:
         return phone.other_flow is not None and self._is_connected(phone.other_flow)
 
     def _check_environment(self, now: float) -> None:
-        """Check for reloads, dead processes and failovers, after which NOTIFYs are resent."""
+        """Check for events outside the tables after which subscribers must be notified again.
+
+        These are a change of the domains or BLF settings, the exit of a process, and a sharing tag
+        failover. NOTIFYs may have been lost or become outdated in each case.
+        """
         config, lists = self._child.config, self._child.tables.lists
         generation = 0 if lists is None else lists.generation(DOMAINS_LIST)
         names = (config.node.domains, generation, config.dialog.lamps_show_callers)
@@ -175,8 +183,10 @@ class NotifierProcess:
             self._child.heartbeat_and_yield()
 
     def _read_changes(self, notifier: Notifier, now: float, wall: int) -> bool:
-        """Process new change ring entries; return False if some were lost and a rescan is
-        needed.
+        """Pass new changes of dialogs, subscriptions and registrations to the notifier.
+
+        They are read from the change ring, the shared log of table writes. Return False if entries
+        were lost, in which case the tables must be rescanned.
         """
         ring = self._reader.ring
         changed: dict[int, set[bytes]] = {each: set() for each in FOLLOWED_TABLES}
@@ -197,7 +207,10 @@ class NotifierProcess:
         return True
 
     def _publish_watchers_at_limit(self, greedy: list[bytes]) -> None:
-        """Send the workers the watchers at the subscription limit, if that list has changed."""
+        """Tell the workers which subscribers have reached their limit of watched users.
+
+        The list is only sent if it has changed since the last time.
+        """
         if greedy != self._watchers_at_limit:
             self._watchers_at_limit = greedy
             names = encode_pairs([(b"", name) for name in greedy])

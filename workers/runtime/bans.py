@@ -77,7 +77,10 @@ class SourceBanManager:
         return self._sources.lift_ban(source, monotonic_ms()) or is_shared
 
     def count_wrong_password(self, address: str) -> None:
-        """Count a wrong password; ban the address after too many per minute, cluster-wide."""
+        """Count a failed authentication from an IP address, and ban it if there are too many.
+
+        The failures are counted per minute. Both the count and the ban apply to the whole cluster.
+        """
         if not self._wrong_passwords or self._shared is None:
             return
         source = parse_source_key(address)

@@ -129,11 +129,17 @@ class ChildProcessContext:
         self.log.set_event_inbox(self.tables.events, count_lost)
 
     def disable_heartbeat(self) -> None:
-        """Disable heartbeats and reloads in a fork that only serves one request for its parent."""
+        """Turn off heartbeats and configuration reloads in this process.
+
+        This is called in a short-lived fork that handles one request on behalf of its parent.
+        """
         self._heartbeat_disabled = True
 
     def heartbeat(self) -> None:
-        """Update the heartbeat and apply any pending reload; the first call reports readiness."""
+        """Signal to the supervisor that this process is alive, and apply any pending reload.
+
+        The first call also reports that the process has finished starting.
+        """
         if self._heartbeat_disabled:
             return
         self.heartbeat_only()
@@ -153,7 +159,10 @@ class ChildProcessContext:
 
     @property
     def max_sleep_s(self) -> float:
-        """Maximum sleep, in seconds, of an idle process that is woken by its eventfd."""
+        """The longest time, in seconds, that this process may sleep when it is idle.
+
+        It must wake up this often to send a heartbeat, or the supervisor would consider it hung.
+        """
         return min(IDLE_HEARTBEAT_S, self.config.workers.hang_seconds / 4)
 
     @property
@@ -176,7 +185,10 @@ class ChildSpec:
     starts_before_workers: bool = False  # started before the workers, which wait for it
 
     def import_target(self) -> Callable[[ChildProcessContext], int]:
-        """Import and return the entry point. Importing before the fork shares it with the child."""
+        """Import and return the function that this kind of child process runs.
+
+        If the supervisor calls this before forking, the children share the imported code with it.
+        """
         return import_entry_point(self.target) if isinstance(self.target, str) else self.target
 
     def process_title(self, index: int) -> str:
@@ -203,7 +215,10 @@ def import_entry_point(module: str, name: str = "run") -> Callable[[ChildProcess
 
 
 def run_child_entry_point(child: ChildProcessContext, spec: ChildSpec) -> int:
-    """Run a child's target; every way it can end becomes an exit code."""
+    """Run the main function of a child process and return the process's exit code.
+
+    An exception is logged and converted to the matching `ExitCode`.
+    """
     try:
         return spec.import_target()(child)
     except ConfigError as error:

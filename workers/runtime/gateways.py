@@ -40,7 +40,10 @@ COMMON_FIELDS: Final = settings.GatewaySettings.model_fields.keys() & {*GatewayE
 
 @dataclass(frozen=True, slots=True)
 class GatewaySetDefinition:
-    """Definition of a gateway set; `table` and `number` locate it in the database."""
+    """The definition of a gateway set: its members, selection order and health check interval.
+
+    For a set loaded from the database, it also holds the table name and the set's id in that table.
+    """
 
     selection_order: str
     probe_interval_s: int
@@ -59,7 +62,11 @@ def gateway_snapshot_path(folder: Path, generation: int) -> Path:
 
 
 class GatewayDefinitionSource:
-    """Per-process view of the gateway sets from the configuration and the database snapshot."""
+    """Provides one process with the current definitions of all gateway sets.
+
+    It combines the `[gateways]` configuration with the snapshot file that holds the database's
+    gateway tables.
+    """
 
     def __init__(self, folder: Path, table: GatewayTable) -> None:
         self._folder = folder
@@ -145,7 +152,11 @@ def build_gateway_set_definitions(
 
 
 def gateway_account_fields(entry: GatewayEntry) -> dict[str, Any]:
-    """Return a gateway's configured account fields, which apply in every set it is in."""
+    """Return the settings of a gateway that describe this server's account with the carrier.
+
+    They include the credentials, the outbound registration and `our_name`. They apply in every
+    gateway set that contains the gateway.
+    """
     said = {*REGISTRATION_FIELDS} - {"uri", "socket"} if entry.username else ()
     named = [each for each in ("our_name", "user", "sources") if getattr(entry, each)]
     return {each: getattr(entry, each) for each in (*said, *named)}
@@ -168,7 +179,11 @@ def build_gateway_entry(name: str, member: settings.GatewaySettings) -> GatewayE
 
 
 def _contact_by_name(aor: str, our_name: str, gateway: Uri) -> str:
-    """Return the Contact URI for a gateway that knows this server as `our_name`, else ""."""
+    """Return the Contact URI to register at a gateway, built from this server's host name.
+
+    `our_name` is the name by which the gateway knows this server. Return "" if it is not
+    configured.
+    """
     if not our_name:
         return ""
     way = "tls" if gateway.scheme == b"sips" else gateway.transport.decode()
@@ -250,7 +265,10 @@ def build_dynamic_router(
 
 
 def build_carrier_entry(name: str, enabled: bool) -> GatewayEntry:
-    """Return a `GatewayEntry` for a dr_carriers carrier, so that it can be disabled."""
+    """Return a placeholder `GatewayEntry` named "#NAME" for a carrier in `dr_carriers`.
+
+    It lets an operator enable and disable the carrier in the same way as a gateway.
+    """
     return GatewayEntry(f"#{name}", "", enabled)
 
 
@@ -296,10 +314,11 @@ def find_superseded_overrides(
     before: set[GatewayStateRecord],
     now_ms: int,
 ) -> set[GatewayStateRecord]:
-    """Return the enable/disable overrides that a changed gateway definition has superseded.
+    """Find operator enable/disable commands that a later change of the gateway has overruled.
 
-    An override in `before` is deleted if its definition changes back, so that it does not apply
-    again. It is not deleted earlier because other nodes may still have the old definition.
+    Return their stored records. `before` is the previous result: a record in it is deleted once the
+    gateway's definition changes back, so that the old command does not take effect again. It is not
+    deleted earlier because other nodes may still have the old definition.
     """
     commands = {
         each.subject[-1]: each

@@ -26,7 +26,10 @@ MESSAGE_TTL_S: Final = 2.0  # after this, the message is no longer awaited
 
 
 class InternalMessage(enum.IntEnum):
-    """Type of an internal message: the key into `WorkerContext.internal_messages`."""
+    """The type of a message that another process of this node sends to a worker or the clusterer.
+
+    A worker uses it to look up the handler in `WorkerContext.internal_messages`.
+    """
 
     HTTP_RESULT = 8  # result of a policy's HTTP lookup
     DURABLE = 1  # the database has what was committed up to ring.done(READER_STORAGE)
@@ -57,7 +60,10 @@ class InternalMessage(enum.IntEnum):
 def send_internal_message(
     child: ChildProcessContext, worker: int, message: int, data: bytes
 ) -> bool:
-    """Send a message to a worker, by index, or to `CLUSTERER`; False if the inbox is full."""
+    """Send a message to another process of this node. Return False if its inbox is full.
+
+    `worker` is the index of a SIP worker, or `CLUSTERER` for the clusterer process.
+    """
     if worker == CLUSTERER:
         mailbox = child.clusterer_mailbox
         if mailbox is None:
@@ -68,7 +74,10 @@ def send_internal_message(
 
 
 def get_worker_inbox(child: ChildProcessContext, place: int) -> Inbox:
-    """Return a worker's inbox, mapping its file if it was created after this process."""
+    """Return the shared-memory inbox of the worker with index `place`.
+
+    If that worker was started after this process, the inbox file is mapped on first use.
+    """
     inboxes = child.tables.inboxes
     inbox = inboxes[place]
     if inbox is None:

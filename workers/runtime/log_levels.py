@@ -45,5 +45,8 @@ def create_memfd(size: int) -> int:
 
 
 def log_level_threshold(level: str) -> int:
-    """Return the lowest value of a process's stored log level at which `level` is logged."""
+    """Return the threshold for logging a line of the named level, such as "debug".
+
+    A process logs the line if its log level byte in shared memory is at least this value.
+    """
     return LEVELS[level] + _SHIFT

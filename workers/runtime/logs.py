@@ -78,7 +78,11 @@ class LogStyle:
 
 
 class Log:
-    """A process's logger. `event` is a constant phrase and also the rate-limiting key."""
+    """The structured logger of one process, which never blocks.
+
+    Each line has an `event`, which is a constant phrase, and key=value fields. Lines are
+    rate-limited per event.
+    """
 
     def __init__(self, style: LogStyle, page: SharedLogLevels, write: Write) -> None:
         self.style = style
@@ -93,8 +97,10 @@ class Log:
     # -- event history ----------------------------------------------------------------------------
 
     def set_event_inbox(self, events: Inbox | None, count_lost: Callable[[], object]) -> None:
-        """Set the inbox that receives events from `add_to_history`; None disables the event
-        history.
+        """Set the shared-memory queue to which `add_to_history` sends events.
+
+        None disables the event history. `count_lost` is called for each event that cannot be
+        queued.
         """
         self._events, self._count_lost = events, count_lost
 
@@ -301,7 +307,10 @@ class LogSink:
         return ""
 
     def write(self, lines: bytes) -> bool:
-        """Append `lines`; False when the reader is so slow that they were dropped."""
+        """Write log lines to the destination, buffering what it does not accept at once.
+
+        Return False if the buffer is full and the lines were dropped.
+        """
         if len(self._backlog) + len(lines) > BACKLOG_BYTES:
             self.dropped += lines.count(b"\n")
             return False

@@ -43,7 +43,10 @@ class Mailbox:
         return outcome != FULL
 
     def clear_wakeup(self) -> None:
-        """Reset the eventfd. Not for readers that use edge-triggered polling."""
+        """Reset the eventfd after it has woken the mailbox's reader.
+
+        A reader that uses edge-triggered polling does not call this.
+        """
         with suppress(BlockingIOError):
             os.eventfd_read(self.eventfd)
 

@@ -57,7 +57,10 @@ def build_relay_gateways(sets: MediaRelaySets, table: GatewayTable) -> dict[int,
 
 
 def is_relay_enabled(number: int, entry: GatewayEntry, known: GatewayStateStore) -> bool:
-    """Return True if a media relay is enabled in a set; a per-set override takes precedence."""
+    """Return True if a media relay is enabled in the relay set with the given number.
+
+    An operator command for that one set takes precedence over the relay's general state.
+    """
     said = known.get(ADMIN_STATE_RECORD, _relay_override_key(number, entry))
     return is_gateway_enabled(entry, known) if said is None else said.payload == b"\1"
 
@@ -88,5 +91,5 @@ def set_relay_enabled_in_all_sets(
 
 
 def _relay_override_key(number: int, entry: GatewayEntry) -> bytes:
-    """Return the key under which a media relay's override for one set is stored."""
+    """Return the key that stores whether an operator has enabled a media relay in one relay set."""
     return f"{entry.name} in {number}".encode()

@@ -206,10 +206,11 @@ def _parse_recurrence(text: str) -> TimePredicate:
 
 
 def _period(parts: list[str]) -> Any:
-    """Return the rrule frequency whose period limits the length of one occurrence.
+    """Return the calendar period (day, week, month or year) that bounds a recurring time window.
 
-    This is the recurrence's own frequency, unless the timerec fields in `parts` narrow it:
-    selecting days or weeks makes it daily, and selecting months makes it at most monthly.
+    The result is a dateutil rrule frequency. It is the timerec's own frequency, unless its fields
+    in `parts` narrow it: selecting days or weeks makes it daily, and selecting months makes it at
+    most monthly.
     """
     frequency, _, _, byday, bymonthday, byyearday, byweekno, bymonth = parts[:8]
     chosen = _frequency(frequency)
@@ -221,10 +222,11 @@ def _period(parts: list[str]) -> Any:
 def _last_start_finder(
     rule: rrule, start: datetime, frequency: Any, interval: int
 ) -> Callable[[int], datetime | None]:
-    """Return a function that finds the latest occurrence start up to the end of a minute.
+    """Return a function that finds when a recurring time window most recently started.
 
-    For daily and weekly rules only the last two periods are generated. The interval is applied here
-    because rrule would keep searching for a day that the interval always skips.
+    The function takes a time in minutes and returns the last start up to the end of that minute, or
+    None. For daily and weekly rules only the last two periods are generated. The rule's interval is
+    applied here, because rrule would keep searching for a day that the interval always skips.
     """
     # For a date such as 30 February, rrule searches until the year 9999, so start close to it.
     late = start.replace(year=_LATE_YEAR, tzinfo=None)

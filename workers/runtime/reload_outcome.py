@@ -21,9 +21,9 @@ class ReloadOutcome(NamedTuple):
 
     @classmethod
     def read(cls, page: SharedByteString) -> ReloadOutcome:
-        """Read the current reload outcome from the shared page."""
+        """Read the outcome of the last configuration reload from shared memory."""
         return cls(**json.loads(page.read() or b"{}"))
 
     def write(self, page: SharedByteString) -> None:
-        """Publish this reload outcome on the shared page."""
+        """Write this reload outcome to shared memory, where `sipherd reload` reads it."""
         page.write(json.dumps(self._asdict()).encode())

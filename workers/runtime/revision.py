@@ -31,7 +31,7 @@ _TEXT_AT: Final = 4 * _WORDS
 
 @dataclass(frozen=True, slots=True)
 class ConfigRevision:
-    """A node's configuration and policy; the policy's bytecode is marshalled."""
+    """One version of a node's configuration: its settings and the compiled routing policy."""
 
     config: Config
     policy_bytecode: bytes
@@ -66,8 +66,9 @@ class ConfigRevisionBoard:
     # -- the supervisor ----------------------------------------------------------------------------
 
     def store_revision(self, revision: ConfigRevision) -> None:
-        """Store the revision to be offered next; processes do not read it until
-        `offer_revision()`.
+        """Write a new configuration revision to shared memory in preparation for a reload.
+
+        The other processes do not read it until `offer_revision()` is called.
         """
         text = revision.to_bytes()
         if len(text) > AREA_BYTES - _TEXT_AT:
@@ -80,7 +81,10 @@ class ConfigRevisionBoard:
         self._words[_OFFERED] += 1
 
     def commit_or_withdraw(self, holds: bool) -> None:
-        """Commit the current offer for all processes if `holds` is True; otherwise withdraw it."""
+        """End a configuration reload by telling all processes to apply or discard the new revision.
+
+        They apply it if `holds` is True.
+        """
         if holds:
             self._commit(self._words[_OFFERED])
         self._words[_SETTLED] = self._words[_OFFERED]
@@ -102,17 +106,17 @@ class ConfigRevisionBoard:
 
     @property
     def offered_revision_number(self) -> int:
-        """The number of the most recently offered revision."""
+        """The number of the last configuration revision offered to the processes in a reload."""
         return self._words[_OFFERED]
 
     @property
     def last_decided_revision(self) -> int:
-        """The number of the last offer that was committed or withdrawn."""
+        """The number of the last configuration revision that a reload applied or discarded."""
         return self._words[_SETTLED]
 
     @property
     def committed_revision_number(self) -> int:
-        """The number of the committed revision."""
+        """The number of the configuration revision that all processes are meant to run."""
         return self._words[_COMMITTED]
 
     def get_active_revision(self, row: int) -> int:
@@ -124,5 +128,8 @@ class ConfigRevisionBoard:
         self._words[_ACTIVE + row] = number
 
     def cast_vote(self, row: int, number: int, ready: bool) -> None:
-        """Record whether the process in `row` is ready to apply offer `number`."""
+        """Report to the supervisor whether a process can apply a new configuration revision.
+
+        `row` is the process's row in the process table, and `number` identifies the revision.
+        """
         self._words[_VOTES + row] = 2 * number + ready

@@ -56,11 +56,12 @@ UNAVAILABLE: Final = StorageResult(int(QueryStatus.UNAVAILABLE), [])
 
 
 def wait_for_storage_ready(child: ChildProcessContext, seconds: float = READY_SECONDS) -> None:
-    """Wait until the storage process is ready, so that the first authentication finds its user.
+    """Delay a worker's startup until the storage process is ready to answer queries.
 
-    A node without bindings also waits for them to load, because calls would get 404. The wait is
-    limited to `seconds` and ends if all databases are down. A restarted worker does not wait,
-    because it has calls pending.
+    The first authentication could otherwise fail to find its user. If the node has no registrations
+    in memory, also wait for them to be loaded, because calls would get 404. The wait is limited to
+    `seconds` and ends if all databases are down. A restarted worker does not wait, because it has
+    calls pending.
     """
     if child.previous_heartbeat_at:
         return
@@ -102,10 +103,10 @@ class StorageQueryRetryTimer(TimerOwner):
 
 
 class StorageClient:
-    """Sends one worker's queries to the storage process and collects the results.
+    """Sends one worker's database queries to the storage process and collects the results.
 
-    `first` must be a query number that earlier workers in this slot have not reached: their
-    results, which concern other users, may still arrive.
+    `first` is the first query number to use. It must be above those of the worker that this one
+    replaces, whose results may still arrive and would be mistaken for another user's.
     """
 
     def __init__(self, child: ChildProcessContext, worker: WorkerContext, first: int = 0) -> None:

@@ -105,7 +105,10 @@ def apply_credential_invalidation(child: ChildProcessContext, drop: CredentialIn
 
 
 def _request_reload(child: ChildProcessContext, table: str) -> None:
-    """Start reloading a table that another node has written, in case the database is shared."""
+    """Start reloading the domain, address or routing table after another node has changed it.
+
+    If both nodes use the same database, this node's copy in memory would otherwise be outdated.
+    """
     if table in LIST_IDS:
         worker = child.tables.shards.owning_worker(0)  # any active worker will do
         send_internal_message(child, worker, InternalMessage.RELOAD_LIST, bytes((LIST_IDS[table],)))

@@ -40,7 +40,10 @@ def sync_workers(child: ChildProcessContext, message: InternalMessage) -> None:
 
 
 def confirm_sync(child: ChildProcessContext, address: bytes) -> None:
-    """Send a worker's confirmation of a sync message, without blocking."""
+    """Confirm to the requesting process that this worker now uses the latest lists or gateways.
+
+    The confirmation is sent to the Unix socket at `address`, without blocking.
+    """
     kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
     with suppress(OSError), socket.socket(socket.AF_UNIX, kind) as sender:
         sender.sendto(child.index.to_bytes(2, "little"), address)

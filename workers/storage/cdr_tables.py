@@ -68,10 +68,10 @@ def read_next_cdrs(
 
 
 def _list_cdr_files(path: Path) -> list[tuple[CdrFilePosition, Path]]:
-    """List the current and recently rotated CDR files with start positions, oldest first.
+    """List the current and the recently rotated CDR files, oldest first.
 
-    A copy of a file is placed right after its original, because otherwise the reader would loop
-    back to it.
+    Each entry is the position of the file's first CDR and its path. A copy of a file is listed
+    right after its original, because otherwise the reader would loop back to it.
     """
     found: dict[CdrFilePosition, list[Path]] = {}
     for file in list_recent_rotated_files(path):
@@ -145,7 +145,10 @@ class CdrTableWriter:
         self._tables: dict[tuple[Engine, str], tuple[str, Table]] = {}
 
     def tick(self, now: float) -> bool:
-        """Write new CDRs to each database that is due. Return True if more may be waiting."""
+        """Copy new CDRs from the CDR file to each database whose poll interval has passed.
+
+        Return True if more CDRs may be waiting.
+        """
         more = False
         for database, at in self._due.items():
             if self._path is None or now < at or not database.is_available():

@@ -40,7 +40,11 @@ class CircuitBreaker:
         self.allowed = True  # set by the operator with db_set
 
     def allows_attempt(self, now: float) -> bool:
-        """Return True if the database is allowed and is either up or due for a retry."""
+        """Return True if the database may be contacted now.
+
+        The operator must not have disabled it, and it must either be up or have reached its retry
+        time.
+        """
         return self.allowed and (self.failures == 0 or now >= self.retry_at)
 
     def record_success(self) -> None:
@@ -115,7 +119,7 @@ class MonitoredDatabase:
             self._probe_state = True
 
     def mark_unusable(self, error: str) -> None:
-        """Mark the database as down because it responds but is unusable."""
+        """Treat the database as down although it responds, as when its schema is wrong."""
         self.last_error = error
         self.on_failure(changing=True)
 

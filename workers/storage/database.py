@@ -84,10 +84,10 @@ EXCEPTION_BY_ERROR_KIND: Final = {
 
 
 class Database(MonitoredDatabase):
-    """An SQL database with one connection and a circuit breaker.
+    """An SQL database with one connection, and a circuit breaker that suspends use during outages.
 
-    With `reading`, the connection is read-only. With `reading` or `runs_policy_sql`, statements
-    come from a policy and may be invalid in any way.
+    If `reading` is True, the connection is read-only. If `reading` or `runs_policy_sql` is True,
+    statements come from a policy and may be invalid in any way.
 
     The heartbeat callback is called before each statement, so that many slow statements do not get
     the process killed.

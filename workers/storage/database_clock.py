@@ -45,7 +45,7 @@ class DatabaseClock:
         self.uses_local_time = False  # True: DATETIME values use this machine's local time
 
     def query_time(self, connection: Connection) -> int:
-        """Query the database's Unix time and return it, updating the stored UTC offset."""
+        """Return the database server's current time in Unix seconds, and store its UTC offset."""
         now, offset = connection.execute(self._time_query).one()
         self._offset = offset or 0
         return int(now)

@@ -36,7 +36,7 @@ Result = TypeVar("Result")
 
 
 class DatabaseSet:
-    """All databases of a node, in the order of their URLs."""
+    """All databases of a node, used as one with failover in the order of their configured URLs."""
 
     def __init__(self, child: ChildProcessContext) -> None:
         settings = child.config.storage
@@ -115,7 +115,7 @@ class DatabaseSet:
 
     @property
     def mirrored_tables(self) -> list[MirroredTable[Any]]:
-        """All mirrored tables of all databases."""
+        """The objects that copy an in-memory table to a database, one per table and database."""
         return [each for store in self.stores for each in store.mirrors]
 
     @property
@@ -125,13 +125,14 @@ class DatabaseSet:
 
     @property
     def has_active_databases(self) -> bool:
-        """True if every group of databases has at least one active database."""
+        """True if each configured kind of database (SQL, key-value) has one to write to."""
         return all(group.active for group in self.groups)
 
     def are_tables_loaded(self, tables: set[int]) -> bool:
-        """Return True if these tables are loaded from their databases.
+        """Return True if the in-memory tables with these IDs have been loaded from their databases.
 
-        With both SQL and key-value groups, the tables of a group that is down are not waited for.
+        If both SQL and key-value databases are configured and all of one kind are down, the tables
+        stored there count as loaded, so that they are not waited for.
         """
         missing = tables - self.loaded
         if len(self.groups) == 1:
@@ -141,7 +142,7 @@ class DatabaseSet:
         )
 
     def select_active_databases(self) -> None:
-        """Select the databases that receive writes, and synchronize them."""
+        """Choose the databases that receive writes and sync them with the in-memory tables."""
         for group in self.groups:
             group.select_active_databases()
 
@@ -154,7 +155,10 @@ class DatabaseSet:
                 each.discard_known_state()
 
     def resync_table(self, table_id: int) -> None:
-        """Discard the cached state of a table and compare it with every database again."""
+        """Compare an in-memory table with every database again from scratch.
+
+        What this node has recorded about the databases' contents for that table is discarded first.
+        """
         for each in self.mirrored_tables:
             if each.table_id == table_id:
                 each.discard_known_state()
@@ -163,7 +167,11 @@ class DatabaseSet:
         self.select_active_databases()
 
     def queue_changes(self, changes: list[TableChange]) -> None:
-        """Queue changes for every database that is in sync, even if it is temporarily down."""
+        """Queue changed in-memory records to be written to the databases.
+
+        They are queued for every database whose contents this node knows, even if it is temporarily
+        down.
+        """
         for each in self.mirrored_tables:
             if each.is_in_sync:
                 mine = [change for change in changes if change.table == each.table_id]
@@ -182,7 +190,10 @@ class DatabaseSet:
                 each.queue_all_records()
 
     def continue_rescan(self) -> bool:
-        """Run one step of rescanning databases that were down. Return True if more remains."""
+        """Run one step of rereading databases that were down, to find how they differ from memory.
+
+        Return True if more steps remain.
+        """
         return any(group.continue_rescan() for group in self.groups)
 
     def poll_remote_changes(self, now: float) -> None:
@@ -210,12 +221,18 @@ class DatabaseSet:
             database.drop_connection()  # this mode may not need one again
 
     def flush(self, table_id: int) -> bool:
-        """Write a table's pending changes. Return True if all active databases now have them."""
+        """Write the pending changes of an in-memory table to the databases that are in use.
+
+        Return True if all of those databases now have the changes.
+        """
         group = next(each for each in self.groups if each.mirrors_any_table({table_id}))
         return group.flush(table_id, self.queued_until)
 
     def pop_rejected_writes(self) -> set[int]:
-        """Return and clear the hashes of registration writes that all active databases rejected."""
+        """Return and clear the registration writes that every database in use has rejected.
+
+        Each write is identified by a hash of its AoR and version.
+        """
         phones = [
             each
             for store in self.active_databases
@@ -230,8 +247,9 @@ class DatabaseSet:
     def tombstone_cutoffs(self, now: int) -> dict[str, int]:
         """Return, for each table, the record version below which tombstones can be dropped.
 
-        The removals that these tombstones stand for have been written to the databases. A database
-        that is not in use may keep a removed contact until it expires.
+        A tombstone marks a deleted record in memory, and is needed until the deletion has been
+        written to the databases. A database that is not in use may keep a removed contact until it
+        expires.
         """
         settings, found = self.child.config, {}
         for table_id, all_of, longest in (
@@ -246,7 +264,7 @@ class DatabaseSet:
 
     @property
     def is_in_sync(self) -> bool:
-        """True if all tables of all active databases are in sync and writable."""
+        """True if every database in use has been compared with memory and is writable."""
         return all(each.is_in_sync for store in self.active_databases for each in store.mirrors)
 
     @property
@@ -285,7 +303,10 @@ class DatabaseSet:
 def _create_sql_mirrors(
     child: ChildProcessContext, database: Database, stores_location: bool
 ) -> list[MirroredTable[Any]]:
-    """Create the mirrors of the tables that an SQL database is to store."""
+    """Create the objects that copy registrations and dialogs from memory to one SQL database.
+
+    There is one for each table that the configuration stores in that database.
+    """
     mirrors: list[MirroredTable[Any]] = []
     if child.config.storage.mode in MIRRORED_MODES and stores_location:
         mirrors.append(LocationSqlMirror(child, database))

@@ -97,7 +97,10 @@ class DialogSqlMirror(SqlMirror):
         return RowChanges([row], gone, [], make_known_rows([(identity, version)]))
 
     def _forget_ended(self, key: bytes, version: int) -> None:
-        """Drop a dialog whose row was deleted while this node was stopped, since it has ended."""
+        """Drop a dialog from memory because its row was deleted while this node was stopped.
+
+        The missing row shows that the call has ended.
+        """
         payload, stamp = self.table.read_with_stamp(key)
         if payload is not None and stored_version(payload) == version:
             with suppress(ShmError):
@@ -140,10 +143,10 @@ class DialogSqlMirror(SqlMirror):
         return changed
 
     def load_rows(self, rows: list[Row]) -> int:
-        """Restore dialogs from rows and return how many changed.
+        """Restore dialogs in memory from `dialog` table rows and return how many changed.
 
-        Expired dialogs are ended later by the sweep. Unreadable rows are left alone, and so are the
-        rows of other nodes unless dialogs are replicated.
+        Expired dialogs are ended later by the periodic sweep. Unreadable rows are left alone, and
+        so are the rows of other nodes unless dialogs are replicated.
         """
         changed = 0
         for row in rows:
@@ -218,7 +221,10 @@ class DialogSqlMirror(SqlMirror):
         return record.node == self.node and 0 < complete_since_ms(self.table) <= record.created_ms
 
     def _adopt(self, record: DialogRecord, now: int, floor: int) -> None:
-        """Take ownership of a dialog that OpenSIPS wrote, giving it a newer version."""
+        """Make this node the owner of a dialog loaded from a row that OpenSIPS wrote.
+
+        The record gets a new version that is higher than `floor`.
+        """
         record.node = record.node or self.node
         record.owner_node = self.node
         record.version = self.clock.next_version(now * 1_000, floor)

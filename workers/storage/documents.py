@@ -33,7 +33,10 @@ EXPIRY_MARGIN_S: Final = 60  # allows for clock skew; a document may outlive its
 
 
 class LocationDocument(NamedTuple):
-    """A location document with its version and expiry (Unix time; 0 means never)."""
+    """An AoR's registrations as the JSON document that is stored in a key-value database.
+
+    `expires_at` is the Unix time at which the store may delete it, or 0 for never.
+    """
 
     version: bytes
     json_text: bytes
@@ -53,7 +56,11 @@ def compute_document_version(record: bytes) -> bytes:
 
 
 def has_newer_contact(version: bytes, known: bytes) -> bool:
-    """Return True if `version` includes a contact change newer than any in `known`."""
+    """Return True if the document version `version` has a newer contact change than `known`.
+
+    Both are version strings of an AoR's JSON document, which start with the version of its newest
+    contact.
+    """
     return version[:NEWEST_VERSION_DIGITS] > known[:NEWEST_VERSION_DIGITS]
 
 
@@ -63,7 +70,11 @@ def read_document_version(document: bytes) -> bytes:
 
 
 def encode_location_document(record: bytes, version: bytes, longest_s: int) -> LocationDocument:
-    """Build the document for a valid record. `longest_s` is the maximum registration time."""
+    """Build the JSON document that stores a valid location record in a key-value database.
+
+    `longest_s` is the maximum registration time, which determines how long removed contacts are
+    remembered.
+    """
     bindings = decode(record)
     contacts = {
         each.contact.decode("utf-8", "replace"): _format_expiry(each.expires)

@@ -208,7 +208,11 @@ class GatewayRowParser:
         return self._times[text]
 
     def _resolve_socket(self, table: str, row: Row, text: str) -> str:
-        """Return the listener for a row's socket, or "" if it belongs to another node."""
+        """Return the listener address for the `socket` column of a gateway row.
+
+        If this node does not listen on that socket, which may belong to another node, record a
+        warning and return "".
+        """
         try:
             return resolve_socket_to_listener(text, self._listeners)
         except UnknownSocketError as error:
@@ -338,9 +342,10 @@ ROW_PARSERS: Final = {
 
 
 def _parse_probe_mode(row: Row) -> int:
-    """Return the health check mode of a gateway row.
+    """Return the health check mode (never, while down or always) from a row's `probe_mode`.
 
-    In the dispatcher table, the `probe_mode` column has a different meaning.
+    A row without that column is always checked. This function is not for the `dispatcher` table,
+    where the column has a different meaning.
     """
     if "probe_mode" not in row:
         return PROBE_ALWAYS
@@ -423,7 +428,11 @@ def _uri_column(row: Row, column: str) -> str:
 
 
 def _parse_relay_socket(text: str, number: GroupId) -> str:
-    """Parse a media relay socket such as udp:192.0.2.7:2223=2 for the given set."""
+    """Convert an `rtpengine` socket such as `udp:192.0.2.7:2223=2` to a `[media]` relay entry.
+
+    `number` is the ID of the relay set that the row belongs to. Raise ValueError if the socket is
+    invalid.
+    """
     try:
         return str(normalize_relay_address(f"{number}{RELAY_SET_SEPARATOR}{text}", OPENSIPS_PORT))
     except ValueError as error:

@@ -93,7 +93,11 @@ class GatewayTableLoader:
         self._publish_last_snapshot()
 
     def _publish_last_snapshot(self) -> None:
-        """Publish the last snapshot on disk, because the database may be down at startup."""
+        """Make all processes use the gateway data that was last saved on disk.
+
+        Calls can then be routed even if the database is down at startup. The newest intact snapshot
+        file in the runtime directory is used.
+        """
         folder: Path = self._child.config.node.runtime_dir
         found = sorted(filter(None, map(_snapshot_generation, folder.glob("gateways-*.book"))))
         for generation in reversed(found):
@@ -109,7 +113,11 @@ class GatewayTableLoader:
         self._load_requested = True
 
     def start_load_if_due(self, now: float) -> None:
-        """Start the loader thread if a load is due and none is running."""
+        """Start loading the gateway tables from the database in a background thread, if needed.
+
+        A load is needed after a configuration change, a management command or a failed attempt.
+        Only one load runs at a time.
+        """
         described = configured_gateway_tables(self._child.config)
         if described.gateway_sets is not self._sets:
             self._sets = described.gateway_sets
@@ -236,13 +244,16 @@ def _to_snapshot_tuple(each: GatewayEntry | Carrier) -> tuple[Any, ...]:
 
 
 def _snapshot_generation(book: Path) -> int:
-    """Return the generation in a snapshot's file name, or 0 for any other file."""
+    """Return the version number in the name of a gateway snapshot file, or 0 for any other file."""
     number = book.stem.partition("-")[2]
     return int(number) if number.isdigit() else 0
 
 
 class LoadedGatewayTables(NamedTuple):
-    """The result of loading the gateway tables: parser, gateway count, rules and metadata."""
+    """The routing data read from the gateway tables, ready to be written to a snapshot file.
+
+    `parser` holds the errors and warnings about invalid rows.
+    """
 
     parser: GatewayRowParser
     gateway_count: int
@@ -261,7 +272,11 @@ class _TableSource:
         return KamailioTables(self._connection)
 
     def gateway_table(self, table: str) -> str:
-        """Return the table to read for a set: `uacreg` replaces a missing or empty `registrant`."""
+        """Return the name of the database table to read for the configured gateway table `table`.
+
+        The name is unchanged, except that Kamailio's `uacreg` replaces a missing or empty
+        `registrant` table.
+        """
         if table != "registrant" or "uacreg" not in self._kamailio.existing:
             return table
         is_used = table in self._kamailio.existing and [*self.rows(table)]

@@ -24,14 +24,21 @@ _LEADING_REGEX_FLAGS: Final = re.compile(r"(\(\?[a-z]+\))?(.*)", re.DOTALL)
 
 
 def convert_subscriber(row: Row) -> Row:
-    """Move a SHA-256 hash to its own column. Kamailio stores any kind of hash in `ha1`."""
+    """Convert a Kamailio `subscriber` row to OpenSIPS' columns.
+
+    Kamailio stores any kind of hash in `ha1`, so a SHA-256 hash found there is moved to
+    `ha1_sha256`.
+    """
     if len(row["ha1"] or "") != SHA256_HEX_DIGITS or row.get("ha1_sha256"):
         return row
     return {**row, "ha1": "", "ha1b": "", "ha1_sha256": row["ha1"]}
 
 
 def convert_address(row: Row) -> Row:
-    """Convert an `address` row. A row of OpenSIPS is returned unchanged."""
+    """Convert a row of Kamailio's `address` table to OpenSIPS' columns.
+
+    A row that is already in OpenSIPS' format is returned unchanged.
+    """
     if "ip_addr" not in row:
         return row
     # Kamailio takes a mask of 0 for a single host, not for all addresses. An empty mask does that.
@@ -40,7 +47,10 @@ def convert_address(row: Row) -> Row:
 
 
 def convert_dialplan(row: Row) -> Row:
-    """Convert a `dialplan` row. A row of OpenSIPS is returned unchanged."""
+    """Convert a row of Kamailio's `dialplan` table to OpenSIPS' columns.
+
+    A row that is already in OpenSIPS' format is returned unchanged.
+    """
     if "match_len" not in row:
         return row
     operator, expression, length = row["match_op"], str(row["match_exp"]), row["match_len"]
@@ -61,13 +71,20 @@ def convert_dialplan(row: Row) -> Row:
 
 
 def _shell_pattern_to_regex(pattern: str) -> str:
-    """Translate a pattern of fnmatch(3), which unlike Python's knows [^…] and the backslash."""
+    """Translate an fnmatch(3) shell pattern, such as `49*`, to a regular expression.
+
+    Unlike Python's `fnmatch`, the C function supports `[^…]` and backslash escapes, so these are
+    converted first.
+    """
     pattern = re.sub(r"\\([*?\[])|\\(.)", lambda found: found[2] or f"[{found[1]}]", pattern)
     return r"\A" + fnmatch.translate(pattern.replace("[^", "[!"))
 
 
 def convert_uacreg(row: Row, default_contact_address: str) -> Row:
-    """Convert a `uacreg` row to a `registrant` row. Raise ValueError if it has only a hash."""
+    """Convert a row of Kamailio's `uacreg` table to a row of OpenSIPS' `registrant` table.
+
+    Raise ValueError if the row has an HA1 hash but no plain-text password.
+    """
     if row.get("auth_ha1") and not row["auth_password"]:
         raise ValueError("auth_ha1 is not supported: set auth_password")
     contact_address = row.get("contact_addr") or default_contact_address
@@ -86,7 +103,10 @@ def convert_uacreg(row: Row, default_contact_address: str) -> Row:
 
 
 def convert_dr_gateway(row: Row) -> Row:
-    """Convert a `dr_gateways` row, whose `gwid` is the primary key and the gateway's name."""
+    """Convert a row of Kamailio's `dr_gateways` table to OpenSIPS' columns.
+
+    In Kamailio, `gwid` is both the primary key and the gateway's name, so it is copied to `id`.
+    """
     return {**row, "id": row["gwid"]}
 
 
@@ -96,7 +116,11 @@ def convert_dr_gateway_list(row: Row) -> Row:
 
 
 def convert_dr_rule(row: Row) -> Row:
-    """Convert a `dr_rules` row. Kamailio's `timerec` has no end time after its start time."""
+    """Convert a row of Kamailio's `dr_rules` table to OpenSIPS' columns.
+
+    In `timerec`, OpenSIPS has an end time field after the start time and Kamailio does not, so an
+    empty field is inserted.
+    """
     start, separator, rest = str(row["timerec"] or "").partition("|")
     return {**row, "timerec": f"{start}|{separator}{rest}" if separator else start}
 

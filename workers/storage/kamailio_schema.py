@@ -52,7 +52,10 @@ UNREAD_TABLES: Final = ("trusted", "lcr_rule")  # tables that affect routing but
 
 
 class KamailioTables:
-    """The tables of one database that are in Kamailio's form."""
+    """Detector of the tables in a database that have Kamailio's schema rather than OpenSIPS'.
+
+    sipherd reads such tables but must not alter them. `names` holds their names.
+    """
 
     def __init__(self, connection: Connection) -> None:
         inspector = inspect(connection)
@@ -69,7 +72,10 @@ class KamailioTables:
             self.names |= self.existing & {"subscriber", *COMMON_TABLES}
 
     def _owns_subscriber(self, has_other_tables: bool) -> bool:
-        """Return True if `subscriber` is Kamailio's or, without that table, if others are."""
+        """Return True if the database belongs to Kamailio, judging by its `subscriber` table.
+
+        If there is no such table, the result is True if any other table has Kamailio's schema.
+        """
         columns = self._column_names("subscriber")
         if "ha1b" not in columns:
             return not columns and (has_other_tables or bool(self.names))
@@ -91,7 +97,10 @@ class KamailioTables:
         return column in self._column_names(table)
 
     def conflicting_settings(self, config: Config) -> Iterator[str]:
-        """Yield a message for each setting that needs a table in OpenSIPS' form."""
+        """Yield a message for each setting that would make sipherd write to a Kamailio table.
+
+        Each message names the setting to change.
+        """
         storage = config.storage
         writes_location = storage.mode != NO_DB and not storage.uses_key_value_store
         for table, is_written, remedy in (
@@ -103,9 +112,10 @@ class KamailioTables:
                 yield f"sipherd does not write Kamailio's table {table}: set {remedy}"
 
     def repair_statements(self, versions: Mapping[str, int]) -> Iterator[str]:
-        """Yield the SQL that undoes what `db upgrade` of an earlier release did to these tables.
+        """Yield SQL that restores Kamailio's tables after an earlier sipherd altered them.
 
-        Added columns are left in place unless they make Kamailio's inserts fail.
+        They undo the changes of `sipherd db upgrade` in an earlier release. Added columns are left
+        in place unless they make Kamailio's inserts fail.
         """
         for table, number in schema.VERSIONS.items():
             name = table.name

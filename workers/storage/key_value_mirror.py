@@ -65,7 +65,11 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         return self.child.config.max_registration_seconds
 
     def _call_store(self, work: Callable[..., Result], *values: Any) -> Result:
-        """Run one store operation, updating the heartbeat so that slow ones are not fatal."""
+        """Run one operation on the key-value store and return its result.
+
+        The process heartbeat is updated first, so that a series of slow operations does not get the
+        process killed as hung.
+        """
         self.child.heartbeat_only()
         return self.store.run_operation(work, *values)
 
@@ -81,7 +85,11 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             self.child.heartbeat()
 
     def _write(self, keys: list[bytes]) -> None:
-        """Write some records, merging and retrying those that another node changed first."""
+        """Write the location records of these AoRs to the key-value store.
+
+        If another node has changed a document first, it is merged with the local record and the
+        write is retried.
+        """
         is_wanted = False  # whether the store is known to lack something of each record
         beside: dict[bytes, bytes] = {}  # other nodes' records that do not fit into the local table
         try:
@@ -103,7 +111,11 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         raise DatabaseUnavailable("too many concurrent writes to the same records")
 
     def _needs_write(self, key: bytes, document: bytes, beside: dict[bytes, bytes]) -> bool:
-        """Merge a stored document into the table. Return True if the store may lack local data."""
+        """Merge a document from the key-value store into the in-memory location table.
+
+        Return True if the document may lack data that this node has, so that it must be written
+        again.
+        """
         try:
             return self._merge_document(key, document)
         except ShmError:
@@ -116,10 +128,11 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     def _plan_writes(
         self, keys: list[bytes], is_wanted: bool, beside: dict[bytes, bytes]
     ) -> tuple[list[ConditionalDocumentWrite], list[bytes]]:
-        """Return the documents to write, and the AoRs whose documents must be read first.
+        """Decide which location records must be written to the key-value store.
 
-        A changed record with no newer contact has either lost an expired contact or has something
-        that another node has yet to write.
+        Return the documents to write, and the AoRs whose stored documents must be read first. A
+        read is needed if a record has changed but has no newer contact: it has then either lost an
+        expired contact or received something that another node has yet to write.
         """
         changes, unclear = [], []
         for key in keys:
@@ -160,9 +173,10 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     # -- Reading from the store ------------------------------------------------------------------
 
     def _merge_document(self, key: bytes, document: bytes) -> bool:
-        """Merge a document into the table. Return True if the store lacks local data.
+        """Merge a document from the key-value store into the in-memory location table.
 
-        If the table cannot hold it, raise ShmError without recording its version, so that it is not
+        Return True if this node has data that the document lacks. If the table cannot hold the
+        record, raise ShmError without noting the document's version, so that the document is not
         overwritten.
         """
         theirs = decode_location_document(document)
@@ -186,9 +200,10 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         return ours is not None and (theirs is None or CODEC.merge(theirs, ours) is not theirs)
 
     def _merge(self, key: bytes, theirs: bytes, now: int) -> bytes | None:
-        """Merge a stored record into the table and return the result, or None if it is empty.
+        """Merge a location record from the key-value store into the in-memory table.
 
-        The newer state of each contact wins, and expired contacts are dropped.
+        The newer state of each contact wins, and expired contacts are dropped. Return the merged
+        record, or None if nothing is left of it.
         """
         horizon = self._expiry_horizon(now)
         while True:
@@ -216,7 +231,10 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         )
 
     def poll_remote_changes(self) -> None:
-        """Apply other nodes' writes, with a full rescan if the store may have lost data."""
+        """Load the registrations that other nodes have written to the key-value store.
+
+        If the store may have lost data, a full rescan is started.
+        """
         if self.scanned_generation != self.store.generation:
             self.start_rescan()
         for _ in range(MAX_FEED_BATCHES if self.feed_position else 0):
@@ -270,7 +288,10 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         self.is_standby = True
 
     def discard_known_state(self) -> None:
-        """Discard the known state and pending changes, and leave standby."""
+        """Forget the recorded document versions and pending writes, and take the store off standby.
+
+        Its next use then starts with a full load.
+        """
         super().discard_known_state()
         self.is_standby = False
 
@@ -280,7 +301,11 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         self.rescan_steps = self._rescan()
 
     def _rescan(self) -> Iterator[bool]:
-        """Scan the store in steps: load other nodes' writes, then queue all local records."""
+        """Read the whole key-value store in steps and bring it in sync with the in-memory table.
+
+        The other nodes' registrations are loaded first, and then all local records are queued for
+        writing.
+        """
         self.overflow_rows = 0
         self.known = {}
         self.feed_position = self._call_store(self.store.change_feed_end_position)
@@ -301,9 +326,11 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             yield True
 
     def record_written_until_time(self, moment: int) -> None:
-        """Do nothing, so that the in-memory location table keeps its tombstones.
+        """Ignore the time up to which all changes have been written to the key-value store.
 
-        Unlike an SQL database, a key-value store has tombstones only inside its records.
+        Recording that time would let the in-memory location table drop its tombstones (markers of
+        removed contacts). It must keep them because, unlike an SQL database, a key-value store has
+        tombstones only inside its records.
         """
 
 

@@ -83,11 +83,12 @@ Tombstone = tuple[bytes, Binding]  # AoR and removed binding
 
 
 class ContactTombstoneTable:
-    """The tombstones of removed contacts in one database, if it can hold that table.
+    """The database table in which nodes record removed contacts (tombstones) for each other.
 
     A node that was disconnected or stopped may still have a contact in memory that another node has
     since removed, perhaps with an update that no other node has seen. The tombstone tells it that
-    the contact is gone. Tombstones are kept for as long as the removed contact could have lived.
+    the contact is gone. Tombstones are kept for as long as the removed contact could have lived. If
+    the table cannot be created, registrations are stored without it.
     """
 
     def __init__(
@@ -211,7 +212,7 @@ class LocationSqlMirror(SqlMirror):
         )
 
     def _apply_domain_settings(self) -> None:
-        """Update from the configuration which domain is omitted from rows."""
+        """Read from the configuration which domain, if any, is left out of `location` rows."""
         self.omitted_domain = omitted_location_domain(self.child)
         self.reader = LocationRowReader(
             default_domain(self.child), self.clock.to_unix_time, not self.omitted_domain
@@ -265,7 +266,11 @@ class LocationSqlMirror(SqlMirror):
         )
 
     def _drop_deleted_contacts(self, key: bytes, stored: list[Binding]) -> list[Binding]:
-        """Drop the contacts that another writer deleted since this node's clean shutdown."""
+        """Remove from memory the contacts whose rows were deleted while this node was stopped.
+
+        After a clean shutdown, a missing row means that another server has deleted the contact.
+        Return the remaining bindings.
+        """
         rows = self.known.get(key, NO_ROWS).versions_by_row_id
         name = split_aor(key)[0] if self.omitted_domain else key
         while True:
@@ -287,7 +292,11 @@ class LocationSqlMirror(SqlMirror):
             stored = decode(payload)
 
     def build_write_batch(self, keys: list[bytes]) -> WriteBatch:
-        """Build a write batch that separates plain refreshes from whole-row writes."""
+        """Build the SQL changes for these AoRs.
+
+        A registration that was only refreshed gets an update of a few columns, which is cheaper
+        than writing the whole row.
+        """
         if time.monotonic() < self.refresh_resumes_at:
             return super().build_write_batch(keys)
         refreshed, known, others = classify_changes(
@@ -314,7 +323,10 @@ class LocationSqlMirror(SqlMirror):
         super().execute_batch(connection, group)
 
     def _delete_unknown(self, connection: Connection, removed: list[Tombstone]) -> None:
-        """Delete rows that another node wrote for removed contacts, if their ids are unknown."""
+        """Delete the `location` rows of removed contacts whose row IDs this node does not know.
+
+        Another node may have written such rows, so they are looked up by username.
+        """
         vague = [(key, each) for key, each in removed if each.reg_id or is_wildcard_tombstone(each)]
         if not vague or not self.has_username_index:
             return
@@ -340,7 +352,7 @@ class LocationSqlMirror(SqlMirror):
         super()._write_records(keys)
 
     def on_write_rejected(self, key: bytes, piece: WriteBatch, error: SqlStatementRejected) -> None:
-        """Handle a rejected write and record it, so that the waiting REGISTER fails."""
+        """Report a `location` row that the database rejected, so that its REGISTER fails."""
         super().on_write_rejected(key, piece, error)
         versions = [read_kv_store_version(row["kv_store"]) for row in piece.rows]
         versions += [tombstone.version for _, tombstone in piece.tombstones]
@@ -368,7 +380,11 @@ class LocationSqlMirror(SqlMirror):
         return ascii_only_row(row)
 
     def reconcile_with_database(self) -> int:
-        """Compare the table with the database, after inspecting it and preparing the tombstones."""
+        """Compare the in-memory registrations with the `location` table; return the changed count.
+
+        The table's format is inspected and the tombstone table is prepared first. If the table is
+        Kamailio's, its contacts are only imported.
+        """
         try:
             self.is_kamailio_table = self.database.run_in_transaction(has_kamailio_location)
             if self.is_kamailio_table:
@@ -383,7 +399,11 @@ class LocationSqlMirror(SqlMirror):
         return super().reconcile_with_database()
 
     def _adopt_kamailio_table(self) -> int:
-        """Import Kamailio's contacts in place of a comparison. Return the changed records."""
+        """Import the contacts from Kamailio's `location` table, which sipherd never writes to.
+
+        This replaces the usual two-way synchronization. Return the number of in-memory records that
+        changed.
+        """
         self.discard_known_state()
         changed = self.import_kamailio_contacts()
         self.child.log.warning(
@@ -427,7 +447,10 @@ class LocationSqlMirror(SqlMirror):
         super().flush()
 
     def start_rescan(self) -> None:
-        """Start a rescan and reset the count of rows that did not fit."""
+        """Start rereading the `location` table in the background, for example after an outage.
+
+        The count of rows that did not fit into memory is reset. Kamailio's table is not reread.
+        """
         self.overflow_rows = 0
         if not self.is_kamailio_table:
             super().start_rescan()
@@ -439,7 +462,11 @@ class LocationSqlMirror(SqlMirror):
             self.child.log.error("row not loaded", reason="location table full", **room)
 
     def _inspect_table(self, connection: Connection) -> bool:
-        """Detect the time zone that rows use. Return True if `username` has an index."""
+        """Examine the `location` table and return True if its `username` column has an index.
+
+        This also sets the time zone for DATETIME values: local time is used if OpenSIPS has written
+        any row.
+        """
         self.clock.query_time(connection)
         try:
             indexes = inspect(connection).get_indexes(schema.location.name)
@@ -502,9 +529,10 @@ class LocationSqlMirror(SqlMirror):
         return version
 
     def _load_aor(self, key: bytes, loaded: list[LoadedBinding]) -> bool:
-        """Merge one AoR's rows into its record. Return True if the record changed.
+        """Merge one AoR's `location` rows into its in-memory record; return True if that changed.
 
-        Rows that the table cannot hold are not recorded as known, so that they are not deleted.
+        If the in-memory table has no room for the rows, they are ignored entirely, so that they are
+        not later deleted from the database as obsolete.
         """
         before = self.known.get(key, NO_ROWS)
         rows = before.versions_by_row_id

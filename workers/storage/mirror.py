@@ -46,7 +46,10 @@ class RowChangedExternally(Exception):
 
 
 class WriteBatch:
-    """The row changes of one transaction, and each record's known state after the commit."""
+    """The SQL row changes that are written together in one transaction.
+
+    `known` holds the rows that each in-memory record will have in the database after the commit.
+    """
 
     def __init__(self) -> None:
         self.rows: list[Row] = []
@@ -56,9 +59,11 @@ class WriteBatch:
         self.known: dict[bytes, KnownDatabaseRows | None] = {}  # None: the record has no rows left
 
     def split_by_row(self, replaced: dict[int, Row]) -> Iterator[WriteBatch]:
-        """Split the batch into transactions: deletions, then each row with those it replaces.
+        """Split a rejected write batch into small ones, so one bad row cannot block the rest.
 
-        Refreshes are omitted, because none are made for a record after a failed transaction.
+        The first holds the plain deletions. Each further one holds a new row and the deletions of
+        the rows that it replaces. Registration refreshes are omitted, because none are made for a
+        record after a failed transaction.
         """
         rest = WriteBatch()
         rest.tombstones = self.tombstones
@@ -73,10 +78,11 @@ class WriteBatch:
 
 
 def _rescan_database(mirror: SqlMirror, since: int) -> Iterator[bool]:
-    """Rescan a database in steps: load other writers' rows and requeue the missing ones.
+    """Reread a database table in steps to find how it differs from the in-memory table.
 
-    `since` is the version of a change made now. Rows with later versions may be written during the
-    scan, so they do not count as missing.
+    Rows from other writers are loaded, and records whose rows are missing are queued to be written
+    again. `since` is the record version at the start of the scan. Rows with later versions may be
+    written during the scan, so they do not count as missing.
 
     Other servers may have written to the database, or it may be a lagging replica or a restored
     backup. Each step reads only a few rows, because REGISTER responses wait for the writes between
@@ -140,11 +146,17 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
     # -- Implemented by subclasses ---------------------------------------------------------------
 
     def compute_row_changes(self, key: bytes, payload: bytes | None) -> RowChanges | None:
-        """Return the row changes that bring the database in line with a record, or None."""
+        """Return the SQL row changes that bring the database up to date with an in-memory record.
+
+        Return None if nothing has to be written.
+        """
         raise NotImplementedError
 
     def escape_row_to_ascii(self, row: Row) -> Row:
-        """Return the row in ASCII, for a database that rejects other characters."""
+        """Return a copy of the row with its text escaped to ASCII.
+
+        This is used after the database has rejected the original row.
+        """
         raise NotImplementedError
 
     def load_rows(self, rows: list[Row]) -> int:
@@ -195,7 +207,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
                 self._write_as_ascii(keys[0])
 
     def _write_as_ascii(self, key: bytes) -> None:
-        """Retry a rejected record row by row, in ASCII.
+        """Write a record that the database has rejected again, row by row and escaped to ASCII.
 
         Rows that are still rejected are retried when the record next changes.
         """
@@ -212,7 +224,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
             self._update_known(group)
 
     def on_write_rejected(self, key: bytes, piece: WriteBatch, error: SqlStatementRejected) -> None:
-        """Report a part of a record that the database rejected."""
+        """Log and count a row of the record `key` that the database has rejected."""
         self.report_bad_record("row refused", key, error)
 
     def build_write_batch(self, keys: list[bytes]) -> WriteBatch:
@@ -255,7 +267,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         self.counters.add(ids.STORAGE_ROWS_DELETED, len(group.deleted))
 
     def _update_known(self, group: WriteBatch) -> None:
-        """Update the known database state after a batch has been written."""
+        """Remember which rows each record has in the database after a batch is written."""
         for key, known in group.known.items():
             if known is None:
                 self.known.pop(key, None)

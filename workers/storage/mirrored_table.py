@@ -119,7 +119,10 @@ class MirroredTable(Generic[StoredState]):
     # -- Known database state --------------------------------------------------------------------
 
     def discard_known_state(self) -> None:
-        """Discard the known state and pending changes, so the next use needs a full comparison."""
+        """Forget what the database is known to contain, and drop the pending writes.
+
+        The next use of this database then starts with a full comparison with the in-memory table.
+        """
         self.is_in_sync = False
         self.known, self.pending, self.rescan_steps = {}, {}, iter(())
 
@@ -132,5 +135,5 @@ class MirroredTable(Generic[StoredState]):
         self.complete_at = moment
 
     def continue_rescan(self) -> bool:
-        """Run the next step of the rescan. Return False when no step is left."""
+        """Run the next step of rereading the database after an outage; False when finished."""
         return next(self.rescan_steps, False)

@@ -51,7 +51,7 @@ class _RawLoader(Loader):
 
 
 class PostgresqlStatements:
-    """Binds and runs statements, and remembers which of their parameters need a type.
+    """Executor of a policy's SQL statements on PostgreSQL, which adds parameter casts as needed.
 
     Text is sent without a type, so that it can be compared with a number or an address. Where
     PostgreSQL cannot infer the type, as in CONCAT(:a), the statement fails once and the parameter
@@ -64,7 +64,11 @@ class PostgresqlStatements:
         self._prepared_driver: object = None  # the connection whose loaders have been replaced
 
     def should_retry(self) -> bool:
-        """Return True, once, if the last statement failed for lack of a cast that it now has."""
+        """Return True if the last statement should be run again because a type cast was just added.
+
+        That happens when PostgreSQL could not infer a parameter's type. The result is True only
+        once per failure.
+        """
         result, self._has_new_cast = self._has_new_cast, False
         return result
 
@@ -110,7 +114,10 @@ class PostgresqlStatements:
                     pass
 
     def _disable_loaders(self, driver: Any) -> None:
-        """Make a connection return every value as bytes. It must serve only `stream_rows`."""
+        """Turn off psycopg's type conversion on a connection, so that every value arrives as bytes.
+
+        The connection must then be used only by `stream_rows`.
+        """
         if driver is not self._prepared_driver:
             self._prepared_driver = driver
             for oid in _ALL_TYPES:

@@ -76,11 +76,11 @@ ADDRESS_POLL_S: Final = 0.1
 
 
 class AddressTakeoverWatcher:
-    """Rescans the databases when one of the listening addresses appears on this machine.
+    """Watcher that rereads the databases' registrations when a virtual IP moves to this machine.
 
     Servers that share a database but no cluster link learn about each other only through it. After
     a split brain, the server that takes over has been running all along and lacks the registrations
-    made on the other one.
+    that were made on its peer.
     """
 
     def __init__(self, child: ChildProcessContext, stores: DatabaseSet) -> None:
@@ -205,10 +205,11 @@ class PolicySqlPool:
                 signal_eventfd(self.wake_fd)
 
     def wait_for_next_job(self, databases: list[tuple[Database, Database]]) -> PolicySqlJob:
-        """Wait for the next statement, probing the databases that are down in the meantime.
+        """Wait for the next policy SQL statement and return it, meanwhile probing failed databases.
 
-        Without the probes, the first query after an outage would fail, however much later.
-        `databases` pairs each of this thread's databases with the main loop's.
+        Without the probes, the first query after an outage would fail, even if it came much later.
+        `databases` pairs each of this thread's database objects with the main loop's object for the
+        same database.
         """
         while True:
             away = [(each, own) for each, own in databases if each.breaker.failures]
@@ -360,9 +361,11 @@ class StorageProcess:
         self.publish_status()
 
     def prepare_reload(self, child: ChildProcessContext) -> Commit | None:
-        """Prepare a reload: load added gateway tables and return the commit function, or None.
+        """Prepare the storage process for a configuration reload.
 
-        The commit also applies the new settings to the mirrors and the sql-only registrar.
+        Return None while gateway tables that the new configuration adds are still loading.
+        Otherwise return the function that commits the reload, which also applies the new settings
+        to the table mirrors and the sql-only registrar.
         """
         commit = self.gateways.prepare_reload(child)
         if commit is None:
@@ -419,7 +422,10 @@ class StorageProcess:
         )
 
     def tick(self, now: float) -> bool:
-        """Serve queries, read changes and do due writes. Return True if more work is waiting."""
+        """Run one loop iteration: serve queries and write table changes to the databases.
+
+        Return True if more work is waiting, so that the loop should not sleep.
+        """
         self.query_handler.deliveries.retry_pending(now)
         self.policy_sql.deliver_results()
         self.provisioning.deliver_thread_output()
@@ -456,7 +462,10 @@ class StorageProcess:
         return more or len(asked) == MAX_QUERIES_PER_TICK or took == MAX_CHANGES_PER_TICK
 
     def read_change_ring(self, now: float) -> int:
-        """Queue the new entries of the change ring and return their number."""
+        """Read the new entries of the shared log of table changes and queue them for the databases.
+
+        Return the number of entries read.
+        """
         changes = self.reader.read_changes(MAX_CHANGES_PER_TICK, int(now * 1_000))
         self.stores.queue_changes(changes)
         if self.reader.overrun:
@@ -468,9 +477,10 @@ class StorageProcess:
         return len(changes)
 
     def _flush_tables(self, tables: set[int]) -> bool:
-        """Flush the given tables. Return True if all active databases have their changes.
+        """Write the pending changes of these in-memory tables to the databases.
 
-        Workers that wait for registrations to be stored are notified.
+        Return True if all databases in use now have the changes. Workers that are waiting for
+        registrations to be stored are notified.
         """
         position, has_all = self.reader.position, True
         for table_id in sorted(tables):  # registrations first
@@ -513,7 +523,11 @@ class StorageProcess:
     # -- Queries and commands --------------------------------------------------------------------
 
     def dispatch_queries(self, messages: list[bytes]) -> None:
-        """Dispatch a batch of queries, combining subscriber lookups and keeping others in order."""
+        """Decode the queries that other processes have sent and pass each to its handler.
+
+        Subscriber lookups are collected and served together. All other queries are handled in
+        order.
+        """
         users: list[StorageQuery] = []
         for data in messages:
             self.counters.add(ids.STORAGE_QUESTIONS)
@@ -530,7 +544,10 @@ class StorageProcess:
         self.users.count_lookups(len(users), time.monotonic())
 
     def _flush_now(self, _question: StorageQuery) -> None:
-        """Write all pending changes and publish the result (`ul_flush`)."""
+        """Handle the `ul_flush` command: write all pending changes to the databases now.
+
+        The outcome is reported in the storage status.
+        """
         self._write_everything()
         self.flushes += 1  # the waiting command sees this counter change only after the write
         self.publish_status()
@@ -543,7 +560,10 @@ class StorageProcess:
         self.written = has_all and self.stores.is_in_sync
 
     def _sync_location(self, question: StorageQuery) -> None:
-        """Load other writers' `location` rows and write the missing ones (`ul_sync`)."""
+        """Handle the `ul_sync` command: synchronize the registrations with the `location` table.
+
+        Rows written by other servers are loaded, and rows that are missing are written.
+        """
         self.stores.resync_table(LOCATION)
         self._flush_now(question)
 
@@ -560,7 +580,10 @@ class StorageProcess:
         self._flush_now(question)
 
     def handle_db_set(self, question: StorageQuery) -> None:
-        """Allow or forbid a database, optionally retrying it at once (`db_set`)."""
+        """Handle the `db_set` command, which enables or disables the use of one database.
+
+        The command can also make a database that is down be retried at once.
+        """
         index, allowed, again = (int(field or 0) for field in question.fields)
         breaker = self.stores.stores[index].database.breaker
         breaker.allowed = bool(allowed)
@@ -570,7 +593,7 @@ class StorageProcess:
         self.publish_status()
 
     def publish_status(self) -> None:
-        """Publish the storage status on its shared page, for `db_status`."""
+        """Write the storage process's status to shared memory for the `db_status` command."""
         self.page.write(
             orjson.dumps(
                 {
@@ -591,7 +614,10 @@ class StorageProcess:
 
 
 def mirror_write_intervals(config: Config) -> dict[int, float]:
-    """Return the write interval in seconds of each mirrored table, by table id."""
+    """Return, by table ID, how often each in-memory table's changes are written to the database.
+
+    The interval is in seconds. 0 means at once, and infinity means only at shutdown.
+    """
     storage, dialog = config.storage, config.dialog
     schedule = {}
     if storage.mode in MIRRORED_MODES:

@@ -46,7 +46,10 @@ class ProvisionedRow(NamedTuple):
 
 
 class ScannedPage(NamedTuple):
-    """A cached range of rows from the last scan, used to skip unchanged ranges."""
+    """The checksums of one range of table rows, remembered from the previous scan for changes.
+
+    The next scan skips the range if its content hash is the same.
+    """
 
     content_hash: int  # hash of the rows' contents
     record_ids: array[int]  # record id of each row
@@ -103,16 +106,16 @@ class ProvisionedTable:
         )
 
     def record_key_of_row(self, values: Sequence[Any]) -> list[str]:
-        """Return the record key of a row."""
+        """Return a row's key values, which identify it on every node for replication."""
         return [str(values[at]) for at in self._key_at]
 
     def scan_for_changed_records(
         self, connection: Connection, former: Mapping[int, ScannedPage], doubtful: set[int]
     ) -> tuple[dict[int, ScannedPage], TableScanResult]:
-        """Scan the table. Return its pages and the records that may have changed.
+        """Read a provisioned table to find the records that may have changed since the last scan.
 
-        `former` holds the pages of the previous scan. The records in `doubtful` are always
-        included.
+        Return the checksums of each range of rows (page) and those records. `former` holds the
+        pages of the previous scan. The record IDs in `doubtful` are always reported.
         """
         pages: dict[int, ScannedPage] = {}
         found = TableScanResult(set(doubtful), {}, {})

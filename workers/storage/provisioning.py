@@ -96,11 +96,11 @@ _state_columns = _state_table.c
 
 
 class ProvisioningSyncState:
-    """The replication state of this node's provisioned rows, and the database that holds them.
+    """Replication of provisioned rows, such as users and gateways, for one local database.
 
-    Each record's version and checksums are stored in a side table, in the same transaction as its
-    rows. A restored backup therefore has matching state, and a killed process resumes where it
-    stopped.
+    It detects local changes, builds responses for peers and applies their records. Each record's
+    version and checksums are stored in a side table, in the same transaction as its rows. A
+    restored backup therefore has matching state, and a killed process resumes where it stopped.
     """
 
     def __init__(self, url: str, node: int, tables: Sequence[str], log: Log) -> None:
@@ -221,7 +221,11 @@ class ProvisioningSyncState:
         self._pages[name] = pages  # stored last, so that a failed scan is repeated
 
     def _is_deletion_deferred(self, name: str, gone: int, left: int, now_ms: int) -> bool:
-        """Return True while a mass deletion is held back because a re-import may follow."""
+        """Return True if the deletion of many rows from a table must not be replicated yet.
+
+        Such a deletion is held back for a while because a re-import may follow. `gone` is the
+        number of deleted records and `left` is the number that remain.
+        """
         if not is_mass_deletion(gone, left):
             self._emptied_at.pop(name, None)
             return False
@@ -235,10 +239,10 @@ class ProvisioningSyncState:
     def _update_states(
         self, table: str, numbers: Sequence[int], seen: TableScanResult, now_ms: int
     ) -> Keys:
-        """Update the state of changed records and return their keys ([] if no key is known).
+        """Update the replication versions of records whose rows changed, and return their keys.
 
-        A record that matches its stored state was not written locally: the database was restored
-        from a backup.
+        An unknown key is returned as []. If a record matches the state stored in the database, it
+        was not written locally: the database was restored from a backup.
         """
         query = select(
             _state_columns.id,
@@ -326,7 +330,10 @@ class ProvisioningSyncState:
     def _read_buckets(
         self, connection: Connection, buckets: Sequence[int]
     ) -> dict[int, list[ProvisionedRecord]]:
-        """Return the records of some buckets, skipping those changed since the last scan."""
+        """Read the provisioned records of these checksum buckets, to send them to a peer.
+
+        Records that have changed since the last scan are skipped.
+        """
         inside = or_(*(_state_columns.id.between(*bucket_id_range(bucket)) for bucket in buckets))
         query = select(_state_columns.table_name, _state_columns.row_key).where(inside)
         keys: dict[str, Keys] = defaultdict(list)
@@ -348,7 +355,10 @@ class ProvisioningSyncState:
         return found
 
     def apply_sync_response(self, answer: RowSyncResponse) -> dict[str, Keys]:
-        """Write the records that are newer on a peer. Return the changed keys by table."""
+        """Write the provisioned records from a peer to the local database if they are newer.
+
+        Return the keys of the changed records by table.
+        """
         wanted: dict[str, list[ProvisionedRecord]] = defaultdict(list)
         for record in answer.records:
             number = record_id_for_key(record.table, record.key)
@@ -494,7 +504,10 @@ class ProvisioningReplicator:
             threading.Thread(target=thread.run, daemon=True).start()
 
     def on_peer_message(self, question: StorageQuery) -> None:
-        """Queue a peer's message for the thread. The query id holds the peer's node id."""
+        """Queue a peer's provisioning replication message for the replication thread.
+
+        The message arrives as a storage query whose query ID holds the peer's node ID.
+        """
         if self._inbound.qsize() < MAX_QUEUED_MESSAGES:
             self._inbound.put((question.query_id, question.fields[0] or b""))
 
@@ -503,7 +516,11 @@ class ProvisioningReplicator:
         signal_eventfd(self._wake_fd)
 
     def deliver_thread_output(self) -> None:
-        """Send the thread's outgoing messages and report changed rows to their consumers."""
+        """Process the output of the provisioning replication thread in the main loop.
+
+        Messages for peers are passed to the clusterer, and changed rows cause the caches that
+        depend on them to be refreshed.
+        """
         while not self._outbound.empty():
             done = self._outbound.get()
             if isinstance(done, dict):
@@ -620,7 +637,7 @@ class ProvisioningSyncThread:
             self._on_sync_response(node, said)
 
     def _sync_if_different(self, node: int) -> None:
-        """Start synchronizing with a peer if the root hash of its provisioned rows differs.
+        """Request a peer's provisioned rows if its overall checksum differs from this node's.
 
         A peer that recently had nothing new is skipped.
         """

@@ -263,7 +263,11 @@ def encode_result_messages(number: int, status: int, rows: list[Fields]) -> Iter
 
 
 def row_to_fields(row: Any) -> Fields:
-    """Convert a row to message fields, picking the expected columns from a SELECT *."""
+    """Convert a database row to the list of fields that is sent to a worker as a query result.
+
+    For a row from `SELECT *`, the table is recognized by its columns, and only the columns that
+    workers expect are included.
+    """
     columns = row._mapping
     for sign, wanted, convert in (
         ("ha1", SUBSCRIBER_COLUMNS, convert_subscriber),

@@ -42,8 +42,9 @@ class ConditionalDocumentWrite(NamedTuple):
 
 
 class ChangeFeedBatch(NamedTuple):
-    """A batch from a store's change feed: the version of each written AoR, and the new position.
+    """A batch from a key-value store's change feed, the log of which AoRs were written.
 
+    It holds the new document version of each AoR and the position at which to continue reading.
     `is_complete` is False if the store has already discarded some of the changes.
     """
 
@@ -101,7 +102,7 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
 
     @abstractmethod
     def change_feed_end_position(self) -> str:
-        """Return the current end position of the change feed."""
+        """Return the position of the newest entry in the store's log of written AoRs."""
 
     @abstractmethod
     def last_write_time(self) -> int:
@@ -109,7 +110,7 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
 
     @abstractmethod
     def read_change_feed(self, place: str) -> ChangeFeedBatch:
-        """Return the next batch of the change feed after a position."""
+        """Return the next batch of the store's log of written AoRs, after the position `place`."""
 
     @classmethod
     @abstractmethod
@@ -156,9 +157,10 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
             self.generation += 1
 
     def on_failure(self, changing: bool = False) -> None:
-        """Record a failed operation and discard the key-value server's ID.
+        """Record a failed operation on the key-value store and mark the store as down.
 
-        Another server may take its place before the next connection.
+        The server's remembered ID is discarded, because another server with different data may take
+        its place before the next connection.
         """
         super().on_failure(changing)
         self._run_id = ""

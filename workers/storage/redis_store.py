@@ -89,7 +89,11 @@ class Store(KeyValueLocationStore):
         return ""
 
     def compare_and_set(self, changes: Sequence[ConditionalDocumentWrite]) -> dict[bytes, bytes]:
-        """Run the compare-and-set script once for all changes, and return the conflicts."""
+        """Write each AoR's document to Redis if the stored version is the expected one.
+
+        One Lua script call handles all writes atomically. Return the stored documents of the AoRs
+        whose version differed.
+        """
         keys: list[Any] = [CHANGE_STREAM_KEY]
         values: list[Any] = [MAX_STREAM_LENGTH]
         for aor, before, (version, text, ends_at) in changes:
@@ -119,14 +123,17 @@ class Store(KeyValueLocationStore):
         return last[0][0].decode() if last else STREAM_START_ID
 
     def last_write_time(self) -> int:
-        """Return the timestamp in the id of the last stream entry, in milliseconds."""
+        """Return the time of the last registration write in Redis, in Unix ms; 0 if there was none.
+
+        The time is taken from the ID of the last entry in the change stream.
+        """
         return int(self.change_feed_end_position().partition("-")[0])
 
     def read_change_feed(self, place: str) -> ChangeFeedBatch:
-        """Return the stream entries after a position.
+        """Return the AoRs that were written after the position `place` in the Redis change stream.
 
-        If the entry at that position has been trimmed, later ones may be lost too, so the batch is
-        incomplete.
+        If the entry at that position has been trimmed from the stream, later ones may be lost too,
+        so the batch is marked as incomplete.
         """
         found = self._client.xrange(CHANGE_STREAM_KEY, min=place, count=BATCH_SIZE + 1)
         has_all = place == STREAM_START_ID or bool(found and found[0][0].decode() == place)

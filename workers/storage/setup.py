@@ -84,7 +84,11 @@ def _create_password_trigger(connection: Connection) -> list[str]:
 
 
 def password_trigger_sql(kind: str) -> str:
-    """Return the CREATE TRIGGER statement for an SQL dialect."""
+    """Return the SQL that creates the trigger which clears a user's outdated password hashes.
+
+    When `ha1` changes, the trigger clears the other hashes that were not changed with it. `kind` is
+    the SQL dialect.
+    """
     table = schema.subscriber.name
     if kind == "sqlite":
         emptied = ", ".join(
@@ -128,7 +132,10 @@ def upgrade_tables(url: str) -> list[str]:
 
 
 def _change_schema(url: str, *steps: Callable[[Connection], list[str]]) -> list[str]:
-    """Run the steps and return their messages. A standby gets the changes from its primary."""
+    """Run schema-changing functions on a database in one transaction and return their messages.
+
+    A read-only standby is skipped, because it gets the changes from its primary.
+    """
 
     def work(connection: Connection) -> list[str]:
         if is_read_only_server(connection):
@@ -218,12 +225,18 @@ def _create(connection: Connection) -> list[str]:
 
 
 def _is_reserved(table: Table, kamailio: KamailioTables) -> bool:
-    """Return True if a table's name is Kamailio's to create in this database."""
+    """Return True if sipherd must not create this table because the database is Kamailio's.
+
+    This applies to the tables whose names Kamailio also uses.
+    """
     return kamailio.owns_database and table.name in kamailio_schema.VERSIONS
 
 
 def _own_tables(connection: Connection) -> dict[Table, int]:
-    """Return the versions of the tables that sipherd may check and alter: all but Kamailio's."""
+    """Return the expected schema version of each table that sipherd may check and alter.
+
+    Tables that belong to Kamailio are excluded.
+    """
     kamailio = KamailioTables(connection)
     return {
         table: number
@@ -301,7 +314,10 @@ def _schema_problems(connection: Connection) -> list[str]:
 
 
 def describe_schema(url: str) -> list[str]:
-    """Return messages that say whose schema a database has, and which tables are not read."""
+    """Return messages that say whether a database has OpenSIPS' or Kamailio's schema.
+
+    For a Kamailio database, they also name the tables that sipherd does not read.
+    """
 
     def work(connection: Connection) -> list[str]:
         kamailio = KamailioTables(connection)
@@ -409,7 +425,7 @@ def parse_record_listing(lines: Iterable[str]) -> RecordChecksums:
 
 
 def diff_record_listings(here: RecordChecksums, there: RecordChecksums) -> list[str]:
-    """Return a message for each record that differs between two listings."""
+    """Compare two nodes' `sipherd db rows` output and return a message per difference."""
     found = []
     for record in sorted(here.keys() | there.keys()):
         table, key = record

@@ -31,7 +31,11 @@ _marker_table: Final = schema.removed
 def write_shutdown_marker(
     databases: Iterable[Database], node: int, tables: Iterable[SharedHashTable]
 ) -> None:
-    """Store a shutdown marker in the databases and tables, once all changes are written."""
+    """Record a clean shutdown by storing one random number in the databases and in-memory tables.
+
+    Call this after all changes have been written. If the numbers match at the next start, the
+    database is known to have been complete.
+    """
     number = secrets.randbits(62) | 1
     note = {"id": node, "aor": b"", "record": number.to_bytes(8, "big")}
     try:

@@ -243,7 +243,10 @@ class SqlOnlyRegistrar:
         ]
 
     def _clock_of(self, connection: Connection) -> DatabaseClock:
-        """Return the clock for a connection's dialect. The URL list may mix dialects."""
+        """Return the converter between Unix time and DATETIME for a connection's SQL dialect.
+
+        There is one per dialect, because the configured databases may be of different types.
+        """
         name = connection.dialect.name
         if name not in self.clocks:
             clock = DatabaseClock(connection.dialect)

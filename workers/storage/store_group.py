@@ -21,7 +21,7 @@ from workers.storage.mirrored_table import MirroredTable
 
 
 class MirroredDatabase:
-    """One database and the tables that are mirrored to it."""
+    """One database together with the objects that copy in-memory tables to it (its mirrors)."""
 
     def __init__(self, database: MonitoredDatabase, mirrors: list[MirroredTable[Any]]) -> None:
         self.database = database
@@ -44,12 +44,19 @@ class MirroredDatabase:
         return bool(database.breaker.failures or (database.is_read_only and self.mirrors))
 
     def requires_table(self, followed: MirroredTable[Any]) -> bool:
-        """Return True if a failure of this table makes the whole database unusable."""
+        """Return True if a failure to write this table means that the database must not be used.
+
+        That is the case if the table is essential, or if the database itself is down or read-only.
+        """
         return followed.is_required_for_database or self.is_unusable
 
 
 class DatabaseGroup:
-    """Databases that hold the same tables, in order of preference."""
+    """A set of alternative databases for the same tables, in order of preference.
+
+    The group selects which of them receive writes: the first available one, or all in parallel
+    mode.
+    """
 
     def __init__(
         self, stores: list[MirroredDatabase], policy: str, log: Log, loaded: set[int]
@@ -74,7 +81,7 @@ class DatabaseGroup:
         return self.stores
 
     def select_active_databases(self) -> None:
-        """Select the databases that receive writes, and synchronize them."""
+        """Choose the databases that receive writes and sync them with the in-memory tables."""
         wanted: list[MirroredDatabase] = []
         for store in self.databases_by_preference():
             if store.database.is_writable() and self._try_activate(store):
@@ -129,7 +136,7 @@ class DatabaseGroup:
         followed.retry_at = 0.0
 
     def continue_rescan(self) -> bool:
-        """Run one step of rescanning the active databases. Return True if more remains."""
+        """Run one step of rereading the databases after an outage; True if more remains."""
         more = False
         for store in self.active:
             for each in store.mirrors:
@@ -138,7 +145,10 @@ class DatabaseGroup:
         return more
 
     def poll_remote_changes(self, now: float) -> None:
-        """Poll the active databases for other nodes' changes, where a poll is due."""
+        """Load the changes that other nodes have made in the databases that are in use.
+
+        Each table is polled at its own interval.
+        """
         for store in self.active:
             for each in store.mirrors:
                 if each.is_in_sync and now >= each.next_poll_at:
@@ -147,7 +157,10 @@ class DatabaseGroup:
                         each.poll_remote_changes()
 
     def flush(self, table_id: int, queued_until: int) -> bool:
-        """Write a table's pending changes. Return True if all active databases now have them."""
+        """Write the pending changes of an in-memory table to the databases that are in use.
+
+        Return True if all of those databases now have the changes.
+        """
         written = bool(self.active)
         for store in self.active:
             for each in store.mirrors:

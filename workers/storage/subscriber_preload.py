@@ -77,7 +77,10 @@ class SubscriberPreloader:
             return
 
     def tick(self, wall: int) -> bool:
-        """Load the next page of a running preload. Return True if more may follow."""
+        """Load the next batch of subscribers into the credential cache if a preload is running.
+
+        Return True if more rows may follow.
+        """
         if self.last_row_id < 0:
             return False
         try:

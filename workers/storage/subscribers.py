@@ -44,10 +44,10 @@ _user = schema.subscriber.c
 
 
 class UserWrite(NamedTuple):
-    """A user and its new credentials, by column.
+    """The credentials to store for one user in the `subscriber` table, by column name.
 
-    If the given columns already have these values, the row is left alone. Otherwise the other
-    credential columns are cleared.
+    If the given columns already have these values, the row is left alone. Otherwise they are
+    written and the other credential columns are cleared.
     """
 
     name: str
@@ -64,7 +64,10 @@ class WriteOutcome(enum.Enum):
 
 
 class UserRejected(SipherdError):
-    """The user at `index` of a write cannot be stored because of its `field`."""
+    """Raised when a user cannot be stored in the `subscriber` table.
+
+    `index` is the user's position in the list being written, and `field` names the invalid field.
+    """
 
     def __init__(self, index: int, field: str, reason: str) -> None:
         super().__init__(reason)
@@ -130,7 +133,10 @@ def remove_user(url: str, name: str, domain: str) -> bool:
 def with_password(
     name: str, domain: str, realm: str, password: str, store_plaintext: bool
 ) -> UserWrite:
-    """Return the write that sets a user's password. Raise SipherdError if it is unsuitable."""
+    """Build the `UserWrite` that sets a user's password, with its HA1 hashes.
+
+    Raise SipherdError if the password is empty or too long.
+    """
     secret = password.encode()
     if not 0 < len(secret) <= PASSWORD_BYTES:
         raise SipherdError(f"a password must have 1 to {PASSWORD_BYTES} bytes")
@@ -219,7 +225,10 @@ class _WritePlanner:
         self.updates: list[dict[str, Any]] = []
 
     def plan(self, index: int, user: UserWrite) -> WriteOutcome:
-        """Add the rows to write for one user."""
+        """Decide whether a user must be inserted, updated or left alone, and return that outcome.
+
+        The rows to write are only collected here; `flush` writes them.
+        """
         rows = self._stored.get((user.name, user.domain), [])
         given = {name: value for name, value in user.credentials.items() if name in self._blank}
         if user.credentials and not given:
@@ -246,7 +255,7 @@ class _WritePlanner:
         self.inserts, self.updates = [], []
 
     def _statements(self) -> list[tuple[Executable, list[dict[str, Any]]]]:
-        """Return the statements, each with the rows to run it for."""
+        """Return (SQL statement, rows) pairs that write the collected `subscriber` rows."""
         additions = insert(schema.subscriber), self.inserts
         if len(self.updates) > 1 and dialect_family(self._connection.dialect) == "mysql":
             # Its driver sends many INSERTs as one statement, but each UPDATE as a round trip.
@@ -270,9 +279,10 @@ class _WritePlanner:
             raise UserRejected(index, "password", "the column password drops trailing spaces")
 
     def _check_new_name(self, index: int, user: UserWrite) -> None:
-        """Reject a name that the database confuses with an existing one.
+        """Raise UserRejected if the database cannot tell a new username from an existing one.
 
-        In bulk, only names that differ in letter case are queried; the unique index catches others.
+        This happens with case-insensitive columns, for example. In a bulk write, only names that
+        differ just in letter case are checked; the unique index catches other conflicts.
         """
         name, domain = user.name, user.domain
         if not self._is_single and (name.casefold(), domain) not in self._folded:
@@ -283,7 +293,7 @@ class _WritePlanner:
 
 
 def _text(value: Any) -> str:
-    """Return a column as text, which a binary column is not."""
+    """Return a column value as a string, decoding it as UTF-8 if the column is binary."""
     return (
         value
         if isinstance(value, str)

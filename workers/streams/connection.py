@@ -86,9 +86,10 @@ class StreamConnection(TimerOwner):
         return self.source.flow >> 32 & 0xFFFFFF
 
     def extract_messages(self, data: bytes) -> list[bytes]:
-        """Add received bytes and return the completed messages; PING stands for a keepalive.
+        """Feed received bytes to the connection's framer and return the SIP messages they complete.
 
-        After input that is not SIP, `framing_error` returns the error.
+        A keepalive appears in the result as the constant PING. If the input is not SIP,
+        `framing_error` returns the error afterwards.
         """
         if self.frames is None:
             return self.framer.feed(data)
@@ -116,7 +117,11 @@ class StreamConnection(TimerOwner):
         return bool(self.ringing)
 
     def take_closing_output(self) -> bytes:
-        """Return the remaining output, the WebSocket close frame and the TLS close_notify."""
+        """Remove and return the last bytes to send before the connection is closed.
+
+        They are the queued output followed, where applicable, by a WebSocket close frame and a TLS
+        close_notify.
+        """
         if self.state != OPEN or self.unsent:
             return b""
         if self.frames is not None and self.frames.close_code != websocket.NORMAL_CLOSURE:

@@ -108,10 +108,10 @@ class StreamLoop(OpenConnections):
                 self.poller.unregister(fd)
 
     def run_iteration(self, events: list[int]) -> list[int]:
-        """Process epoll events and worker messages; return the other ready descriptors.
+        """Run one iteration of the event loop: handle socket events and the workers' messages.
 
-        New connections come last, so that established ones are still served during a handshake
-        storm.
+        Return the ready file descriptors that this loop does not handle itself. New connections are
+        accepted last, so that established ones are still served during a flood of handshakes.
         """
         self.now = time.monotonic()
         self.wall_ns = time.time_ns()
@@ -247,7 +247,7 @@ class StreamLoop(OpenConnections):
             self._on_end_of_input(connection)
 
     def _process_plaintext(self, connection: StreamConnection, data: bytes) -> None:
-        """Dispatch the messages that this plaintext completes."""
+        """Split a connection's decrypted input into SIP messages and pass them to the workers."""
         at = 0
         size = len(data)
         while at < size and connection.frames is None:
@@ -264,7 +264,11 @@ class StreamLoop(OpenConnections):
             self.pending_writes.append(connection)
 
     def _process_fragments(self, connection: StreamConnection, data: bytes) -> None:
-        """Slow path: feed partial messages, keepalives or WebSocket frames to the framer."""
+        """Handle input that is not a series of complete SIP messages, on the slow path.
+
+        Partial messages, keepalives and WebSocket frames go through the connection's framer, and
+        any messages that result are dispatched.
+        """
         messages = connection.extract_messages(data)
         for message in messages:
             self._on_message(connection, message)
@@ -349,7 +353,11 @@ class StreamLoop(OpenConnections):
             self.close(connection, "closed by an operator")
 
     def _track_sent_message(self, connection: StreamConnection, data: bytes) -> None:
-        """Track an outgoing request as pending, or stop retransmitting on an outgoing response."""
+        """Update the connection's record of open transactions for a SIP message being sent.
+
+        A request is recorded as awaiting a response. A response stops this process from
+        retransmitting the matching inbound request to the worker.
+        """
         head = scan_branch_and_method(data, self.inbound_requests.cancel_count > 0)
         if head.branch_start == 0 or head.method_kind == ACK_KIND:
             return
@@ -361,7 +369,11 @@ class StreamLoop(OpenConnections):
             self.outbound_requests.track_request(connection, head, data, self.now)
 
     def _update_ringing(self, connection: StreamConnection, head: HeaderScan, data: bytes) -> None:
-        """Track ringing calls, because their connection may stay idle for minutes."""
+        """Record from a SIP response whether a call is still ringing on this connection.
+
+        A provisional response starts the ringing state and a final one ends it. It is tracked
+        because such a connection may be silent for minutes and must not be closed as idle.
+        """
         if data[STATUS_AT] == PROVISIONAL:
             until = self.now + self.admission.limits.ringing_idle_timeout_s
             connection.track_ringing_call(data[head.branch_start : head.branch_end], until)
@@ -439,7 +451,11 @@ class StreamLoop(OpenConnections):
                 self._close_if_drained(connection)
 
     def _update_epoll_mask(self, connection: StreamConnection) -> None:
-        """Update a connection's epoll mask, so that end of input is reported only once."""
+        """Set the epoll events to watch for on a connection, according to its current state.
+
+        Reading is no longer watched once the peer has half-closed, so that end of input is reported
+        only once. Writing is watched while there is unsent data.
+        """
         if connection.state != CLOSED:
             wanted = 0 if connection.is_half_closed else select.EPOLLIN
             self.poller.modify(connection.fd, wanted | (OUT if connection.unsent else 0))

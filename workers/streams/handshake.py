@@ -28,7 +28,10 @@ if TYPE_CHECKING:
 
 
 class ConnectionHandshaker:
-    """A driver of the configured PROXY, TLS and WebSocket handshakes of new connections."""
+    """Performs the handshakes that precede SIP on a new connection: PROXY, TLS and WebSocket.
+
+    Which of them apply depends on the connection's transport and source address.
+    """
 
     def __init__(self, settings: StreamSettings, certificates: TlsContexts | None) -> None:
         self.trusted_proxies = TrustedNetworks(settings.proxies)
@@ -70,9 +73,10 @@ class ConnectionHandshaker:
         return OPEN
 
     def continue_handshake(self, connection: StreamConnection, data: bytes) -> bytes:
-        """Feed received data to the handshake; once OPEN, return the leftover bytes.
+        """Advance a connection's PROXY, TLS or WebSocket handshake with newly received data.
 
-        Raise ssl.SSLError or BadMessage if the handshake fails.
+        Once all handshakes are complete, return the received bytes that follow them. Raise
+        ssl.SSLError or BadMessage if a handshake fails.
         """
         if connection.state == AWAITING_PROXY_HEADER:
             data = self._read_proxy_header(connection, data)

@@ -99,7 +99,10 @@ class OpenConnections(ConnectionCallbacks):
         self.wall_ns = time.time_ns()
 
     def _resend_to_worker(self, connection: StreamConnection, message: bytes) -> bool:
-        """Retransmit a request to its worker; return False if its connection is closed."""
+        """Pass an inbound SIP request to its worker again, because it has had no response yet.
+
+        Return False, sending nothing, if the request's connection has closed.
+        """
         if connection.state == CLOSED:
             return False
         self.counters.add(ids.STREAMS_REPEATED, 1)
@@ -155,9 +158,10 @@ class OpenConnections(ConnectionCallbacks):
             self.stalled_handshakes.pop(connection, None)
 
     def exempt_stalled_handshakes(self) -> None:
-        """Stop counting stalled handshakes against the limit, so that they cannot block others.
+        """Exclude handshakes whose peer is silent from the limit on concurrent handshakes.
 
-        They keep their timeout, but may take at most a tenth of the connection limit.
+        Otherwise they could block new connections. They keep their timeout, and the oldest are
+        closed if they exceed a tenth of the connection limit.
         """
         for connection in list(self.handshaking):
             if self.now - connection.last_received_at >= HANDSHAKE_STALL_S:
@@ -201,9 +205,11 @@ class OpenConnections(ConnectionCallbacks):
         return connection
 
     def _reuse_or_connect(self, to: Address, listener: int) -> StreamConnection | None:
-        """Return an outbound connection to `to`, reusing an open one if `to` is only an IP address.
+        """Return an outbound connection to the address `to`, opening a new one if necessary.
 
-        Carriers put an IP address in Contact although their certificate is for their domain.
+        If `to` is a bare IP address, an open connection to that address is reused whatever host
+        name it was opened for. Carriers put an IP address in Contact although their certificate is
+        for their domain.
         """
         if to.name == to.host:
             found: StreamConnection | None = self.by_address.get(
@@ -224,7 +230,10 @@ class OpenConnections(ConnectionCallbacks):
         return None if to is None else self.find_or_connect(to.sockaddr, listener)
 
     def connect(self, to: Address, listener: int) -> StreamConnection | None:
-        """Start an outbound connection; None on failure. Output waits until it is open."""
+        """Start a non-blocking outbound connection and return it, or None if that fails at once.
+
+        Messages can be queued on it immediately; they are sent when it is established.
+        """
         by = self.listeners_by_id.get(listener)
         if by is None:
             return None

@@ -45,7 +45,10 @@ def run(child: ChildProcessContext) -> int:
 
 
 class StreamsProcess:
-    """A streams process: its event loop, certificates and reloadable settings."""
+    """The process that owns TCP, TLS and WebSocket connections on behalf of the SIP workers.
+
+    It runs the event loop, and applies renewed certificates, bans and configuration reloads.
+    """
 
     def __init__(self, child: ChildProcessContext) -> None:
         assert child.stream_tables is not None

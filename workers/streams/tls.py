@@ -35,9 +35,10 @@ class TlsLayer:
         self.is_peer_closed = False  # the peer has sent close_notify
 
     def do_handshake(self, data: bytes) -> bytes | None:
-        """Continue the handshake; return None until it is done, then any data that followed it.
+        """Continue the TLS handshake with newly received bytes; may raise ssl.SSLError.
 
-        May raise ssl.SSLError.
+        Return None while the handshake is incomplete. Once it is complete, return the received
+        bytes that follow it.
         """
         _incoming.write(data)
         try:

@@ -77,7 +77,11 @@ class WorkerGenerations:
 
     @property
     def can_start_generation(self) -> bool:
-        """True if a new generation can be started now."""
+        """True if a new generation of worker processes can be started now.
+
+        That requires that no other is starting, that not too many old ones are still draining, and
+        that enough worker slots are free.
+        """
         room = (
             MAX_WORKER_SLOTS - sum(len(each.slots) for each in self.all_generations) >= MAX_WORKERS
         )
@@ -90,7 +94,7 @@ class WorkerGenerations:
         return bool(slots) and all(slot.pid and self._places.phase(slot.index) for slot in slots)
 
     def is_slot_in_new_generation(self, slot: ChildSlot) -> bool:
-        """Return True if a slot belongs to the incoming generation."""
+        """Return True if a child process is one of the new workers that are starting up."""
         return self.incoming is not None and slot.generation == self.incoming.number
 
     @property
@@ -115,9 +119,11 @@ class WorkerGenerations:
     def start_generation(
         self, why: str, count: int, endpoints: tuple[Endpoint, ...], hold: bool = False
     ) -> None:
-        """Start a new generation of workers; with `hold`, it waits for `switch()` once ready.
+        """Start a new generation of worker processes to replace the serving ones.
 
-        Raises `SipherdError`, with nothing changed, if its sockets or files cannot be opened.
+        They take over as soon as all are ready or, with `hold`, only when `start_handover()` is
+        called. Raise `SipherdError`, with nothing changed, if their sockets or files cannot be
+        opened.
         """
         number, now = self.last_number + 1, self._system.now()
         places = self._free_worker_indexes(count)
@@ -216,7 +222,11 @@ class WorkerGenerations:
     # -- timers ------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """Advance the incoming and the draining generations."""
+        """Move any replacement of workers on to its next step, if the conditions for it are met.
+
+        New workers take over once they are ready, and old ones are stopped once they have no calls
+        left.
+        """
         coming = self.incoming
         if coming is not None:
             self._advance_incoming(coming, now)
@@ -326,9 +336,10 @@ class WorkerGenerations:
         self.publish_worker_commands()
 
     def publish_worker_commands(self) -> int:
-        """Publish the workers' commands, mark exited workers as gone and wake the rest.
+        """Make the workers act on their commands, such as serve or exit, in the worker table.
 
-        Returns the new version of the worker table.
+        Workers that have exited are marked as gone, and the others are woken. Return the table's
+        new version number, which each worker acknowledges.
         """
         for each in self.all_generations:
             for slot in each.slots:
@@ -351,7 +362,11 @@ class WorkerGenerations:
 
 
 def create_worker_slot(spec: ChildSpec, place: int, generation: int, number: int) -> ChildSlot:
-    """Create the slot for worker `number` of a generation, at worker index `place`."""
+    """Create the supervisor's record (`ChildSlot`) for a new worker process.
+
+    `place` is the worker's index in the shared worker table, and `number` is its position within
+    its generation.
+    """
     return ChildSlot(spec, place, FIRST_WORKER_ROW + place, generation=generation, number=number)
 
 
@@ -362,7 +377,10 @@ def wake_child(slot: ChildSlot) -> None:
 
 
 def create_initial_slots(specs: list[ChildSpec], endpoints: tuple[Endpoint, ...]) -> ChildProcesses:
-    """Create the initial slot of every child; process table row 0 is the supervisor's."""
+    """Create the supervisor's record (`ChildSlot`) of each child process to start with the server.
+
+    Row 0 of the process table is not assigned, because it belongs to the supervisor.
+    """
     others = [
         (spec, index) for spec in specs if not spec.reads_sockets for index in range(spec.count)
     ]

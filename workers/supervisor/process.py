@@ -112,7 +112,11 @@ class ReloadUpgradeScheduler:
             self._resume(came, now)
 
     def _resume(self, came: bool | None, now: float) -> None:
-        """Resume the running change until its next wait; an exception aborts the change."""
+        """Run the current reload or upgrade until it next has to wait for something.
+
+        `came` tells it whether the condition it waited for was met (True) or timed out (False).
+        None starts the procedure. An exception aborts the reload or upgrade.
+        """
         steps, self._steps = self._steps or self._run_queue(), None
         self._until = next(steps) if came is None else steps.send(came)
         self._deadline = now + self._until.timeout_s
@@ -157,7 +161,7 @@ class SupervisorState:
 
 
 class Supervisor:
-    """The supervisor's main loop over all child process slots."""
+    """The parent process of the server, which starts, monitors, restarts and stops all others."""
 
     def __init__(
         self, children: ChildProcesses, resources: SupervisorResources, system: SystemCalls
@@ -195,7 +199,11 @@ class Supervisor:
         return self.life.exit_status
 
     def _spawn_all(self) -> None:
-        """Fork all children: those the workers wait for, then the workers, then the rest."""
+        """Fork all child processes at startup.
+
+        The processes that the SIP workers depend on are forked first, then the workers, then the
+        rest.
+        """
 
         def turn_of(slot: ChildSlot) -> int:
             return 0 if slot.spec.starts_before_workers else 1 if slot.spec.reads_sockets else 2
@@ -223,7 +231,11 @@ class Supervisor:
         self.resources.log_output.sink.flush()
 
     def _on_iteration_error(self, error: Exception) -> None:
-        """Log a failed loop iteration; drop the pending events after repeated failures."""
+        """Log an exception in the supervisor's main loop, which then continues.
+
+        After several failures in a row, the queued signals and child exits are discarded, in case
+        one of them is the cause.
+        """
         self._failed_iterations += 1
         if self._failed_iterations > MAX_FAILED_ITERATIONS:
             self._signals.clear()
@@ -291,7 +303,10 @@ class Supervisor:
         self.life.stage = SupervisorStage.STOPPING
 
     def _announce_stage(self, now: float) -> None:
-        """Announce a new lifecycle stage to the children and systemd; retried on failure."""
+        """Tell the children and systemd that the server is now running, draining or stopping.
+
+        Each stage is announced once. If that fails, the next loop iteration tries again.
+        """
         stage = self.life.stage
         if stage in {SupervisorStage.STARTING, self.life.announced_stage}:
             return

@@ -112,7 +112,10 @@ class ReloadProcedure:
         return True
 
     def _offer(self, renews: bool) -> Steps[None]:
-        """Offer the revision and wait for all processes; raise if one rejects it or times out."""
+        """Ask all processes to prepare for the new configuration, and wait for their results.
+
+        Raise SipherdError if one of them cannot apply it or does not respond in time.
+        """
         self.resources.revision_board.offer_revision()
         self.resources.wake_all_children()
         yield WaitUntil(
@@ -126,21 +129,26 @@ class ReloadProcedure:
             raise SipherdError(f"{late} did not respond within {PREPARE_TIMEOUT_S:.0f} s")
 
     def _rejection_reason(self, renews: bool) -> str:
-        """Return the reason why the offered revision was rejected, or "" if it was not."""
+        """Return why a process could not apply the new configuration, or "" if none failed."""
         if renews and self.generations.incoming is None:
             return f"new workers: {self.generations.failure}"
         refused = self._processes_voting(False)
         return f"{refused} cannot apply the configuration: see its log message" if refused else ""
 
     def _pending_processes(self, renews: bool) -> str:
-        """Return the names of the processes that are not ready yet, or ""."""
+        """Return the names of the processes that have not yet prepared for the new configuration.
+
+        The result is "" if all of them have.
+        """
         waits = renews and not self.generations.is_new_generation_ready
         return self._processes_voting(None) or ("the new workers" if waits else "")
 
     def _processes_voting(self, answer: bool | None) -> str:
-        """Return the names of the processes that cast this vote.
+        """Return the names of the processes that gave a certain response to the new configuration.
 
-        Processes that still run an older program version do not see the offer and are left out.
+        `answer` is True for those that can apply it, False for those that cannot, and None for
+        those that have not responded. Processes that still run an older program version do not take
+        part and are left out.
         """
         held = self.resources
         return ", ".join(
@@ -204,7 +212,7 @@ class ReloadProcedure:
         return True
 
     def _publish_outcome(self, changed: str = "", refused: tuple[str, ...] = ()) -> None:
-        """Publish the outcome for a waiting `sipherd reload` command."""
+        """Write the result of the reload to shared memory, where `sipherd reload` reads it."""
         held = self.resources
         begun = ReloadOutcome.read(held.tables.reloads).begun
         outcome = ReloadOutcome(

@@ -60,7 +60,11 @@ _PID: Final = struct.Struct("=i")
 
 @dataclass(slots=True)
 class LogOutput:
-    """The logging infrastructure: shared log levels, the children's pipe and the sink."""
+    """The path that log lines take from all processes to stderr or the log file.
+
+    Children write to a pipe, and the supervisor copies the lines to the destination (the sink). It
+    also holds each process's log level.
+    """
 
     log_levels: SharedLogLevels
     pipe: LogPipe
@@ -191,7 +195,10 @@ class SupervisorResources:
             self._unread = 0
 
     def allocate_for_workers(self, endpoints: Iterable[Endpoint], places: list[int]) -> None:
-        """Open sockets and shared files for workers at these indexes; may raise `SipherdError`."""
+        """Open the sockets and shared-memory files that a new generation of workers needs.
+
+        `places` holds the new workers' indexes in the worker table. May raise `SipherdError`.
+        """
         workers = self.config.workers
         for endpoint in endpoints:
             group = self.socket_groups.get(endpoint)
@@ -206,7 +213,11 @@ class SupervisorResources:
             )
 
     def bind_sockets(self, workers: int) -> None:
-        """Bind the sockets created for additional workers and update Call-ID steering."""
+        """Bind the UDP sockets that were created for additional workers.
+
+        Also update the BPF program with which the kernel distributes datagrams among the workers by
+        Call-ID.
+        """
         for group in self.socket_groups.values():
             try:
                 group.bind()
@@ -227,8 +238,8 @@ class SupervisorResources:
     def init_forked_child(
         self, slot: ChildSlot, siblings: list[ChildSlot], generations: list[WorkerGeneration]
     ) -> ChildProcessContext:
-        """Initialize a forked child: close what it does not need and return its
-        `ChildProcessContext` context.
+        """Set up a newly forked child process, close the inherited file descriptors that it does
+        not need, and return its `ChildProcessContext`.
         """
         set_process_title(slot.process_title, self.config.path)
         signals.init_child_signals()
@@ -307,7 +318,11 @@ class SupervisorResources:
     def _sockets(
         self, slot: ChildSlot, generation: WorkerGeneration, further: int
     ) -> list[list[int]]:
-        """Return, per listener, the sockets read by the worker `further` positions after `slot`."""
+        """Return the UDP socket descriptors that a worker reads, as one list per listener.
+
+        With `further` 0 this is the worker in `slot`. With 1 it is the next worker of the same
+        generation, whose sockets this one reads if that worker stalls.
+        """
         if not slot.generation or further >= len(generation.slots):
             return []
         reader = (slot.number + further) % len(generation.slots)
@@ -325,9 +340,11 @@ class SupervisorResources:
 def _predecessors(
     generation: WorkerGeneration, generations: list[WorkerGeneration]
 ) -> dict[int, tuple[int, ...]]:
-    """Map each older worker's index to its listener numbers for this generation's endpoints.
+    """Build the table that translates listener numbers from new workers to older ones.
 
-    The number is -1 for an endpoint that the older worker does not have.
+    The same listening address can have a different number in each generation of workers. For each
+    older worker's index, the result gives its number for each address of `generation`, or -1 if it
+    does not listen there.
     """
     found: dict[int, tuple[int, ...]] = {}
     for older in generations:

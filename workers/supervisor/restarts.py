@@ -70,7 +70,10 @@ def _was_killed_externally(exit: ProcessExit, slot: ChildSlot) -> bool:
 
 
 def _free_failures(exit: ProcessExit, slot: ChildSlot) -> int:
-    """Return how many exits within the failure window are restarted without delay."""
+    """Return how often a child may fail in quick succession before its restarts are delayed.
+
+    The number depends on whether it was killed externally, and on whether it had finished starting.
+    """
     if _was_killed_externally(exit, slot):
         return FREE_EARLY_KILLS  # limited, because it may be the OOM killer
     return FREE_FAILURES if slot.up_at is not None else 1
@@ -83,7 +86,10 @@ def record_child_failure(exit: ProcessExit, slot: ChildSlot, now: float) -> None
 
 
 def _failure_streak(slot: ChildSlot, now: float) -> int:
-    """Count consecutive failures, including this one, without a long quiet period between."""
+    """Return how many times in a row a child process has failed, including this failure.
+
+    A long enough period without a failure resets the count.
+    """
     streak, later = 1, now
     for at in reversed(slot.failures):
         if later - at > FAILURE_WINDOW_S + LONGEST_DELAY_S:

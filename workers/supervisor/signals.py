@@ -99,7 +99,10 @@ class SupervisorPoller:
         self._read_signals(found)
 
     def _read_signals(self, found: deque[int]) -> None:
-        """Drain the signalfd into `found`; data stays buffered until decoded, so none is lost."""
+        """Read all pending signals from the signalfd and append their numbers to `found`.
+
+        The raw data stays buffered until it is decoded, so that an exception cannot lose a signal.
+        """
         while True:
             if not self._filled:
                 try:

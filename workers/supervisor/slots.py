@@ -111,7 +111,10 @@ class WorkerGeneration:
 
 @dataclass(frozen=True, slots=True)
 class ChildProcesses:
-    """All child process slots, and the worker generations with the serving one last."""
+    """The supervisor's records of all child processes and of the generations of workers.
+
+    The generation that is currently serving is the last in its list.
+    """
 
     slots: list[ChildSlot]
     generations: list[WorkerGeneration]

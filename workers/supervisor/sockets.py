@@ -69,7 +69,11 @@ class ReuseportSocketGroup:
 def open_socket_group(
     endpoint: Endpoint, count: int, receive_buffer: int, kept: list[int]
 ) -> ReuseportSocketGroup:
-    """Open at least `count` sockets for an endpoint, reusing the `kept` ones and their queues."""
+    """Open a group of at least `count` SO_REUSEPORT UDP sockets for one listening address.
+
+    `kept` holds sockets that systemd has preserved from the previous run. They are reused, so that
+    their queued datagrams are not lost.
+    """
     opened: list[socket.socket] = []
     try:
         for fd in kept:
@@ -132,7 +136,11 @@ def fd_store_name(endpoint: Endpoint) -> str:
 
 
 def _check_address_free(endpoint: Endpoint) -> None:
-    """Raise OSError if the address is in use, even by an SO_REUSEPORT group we could join."""
+    """Raise OSError if another socket is already bound to this UDP address.
+
+    The test binds without SO_REUSEPORT, because with it sipherd could silently share the port with
+    another program.
+    """
     with create_freebind_socket(endpoint, socket.SOCK_DGRAM) as probe:
         probe.bind((endpoint.host, endpoint.port))
 

@@ -24,7 +24,10 @@ Line = tuple[int, int | str, int, int | str] | str  # an instruction or a label
 
 
 class BpfSearchLimits(NamedTuple):
-    """Search limits of the BPF program in bytes; the kernel limits the program's length."""
+    """Limits on the bytes of a SIP message that the BPF program searches for the Call-ID.
+
+    The limits are needed because the kernel restricts the length of a BPF program.
+    """
 
     # from the start; upstream proxies put their Via and Record-Route first
     max_first_search_bytes: int
@@ -68,7 +71,10 @@ def build_steering_program(
 
 
 def _search(name: str, bytes_long: int) -> list[Line]:
-    """Emit code that advances the index register to four bytes of the header name."""
+    """Return BPF instructions that scan a datagram for any four bytes of the Call-ID header name.
+
+    They leave the position of the match in the BPF index register.
+    """
     code: list[Line] = []
     for block in range(bytes_long // BLOCK):
         code += [(bpf.LOAD_LENGTH, 0, 0, 0), (bpf.SUBTRACT_INDEX, 0, 0, 0)]
@@ -85,7 +91,7 @@ def _search(name: str, bytes_long: int) -> list[Line]:
 
 
 def _move(by: int) -> list[Line]:
-    """Emit code that adds `by` to the index register."""
+    """Return BPF instructions that advance the read position (the index register) by `by` bytes."""
     return [
         (bpf.LOAD_NUMBER, 0, 0, by & 0xFFFF_FFFF),
         (bpf.ADD_INDEX, 0, 0, 0),
@@ -94,7 +100,11 @@ def _move(by: int) -> list[Line]:
 
 
 def _compare() -> list[Line]:
-    """Emit code that moves to the start of the header name and jumps to "hash" if it matches."""
+    """Return BPF instructions that check whether a partial match is really the Call-ID header.
+
+    They move back to the start of the header name and, if the whole name matches, jump to the label
+    "hash".
+    """
     code: list[Line] = []
     for at, each in enumerate(WORDS):
         others = 5 * (len(WORDS) - at - 1)
@@ -107,7 +117,7 @@ def _compare() -> list[Line]:
 
 
 def _hash(longest: int) -> list[Line]:
-    """Emit code that hashes the Call-ID value, up to a space or the end of the line."""
+    """Return BPF instructions that hash the Call-ID value, up to a space or the end of the line."""
     code: list[Line] = [(bpf.STORE_INDEX, 0, 0, BEGIN), (bpf.SET_INDEX, 0, 0, FNV_OFFSET)]
     for at in range(0, longest, WORD):
         code += [(bpf.STORE_INDEX, 0, 0, HASH), (bpf.LOAD_INDEX, 0, 0, BEGIN)]
@@ -150,7 +160,11 @@ def attach_call_id_steering(groups: Iterable[ReuseportSocketGroup], workers: int
 
 
 def _attach(fd: int, workers: int) -> None:
-    """Attach the steering program with the largest search limits that the kernel accepts."""
+    """Attach the BPF program that steers datagrams to workers by Call-ID to a socket group.
+
+    If the kernel rejects the program as too large, a version that searches fewer bytes of each
+    datagram is tried.
+    """
     for reach in SEARCH_LIMITS:
         try:
             bpf.attach_bpf_program(

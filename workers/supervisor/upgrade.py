@@ -64,7 +64,11 @@ class LiveUpgradeProcedure:
     # -- the old version ---------------------------------------------------------------------------
 
     def dry_run_and_exec(self) -> Steps[None]:
-        """Dry-run the currently installed program version, then exec it."""
+        """Begin a live upgrade: test the installed program version, then exec it.
+
+        The test is a dry run of the takeover in a separate process. If it fails, the error is
+        logged and the running version continues.
+        """
         held, log = self.resources, self.resources.log
         try:
             version = yield from self._dry_run(
@@ -79,7 +83,10 @@ class LiveUpgradeProcedure:
             self._count(counters.UPGRADES_REFUSED)
 
     def _dry_run(self, program: ProgramCommand, state: UpgradeState, limit_s: float) -> Steps[str]:
-        """Dry-run a program's takeover and return its version; raise `SipherdError` on failure."""
+        """Test in a separate process whether another program version could take over this server.
+
+        Return the version that it reports, or raise `SipherdError` if the test fails.
+        """
         exit, lines = yield from self.validation_process.run(
             partial(_exec_dry_run, program, state), limit_s
         )
@@ -94,7 +101,11 @@ class LiveUpgradeProcedure:
     # -- the new version ---------------------------------------------------------------------------
 
     def finish_in_new_version(self) -> Steps[None]:
-        """Replace the previous version's children; roll back the upgrade if one fails to start."""
+        """Complete a live upgrade after the exec, by replacing the old version's child processes.
+
+        If a new child fails to start, the upgrade is rolled back. Do nothing if this program was
+        not started by an upgrade.
+        """
         held, lineage = self.resources, self.resources.program_history
         if lineage.received_state is None:
             return
@@ -138,9 +149,10 @@ class LiveUpgradeProcedure:
         return slot.image == self.resources.program_history.program_count
 
     def _is_done(self, slot: ChildSlot) -> bool:
-        """Return True if a slot needs no more work: it is upgraded, exiting or exempt.
+        """Return True if a live upgrade has nothing left to do for a child process.
 
-        Streams processes are exempt, because replacing them would force all phones to reconnect.
+        That is the case if it already runs the new version, is exiting, or is a streams process.
+        Streams processes are not replaced, because all phones would have to reconnect.
         """
         stays = (
             slot.up_at is not None if self._runs_this_version(slot) else slot.role == STREAMS_ROLE
@@ -159,7 +171,11 @@ class LiveUpgradeProcedure:
             raise SipherdError(f"new workers: {generations.failure}")
 
     def _replace_child(self, slot: ChildSlot) -> Steps[None]:
-        """Start this version's child in a slot, after stopping the old process if there is one."""
+        """Replace one child process with a process of the new program version, and wait for it.
+
+        The old process, if there is one, is stopped first. Raise SipherdError if the new one does
+        not start.
+        """
         grace_s = slot.spec.shutdown_grace_s + slot.spec.upgrade_grace_s
         now = self.validation_process.system.now()
         if slot.pid and not self._runs_this_version(slot):

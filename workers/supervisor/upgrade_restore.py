@@ -46,7 +46,10 @@ READERS: Final = "readers"
 
 
 def build_rollback_target(resources: SupervisorResources) -> PreviousProgram:
-    """Describe the running program as the rollback target of an upgrade."""
+    """Record what is needed to return to the running program version if an upgrade fails.
+
+    That is its command line, its configuration and its shared memory for reloads.
+    """
     edition = ConfigRevision(resources.config, resources.policy_bytecode)
     return PreviousProgram(
         number=resources.program_history.program_count,
@@ -141,9 +144,11 @@ def adopt_inherited_resources(
 
 
 def _adopt_revision(config: Config, handover: UpgradeState) -> tuple[ConfigRevisionBoard, bytes]:
-    """Return this program's revision board and compiled policy.
+    """Set up the reload state of a program that has taken over by upgrade or rollback.
 
-    The board used by another version's children is left unchanged.
+    Return the shared memory that coordinates its configuration reloads, and the compiled policy.
+    Each program version has its own such memory, so the children of the other version are not
+    affected.
     """
     if handover.own is not None:
         return ConfigRevisionBoard(fd=handover.own.area), decode_saved_config_revision(
@@ -159,7 +164,10 @@ def _adopt_revision(config: Config, handover: UpgradeState) -> tuple[ConfigRevis
 
 
 def decode_saved_config_revision(image: PreviousProgram) -> ConfigRevision:
-    """Return the configuration revision a program saved; only that version can decode it."""
+    """Decode the configuration and policy that a program version saved before an upgrade.
+
+    Only that same version can decode them, so this is used after a rollback.
+    """
     return ConfigRevision.from_bytes(base64.b64decode(image.edition))
 
 
@@ -176,7 +184,10 @@ def _mailbox(handover: UpgradeState, name: str) -> Mailbox | None:
 
 
 def _streams(config: Config, handover: UpgradeState) -> StreamTables | None:
-    """Adopt the stream tables, or create them if the previous version had none."""
+    """Take over the previous version's listeners and shared tables for TCP, TLS and WebSocket.
+
+    If the previous version had none, create them from the configuration.
+    """
     if not handover.streams:
         return StreamTables.open(config)
     return StreamTables.from_descriptors(
@@ -192,7 +203,10 @@ def _groups(handover: UpgradeState) -> dict[Endpoint, ReuseportSocketGroup]:
 
 
 def adopt_inherited_children(handover: UpgradeState, specs: Sequence[ChildSpec]) -> ChildProcesses:
-    """Rebuild the slots of the inherited children, and add slots for this version's new roles."""
+    """Rebuild the supervisor's records of the child processes inherited in a live upgrade.
+
+    Records are added for the kinds of process that are new in this version.
+    """
     kinds = {spec.role: spec for spec in specs}
     if unknown := {place.role for place in handover.children} - kinds.keys():
         raise SipherdError(

@@ -158,7 +158,11 @@ class UpgradeState(UpgradeStateModel):
     streams: dict[str, int] = Field(default_factory=dict)  # stream listeners' descriptors
 
     def fds_to_keep_open(self) -> dict[str, list[int]]:
-        """Return all descriptors that must stay open, keyed by their /proc/self/fd link prefix."""
+        """Return the file descriptors that must survive the exec of an upgrade, by type.
+
+        Each key is the prefix of the descriptor's link in /proc/self/fd, such as "socket:" or
+        "pipe:".
+        """
         areas = [image.area for image in (self.before, self.own) if image is not None]
         stops = [child.stop_fd for child in self.children if child.stop_fd >= 0]
         return {
@@ -244,7 +248,10 @@ def read_upgrade_state(environment: MutableMapping[str, str]) -> UpgradeState:
 
 
 def accept_upgrade_state(handover: UpgradeState, environment: MutableMapping[str, str]) -> None:
-    """Complete the takeover: close redundant descriptors and mark the rest close-on-exec."""
+    """Finish taking over the file descriptors inherited in a live upgrade.
+
+    Those that are no longer needed are closed, and the rest are marked close-on-exec again.
+    """
     os.close(int(environment.pop(HANDOVER_ENV_VAR)))
     mapped = handover.files.values()  # mapping these has duplicated their descriptors
     for fd in chain(*handover.fds_to_keep_open().values()):
@@ -255,10 +262,10 @@ def accept_upgrade_state(handover: UpgradeState, environment: MutableMapping[str
 
 
 def build_rollback_state(state: UpgradeState, came: UpgradeState, reason: str) -> UpgradeState:
-    """Build the state for a rollback, so that the previous version resumes where it left off.
+    """Build the state to hand back to the previous program version when an upgrade has failed.
 
-    It contains only what that version knows: the settings and counters it handed over in `came`,
-    and the kinds of children and eventfds that it has.
+    `came` is the state that was received from that version. The result contains only what it knows:
+    its own settings and counters, and its kinds of child process and eventfd.
     """
     before = came.before
     assert before is not None
@@ -280,7 +287,10 @@ def build_rollback_state(state: UpgradeState, came: UpgradeState, reason: str) -
 
 @dataclass(slots=True)
 class ProgramHistory:
-    """The program version running in the supervisor process, and its predecessor."""
+    """The supervisor's record of live upgrades: the running program and the one it replaced.
+
+    It provides the command for the next upgrade and the information needed for a rollback.
+    """
 
     program_count: int = 1  # how many programs have run in this process
     command: ProgramCommand = field(default_factory=ProgramCommand.from_current_process)
@@ -293,12 +303,12 @@ class ProgramHistory:
 
     @property
     def rollback_target(self) -> PreviousProgram | None:
-        """The rollback target, or None if there is none."""
+        """The program version to return to if the upgrade fails, or None if there is none."""
         return None if self.received_state is None else self.received_state.before
 
     @classmethod
     def from_upgrade_state(cls, state: UpgradeState) -> ProgramHistory:
-        """Build the history of a program that has taken over by upgrade or rollback."""
+        """Create the upgrade record of a program that was started by an upgrade or rollback."""
         command = ProgramCommand.from_current_process() if state.own is None else state.command
         command = command.model_copy(update={"version": VERSION})
         return cls(state.image, command, received_state=state, rollback_reason=state.failed)

@@ -24,7 +24,10 @@ NO_MEMORY: Final = os.EX_OSERR  # exit status when there is no memory even for a
 
 
 class ValidationProcess:
-    """Runs and tracks the process that validates a reload or an upgrade."""
+    """Runs the test of a new configuration or program version in a forked process.
+
+    A crash or hang during that test therefore cannot harm the running server.
+    """
 
     def __init__(self, system: SystemCalls) -> None:
         self.system = system

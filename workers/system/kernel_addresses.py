@@ -59,7 +59,10 @@ class LocalAddressTable:
         self.has_failed = False  # the dump failed and must be requested again
 
     def start_dump(self) -> None:
-        """Clear the table and start a new dump; the caller must send `request()`."""
+        """Clear the table and prepare to fetch all interfaces and addresses from the kernel again.
+
+        The caller must then send the netlink request that `build_dump_request()` returns.
+        """
         self._links.clear()
         self._addresses.clear()
         self._waiting = list(_DUMPS)
@@ -68,11 +71,14 @@ class LocalAddressTable:
 
     @property
     def is_complete(self) -> bool:
-        """True once a full dump has arrived; until then addresses may be missing."""
+        """True once the kernel has sent its full list of interfaces and addresses.
+
+        Until then, addresses may be missing from the table.
+        """
         return self._sequence > 0 and not self._waiting
 
     def build_dump_request(self) -> bytes:
-        """Build the netlink request for the current dump."""
+        """Build the next netlink request for the kernel's list of interfaces or addresses."""
         body = _IFINFOMSG.pack(0, 0, 0, 0, 0, 0)
         length = _HEADER.size + len(body)
         flags = NLM_F_REQUEST | NLM_F_DUMP
@@ -100,7 +106,10 @@ class LocalAddressTable:
         return None
 
     def feed_netlink_datagram(self, data: bytes) -> bool:
-        """Process one netlink datagram; return True if `request()` must be sent now."""
+        """Update the table from one netlink datagram.
+
+        Return True if the caller must now send the next request from `build_dump_request()`.
+        """
         asks = False
         at = 0
         while at + _HEADER.size <= len(data):
@@ -115,7 +124,10 @@ class LocalAddressTable:
         return asks
 
     def _next_dump(self, kind: int) -> bool:
-        """Finish the current dump; return True if another one must be requested."""
+        """Handle the end of a netlink dump, the kernel's full listing of interfaces or addresses.
+
+        Return True if the next listing must now be requested.
+        """
         if kind == NLMSG_ERROR or self._interrupted:
             self.has_failed = True
             return False
@@ -175,7 +187,10 @@ def _address(family: int, packed: bytes) -> Address | None:
 
 
 class NetlinkAddressWatcher:
-    """Netlink socket that keeps an `LocalAddressTable` current; raises OSError without netlink."""
+    """Keeps a `LocalAddressTable` up to date with this machine's IP addresses, using netlink.
+
+    The constructor raises OSError if netlink is not available.
+    """
 
     def __init__(self) -> None:
         kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
@@ -222,7 +237,10 @@ class NetlinkAddressWatcher:
         return data, flags, port
 
     def _dump(self) -> None:
-        """Discard queued notifications, which are incomplete, and request a full dump."""
+        """Ask the kernel for the full list of interfaces and addresses, to rebuild the table.
+
+        Queued change notifications are discarded first, because some of them may have been lost.
+        """
         for _ in range(BACKLOG):
             try:
                 self._receive()

@@ -54,7 +54,10 @@ def use_normal_scheduling(pid: int) -> None:
 
 
 def use_batch_scheduling() -> None:
-    """Switch to SCHED_BATCH (no preemption on wake-up): fewer, larger batches are cheaper."""
+    """Switch this process to SCHED_BATCH, so that it does not preempt others when it wakes up.
+
+    It then handles messages in fewer, larger batches, which costs less CPU time.
+    """
     with suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 

@@ -48,6 +48,10 @@ def select_compiled_or_source() -> None:
 
 
 def unset_pure_python_env_var() -> None:
-    """Unset SIPHERD_PURE once compiled modules run, so that upgrades require them too."""
+    """Remove SIPHERD_PURE from the environment if this process runs the compiled modules.
+
+    The variable permits running as plain Python. Without it, later upgrades require compiled
+    modules too.
+    """
     if is_compiled():
         os.environ.pop(PURE, None)

@@ -23,7 +23,10 @@ USER_TIMEOUT_MS: Final = 30_000  # TCP_USER_TIMEOUT for unacknowledged data
 
 @dataclass(frozen=True, slots=True)
 class StreamListener:
-    """A listening socket for one stream transport; `number` is the same in every process."""
+    """A listening socket for TCP, TLS or WebSocket connections.
+
+    Its `listener_id` is the same in every process.
+    """
 
     listener_id: int
     transport: int

@@ -14,7 +14,10 @@ from proxy.shm.inbox import Inbox
 
 
 class ChangeRingReaders:
-    """The readers of the change ring, and the eventfds that wake them."""
+    """Wakes the processes that follow the change ring, the shared log of table writes.
+
+    Each of these readers sleeps on an eventfd of its own.
+    """
 
     def __init__(self, changes: ChangeRing, eventfds: list[int]) -> None:
         self.changes = changes
@@ -55,7 +58,10 @@ class WakeupListener:
 
 
 def wake_inbox_owners(sleepers: dict[int, Inbox], eventfds: list[int]) -> None:
-    """Wake the processes, by index, that were asleep when a message was put into their inbox."""
+    """Wake the idle processes for which messages have been queued.
+
+    The first argument maps each such process's index to its inbox. It is cleared afterwards.
+    """
     for place, inbox in sleepers.items():
         sleep = inbox.wakeup_request_id()
         if sleep:

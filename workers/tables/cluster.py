@@ -21,7 +21,10 @@ STATUS_BYTES: Final = 1 << 20  # enough for all peers of all clusters; unused sp
 
 
 def _open_cluster_page(opening: SharedFileOpenContext) -> SharedClusterState | None:
-    """Create the cluster state page with all sharing tags in backup; None without a cluster."""
+    """Create the shared memory file for the node's cluster state, or None if clustering is off.
+
+    All sharing tags start in backup state.
+    """
     node, cluster = opening.config.node.id, opening.config.cluster
     if not cluster.is_clustering_enabled:
         return None
@@ -34,7 +37,7 @@ def _open_cluster_page(opening: SharedFileOpenContext) -> SharedClusterState | N
 
 
 def inherit_cluster_page(arena: Arena, config: Config) -> SharedClusterState:
-    """Return the cluster state page in a mapping inherited from a running node."""
+    """Return the shared cluster state from a memory mapping inherited in an in-place upgrade."""
     cluster = config.cluster
     return SharedClusterState.from_arena(
         arena, config.node.id, cluster.sharing_tag_names, cluster.cluster_ids
@@ -42,7 +45,7 @@ def inherit_cluster_page(arena: Arena, config: Config) -> SharedClusterState:
 
 
 def _open_cluster_status(opening: SharedFileOpenContext) -> SharedByteString | None:
-    """Create the page for the clusterer's status report; None without a cluster."""
+    """Create the shared file for the clusterer's status report; None if clustering is off."""
     if not opening.config.cluster.is_clustering_enabled:
         return None
     return SharedByteString.create(opening.delete_and_get_path(CLUSTER_STATUS_FILE), STATUS_BYTES)

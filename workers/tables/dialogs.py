@@ -64,12 +64,18 @@ def opensips_hash_size(settings: DialogSettings) -> int:
 
 
 def _dialog_units(payload: bytes) -> int:
-    """Return a stored dialog's contribution to the early and active dialog gauges."""
+    """Return what a stored dialog adds to the table's counts of early and active dialogs.
+
+    Both counts are packed into one integer.
+    """
     return dialog_gauge_weight(payload[AT_STATE])
 
 
 def _open_profiles(opening: SharedFileOpenContext) -> ProfileTable | None:
-    """Create a profile table large enough for all dialogs, and add the existing ones."""
+    """Create the shared table of dialog profile counts and fill it from the stored dialogs.
+
+    Return None if dialog tracking is disabled.
+    """
     config, table = opening.config, opening.opened_tables["dialogs"]
     if table is None:
         return None

@@ -14,7 +14,7 @@ from workers.tables.persistent import declare_persistent_file
 
 
 def _destination_units(body: bytes) -> int:
-    """Return 1 if a stored destination record is live, or 0 if it is a tombstone."""
+    """Return what a gateway state record adds to its table's count: 1, or 0 if it was deleted."""
     return int(extract_record_payload(body) is not None)
 
 

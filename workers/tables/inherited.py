@@ -44,12 +44,20 @@ def mapped_files(tables: SharedTables) -> dict[str, Arena]:
 
 
 def _counters_file_name(number: int) -> str:
-    """Return the name of an extension file for counters that an older process table lacks."""
+    """Return the name of an additional shared file for statistics counters.
+
+    Such a file is needed after an in-place upgrade if the running process table has no room for the
+    new version's counters.
+    """
     return f"processes-{number}.table"
 
 
 def inherit_tables(fds: Mapping[str, int], opening: SharedFileOpenContext) -> SharedTables:
-    """Map the tables of a running node from its descriptors; ShmError if a layout differs."""
+    """Open the shared tables of the running server during an in-place upgrade.
+
+    `fds` maps file names to the inherited file descriptors. Raise ShmError if a file's layout
+    differs from what this version expects.
+    """
 
     def find(name: str, over: Callable[[Arena], Any]) -> Any:
         try:

@@ -17,7 +17,7 @@ PRIVATE_RECORDS: Final = 4_096
 
 
 def _location_units(payload: bytes) -> int:
-    """Return the units of a stored location record, based on its live bindings."""
+    """Return what a stored location record adds to the table's count of registered contacts."""
     return location_gauge_weight(payload, binding_count(payload))
 
 
@@ -36,7 +36,11 @@ def _subscription_capacity(config: Config) -> int:
 
 
 def _stored_request_capacity(config: Config) -> int:
-    """Return the capacity of the table of stored requests that wait for phones."""
+    """Return the capacity of the table that stores requests while they wait for a phone.
+
+    They are stored while a push notification wakes the phone, and so that ringing calls survive a
+    worker crash.
+    """
     return SLOTS_PER_STORED_REQUEST * (
         config.push.calls if config.push.supported_providers else DEFAULT_STORED_CALLS
     )

@@ -32,10 +32,11 @@ class SharedFileOpenContext:
 
 @dataclass(frozen=True, slots=True)
 class SharedFileSpec:
-    """The declaration of one file that all processes of a node share.
+    """The declaration of one shared memory file, which says how to obtain its table object.
 
-    `open` attaches or creates the file, and returns None if the configuration does not need it.
-    `from_inherited` returns the table in an inherited mapping without modifying it.
+    `open` opens or creates the file at startup, and returns None if the configuration does not need
+    it. `from_inherited` is used in an in-place upgrade instead, and wraps the running server's
+    mapping without modifying it.
     """
 
     field: str  # field name in `SharedTables`
@@ -57,5 +58,8 @@ def declare_transient_file(field: str, name: str, kind: Any, *size: int) -> Shar
 
 
 def make_inherited_table_wrapper(kind: Any) -> Callable[[Arena, Config], Any]:
-    """Return a function that wraps an inherited mapping in a table of class `kind`."""
+    """Return a function that opens a table of class `kind` during an in-place upgrade.
+
+    The function takes the memory mapping inherited from the running server and does not modify it.
+    """
     return lambda arena, _: kind.from_arena(arena)

@@ -58,7 +58,11 @@ def open_persistent_table(
     capacity: int,
     units: UnitsFunction,
 ) -> TableType:
-    """Open or create a persistent table and resume its continuity tracking."""
+    """Open or create a shared table that survives a server restart.
+
+    The time since which the table has lost no records is kept if the file is intact, and is
+    otherwise set to now.
+    """
     table = open_and_resize_table(opening, name, kind, capacity, units)
     init_complete_since(table, time.time())
     return table

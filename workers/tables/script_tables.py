@@ -25,7 +25,10 @@ SCAN_BATCH: Final = 1_000
 
 
 def declare_script_table_files(config: Config) -> list[SharedFileSpec]:
-    """Declare a shared file for each script table, with the table's name as its field."""
+    """Return the declarations of the shared files for the policy's key-value (script) tables.
+
+    Each table has its own file. If flood bans are enabled, a table for the bans is included.
+    """
     capacities = {name: each.capacity for name, each in config.tables.items()}
     if config.flood.can_ban:
         capacities[BANS_TABLE_NAME] = MAX_BANS

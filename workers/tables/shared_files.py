@@ -75,7 +75,10 @@ def _open_processes(opening: SharedFileOpenContext) -> ProcessTable:
 
 
 def _open_events(opening: SharedFileOpenContext) -> Inbox | None:
-    """Open the queue of history and webhook events, keeping old ones; None if both are off."""
+    """Open the shared queue of history and webhook events, keeping events from before a restart.
+
+    Return None if both the history and the webhook are disabled.
+    """
     if opening.config.control.history_hours == 0 and not opening.config.webhook.url:
         return None
     with suppress(ShmError):
@@ -161,7 +164,11 @@ class SharedTables:
         return AccessTables(self.answers, self.lists, self.more_lists, self.nonces)
 
     def prepare_worker_slot(self, place: int, folder: Path, size: int) -> None:
-        """Create or clear the inbox and the draining call set of a slot for a new worker."""
+        """Prepare the shared files of the worker slot `place` for a new worker.
+
+        The slot's inbox and its set of Call-IDs that are kept while draining are created, or
+        emptied if they exist.
+        """
         inbox, kept = self.inboxes[place], self.kept[place]
         if inbox is None or kept is None:
             self.inboxes[place] = Inbox.create(str(folder / inbox_file_name(place)), size)
@@ -225,7 +232,11 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
 def assemble_tables(
     opening: SharedFileOpenContext, open_file: Callable[[SharedFileSpec], Any]
 ) -> SharedTables:
-    """Open every shared file with `open_file`, and connect replicated tables to the change ring."""
+    """Open every shared file with the function `open_file` and return all tables.
+
+    Tables that are replicated or stored in a database are set to log their writes in the change
+    ring.
+    """
     opened = opening.opened_tables
     for file in FILES:
         opened[file.field] = open_file(file)

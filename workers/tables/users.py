@@ -46,7 +46,11 @@ class AccessTables:
     nonces: NonceTable | None  # None: authentication is disabled
 
     def locate_row_list(self, number: int) -> tuple[SharedRowLists, int]:
-        """Return the shared file that holds list `number`, and the list's index in that file."""
+        """Return where the shared copy of a small database table is stored.
+
+        `number` identifies the table, such as `DOMAINS_LIST`. The result is the shared file and the
+        table's index within it.
+        """
         if number < LIST_COUNT:
             return self.row_lists, number
         return self.extra_row_lists, number - LIST_COUNT
@@ -75,7 +79,10 @@ def _open_query_cache(opening: SharedFileOpenContext) -> QueryCacheTable | None:
 
 
 def _open_lists(name: str, count: int, opening: SharedFileOpenContext) -> SharedRowLists | None:
-    """Open a file of complete small database tables; return None if no database is used."""
+    """Open a shared file that holds full copies of small database tables, such as `domain`.
+
+    Return None if no database is used.
+    """
     room = opening.config.storage.list_bytes
 
     def create(path: str) -> SharedRowLists:
@@ -125,9 +132,10 @@ def _reuse_or_create(
     create: Callable[[str], File],
     fits: Callable[[File], bool],
 ) -> File:
-    """Reuse an existing file if it is valid and fits; otherwise create an empty one.
+    """Open an existing shared file if it is valid and suits the settings, or create an empty one.
 
-    Its contents can always be fetched again.
+    `fits` checks the settings. Discarding the old file is safe because its contents can be fetched
+    again.
     """
     file = attach_existing_file(opening.folder / name, attach, opening.log.error)
     if file is not None:

@@ -16,7 +16,10 @@ UPDATE_INTERVAL_S: Final = 10
 
 
 class DailyMetricsSampler:
-    """Starts a new metric sample every five minutes and stores one day of them in a file."""
+    """Records call, registration and failure counts for the status page's 24-hour graphs.
+
+    It stores one sample per five minutes in a file.
+    """
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
@@ -26,8 +29,10 @@ class DailyMetricsSampler:
         self.failures = 0  # since the last update
 
     def tick(self, wall: int) -> None:
-        """Update the current sample every `UPDATE_INTERVAL_S` seconds; drop samples dated in the
-        future.
+        """Write the call, registration and failure counts into the latest five-minute sample.
+
+        This is done every `UPDATE_INTERVAL_S` seconds. Samples that are older than a day or dated
+        in the future are dropped.
         """
         if self._next_update_at - UPDATE_INTERVAL_S <= wall < self._next_update_at:
             return

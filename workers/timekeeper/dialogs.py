@@ -124,7 +124,10 @@ class CdrFile:
         return (named.st_dev, named.st_ino) == (opened.st_dev, opened.st_ino)
 
     def _read_tails(self) -> None:
-        """Load the dialog IDs last written by the previous process, including rotated files."""
+        """Find out which CDRs were written last before this process started, to avoid duplicates.
+
+        Their dialog IDs are read from the end of the CDR file and of its rotated copies.
+        """
         for path in list_recent_rotated_files(self.path):
             self._remember(read_last_cdr_dialog_ids(path))
 
@@ -147,7 +150,10 @@ def read_last_cdr_dialog_ids(path: Path) -> list[str]:
 
 
 def _truncate_partial_line(fd: int) -> None:
-    """Truncate a partial last line left by a crash; its dialog is still in the table."""
+    """Remove an incomplete last line that a crash has left in the CDR file.
+
+    No CDR is lost, because its dialog is still in the dialog table and will be written again.
+    """
     size = end = os.fstat(fd).st_size
     while end > 0:
         start = max(0, end - BLOCK_BYTES)
@@ -161,7 +167,11 @@ def _truncate_partial_line(fd: int) -> None:
 
 
 class DialogExpirySweep(DialogSweep):
-    """The timekeeper's dialog sweep: notifies workers of due timers and writes CDRs."""
+    """The timekeeper's periodic scan for dialogs with an expired timer.
+
+    For a live dialog it notifies the worker that owns the call. For an ended dialog it writes the
+    CDR and removes the dialog.
+    """
 
     def __init__(
         self,
@@ -182,9 +192,10 @@ class DialogExpirySweep(DialogSweep):
         self._ended: list[tuple[Dialog, DialogRecord]] = []
 
     def process_due_dialog(self, key: bytes) -> None:
-        """Handle one dialog whose timer is due.
+        """Handle a dialog with an expired timer, such as its timeout or its removal delay.
 
-        An ended dialog is removed at once if nothing needs its CDR.
+        A live dialog is passed to its worker. An ended one is queued for CDR writing, or removed at
+        once if no CDR file, webhook or debug log needs it.
         """
         if self._history is not None:
             self._history.record_ended_call(self._store, key)
@@ -222,7 +233,11 @@ class DialogExpirySweep(DialogSweep):
         self._child.heartbeat_and_yield()
 
     def _finalize_dialogs(self, ended: list[tuple[Dialog, DialogRecord]]) -> bool:
-        """Write the CDRs of ended dialogs and remove the dialogs; False if they must stay."""
+        """Write the CDRs of ended dialogs, then remove those dialogs from the table.
+
+        Return False, leaving them in the table, if the CDR file or the webhook cannot take their
+        CDRs now.
+        """
         sealed = [(dialog, record) for dialog, record in ended if self._seal(dialog)]
         if self._file is not None and not self._write(self._file, [each for _, each in sealed]):
             return False
@@ -285,7 +300,11 @@ FAILOVER_SETTLE_S: Final = 1.0  # time for changes begun by the previously activ
 
 
 class DialogMaintenance:
-    """The timekeeper's dialog tasks: timers, CDRs and removal of stale profile members."""
+    """Runs the timekeeper's periodic work on dialogs.
+
+    It checks dialog timers, writes CDRs, and removes calls that no longer exist from dialog
+    profiles.
+    """
 
     def __init__(
         self, child: ChildProcessContext, history: EventHistoryWriter | None = None
@@ -309,7 +328,10 @@ class DialogMaintenance:
         child.prepare = self.prepare_reload
 
     def prepare_reload(self, child: ChildProcessContext) -> Commit:
-        """Build the dialog rules for a new revision; return the function that applies them."""
+        """Prepare the dialog settings of a reloaded configuration, without applying them yet.
+
+        Return the function that applies them.
+        """
         rules = dialog_rules_from_config(child)
 
         def commit() -> None:
@@ -369,7 +391,11 @@ class DialogMaintenance:
             self._child.log.debug("stale profile members removed", members=removed)
 
     def _check_sharing_tags(self, now: float) -> None:
-        """Schedule a sweep soon after a sharing tag change, as this node may have become active."""
+        """Schedule an early scan of the dialogs if a sharing tag has changed state.
+
+        After a failover, this node may have become responsible for the timers of another node's
+        dialogs.
+        """
         if self._cluster is not None and self._cluster.tag_change_count() != self._tag_changes:
             self._tag_changes = self._cluster.tag_change_count()
             self._next_at = now + FAILOVER_SETTLE_S

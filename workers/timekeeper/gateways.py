@@ -79,7 +79,11 @@ class GatewayHealthMonitor:
         self._registrations = OutboundRegisterScheduler(child)
 
     def tick(self, now: float, wall_ms: int) -> None:
-        """Send due pings and, once a second, share gateway health and renew registrations."""
+        """Schedule OPTIONS pings to the gateways whose ping interval has passed.
+
+        Once a second, also exchange gateway up/down states with the other nodes and renew outbound
+        registrations.
+        """
         self._reaches = self._reaches or self._can_connect()
         if not self._reaches:
             return
@@ -197,8 +201,9 @@ class GatewayHealthMonitor:
     def _adopt_shared_state(
         self, name: str, row: int, found: GatewayStateRecord, wall_ms: int
     ) -> None:
-        """Adopt a gateway state found by another node of the site, or by this one before a
-        restart.
+        """Mark a gateway as up or down according to the health state stored for this site.
+
+        That state was detected by another node of the site, or by this node before a restart.
         """
         down, reason = found.payload[:1] == b"\1", found.payload[1:]
         if health.set_gateway_health(self._table, row, down, reason, wall_ms):

@@ -80,16 +80,21 @@ class EventHistoryWriter:
 
     @property
     def _is_ready(self) -> bool:
-        """True once the history and webhook files are open, unused or given up on."""
+        """True once events can be recorded, because no output file is still waiting to be opened.
+
+        The history file and the webhook outbox must each be open, disabled, or abandoned after
+        repeated errors.
+        """
         is_settled = (
             self._history is not None or self._hours == 0 or self._failures > MAX_OPEN_FAILURES
         )
         return is_settled and self.webhook.is_ready
 
     def _drain_event_queue(self) -> None:
-        """Record the events queued by other processes.
+        """Move the events that other processes have queued into the history and the webhook outbox.
 
-        Until both files are ready, events stay queued unless the queue is half full.
+        While either file is still being opened, the events stay queued unless the queue is half
+        full.
         """
         events = self._child.tables.events
         if events is None:
@@ -129,7 +134,7 @@ class EventHistoryWriter:
         self._store_event(event)
 
     def _is_not_repeated(self, event: HistoryEvent) -> bool:
-        """Return False if the event repeats a rejection that is already in the history."""
+        """Return True unless the event is a repeat of a rejected request already in the history."""
         is_refusal = event.code not in (0, SUCCESS)
         return (
             not is_refusal

@@ -55,7 +55,11 @@ def cpu_load_between(before: CpuTicks, after: CpuTicks) -> float:
 
 
 class SystemLoadSampler:
-    """Samples system load, adjusts the drop rates of FEEDBACK pipes and expires unused pipes."""
+    """Measures CPU load and receive queue sizes for the rate limit pipes that depend on them.
+
+    These are the pipes with the FEEDBACK or NETWORK algorithm. It also adjusts the drop rates of
+    FEEDBACK pipes and removes unused pipes.
+    """
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._pipes = child.tables.pipes
@@ -94,7 +98,10 @@ class SystemLoadSampler:
         pipe_view.store_load_sample(self._pipes, self._load, waiting, int(now * 1_000))
 
     def update_feedback_pipes(self, load: float, now_ms: int) -> None:
-        """Run one controller step for each FEEDBACK pipe and set its drop rate."""
+        """Adjust the share of requests that each FEEDBACK rate limit pipe rejects.
+
+        One step of a PID controller moves the CPU load towards the pipe's configured limit.
+        """
         gains = pipe_view.get_pid_gains(self._pipes)
         courses: dict[bytes, PidControllerState] = {}
         for pipe in pipe_view.list_pipes(self._pipes, now_ms, algorithms.FEEDBACK):
@@ -184,7 +191,10 @@ class ProcessCpuSampler:
             self._counters.set(counters.SHMEM_MAX_USED_SIZE, used)
 
     def _sample(self, passed: float) -> None:
-        """Add the CPU usage since the last sample to the averages; new processes count from now."""
+        """Measure each process's CPU usage since the last sample and add it to the moving averages.
+
+        A process that has just started is first included in the next sample.
+        """
         before, self._used = self._used, {}
         workers, everybody = [], []
         for row, pid in self._slots.pids().items():

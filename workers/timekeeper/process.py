@@ -125,7 +125,7 @@ class TableSweeper:
             self.sweep_script_tables()
 
     def sweep_tombstones(self, now_wall: int) -> None:
-        """Purge tombstones when they take up too much of the location table."""
+        """Purge records of deleted registrations (tombstones) if they crowd the location table."""
         before = self._horizon(now_wall).tombstone_cutoff
         for _ in range(RECORDS_PER_SECOND // TOMBSTONE_BATCH):
             self._graves.scan_next_batch(before, TOMBSTONE_BATCH)
@@ -137,7 +137,7 @@ class TableSweeper:
             self._graves.dropped_early = 0
 
     def _sweep_destinations(self, now_wall: int) -> None:
-        """Purge the destination tombstones that have been replicated to every node."""
+        """Purge deleted gateway state records once every node has received the deletion."""
         tables, before = self._child.tables, self._replicated_version(DESTINATIONS)
         try:
             destinations.sweep_tombstones(tables.destinations, now_wall, before)
@@ -161,9 +161,10 @@ class TableSweeper:
             reclaim_leaked_slots(records, SCAVENGE_SLOTS)
 
     def _replicated_version(self, content: str) -> int:
-        """Return the version below which every node has all changes to `content`.
+        """Return the record version up to which all cluster nodes have received a table's changes.
 
-        Purging newer tombstones could bring back entries that have no expiry.
+        `content` names the replicated table. Only tombstones below this version may be purged;
+        otherwise a node could bring back a deleted entry that has no expiry.
         """
         nodes = self._child.tables.cluster
         if nodes is None or not self._child.config.is_content_replicated(content):
@@ -257,7 +258,7 @@ class ErrorCounterLogger:
         }
 
     def tick(self, now: float) -> None:
-        """Log each alarm counter that has increased since it was last logged."""
+        """Log each error, such as "location table full", whose counter has increased."""
         log, table = self._log, self._table
         if refused := self._unreported_increase(counters.TABLE_FULL, now):
             users, _ = table.count_aors_and_bindings()
@@ -277,7 +278,10 @@ class ErrorCounterLogger:
             log.error("pipe table full", refused=refused)
 
     def _unreported_increase(self, column: int, now: float) -> int:
-        """Return a counter's increase since it was last logged, or 0 if that was too recent."""
+        """Return by how much an error counter has grown since it was last logged.
+
+        Return 0 if it was logged less than a minute ago. A nonzero result counts as logged.
+        """
         total = self._slots.counter_total(column)
         told, at = self._told[column]
         if total < told:  # it was reset

@@ -72,7 +72,11 @@ class OutboundRegisterScheduler:
         return page.is_active_for_tag(tag) if page is not None and page.has_tag(tag) else acts
 
     def _register(self, entry: GatewayEntry, row: int, wall: int) -> bool:
-        """Register with a gateway if that is due or its account changed; return True if so."""
+        """Send an outbound REGISTER to a gateway if one is needed, and return True if so.
+
+        One is needed for the first registration, a refresh, a retry after a failure, or changed
+        account settings.
+        """
         before, wanted = self._sent.get(entry.name), self._registration(entry)
         is_new = self._table.read_u64(row, REGISTRATION_HASH) != _account_hash(wanted.entry)
         if not is_new and not self._is_due(row, wall):
@@ -116,7 +120,10 @@ class OutboundRegisterScheduler:
         return True
 
     def _unregister_old_account(self, before: GatewayRegistration) -> None:
-        """Unregister an account that is no longer configured; on failure the binding expires."""
+        """Unregister a carrier account that was changed or removed in the configuration.
+
+        There is no retry: if the request fails, the binding at the carrier simply expires.
+        """
         row = self._table.find_row(before.entry.name.encode())
         cseq = before.cseq + CSEQ_STEP
         if row >= 0:

@@ -27,7 +27,10 @@ class SweepSchedule:
         self._due_at = -1  # earliest record deadline; -1 if unknown
 
     def is_sweep_needed(self, now: int) -> bool:
-        """Return True if a sweep at `now`, in the table's time unit, may find due records."""
+        """Return True if the table may contain expired records and should be scanned.
+
+        `now` must be in the same time unit as the table's expiry times.
+        """
         head = self._child.tables.changes.head_position
         if head != self._head:
             self._head, self._due_at = head, -1

@@ -75,7 +75,10 @@ CALL_STARTED_FIELDS: Final = (
 
 
 class WebhookOutboxWriter:
-    """Writer of the webhook outbox file."""
+    """Queues events for the webhook in the outbox file, from which the lookups process sends them.
+
+    Events that the policy handles with `on_event` are also sent to a worker.
+    """
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
@@ -198,7 +201,11 @@ class WebhookOutboxWriter:
 
 
 class AnsweredCallReporter:
-    """Detects answered calls from the change ring (R10), so workers need not report them."""
+    """Generates a `call_started` webhook event for each call that has been answered.
+
+    It finds these calls in the change ring (R10), the shared log of table writes, so that workers
+    need not report them.
+    """
 
     def __init__(
         self, child: ChildProcessContext, store: DialogStore, writer: WebhookOutboxWriter
@@ -239,7 +246,11 @@ class AnsweredCallReporter:
         self._writer.processed_until_ms = wall_ms
 
     def _check_changes(self, now: float) -> bool:
-        """Check the dialogs in the change ring; return False if a full scan is needed instead."""
+        """Report newly answered calls among the dialogs that have changed since the last check.
+
+        Return False if some changes were missed, in which case the whole dialog table must be
+        scanned.
+        """
         ring = self._reader.ring
         changed: dict[bytes, None] = {}
         for _ in range(MAX_CHANGES_PER_TICK):

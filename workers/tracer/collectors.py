@@ -24,7 +24,10 @@ CONNECTED: Final = {0, errno.EISCONN}
 
 
 class TraceCollector:
-    """Destination of one trace; `end_reason` holds the reason once the trace is over."""
+    """Base class for the destination of a SIP trace, such as a HEP server.
+
+    Once the trace is over, `end_reason` says why.
+    """
 
     def __init__(self, trace: Trace, kind: int = socket.SOCK_DGRAM) -> None:
         self.trace = trace
@@ -58,7 +61,7 @@ class TraceCollector:
 
 
 class UdpHepCollector(TraceCollector):
-    """Trace collector that receives HEP packets over UDP."""
+    """Sends a trace's HEP packets over UDP to a collector such as Homer."""
 
     def __init__(self, trace: Trace) -> None:
         super().__init__(trace, socket.SOCK_DGRAM)
@@ -87,7 +90,7 @@ class UdpHepCollector(TraceCollector):
 
 
 class TcpHepCollector(TraceCollector):
-    """Trace collector that receives HEP packets over TCP."""
+    """Sends a trace's HEP packets over TCP to a collector, buffering them while it is slow."""
 
     def __init__(self, trace: Trace, now: float) -> None:
         super().__init__(trace, socket.SOCK_STREAM)

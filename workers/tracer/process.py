@@ -71,7 +71,11 @@ class Tracer:
 
     @property
     def _revision(self) -> bytes:
-        """The current configuration revision; `mode=off` lasts until the revision changes."""
+        """The number of the configuration revision that the tracer is running, as bytes.
+
+        It is stored when an operator runs `trace mode=off`, so that the pause ends at the next
+        reload.
+        """
         return b"%d" % self._child.revision_board.get_active_revision(self._child.slot)
 
     def _prepare(self, child: ChildProcessContext) -> Commit:
@@ -123,7 +127,10 @@ class Tracer:
     # -- starting and stopping traces --------------------------------------------------------------
 
     def _on_command(self, order: bytes, now: float) -> None:
-        """Run an operator command: start or end a trace, or toggle the configured one."""
+        """Run an operator's trace command, which the control process has sent as JSON.
+
+        It starts a trace, stops one, or pauses or resumes tracing to the `[trace] hep` collector.
+        """
         wanted = orjson.loads(order)
         if "begin" in wanted:
             if len(self._collectors) < bounds.MAX_TRACES:
@@ -170,6 +177,9 @@ class Tracer:
         self._publish()
 
     def _publish(self) -> None:
-        """Publish the active traces and notify the workers, which also poll once a second."""
+        """Write the list of active traces to shared memory and tell the workers to reread it.
+
+        The workers also check the list once a second.
+        """
         self._page.write(encode_traces([each.trace for each in self._collectors.values()]))
         broadcast_to_workers(self._child, InternalMessage.TRACES, b"")

@@ -18,7 +18,10 @@ HOUR_US: Final = 3_600_000_000
 
 
 class TracedMessageRecorder:
-    """Stores traced messages for the history's retention time, in a file created on demand."""
+    """Stores traced SIP messages in a file, from which the status page shows them.
+
+    The file is created on first use, and messages are kept for `[control] history_hours`.
+    """
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child

@@ -72,7 +72,11 @@ class AnycastRouter:
         self.vias: list[bytes] = []  # this node's Via values, up to the node ID
 
     def update_via_prefixes(self) -> None:
-        """Recompute the Via prefixes after the worker's identity has been set or changed."""
+        """Recompute the text by which this cluster's own Via header is recognized in responses.
+
+        It is each listener's Via value up to the node ID. Call this after the worker's addresses
+        have been set or changed.
+        """
         own_end = len(b"%d" % self.node_id + BRANCH_PARAM)
         self.vias = [via[5:-own_end] for via in self.worker.identity.vias]
 
@@ -96,8 +100,10 @@ class AnycastRouter:
         return self.send_to_node(node, stray)
 
     def send_to_node(self, node: int, stray: AnycastDatagram) -> bool:
-        """Send a datagram through the clusterer to the owning worker on `node`, which may be this
-        one.
+        """Pass a received datagram to the worker that owns its call on the given cluster node.
+
+        It goes through the clusterer process, even if `node` is this node. Return False if the
+        clusterer's inbox is full.
         """
         message = node.to_bytes(2, "little") + stray.encode()
         return send_internal_message(self.child, CLUSTERER, ANYCAST_DATAGRAM, message)
@@ -111,7 +117,11 @@ class AnycastRouter:
             self.worker.counters.add(INBOX_FULL, 1)
 
     def on_copy_from_peer(self, told: bytes) -> None:
-        """Handle a copy from another node: an INVITE that it holds, a CANCEL or a response."""
+        """Handle a copy of a SIP message that another anycast node has sent to all nodes.
+
+        For an INVITE, remember that the sending node is handling it. A CANCEL ends the matching
+        local INVITE, and a response is passed to the transaction layer.
+        """
         message = parse(told[2:])
         if not message.is_request:
             self.worker.layer.match_received_message(message, self.worker.now)
@@ -124,7 +134,10 @@ class AnycastRouter:
         self.remote_invites[stored_request_key(message)] = int.from_bytes(told[:2], "little")
 
     def _on_remote_cancel(self, cancel: Message) -> None:
-        """Give up an INVITE that this node also forwarded, because another node has ended it."""
+        """End this node's forwarding of an INVITE that another anycast node has ended.
+
+        This applies when both nodes received and forwarded the same INVITE.
+        """
         invite = self.worker.layer.find_cancelled_invite(cancel)
         fork = invite.user.context if invite and isinstance(invite.user, ServerRequest) else None
         if fork is not None and not fork.final_status:
@@ -141,7 +154,11 @@ class AnycastRouter:
         return int(digits) if digits.isdigit() and len(digits) <= MAX_NODE_ID_DIGITS else 0
 
     def find_request_owner_node(self, request: bytes) -> int:
-        """Return the node that owns a request: 0 for any node, `OWNER_UNKNOWN` if not known yet."""
+        """Return the ID of the anycast node that must handle a request.
+
+        Return 0 if any node can handle it, and `OWNER_UNKNOWN` if its dialog has not been
+        replicated to this node yet.
+        """
         try:
             node = self._invite_owner(request) if request.startswith(INVITE_RELATED_METHODS) else 0
             if (
@@ -165,8 +182,10 @@ class AnycastRouter:
         return bool(names_us) and unhide_request(self.worker, message) is None
 
     def _invite_owner(self, request: bytes) -> int:
-        """Return the node that handles an INVITE transaction: 0 for any, `OWNER_UNKNOWN` if not
-        known yet.
+        """Return the ID of the node that has the INVITE transaction for an INVITE, CANCEL or ACK.
+
+        Return 0 if any node can handle the request, and `OWNER_UNKNOWN` if its dialog has not been
+        replicated to this node yet.
         """
         tracker = self.worker.dialogs
         if tracker is None:
@@ -221,7 +240,10 @@ class RequestAwaitingDialog(TimerOwner):
         self.siblings.worker.layer.timers.start(now, OWNER_POLL_S, self, 0)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Pass the request to its owner once known, or to this node after the last check."""
+        """Check again which anycast node owns the held request, and pass it on if known.
+
+        If the owner is still unknown after the last attempt, this node handles the request itself.
+        """
         node = self.siblings.find_request_owner_node(self.stray.data)
         if node == OWNER_UNKNOWN and self.looks < self.most_looks:
             self._schedule_check(now)

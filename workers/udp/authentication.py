@@ -60,7 +60,11 @@ StorageQueryFunction = Callable[[int, list[Field], Pending], None]
 
 
 class DatabaseListLoader:
-    """The domain, address and dialplan lists: loaded by one worker and applied by all."""
+    """Keeps a worker's copies of the `domain`, `address` and `dialplan` tables up to date.
+
+    One worker queries the database and writes the rows to shared memory, from which all workers
+    load them.
+    """
 
     def __init__(
         self,
@@ -87,7 +91,11 @@ class DatabaseListLoader:
         self.publishing = 0  # number of loads that are not yet published
 
     def tick(self) -> None:
-        """Query the lists that are due and apply newly published ones; called once a second."""
+        """Run the once-per-second update of the domain, address and dialplan lists.
+
+        Start any database query whose scheduled time has come, and load the lists that have changed
+        in shared memory.
+        """
         self.is_serving = True
         for number in LIST_KINDS:
             if self.worker.now >= self.load_at[number]:
@@ -111,10 +119,10 @@ class DatabaseListLoader:
         return has_looked and all(seen) and status["loaded"]
 
     def query_digest_algorithms(self) -> None:
-        """Query which digest algorithms the stored hashes support; only those are offered.
+        """Ask the database for which digest algorithms the subscribers have stored password hashes.
 
-        The query is skipped if the policy supplies the passwords, because the table need not exist
-        then.
+        Only those algorithms are offered in challenges. The query is skipped if the policy supplies
+        the passwords, because the `subscriber` table need not exist then.
         """
         self.next_hash_query_at = self.worker.now + HASHES_SECONDS
         auth = self.worker.features.get(Authentication)
@@ -143,7 +151,7 @@ class DatabaseListLoader:
             self.worker.features[Authentication].set_available_hashes(self.hashes)
 
     def apply_published_lists(self) -> None:
-        """Apply any lists that have been published since the last check."""
+        """Load each domain, address or dialplan list that has a newer version in shared memory."""
         for number in LIST_KINDS:
             page, place = self.tables.locate_row_list(number)
             is_new = page.generation(place) != self.seen[number]
@@ -151,9 +159,11 @@ class DatabaseListLoader:
                 self._run_in_steps(self._apply_list(number))
 
     def on_sync(self, reply_address: bytes) -> None:
-        """Confirm once all earlier queries have their results and the latest lists are applied.
+        """Handle a request to confirm that this worker uses the latest database contents.
 
-        The storage process sends results in order, so a query for no user marks that point.
+        The confirmation goes to `reply_address` once all earlier queries have their results and the
+        latest lists are loaded. The storage process returns results in order, so a dummy subscriber
+        query marks that point.
         """
 
         def on_result(_result: Any) -> None:
@@ -169,7 +179,11 @@ class DatabaseListLoader:
         confirm_sync(self.child, reply_address)
 
     def _run_in_steps(self, steps: Iterator[None]) -> None:
-        """Run a long task in timed steps while serving, or to completion before that."""
+        """Run a long task, given as a generator, without delaying SIP messages.
+
+        Once the worker is serving, a timer runs one step at a time. During startup, the task runs
+        to completion at once.
+        """
         if self.is_serving:
             StepwiseTask(self.worker, steps).on_timer(0, self.worker.now)
         else:
@@ -207,7 +221,11 @@ class DatabaseListLoader:
             self._run_in_steps(self.publish_list(number, fetched.rows))
 
     def publish_list(self, number: int, rows: list[Row]) -> Iterator[None]:
-        """Publish a list to all workers, in steps, unless a newer load was published first."""
+        """Write the rows of a domain, address or dialplan list to shared memory for all workers.
+
+        This generator yields between chunks of rows, so that SIP messages can be handled. It writes
+        nothing if a more recent query result has been written in the meantime.
+        """
         reading = self.load_count = self.load_count + 1
         data = [len(rows).to_bytes(4, "little")]
         self.publishing += 1
@@ -225,7 +243,10 @@ class DatabaseListLoader:
             self.child.log.error("list too long", reason=error)
 
     def _apply_list(self, number: int) -> Iterator[None]:
-        """Apply a published list to this worker, in steps."""
+        """Load a domain, address or dialplan list from shared memory into this worker.
+
+        This is a generator, so that SIP messages can be handled while a long list is loaded.
+        """
         page, place = self.tables.locate_row_list(number)
         found = page.read_encoded_rows(place)
         if found is None:

@@ -116,7 +116,10 @@ def is_dropped_by_flood_guard(FloodGuard guard, bytes sockaddr, bytes data):
 
 
 cdef uint64_t source_number(const unsigned char *sockaddr) noexcept:
-    """Return the flood guard's source key for a raw sockaddr, like `source_of`."""
+    """Convert a raw sockaddr to the integer by which the flood guard identifies a source.
+
+    An IPv4 source is identified by its address, and an IPv6 source by its /64 prefix.
+    """
     cdef uint64_t number = 0
     cdef int i
     cdef int v4_at = 4
@@ -324,7 +327,11 @@ cdef class DatagramSocket:
                 at += 1
 
     cdef int load(self, list outbox, Py_ssize_t at, Py_ssize_t end) except -1:
-        """Point the outgoing headers at runs of entries; the outbox keeps their bytes alive."""
+        """Fill the sendmmsg() headers from the outbox entries, and return how many were filled.
+
+        Consecutive datagrams of equal size and destination share one header. The data is not
+        copied, so the outbox must stay alive until it is sent.
+        """
         cdef int messages = 0
         cdef int used = 0
         cdef int run
@@ -344,9 +351,10 @@ cdef class DatagramSocket:
 
     cdef int load_run(self, list outbox, Py_ssize_t at, Py_ssize_t end, iovec *pieces,
                       bint segments) except -1:
-        """Count the entries from `at` that can be sent as segments of one buffer.
+        """Collect consecutive outbox entries that can be sent as one UDP_SEGMENT message.
 
-        They must have the same destination and size; only the last may be shorter.
+        They start at index `at` and must have the same destination and size; only the last may be
+        shorter. Point `pieces` at their data and return their number.
         """
         cdef tuple entry = <tuple>outbox[at]
         cdef bytes data = <bytes>entry[0]
@@ -398,10 +406,11 @@ cdef class DatagramSocket:
 
 
 cdef list in_runs(list outbox):
-    """Reorder the outbox into runs of equal size and destination, keeping each call's order.
+    """Sort outgoing datagrams so that those of equal size and destination are adjacent.
 
-    A datagram's rank is the number of earlier datagrams of the same call. Lower ranks are sent
-    first; within a rank larger datagrams come first, because a run may end with a shorter one.
+    Such a run can be passed to the kernel in one piece (UDP_SEGMENT). Each call's messages keep
+    their order, because the first sort key is the number of earlier datagrams of the same call.
+    Among equals, larger datagrams come first, because a run may end with a shorter one.
     """
     cdef Py_ssize_t at
     cdef list ordered
@@ -414,7 +423,11 @@ cdef list in_runs(list outbox):
 
 
 cdef order_window(list outbox, Py_ssize_t at, int count, list ordered):
-    """Append `count` entries from index `at` to `ordered`, in the order `in_runs` describes."""
+    """Sort `count` outgoing datagrams, starting at index `at`, and append them to `ordered`.
+
+    Datagrams of equal size and destination become adjacent, and each call's messages keep their
+    order.
+    """
     cdef unsigned char ranks[WINDOW]  # by the lowest bits of a call's hash
     cdef uint64_t keys[WINDOW]
     cdef uint64_t rank, destination, size

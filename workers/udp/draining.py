@@ -29,16 +29,20 @@ class DrainingCallPublisher:
             self.calls.add(call)
 
     def publish_outgoing_calls(self, outbox: list[Outgoing]) -> None:
-        """Publish the Call-IDs of outgoing messages before the messages are sent.
+        """Register the Call-IDs of a draining worker's outgoing messages in shared memory.
 
-        Their responses are then passed back to this draining worker.
+        This is done before sending, so that the new workers, which receive the responses, pass them
+        back to this worker.
         """
         for data, _, _, transaction in outbox:
             if transaction is not None:
                 self.publish_call(transaction.call_id_hash or datagram_call_id_hash(data))
 
     def unpublish_finished_calls(self) -> None:
-        """Unpublish the calls that have no transactions left."""
+        """Remove the calls with no transactions left from a draining worker's shared call set.
+
+        The new workers then stop passing messages of those calls to this worker.
+        """
         ended = self.calls - self.layer.call_id_hashes()
         for call in ended:
             self.published.remove(call)

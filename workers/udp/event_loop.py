@@ -164,7 +164,11 @@ class WorkerEventLoop:
         return more
 
     def _gather_pongs(self, count: int, more: bool) -> None:
-        """Allow a short sleep to batch NAT keepalive responses if nothing else arrived."""
+        """Decide whether the worker may sleep briefly so that NAT keepalive responses accumulate.
+
+        It may if this iteration received nothing else. Handling these responses in batches saves
+        wake-ups.
+        """
         pongs = len(self.dispatch.pongs or ())
         self.may_nap = not more and pongs == self.pongs + count
         self.pongs = pongs
@@ -191,7 +195,10 @@ class WorkerEventLoop:
             self.batch_size = min(self.batch_size * 2, BATCH)
 
     def receive_batch(self, now_ns: int, batch: list[Incoming]) -> int:
-        """Read the ready sockets into `batch`; return the datagram count, including hand-offs."""
+        """Read datagrams from the readable sockets and append this worker's own to `batch`.
+
+        Return the total number read, including those that were passed to other workers.
+        """
         now = self.worker.now
         # Cap queueing times, because the wall clock may have been changed.
         most_ns = int((now - self.emptied_at) * 1e9)
@@ -213,7 +220,11 @@ class WorkerEventLoop:
         return count
 
     def _record_queue_delay(self, waited_ns: int, is_full: bool) -> None:
-        """Record the queueing time of a batch's oldest message; a full batch means a backlog."""
+        """Record how long the oldest message of a received batch had been queued.
+
+        If the batch was full, more messages are waiting, and the delay also counts as backlog for
+        overload control.
+        """
         self.waited_ns = max(self.waited_ns, waited_ns)
         if is_full:
             self.backlog_ns = max(self.backlog_ns, waited_ns, 1)
@@ -226,7 +237,10 @@ class WorkerEventLoop:
         shedder.set_age_cutoffs(waited, standing, now_ns)
 
     def _read_neighbour_sockets(self, now_ns: int, most_ns: int, batch: list[Incoming]) -> int:
-        """Read the next worker's ready sockets into `batch`; return the datagram count."""
+        """Read datagrams from the sockets of the next worker, which this one helps when idle.
+
+        Append those for this worker to `batch`, and return the number read.
+        """
         count = 0
         for sock in self.ready_neighbour_sockets:
             count += sock.receive(self.dispatch, now_ns, most_ns, batch)

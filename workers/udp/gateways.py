@@ -78,7 +78,7 @@ class GatewayUpdater:
                 )
 
     def _on_sync(self, reply_address: bytes) -> None:
-        """Apply the latest gateways now and confirm it."""
+        """Load the latest gateway definitions now, and confirm this to the process that asked."""
         self.apply_published_lists()
         confirm_sync(self._child, reply_address)
 

@@ -73,7 +73,10 @@ class WorkerLifecycle:
     # -- before serving ----------------------------------------------------------------------------
 
     def wait_until_started(self) -> bool:
-        """Report readiness and wait for the next command; return False if the worker must exit."""
+        """Tell the supervisor that this new worker is ready, and wait until it is told to serve.
+
+        Return False if the worker must exit instead.
+        """
         self.places.report_phase(self.place, WorkerPhase.READY)
         while True:
             order = self.places.get_command(self.place)
@@ -158,8 +161,10 @@ class WorkerLifecycle:
         self.loop.each_second.append(self.loop.draining_publisher.unpublish_finished_calls)
 
     def on_worker_table_change(self) -> None:
-        """Update the list of draining workers and the sockets to read after a worker table
-        change.
+        """React to a change in the worker table, such as another worker draining or exiting.
+
+        This updates the list of old workers that still get their calls' messages, and the set of
+        sockets that this worker reads.
         """
         places = self.places
         # a worker index may have been reused by a newer generation

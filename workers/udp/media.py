@@ -100,7 +100,10 @@ class MediaRelayUpdater:
         self.tick()
 
     def tick(self) -> None:
-        """Apply the operator's enable/disable overrides; called once a second and on changes."""
+        """Apply the operator's commands that enable or disable media relays to this worker.
+
+        This is called once a second and whenever the list of relays changes.
+        """
         sets, known = self._sets, self._known
         unused = {
             (number, entry.uri)

@@ -23,10 +23,10 @@ TRIES: Final = 1_000  # each try succeeds with probability 1 / number of workers
 
 
 class NatPinger:
-    """Sends due NAT keepalive pings and processes their responses five times a second.
+    """Sends one worker's NAT keepalive pings to registered contacts and processes the responses.
 
-    The sockets set the responses aside unparsed; handling each as a message would cost several
-    times as much.
+    It runs five times a second. The socket layer collects the responses without parsing them,
+    because handling each as a SIP message would cost several times as much.
     """
 
     def __init__(
@@ -95,7 +95,10 @@ class NatPinger:
         self.pings.node_parameter = b";node=%d" % config.node.id if config.cluster.anycast else b""
 
     def _own_call_id(self) -> bytes:
-        """Return a Call-ID that hashes to this worker, or b"" if it owns none."""
+        """Return a Call-ID for NAT pings whose responses will be delivered to this worker.
+
+        Random Call-IDs are tried until one hashes to this worker. Return b"" if none is found.
+        """
         shards = self.child.tables.shards
         for _ in range(TRIES):
             if (

@@ -42,9 +42,10 @@ class NextWorkerSocketWatcher:
         self.taken = self.turns = self.alone = 0
 
     def update_watch(self, serves: bool) -> None:
-        """Start or stop watching the next worker's sockets, based on recent traffic.
+        """Decide from recent traffic whether this worker also reads the next worker's sockets.
 
-        Called on each heartbeat, and immediately when this worker stops reading sockets.
+        It does so only at low traffic, to reduce latency. This is called on each heartbeat, and
+        immediately when this worker stops reading sockets.
         """
         counters = self.loop.counters
         turns, taken = counters.get(TURNS), counters.get(RECEIVED_DATAGRAMS)
@@ -69,10 +70,11 @@ class NextWorkerSocketWatcher:
 
 
 def should_watch_next_worker(helped: bool, turns: int, taken: int, alone: int) -> bool:
-    """Return True if the next worker's sockets should be watched.
+    """Return True if traffic is such that this worker should also read the next worker's sockets.
 
-    `turns` iterations received `taken` datagrams, of which `alone` were REGISTER or OPTIONS
-    requests that any worker can handle.
+    Traffic must be low, and at least half of it must be REGISTER or OPTIONS requests, which any
+    worker can handle. `taken` is the number of datagrams received in `turns` loop iterations, and
+    `alone` is the number of such requests among them.
     """
     return (
         taken <= (STOP_HELPING_BATCH if helped else START_HELPING_BATCH) * turns

@@ -184,7 +184,11 @@ class UdpWorker:
             self.loop.each_second.append(self.engines.tick)
 
     def _setup_contact_reachability(self) -> None:
-        """Set up NAT keepalives, home nodes, push notifications and stream transports."""
+        """Set up the features that reach phones behind NAT, on other nodes or asleep.
+
+        These are NAT keepalives, routing via a contact's home node, push notifications, and sending
+        over TCP, TLS and WebSocket connections.
+        """
         self.loop.timeout_checks.append(NatPinger(self.child, self.worker, self.loop).tick)
         self.worker.features[HomeNodeRouter] = build_home_nodes(self.child, self.worker.signer)
         self.stored_requests = self.worker.features[RequestStore] = RequestStore(
@@ -445,7 +449,11 @@ def _select_location_table(child: ChildProcessContext) -> LocationTable:
 
 
 def build_home_nodes(child: ChildProcessContext, signer: Signer) -> HomeNodeRouter | None:
-    """Build the home node mapping, or return None if every node can reach every contact."""
+    """Create the router that forwards requests via the node through which a phone registered.
+
+    That node is the contact's home node. Return None if every node can reach every contact
+    directly.
+    """
     own, others = b"", {}
     for cluster in child.config.cluster.clusters:
         for address, nodes in cluster.homes.items():
@@ -485,7 +493,10 @@ def _setup_sql_only_client(
 def setup_delayed_responses(
     child: ChildProcessContext, worker: WorkerContext
 ) -> DelayedRegisterResponses | None:
-    """Set up the queue of responses that wait for a database write; None if none need to."""
+    """Set up the queue that holds back REGISTER responses until the binding is in the database.
+
+    Return None if the storage mode does not wait for database writes.
+    """
     settings = child.config.storage
     if settings.mode not in SYNCHRONOUS_MODES:
         return None

@@ -40,8 +40,10 @@ class StoredRequestRecovery:
             core.worker.features[CallTracker].bridges.resume = partial(resume_transfer, core)
 
     def tick(self) -> None:
-        """Resume requests after a sharing tag change and purge expired ones; called once a
-        second.
+        """Take over a failed node's stored requests after a failover, and delete expired ones.
+
+        Stored requests are those waiting for a phone, for example after a push notification. This
+        is called once a second.
         """
         if not self.kept.table.count:
             return
@@ -53,7 +55,10 @@ class StoredRequestRecovery:
             self.kept.delete_expired_requests(self._horizon())
 
     def resume_orphaned_requests(self) -> None:
-        """Reprocess the orphaned stored requests whose Call-ID this worker owns."""
+        """Route again the stored requests that a crashed worker or failed node has left behind.
+
+        Each worker takes those whose Call-ID it owns.
+        """
         child, worker = self.child, self.core.worker
         worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
         left = [

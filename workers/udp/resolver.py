@@ -189,7 +189,10 @@ class DnsResolver:
         return [name, *longer] if dots else [*longer, name]
 
     def _find_first(self, hops: list[NextHop], callback: Callback) -> None:
-        """Resolve `hops` in order and call back with the first one whose name exists."""
+        """Resolve the first of several candidate host names that exists in DNS.
+
+        The candidates in `hops` are tried in order, and `callback` gets the result.
+        """
 
         def found(located: NextHopResult) -> None:
             if located.failure_reason == NO_SUCH_HOST:
@@ -361,7 +364,10 @@ class DnsResolver:
 
 
 class DnsSearchList(NamedTuple):
-    """The resolv.conf search domains, and the `ndots` threshold for names that skip them."""
+    """The search domains from resolv.conf, which are appended to short host names.
+
+    A name counts as short if it has fewer than `ndots` dots.
+    """
 
     domains: tuple[bytes, ...] = ()
     ndots: int = 1

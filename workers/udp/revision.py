@@ -40,7 +40,11 @@ if TYPE_CHECKING:
 
 
 class WorkerConfigRevision:
-    """A worker's policy and the objects built from one configuration revision."""
+    """The policy and the configuration-dependent objects that a worker uses after a reload.
+
+    They are all built first, so that an error leaves the running configuration untouched; `apply`
+    then installs them.
+    """
 
     def __init__(self, child: ChildProcessContext, script: RoutingScript) -> None:
         self.child = child
@@ -98,9 +102,10 @@ def create_flood_guard(
 
 
 def _peer_hosts(child: ChildProcessContext) -> set[bytes]:
-    """Return the hosts of the other cluster nodes, the virtual IPs and the homes.
+    """Return the other nodes' hosts, the cluster's virtual IPs and its home node addresses.
 
-    This node's own hosts are left out, because only its listeners are protected there.
+    They are protected from being used as a request's destination. This node's own hosts are left
+    out, because on those only the listening ports are protected.
     """
     hosts: set[str] = set()
     for cluster in child.config.cluster.clusters:

@@ -47,11 +47,11 @@ class KernelRoute(NamedTuple):
 
 
 class ListenerSelector:
-    """Maps a destination to a bitmask of the listeners that can reach it; 0 if unknown.
+    """Finds the listeners from which a multihomed server can send to a destination.
 
-    A listener qualifies if its address is on the route's interface and not in a different network
-    from the route's source address. This includes a virtual IP, which the kernel itself would not
-    choose.
+    The result is a bitmask of listener numbers, or 0 if unknown. A listener qualifies if its
+    address is on the interface of the kernel's route and not in a different network from the
+    route's source address. This includes a virtual IP, which the kernel itself would not choose.
     """
 
     def __init__(
@@ -98,7 +98,11 @@ class ListenerSelector:
 
 
 def _in_different_networks(own: LocalAddressTable, one: IpAddress, other: IpAddress) -> bool:
-    """Return True if two local addresses are in different networks; False for a /32 or /128."""
+    """Return True if two of this machine's IP addresses belong to different subnets.
+
+    Return False if either is configured as a single host (/32 or /128), because its subnet is then
+    unknown.
+    """
     first, second = own.network_of_address(one), own.network_of_address(other)
     if first is None or second is None or 1 in (first.num_addresses, second.num_addresses):
         return False

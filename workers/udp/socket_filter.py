@@ -29,9 +29,10 @@ MIN_FILTER_THRESHOLD: Final = 1_024  # out of 65,536; below this the filter cost
 
 
 def build_shedding_filter(salt: int, below: int) -> list[bpf.Instruction]:
-    """Build a BPF filter that drops only REGISTERs whose hash is less than `below`.
+    """Build a BPF socket filter that makes the kernel drop a share of REGISTERs during overload.
 
-    A datagram shorter than the hashed prefix is accepted.
+    It hashes the start of each REGISTER and drops it if the hash is less than `below`. Other
+    datagrams, and those too short to hash, are accepted.
     """
     accept = (bpf.RETURN, 0, 0, ACCEPT_PACKET)
     code: list[bpf.Instruction] = [
@@ -81,9 +82,10 @@ def detach_socket_filter(fd: int) -> None:
 
 
 class LoadSheddingSocketFilter:
-    """Keeps the BPF filters on a worker's sockets in line with its load shedder.
+    """Makes the kernel drop excess REGISTERs during overload, before the worker has to read them.
 
-    A draining worker no longer changes the filters of the sockets it has handed over.
+    It keeps the BPF filters on the worker's sockets in line with the load shedder's current rate. A
+    draining worker no longer changes the filters of the sockets it has handed over.
     """
 
     def __init__(

@@ -40,9 +40,10 @@ class StreamSender:
         self.responses: list[Outgoing] = []
 
     def send_requests(self, outbox: list[Outgoing], failed: list[Outgoing]) -> list[Outgoing]:
-        """Send the outbox's stream requests, hold its stream responses, and return the UDP entries.
+        """Pass the outgoing TCP, TLS and WebSocket requests to the streams processes.
 
-        Requests leave before responses, so if the worker dies in between, the caller has no
+        Responses on these transports are held for `send_responses`, and UDP messages are returned
+        to the caller. Requests go first so that, if the worker dies in between, the client has no
         response and retransmits.
         """
         datagrams: list[Outgoing] = []
@@ -58,7 +59,10 @@ class StreamSender:
         return datagrams
 
     def send_responses(self, failed: list[Outgoing]) -> None:
-        """Send the held responses and wake the streams processes."""
+        """Send the TCP, TLS and WebSocket responses that `send_requests` has held back.
+
+        Then wake the streams processes that have messages to send.
+        """
         answers = self.responses
         if answers:
             self.responses = []
@@ -91,7 +95,11 @@ class StreamSender:
             self.processes_to_wake[place] = inbox
 
     def _fallback_destination(self, data: bytes, closed: Address) -> Address | None:
-        """Return the destination for a response whose connection is closed; None for a request."""
+        """Return where to send a SIP message whose connection has closed, or None to fail it.
+
+        A response may still use a half-closed connection, or a new one to its Via address. A
+        request has no fallback.
+        """
         if not is_response(data):
             return None
         if self.flows.accepts_responses(closed.flow):

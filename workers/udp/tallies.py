@@ -81,10 +81,11 @@ class WorkerCounterPublisher:
             counters.add(ids.RECEIVE_DROPS, (more + WRAP // 2) % WRAP - WRAP // 2)
 
     def start_counting_drops(self, drops_before: int | None) -> int:
-        """Start counting the kernel's drops on the sockets; return the baseline drop count.
+        """Start counting the datagrams that the kernel drops on this worker's sockets.
 
-        The kernel counts per socket, and sockets outlive workers. `drops_before` is None if no
-        worker at this index has read these sockets yet.
+        The kernel's counters are per socket, and sockets outlive workers, so drops are counted from
+        a baseline, which is returned. `drops_before` is the baseline of the previous worker at this
+        index, or None if there was none.
         """
         if drops_before is None:
             counted = self._counters.get(ids.RECEIVE_DROPS) + self._counters.get(ids.SHED_UNREAD)

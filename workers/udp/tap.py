@@ -23,9 +23,10 @@ SECOND_NS = 1_000_000_000
 
 
 class TraceTap:
-    """Copies messages that match a trace into the tracer's ring.
+    """Copies a worker's SIP messages that match an active trace to the tracer process.
 
-    `own` holds the sockaddrs of the local listeners.
+    The copies go through a ring buffer in shared memory. `own` holds the sockaddrs of the local
+    listeners.
     """
 
     def __init__(
@@ -74,11 +75,11 @@ class TraceTap:
     def queue_copy_for_tracer(
         self, wanted: int, listener: int, other: bytes, moment_ns: int, data: bytes
     ) -> bool:
-        """Queue one copy for the tracer; return False if the ring is full.
+        """Queue a copy of a SIP message for the tracer; return False if its queue is full.
 
-        Timestamps are made strictly increasing, so that sorting by time gives the processing order:
-        a batch shares one timestamp, and a response may arrive before its request's send time is
-        read.
+        Timestamps are made strictly increasing, so that sorting by time gives the processing order.
+        Without that, all messages of a batch would have the same time, and a response could appear
+        to precede its request.
         """
         if 0 <= self.last_ns - moment_ns < SECOND_NS:
             moment_ns = self.last_ns + STEP_NS

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 
 class TraceTapInstaller:
-    """Installs a tap on a worker's traffic while traces are active, and removes it afterwards."""
+    """Turns the copying of a worker's SIP messages to the tracer on and off.
+
+    A `TraceTap` is installed only while at least one trace is active.
+    """
 
     def __init__(
         self, child: ChildProcessContext, worker: WorkerContext, traffic: TrafficStats
@@ -33,7 +36,10 @@ class TraceTapInstaller:
         self.update_tap()
 
     def update_tap(self) -> None:
-        """Rebuild the tap if the active traces or the listeners changed; called once a second."""
+        """Update which SIP messages this worker copies to the tracer; called once a second.
+
+        The `TraceTap` is rebuilt only if the active traces or the listeners have changed.
+        """
         identity = self.worker.identity
         if self.seen == (self.page.change_serial, identity):
             return

@@ -43,7 +43,10 @@ class Srv(NamedTuple):
 
 
 class DnsAnswer(NamedTuple):
-    """A DNS result: `records` (A and AAAA as text), no records, or a failure."""
+    """The result of one DNS query: its records, or a failure if `failed` is set.
+
+    A and AAAA records are IP addresses in text form. `records` is empty if the name has none.
+    """
 
     records: tuple[bytes, ...] | tuple[Srv, ...] | tuple[Naptr, ...] = ()
     ttl: int = 0  # seconds; ignored for a negative result, where `DnsCache` has its own

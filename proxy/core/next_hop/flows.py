@@ -37,10 +37,11 @@ def is_reachable(worker: WorkerContext, target: Target) -> bool:
 
 
 def switch_to_current_flow(worker: WorkerContext, aor: bytes, target: Target) -> None:
-    """Point a target at the current connection of the same phone of the user `aor`.
+    """Redirect a target whose connection has closed to the phone's new connection.
 
-    The phone may have re-registered from another port or network, with another Contact. Of several
-    candidates, one with the same transport is preferred.
+    The phone is looked up among the contacts registered for `aor`, by the user part of its Contact,
+    because it may have re-registered from another port or network. Of several candidates, one with
+    the same transport is preferred.
     """
     before = parse_uri(target.uri)
     user, is_alike = before.user, False

@@ -27,7 +27,11 @@ _KINDS = {4: "A", 6: "AAAA"}
 @cython.freelist(16)
 @cython.cclass
 class NextHop:
-    """A next hop: host name or IP literal without brackets, port or 0, transport or b""."""
+    """The host, port and transport to which a request is sent next, before DNS resolution.
+
+    `host` is a name or an IP literal without brackets. `port` is 0 and `transport` is empty if the
+    URI does not give them.
+    """
 
     # Not a named tuple, which is too slow to create for every message sent.
     def __init__(self, host: bytes, port: int, transport: bytes) -> None:
@@ -176,7 +180,11 @@ def is_dns_name(name: bytes) -> bool:
 def _select_srv_targets(
     name: bytes, hop: NextHop, uniform: Uniform, transports: Sequence[int]
 ) -> SrvLookup:
-    """Return the transport (§4.1) and the ordered hosts and ports to try (§4.2)."""
+    """Choose the transport for a host name (RFC 3263 §4.1), and the servers to try (§4.2).
+
+    This is a generator that yields the NAPTR and SRV queries. It returns the transport and the SRV
+    records in order.
+    """
     transport = TRANSPORT_NAMES.index(hop.transport) if hop.transport else UDP
     if hop.port:
         return transport, [Srv(0, 0, hop.port, name)]

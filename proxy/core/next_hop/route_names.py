@@ -41,7 +41,11 @@ class RouteNameLookup(Pending):
 
 
 def _top_route_hostname(request: ServerRequest) -> NextHop | None:
-    """Return the next hop of the top remaining Route if it is a host name without a user."""
+    """Return the host, port and transport of the top Route entry if it needs a DNS lookup.
+
+    The lookup shows whether the name is this server's. The result is None for an IP address or a
+    URI with a user part.
+    """
     routes = request.relaying.get_remaining_routes()
     if not routes or RouteNameLookup.pending_count >= MAX_PENDING_LOOKUPS:
         return None

@@ -40,10 +40,11 @@ _draft = BytesBuilder()
 
 
 def encrypt_token(signer: Signer, bound: bytes, texts: list[bytes], packs: bool = False) -> bytes:
-    """Encrypt NUL-free `texts` into a URL-safe token that is the same on every node.
+    """Encrypt a list of strings into a token that can travel in a URI and that only the cluster
+    reads.
 
-    `bound` is the context that the token is valid for, such as a Call-ID. With `packs` the texts
-    are compressed first.
+    Every node produces the same token. `texts` must not contain NUL bytes. `bound` is the context
+    that the token is valid for, such as a Call-ID. With `packs` the texts are compressed first.
     """
     text = b"\0".join(texts)
     if packs:

@@ -46,7 +46,11 @@ TRANSPORT_PARAMS = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re.IGNORECA
 
 
 def flow_token(signer: Signer, side: bytes, call_id: bytes, contact: bytes, reach: bytes) -> bytes:
-    """Return the signed URI parameter that maps `contact` to its real address `reach`."""
+    """Build a flow token: a signed Record-Route parameter with the real address of a party.
+
+    `reach` is the address at which the party is reached through NAT, and `contact` its Contact URI.
+    `side` is the parameter's prefix, `;caller=` or `;callee=`.
+    """
     return _format_flow_token(side, reach, _flow_token_mac(signer, call_id, contact, reach))
 
 
@@ -110,7 +114,10 @@ def callee_token_edits(
 
 
 def contact_with_address(contact: bytes, reach: bytes) -> bytes:
-    """Return a Contact value that points to `reach`, for a party whose NAT mapping changed."""
+    """Return a Contact value whose host and port are replaced by the real address `reach`.
+
+    This is used for a party whose NAT mapping has changed.
+    """
     hostport, _, params = reach.partition(b";")
     host, _, port = hostport.rpartition(b":")
     uri = uri_with(parse_uri(contact), None, host, int(port))

@@ -36,7 +36,10 @@ def decode_from_to_token(
 
 
 def contact_with_host(value: bytes, place: bytes) -> bytes:
-    """Return a Contact value with the same user but `place` as host, port and parameters."""
+    """Return a Contact value that keeps its user part but points to another address.
+
+    `place` holds the new host, port and URI parameters.
+    """
     try:
         first = parse_contacts([value])[0]
     except BadMessage:

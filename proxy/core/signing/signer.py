@@ -52,7 +52,11 @@ def hex_digits(value: int, width: int) -> bytes:
 
 
 class Signer:
-    """Creates and verifies branches, Route cookies and tags with a secret of 16 or more bytes."""
+    """The signer of the Via branches, Route cookies and tags that this server puts into messages.
+
+    Any worker or node with the same secret, which has 16 or more bytes, can verify them without
+    stored state.
+    """
 
     def __init__(self, secret: bytes) -> None:
         if len(secret) < 16:
@@ -84,7 +88,11 @@ class Signer:
         return made.finalize() & LOW_32_BITS
 
     def target_hash(self, uri: bytes, received: bytes, path: bytes, attempt: int) -> int:
-        """Return a 32-bit hash of a branch's target; `path` separates flows (RFC 5626)."""
+        """Return the 32-bit hash that makes the Via branch differ for each target and attempt.
+
+        It includes the contact's Path, so that the outbound flows of one phone (RFC 5626) get
+        different branches.
+        """
         made = _hash
         made.reset_with_key(self.hash_key1, self.hash_key0, True)
         made.add_number(attempt | len(uri) << 32)
@@ -168,7 +176,10 @@ class Signer:
         return made.finalize()
 
     def token_mac(self, call_id: bytes, names: bytes) -> int:
-        """Return the MAC of a token's plaintext, which also selects its keystream."""
+        """Return the MAC that authenticates the plaintext of an encrypted token for one Call-ID.
+
+        The keystream that encrypts the token is derived from this MAC.
+        """
         made = _hash
         made.reset_with_key(self.key0, self.key1, False)
         made.add_number(NAMES | len(call_id) | len(names) << 24)
@@ -188,9 +199,10 @@ class Signer:
         return made.finalize()
 
     def local_to_tag(self, request: Message) -> bytes:
-        """Return the To tag for a stateless response; an INVITE's ACK is recognised by it.
+        """Return the To tag for a response that this server generates for `request`.
 
-        For other methods the tag only has to be stable across retransmissions.
+        The tag is computed from the request, so retransmissions get the same one without stored
+        state. For an INVITE, the tag also lets the server recognise the ACK for its own response.
         """
         made = _hash
         if request.data[request.start] != ord("I") and request.data[request.start] != ord("A"):
@@ -206,8 +218,9 @@ class Signer:
         return _hex16(made.finalize())
 
     def via_branch_for_own_request(self, request: bytes) -> bytes:
-        """Return the Via branch of a locally generated request, derived from the ID `request`.
+        """Return the Via branch for a request that this server originates.
 
-        A request that is resent after a crash thus looks like a retransmission.
+        It is derived from `request`, a string that identifies the request. A request that is resent
+        after a crash thus looks like a retransmission.
         """
         return COOKIE + _hex16(siphash(self.key0, self.key1, OWN_BRANCH, request))

@@ -26,7 +26,7 @@ Row = Sequence[bytes | None]
 
 
 class AddressRow(NamedTuple):
-    """One row of `address`."""
+    """One row of the `address` database table, which assigns a trusted IP network to a group."""
 
     group: int
     ip: str
@@ -38,7 +38,7 @@ class AddressRow(NamedTuple):
 
 
 class AddressGroups(Feature):
-    """The entries of the `address` table, indexed by network prefix."""
+    """The trusted IP addresses and networks of the `address` table, indexed for prefix matching."""
 
     def __init__(self) -> None:
         self.entries: list[AddressRow] = []

@@ -147,7 +147,8 @@ class Authentication(Feature):
         return found
 
     def _is_legacy_realm(self, request: ServerRequest, uri: Uri, realm: bytes) -> bool:
-        """Return True if the URI's host is a local alias of `realm` and was a realm in 0.1.0.
+        """Return True if the URI's host is an alias of `realm` that sipherd 0.1.0 used as a realm
+        itself.
 
         Users who registered at a local IP address have HA1 values with that address as the realm.
         No other host is accepted, because a user belongs to the realm of their credentials.
@@ -157,7 +158,11 @@ class Authentication(Feature):
         return self.realm_for_uri(request, uri) == realm
 
     def realm_for_request(self, request: ServerRequest, www: bool) -> bytes:
-        """Return the realm of the To URI if `www` (registrar), else that of the caller's URI."""
+        """Return the digest realm in which a request is authenticated.
+
+        With `www` (401, as a registrar) it is the realm of the To URI, otherwise that of the
+        caller's URI.
+        """
         return self.realm_for_uri(request, _claimed_uri(request, www))
 
     def _credentials_for_realm(
@@ -214,7 +219,11 @@ class Authentication(Feature):
         return self.user_lookup.worker.features[PolicyServices].find_password is not None
 
     def set_available_hashes(self, hashes: tuple[bool, bool, bool]) -> None:
-        """Offer only algorithms for which some user has an HA1; `hashes` is indexed like HASHES."""
+        """Restrict digest challenges to the algorithms for which at least one user has a stored
+        HA1.
+
+        `hashes` has one flag for each hash function, in the order of `HASHES`.
+        """
         if self.rules.calculate_ha1 or self.uses_policy_passwords:
             return
         self.offered_algorithms = (
@@ -328,7 +337,10 @@ class Authentication(Feature):
             question = other
 
     def should_refetch_user(self, given: Credentials, domain: bytes) -> bool:
-        """Return True if the database should be queried again for a new password or user."""
+        """Return True if a failed authentication should be retried with a fresh database lookup.
+
+        The cached entry may be out of date, because the password was changed or the user is new.
+        """
         answer = self._cached_subscriber(given, domain)
         return not self._has_only_weaker_ha1(
             answer, given
@@ -384,7 +396,8 @@ class Authentication(Feature):
     def next_subscriber_query(
         self, given: Credentials, domain: bytes, tried: int
     ) -> SubscriberQuery | None:
-        """Return the next subscriber query after `tried` misses, or None if none is left.
+        """Return the next query for finding a user after `tried` queries found none; None if none
+        is left.
 
         When several domains share a realm, each may have its own users. A username may also include
         the domain, which some phones include in the HA1 and others do not.

@@ -157,7 +157,10 @@ cdef bint read_cached_ha1(
     UserCache answers, long long now, Bytes p, Parameters *found, bint sha256,
     unsigned char *secret
 ) except -1:
-    """Copy the user's fresh cached HA1 to `secret`; if there is none, zero it and return False."""
+    """Copy a user's HA1 from the cache into `secret`, and return True.
+
+    If the cache has no up-to-date HA1, fill `secret` with zeros and return False.
+    """
     cdef unsigned char text[2 * LONGEST + 2]
     cdef int realm = found.size[REALM]
     cdef int name = found.size[USERNAME]
@@ -187,7 +190,10 @@ cdef bint read_cached_ha1(
 
 
 cpdef User authenticate_fast(ServerRequest request, Authentication auth):
-    """Return the authenticated user, or None (no side effects) if `authorize` must decide."""
+    """Authenticate a typical REGISTER by the fast path, and return its user.
+
+    Return None, without side effects, if the general path in `authorize` must decide.
+    """
     cdef DigestFastPath usual = auth.fast_path
     if usual is None:
         usual = auth.fast_path = DigestFastPath(auth)
@@ -229,7 +235,9 @@ cdef class DigestFastPath:
             return None  # the general path reports the error
 
     cdef int accepted_algorithm(self, Message message, Parameters *found) except -1:
-        """Return the algorithm if the credentials are typical and match the request, else 0."""
+        """Return the ID of the digest algorithm if the fast path can verify these credentials, else
+        0.
+        """
         cdef Bytes p = message.data
         cdef int algorithm = 0
         cdef bytes uri = message.request_uri

@@ -102,7 +102,11 @@ class UserCache:
         return answer.state == _FOUND and now < answer.fetched_at + self.stale_seconds
 
     def claim_query(self, key: bytes, answer: CachedResult, now: int) -> bool:
-        """Claim the database query for a key; return False if another process is running it."""
+        """Reserve the right to query the database for a key, so that only one process does so.
+
+        Return True if this process should send the query, and False if another is already running
+        it.
+        """
         is_open = answer.fetched_at < answer.queried_at
         if now < answer.queried_at + _QUERY_RETRY_SECONDS and (
             is_open or self.is_fresh(answer, now)
@@ -145,7 +149,10 @@ class UserCache:
         return False
 
     def _is_negative_cache_full(self, now: int) -> bool:
-        """Return True if the limit on negative results is reached (user names can be forged)."""
+        """Return True if the cache holds as many "not found" results as it may.
+
+        They are limited because any sender can make up user names.
+        """
         if now != self._counted_at:
             self._counted_at = now
             self._negative_count = self.table.gauge_total

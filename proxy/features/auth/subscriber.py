@@ -22,7 +22,11 @@ def encode(
     columns: tuple[bytes | None, bytes | None, bytes | None],
     calculate_ha1: bool,
 ) -> bytes:
-    """Build a user's cache record from the HA1 columns or (`calculate_ha1`) the password."""
+    """Build the cache record that holds a user's digest HA1 values.
+
+    With `calculate_ha1` they are computed from the plaintext password; otherwise they are taken
+    from the HA1 `columns`.
+    """
     if calculate_ha1:
         return (
             pack_ha1s(compute_all_ha1s(username, realm, password))

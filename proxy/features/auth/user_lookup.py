@@ -47,10 +47,11 @@ NotifyWorkers = Callable[[bytes], None]
 
 
 class PendingUserQuery(Pending):
-    """A running user query, which caches its result and notifies the other workers.
+    """A database query about a user that is in progress.
 
-    A result that arrives after the timeout is still cached. Otherwise a database that is slower
-    than the request rate would get ever more useless queries.
+    When it completes, the result is cached and the other workers are notified. A result that
+    arrives after the timeout is still cached. Otherwise a database that is slower than the request
+    rate would get ever more useless queries.
     """
 
     def __init__(self, user_lookup: UserLookup, query: UserQuery) -> None:
@@ -59,7 +60,10 @@ class PendingUserQuery(Pending):
         self.query = query
 
     def finish(self, result: UserQueryResult | TimedOut) -> None:
-        """Handle the query result or a timeout (LATE); a result may still follow a timeout."""
+        """Handle the database's result for this query, or its timeout.
+
+        The method may be called again, because a result can still arrive after the timeout.
+        """
         was_late = self.done
         Pending.finish(self, result)
         key = self.query.cache_key
@@ -159,10 +163,11 @@ class UserLookup:
     async def wait_for_result(
         self, question: UserQuery, refresh: bool = False
     ) -> CachedResult | None:
-        """Wait for a query's result, whichever worker runs it; return None on failure or timeout.
+        """Wait for the result of a user query, whichever worker runs it; None on failure or
+        timeout.
 
         The querying worker announces the result or the failure. If neither arrives, that worker has
-        crashed, and this one runs the query itself (`refresh`).
+        crashed, and this one runs the query itself.
         """
         key = question.cache_key
         waiting = self.waiters.get(key)
@@ -213,11 +218,15 @@ class UserLookup:
             self._start_query(question)
 
     def _claim_query(self, key: bytes) -> bool:
-        """Claim the query for a key; return False if another process is already running it."""
+        """Reserve the right to query the database for a key; False if another process already
+        does.
+        """
         return self.cache.claim_query(key, self.cache.get_result(key), self.worker.wall)
 
     def _start_query(self, question: UserQuery) -> None:
-        """Send a query to storage unconditionally."""
+        """Send a user query to the storage process, even if another worker is running the same
+        one.
+        """
         self.worker.counters.add(AUTH_FETCHES, 1)
         self.send_query(
             question.kind, question.query_parameters(), PendingUserQuery(self, question)

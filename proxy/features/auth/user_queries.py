@@ -22,7 +22,10 @@ _FULL_NAME = 6  # Kamailio's and older OpenSIPS' `ha1b`: the HA1 of user@domain
 
 
 class UserQuery:
-    """Base class of user queries. `key` is the cache key; `kind` selects the SQL query."""
+    """Base class of the database queries about a user, whose results are cached.
+
+    `cache_key` identifies the result in the cache, and `kind` selects the SQL statement.
+    """
 
     kind: bytes
     cache_key: bytes

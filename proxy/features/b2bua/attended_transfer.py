@@ -46,9 +46,10 @@ SDP_MEDIA_HEAD: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]=[^\r\n]*)*)
 def find_consultation_call(
     joints: BridgedCalls, replaces: bytes, refer: Message
 ) -> tuple[CallEnd, DialogRecord] | None:
-    """Find the consultation call that a REFER's Replaces names.
+    """Find the consultation call that the Replaces in a REFER's Refer-To names.
 
-    Return the transferor's side in it and its record, or None if it is unknown or unusable.
+    Return the transferor's end of that call and its dialog record, or None if the call is unknown
+    or cannot be used for the transfer.
     """
     call_id, one, other = parse_internal_replaces(joints.worker.signer, replaces)
     own = normalize_contact(remote_target(refer))
@@ -148,9 +149,10 @@ class TargetOfferRequest(Reinvite):
         )
 
     def send_reinvite(self) -> None:
-        """Send the re-INVITE.
+        """Send the re-INVITE that gets the transfer target's SDP.
 
-        The callback is set only now, to avoid a cycle if it is never sent.
+        The result callback is set only now, to avoid a reference cycle if the request is never
+        sent.
         """
         if not self.glare_retries:
             self.joints.offer_requests[self.end.key] = self
@@ -158,14 +160,22 @@ class TargetOfferRequest(Reinvite):
         super().send_reinvite()
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Retry the re-INVITE (timer 0), or forget it once no response can arrive."""
+        """Handle a timer of the re-INVITE to the transfer target.
+
+        Timer 0 retries the request after glare. The other timer discards it once no response can
+        arrive any more.
+        """
         if timer == 0:
             super().on_timer(timer, now)
         elif self.joints.offer_requests.get(self.end.key) is self:
             del self.joints.offer_requests[self.end.key]
 
     def _on_target_offer(self, raw_sdp: bytes, offer: bytes) -> None:
-        """Pass the target's offer, via any media relay, or its failure on to the transfer."""
+        """Handle the result of the re-INVITE that asked the transfer target for its SDP.
+
+        The SDP, as rewritten by any media relay, or the failure is passed to the worker that runs
+        the transfer.
+        """
         dialog, reply, self.on_sdp = self.transfer.load_dialog(), self.reply, ignore_sdp
         if self.joints.offer_requests.get(self.end.key) is not self:
             if raw_sdp and not self.offer:  # the transfer has been abandoned
@@ -189,7 +199,9 @@ class TargetOfferRequest(Reinvite):
             )
 
     def _is_held(self, offer: bytes) -> bool:
-        """Return True if the target's offer only continues the transferor's hold."""
+        """Return True if the transfer target's SDP offer shows that it still considers itself on
+        hold.
+        """
         found = self.joints.find_party(self.end)
         if found is None or (
             not self.end.is_caller and is_leg_answered_by_server(found.record, found.leg)
@@ -198,7 +210,11 @@ class TargetOfferRequest(Reinvite):
         return continues_hold(offer)
 
     def _retry_with_offer(self) -> bool:
-        """Offer the transferee's SDP to the target; return False if that SDP is not known."""
+        """Send the transfer target a second re-INVITE, this time with the transferee's SDP as the
+        offer.
+
+        Return False if that SDP is not known.
+        """
         _, plan = self.transfer.load_dialog_and_state()
         found = self.joints.find_party(self.end)
         if plan is None or found is None or not plan.transferee_updated_sdp:
@@ -231,7 +247,12 @@ class TargetOfferRequest(Reinvite):
             _release_target(self.joints, dialog)
 
     def _report_to_transfer(self, offer: bytes, outcome: bytes) -> None:
-        """Store the offer or failure in the transfer's plan and notify that call's worker."""
+        """Pass the transfer target's SDP, or a failure status, to the worker that runs the
+        transfer.
+
+        The result is stored in the transfer state of the original call, whose worker is then
+        notified.
+        """
         _, plan = self.transfer.load_dialog_and_state()
         asking = None if plan is None else self.joints.load_dialog(plan.target_call_key)
         if plan is None or asking is None:

@@ -45,7 +45,11 @@ class DialogWithLeg(NamedTuple):
 
 
 class BridgedCalls:
-    """Base class of `BridgeManager` with the state and operations that transfers also need."""
+    """The basic operations on calls that are transferred, parked or bridged, for one worker.
+
+    They find the parties, notify other workers, send ACKs and hang up. `BridgeManager` derives from
+    this class, and transfers use it too.
+    """
 
     def __init__(
         self, worker: WorkerContext, tracker: DialogTracker, sender: InDialogSender
@@ -94,14 +98,18 @@ class BridgedCalls:
         )
 
     def find_bridged_dialog(self, dialog: Dialog) -> Dialog | None:
-        """Return the dialog bridged with `dialog`, or None.
+        """Return the other call that `dialog` is bridged with, or None.
 
-        Its direction is set as if the current message's sender had sent it in that dialog.
+        The result's `from_caller` is set as if the message being handled had arrived in that call.
         """
         return bridged_dialog(self.tracker, dialog)
 
     def notify_owning_worker(self, key: bytes) -> None:
-        """Make the worker that owns a dialog run the dialog's due actions."""
+        """Make the worker that owns the dialog `key` carry out what its record now calls for.
+
+        That may be a transfer step or a BYE, for example. If this worker is the owner, it acts at
+        once.
+        """
         if not self.send_to_owning_worker(key, key):
             self.sender.run_due_actions(key)
 
@@ -119,7 +127,11 @@ class BridgedCalls:
             self.sender.end_call(dialog, reason)
 
     def continue_session(self, party: CallEnd, sdp: bytes) -> bytes:
-        """Return `sdp` with the o= line that continues the SDP session of `party`."""
+        """Return `sdp` with its o= line adapted to the SDP session that `party` already knows.
+
+        The party then sees a new version of the same session, even if the SDP comes from another
+        user agent (RFC 3264 §8).
+        """
         return continue_session(self.tracker, party, sdp)
 
     # -- the transfer target ----------------------------------------------------------------------
@@ -198,5 +210,5 @@ class BridgedCalls:
 
 
 def current_callee_tag(dialog: Dialog) -> bytes:
-    """Return the callee's tag of the dialog's selected leg."""
+    """Return the To tag of the callee leg for which `dialog` was looked up."""
     return read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG)

@@ -57,7 +57,10 @@ def rewrite_sdp_for_leg(
 
 
 def _receiver_address(dialog: Dialog, request: Message) -> Address | None:
-    """Return the address of a server-generated request's receiver, to detect WebRTC clients."""
+    """Return the address of the party that a server-generated in-dialog request is for.
+
+    Its transport tells the media relay whether that party is a WebRTC client.
+    """
     record = dialog.record()
     leg = record.find_callee(request.to_tag)
     return parse_stored_address(record.source if leg is None else leg.destination)
@@ -73,7 +76,10 @@ def parse_stored_address(reach: bytes) -> Address | None:
 
 
 def _connecting_dialog(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
-    """Return the dialog of the party that is being connected to this call, or None."""
+    """Return the call of the party that a transfer in progress is connecting to this call.
+
+    The result is None unless a transfer is currently exchanging SDP between the parties.
+    """
     joints = worker.features[CallTracker].bridges
     for each in (dialog, joints.find_bridged_dialog(dialog)):
         plan = None if each is None else read_transfer_state(each.encoded_record)
@@ -91,7 +97,10 @@ def _pass_through_relay(
     source: Dialog | None,
     receiver: Address | None = None,
 ) -> None:
-    """Pass a message through a call's media relay; `source` is the SDP's call, if another."""
+    """Rewrite a message's SDP at a call's media relay, if any, and pass the result to `callback`.
+
+    If the SDP comes from a party in another call, `source` is that call's dialog.
+    """
     media = worker.features.get(MediaAnchor) if has_media_relay(dialog) else None
     is_exact = source is not None and has_media_relay(source)
     if media is None or not media.rewrite_sdp(
@@ -101,15 +110,18 @@ def _pass_through_relay(
 
 
 def has_media_relay(dialog: Dialog) -> bool:
-    """Return True if this leg has its own media relay; the MEDIA flag covers both legs."""
+    """Return True if this dialog itself has a session on a media relay.
+
+    The record's MEDIA flag alone does not show that, because it covers both of two bridged calls.
+    """
     return is_media_anchored(dialog) and load_media_session(dialog).engine != ""
 
 
 class BridgedMedia:
-    """Replacement for `MediaAnchor` that passes SDP through the relays of both bridged legs.
+    """The SDP rewriter for two bridged calls, which passes SDP through the media relays of both.
 
-    `sender_dialog` is the requester's dialog and `receiver_dialog` the receiver's, each oriented as
-    if the request had arrived in it.
+    It is used in place of `MediaAnchor`. `sender_dialog` is the call of the request's sender and
+    `receiver_dialog` that of its receiver, each oriented as if the request had arrived in it.
     """
 
     def __init__(self, media: MediaAnchor, sender_dialog: Dialog, receiver_dialog: Dialog) -> None:

@@ -87,7 +87,11 @@ ResumeTransfer = Callable[[Dialog, TransferState], None]
 
 
 class BridgeManager(BridgedCalls):
-    """One worker's bridged calls. `resume` restarts a transfer from its stored plan."""
+    """One worker's handler of the SIP messages in calls that are transferred, in transfer or
+    parked.
+
+    The callback `resume` restarts a transfer from the state stored in its dialog record.
+    """
 
     def __init__(
         self, worker: WorkerContext, tracker: DialogTracker, sender: InDialogSender
@@ -96,7 +100,11 @@ class BridgeManager(BridgedCalls):
         self.resume: ResumeTransfer | None = None
 
     def get_or_create_transfer(self, key: bytes) -> Transfer:
-        """Return a dialog's running transfer, or a new `Transfer` object for its stored plan."""
+        """Return the object that runs the transfer in the dialog `key`.
+
+        If this worker is running none, a new one is created, which works from the stored transfer
+        state.
+        """
         found: Transfer = self.transfers.get(key) or Transfer(self, key)
         return found
 
@@ -148,14 +156,22 @@ class BridgeManager(BridgedCalls):
         return FORWARD_TO_OTHER_LEG
 
     def _on_replaced_party_request(self, dialog: Dialog, method: str) -> int:
-        """Return the status for a request from a party that was replaced: 200 for BYE, else 481."""
+        """Handle a request from a party that a transfer has removed from the call.
+
+        Return the status code to reply with: 200 for a BYE, otherwise 481.
+        """
         if method != "BYE":
             return 481
         self.get_or_create_transfer(dialog.key).on_transferor_left()
         return 200
 
     def _on_bye(self, bye: Message, dialog: Dialog, plan: TransferState | None) -> int:
-        """Handle a BYE: end the other leg, or let a pending transfer or parking continue."""
+        """Handle a BYE in a call that is bridged, parked or being transferred.
+
+        Normally the other leg is ended too. A transfer in progress may instead continue without the
+        transferor, and a parked caller may be recalled. The result is as for
+        `on_in_dialog_request`.
+        """
         parked = (
             None
             if plan is not None or dialog.from_caller
@@ -217,7 +233,8 @@ class BridgeManager(BridgedCalls):
         return partner
 
     def local_callee_dialog(self, dialog: Dialog) -> Dialog | None:
-        """Return the dialog of this call in which the server itself is the callee.
+        """Return the dialog in which the server itself has answered this call, as it does for
+        parking.
 
         That may be `dialog` or the dialog bridged to it. The result is None if it is neither.
         """
@@ -229,7 +246,10 @@ class BridgeManager(BridgedCalls):
         return next(found, None)
 
     def consume_ack_or_cancel(self, relay: Relay, dialog: Dialog) -> bool:
-        """Consume an ACK or CANCEL and return True if the server itself is the callee."""
+        """Absorb an ACK or CANCEL if the server itself is the callee, as for a parked call.
+
+        Return True in that case, and False if the request must be forwarded.
+        """
         ours = self.local_callee_dialog(dialog)
         if ours is not None and relay.message.method == "ACK":
             self.local_callee.on_ack(relay.message, ours)
@@ -267,9 +287,10 @@ class BridgeManager(BridgedCalls):
         shift_request_cseq(relay, partner)
 
     def translate_response(self, response: Message) -> Message | None:
-        """Translate a stateless response from the other leg to the requester's dialog.
+        """Rewrite a response from one bridged leg so that it matches the request on the other leg.
 
-        Return None if the response does not belong to a bridged call.
+        This is for a response that has no transaction. Return None if it does not belong to a
+        bridged call.
         """
         dialog = self.tracker.match_dialog(response)
         if dialog is None or not has_bridge_state(dialog.encoded_record):
@@ -296,9 +317,11 @@ class BridgeManager(BridgedCalls):
         return message
 
     def sdp_handler(self, dialog: Dialog, may_be_transferred: bool) -> Any:
-        """Return the object that rewrites in-dialog SDP like a `MediaAnchor`; None if none does.
+        """Return the object that rewrites the SDP of a call's in-dialog messages, or None if none
+        does.
 
-        `dialog` is the sender's leg, or the receiving leg as returned by `find_bridged_dialog`.
+        It has the interface of `MediaAnchor`, and covers the media relays and the o= line. `dialog`
+        is the sender's leg, or the receiving leg as returned by `find_bridged_dialog`.
         """
         media: Any = self.worker.features.get(MediaAnchor)
         if not (
@@ -316,7 +339,12 @@ class BridgeManager(BridgedCalls):
         return OriginRewriter(self.tracker, relays, sender, receiver)
 
     def on_target_refresh(self, dialog: Dialog, contact: bytes, reached: bytes) -> None:
-        """Apply a party's target refresh, seen on the other leg, to that party's own dialog."""
+        """Store the new Contact of a party whose re-INVITE or UPDATE was forwarded to the other
+        leg.
+
+        `dialog` is that other leg. The Contact and the real address `reached` are stored in the
+        party's own dialog.
+        """
         partner = self.find_bridged_dialog(dialog)
         if partner is not None:
             partner.from_caller = not partner.from_caller
@@ -334,7 +362,10 @@ class BridgeManager(BridgedCalls):
                 store_sent_sdp(call, end, extract_sdp(message))
 
     def is_being_transferred(self, key: bytes) -> bool:
-        """Return True if a transfer on the other leg is re-INVITEing this leg's party."""
+        """Return True if the party of the call `key` is being renegotiated by a transfer.
+
+        This concerns a transfer that was requested in the call bridged to it.
+        """
         dialog = self.load_dialog(key)
         partner = None if dialog is None else self.find_bridged_dialog(dialog)
         plan = None if partner is None else read_transfer_state(partner.encoded_record)
@@ -347,7 +378,10 @@ class BridgeManager(BridgedCalls):
         return SessionRefreshResponseHandler(self, end).on_response
 
     def run_due_actions(self, dialog: Dialog) -> None:
-        """Run a call's due transfer or parking step, e.g. after a command or a worker crash."""
+        """Carry out the next step of the transfer or parking that is stored in a dialog record.
+
+        This is needed after a control command or a worker crash, for example.
+        """
         plan = read_transfer_state(dialog.encoded_record)
         transfer = self.transfers.get(dialog.key)
         if plan is None:
@@ -403,7 +437,10 @@ class BridgeManager(BridgedCalls):
             TargetOfferRequest(self.get_or_create_transfer(key), plan).send_reinvite()
 
     def needs_invite_to_target(self, plan: TransferState) -> bool:
-        """Return True if the transfer target's INVITE must be sent, or resent after a crash."""
+        """Return True if a transfer still has to call its target.
+
+        That includes sending the INVITE again after a worker crash.
+        """
         if (
             plan.step not in (STEP_STARTING, STEP_CALLING_TARGET, STEP_MOVING_TRANSFEREE)
             or plan.is_attended
@@ -413,7 +450,11 @@ class BridgeManager(BridgedCalls):
         return not self.final_status_line(plan.target_call_key)
 
     def on_worker_message(self, data: bytes) -> None:
-        """Handle another worker's message: a dialog key to check, or a response to our request."""
+        """Handle an internal message that another worker has sent about a bridged call.
+
+        It holds either the key of a dialog that needs processing, or a SIP response to a request
+        that this worker sent.
+        """
         said = data.split(b"\r\n", 3)[3]
         if said.startswith(RESPONSE_PREFIX):
             self.worker.layer.match_received_message(parse(said), self.worker.now)
@@ -462,10 +503,10 @@ class BridgeManager(BridgedCalls):
             self.send_ack(CallEnd(dialog.key, dialog.did, answer.to_tag, False), answer.cseq, b"")
 
     def _ack_orphaned_2xx(self, answer: Message, dialog: Dialog) -> bool:
-        """Send the ACK for an orphaned 2xx to a server re-INVITE; False for other responses.
+        """Acknowledge a 2xx to a server-generated re-INVITE whose transaction no longer exists.
 
         The sending worker may have crashed before the ACK left. An UPDATE needs no ACK, but the
-        session timer and Contact of its 2xx are stored too.
+        session timer and Contact of its 2xx are stored too. Return False for any other response.
         """
         hidden = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
         number = answer.cseq + (0 if hidden is None else hidden.cseq_offset(dialog.from_caller))
@@ -488,7 +529,10 @@ class BridgeManager(BridgedCalls):
         return method == "UPDATE" or self.send_ack(end, number, b"") is not None
 
     def _is_orphaned_2xx(self, answer: Message, dialog: Dialog, joint: Bridge) -> bool:
-        """Return True for a 2xx of a transfer call that no transfer is going to acknowledge."""
+        """Return True for a 2xx to an INVITE that the server sent for a transfer that is now over.
+
+        Nothing else is going to acknowledge such a response.
+        """
         if joint.partner_key or not joint.is_caller_vacant or answer.cseq_method != "INVITE":
             return False
         if self.is_transfer_active(dialog.key, joint.transfer_call_key):
@@ -516,7 +560,11 @@ class BridgeManager(BridgedCalls):
 
 
 def _is_bye_before_recall(dialog: Dialog, plan: TransferState) -> bool:
-    """Return True for a transferor's BYE that has crossed the NOTIFY with the failure."""
+    """Return True if the transferor hangs up just as its transfer has failed, and may be called
+    back.
+
+    Its BYE has then crossed the NOTIFY that reports the failure.
+    """
     is_transferor = bool(plan.transferor_is_caller) == dialog.from_caller
     return plan.step == STEP_FAILED and is_transferor and may_recall(plan)
 
@@ -528,7 +576,10 @@ def _reason_lines(bye: Message) -> bytes:
 
 
 def _is_late_2xx(answer: Message, dialog: Dialog, joint: Bridge) -> bool:
-    """Return True for a 2xx to a server INVITE from a callee other than the bridged one."""
+    """Return True for a 2xx from a second forked callee, after another one was chosen.
+
+    This applies to an INVITE that the server sent itself, such as the one to a transfer target.
+    """
     is_other = bool(joint.is_caller_vacant) and joint.callee_tag not in (
         b"",
         current_callee_tag(dialog),
@@ -538,7 +589,11 @@ def _is_late_2xx(answer: Message, dialog: Dialog, joint: Bridge) -> bool:
 
 
 def _on_surplus_callee_request(dialog: Dialog, request: Message) -> int:
-    """Return the status for a surplus callee's request; its BYE ends only its own dialog."""
+    """Handle a request from a forked callee that answered but is not the one in the bridged call.
+
+    Return the status code to reply with: 200 for a BYE, which ends only that callee's dialog,
+    otherwise 481.
+    """
     if request.method != "BYE":
         return 481
     dialog.on_bye_response(request.cseq, 200)

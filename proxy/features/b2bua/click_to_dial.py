@@ -48,7 +48,10 @@ HEARTBEAT_S: Final = 1.0
 
 
 class ClickToCall(Transfer):
-    """The click-to-call INVITE to the first party."""
+    """The first stage of a click-to-call, in which the server calls the first of the two parties.
+
+    Once that party has answered, it is connected to the second party by a transfer.
+    """
 
     second_call: Transfer | None = None  # the transfer that calls the second party
 
@@ -113,10 +116,10 @@ class ClickToCall(Transfer):
         )
 
     def _call_second_party(self, number: int, answer: bytes, offer: bytes) -> None:
-        """Switch the plan to calling the second party; the first party's ACK is sent with that.
+        """Start calling the second party of a click-to-call, after the first has answered.
 
-        The second party gets the first one's `offer`, because many carriers reject an INVITE
-        without SDP.
+        The first party's ACK is sent as part of this step. The second party gets the first one's
+        SDP `offer`, because many carriers reject an INVITE without SDP.
         """
         dialog, tag = self.load_dialog(), self.target_tag
         if dialog is None:

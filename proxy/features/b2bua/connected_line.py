@@ -22,10 +22,11 @@ from proxy.sip.message import parse
 
 
 def connected_line_header(tracker: DialogTracker, party: CallEnd, refer: bytes = b"") -> bytes:
-    """Return the header line that names `party` to its new peer; empty if its call is gone.
+    """Return the P-Asserted-Identity line that identifies `party` to the phone it is connected to.
 
-    If `party` has been replaced, the party of the bridged call is named. `refer` is the REFER that
-    transfers `party`, whose To may have its display name.
+    The result is empty if the party's call is gone. If `party` has been replaced, the party of the
+    bridged call is named. `refer` is the REFER that transfers `party`, whose To may have its
+    display name.
     """
     dialog: Dialog | None = tracker.get_dialog(party.key)
     if dialog is not None and not is_party_present(dialog.record(), party.is_caller):

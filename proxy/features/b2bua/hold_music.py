@@ -69,7 +69,11 @@ class MusicOnHold(TimerOwner):
         self.transferor_reinvite: Reinvite | None = None
 
     def defer_if_reinvite_pending(self, step: Callable[[], None]) -> bool:
-        """Defer `step` and return True if a re-INVITE to the transferee is pending."""
+        """Postpone a transfer step while a re-INVITE to the transferee is pending.
+
+        Return True if the callback `step` was queued to run after that re-INVITE, and False if the
+        step can be taken now.
+        """
         if self.is_reinvite_pending:
             self.deferred_steps.append(step)
         return self.is_reinvite_pending
@@ -92,7 +96,11 @@ class MusicOnHold(TimerOwner):
             self._on_media_server_2xx(response)
 
     def _on_media_server_2xx(self, response: Message) -> None:
-        """Handle a media server's 2xx: connect the first one if still needed, end any other."""
+        """Handle a 2xx from the music-on-hold server.
+
+        The first one is connected to the transferee if music is still needed. A 2xx with another To
+        tag gets ACK and BYE.
+        """
         if response.to_tag == self.media_server_tag:
             if self.acknowledgement is not None:
                 self.acknowledgement.send()
@@ -127,7 +135,11 @@ class MusicOnHold(TimerOwner):
         )
 
     def _connect_media_server(self, response: Message, raw_sdp: bytes, answer: bytes) -> None:
-        """Send the transferee's SDP answer in the media server's ACK; hang up if there is none."""
+        """Complete the call to the music-on-hold server with an ACK that has the transferee's SDP
+        answer.
+
+        If the transferee gave no answer, that call is ended instead.
+        """
         dialog = self.joints.load_dialog(self.key)
         if dialog is None:
             return
@@ -151,7 +163,10 @@ class MusicOnHold(TimerOwner):
             self.worker.layer.timers.start(self.worker.now, HOLD_AFTER_S, self, 0)
 
     def skip_media_server(self) -> None:
-        """Continue without the media server, using the media relay's music if it has any."""
+        """Continue the transfer without the music-on-hold server, whose call has failed.
+
+        The media relay plays its own music instead, if it has any.
+        """
         if self.transfer.answer_open_offer_with_hold(self.skip_media_server):
             return
         _, plan = self.transfer.load_dialog_and_state()
@@ -183,7 +198,12 @@ class MusicOnHold(TimerOwner):
         self.transfer.request_transferee_offer(self._block_steps_until(offered))
 
     def send_hold_offer(self, offer: bytes, then: SdpCallback) -> None:
-        """Re-INVITE the transferee with the hold or music offer; store it if it is accepted."""
+        """Send the transferee a re-INVITE with an SDP offer that puts it on hold or connects the
+        music.
+
+        The offer is stored in the transfer state if it is accepted. The callback `then` gets the
+        result.
+        """
 
         def note(said: bytes, answer: bytes) -> None:
             if said:
@@ -209,7 +229,11 @@ class MusicOnHold(TimerOwner):
         ).send_reinvite()
 
     def _block_steps_until(self, then: SdpCallback) -> SdpCallback:
-        """Defer further transfer steps until the returned wrapper of `then` is called."""
+        """Mark a re-INVITE to the transferee as pending, and return the callback for its result.
+
+        That callback calls `then`, and afterwards runs the transfer steps that were postponed
+        meanwhile.
+        """
 
         def go_on(said: bytes, answer: bytes) -> None:
             self.is_reinvite_pending = False
@@ -246,7 +270,10 @@ class MusicOnHold(TimerOwner):
         self.transferor_reinvite.send_reinvite()
 
     def _on_transferor_offer(self, raw_sdp: bytes, offer: bytes) -> None:
-        """Pass the transferor's offer on to the transferee; end the call if there is none."""
+        """After a failed transfer, pass the transferor's SDP offer on to the transferee.
+
+        This reconnects the two. The call is ended if no SDP can be had from the transferor.
+        """
         request = self.transferor_reinvite
         if offer:
             self._reinvite_transferee("return_reinvite_cseq", offer, self._on_transferee_answer)
@@ -255,7 +282,11 @@ class MusicOnHold(TimerOwner):
             self.joints.end_call(self.transfer.key, EndReason.UPSTREAM_BYE)
 
     def _offer_to_transferor(self) -> bool:
-        """Send the transferee's SDP to a transferor that makes no offer; False if it is unknown."""
+        """After a failed transfer, send the transferor a re-INVITE with the transferee's SDP.
+
+        This is for a transferor that made no SDP offer when asked. Return False if the transferee's
+        SDP is not known.
+        """
         _, plan = self.transfer.load_dialog_and_state()
         found = self.joints.find_party(self.transferee)
         if plan is None or found is None:
@@ -273,13 +304,19 @@ class MusicOnHold(TimerOwner):
         return True
 
     def _on_transferor_answer(self, raw_sdp: bytes, answer: bytes) -> None:
-        """Offer the transferor's answer to the transferee; end the call if there is none."""
+        """After a failed transfer, send the transferor's SDP answer to the transferee as an offer.
+
+        The call is ended if the transferor gave no answer.
+        """
         self._on_transferor_offer(
             raw_sdp, raw_sdp if self.transferee.key == self.transfer.key else answer
         )
 
     def _on_transferee_answer(self, raw_sdp: bytes, answer: bytes) -> None:
-        """Send the transferee's answer in the transferor's ACK, and close the transfer."""
+        """Finish reconnecting transferor and transferee after a failed transfer.
+
+        The transferee's SDP answer goes into the ACK to the transferor, and the transfer is closed.
+        """
         if self.transferor_reinvite is not None:
             self.transferor_reinvite.send_ack(
                 answer or inactive_sdp(self.transferor_reinvite.received_sdp)

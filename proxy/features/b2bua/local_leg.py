@@ -54,7 +54,7 @@ ResponseHandler = Callable[[Message], bool]
 
 
 class LocalCallee:
-    """One worker's built-in UAS, which answers parked and waiting calls."""
+    """The built-in UAS with which a worker itself answers calls to park or to retrieve a call."""
 
     def __init__(self, calls: BridgedCalls) -> None:
         self.calls = calls
@@ -64,7 +64,9 @@ class LocalCallee:
     # -- requests from callers --------------------------------------------------------------------
 
     def answer_call(self, request: ServerRequest, dialog: Dialog, parked: ParkingState) -> None:
-        """Answer the initial INVITE of a call that is parked or waits."""
+        """Send 200 to the initial INVITE of a caller that is being parked or retrieves a parked
+        call.
+        """
         relay, media = request.relaying, self.worker.features.get(MediaAnchor)
         parked.local_tag = self.worker.signer.via_branch_for_own_request(b"waits " + dialog.key)[
             len(BRANCH_COOKIE) :
@@ -110,7 +112,11 @@ class LocalCallee:
         media: MediaAnchor | None,
         respond: Respond,
     ) -> None:
-        """Build the 200 for an INVITE or UPDATE, passing both through the media relay as usual."""
+        """Accept an INVITE or UPDATE for the built-in UAS, and pass the 200 response to `respond`.
+
+        The SDP of request and response goes through the call's media relay, if any. An offer
+        without audio is rejected with 488.
+        """
         relay, identity = request.relaying, self.worker.identity
         if not _is_audio_or_no_offer(request.message):
             request.reject(488)
@@ -171,7 +177,9 @@ class LocalCallee:
             layer.timers.start(self.worker.now, layer.t1, repetition, 0)
 
     def on_ack(self, ack: Message, dialog: Dialog) -> None:
-        """Handle the caller's ACK: stop retransmitting the 2xx and start the wait."""
+        """Handle the caller's ACK: stop retransmitting the 2xx, and start the music or the
+        retrieval.
+        """
         self.retransmissions.pop(_invite_key(ack), None)
         dialog.on_ack(True)
         self.start_music_or_retrieval(dialog)

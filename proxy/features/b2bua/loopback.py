@@ -19,7 +19,11 @@ LoopbackHandler = Callable[[Message], None]
 
 
 class Loopback(TimerOwner):
-    """Injects server-generated requests and dispatches their responses by Via branch."""
+    """The channel through which a worker sends SIP requests to itself, so that the policy routes
+    them.
+
+    Responses are passed to the handler that is registered for the request's Via branch.
+    """
 
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
@@ -28,7 +32,10 @@ class Loopback(TimerOwner):
         worker.layer.on_local_response = self._queue_response
 
     def _queue_response(self, datagram: bytes) -> None:
-        """Queue a response, to be dispatched after its sender's code has returned."""
+        """Queue a response to a server-generated request, to be handled by a zero-delay timer.
+
+        The code that produced the response thus finishes before the handler runs.
+        """
         self.worker.layer.timers.start(self.worker.now, 0.0, self, 0)
         self.queued_responses.append(datagram)
 
@@ -43,7 +50,11 @@ class Loopback(TimerOwner):
     def inject_request(
         self, request: ServerRequest, receiver: Address, handler: LoopbackHandler
     ) -> None:
-        """Create a server transaction for a local request; responses are built for `receiver`."""
+        """Set up a server-generated request as if it had been received, with a server transaction.
+
+        Its responses go to the callback `handler`, and are prepared as for a party at the address
+        `receiver`.
+        """
         message, relay = request.message, request.relaying
         relay.top_via = message.value(message.first_header_index(VIA))
         relay.origin = message.via.host

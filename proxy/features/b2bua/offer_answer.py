@@ -59,10 +59,11 @@ def reusable_sdp_offer(dialog: Dialog, end: CallEnd) -> bytes:
 
 
 def is_sdp_compatible(current: bytes, offered: bytes, chosen: bytes) -> bool:
-    """Return True if a party's new SDP `current` needs no renegotiation with its peer.
+    """Return True if a party's new SDP `current` can be used without renegotiating with its peer.
 
-    It must have the same transport as the earlier offer `offered`, and all codecs of the answer
-    `chosen`.
+    `offered` is the party's earlier SDP, which the peer was offered, and `chosen` the peer's
+    answer. The new SDP must have the same addresses and transport as the first, and all codecs of
+    the second.
     """
     streams = [parse_sdp(each).streams for each in (current, offered, chosen)]
     if len({len(each) for each in streams}) > 1:
@@ -112,7 +113,10 @@ class TransfereeOfferRequest(Reinvite):
         self.is_answered = False
 
     def send_answer(self, text: bytes, then: Callable[[], None]) -> bool:
-        """Send the SDP answer in the ACK; return False if no offer is open or the call is gone."""
+        """Send the ACK that answers the transferee's SDP offer with the SDP `text`.
+
+        Return False if no offer is waiting for an answer or the call is gone.
+        """
         found = self.transfer.bridges.find_party(self.end)
         has_refused = self.reply is not None and not self.received_sdp
         if found is None or self.is_answered or has_refused:
@@ -132,7 +136,7 @@ class TransfereeOfferRequest(Reinvite):
         return True
 
     def send_ack(self, answer: bytes) -> None:
-        """Store the SDP answer in the plan, then send the ACK."""
+        """Store the SDP answer in the transfer state, then send it to the transferee in the ACK."""
         if self.transfer.set_stored_state_fields(
             interim_answer_sdp=answer, moh_reinvite_cseq=self.cseq
         ):
@@ -140,9 +144,10 @@ class TransfereeOfferRequest(Reinvite):
 
 
 def on_transferee_offer(transfer: Transfer, raw_sdp: bytes, offer: bytes) -> None:
-    """Pass the transferee's offer on to the transfer target, or send it the target's SDP.
+    """Continue a transfer after the transferee was asked for an SDP offer.
 
-    The latter is for a transferee that makes no offer, or one that continues a hold.
+    Its offer is passed on to the transfer target. If it makes none, or one that only continues a
+    hold, it is offered the target's SDP instead.
     """
     request = transfer.offer_request
     if request is None or request.reply is None or not (offer or request.is_offer_refused):
@@ -193,7 +198,10 @@ def _on_transferee_gone(transfer: Transfer, raw_sdp: bytes, answer: bytes) -> No
 
 
 class TargetReinvite(Reinvite):
-    """The re-INVITE that corrects the transfer target's copy of the transferee's SDP."""
+    """The re-INVITE that sends the transfer target the transferee's changed SDP.
+
+    It is needed if the transferee's answer differs from the SDP that the target was first offered.
+    """
 
     def __init__(self, transfer: Transfer, plan: TransferState) -> None:
         super().__init__(
@@ -218,7 +226,11 @@ class TargetReinvite(Reinvite):
 
 
 def update_target_sdp(transfer: Transfer, text: bytes) -> None:
-    """Send the transferee's changed SDP to the target; if attended, request a new offer."""
+    """Send the transfer target a re-INVITE because the transferee has changed its SDP.
+
+    In an attended transfer, the target is asked for a new offer instead. The transfer fails after
+    too many such renegotiations.
+    """
     _, plan = transfer.load_dialog_and_state()
     if plan is not None and plan.renegotiations >= MAX_RENEGOTIATIONS:
         transfer.set_stored_state_fields(moh_reinvite_cseq=plan.transferee_reinvite_cseq)
@@ -246,7 +258,11 @@ def update_target_sdp(transfer: Transfer, text: bytes) -> None:
 
 
 def _on_target_answer(transfer: Transfer, raw_sdp: bytes, answer: bytes) -> None:
-    """Handle the target's answer: bridge the calls, or renegotiate if its media moved."""
+    """Handle the transfer target's SDP answer to the transferee's changed SDP.
+
+    The two calls are bridged, unless the target has changed its media address, which needs another
+    renegotiation.
+    """
     _, plan = transfer.load_dialog_and_state()
     if plan is None:
         return

@@ -151,7 +151,10 @@ def _slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
 
 
 def _find_parked_call(joints: BridgeManager, slot: bytes) -> Dialog | None:
-    """Return the call parked in a slot, unless it is being retrieved or is on another node."""
+    """Return the dialog of the call that is parked in a slot, or None.
+
+    A call that is already being retrieved, or that belongs to another node, is not returned.
+    """
     store = joints.tracker.store
     key = store.profiles.make_table_key(PARKED, slot)
     for hash32 in store.profiles.table.list_dialog_hashes(key):
@@ -188,14 +191,21 @@ def _is_parking_in_progress(joints: BridgeManager, dialog: Dialog) -> bool:
 
 
 def _parked_party_sdp(waiting: Dialog) -> bytes:
-    """Return the parked party's latest SDP, or empty bytes if it is not reusable."""
+    """Return the parked party's latest SDP as an offer for another call; empty if it is not
+    reusable.
+    """
     parked = read_parking_state(waiting.encoded_record) or ParkingState()
     tag = _waiting_callee_tag(waiting.record(), parked)
     return reusable_sdp_offer(waiting, CallEnd(waiting.key, waiting.did, tag, True))
 
 
 def run_parking_actions(joints: BridgeManager, dialog: Dialog, parked: ParkingState) -> None:
-    """Run a waiting call's due action: assume a lost ACK, retrieve, or recall on timeout."""
+    """Take the next step for a call that is parked or is retrieving a parked call.
+
+    If its ACK was lost, the call is treated as confirmed. A retrieving call is bridged to the
+    parked one. A parked call whose time is up is transferred back (recall), or ended if there is no
+    recall target.
+    """
     if joints.local_callee.has_missed_ack(dialog, parked):
         dialog.edit_record(_confirm_without_ack)
         joints.local_callee.start_music_or_retrieval(dialog)
@@ -215,7 +225,10 @@ def _confirm_without_ack(record: DialogRecord) -> bool:
 
 
 def start_recall(joints: BridgeManager, dialog: Dialog, parked: ParkingState) -> bool:
-    """Transfer a waiting caller to its recall target; return False if there is none."""
+    """Transfer a waiting caller to its recall target, by default the user who parked the call.
+
+    Return False if there is no such target.
+    """
     target, wall = parked.recall_uri or parking_user_uri(dialog.record()), joints.worker.wall
     if not target:
         return False
@@ -238,7 +251,7 @@ def start_recall(joints: BridgeManager, dialog: Dialog, parked: ParkingState) ->
 
 
 def _waiting_callee_tag(record: DialogRecord, parked: ParkingState) -> bytes:
-    """Return the tag of a waiting caller's callee: the server's own or the media server's."""
+    """Return the To tag of a parked call, from this server itself or the music-on-hold server."""
     return parked.local_tag or next((leg.tag for leg in record.callees if leg.is_confirmed), b"")
 
 
@@ -254,7 +267,10 @@ def parking_user_uri(record: DialogRecord) -> bytes:
 
 
 def _bridge_parked_call(joints: BridgeManager, dialog: Dialog, parked: ParkingState) -> None:
-    """Start bridging the parked call to the retrieving call, or end the latter if too late."""
+    """Start connecting a parked call to the call that retrieves it.
+
+    If the parked call is no longer available, the retrieving call is ended.
+    """
     waiting = joints.load_dialog(parked.retrieved_call_key)
     there = None if waiting is None else read_parking_state(waiting.encoded_record)
     if waiting is not None and waiting.is_live and there is not None:

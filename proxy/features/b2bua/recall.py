@@ -19,7 +19,8 @@ RECALL_ORIGIN: Final = b"recall"  # recorded instead of the transferor
 
 
 def may_recall(plan: TransferState) -> bool:
-    """Return True if a failed transfer recalls its transferor once that has hung up.
+    """Return True if the transferor is to be called back when it has hung up and its transfer
+    fails.
 
     That applies to a local user's blind transfer whose target has not answered. A PBX or a carrier
     has no address at which the same person is certain to be reached.
@@ -35,7 +36,10 @@ def may_recall(plan: TransferState) -> bool:
 
 
 def recall_plan(signer: Signer, key: bytes, failed: TransferState) -> TransferState:
-    """Build the plan that follows `failed` in the dialog `key`; music on hold keeps playing."""
+    """Build the state of a transfer that takes the transferee back to the transferor.
+
+    It follows the failed transfer `failed` in the dialog `key`. Music on hold keeps playing.
+    """
     user = decode_billed_user(failed.billed_user)
     assert user is not None
     token = signer.via_branch_for_own_request(b"recall " + failed.target_call_key)[

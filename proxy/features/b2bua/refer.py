@@ -80,7 +80,11 @@ def _local_sender_uri(refer: Message, domains: Domains, user: User | None) -> Ur
 
 
 def _default_uri(refer: Message, domains: Domains) -> Uri | None:
-    """Return a URI in the transferee's local domain, else in the first one; None without any."""
+    """Return a URI that supplies the domain for a Refer-To number if the transferor has none.
+
+    It names the transferee's local domain, or else this server's default domain. The result is None
+    if there is no local domain.
+    """
     transferee = parse_uri(refer.to_addr.uri)
     host = domains.local_domain_for_host(transferee.host) if transferee.is_sip else None
     host = host or domains.default_domain or b"".join(domains.configured[:1])
@@ -97,7 +101,9 @@ def user_uri(user: User) -> bytes:
 
 
 def decode_billed_user(text: bytes) -> User | None:
-    """Decode the billed user stored in a transfer plan; None if there is none."""
+    """Decode the user who pays for a transfer from the stored transfer state; None if there is
+    none.
+    """
     return User(*text.split(b"\0")) if text else None
 
 
@@ -211,10 +217,10 @@ def build_target_invite(
 def make_server_initiated_transfer(
     transferor: CallEnd, target: bytes, token: bytes, command: bytes, transferee_from: bytes = b""
 ) -> TransferState:
-    """Build the plan for a server-initiated transfer, with a synthetic REFER.
+    """Build the state of a transfer that the server starts itself, as if it had received a REFER.
 
-    `token` is a unique token for its tag and branch. `transferee_from` overrides the name and URI
-    under which the target sees the transferee.
+    `token` is a unique string for the tag and Via branch of that synthetic REFER. `transferee_from`
+    overrides the name and URI under which the transfer target sees the transferee.
     """
     call_id = transferor.key.split(b"\0")[0]
     lines = [

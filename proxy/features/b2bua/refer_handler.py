@@ -89,7 +89,10 @@ Policy = Callable[[Any], Coroutine[Any, Any, None]]
 
 
 class AcceptedTransfer:
-    """An accepted transfer: the INVITE to the transfer target and the user it is billed to."""
+    """A transfer whose REFER was accepted and whose INVITE to the transfer target is ready.
+
+    It also holds the user to whom that new call is billed.
+    """
 
     def __init__(
         self,
@@ -115,7 +118,11 @@ class AcceptedTransfer:
         return PolicyHandover(refer, call)
 
     def inject_invite(self, call: ServerRequest) -> None:
-        """Inject the INVITE to the transfer target, track its dialog and start hold or music."""
+        """Set up the server's own INVITE to the transfer target, so that the policy can route it.
+
+        This also creates the dialog record of the new call, and starts hold or music for the
+        transferee.
+        """
         transfer = self.transfer
         transfer.target_request, transfer.invite = call, self.invite
         transfer.bridges.loopback.inject_request(call, self.receiver, transfer.on_response)
@@ -282,9 +289,10 @@ def _start_transfer(
     wanted: TransferState,
     end: CallEnd | None = None,
 ) -> AcceptedTransfer | None:
-    """Store the transfer plan, reply 202 and build the INVITE to the transfer target.
+    """Store the state of a new transfer, reply 202 and build the INVITE to the transfer target.
 
-    `end` is the transferor's side of an existing consultation call; then no INVITE is needed.
+    In an attended transfer, `end` is the transferor's end of the consultation call, and no INVITE
+    is needed.
     """
     refer, worker = request.message, request.worker
     dialog = worker.dialogs.match_dialog(refer) if worker.dialogs is not None else None
@@ -331,7 +339,9 @@ def _fill_plan_from_refer(
     user: User | None,
     end: CallEnd | None,
 ) -> None:
-    """Add the details of a REFER to a plan that already holds the policy's options."""
+    """Copy the details of a REFER into the transfer state `plan`, which has the policy's
+    options.
+    """
     refer = request.message
     plan.step, plan.refer, plan.refer_cseq = STEP_CALLING_TARGET, refer.data, refer.cseq
     plan.source, plan.listener = request.source.sockaddr, request.listener
@@ -383,7 +393,11 @@ def _diverter_headers(
     record: DialogRecord,
     transferee: CallEnd,
 ) -> bytes:
-    """Return the header lines that name the transferor, or else the user who pays for a command."""
+    """Return the Referred-By and Diversion lines for the INVITE to a transfer target.
+
+    They name the transferor. For a transfer started by a control command, Diversion names the
+    billed user, unless that user is a party of the call.
+    """
     refer = parse(plan.refer)
     if refer.has(REFER_TO):
         return transferor_headers(refer, user, worker.registrar.rules.domains)
@@ -456,9 +470,9 @@ def _tag_from_refer(worker: WorkerContext, what: bytes, refer: Message) -> bytes
 def _track_transfer_call(
     call: ServerRequest, plan: TransferState, user: User | None, key: bytes
 ) -> bool:
-    """Create the dialog record for a transfer's new call; return False if the table is full.
+    """Create the dialog record for the call to a transfer target; False if the table is full.
 
-    `key` identifies the dialog that holds the transfer plan.
+    `key` identifies the dialog in which the transfer was requested.
     """
     calls, relay = call.worker.features.get(CallTracker), call.relaying
     relay.record_route = True
@@ -479,12 +493,15 @@ def _track_transfer_call(
 
 
 def _dialog_transfer_plan(dialog: Dialog | None) -> TransferState | None:
-    """Return the plan of the transfer in progress in a dialog, or None."""
+    """Return the stored state of the transfer in progress in a dialog, or None."""
     return None if dialog is None else read_transfer_state(dialog.encoded_record)
 
 
 class PolicyHandover(Pending):
-    """Awaitable that moves a policy coroutine from a REFER to the resulting INVITE."""
+    """The awaitable with which a policy continues from a REFER to routing the resulting INVITE.
+
+    The policy coroutine is suspended for the REFER and resumed with the INVITE as its request.
+    """
 
     def __init__(self, refer: ServerRequest, call: ServerRequest) -> None:
         super().__init__()

@@ -38,11 +38,12 @@ SdpCallback = Callable[[bytes, bytes], None]
 
 
 class Reinvite(TimerOwner):
-    """A transfer's re-INVITE to one party. Without an offer it requests one and delays its ACK.
+    """A re-INVITE that the server sends to one party during a transfer.
 
-    `cseq_field` is the name of the `TransferState` field that stores its CSeq. `on_sdp` receives
-    the response's SDP twice: as received, and as the other party must see it. Both are empty on
-    failure.
+    Without SDP it asks the party for an offer, and its ACK is delayed until the answer is known.
+    `cseq_field` is the name of the `TransferState` field that stores its CSeq. The callback
+    `on_sdp` gets the response's SDP in two forms: as received, and as the other party must see it.
+    Both are empty on failure.
     """
 
     def __init__(
@@ -106,7 +107,9 @@ class Reinvite(TimerOwner):
         rewrite_sdp_for_leg(self.transfer.worker, dialog, asked, send)
 
     def allocate_cseq(self) -> int:
-        """Allocate the next CSeq and store it in the plan; return 0 if the call has ended."""
+        """Return a new CSeq for this re-INVITE, and store it in the transfer state; 0 if the call
+        is over.
+        """
         taken = [0]
 
         def take(record: DialogRecord) -> bool:
@@ -210,7 +213,10 @@ def record_reinvite_2xx(
 
 
 def update_remote_target(record: DialogRecord, end: CallEnd, contact: bytes) -> bool:
-    """Store a party's new Contact from a 2xx (RFC 3261 §12.2.1.2); False if the old one stays."""
+    """Store a party's new Contact from a 2xx in the dialog record (RFC 3261 §12.2.1.2).
+
+    Return True if the stored Contact changed, and False if the old one is kept.
+    """
     side = find_party_leg(record, end)
     if side is None or contact in (b"", side.contact):
         return False

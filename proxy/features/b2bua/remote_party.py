@@ -16,7 +16,11 @@ from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD
 
 
 class OtherSide:
-    """The receiver of an in-dialog request; `dialog` is None without dialog tracking."""
+    """The party that an in-dialog request is addressed to, as the policy sees it.
+
+    The policy can ask whether that party supports a method. `dialog` is None without dialog
+    tracking.
+    """
 
     def __init__(
         self, worker: WorkerContext, dialog: Dialog | None, relay: Relay | None = None

@@ -35,7 +35,7 @@ CallParty = tuple[DialogRecord, CallEnd]
 
 
 def resume_transfer(core: ProxyCore, dialog: Dialog, plan: TransferState) -> None:
-    """Start or restart the transfer that is stored in a dialog's plan."""
+    """Start the transfer whose state is stored in a dialog record, or restart it after a crash."""
     if plan.step == STEP_STARTING:
         start_click_to_call(core, dialog, plan)
     elif plan.command:
@@ -47,7 +47,10 @@ def resume_transfer(core: ProxyCore, dialog: Dialog, plan: TransferState) -> Non
 
 
 def _call_transfer_target(core: ProxyCore, dialog: Dialog, plan: TransferState) -> None:
-    """Call the target of a command's transfer, as if the replaced party had sent a REFER."""
+    """Call the transfer target of a transfer that was requested by a control command.
+
+    The call is made as if the party being replaced had sent a REFER.
+    """
     worker = core.worker
     joints: BridgeManager = worker.features[CallTracker].bridges
     moved, leaver = transferee_party(dialog, plan), plan.transferor_end(dialog.key)
@@ -96,6 +99,9 @@ def existing_call_payer(worker: WorkerContext, talkers: list[CallParty]) -> User
 
 
 def _is_recall(dialog: Dialog, plan: TransferState) -> bool:
-    """Return True if a plan recalls the party that parked the call, rather than `back_to`."""
+    """Return True if a transfer returns a parked call to the user who parked it.
+
+    That is not so if the policy named another recall target with `back_to`.
+    """
     parked = read_parking_state(dialog.encoded_record)
     return parked is not None and not parked.recall_uri and plan.command == parked.slot

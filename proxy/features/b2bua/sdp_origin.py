@@ -84,7 +84,10 @@ def has_origins(dialog: Dialog) -> bool:
 
 
 def continue_session(tracker: DialogTracker, party: CallEnd, sdp: bytes) -> bytes:
-    """Return `sdp` as the next version of the session that `party` knows, and store its origin."""
+    """Rewrite the o= line of `sdp` so that it continues the SDP session that `party` knows.
+
+    Return the rewritten SDP. Its origin is stored in the dialog record for the next time.
+    """
     own = parse_origin(sdp)
     dialog = None if own is None else tracker.get_dialog(party.key)
     if own is None or dialog is None:
@@ -118,7 +121,10 @@ def _initial_origin(dialog: Dialog, party: CallEnd) -> Origin | None:
 
 
 def store_relay_origins(dialog: Dialog) -> None:
-    """Store the origins that the media relay has sent, before a new SDP replaces them there."""
+    """Save in the dialog record the SDP o= lines that the media relay last sent to each party.
+
+    This must happen before a new SDP replaces them in the media session.
+    """
     if not is_media_anchored(dialog):
         return
     record, sides = dialog.record(), load_media_session(dialog).sides
@@ -139,10 +145,11 @@ def store_relay_origins(dialog: Dialog) -> None:
 
 
 class OriginRewriter:
-    """Replacement for `MediaAnchor` that continues the session in forwarded in-dialog SDP.
+    """The SDP rewriter that keeps the o= line consistent for each party in in-dialog messages.
 
-    `media` is the call's media relay handler, if any, which gets the SDP first. The dialogs are
-    those of the request's sender and receiver, as for `BridgedMedia`.
+    It is used in place of `MediaAnchor`. `media` is the call's media relay handler, if any, which
+    gets the SDP first. The dialogs are those of the request's sender and receiver, as for
+    `BridgedMedia`.
     """
 
     def __init__(
@@ -183,13 +190,15 @@ class OriginRewriter:
         return True
 
     def roll_back_offer(self, dialog: Dialog, request: Message) -> None:
-        """Roll back a rejected offer at the media relay; its version stays used."""
+        """Undo a rejected SDP offer at the media relay; the o= version number is not rolled
+        back.
+        """
         if self.media is not None:
             self.media.roll_back_offer(dialog, request)
 
 
 def with_next_version(tracker: DialogTracker, party: CallEnd, message: Message) -> Message:
-    """Return a message for `party` whose SDP continues the session that it knows."""
+    """Return a message whose SDP has the o= line that `party` knows, with the version updated."""
     sdp = extract_sdp(message)
     continued = continue_session(tracker, party, sdp)
     return message if continued == sdp else with_sdp(message, continued)

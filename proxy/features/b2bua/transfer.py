@@ -97,7 +97,7 @@ CseqPairs = tuple[tuple[int, int], tuple[int, int]]  # two results of `_last_cse
 
 
 class BridgeEndpoint(NamedTuple):
-    """One of the two calls that a transfer bridges.
+    """The data about one of the two calls that a transfer is about to bridge.
 
     It holds the end of the call that the transferor leaves, the call's ID in CDRs, and the dialog
     flags that both calls share.
@@ -109,7 +109,11 @@ class BridgeEndpoint(NamedTuple):
 
 
 class Transfer(TimerOwner):
-    """A transfer in progress on this worker; `key` is the dialog in which it was requested."""
+    """The state machine that carries out one call transfer on this worker.
+
+    It calls the transfer target, re-INVITEs the transferee, bridges the two and notifies the
+    transferor. `key` identifies the dialog in which the transfer was requested.
+    """
 
     def __init__(self, bridges: BridgedCalls, key: bytes) -> None:
         self.bridges = bridges
@@ -210,7 +214,7 @@ class Transfer(TimerOwner):
         return 0 if leg is None else last_sent_cseq(leg, bool(plan.target_is_caller))
 
     def _start_moving_transferee(self, plan: TransferState) -> None:
-        """Store the target's SDP, enter step MOVING and re-INVITE the transferee."""
+        """Store the transfer target's SDP and offer it to the transferee in a re-INVITE."""
         number = plan.transferee_reinvite_cseq if plan.step == STEP_MOVING_TRANSFEREE else 0
         if self.advance_state_machine(
             TransferEvent.TARGET_SDP,
@@ -270,7 +274,10 @@ class Transfer(TimerOwner):
             TransfereeReinvite(self, moved, plan).send_reinvite()
 
     def request_transferee_offer(self, then: SdpCallback) -> None:
-        """Get an SDP offer from the transferee, reusing an open one, and pass it to `then`."""
+        """Ask the transferee for an SDP offer, and pass it to the callback `then`.
+
+        An offer that the transferee has already made, and that is still unanswered, is reused.
+        """
         dialog, plan = self.load_dialog_and_state()
         if dialog is None or plan is None:
             return
@@ -318,7 +325,10 @@ class Transfer(TimerOwner):
         )
 
     def start_offer_timer(self, seconds: float = OPEN_OFFER_TIMEOUT_S) -> None:
-        """Start the timer after which the transferee's open offer is answered with hold."""
+        """Start the timer that limits how long the transferee's SDP offer may stay unanswered.
+
+        When it fires, the offer gets an answer that puts the transferee on hold.
+        """
         self.worker.layer.timers.start(self.worker.now, seconds, self, OFFER_TIMER)
 
     def back_off_after_glare(self) -> None:
@@ -376,10 +386,10 @@ class Transfer(TimerOwner):
         )
 
     def yield_to_target_offer(self, key: bytes) -> bool:
-        """Resolve re-INVITE glare with the transfer target in its favour (RFC 3261 §14.1).
+        """Give the transfer target's re-INVITE precedence after re-INVITE glare (RFC 3261 §14.1).
 
-        If the target sends its own offer after the glare, the calls are bridged at once and the
-        result is True.
+        `key` is the call in which that re-INVITE arrived. If the transfer is waiting to retry its
+        own re-INVITE, the calls are bridged at once and the result is True.
         """
         _, plan = self.load_dialog_and_state()
         if (
@@ -459,9 +469,11 @@ class Transfer(TimerOwner):
     def _link_record(
         self, record: DialogRecord, end: CallEnd, partner: BridgeEndpoint, counts: CseqPairs
     ) -> bool:
-        """Replace the party `end` in a dialog record with a link to the other call.
+        """Record in one of the two dialogs of a transfer that it is now bridged to the other.
 
-        `counts` has the CSeq numbers of the remaining party, then those of its new peer.
+        `end` is the end of the call that the transferor leaves, and `partner` describes the other
+        call. `counts` has the CSeq numbers of the remaining party, then those of its new peer.
+        Return False if the leg no longer exists.
         """
         leg = record.find_callee(end.tag)
         if leg is None:
@@ -575,7 +587,10 @@ class Transfer(TimerOwner):
         self.fail(status)
 
     def fail(self, status: bytes) -> None:
-        """Enter step FAILED and notify the transferor, which keeps the call."""
+        """Mark the transfer as failed and send the transferor a NOTIFY with `status`.
+
+        The transferor's call with the transferee continues.
+        """
         if self.advance_state_machine(TransferEvent.FAILURE, failure_reason=status):
             self.worker.counters.add(TRANSFERS_FAILED, 1)
             self._log_failure(status)
@@ -590,7 +605,10 @@ class Transfer(TimerOwner):
         write("transfer failed", call_id=self.key.partition(b"\0")[0], target=target, status=status)
 
     def _recall_transferor(self) -> bool:
-        """Replace a failed transfer by a call to its transferor; return False if none is due."""
+        """After a failed transfer, start calling back the transferor, who has already hung up.
+
+        Return False if the transferor is not to be called back.
+        """
 
         def replace(record: DialogRecord) -> bool:
             failed = TransferState.decode(record.transfer_state)
@@ -612,7 +630,11 @@ class Transfer(TimerOwner):
         return True
 
     def clean_up_after_failure(self) -> None:
-        """Clean up after the failure NOTIFY: restore the call, recall the transferor, or end it."""
+        """Decide what becomes of the transferee after the transferor was told of the failure.
+
+        The original call continues. If the transferor has hung up, it is called back or the call is
+        ended.
+        """
         if self.music_on_hold is not None and self.music_on_hold.defer_if_reinvite_pending(
             self.clean_up_after_failure
         ):
@@ -650,7 +672,10 @@ class Transfer(TimerOwner):
     # -- NOTIFY to the transferor -----------------------------------------------------------------
 
     def notify_transferor(self, status: bytes, then: Callable[[], None] | None = None) -> None:
-        """Send the transferor a NOTIFY with `status`; with `then`, it is the final one."""
+        """Report the progress of the transfer to the transferor in a NOTIFY with the SIP `status`.
+
+        If the callback `then` is given, this is the final NOTIFY, and `then` runs after it.
+        """
         taken: list[int] = []
 
         def take(record: DialogRecord, plan: TransferState) -> bool:
@@ -882,7 +907,7 @@ class Transfer(TimerOwner):
 
 
 def _take_step(plan: TransferState, event: TransferEvent) -> bool:
-    """Apply an event to the step of a transfer; return False if it is ignored."""
+    """Move a transfer to the step that follows `event`; return False if the event is ignored."""
     step = next_transfer_step(plan.step, event)
     if step is not None:
         plan.step = step
@@ -890,14 +915,22 @@ def _take_step(plan: TransferState, event: TransferEvent) -> bool:
 
 
 def _has_transferee_accepted_target(plan: TransferState) -> bool:
-    """Return True if a consulted target has accepted the transferee's answer without moving."""
+    """Return True if an attended transfer needs no further re-INVITE to the transferee.
+
+    That is so if the transfer target has accepted the transferee's SDP without changing the media
+    address that the transferee already knows.
+    """
     if not plan.accepted_target_sdp or not plan.sdp_offered_to_target:
         return False
     return not has_media_address_changed(plan.target_sdp, plan.accepted_target_sdp)
 
 
 def transferee_party(dialog: Dialog, plan: TransferState) -> CallEnd:
-    """Return the transferee: the transferor's peer, which may be in a bridged dialog."""
+    """Return a reference to the transferee's end of its call.
+
+    The transferee is the transferor's peer. After an earlier transfer it may be in the dialog that
+    is bridged to `dialog`.
+    """
     joint = read_bridge(dialog.encoded_record)
     if (
         joint is not None
@@ -909,7 +942,10 @@ def transferee_party(dialog: Dialog, plan: TransferState) -> CallEnd:
 
 
 def _store_consultation_exit(record: DialogRecord, plan: TransferState) -> bool:
-    """Store the plan that ACKs the target and removes the transferor in the consultation call."""
+    """Store the last step of an attended transfer in the record of the consultation call.
+
+    That call's worker then sends the ACK to the transfer target and releases the transferor.
+    """
     left = TransferState(
         STEP_BRIDGED,
         callee_tag=plan.target_call_tag,

@@ -20,9 +20,10 @@ INITIAL_NOTIFY_TIMEOUT_S = 10.0
 
 
 class NotifySender:
-    """One worker's NOTIFY sender, which also removes subscriptions that fail with 408 or 481.
+    """One worker's sender of BLF and presence NOTIFY requests.
 
-    Each subscription has at most one NOTIFY in flight; meanwhile only the newest notice is queued.
+    It removes a subscription whose NOTIFY fails with 408 or 481. Each subscription has at most one
+    NOTIFY in flight; of those that follow meanwhile, only the newest is queued.
     """
 
     def __init__(self, worker: WorkerContext, subscriptions: Subscriptions) -> None:
@@ -44,7 +45,9 @@ class NotifySender:
             self._send_now(notice)
 
     def _send_now(self, notice: Notification) -> None:
-        """Build and send the NOTIFY for a notice immediately."""
+        """Build and send the NOTIFY that the `notifier` process has asked for, without queuing
+        it.
+        """
         watcher, name = notice.watcher, notice.watcher.instance
         user = watcher.extensions.get(WATCHER_URI_FIELD, b"")
         try:

@@ -133,7 +133,8 @@ async def _resolve_watched_aor(request: ProxyRequest, aor: bytes) -> bytes | Non
 def _is_same_phone(old: Binding, new: Binding) -> bool:
     """Return True if a new subscription duplicates an old one, as after a phone reboot.
 
-    Subscriptions to a user and to an alias of that user belong to different keys of the phone.
+    Subscriptions to a user and to an alias of that user are no duplicates, because they belong to
+    different BLF buttons of the phone.
     """
     return (
         old.is_live(new.methods)
@@ -175,7 +176,7 @@ def _matches_subscription(message: Message, known: Binding, now: int) -> bool:
 
 
 def requested_expires(message: Message) -> int:
-    """Return the requested subscription expiry, capped at LONGEST_S; 0 unsubscribes."""
+    """Return the request's Expires in seconds, capped at `MAX_EXPIRES_S`; 0 means unsubscribe."""
     asked = (message.header(EXPIRES) or b"").strip()
     return min(int(asked[:10]), MAX_EXPIRES_S) if asked.isdigit() else MAX_EXPIRES_S
 

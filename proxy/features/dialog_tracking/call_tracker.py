@@ -234,7 +234,9 @@ class CallTracker(DialogObserver):
     # -- fork events ------------------------------------------------------------------------------
 
     def on_branch_sent(self, fork: BranchOwner) -> None:
-        """Keep the unconfirmed dialog from expiring when a new branch of its INVITE is sent."""
+        """Extend the setup timeout of an unanswered call, because a new branch of its INVITE is
+        sent.
+        """
         dialog = fork.relay.dialog
         if dialog is not None and dialog.callee_leg_offset < 0:
             dialog.extend_setup_deadline()
@@ -243,8 +245,8 @@ class CallTracker(DialogObserver):
         """Return True if another anycast node is receiving the responses to an INVITE.
 
         That is the case if the call was answered there. It is also the case if no response arrived
-        here (`heard` is False) and that node made the last update or has a ringing leg for one of
-        the `unheard` branches.
+        here (`heard` is False) and that node made the last update to the dialog, or has seen
+        ringing on one of the branches `unheard`, which have had no response here.
         """
         dialog, store = relay.dialog, self.tracker.store
         if dialog is None or dialog.callee_leg_offset >= 0 or not store.rules.anycast:
@@ -261,7 +263,11 @@ class CallTracker(DialogObserver):
         return _is_ringing_on_peer(decode(dialog.key, found), unheard)
 
     def adopt_invite(self, invite: Message) -> None:
-        """Adopt an INVITE from a crashed worker or node by marking its early legs as lost."""
+        """Take over an INVITE from a crashed worker or node.
+
+        The callee legs in its dialog record are marked as lost, because the worker that tracked
+        them is gone.
+        """
         dialog = self.tracker.match_invite(invite, invite.branch)
         if dialog is not None:
             dialog.edit_record(_mark_legs_lost)
@@ -357,16 +363,18 @@ class CallTracker(DialogObserver):
             self.bridges.on_target_refresh(dialog, asking, asking_reached)
 
     def on_fork_succeeded(self, fork: BranchOwner) -> None:
-        """Release the dialog handle of a fork after its first 2xx.
+        """Keep only the dialog's key and ID in a fork after its first 2xx, which frees memory.
 
-        Only the dialog's key and ID are kept, for further 2xx responses within 64*T1.
+        They are enough to find the dialog again for further 2xx responses within 64*T1.
         """
         dialog = fork.relay.dialog
         if dialog is not None and dialog.callee_leg_offset < 0:
             fork.dialog_key, fork.dialog_id = dialog.key, dialog.did
 
     def reopen_dialog(self, fork: BranchOwner) -> Dialog | None:
-        """Reopen the dialog for a further 2xx to an INVITE; None if its record is gone."""
+        """Look up the dialog again when another 2xx to its INVITE arrives; None if its record is
+        gone.
+        """
         found = self.tracker.get_dialog(fork.dialog_key) if fork.dialog_key else None
         if found is None or found.did != fork.dialog_id:
             return None
@@ -528,7 +536,11 @@ def _merge_dialog_options(record: DialogRecord, flags: int, lifetime: int, tag: 
 
 
 def _from_identity_flags(relay: Relay) -> int:
-    """Return AUTHENTICATED_FROM if From is the account, ANONYMOUS_FROM if anonymous."""
+    """Return the dialog flag that describes an INVITE's From header, or 0 if none applies.
+
+    It is `AUTHENTICATED_FROM` if From names the authenticated user, and `ANONYMOUS_FROM` if From is
+    anonymous.
+    """
     uri = relay.message.from_uri
     if user_at_host(uri) == relay.account:
         return AUTHENTICATED_FROM
@@ -543,7 +555,10 @@ def _has_identity_headers(invite: Message) -> bool:
 
 
 def _is_named_by_to(relay: Relay, aor: bytes) -> bool:
-    """Return True if To names this AoR, so that the record need not store it."""
+    """Return True if a request's To URI names `aor`.
+
+    The dialog record then need not store separately which user answered.
+    """
     uri = relay.message.to_uri
     if len(uri) == len(aor) + 4 and uri.endswith(aor):
         return True
@@ -562,7 +577,9 @@ def _is_external_target(relay: Relay | None, target: Target) -> bool:
 
 
 def _previous_nat_contact(dialog: Dialog) -> bytes:
-    """Return the other party's current Contact if it is behind NAT, else empty bytes."""
+    """Return the stored Contact of an in-dialog request's recipient if it is behind NAT, else
+    empty.
+    """
     if dialog.from_caller:
         hidden = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_REAL_ADDRESS)
     else:
@@ -599,7 +616,11 @@ def _mark_legs_lost(record: DialogRecord) -> bool:
 def end_early_legs(
     record: DialogRecord, tag: bytes, phone: tuple[bytes, bytes], now_ms: int
 ) -> bool:
-    """End the early legs with `tag` or at `phone` (contact, destination); True if any ended."""
+    """End the early dialogs of one callee in a dialog record; return True if there were any.
+
+    The callee is identified by its To `tag`, or by `phone`, a pair of Contact and destination
+    address.
+    """
     ringing = [leg for leg in record.callees if leg.state == DialogState.EARLY]
     over = [
         leg

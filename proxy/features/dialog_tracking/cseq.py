@@ -40,7 +40,11 @@ def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
 
 
 def restore_refer_event_id(relay: Relay, dialog: Dialog) -> None:
-    """Restore the REFER's original CSeq in a NOTIFY's Event id; `dialog` is the sender's."""
+    """Translate the `id` in the Event header of a NOTIFY back to the REFER's original CSeq.
+
+    This is needed if the REFER was forwarded with another CSeq. `dialog` is the dialog as matched
+    for the NOTIFY's sender.
+    """
     as_came = partial(
         original_cseq, dialog.encoded_record, dialog.callee_leg_offset, dialog.from_caller
     )

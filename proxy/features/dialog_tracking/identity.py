@@ -48,13 +48,13 @@ def store_callee_privacy(dialog: Dialog, answer: Message) -> None:
 
 
 def stored_identity(dialog: Dialog, party: CallEnd) -> bytes:
-    """Return the stored header lines of a party; empty if it has none."""
+    """Return the identity and privacy header lines stored for a party of a call; empty if none."""
     known = dict(decode_pairs(read_extension_field(dialog.encoded_record, FIELD)))
     return known.get(b"" if party.is_caller else party.tag[:MAX_TAG_BYTES], b"")
 
 
 def is_restricted(lines: bytes) -> bool:
-    """Return True if the result of `stored_identity` asks for privacy."""
+    """Return True if a party's stored identity header lines include a request for privacy."""
     return lines.startswith(b"Privacy:")
 
 

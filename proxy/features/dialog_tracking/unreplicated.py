@@ -23,7 +23,12 @@ if TYPE_CHECKING:
 
 
 def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog | None:
-    """Return the dialog that an ACK or BYE names by its `did`, adding the unknown callee leg."""
+    """Return the dialog of an ACK or BYE whose call was answered through another cluster node.
+
+    The dialog is found by the ID in the Route, and the callee leg that has not been replicated yet
+    is added. If the whole record is missing in a cluster, the result is a placeholder. Otherwise it
+    is None.
+    """
     message, did = relay.message, relay.did
     if not did or not message.to_tag or message.method not in ("ACK", "BYE"):
         return None

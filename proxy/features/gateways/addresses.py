@@ -27,7 +27,11 @@ class GatewayAddresses:
         self._lookup_queue: deque[tuple[float, Gateway, NextHop]] = deque()
 
     def refresh_addresses(self) -> None:
-        """Adopt a new gateway table and resolve the host names that are due; runs every second."""
+        """Keep the gateways' IP addresses up to date; this runs every second.
+
+        Newly loaded gateways are picked up, and host names whose last DNS lookup is old are
+        resolved again.
+        """
         gateways: Gateways | None = self._worker.features.get(Gateways)
         if gateways is None:
             return

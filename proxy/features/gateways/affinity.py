@@ -17,10 +17,11 @@ MAX_CHALLENGES: Final = 10_000  # challenges that a worker remembers
 
 
 def is_user_affine(members: GatewaySet, method: str) -> bool:
-    """Return True if a set keeps each user on one gateway for requests with this method.
+    """Return True if a gateway set sends all of a user's requests with this method to one gateway.
 
     A set with `keep_uri` consists of registrars, which expect a user's calls where that user has
-    registered. The order `listed` needs no key, and `free_slots` asks for balancing by load.
+    registered. A set with the order `listed` needs no such affinity, and one with `free_slots` is
+    balanced by load instead.
     """
     if members.order == LISTED or not members.members:
         return False
@@ -48,9 +49,10 @@ def sending_user(request: Message) -> bytes:
 
 
 class Challengers:
-    """The gateways whose digest challenges were passed on, by Call-ID.
+    """A table of which gateway last sent a digest challenge for each Call-ID.
 
-    Only the gateway that issued a nonce accepts it, so the authenticated retry must go there.
+    Only the gateway that issued a nonce accepts it, so the caller's authenticated retry must go
+    there.
     """
 
     def __init__(self) -> None:
@@ -63,7 +65,11 @@ class Challengers:
         self._names[hash(call_id)] = gateway.name
 
     def pop(self, call_id: bytes, members: GatewaySet) -> Gateway | None:
-        """Return and forget the member that challenged the last request with this Call-ID."""
+        """Return the gateway of the set `members` that challenged this Call-ID, and remove the
+        entry.
+
+        The result is None if none of them did.
+        """
         name = self._names.get(hash(call_id)) if self._names else None
         for gateway in members.members if name else ():
             if gateway.name == name:

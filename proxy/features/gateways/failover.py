@@ -186,7 +186,10 @@ class Gateways(Feature):
         return found
 
     def filter_by_resource(self, members: GatewaySet, resource: str) -> GatewaySet:
-        """Return the subset of gateways that offer a resource, with that resource's call limit."""
+        """Return the gateways of a set that offer a load_balancer resource, such as transcoding.
+
+        Each gets that resource's call limit in place of its own.
+        """
         found = self._resource_sets.get((id(members), resource))
         if found is None:
             made = [
@@ -311,7 +314,11 @@ async def relay_to(
 
 
 def _default_key(request: ProxyRequest, members: GatewaySet) -> bytes | None:
-    """Return the key that keeps a request's sender on one gateway; None to use the set's order."""
+    """Return the hash key that sends all requests of one user to the same gateway.
+
+    It applies if the policy gives no key. The result is None if the set's normal order is to be
+    used.
+    """
     if not is_user_affine(members, request.method):
         return None
     if request.method != "REGISTER" and sending_gateway(request) is not None:
@@ -322,7 +329,10 @@ def _default_key(request: ProxyRequest, members: GatewaySet) -> bytes | None:
 def _next_gateway(
     request: ProxyRequest, gateways: Gateways, members: GatewaySet, selection: GatewaySelector
 ) -> Gateway | None:
-    """Return the next gateway to try; the first is the one whose challenge the request answers."""
+    """Return the next gateway to try for a request, or None if none is left.
+
+    A request that responds to a gateway's digest challenge goes to that gateway first.
+    """
     wall_ms, table = request.worker.wall_ms, gateways.table
     if not selection.tried:
         gateway = gateways.challengers.pop(request.message.call_id, members)
@@ -417,15 +427,20 @@ def _branches_to(context: Fork, target: Target) -> list[Branch]:
 
 
 def _deciding_branch(context: Fork, target: Target) -> Branch:
-    """Return the branch that determines a gateway's result: one with a 2xx, else the last."""
+    """Return the branch whose status counts as a gateway's result.
+
+    A gateway has one branch per address tried. One with a 2xx is preferred, otherwise the last one
+    counts.
+    """
     tried = _branches_to(context, target)
     return next((each for each in tried if 200 <= each.status < 300), tried[-1])
 
 
 def _is_transferred_back(request: ProxyRequest) -> bool:
-    """Return True for the INVITE of a gateway's own REFER whose Refer-To names a gateway.
+    """Return True if an INVITE carries out a gateway's REFER and is addressed to a gateway's host.
 
-    Microsoft Teams identifies the transfer target by the parameters of that URI.
+    Its Request-URI must then stay as the Refer-To gave it, because Microsoft Teams identifies the
+    transfer target by the parameters of that URI.
     """
     server = request.server
     if server is None or server.listener != LOCAL_LISTENER or request.forwarder is not None:
@@ -472,7 +487,10 @@ def _active_call_count(worker: WorkerContext, gateway: Gateway, resource: str) -
 
 
 def _capacity_row(table: GatewayTable, gateway: Gateway, resource: str) -> int:
-    """Return the table row with the capacity of a gateway or its resource, or -1."""
+    """Return the index of the shared gateway table's row that holds a gateway's call limit.
+
+    With `resource`, it is the row for that resource of the gateway, or -1 if there is none.
+    """
     return (
         table.find_row(gateway_profile_value(gateway.name, resource).encode())
         if resource
@@ -503,7 +521,11 @@ def has_free_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> 
 
 
 def _is_quota_exhausted(request: ProxyRequest, members: GatewaySet, resource: str) -> bool:
-    """Return True if a gateway has a free channel, but this node's quota of it is used up."""
+    """Return True if a gateway has room for a call, but this node has used up its share of the
+    limit.
+
+    In a cluster, a gateway's concurrent call limit is divided into quotas for the nodes.
+    """
     worker = request.worker
     if worker.dialogs is None:
         return False

@@ -23,7 +23,10 @@ PROBE_TIMEOUT_S = 2.0  # seconds after which an OPTIONS counts as lost
 
 
 class GatewayProber:
-    """Sender of the OPTIONS pings that the timekeeper requests."""
+    """One worker's sender of the OPTIONS pings that check whether gateways are up.
+
+    The `timekeeper` process decides when a gateway is pinged.
+    """
 
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
@@ -63,7 +66,9 @@ class GatewayProbe(TimerOwner):
         self.request.send_to(gateway.uri, gateway.socket, gateway.our_name)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Record a timeout for the address that `timer` indexes."""
+        """Handle an OPTIONS ping that got no response; `timer` is the index of the address it went
+        to.
+        """
         self._on_result(timer, 0)
 
     def _on_result(self, address_index: int, status: int) -> None:

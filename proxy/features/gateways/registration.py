@@ -48,7 +48,10 @@ CSEQ_STEP: Final = 8  # CSeq numbers reserved per registration, for retries afte
 
 
 class GatewayRegistration(NamedTuple):
-    """A request to register a trunk; `entry.register` is the expiry, and 0 unregisters."""
+    """An order from the `timekeeper` process to a worker to register a trunk at its carrier.
+
+    `entry.register` is the expiry to ask for, in seconds; 0 unregisters.
+    """
 
     call_id: str
     cseq: int
@@ -155,7 +158,11 @@ class TrunkRegistration:
             )
 
     def _prepare_retry(self, response: Message) -> bool:
-        """Adopt a challenge or Min-Expires from a response; return True if a retry can work."""
+        """Prepare to resend a REGISTER after a digest challenge or a 423 Interval Too Brief.
+
+        The challenge or the Min-Expires is taken from the response. Return False if a retry cannot
+        succeed.
+        """
         if response.status in AUTH_HEADERS_BY_STATUS:
             return self.entry.username != "" and self.login.accept_challenge(response)
         if response.status != TOO_BRIEF:

@@ -54,7 +54,12 @@ class TrunkAuthentication:
         )
 
     def prepare_retry(self, branch: Branch) -> bool:
-        """Add credentials and a new CSeq to the request; return False if they were rejected."""
+        """Prepare a request that a gateway has challenged for resending with the trunk's
+        credentials.
+
+        The request also gets a new CSeq. Return False if the gateway has already rejected the
+        credentials.
+        """
         response = branch.response
         if response is None or not self.login.accept_challenge(response):
             return False
@@ -93,7 +98,11 @@ class TrunkAuthentication:
 
 
 class InDialogAuthRetry(ForkOwner):
-    """Wrapper for a fork's owner that retries a challenged in-dialog request with credentials."""
+    """The handler that resends an in-dialog request with trunk credentials after a challenge.
+
+    It temporarily replaces the owner of the request's fork, and passes every other outcome to that
+    owner.
+    """
 
     def __init__(self, user: ForkOwner, login: TrunkAuthentication) -> None:
         self.user = user
@@ -164,10 +173,10 @@ def _follows_dialog_route(relay: Relay, target: Target) -> bool:
 def find_leg_gateway(
     gateways: Any, profiles: NameValuePairs, address: Address, socket: bytes
 ) -> Gateway | None:
-    """Return the gateway on one leg of a call, or None; `gateways` is the worker's `Gateways`.
+    """Return the gateway on one leg of a call, or None if that party is not a gateway.
 
-    The gateway that the call was routed to is named in its `profiles`; any other is found by
-    address.
+    The gateway that the call was routed to is named in the call's dialog `profiles`; any other is
+    found by `address`. `gateways` is the worker's `Gateways` object.
     """
     brought_to = dict(profiles).get(GATEWAY, b"").decode()
     found: Gateway | None = gateways.gateway(brought_to) or gateways.sources.find_gateway(

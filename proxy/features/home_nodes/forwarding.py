@@ -95,9 +95,11 @@ class HomeNodeRouter(Feature):
         return wanted in b",".join(message.values(ROUTE))
 
     def _mac(self, message: Any, home: bytes) -> bytes:
-        """Sign a call for a home node, without a timestamp so that the branch is stable (R4).
+        """Return the signature for the Route that sends a request to a phone's home node in the
+        cluster.
 
-        `message` is any object with a Call-ID and From tag, such as an unsent policy request.
+        It has no timestamp, so that the Via branch is the same for retransmissions (R4). `message`
+        is any object with a Call-ID and From tag, such as an unsent policy request.
         """
         return self.signer.route_cookie(message.call_id, message.from_tag, b"home:" + home)
 

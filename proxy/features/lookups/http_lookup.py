@@ -116,7 +116,11 @@ class HttpLookup(Pending):
 
 
 class HttpLookupClient:
-    """One worker's pending HTTP lookups; `send` puts a request into the ring buffer."""
+    """The client through which one worker's policies make HTTP requests without blocking.
+
+    The `lookups` process performs the requests. The callback `send` puts one into that process's
+    ring buffer.
+    """
 
     def __init__(
         self,
@@ -126,7 +130,10 @@ class HttpLookupClient:
         pendings: PendingOperations,
         counters: Counters,
     ) -> None:
-        """Initialise the client; `first` must exceed every ID used by earlier workers."""
+        """Initialise the client; lookup IDs count up from `first`.
+
+        `first` must exceed every ID that an earlier worker process has used.
+        """
         self.worker = worker
         self.last_id = first
         self.send = send

@@ -144,7 +144,7 @@ class PolicySqlClient:
 
 
 def to_sql_result(result: Any) -> SqlResult:
-    """Convert a result from the storage process, or LATE, to an `SqlResult`."""
+    """Convert a query result from the storage process, or `TIMED_OUT`, to an `SqlResult`."""
     if result is TIMED_OUT:
         return SqlResult(failure=FAILURES[QueryStatus.TOO_LATE])
     if result.status != QueryStatus.ANSWERED or not result.rows:

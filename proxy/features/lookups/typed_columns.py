@@ -17,7 +17,10 @@ _DECODERS: Final[dict[bytes, Callable[[str], object]]] = {
 
 
 def column_to_typed_field(value: object) -> bytes | None:
-    """Encode a column value. A type without a prefix of its own, such as a date, becomes text."""
+    """Encode an SQL column value as bytes with a one-letter type prefix, such as `i42` for 42.
+
+    A type without a prefix of its own, such as a date, becomes text. None stays None.
+    """
     if value is None:
         return None
     if isinstance(value, bytes | memoryview):
@@ -26,7 +29,7 @@ def column_to_typed_field(value: object) -> bytes | None:
 
 
 def typed_field_to_column(field: bytes | None) -> object:
-    """Decode the result of `column_to_typed_field`."""
+    """Decode bytes with a one-letter type prefix, such as `i42`, back into an SQL column value."""
     if field is None:
         return None
     prefix, data = field[:1], field[1:]

@@ -77,9 +77,11 @@ class AnchoredFork(Fork):
             go_on(self.original_request)
 
     def _offer_key(self, branch: Branch, address: Address) -> bytes:
-        """Return the Via branch if this branch needs its own offer, or b"" for the shared one.
+        """Return the key under which the SDP offer that the media relay rewrites for a branch is
+        kept.
 
-        A shared offer cannot give each callee its own encryption or network.
+        Branches normally share one offer, with an empty key. A branch whose callee needs its own
+        encryption or network gets its own offer, and the key is its Via branch.
         """
         source = self.relay.source
         is_plain = not {address.transport, source.transport} & WEBSOCKET_TRANSPORTS
@@ -112,7 +114,10 @@ class AnchoredFork(Fork):
     # -- responses ----------------------------------------------------------------------------
 
     def on_branch_response(self, branch: Branch, message: Message, now: float) -> None:
-        """Queue a response for the media relay, which needs the unhidden dialog identifiers."""
+        """Queue a branch's response until the media relay has rewritten its SDP.
+
+        Topology hiding is undone first, because the relay needs the original dialog identifiers.
+        """
         if message.via_count == 1:
             message = unhide_response(self.worker, message)
             self.hides_topology = message.via_count > 1

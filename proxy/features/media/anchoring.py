@@ -51,7 +51,10 @@ def is_media_anchored(dialog: Dialog) -> bool:
 
 
 class MediaAnchor:
-    """One worker's control of the media relay sessions of its calls."""
+    """One worker's service that routes the RTP of calls through media relays (rtpengine).
+
+    It has the relay rewrite each SDP, and deletes the relay's session when the call ends.
+    """
 
     def __init__(self, worker: WorkerContext, engines: MediaRelayClient) -> None:
         self.worker = worker
@@ -103,9 +106,10 @@ class MediaAnchor:
     def _on_message_without_sdp(
         self, dialog: Dialog, session: MediaSession, message: Message
     ) -> bool:
-        """Update the offer/answer state for a message without SDP; always return False.
+        """Update the SDP offer/answer state for a message without SDP.
 
-        Such an INVITE requests an offer, and such a 2xx selects which early answer applies.
+        An INVITE without SDP asks for an offer, and a 2xx without SDP selects which early answer
+        applies. The result is always False, because nothing needs rewriting.
         """
         by, to = sender_receiver_tags(message)
         if message.is_request:
@@ -165,7 +169,10 @@ class MediaAnchor:
     def _on_old_session_deleted(
         self, dialog: Dialog, engine: str, name: bytes, answer: NgResponse | None
     ) -> None:
-        """Store a previous relay's call statistics; without a response, retry the delete later."""
+        """Handle the response to `delete` from the media relay that a call has moved away from.
+
+        Its quality statistics are stored. If it did not respond, the `delete` is retried later.
+        """
         current = self.reopen_dialog(dialog)
         if answer is None:
             self.engines.deferred_deletes.append((engine, name))
@@ -193,7 +200,10 @@ class MediaAnchor:
                 )
 
     def on_session_deleted(self, dialog: Dialog, name: bytes, answer: NgResponse | None) -> None:
-        """Store the call quality from a `delete` response; without one, it is retried later."""
+        """Store an ended call's quality statistics from the media relay's response to `delete`.
+
+        If the relay did not respond, the `delete` is retried later.
+        """
         self.pending_deletes.discard(name)
         current = self.reopen_dialog(dialog)
         if current is None or answer is None or current.is_live:
@@ -272,7 +282,11 @@ class SdpRewrite:
         return True
 
     def _assign_relay(self, engine: str, session: MediaSession) -> None:
-        """Store the chosen relay before using it, so that another worker can release it."""
+        """Record in the dialog which media relay the call is about to use.
+
+        This comes before the first command, so that another worker can delete the session after a
+        crash.
+        """
         if self.modifies_session:
             session.move_to_relay(engine, self.anchoring.worker.wall_ms)
         else:
@@ -288,7 +302,10 @@ class SdpRewrite:
         )
 
     def _build_command(self, session: MediaSession) -> dict[str, BencodeValue]:
-        """Build the ng command. An offer has all options, because the relay may have restarted."""
+        """Build the rtpengine `offer` or `answer` command for this SDP.
+
+        Every offer repeats all options, because the relay may have restarted.
+        """
         by, to = sender_receiver_tags(self.message)
         caller = dialog_caller_tag(self.dialog)
         name = relay_call_id(self.dialog, session.number)
@@ -336,7 +353,11 @@ class SdpRewrite:
             self._fail()
 
     def _retry_or_fail_over(self, session: MediaSession, answer: NgResponse | None) -> bool:
-        """Try the next relay, or the unresponsive one again; return False to give up."""
+        """After a media relay has failed, send the SDP to the next one, or retry if it did not
+        respond.
+
+        Return False if no further attempt is made.
+        """
         engines = self.anchoring.engines
         asked = (self.engine, relay_call_id(self.dialog, session.number))
         # that relay keeps the session either way
@@ -392,13 +413,19 @@ def relay_call_id(dialog: Dialog, number: str) -> bytes:
 
 
 def _offer_command(name: bytes, by: bytes, to: bytes, text: bytes) -> dict[str, BencodeValue]:
-    """Build the `offer` command from tag `by` to tag `to`, which may still be empty."""
+    """Build the rtpengine `offer` command for the SDP `text` in the session `name`.
+
+    `by` is the offerer's tag, and `to` the receiver's tag, which may still be empty.
+    """
     said = _sdp_command("offer", name, by, text)
     return {**said, "to-tag": to} if to else said
 
 
 def _answer_command(name: bytes, offerer: bytes, by: bytes, text: bytes) -> dict[str, BencodeValue]:
-    """Build the `answer` command for the party `by`, which answers `offerer`."""
+    """Build the rtpengine `answer` command for the SDP `text` in the session `name`.
+
+    `by` is the answering party's tag, and `offerer` the tag of the party that made the offer.
+    """
     return {**_sdp_command("answer", name, offerer, text), "to-tag": by}
 
 

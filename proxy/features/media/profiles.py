@@ -55,9 +55,10 @@ def caller_codec_options(codecs: str, caller_sdp: bytes) -> dict[str, BencodeVal
 
 
 def media_profile_options(profile: str, transport: int, text: bytes) -> dict[str, BencodeValue]:
-    """Return the relay options for an SDP's receiver, by its profile or else its transport.
+    """Return the rtpengine options that adapt an SDP to its receiver: RTP, SRTP or WebRTC.
 
-    Only browsers use SIP over WebSocket, and only they need the WebRTC options.
+    The receiver's media `profile` decides, or else its SIP transport. Only browsers use SIP over
+    WebSocket, and only they need the WebRTC options.
     """
     if not profile and transport in WEBSOCKET_TRANSPORTS:
         profile = WEBRTC

@@ -75,7 +75,11 @@ def _parse_local_metrics(report: bytes) -> QualityStats:
 
 
 def _add_reported_quality(record: DialogRecord, reporter: bytes, found: QualityStats) -> bool:
-    """Store a report's metrics under the other party, whose audio they describe."""
+    """Store the metrics of a phone's voice quality report in the call's dialog record.
+
+    They describe the audio that the reporting phone received, so they are stored under the party
+    that sent that audio. Return False if the CDR is already being written.
+    """
     if record.flags & CDR_STARTED:
         return False
     heard = "callee" if _uri_user_part(record.from_uri) == reporter else "caller"

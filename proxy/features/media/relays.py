@@ -69,7 +69,10 @@ class NgCommand(TimerOwner):
 
 
 class MediaRelayClient:
-    """One worker's client for all media relays; `name` must be unique among their clients."""
+    """One worker's client for sending rtpengine ng commands to all media relays.
+
+    `name` is the prefix of the commands' cookies, so no other client of these relays may use it.
+    """
 
     def __init__(
         self, worker: WorkerContext, table: GatewayTable, send: SendToRelay, name: str
@@ -87,7 +90,10 @@ class MediaRelayClient:
     def set_relays(
         self, sets: Mapping[int, list[Gateway]], unused: Collection[tuple[int, str]] = ()
     ) -> None:
-        """Set the relays for new calls; `unused` lists the (set, name) pairs that get none."""
+        """Replace the configured sets of media relays.
+
+        `unused` lists the relays that get no new calls, as pairs of set number and relay name.
+        """
         self.members = {each.name: each for members in sets.values() for each in members}
         self.sets = {}
         for number, members in sets.items():
@@ -168,10 +174,10 @@ class MediaRelayClient:
         self.send_command(engine, command, done)
 
     def tick(self) -> None:
-        """Ping the relays that are down and send deferred deletes; runs every second.
+        """Ping the media relays that are down, and send the `delete` commands that had to wait.
 
-        A recovered relay may have processed old offers of calls that have since moved to other
-        relays.
+        This runs every second. The deletes are needed because a recovered relay may have processed
+        old offers of calls that have since moved to other relays.
         """
         for name in self.members:
             if self.is_relay_down(name):

@@ -118,7 +118,10 @@ class MediaSession:
         return encrypts and FAX_MEDIA_LINE in text and FAX_MEDIA_LINE not in self.sides[by].received
 
     def move_to_relay(self, engine: str, number: int) -> None:
-        """Switch to a new relay session for an offer; the old one runs until it is answered."""
+        """Move the call to a new session on the media relay `engine` when a new SDP offer is made.
+
+        The previous session is remembered and keeps running until the offer is answered.
+        """
         self.former = self.former or f"{self.engine} {self.number}"
         self.engine, self.number = engine, str(number)
 
@@ -137,7 +140,10 @@ class MediaSession:
         return not message.is_request or message.method == "ACK"
 
     def cached_answer(self, message: Message, text: bytes) -> bytes:
-        """Return the rewritten form of an answer that the relay has already seen, else empty."""
+        """Return the relay's rewritten SDP for an SDP answer that it has already processed.
+
+        The result is empty if the SDP `text` is new or is not an answer.
+        """
         by, _ = sender_receiver_tags(message)
         side = self.sides.get(by)
         if side is None or self.answerer != by or side.received != text:

@@ -118,9 +118,10 @@ class EdgeProxy(Feature):
 
 
 def _target_from_token(relay: Relay) -> Target:
-    """Return the phone's Contact and real address, and select the listener that it uses.
+    """Return the target for the phone that the flow token in this server's Path entry names.
 
-    Without a valid token, return the Request-URI with an empty `received`.
+    It has the phone's Contact and real address, and the phone's listener is selected for sending.
+    Without a valid token, the target is the Request-URI with an empty `received`.
     """
     signer, tokens = relay.worker.signer, relay.tokens
     for uri in (relay.request_uri, *_restored_contacts(relay)):
@@ -137,10 +138,11 @@ def _target_from_token(relay: Relay) -> Target:
 
 
 def _target_behind_proxy(phone: Target, route: bytes) -> Target:
-    """Return the target for a request with further Route entries, from the REGISTER's own Path.
+    """Return the target for a phone that registered through another proxy in front of this one.
 
-    The sender of the REGISTER chose those entries. Unless the next one, `route`, names that sender,
-    it is marked as part of a binding, so that it cannot lead to a protected address.
+    The request's remaining Route entries come from the REGISTER's own Path, so its sender chose
+    them. Unless the next one, `route`, names that sender, the target is marked for toll fraud
+    checks, so that it cannot lead to a protected address such as a gateway.
     """
     hop = parse_uri(parse_name_addr(route).uri)
     target = target_for(phone.uri)
@@ -150,7 +152,11 @@ def _target_behind_proxy(phone: Target, route: bytes) -> Target:
 
 
 def _restored_contacts(relay: Relay) -> list[bytes]:
-    """Return the Request-URI with the host, port and transport of each Contact in our Path."""
+    """Return the phone's possible Contact URIs, in case the registrar rewrote the Request-URI.
+
+    Each is the Request-URI with the host, port and transport of one Contact that this server noted
+    in its Path.
+    """
     scheme, _, rest = relay.request_uri.partition(b":")
     user, at, rest = rest.rpartition(b"@")
     _, semicolon, params = rest.partition(b";")
@@ -168,7 +174,10 @@ def _endpoint_param(name: bytes, uri: Uri) -> bytes:
 
 
 def _endpoints_in(tokens: bytes, name: bytes) -> list[bytes]:
-    """Return the values of the Path parameter `name`, each as a URI without scheme and user."""
+    """Return the addresses in the Path parameter `name`, each as `host:port` with any transport.
+
+    For example, `10.0.0.7:5061~tls` becomes `10.0.0.7:5061;transport=tls`.
+    """
     return [
         hostport + (b";transport=" + transport if transport else b"")
         for hostport, transport in re.findall(name + ENDPOINT, tokens)

@@ -62,7 +62,10 @@ def unrestricted_registrar(own: Registrar) -> Registrar:
 
 
 def register_as_granted(request: Message, response: Message) -> Message:
-    """Return a REGISTER that requests, for each contact, the expiry granted in `response`."""
+    """Return a copy of a REGISTER in which each contact has the expiry that the registrar granted.
+
+    The edge proxy saves this copy, so that its bindings last as long as those at the registrar.
+    """
     lines = [b"REGISTER %b SIP/2.0" % request.to_uri]
     for name, header in COPIED_HEADERS:
         lines += [b"%b: %b" % (name, value) for value in request.headers(header)]

@@ -128,7 +128,11 @@ def _find_registered_contact(worker: WorkerContext, user: bytes, contact: bytes)
 
 
 async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user: bytes) -> None:
-    """Pick up an external call: fork its INVITE to the pickup phone, with Replaces."""
+    """Pick up a ringing call whose caller, such as a carrier, cannot be sent Replaces.
+
+    The pickup phone's own call gets a 180. The caller's INVITE is then forked to that phone, with a
+    Replaces header that names the pickup call.
+    """
     message, worker = request.message, request.worker
     if not request.ensure_transaction():
         return
@@ -158,7 +162,10 @@ async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user
 
 
 def add_pickup_branch(worker: WorkerContext, data: bytes) -> None:
-    """Add a branch for the pickup phone to a ringing INVITE of this worker."""
+    """Fork a ringing INVITE of this worker to the phone that picks the call up.
+
+    `data` is the internal message from the worker that handles the pickup request.
+    """
     socket, _, _, key, user, contact, reached, replacing = data.split(b"\r\n", 7)
     target = _find_registered_contact(worker, user, contact)
     if target is None:

@@ -72,7 +72,7 @@ class DialplanRule(NamedTuple):
 
 
 class DialplanRuleSet:
-    """The dialplan rules of one `dpid`."""
+    """The number translation rules of one dial plan: the `dialplan` rows with the same `dpid`."""
 
     def __init__(self) -> None:
         self.exact_rules: dict[str, DialplanRule] = {}  # exact-match rules, by number
@@ -113,7 +113,10 @@ class Dialplan:
             pass
 
     def replace_rules_in_steps(self, rows: Iterable[Row]) -> Iterator[None]:
-        """Replace all rules incrementally; the old rules apply until the last step."""
+        """Replace all dial plan rules with `rows`, as a generator that yields after each batch.
+
+        The worker can do other work between batches. The old rules apply until the generator ends.
+        """
         plans: dict[int, DialplanRuleSet] = {}
         bad = 0
         mistakes: list[str] = []

@@ -279,7 +279,10 @@ class PushNotifier(Feature):
         branch.status = STATUS_NOT_WOKEN
 
     def _close_waiting_branch(self, one: BranchAwaitingPush, now: float) -> None:
-        """Close a waiting branch whose phone did not register or got a new branch."""
+        """Close a branch that was waiting for a push notification to wake its phone.
+
+        Either the phone did not register in time, or it did and is called on a new branch.
+        """
         context = cast("Fork", one.branch.context)
         one.branch.target.sleeper = None
         context.close_branch(one.branch, STATUS_NOT_WOKEN, None, now)
@@ -290,7 +293,11 @@ class PushNotifier(Feature):
             self._send_push(one, "cancel")
 
     def _remove_stored_request(self, one: BranchAwaitingPush) -> bool:
-        """Remove a waiting branch's stored request; always return False."""
+        """Delete the copy of a request that was stored for crash recovery while it waited for a
+        push.
+
+        The result is always False, which `poll_registration` returns to stop polling.
+        """
         if one.key:
             self.request_store.remove(one.key)
         return False

@@ -150,10 +150,11 @@ def diversion_value(diverter: bytes, reason: bytes) -> bytes:
 
 
 def _consume_redirects(context: Fork | None, first: int) -> Target | None:
-    """Turn all 3xx results into 480, and return the target that sent the best one.
+    """Return the registered phone whose 3xx is to be followed, and turn all 3xx results into 480.
 
-    Only branches from `first` on are candidates. The result is None if the target is not a
-    registered phone, because its user is then unknown, or if the 3xx was already followed.
+    No redirect can then reach the caller. Only branches from index `first` on are candidates. The
+    result is None if the 3xx did not come from a registered phone, because its user is then
+    unknown, or if it was already followed.
     """
     if context is None:
         return None

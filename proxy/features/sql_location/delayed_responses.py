@@ -33,7 +33,10 @@ class CommittedTable(Protocol):
 
 
 class DelayedRegisterResponses(Feature):
-    """One worker's queue of delayed REGISTER responses, limited in length and time."""
+    """One worker's queue of REGISTER responses that wait until the database has the bindings.
+
+    Both the length of the queue and the waiting time are limited.
+    """
 
     def __init__(
         self,
@@ -114,7 +117,10 @@ class DelayedRegisterResponses(Feature):
     def _reject_if_not_stored(
         self, request: ServerRequest, result: RegisterResult, position: int, version: int
     ) -> bool:
-        """Reply 500 or 503 and return True if the database rejected this change, or may have."""
+        """Reject a waiting REGISTER if its binding change did not reach the database; True if so.
+
+        The response is 500 if the database rejected the change, and 503 if the outcome is unknown.
+        """
         if position <= self.refusals.uncertain_before:
             self._reply_503(request)
         elif aor_change_hash(result.aor, version) in self.refusals.change_hashes:

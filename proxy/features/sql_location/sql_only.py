@@ -68,7 +68,11 @@ class PendingLocationFetch:
 
 
 class SqlOnlyClient(Feature):
-    """The worker's client for the sql-only location mode."""
+    """One worker's access to bindings that are kept only in a database (sql-only location mode).
+
+    It passes each REGISTER to the storage process, and fetches the called user's bindings before
+    the policy runs.
+    """
 
     def __init__(
         self, worker: WorkerContext, send_request: SendToStorage, retry_after: bytes

@@ -82,7 +82,10 @@ async def verify_caller(request: ProxyRequest) -> Verdict:
 
 
 class CallState(TimerOwner):
-    """The signature and the verdict of one INVITE; it removes itself from `calls` when done."""
+    """The STIR/SHAKEN state of one INVITE: its signature and its verification result.
+
+    The object removes itself from the table `calls` once the INVITE has a final response.
+    """
 
     def __init__(self, request: ProxyRequest, calls: dict[Relay, CallState]) -> None:
         self.request = request
@@ -107,7 +110,10 @@ class CallState(TimerOwner):
             request.worker.layer.timers.start(now, CLEANUP_INTERVAL_S, self, timer + 1)
 
     def sign(self, signer: AuthenticationService) -> bool:
-        """Replace the header lines of any earlier signature; return the result of `attest`."""
+        """Sign the INVITE, replacing any header lines that an earlier signing has added.
+
+        Return True if the request now has a `shaken` PASSporT.
+        """
         request, verdict = self.request, self.verdict
         lines = request.relaying.header_changes().lines
         if self.added_lines:
@@ -159,7 +165,10 @@ class CallState(TimerOwner):
 
 
 class StirShaken(Feature):
-    """One worker's STIR/SHAKEN services; a reload replaces them and keeps the calls in setup."""
+    """One worker's STIR/SHAKEN signing and verification services, and the INVITEs that use them.
+
+    A reload replaces the services but keeps the state of the calls that are being set up.
+    """
 
     def __init__(self) -> None:
         self.signer: AuthenticationService | None = None
@@ -167,7 +176,10 @@ class StirShaken(Feature):
         self.calls: dict[Relay, CallState] = {}
 
     def attach_hooks(self, features: Features) -> None:
-        """Subscribe to the hooks; `create_fork` stops at the first feature that creates a fork."""
+        """Subscribe to the routing hooks, as the first subscriber of `create_fork`.
+
+        It must be first because that hook stops at the first feature that creates a fork.
+        """
         super().attach_hooks(features)
         features.create_fork = (self, *features.create_fork[:-1])
 
@@ -181,7 +193,9 @@ class StirShaken(Feature):
         return call
 
     def before_relay(self, request: Any, targets: list[Target] | None) -> None:
-        """Sign the request again if its signature no longer fits."""
+        """Sign the request again before it is forwarded, if it has changed or its signature is
+        old.
+        """
         call = self.calls.get(request.relaying)
         if call is None:
             return
@@ -191,7 +205,11 @@ class StirShaken(Feature):
             call.update_cdr()
 
     def create_fork(self, relay: Relay) -> None:
-        """Store the CDR fields in a dialog that was created automatically by the first relay."""
+        """Store the STIR/SHAKEN CDR fields in the call's dialog record; no fork is created.
+
+        This hook is used because automatic dialog tracking creates that record only when the INVITE
+        is first forwarded.
+        """
         call = self.calls.get(relay)
         if call is not None:
             call.update_cdr()

@@ -35,7 +35,10 @@ class Signature(NamedTuple):
 
 
 class AuthenticationService:
-    """Signs calls with this provider's key; `secret` makes each `origid` opaque."""
+    """The STIR/SHAKEN authentication service, which signs outgoing calls with this provider's key.
+
+    `secret` keys the hash from which each call's origination identifier (`origid`) is derived.
+    """
 
     def __init__(self, encoder: PassportEncoder, secret: bytes, fresh_seconds: int) -> None:
         self._encoder = encoder
@@ -73,7 +76,10 @@ class AuthenticationService:
     def _divert_signed_call(
         self, relay: Relay, original: Passport, passports: list[Passport]
     ) -> None:
-        """Extend the chain of received PASSporTs to the Request-URI, unless one is stale."""
+        """Add a `div` PASSporT to an already signed call that is forwarded to another number.
+
+        Nothing is added if one of the received PASSporTs is too old.
+        """
         now = relay.worker.wall
         if any(abs(now - each.iat) > self._fresh_seconds for each in passports):
             return

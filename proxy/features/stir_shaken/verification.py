@@ -21,7 +21,7 @@ UNSIGNED = Verdict(USE_IDENTITY_HEADER, detail="the call has no SHAKEN PASSporT"
 
 
 class VerificationService:
-    """Verifies calls with the certificates in `credentials`."""
+    """The STIR/SHAKEN verification service, which checks the PASSporTs of incoming calls."""
 
     def __init__(self, credentials: CredentialCache, fresh_seconds: int) -> None:
         self._credentials = credentials

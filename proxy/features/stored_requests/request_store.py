@@ -69,7 +69,10 @@ def _decode_stored_request(payload: bytes | None) -> StoredRequest | None:
 
 
 class RequestStore(Feature):
-    """One worker's access to the shared table of stored requests; `process` is its PID."""
+    """One worker's access to the shared table that keeps ringing requests for crash recovery.
+
+    Another worker can resume a stored request. `process` is this worker's PID.
+    """
 
     def __init__(self, worker: WorkerContext, table: LocationTable, process: int) -> None:
         self.worker = worker

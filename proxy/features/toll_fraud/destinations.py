@@ -127,7 +127,11 @@ def mark_target_as_referred(relay: Relay, target: Target) -> None:
 
 
 def _binding_may_reach(worker: WorkerContext, binding: Target, address: Address) -> bool:
-    """Return True if a binding may be reached through the protected next hop `address`."""
+    """Return True if a registered contact may be called at `address`, such as a gateway's.
+
+    That address is protected against toll fraud. It is allowed if the REGISTER came from there, or
+    if the policy has set the next hop.
+    """
     if binding.next_hop:  # set by the policy
         return True
     hosts, host = verified_register_hosts(worker, binding), canonical_address_host(address)
@@ -160,15 +164,19 @@ def verified_register_hosts(worker: WorkerContext, binding: Target) -> list[byte
 
 
 def _is_protected_host(worker: WorkerContext, address: Address) -> bool:
-    """Return True if any port of this host is protected."""
+    """Return True if a host is this machine, a gateway, a trusted address or a cluster peer.
+
+    The port is ignored.
+    """
     own = any(address.host == host for host, _ in worker.identity.hosts)
     return own or is_protected_address(worker, address)
 
 
 def _is_gateway_behind_edge(worker: WorkerContext, uri: bytes, edge: bytes, is_path: bool) -> bool:
-    """Return True if a later Path entry, or the Contact behind a Path, names a protected host.
+    """Return True if a Path entry or Contact beyond the edge proxy `edge` names a protected host.
 
-    A trusted network does not count, because the private Contact of a phone may fall into it.
+    Protected hosts, such as gateways, are those guarded against toll fraud. A trusted network does
+    not count, because the private Contact of a phone may fall into it.
     """
     address = address_in_uri(uri)
     if address is None:
@@ -185,7 +193,11 @@ def _is_gateway_behind_edge(worker: WorkerContext, uri: bytes, edge: bytes, is_p
 
 
 def _are_one_system(worker: WorkerContext, one: bytes, other: bytes) -> bool:
-    """Return True if two hosts share a gateway set, or a group of `address` without a gateway."""
+    """Return True if two hosts belong to the same carrier or PBX.
+
+    They must be in the same gateway set or, if `other` is not a gateway, in the same group of the
+    `address` table.
+    """
     gateways = worker.features[ProtectedAddresses].gateways
     if gateways is not None and other in gateways.sources.hosts:
         ours, theirs = (
@@ -202,7 +214,11 @@ def _are_one_system(worker: WorkerContext, one: bytes, other: bytes) -> bool:
 
 
 def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
-    """Return True if an in-dialog request may go to the protected next hop `address`."""
+    """Return True if toll fraud protection lets an in-dialog request go to `address`.
+
+    That address is a gateway or another trusted host. The dialog's receiving party must really be
+    there.
+    """
     dialog, method = relay.dialog, relay.message.method
     if dialog is not None and dialog.callee_leg_offset >= 0:
         record = dialog.record()
@@ -232,9 +248,11 @@ def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
 
 
 def _has_party_token(relay: Relay) -> bool:
-    """Return True if the request's receiver is certified to be at a protected address.
+    """Return True if the Route proves that an in-dialog request's receiver is at a protected
+    address.
 
-    The certificate is a signed parameter in this server's Route entry.
+    Such addresses are gateways and other trusted hosts. The proof is a signed parameter that this
+    server put into its Record-Route.
     """
     name = TRUSTED_CALLEE if relay.from_caller else TRUSTED_CALLER
     message = relay.message
@@ -258,9 +276,9 @@ def _party_may_reach(
     address: Address,
     method: str,
 ) -> bool:
-    """Return True if a request for one party of a tracked dialog may go to a protected address.
+    """Return True if a request for one party of a tracked call may go to a gateway or trusted host.
 
-    The party is where the INVITE came from or was sent to, whatever its Contact says.
+    The party counts as being where the INVITE came from or was sent to, whatever its Contact says.
     """
     if not record.source:  # OpenSIPS records no source
         return True
@@ -278,9 +296,10 @@ def _party_may_reach(
 
 
 def _may_hand_over(worker: WorkerContext, party: bytes, other: bytes) -> bool:
-    """Return True if a party at one protected host may continue its dialog at another.
+    """Return True if a party at the protected host `party` may get in-dialog requests at `other`.
 
-    A carrier may use several hosts, but a customer's PBX must not name the carrier as its Contact.
+    Both hosts are gateways or trusted addresses. A carrier may use several hosts, but a customer's
+    PBX must not name the carrier as its Contact.
     """
     if _is_gateway_host(worker, party):
         return not _is_gateway_host(worker, other) or _are_one_system(worker, party, other)
@@ -302,7 +321,11 @@ def _dials(request_uri: bytes, contact: bytes, number: bytes) -> bool:
 
 
 def protected_party_tokens(relay: Relay, caller: bool, callee: bool) -> bytes:
-    """Return the Record-Route parameters that certify which parties are at protected addresses."""
+    """Return the signed Record-Route parameters that mark a call's parties as gateways or trusted.
+
+    `caller` and `callee` say which party is at such an address. Without dialog tracking, these
+    parameters permit in-dialog requests to go there.
+    """
     message = relay.message
     if message.to_tag:
         return b""

@@ -27,7 +27,11 @@ from proxy.sip.message import Message
 
 
 class TollFraudGuard(Feature):
-    """Checks every forwarded request, whatever the policy is."""
+    """The toll fraud check that applies to every forwarded request, whatever the policy is.
+
+    It keeps a URI chosen by a user agent from leading to a gateway or another trusted host, and
+    restricts who may send a REFER.
+    """
 
     def __init__(self, protected: ProtectedAddresses) -> None:
         self.protected = protected
@@ -43,7 +47,9 @@ class TollFraudGuard(Feature):
             reject_refer_if_unauthorized(request, targets)
 
     def on_default_target(self, relay: Relay, target: Target, own_route: bool) -> None:
-        """Record that a user agent, and not the policy, has chosen the target."""
+        """Mark a target that a user agent chose, not the policy, so that it is checked for toll
+        fraud.
+        """
         if relay.referred_uri:
             mark_target_as_referred(relay, target)
         elif not own_route and len(relay.message.to_tag) > 0:

@@ -24,10 +24,10 @@ def user_for_aor(worker: WorkerContext, aor: bytes) -> User:
 def user_billed_for_recall(
     worker: WorkerContext, record: DialogRecord, target: bytes
 ) -> User | None:
-    """Return the user to bill when a parked call is recalled to `target`.
+    """Return the user to bill when a parked call is sent back to `target` after its timeout.
 
-    That is always the recalled user. The result is None if the target is only the From of a PBX or
-    a gateway. The policy then sees the recall as a call from that address.
+    That is always the recalled user. The result is None if the target is only the From URI of a PBX
+    or a gateway. The policy then sees the recall as a call from that address.
     """
     aor = local_aor(worker, target)
     is_proven = (

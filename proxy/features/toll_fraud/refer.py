@@ -78,7 +78,9 @@ def _is_checked_by_peer(relay: Relay) -> bool:
 
 
 def is_refer_sender_exempt(relay: Relay) -> bool:
-    """Return True if the sender needs no identity: it is trusted, or `[auth]` is off."""
+    """Return True if a REFER's sender need not be a known user: it is trusted, or `[auth]` is
+    off.
+    """
     return Authentication not in relay.worker.features or is_trusted_source(
         relay.worker, relay.source
     )

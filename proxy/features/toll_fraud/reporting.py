@@ -10,9 +10,10 @@ from proxy.shm.history import MAX_TEXT_BYTES, EventKind, HistoryEvent
 def report_denial(
     relay: Relay, refuser: bytes, status: int, detail: bytes, owner: bytes = b""
 ) -> None:
-    """Log a denial and add it to the history. `owner` is the AoR of a denied binding.
+    """Log a request that toll fraud protection has denied, and add it to the event history.
 
-    The event is separate from that of the call, which may still succeed on another branch.
+    `owner` is the AoR if a registered contact was denied. The event is separate from that of the
+    call, which may still succeed on another branch.
     """
     worker, message = relay.worker, relay.message
     worker.log.warning(

@@ -121,7 +121,10 @@ def _b2bua_id_changes(
 def externalize_request(
     signer: Signer, record: DialogRecord, callee: Leg, to_caller: bool, request: bytes
 ) -> bytes:
-    """Translate the tag and CSeq of a server-generated in-dialog request in B2BUA mode."""
+    """Return a server-generated in-dialog request with the tag and CSeq that its receiver knows.
+
+    These differ from the dialog record's only in B2BUA mode; otherwise the request is unchanged.
+    """
     hidden = hiding_state_of_leg(record, callee) if record.topology_hiding else None
     if hidden is None or not hidden.is_b2bua:
         return request

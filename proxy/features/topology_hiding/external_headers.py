@@ -23,7 +23,11 @@ Changes = dict[int, bytes | None]  # new header values by line index; None remov
 def _external_contact(
     signer: Signer, hidden: TopologyHidingState, side: bytes, contact: bytes
 ) -> bytes:
-    """Return the masked Contact that leads through this server to `contact` of `side`."""
+    """Return the Contact with this server's address that replaces a party's real `contact`.
+
+    `side` says whether that party is the caller or the callee. Without dialog tracking, the real
+    Contact travels encrypted in a URI parameter.
+    """
     if hidden.is_tracked:
         return build_hiding_contact(hidden, side, contact)
     info = b";thinfo=" + encrypt_token(

@@ -21,9 +21,10 @@ from proxy.sip.message import Message
 
 
 class TopologyHiding(TopologyFilter):
-    """Translates between the internal and the external form of a topology-hidden call's messages.
+    """The filter that applies topology hiding to outgoing messages and undoes it in incoming ones.
 
-    It is always installed, because such calls outlive a reload to a policy that hides nothing.
+    It is always installed, because calls with hiding outlive a reload to a policy that hides
+    nothing.
     """
 
     def __init__(self, worker: WorkerContext) -> None:
@@ -70,6 +71,10 @@ class TopologyHiding(TopologyFilter):
         return hide_local_response(relay, datagram)
 
     def on_stateless_response(self, response: Message) -> None:
-        """Store the target refresh that the Via of a 2xx response carries in the dialog record."""
+        """Update the dialog from a 2xx to a re-INVITE or UPDATE that is forwarded statelessly.
+
+        The new Contact of the request's sender is taken from the encrypted data in this server's
+        Via.
+        """
         if response.via.param(b"th"):
             apply_stateless_refresh(self.worker, response)

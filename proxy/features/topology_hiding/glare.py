@@ -33,11 +33,11 @@ def reply_locally_if_needed(relay: Relay, dialog: Dialog) -> None:
 
 
 def _check_reinvite_glare(relay: Relay, dialog: Dialog) -> None:
-    """Admit a re-INVITE unless another one is pending; else raise Refused with 491 or 500.
+    """Reject a re-INVITE with 491 or 500 if another INVITE is pending in the dialog.
 
-    The sender gets 100 Trying at once, as from a UA. The dialog record stores the transaction key
-    of the last INVITE. After a worker crash that transaction is gone, and the parties resolve glare
-    themselves.
+    The rejection is raised as `RequestRejected`. An admitted re-INVITE gets 100 Trying at once, as
+    from a UA. The dialog record stores the transaction key of the last INVITE. After a worker crash
+    that transaction is gone, and the parties resolve glare themselves.
     """
     worker = relay.worker
     layer = worker.layer

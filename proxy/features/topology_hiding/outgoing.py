@@ -111,7 +111,10 @@ def build_hidden_request(
 
 
 def _outgoing_leg_hiding(dialog: Dialog, hidden: TopologyHidingState) -> TopologyHidingState:
-    """Return the hiding state of the outgoing leg, which after a transfer is another dialog."""
+    """Return the topology hiding state for the dialog in which a request is forwarded.
+
+    After a transfer, that is another dialog than the one in which the request arrived.
+    """
     if (
         not get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE
         or dialog.callee_leg_offset < 0
@@ -140,7 +143,11 @@ def _hiding_from_request(
 
 
 def _sender_target(relay: Relay) -> bytes:
-    """Return the Contact and real address that an INVITE or UPDATE sets if it is accepted."""
+    """Return the Contact and real (NAT) address of an INVITE's or UPDATE's sender, space-separated.
+
+    They become the sender's remote target if the request is accepted. Other methods give empty
+    bytes.
+    """
     if relay.message.method not in ("INVITE", "UPDATE"):
         return b""
     contact = remote_target(relay.message)

@@ -92,13 +92,22 @@ def unhide_request(
 
 
 def _unhide_replaces(worker: WorkerContext, request: Message) -> tuple[Message, None] | None:
-    """Return (INVITE with Replaces translated for its receiver, None), or None if unchanged."""
+    """Translate the Replaces header of a new INVITE to the Call-ID and tags that its receiver
+    knows.
+
+    Return the new INVITE paired with None, because it has no hiding state. Return only None if the
+    header needs no change.
+    """
     message = translate_replaces(worker, request)
     return None if message is None else (message, None)
 
 
 def _is_b2bua_contact(uri: Uri, hidden: TopologyHidingState) -> bool:
-    """Return True if a URI can be our B2BUA Contact; a non-2xx ACK names the callee instead."""
+    """Return True if a Request-URI may be the Contact that this server issues in B2BUA mode.
+
+    That Contact normally has no user part. The ACK for a non-2xx is addressed to the callee
+    instead.
+    """
     return not uri.user or contains_text(hidden.flags, FLAG_KEEP_USER)
 
 

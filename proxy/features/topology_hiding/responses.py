@@ -79,9 +79,10 @@ def unhide_response(worker: Any, response: Message) -> Message:
 def hide_response(
     worker: Any, response: Message, datagram: bytes, dialog: Dialog | None = None
 ) -> bytes:
-    """Apply topology hiding to `datagram`, the upstream form of the unhidden `response`.
+    """Apply topology hiding to a response that is about to be forwarded; return the bytes to send.
 
-    `dialog` is the response's dialog, if it is already open.
+    `datagram` is `response` as it would be sent without hiding. `dialog` is the response's dialog,
+    if it has already been looked up.
     """
     found = _decrypt_via_token(worker, response)
     if found is None:
@@ -137,7 +138,10 @@ def _find_response_dialog(
 
 
 def apply_stateless_refresh(worker: Any, response: Message) -> None:
-    """Apply the target refresh of a request that this worker never saw, from its 2xx."""
+    """Store a party's new Contact on the 2xx to a re-INVITE or UPDATE that this worker never saw.
+
+    The Contact of the request's sender is taken from the encrypted data in this server's Via.
+    """
     found = _decrypt_via_token(worker, response) if 200 <= response.status < 300 else None
     if found is not None and found[2]:
         dialog = _find_response_dialog(
@@ -176,7 +180,10 @@ def _store_hiding_state(
 
 
 def hide_local_response(relay: Relay, answer: bytes) -> bytes:
-    """Translate a local response to a hidden in-dialog request to its sender's identifiers."""
+    """Apply topology hiding to this server's own response to an in-dialog request.
+
+    The response gets the Call-ID and tags that the request's sender knows.
+    """
     hidden = relay.hiding
     if hidden is None or not hidden.call_id_prefix or not relay.message.to_tag:
         return answer

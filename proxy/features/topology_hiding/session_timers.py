@@ -156,9 +156,10 @@ def _granted_timer_headers(timer: SessionTimer) -> bytes:
 def session_timer_2xx_changes(
     worker: Any, dialog: Dialog | None, answer: Message, asked: bytes, by_caller: bool
 ) -> tuple[Changes, bytes]:
-    """Store both legs' timers from a 2xx, and return its header changes and new lines.
+    """Store the session timers of both legs from a 2xx, and adapt its timer headers for forwarding.
 
-    `asked` is the requested timer, as carried in our Via.
+    Return the header changes and the new header lines. `asked` is the timer that the request's
+    sender asked for, as carried in this server's Via.
     """
     asking, answering = (
         decode_session_timer(asked) if asked else None,
@@ -198,7 +199,11 @@ def _store_bridged_leg_timer(
 def store_session_timers(
     worker: Any, dialog: Dialog, sides: dict[bool, SessionTimer | None]
 ) -> None:
-    """Store session timers in the dialog, keyed by "is caller"; None removes a timer."""
+    """Store the session timers of a call's legs in its dialog record.
+
+    In `sides`, the key True stands for the caller's leg and False for the callee's. A value of None
+    removes that leg's timer.
+    """
 
     def edit(record: DialogRecord) -> bool:
         timers = decode_session_timers(record.session_timers)
@@ -221,9 +226,9 @@ def store_session_timers(
 
 
 def store_sent_sdp(dialog: Dialog, end: CallEnd, text: bytes) -> None:
-    """Store the SDP last sent to a bridged party, which a session refresh repeats (§7.4).
+    """Store the SDP last sent to a party in B2BUA mode, so that a session refresh can repeat it.
 
-    It is stored in the opposite party's SDP field.
+    See RFC 4028 §7.4. The SDP is stored in the dialog record as that of the party's peer.
     """
     kept = text if len(text) <= DIALOG_SDP_BYTES else b""
 

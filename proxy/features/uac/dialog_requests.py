@@ -100,7 +100,11 @@ class InDialogSender:
         return None if calls is None else calls.bridges
 
     def run_due_actions(self, key: bytes) -> None:
-        """Run the due actions of the dialog under `key`, at another process's request."""
+        """Carry out what the record of the dialog `key` now calls for.
+
+        That may be sending BYEs or keepalive pings, releasing the media relay, or the next step of
+        a transfer. Other processes request this when the dialog's timer expires.
+        """
         dialog = self._open(key)
         if dialog is None:
             return
@@ -127,7 +131,9 @@ class InDialogSender:
             self._ping(dialog, pings_due(record, self.worker.wall, self.intervals))
 
     def _open(self, key: bytes) -> Dialog | None:
-        """Open the dialog under `key`; return None unless this node is active for it."""
+        """Return the dialog stored under `key`; None if it is gone or another node is
+        responsible.
+        """
         dialog = self.tracker.get_dialog(key)
         if dialog is None or not self.tracker.store.is_responsible_for(dialog.encoded_record):
             return None
@@ -171,7 +177,11 @@ class InDialogSender:
                     )
 
     def _on_bye_result(self, key: bytes, tag: bytes, bit: int, status: int) -> None:
-        """Mark a BYE as done; an unsendable BYE is retried when the dialog is next due."""
+        """Record in the dialog that a BYE sent by this server has completed.
+
+        A BYE that could not be sent stays pending, and is retried at the next periodic check of the
+        dialog.
+        """
         dialog = self._open(key) if status != STATUS_UNREACHABLE else None
         if dialog is not None and not dialog.is_live:
             now, intervals = self.worker.wall, self.intervals
@@ -210,11 +220,11 @@ class InDialogSender:
                 self._send_ping(record, leg, ping, number, since)
 
     def _refresh_during_transfer(self, dialog: Dialog, pings: list[DialogPing]) -> None:
-        """Refresh session timers during a transfer, because the target may ring for minutes.
+        """Send the session refreshes (RFC 4028) that fall due while a call is being transferred.
 
-        A re-INVITE would collide with those of the transfer or undo them. So the transferee's
-        re-INVITE is a step of the transfer, and the transferor gets one only while no other is
-        pending.
+        The transfer target may ring for minutes. A re-INVITE would collide with those of the
+        transfer or undo them. So the transferee's re-INVITE is a step of the transfer, and the
+        transferor gets one only while no other is pending.
         """
         plan = read_transfer_state(dialog.encoded_record)
         if plan is None or not pings:
@@ -286,11 +296,11 @@ class InDialogSender:
     def _on_ping_result(
         self, key: bytes, to_caller: bool, reason: EndReason, since: int, status: int
     ) -> None:
-        """Handle a ping's result: end the call on 408 or 481.
+        """Handle the result of an in-dialog keepalive ping: end the call on 408 or 481.
 
-        The result is ignored if the sharing tag, and with it the virtual IP, was on another node
-        meanwhile, because the response went there. If the failed party is a transferor, the call
-        continues without it.
+        The result is ignored if another node held the virtual IP meanwhile, because the response
+        went there; `since` is the sharing tag's epoch when the ping was sent. If the failed party
+        is a transferor, the call continues without it.
         """
         dialog = self._open(key) if status in DIALOG_GONE_STATUSES else None
         if dialog is None or not dialog.is_live or not is_party_present(dialog.record(), to_caller):
@@ -411,7 +421,11 @@ class InDialogSender:
     def _with_next_sdp_version(
         self, party: CallEnd, method: str, content: RequestContent
     ) -> RequestContent:
-        """Return the content of a request with an o= line that continues the party's session."""
+        """Return the content of a re-INVITE or UPDATE with the SDP o= line that `party` already
+        knows.
+
+        The party then sees a new version of the same SDP session (RFC 3264 §8).
+        """
         if method not in SESSION_METHODS or not content.body:
             return content
         return replace(content, body=self.bridges.continue_session(party, content.body))
@@ -566,7 +580,10 @@ def _is_initial_invite_of(incoming: ServerRequest, key: bytes) -> bool:
 
 
 def mark_byes_pending(record: DialogRecord, reason: EndReason, now: int) -> bool:
-    """Mark the BYEs needed to end a live call in its record; return False if unchanged."""
+    """Record in a live call's dialog record that each remaining party must be sent a BYE.
+
+    Return False if the record is unchanged.
+    """
     if record.state == DialogState.DELETED:
         return False
     planned = False

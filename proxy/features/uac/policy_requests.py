@@ -80,7 +80,11 @@ def validate_request_spec(wanted: PolicyRequestSpec) -> PolicyRequestSpec:
 
 
 class PolicyRequestSender(Pending):
-    """An awaitable policy-generated request to one URI or to all contacts of a local user."""
+    """The sender of an out-of-dialog request, such as a MESSAGE, that the policy originates.
+
+    The request goes to one URI or to all contacts of a local user. The policy can await this object
+    for the result.
+    """
 
     def __init__(self, worker: WorkerContext, spec: PolicyRequestSpec, cause: bytes) -> None:
         super().__init__()
@@ -211,7 +215,10 @@ class PolicyRequestBranch(ClientRequest):
 
 
 def _result_rank(answer: SendResult) -> int:
-    """Rank a result: timeout 0, 480 response 1, other failure 2, and 2xx 3."""
+    """Return how informative a branch's result is, for choosing the best; higher is better.
+
+    A timeout ranks 0, a 480 ranks 1, any other failure 2, and a 2xx 3.
+    """
     if answer.response is None or answer.status == STATUS_TIMEOUT:
         return 0
     if answer.status == STATUS_NO_CONTACT:

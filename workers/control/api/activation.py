@@ -24,11 +24,14 @@ CLUSTERER_TIMEOUT_S: Final = 5.0
 
 
 class ActivationFailed(Exception):
-    """The server may still be using the data from before the change."""
+    """A change is stored in the database, but the server may still be using the old data."""
 
 
 class Activator(CommandGroup):
-    """Updates the caches of this node, and asks the other nodes to update theirs."""
+    """Makes a provisioning change take effect once it has been committed to the database.
+
+    It updates the caches of this node and asks the other cluster nodes to update theirs.
+    """
 
     def __init__(self, child: ChildProcessContext, commands: CommandRegistry) -> None:
         super().__init__(child)
@@ -82,7 +85,11 @@ class Activator(CommandGroup):
                 raise
 
     def _notify_peers(self, user: str, domain: str, is_removed: bool, table: str = "") -> None:
-        """Send a cache drop to the other nodes, waiting while the clusterer's inbox is full."""
+        """Tell the other cluster nodes to drop a cached user or to reload `table`.
+
+        If the inbox of the clusterer process is full, retry for a few seconds and then raise
+        ActivationFailed.
+        """
         send = partial(invalidate_peer_credentials, self._child, user, domain, is_removed, table)
         if not send() and not self._poll_until(lambda: send() or None, CLUSTERER_TIMEOUT_S):
             raise ActivationFailed("the other nodes could not be notified")

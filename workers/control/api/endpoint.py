@@ -125,7 +125,10 @@ class ApiEndpoint(HttpCommandEndpoint):
         return _reply(HTTPStatus(int(output[:3])), output[3:])
 
     def _execute(self, request: h11.Request, body: bytes) -> bytes:
-        """Handle a request in the fork. Return the three digits of the status and the body."""
+        """Handle an API request in the forked process and return the encoded response.
+
+        The result is the three-digit HTTP status code, followed directly by the JSON body.
+        """
         target = _target_of(request)
         handler = RequestHandler(self._child, self._commands, self._write_lock_fd, target)
         status, document = handler.handle(request, body)

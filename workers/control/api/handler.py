@@ -44,7 +44,10 @@ Response = tuple[HTTPStatus, Document | None]
 
 
 class WriteResult(NamedTuple):
-    """The outcome of a write on one database. `record` is the result of a PUT."""
+    """The outcome of a write request on one database.
+
+    It counts the records created and deleted. After a PUT, `record` is the record as stored.
+    """
 
     created: int
     deleted: int
@@ -193,7 +196,10 @@ class RequestHandler:
 
     @contextmanager
     def _database_errors(self) -> Iterator[None]:
-        """Convert a statement that the database has rejected to a `Problem`."""
+        """Convert database errors raised in the `with` block to HTTP error responses (`Problem`).
+
+        A statement timeout is raised as DatabaseUnavailable instead.
+        """
         table = self._resource.store.table_name
         try:
             yield

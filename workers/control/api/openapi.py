@@ -165,7 +165,10 @@ def _operation(resource: Resource, name: str, successes: dict[int, Json], *error
 
 
 def _response_model(resource: Resource) -> str:
-    """Return the name of the schema in which a record is returned; a user's has no credentials."""
+    """Return the name of the OpenAPI schema that describes a resource's records in responses.
+
+    Users have a separate response schema, which omits the credentials.
+    """
     return "UserInfo" if resource.body is User else resource.record.__name__
 
 

@@ -28,7 +28,11 @@ Model = TypeVar("Model", bound=BaseModel)
 
 
 class Target(NamedTuple):
-    """A resource and the path segments after it. `segments` are URL-encoded; a list has none."""
+    """The collection or single record that the path of an API request refers to.
+
+    `segments` holds the URL-encoded path segments after the resource name, which identify the
+    record. It is empty if the path refers to the whole collection.
+    """
 
     resource: Resource
     segments: list[str]

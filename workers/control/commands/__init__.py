@@ -222,7 +222,10 @@ def command_help(subject: str = "") -> dict[str, str]:
 def _resolve_command(
     name: str, commands: dict[str, Callable[..., Any]]
 ) -> Callable[..., Any] | None:
-    """Return the command with this classic or OpenSIPS 4 name, or None."""
+    """Look up a command by its traditional name (dlg_list) or OpenSIPS 4 name (dialog:list).
+
+    Return None if there is no such command.
+    """
     anew = {_opensips4_name(each): each for each in commands}
     return commands.get(anew.get(name, name.rpartition(":")[2]))
 

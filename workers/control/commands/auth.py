@@ -166,7 +166,10 @@ class AccessCommands(CommandGroup):
         return {"Partitions": [{"name": "default", "Destinations": listed}]}
 
     def _reload_list(self, number: int) -> str:
-        """Make one worker reload a list from the database. Return "OK" once it is published."""
+        """Make one worker reload the domain, address or dialplan list from the database.
+
+        `number` identifies the list. Return "OK" once the new rows are available to all workers.
+        """
         page, place = self._tables().locate_row_list(number)
         before = page.generation(place)
         worker = self._child.tables.shards.owning_worker(0)  # any active worker will do

@@ -46,7 +46,7 @@ SERVER, CLIENT = 0, 1  # OpenSIPS leg types: the party is the caller, or the cal
 
 
 class SessionParty(NamedTuple):
-    """One party of a B2B session: its end of the call and the dialog record."""
+    """One party of a B2BUA session: the caller or callee of a dialog, with that dialog's record."""
 
     call_end: CallEnd
     record: DialogRecord
@@ -162,7 +162,11 @@ class B2bCommands(DialogCommandBase):
         return found
 
     def _connected_parties(self, dialog: Dialog) -> list[SessionParty]:
-        """Return the two connected parties, the older leg first, or [] if not connected."""
+        """Return the two parties that are connected in a call, the one on the older leg first.
+
+        They are the dialog's caller and callee or, in a bridged call, one party from each of the
+        two dialogs. Return [] if the call is not established.
+        """
         record, joint = dialog.record(), read_bridge(dialog.encoded_record)
         if joint is None:
             tag = next((leg.tag for leg in record.callees if leg.is_confirmed), None)
@@ -181,9 +185,10 @@ class B2bCommands(DialogCommandBase):
         )
 
     def _start_transfer(self, leaver: CallEnd, target: bytes, music: bytes) -> None:
-        """Store a transfer of `leaver`'s peer to `target` in the dialog and notify the worker.
+        """Start a transfer that replaces the party `leaver` with a new call to the URI `target`.
 
-        If the notification is lost, the timekeeper repeats it.
+        The transfer is stored in the dialog record, and the worker that owns the call is notified
+        to carry it out. If the notification is lost, the timekeeper process repeats it.
         """
         dialog, now = self._tracker().get_dialog(leaver.key), self._tracker().store.wall
         plan = make_server_initiated_transfer(leaver, target, secrets.token_hex(8).encode(), BRIDGE)
@@ -206,7 +211,10 @@ class B2bCommands(DialogCommandBase):
     def _originate_call(
         self, first: B2bEntity, second: B2bEntity, variables: dict[bytes, bytes]
     ) -> None:
-        """Create the dialog record for a call to the first party and notify the worker."""
+        """Start a click-to-dial call, which calls `first` and then connects it to `second`.
+
+        This only creates the dialog record and notifies a worker, which sends the INVITE.
+        """
         chances = secrets.token_hex(8).encode(), secrets.token_hex(8).encode()
         asks = self._child.config.dialog.renegotiate
         dialog = create_originated_call(self._tracker(), first, second, variables, chances, asks)
@@ -226,10 +234,11 @@ def create_originated_call(
     tokens: tuple[bytes, bytes],
     renegotiate: bool = False,
 ) -> Dialog | None:
-    """Create the dialog record for a call that a worker will originate.
+    """Create the dialog record for a click-to-dial call, which a worker will then place.
 
-    `tokens` holds a random token for the call to each party. With `renegotiate`, the second party
-    answers the first party's SDP offer. Return None if there is no capacity for the call.
+    The worker calls `first` and connects it to `second`. `tokens` holds two random strings, one to
+    identify each of these calls. With `renegotiate`, the second party answers the first party's SDP
+    offer. Return None if there is no capacity for the call.
     """
     invite = _build_first_invite(first, second, tokens[0])
     dialog = tracker.create(parse(invite), b"", at.HAS_BRIDGE_STATE)

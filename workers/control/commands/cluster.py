@@ -132,7 +132,11 @@ class ClusterCommands(CommandGroup):
         return known
 
     def _send_to_clusterer(self, name: str, **arguments: Any) -> str:
-        """Send a command to the clusterer and wait for the result on its status page."""
+        """Send a command to the clusterer process and wait for its result.
+
+        The clusterer publishes the result with its status in shared memory. Return "OK" or raise
+        CommandError.
+        """
         self._read_status()
         number = time.time_ns()
         message = orjson.dumps({"number": number, "name": name, "arguments": arguments})

@@ -36,7 +36,10 @@ Found = TypeVar("Found")
 
 
 class CommandError(Exception):
-    """A failed command: a JSON-RPC error with a `code`, a message and advice as its `data`."""
+    """The failure of a management command, which the client receives as a JSON-RPC error.
+
+    `advice` is an optional hint for the operator. It is sent in the error's `data` member.
+    """
 
     def __init__(self, code: int, text: str, advice: str = "") -> None:
         super().__init__(text)
@@ -118,7 +121,10 @@ def decode_for_json(value: bytes) -> str:
 
 
 def _split_named_params(params: list[Any], names: list[str]) -> tuple[list[Any], dict[str, Any]]:
-    """Split parameters into positional values and trailing name=value pairs: alice count=5."""
+    """Split a command's arguments into positional values and trailing name=value pairs.
+
+    For example, ["alice", "count=5"] becomes ["alice"] and {"count": "5"}.
+    """
     for at in range(min(len(params), len(names))):
         said = [str(word).partition("=")[::2] for word in params[at:]]
         if all(name in names[at:] and value for name, value in said):

@@ -74,9 +74,10 @@ class CoreCommands(CommandGroup):
         }
 
     def _worker_state(self, place: int) -> dict[str, Any]:
-        """Return a worker's generation, state and, while it drains, its remaining calls.
+        """Return a worker's generation and state for the output of `ps`.
 
-        The result is empty for a process that is not a worker.
+        For a draining worker, the number of calls still active is included. `place` is the worker's
+        slot number. It is negative for other processes, and the result is then empty.
         """
         if place < 0:
             return {}

@@ -92,9 +92,9 @@ class DialogCommandBase(CommandGroup):
     # -- Termination --------------------------------------------------------------------------
 
     def _terminate_dialog(self, dialog: Dialog, headers: bytes) -> None:
-        """Mark a dialog for termination in its record, then notify the worker.
+        """End a call: mark its dialog record for termination and notify the worker that owns it.
 
-        If the notification is lost, the timekeeper repeats it.
+        If the notification is lost, the timekeeper process repeats it.
         """
         owner = dialog.record().owner_node
         if dialog.state in EARLY_STATES and owner not in {0, self._child.config.node.id}:
@@ -106,9 +106,10 @@ class DialogCommandBase(CommandGroup):
         send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
 
     def _terminate_via_owner(self, dialog: Dialog) -> None:
-        """Mark an early dialog for termination without taking over its ownership.
+        """Mark an early dialog for termination by the node that owns it.
 
-        Only the node that holds the INVITE transaction can cancel the call.
+        The ownership is not changed, because only the node that holds the INVITE transaction can
+        cancel the call.
         """
         store = self._tracker().store
         for _ in range(MAX_WRITE_ATTEMPTS):

@@ -83,9 +83,9 @@ class GatewayTableCommands(CommandGroup):
         self._destinations = GatewayStateStore(child.tables.destinations, node, HybridClock())
 
     def _state_row(self, entry: GatewayEntry) -> int:
-        """Return the gateway's row in the shared state table, allocating one if needed.
+        """Return the number of the gateway's row in the shared-memory table of gateway states.
 
-        Only the allocation takes the lock.
+        A row is allocated if the gateway has none yet. Only that allocation locks the table.
         """
         row = self._table.find_row(entry.name.encode())
         return row if row >= 0 else self._table.claim_row(entry.name.encode(), int(time.time()))
@@ -349,9 +349,10 @@ class GatewayCommands(GatewayTableCommands):
     def _find_registrant(
         self, aor: str, contact: str, registrar: str, otherwise: str = "No such registrant"
     ) -> GatewayEntry:
-        """Return the registrant with the AoR, contact and registrar that `reg_list` shows.
+        """Return the gateway whose outbound registration has this AoR, contact and registrar.
 
-        A registrant without a configured contact matches any contact.
+        The values are those that `reg_list` shows. A gateway without a configured contact matches
+        any contact. If no gateway matches, raise CommandError with the message `otherwise`.
         """
         for entry in self._registrants():
             where = entry.registrar or entry.uri
@@ -391,7 +392,11 @@ class GatewayCommands(GatewayTableCommands):
         return self._source.groups
 
     def _find_sets(self, name: str) -> list[GatewaySetDefinition]:
-        """Return the gateway set with this name, or else all with this id, dispatcher first."""
+        """Return the gateway sets that match a set name or id given by the operator.
+
+        An exact name match returns only that set. Otherwise all sets with that id are returned,
+        with those from the `dispatcher` table first.
+        """
         groups, last = self._gateway_sets(), name.rpartition(":")[2]
         if name in groups:
             return [groups[name]]
@@ -428,9 +433,9 @@ class GatewayCommands(GatewayTableCommands):
         )
 
     def _format_resources(self, entry: GatewayEntry) -> list[dict[str, Any]]:
-        """Return each resource of a gateway with its capacity and load.
+        """Return the name, call limit and load of each load_balancer resource of a gateway.
 
-        A call that names no resource counts against every resource.
+        A call that was routed without naming a resource counts against every resource.
         """
         apart = {name: self._profile_size(name) for name in entry.resource_limits}
         unnamed = self._active_calls(entry) - sum(apart.values())
@@ -511,7 +516,11 @@ class GatewayCommands(GatewayTableCommands):
         }
 
     def _local_quota(self, entry: GatewayEntry) -> int | None:
-        """Return this node's quota of a gateway's call limit, or None if it is not divided."""
+        """Return how many concurrent calls to a gateway this node may have at present.
+
+        This quota is the node's part of the gateway's cluster-wide call limit. Return None if the
+        limit is not divided among nodes.
+        """
         profiles = self._child.tables.profiles
         if profiles is None:
             return None

@@ -55,7 +55,10 @@ STATES: Final = (STATE_WRONG_PASSWORD, STATE_GONE, STATE_PUSH_ONLY, STATE_REACHA
 
 
 class HistoryCommands(CommandGroup):
-    """Management commands that read the event history, which the timekeeper writes."""
+    """Management commands that show the event history of phones and calls.
+
+    The history is written by the timekeeper process; these commands only read it.
+    """
 
     @command
     def history(self, about: str, count: int = 50, full: bool = False) -> dict[str, Any]:
@@ -98,7 +101,11 @@ class HistoryCommands(CommandGroup):
         return {**counts, "Phones": rows[: max(1, count)]}
 
     def _format_phone(self, key: bytes, bindings: list[Binding]) -> dict[str, str]:
-        """Format a registered phone, using its most reachable contact."""
+        """Format a registered AoR as a row of `phone_list`.
+
+        If the AoR has several contacts, the row shows the one in the best state: online, then
+        reachable by push, then unreachable.
+        """
         states = [(self._binding_state(each), each) for each in bindings]
         state, best = max(states, key=lambda each: STATES.index(each[0]))
         since = int(best.extensions.get(REGISTERED_SINCE, b"0")) or best.modified
@@ -121,7 +128,11 @@ class HistoryCommands(CommandGroup):
         return STATE_PUSH_ONLY if PUSH_TOKEN in binding.extensions else STATE_GONE
 
     def _unregistered_phones(self, here: set[bytes]) -> Iterator[dict[str, str]]:
-        """Yield a row for each AoR that is not in `here`, based on its most recent event."""
+        """Yield a `phone_list` row for each AoR that is in the event history but is not registered.
+
+        `here` holds the AoRs that are currently registered. A row describes the AoR's most recent
+        loss of registration or wrong password.
+        """
         kept, last = self.open_history_or_empty(), dict[bytes, HistoryEvent]()
         for thread in (EventCategory.GONE, EventCategory.FAILURES):
             for event in islice(kept.newest_events_in_category(thread), MAX_SCANNED_EVENTS):
@@ -204,7 +215,10 @@ def describe_history_event(
 
 
 def _describe_offline_since(history: History, call: HistoryEvent) -> str:
-    """Return a sentence ending that says since when a call's callee was unregistered."""
+    """Return text that says since when the callee of a failed call had been unregistered.
+
+    An example is " since 14:05", which is appended to the description of the call.
+    """
 
     def when(event: HistoryEvent) -> int:
         return event.last_ms if event.last_ms <= call.at_ms else event.at_ms

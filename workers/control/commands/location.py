@@ -134,7 +134,11 @@ class LocationCommands(CommandGroup):
                 yield key, bindings
 
     def _aor_key(self, table_name: str, aor: str) -> bytes:
-        """Return the location key for "user@host", a URI, or a user in the first local domain."""
+        """Convert an AoR entered by an operator to its key in the location table.
+
+        The AoR may be user@host, a URI, or a bare username, to which the first local domain is
+        added.
+        """
         if table_name != TABLE:
             raise CommandError(NOT_FOUND, "Table not found", "The only table is location.")
         uri = aor if _SCHEME.match(aor) else f"sip:{aor}"
@@ -209,7 +213,11 @@ def _contact_uri(contact: str) -> bytes:
 
 
 def _binding_flags(flags: int, cflags: str) -> int:
-    """Combine the operator's flags, shifted up, with the NAT flag into a binding's flags."""
+    """Convert the `flags` and `cflags` parameters of `ul_add` to a binding's flags field.
+
+    The operator's flags are stored in the bits above sipherd's own. The only supported cflag is
+    NAT.
+    """
     if not 0 <= flags <= MAX_USER_FLAGS:
         raise CommandError(INVALID_PARAMS, f"Invalid params: flags must be 0 to {MAX_USER_FLAGS}")
     if cflags.strip() not in {"", "0", NAT}:

@@ -46,7 +46,10 @@ class StatusReportEntry(NamedTuple):
 
 
 class StatusReportCommands(CommandGroup):
-    """Management commands that report the readiness of server, gateways, databases, clusters."""
+    """Management commands that report whether the server's components are ready.
+
+    They cover the server itself, its gateways, its databases and its clusters.
+    """
 
     def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
@@ -94,7 +97,10 @@ class StatusReportCommands(CommandGroup):
     def _format_group(
         self, group: str, formatter: Callable[[StatusReportEntry], dict[str, Any]]
     ) -> list[dict[str, Any]]:
-        """Format each identifier of a group, or of all groups if `group` is empty."""
+        """Format the status of each component in a status group, such as "gateways".
+
+        If `group` is empty, format all groups.
+        """
         if group:
             return [formatter(part) for part in self._identifiers(group)]
         return [
@@ -103,7 +109,10 @@ class StatusReportCommands(CommandGroup):
         ]
 
     def _identifiers(self, group: str) -> list[StatusReportEntry]:
-        """Return the identifiers of a group. The list is empty if that feature is not in use."""
+        """Return the status of each component (OpenSIPS: identifier) in a group such as "gateways".
+
+        The list is empty if the server does not use the feature that the group reports on.
+        """
         if group not in self._groups:
             raise CommandError(NOT_FOUND, "Group not found", "`sr_list_identifiers` lists them.")
         with suppress(CommandError):
@@ -141,7 +150,7 @@ class StatusReportCommands(CommandGroup):
 
 
 def _find_identifier(parts: list[StatusReportEntry], name: str) -> StatusReportEntry:
-    """Return the identifier with the given name, or raise CommandError."""
+    """Return the status entry of the component with the given name, or raise CommandError."""
     for part in parts:
         if part.name == name:
             return part
@@ -149,12 +158,12 @@ def _find_identifier(parts: list[StatusReportEntry], name: str) -> StatusReportE
 
 
 def _format_status(part: StatusReportEntry) -> dict[str, Any]:
-    """Format an identifier's readiness, status and details."""
+    """Format a component's readiness, status code and details as the `sr_*` commands show them."""
     return {"Readiness": part.status > 0, "Status": part.status, "Details": part.details}
 
 
 def _format_reports(part: StatusReportEntry) -> list[dict[str, Any]]:
-    """Format an identifier's events, oldest first."""
+    """Format a component's status events for the output of `sr_list_reports`, oldest first."""
     return [
         {"Timestamp": at, "Date": time.ctime(at), "Log": event} for at, event in sorted(part.events)
     ]

@@ -105,7 +105,11 @@ class TraceCommands(CommandGroup):
         return next((each for each in self._traces() if each.name == name), None)
 
     def _send_to_tracer(self, order: dict[str, Any], is_done: Callable[[], bool]) -> None:
-        """Send a command to the tracer process, which informs the workers, and wait for it."""
+        """Send a command to the tracer process and wait until it has taken effect.
+
+        The tracer passes the change on to the workers. `is_done` is polled to detect completion;
+        CommandError is raised on timeout.
+        """
         ring = self._child.tables.traced
         is_left = (
             ring.push_with_long_timeout(INTERNAL_LISTENER, b"", 0, orjson.dumps(order)) != FULL
