@@ -252,8 +252,8 @@ class ClusterSettings(ClusterMembershipSettings):
         Field(max_length=64, examples=[True]),
     ] = ()
     """Database tables to replicate between nodes that each have their own database; see
-    docs/ha-database-per-node.md#replicating-users-and-gateways. `true` selects all tables of users, domains, addresses and
-    gateways.
+    docs/ha-database-per-node.md#replicating-users-and-gateways. `true` selects all tables of users,
+    domains, addresses and gateways.
     """
 
     from_database: StrictBool = False

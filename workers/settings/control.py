@@ -50,8 +50,9 @@ class ControlSettings(Section):
     """Add buttons to the status page that end a call and disable or enable a gateway."""
 
     history_hours: Annotated[WholeNumber, Field(ge=0, le=8_760)] = 24
-    """Retention time of the registration and call history; see docs/trouble.md#registration-and-call-history. The history
-    records who called whom; 0 disables it.
+    """Retention time of the registration and call history; see
+    docs/trouble.md#registration-and-call-history. The history records who called whom; 0 disables
+    it.
     """
 
     history_bytes: Annotated[Bytes, Field(ge=0, le=1 << 34)] = 0

@@ -51,8 +51,8 @@ class StorageSettings(Section):
     """
 
     mode: LocationMode = NO_DB
-    """When registrations are written to the database; see docs/storage.md#storage-modes. With `redis://`
-    the default is `full-sharing-cachedb-cluster`.
+    """When registrations are written to the database; see docs/storage.md#storage-modes. With
+    `redis://` the default is `full-sharing-cachedb-cluster`.
     """
 
     use_domain: StrictBool = True
@@ -62,7 +62,9 @@ class StorageSettings(Section):
     """
 
     policy: DatabaseSelection = "failover"
-    """How multiple databases are used; see docs/storage.md#multiple-databases-and-database-failover."""
+    """How multiple databases are used; see
+    docs/storage.md#multiple-databases-and-database-failover.
+    """
 
     interval_seconds: Annotated[Seconds, Field(ge=0.1, le=3_600)] = 10.0
     """Interval between writes in write-back mode."""
@@ -176,7 +178,9 @@ class DialogSettings(Section):
     """Delay before a call is ended whose 2xx crossed a CANCEL (dialog flag `E`)."""
 
     db_mode: DialogMode = NONE
-    """When established dialogs are written to the database; see docs/storage.md#dialogs-in-the-database."""
+    """When established dialogs are written to the database; see
+    docs/storage.md#dialogs-in-the-database.
+    """
 
     db_update_period: Annotated[WholeSeconds, Field(ge=1, le=86_400)] = 60
     """Interval between writes when `db_mode` is `delayed`."""

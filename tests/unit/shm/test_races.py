@@ -456,7 +456,10 @@ CHANGES: dict[str, tuple[Callable[[], Any], Act, Act]] = {
     "a connection begins in the place of another": (
         lambda: done(
             *(FlowTable.create(0, 7), FlowTable.reset),
-            *(lambda it: it.open(0, 0, 0, False, 0, b"before"), lambda it: it.close(0)),
+            *(
+                lambda it: it.add_connection(0, 0, 0, False, 0, b"before"),
+                lambda it: it.mark_connection_closed(0),
+            ),
         ),
         lambda table: table.add_connection(0, 2, 3, True, 1_000, b"sender"),
         FlowTable.list_open_flows,

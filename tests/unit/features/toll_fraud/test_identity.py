@@ -71,7 +71,7 @@ def test_outsider_who_poses_as_a_user_is_challenged(tmp_path, tracked, forgery):
 
 @pytest.mark.parametrize("tracked", [True, False])
 def test_users_of_one_domain_transfer_each_other(tmp_path, tracked):
-    site = Site(tmp_path, RELAYING, tracked)
+    site = Site(tmp_path, DEFAULT, tracked)
     call = site.alice.dial(BOB)
     assert call.refer(site.carol.aor) == 202
     site.alice.dial(BOB)
