@@ -14,9 +14,10 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from proxy.errors import BadFrame
+from workers.runtime.internal_messages import InternalMessage
 
-ANYCAST_DATAGRAM: Final = 23  # in the same number space as `InternalMessage`
-ANYCAST_COPY: Final = 24
+ANYCAST_DATAGRAM: Final = int(InternalMessage.ANYCAST_DATAGRAM)
+ANYCAST_COPY: Final = int(InternalMessage.ANYCAST_COPY)
 SOCKADDR_BYTES: Final = (16, 28)  # of IPv4 and IPv6
 
 

@@ -25,10 +25,12 @@ MAX_QUEUED_MESSAGES: Final = 10_000
 MESSAGE_TTL_S: Final = 2.0  # after this, the message is no longer awaited
 
 
+@enum.unique
 class InternalMessage(enum.IntEnum):
     """The type of a message that another process of this node sends to a worker or the clusterer.
 
     A worker uses it to look up the handler in `WorkerContext.internal_messages`.
+    Every type must be listed here, so that a number that is used twice fails at import.
     """
 
     HTTP_RESULT = 8  # result of a policy's HTTP lookup
@@ -45,7 +47,9 @@ class InternalMessage(enum.IntEnum):
     NOTIFY = 14  # send a dialog event NOTIFY to a subscriber
     SUBSCRIBERS_AT_LIMIT = 30  # names of subscribers that have reached their limit of watched users
     EVENT = 21  # for the history of other nodes (proxy/shm/history.py)
-    AUTH_DROP = 24  # cached credentials that other nodes must drop (workers/runtime/user_cache.py)
+    ANYCAST_DATAGRAM = 23  # a datagram for the anycast node that has its transaction
+    ANYCAST_COPY = 24  # a copy of a SIP message for, or from, the other anycast nodes
+    AUTH_DROP = 26  # cached credentials that other nodes must drop (workers/runtime/user_cache.py)
     SYNC_LISTS = 40  # apply the latest lists now, and confirm it (workers/runtime/worker_sync.py)
     SYNC_GATEWAYS = 41  # apply the latest gateways and routes now, and confirm it
     TRACES = 25  # tracing was started or stopped: reread the tracer's shared page

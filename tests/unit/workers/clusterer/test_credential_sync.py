@@ -11,6 +11,7 @@ from proxy.features.auth.user_queries import subscriber_cache_key
 from tests.support.cluster.clusterer import WALL, Clusterer, config  # noqa: F401
 from workers.clusterer import credential_sync
 from workers.clusterer.credential_sync import CredentialCacheInvalidator
+from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.user_cache import CredentialInvalidation, subscriber_cache_keys
 from workers.settings.sections import Config
@@ -87,3 +88,11 @@ def test_without_use_domain_the_user_is_dropped_in_every_domain():
     settings = {"node": {"domains": ["a.example", "b.example"]}, "auth": {"use_domain": False}}
     keys = subscriber_cache_keys(Config.model_validate(settings), "alice", "a.example")
     assert subscriber_cache_key(b"alice", b"b.example", b"", b"") in keys
+
+
+@pytest.mark.parametrize("kind", [ANYCAST_COPY, ANYCAST_DATAGRAM])
+def test_anycast_message_is_not_consumed_as_a_drop(kind, child):
+    node = Node(child)
+    node.reach(2, 3)
+    assert not node.sync.send(bytes((kind,)) + b"INVITE sip:bob@example.com SIP/2.0")
+    assert node.sent(FrameKind.AUTH_DROP) == []

@@ -216,11 +216,11 @@ def test_closed_nameserver_port_fails_lookup_at_once(child):
 
 def test_worker_has_handler_for_every_internal_message(office):
     heard = office.worker.worker.internal_messages
-    to_others = {"CLUSTER_COMMAND", "ROWS", "EVENT", "AUTH_DROP"}
-    # it has neither a database nor connections
+    to_others = {"CLUSTER_COMMAND", "ROWS", "EVENT", "AUTH_DROP", "ANYCAST_DATAGRAM"}
+    # it has no database, connections or anycast peers
     by_databases = {"DURABLE", "CREDENTIALS", "RELOAD_LIST", "SYNC_LISTS"}
     unheard = {each.name for each in InternalMessage if each not in heard}
-    assert unheard == to_others | by_databases | {"UNSENT", "HTTP_RESULT"}
+    assert unheard == to_others | by_databases | {"UNSENT", "HTTP_RESULT", "ANYCAST_COPY"}
 
 
 def test_worker_ends_call_on_request_and_shares_subscription_table(office):
