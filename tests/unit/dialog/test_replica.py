@@ -275,7 +275,7 @@ def test_bye_that_overtakes_2xx_survives_merge(known):
     """The node that sees the 2xx last has the higher version because its clock is ahead."""
     over = {"ended_at_ms": HUNG_UP, "end_reason": EndReason.DOWNSTREAM_BYE}
     hung_up = Leg(b"to", state=DialogState.EARLY, flags=at.LEG_HAS_BYE, caller_cseq=7, **over)
-    ringing = {"state": DialogState.EARLY, "answered_at_ms": 0}
+    ringing = {"state": DialogState.EARLY, "answered_ms": 0}
     both = FORM.merge(
         body(version=9, callees=known, **ringing),
         body(version=2, callees=[hung_up], **ringing),

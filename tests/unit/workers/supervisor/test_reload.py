@@ -74,7 +74,7 @@ def test_revision_is_committed_once_all_children_accept():
     for child in world.children:
         child.look()
         child.look()
-        assert (child.config, child.script, child.commits) == (NEW, NEW_CODE, 1)
+        assert (child.config, child.policy_bytecode, child.commits) == (NEW, NEW_CODE, 1)
     assert [world.revision_board.get_active_revision(row) for row in (1, 2)] == [2, 2]
     assert world.said == [("reloaded", {"edition": 2, "changed": "registrar.max_contacts,policy"})]
 
@@ -163,7 +163,7 @@ def test_same_policy_in_different_encoding_is_no_change():
 
 def test_os_error_during_reload_rejects_it():
     world = World()
-    world.wake_all = partial(os.close, -1)
+    world.wake_all_children = partial(os.close, -1)
     world.tried(ConfigRevision(NEW, CODE))
     assert (world.reasons, world.config) == (["Bad file descriptor"], OLD)
 

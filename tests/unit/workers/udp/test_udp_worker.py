@@ -279,8 +279,8 @@ def test_starting_worker_queues_limited_datagrams_and_obeys_leave():
 
 def test_latest_gateways_are_loaded_before_first_call():
     lists = Lists(), Lists()
-    lists[0].is_complete = lists[1].is_complete = True
-    lists[1].refresh = lambda: found.append("gateways")
+    lists[0].is_initial_load_done = lists[1].is_initial_load_done = True
+    lists[1].apply_published_lists = lambda: found.append("gateways")
     found: list[str] = []
     learnt(list, lists)
     assert found == ["gateways"]

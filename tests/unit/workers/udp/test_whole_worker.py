@@ -364,14 +364,14 @@ def test_reload_applies_all_policy_features_and_releases_old_policy(office, tmp_
 def test_old_policies_are_released_after_their_last_request(office):
     worker, calls, names = office.worker, [], []
     for _ in range(2):
-        calls.append(worker.script.namespace["route"](None))
+        calls.append(worker.script.on_request)  # the reference that a running request holds
         names.append(worker.script.namespace)
         office.child.prepare(office.child)()
     for second, left in enumerate(([True, True], [True, False], [False, False]), 1):
         worker.loop.run_timers(worker.worker.now + 2.0 * second)
         assert [*map(bool, names)] == left
         if calls:
-            calls.pop().close()
+            calls.pop()
 
 
 def test_stopping_worker_rejects_new_requests_and_reports_when_empty(office):
@@ -609,5 +609,6 @@ def test_flooding_source_is_dropped_except_emergency_calls(office):
     )
     phone = Telephone("ann", Address.parse(b"127.0.0.1", office.phone.getsockname()[1]))
     office.child.tables.shards.distribute_shards([0])
+    time.sleep(0.002)  # only a few datagrams of a flood are inspected per millisecond
     assert not office.ask(phone.request("INVITE", "sip:113@example.com"))
     assert office.ask(phone.request("INVITE", "sip:112@example.com")), "but in an emergency"
