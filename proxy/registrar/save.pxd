@@ -22,7 +22,7 @@ from proxy.sip.headers cimport ContactValue
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri
 
-cdef int MAX_COMMIT_ATTEMPTS
+cdef int MAX_COMMIT_ATTEMPTS, REQUIRE, SUPPORTED
 cdef int AT_CSEQ, AT_REG_ID, CALL_ID, INSTANCE, PATH, RECEIVED, SOCKET, TAG, USER_AGENT
 
 
@@ -33,6 +33,7 @@ cdef class RegisterResult:
     cdef readonly bint is_record_changed
 
 
+cdef bint _may_use_outbound(Message request, bytes contact_headers) except -1
 @cython.locals(result=RegisterResult)
 cpdef RegisterResult _make_result(int status, bytes reason, bytes headers, bytes aor)
 @cython.locals(contact=ContactValue, at=Py_ssize_t)
