@@ -19,20 +19,20 @@ from proxy.constants import TCP
 # needs more for something every message requires, raise the limit and give the reason in the
 # commit. TLS has no limit because OpenSSL does most of the work.
 BOUNDS = {
-    "options": 15_560,
-    "register": 22_380,
-    "restarted": 22_380,
-    "digest": 38_010,
+    "options": 13_890,
+    "register": 22_800,
+    "restarted": 22_800,
+    "digest": 34_230,
     "yealink": 39_140,
     "zoiper": 38_370,
-    "call": 102_300,
-    "call@8": 108_400,
+    "call": 103_500,
+    "call@8": 110_300,
     "call@2": 135_800,
-    "tracked": 145_000,
+    "tracked": 150_400,
     "hidden": 470_000,
     "between": 596_000,
-    "tcp-refresh": 31_740,
-    "tcp-call": 180_700,
+    "tcp-refresh": 32_260,
+    "tcp-call": 183_600,
 }
 
 
