@@ -92,7 +92,7 @@ def test_writes_follow_a_postgresql_switchover(pair, make_node, make_phone, tmp_
     database.close()
     first.sql("SELECT pg_promote()")
     wait_for(lambda: phone.try_register("back") == 200)
-    assert write_note(phone, "back") == "written"
+    wait_for(lambda: write_note(phone, "back") == "written")  # each query thread reconnects itself
 
 
 @only_on("mariadb")
