@@ -46,7 +46,8 @@ def published_policies() -> dict[str, str]:
     sources = {path.name: path.read_text() for path in sorted((ROOT / "conf").rglob("*.py"))}
     released = sorted((ROOT / "tests/released/policies").glob("*.py"))
     sources |= {f"released-{path.name}": path.read_text() for path in released}
-    for page in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]:
+    # not docs/reference, whose examples are fragments of handlers
+    for page in [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]:
         blocks = re.findall(r"(?ms)^```python\n(.*?)^```", page.read_text())
         sources |= {f"{page.name}-{number}": text for number, text in enumerate(blocks, 1)}
     return {name: text for name, text in sources.items() if "on_request(" in text}

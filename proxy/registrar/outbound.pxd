@@ -1,0 +1,1 @@
+from proxy.sip.message cimport Message
