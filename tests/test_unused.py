@@ -28,12 +28,10 @@ USED_ELSEWHERE = {
         "invite_branch_hash", "last_reinvite", "return_reinvite_cseq", "sdp_origins",
         "target_reinvite_cseq", "timerec", "transferor_hold_cseq",
     },
-    "fields of a tuple that is unpacked": {
-        "expected_version",
-    },
     "fields of a tuple that is unpacked or only built": {
-        "all_processes_percent", "argparse_options", "is_preconfigured", "modparam_lines",
-        "other_changed_records", "step_name", "subscribe_cseq", "workers_percent",
+        "all_processes_percent", "argparse_options", "expected_version", "is_preconfigured",
+        "modparam_lines", "other_changed_records", "step_name", "subscribe_cseq",
+        "workers_percent",
     },
     "only tests use them": {
         "CALLEE", "COUNT", "check_table", "cluster_total", "corruption_count", "counter_totals",

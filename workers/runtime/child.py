@@ -237,8 +237,8 @@ def run_child_entry_point(child: ChildProcessContext, spec: ChildSpec) -> int:
 
 
 Commit = Callable[[], None]
-# Prepares for a new revision, given a Child with the new configuration, without changing anything.
-# Returns None if it needs more time; it is then called again.
+# Prepares for a new revision, given a context with the new configuration, without changing
+# anything. Returns None if it needs more time; it is then called again.
 Prepare = Callable[["ChildProcessContext"], Commit | None]
 
 

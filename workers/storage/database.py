@@ -184,6 +184,10 @@ class Database(MonitoredDatabase):
                 self._on_role_checked(is_read_only=False)
         return not self.is_read_only
 
+    def is_standby(self) -> bool:
+        """Return True if the server is known to be a standby or read-only, not merely down."""
+        return not self.is_writable() and self.is_read_only  # is_writable() updates the role
+
     def _on_role_checked(self, is_read_only: bool) -> None:
         self._next_role_check_at = time.monotonic() + ROLE_CHECK_S
         if is_read_only and not self._reading:

@@ -566,7 +566,7 @@ class ProvisioningSyncThread:
         while True:
             try:
                 database = self._rows.write_database
-                if not database.is_writable() and database.is_read_only:
+                if database.is_standby():
                     raise ReadOnlyDatabase(database.last_error)
                 if not is_loaded:
                     self._rows.load_replication_state(wall_ms())

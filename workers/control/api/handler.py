@@ -153,9 +153,7 @@ class RequestHandler:
     ) -> None:
         """Run one transaction per database, and append the result of each commit to `results`."""
         # A standby gets the changes from its primary.
-        databases = [
-            each for each in self._databases if each.is_writable() or not each.is_read_only
-        ]
+        databases = [each for each in self._databases if not each.is_standby()]
         if not databases:
             raise DatabaseUnavailable
         for number, database in enumerate(self._databases[1:], 1):
