@@ -13,8 +13,8 @@ from dataclasses import dataclass, fields
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.layout import AT_FLAGS, EXTENSIONS, HAS_BRIDGE_STATE
-from proxy.dialog.record import read_dialog_string
+from proxy.dialog.fields import read_extension
+from proxy.dialog.layout import AT_FLAGS, HAS_BRIDGE_STATE
 from proxy.dialog.states import DialogState
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.shm.words import get_u32
@@ -285,7 +285,7 @@ def has_bridge_state(payload: bytes) -> bool:
 
 def read_extension_field(payload: bytes, name: bytes) -> bytes:
     """Return an extension field of an encoded dialog record, or empty bytes."""
-    return dict(decode_pairs(read_dialog_string(payload, EXTENSIONS))).get(name, b"")
+    return read_extension(payload, name)
 
 
 def read_bridge(payload: bytes) -> Bridge | None:

@@ -154,6 +154,8 @@ class DialogRecord:
     identity: bytes = extension_field(b"identity")
     # the SDP origin last sent to each party (b2bua/sdp_origin.py)
     sdp_origins: bytes = extension_field(b"origins")
+    # the branches of a call in setup, from which another worker or node continues it
+    branch_state: bytes = extension_field(b"branches")
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
     unknown: NameValuePairs = field(default_factory=list)  # extension fields of later versions

@@ -13,6 +13,7 @@ from functools import partial
 import cython
 
 from proxy.dialog.decoded import DialogRecord, decode, encode
+from proxy.dialog.fields import copy_with_extension, copy_with_extensions, read_extension
 from proxy.dialog.layout import (
     AT_DUE,
     AT_END_CODE,
@@ -22,7 +23,6 @@ from proxy.dialog.layout import (
     AT_PROFILES,
     AT_STATE,
     AT_TIMEOUT,
-    EXTENSIONS,
     HEADER_BYTES,
     LEG_BYTES,
     LEG_CALLER_CSEQ,
@@ -142,6 +142,10 @@ class Dialog:
     def record(self) -> DialogRecord:
         """Decode and return the copy of the record that was read last."""
         return decode(self.key, self.encoded_record)
+
+    def extension(self, name: bytes) -> bytes:
+        """Return an extension field of the record that was read last, or empty bytes."""
+        return read_extension(self.encoded_record, name)
 
     def variable(self, name: bytes) -> bytes | None:
         """Return the value of a dialog variable, or None if it is not set."""
@@ -382,6 +386,33 @@ class Dialog:
             if self.pending_extensions is None or self._commit(mutable_copy(self.encoded_record)):
                 return
 
+    def set_extension(self, name: bytes, value: bytes) -> None:
+        """Store one extension field, unless it already has this value; empty removes it."""
+        for _ in range(MAX_COMMIT_ATTEMPTS):
+            payload = copy_with_extension(self.encoded_record, name, value)
+            if payload is self.encoded_record or self._commit(mutable_copy(payload)):
+                return
+
+    def stage_extension(self, name: bytes, value: bytes) -> None:
+        """Have an extension field written together with the next change of the record."""
+        if self.pending_extensions is None:
+            self.pending_extensions = {}
+        self.pending_extensions[name] = value
+
+    def edit_encoded(self, edit: Callable[[bytes], bytes | bytearray | None]) -> bool:
+        """Change the record without decoding it: `edit` gets its bytes and returns the new ones.
+
+        `edit` is called again if another process has committed first. If it returns None or its
+        argument, the record is left unchanged and False is returned.
+        """
+        for _ in range(MAX_COMMIT_ATTEMPTS):
+            edited = edit(self.encoded_record)
+            if edited is None or edited is self.encoded_record:
+                return False
+            if self._commit(bytearray(edited)):
+                return True
+        return False
+
     def set_variable(self, name: bytes, value: bytes) -> bool:
         """Set a dialog variable; return False if it does not fit or the dialog is gone."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
@@ -520,13 +551,7 @@ class Dialog:
             self.store.queue_retry(change)
 
     def _with_pending_extensions(self, draft: bytearray) -> bytearray:
-        payload = bytes(draft)
-        fields = dict(decode_pairs(read_dialog_string(payload, EXTENSIONS))) | (
-            self.pending_extensions or {}
-        )
-        return bytearray(
-            copy_with_dialog_string(payload, EXTENSIONS, encode_pairs(list(fields.items())))
-        )
+        return mutable_copy(copy_with_extensions(bytes(draft), self.pending_extensions or {}))
 
     def _count_end(self, event: int, state: int) -> None:
         if event == TIMEOUT:

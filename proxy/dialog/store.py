@@ -151,6 +151,19 @@ class DialogStore:
             else self.cluster.tag_epoch(read_dialog_string(payload, SHARING_TAG))
         )
 
+    def has_lost_ownership(self, payload: bytes, epoch: int) -> bool:
+        """Return True if this node must stop acting on a call that it began to handle at `epoch`.
+
+        `epoch` is what `sharing_tag_epoch` returned then. The call is lost if its sharing tag has
+        changed state since and is not active here. A call that reached a backup node directly
+        stays with that node until the tag changes. With anycast, every node receives messages
+        whatever the tag's state, so no call is lost.
+        """
+        if self.cluster is None or self.rules.anycast:
+            return False
+        tag = read_dialog_string(payload, SHARING_TAG)
+        return self.cluster.tag_epoch(tag) != epoch and not self.cluster.is_active_for_tag(tag)
+
     def with_new_version(self, draft: bytearray, floor: int) -> bytes:
         """Return the final bytes of a modified dialog record, marked as this node's change.
 

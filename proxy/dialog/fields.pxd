@@ -1,0 +1,28 @@
+cimport cython
+
+from proxy.shm.packed cimport frozen_copy, get_u16, get_u32, put_u16, put_u32, zeroed_buffer
+from proxy.sip.draft cimport put_bytes
+from proxy.sip.grammar cimport slice_equals
+
+cdef int AT_LEGS, AT_LENGTH, AT_LENGTHS, EXTENSIONS, HEADER_BYTES, LEG_AT_STRINGS, LEG_BYTES
+cdef Py_ssize_t PAIR_OVERHEAD, MAX_NAME_BYTES, MAX_LIST_BYTES
+cdef bytes NOTHING
+
+@cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, at=Py_ssize_t)
+cpdef bytes read_extension(bytes payload, bytes name)
+@cython.locals(p="const unsigned char *", q="unsigned char *", draft=bytearray, start=Py_ssize_t,
+               end=Py_ssize_t, at=Py_ssize_t, old_end=Py_ssize_t, old_value_at=Py_ssize_t,
+               new_end=Py_ssize_t, growth=Py_ssize_t, size=Py_ssize_t, leg=Py_ssize_t)
+cpdef bytes copy_with_extension(bytes payload, bytes name, bytes value)
+@cython.locals(name=bytes, value=bytes)
+cpdef bytes copy_with_extensions(bytes payload, dict values)
+@cython.locals(start=Py_ssize_t, before=int)
+cdef Py_ssize_t string_offset(const unsigned char *p, int field) noexcept
+@cython.locals(following=Py_ssize_t)
+cdef Py_ssize_t find_pair(
+    const unsigned char *p, Py_ssize_t at, Py_ssize_t end, bytes name
+) except -1
+@cython.locals(value_at=Py_ssize_t, following=Py_ssize_t)
+cdef Py_ssize_t _pair_end(const unsigned char *p, Py_ssize_t at, Py_ssize_t end) except -1
+@cython.locals(end=Py_ssize_t)
+cdef Py_ssize_t _list_end(bytes payload, Py_ssize_t start) except -1

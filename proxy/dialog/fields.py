@@ -1,0 +1,118 @@
+"""Read and write the extension fields of an encoded dialog record without decoding the record.
+
+`extension_field` in decoded.py declares the names. An absent field and an empty one are the same.
+For fields with a fixed position, use record.py and the offsets in layout.py.
+"""
+
+from __future__ import annotations
+
+import cython
+
+from proxy.dialog.layout import (
+    AT_LEGS,
+    AT_LENGTH,
+    AT_LENGTHS,
+    EXTENSIONS,
+    HEADER_BYTES,
+    LEG_AT_STRINGS,
+    LEG_BYTES,
+)
+from proxy.errors import CorruptRecord
+
+if not cython.compiled:
+    from proxy.shm.words import frozen_copy, get_u16, get_u32, put_u16, put_u32, zeroed_buffer
+    from proxy.sip.draft import put_bytes
+    from proxy.sip.grammar import slice_equals
+
+NOTHING = b""
+PAIR_OVERHEAD = 3  # the lengths of the name and of the value
+MAX_NAME_BYTES = 0xFF
+MAX_LIST_BYTES = 0xFFFF
+
+
+def read_extension(payload: bytes, name: bytes) -> bytes:
+    """Return the value of an extension field, or empty bytes if the record has none."""
+    p = payload
+    start = string_offset(p, EXTENSIONS)
+    end = _list_end(payload, start)
+    at = find_pair(p, start, end, name)
+    if at == end:
+        return NOTHING
+    at += p[at] + PAIR_OVERHEAD
+    return p[at : at + get_u16(p, at - 2)]
+
+
+def copy_with_extension(payload: bytes, name: bytes, value: bytes) -> bytes:
+    """Return a record with one extension field set; an empty value removes the field.
+
+    Return `payload` itself if the field already has this value.
+    """
+    p = payload
+    start = string_offset(p, EXTENSIONS)
+    end = _list_end(payload, start)
+    at = find_pair(p, start, end, name)
+    old_end = at if at == end else _pair_end(p, at, end)
+    old_value_at = at if at == end else at + p[at] + PAIR_OVERHEAD
+    if slice_equals(p, old_value_at, old_end, value):
+        return payload
+    new_end = at + PAIR_OVERHEAD + len(name) + len(value) if len(value) else at
+    growth = new_end - old_end
+    if len(name) > MAX_NAME_BYTES or end - start + growth > MAX_LIST_BYTES:
+        raise CorruptRecord("the extension fields of a dialog are longer than 65535 bytes")
+    size = len(payload)
+    draft = zeroed_buffer(size + growth)
+    q = draft
+    put_bytes(q, 0, payload, 0, at)
+    if len(value):
+        q[at] = len(name)
+        put_bytes(q, at + 1, name, 0, len(name))
+        put_u16(q, at + 1 + len(name), len(value))
+        put_bytes(q, new_end - len(value), value, 0, len(value))
+    put_bytes(q, new_end, payload, old_end, size - old_end)
+    put_u16(q, AT_LENGTHS + 2 * EXTENSIONS, end - start + growth)
+    put_u32(q, AT_LENGTH, size + growth)
+    leg = HEADER_BYTES
+    while leg < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
+        put_u32(q, leg + LEG_AT_STRINGS, get_u32(p, leg + LEG_AT_STRINGS) + growth)
+        leg += LEG_BYTES
+    return frozen_copy(draft)
+
+
+def copy_with_extensions(payload: bytes, values: dict[bytes, bytes]) -> bytes:
+    """Return a record with several extension fields set, or `payload` itself if none changes."""
+    for name, value in values.items():
+        payload = copy_with_extension(payload, name, value)
+    return payload
+
+
+def string_offset(p: bytes, field: int) -> int:
+    """Return the offset of the dialog-level string with index `field`."""
+    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
+    for before in range(field):
+        start += get_u16(p, AT_LENGTHS + 2 * before)
+    return start
+
+
+def find_pair(p: bytes, at: int, end: int, name: bytes) -> int:
+    """Return the offset of the pair `name` in the name-value list `p[at:end]`, or else `end`."""
+    while at < end:
+        following = _pair_end(p, at, end)
+        if slice_equals(p, at + 1, at + 1 + p[at], name):
+            return at
+        at = following
+    return end
+
+
+def _pair_end(p: bytes, at: int, end: int) -> int:
+    """Return the offset after the pair at `at`; raise `CorruptRecord` if it is beyond `end`."""
+    value_at = at + p[at] + PAIR_OVERHEAD
+    following = value_at + get_u16(p, value_at - 2) if value_at <= end else value_at
+    if following > end:
+        raise CorruptRecord("a list in a record is cut off")
+    return following
+
+
+def _list_end(payload: bytes, start: int) -> int:
+    """Return the offset after the extension fields that begin at `start`."""
+    end = start + get_u16(payload, AT_LENGTHS + 2 * EXTENSIONS)
+    return end if end <= len(payload) else start  # a tombstone of 0.1.0 has the length but no data

@@ -1,0 +1,85 @@
+"""Tests for reading and writing extension fields in an encoded dialog record."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from proxy.dialog import layout
+from proxy.dialog.decoded import DIALOG_LAYOUT, decode, encode
+from proxy.dialog.fields import copy_with_extension, copy_with_extensions, read_extension
+from proxy.dialog.record import copy_with_dialog_string
+from proxy.dialog.replica import make_dialog_tombstone
+from proxy.dialog.store import DialogStore
+from proxy.errors import CorruptRecord
+from proxy.shm.cluster_page import SharedClusterState
+from tests.support.calls.call_messages import response
+from tests.unit.dialog.test_dialog import TrackerPair
+from tests.unit.dialog.test_record import KEY, full
+
+CHANGES = st.tuples(st.sampled_from([b"media", b"branches", b"number"]), st.binary(max_size=300))
+
+
+@given(st.lists(CHANGES, max_size=8))
+def test_changes_in_place_equal_changes_of_the_decoded_record(changes):
+    payload = encode(full())
+    expected = decode(KEY, payload)
+    for name, value in changes:
+        payload = copy_with_extension(payload, name, value)
+        expected = replace(expected, **{DIALOG_LAYOUT.extensions[name]: value})
+        assert read_extension(payload, name) == value
+        assert decode(KEY, payload) == expected
+
+
+def test_unchanged_fields_return_the_same_object():
+    payload = copy_with_extension(encode(full()), b"number", b"+4930")
+    assert copy_with_extensions(payload, {b"number": b"+4930", b"absent": b""}) is payload
+
+
+def test_tombstone_with_a_length_but_no_data_has_no_fields():
+    tombstone = make_dialog_tombstone(encode(full()))
+    tombstone[layout.AT_LENGTHS + 2 * layout.EXTENSIONS] = 11
+    assert read_extension(bytes(tombstone), b"media") == b""
+
+
+def test_truncated_list_and_oversized_value_are_rejected():
+    with pytest.raises(CorruptRecord):
+        read_extension(copy_with_dialog_string(encode(full()), layout.EXTENSIONS, b"no"), b"media")
+    with pytest.raises(CorruptRecord):
+        copy_with_extension(encode(full()), b"media", bytes(0xFFFF))
+
+
+def test_dialog_keeps_fields_that_another_process_has_written(tmp_path):
+    pair = TrackerPair(tmp_path)
+    dialog = pair.create()
+    other = pair.other.get_dialog(dialog.key)
+    assert other is not None
+    other.set_extension(b"media", b"relay")
+    dialog.set_extension(b"branches", b"two")
+    assert dialog.edit_encoded(lambda payload: copy_with_extension(payload, b"number", b"1"))
+    assert not dialog.edit_encoded(lambda payload: payload)
+    assert dialog.extension(b"branches") == b"two"
+    dialog.stage_extension(b"branches", b"")
+    dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
+    record = dialog.record()
+    assert (record.media_relay_state, record.sent_number, record.branch_state) == (
+        b"relay",
+        b"1",
+        b"",
+    )
+
+
+def test_call_is_lost_once_its_sharing_tag_has_moved_away(tmp_path):
+    one = TrackerPair(tmp_path).one.store
+    page = SharedClusterState.create(None, 1, ["vip"])
+    store = DialogStore(one.table, one.profiles, one.rules, one.clock, one.counters, page)
+    payload = encode(full())
+    epoch = store.sharing_tag_epoch(payload)
+    assert not store.has_lost_ownership(payload, epoch), "it reached a backup node directly"
+    page.set_sharing_tag_state(b"vip", 5, True)
+    assert not store.has_lost_ownership(payload, epoch)
+    page.set_sharing_tag_state(b"vip", 6, False)
+    assert store.has_lost_ownership(payload, epoch)
