@@ -178,7 +178,9 @@ class NatPingScheduler:
             and (
                 self.cluster is None
                 or self.cluster.is_responsible_for(
-                    read_binding_string(payload, at, TAG), get_u16(payload, at + AT_ORIGIN)
+                    # a binding has no tag if it was saved before one was configured
+                    read_binding_string(payload, at, TAG) or self.editor.rules.tag,
+                    get_u16(payload, at + AT_ORIGIN),
                 )
             )
         )

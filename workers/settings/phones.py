@@ -21,8 +21,9 @@ class LocationSettings(Section):
     """
 
     sharing_tag: StrictStr = ""
-    """One of `[cluster] tags`. The node on which it is active expires registrations on time; the
-    others follow a few seconds later. Empty: each node expires its own registrations.
+    """One of `[cluster] tags`. The node on which it is active sends NAT keepalives, expires
+    registrations and resumes ringing calls. Empty: the same as `[dialog] sharing_tag`; see
+    docs/cluster.md#sharing-tags.
     """
 
 

@@ -1,9 +1,9 @@
 """The model of the whole configuration file, with one frozen model per section."""
 
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Self, TypeVar
 
-from pydantic import Field, GetCoreSchemaHandler, ValidationInfo
+from pydantic import Field, GetCoreSchemaHandler, ValidationInfo, model_validator
 from pydantic_core import CoreSchema, core_schema
 
 from proxy.limits import bounds
@@ -95,6 +95,21 @@ class Config(Section):
     webhook: LazySection[WebhookSettings] = _default_section(WebhookSettings)
     stir: LazySection[StirSettings] = _default_section(StirSettings)
     path: Path = Field(default=Path("sipherd.toml"), exclude=True)
+
+    @model_validator(mode="after")
+    def _inherit_sharing_tag(self) -> Self:
+        """Apply a sharing tag that only `[dialog]` or `[location]` names to the other section too.
+
+        Calls and registrations use the same virtual IP, so they must fail over together. An anycast
+        cluster has no such address, and there a missing tag means that every node does its share.
+        """
+        tag = self.dialog.sharing_tag or self.location.sharing_tag
+        if tag in self.cluster.sharing_tag_names and not self.cluster.anycast:
+            for name, section in (("dialog", self.dialog), ("location", self.location)):
+                if not section.sharing_tag:
+                    # the model is frozen, and a validator must return the same instance
+                    vars(self)[name] = section.model_copy(update={"sharing_tag": tag})
+        return self
 
     @property
     def distinguishes_domains(self) -> bool:

@@ -158,7 +158,7 @@ class DialogSettings(Section):
 
     sharing_tag: StrictStr = ""
     """One of `[cluster] tags`. The node on which it is active sends pings, enforces timeouts and
-    writes CDRs; see docs/cluster.md#sharing-tags.
+    writes CDRs. Empty: the same as `[location] sharing_tag`; see docs/cluster.md#sharing-tags.
     """
 
     lamps_show_callers: Annotated[StrictBool, RELOADABLE] = False

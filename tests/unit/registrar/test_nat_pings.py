@@ -220,6 +220,16 @@ def test_in_a_cluster_the_active_node_pings(registrar, active, tmp_path):
     assert len(Round(registrar, page).play(2 * INTERVAL)) == 2 * active
 
 
+@pytest.mark.parametrize("active", [True, False])
+def test_binding_saved_without_a_tag_follows_the_configured_tag(registrar, active):
+    registrar.use(node=7, replicated=True)
+    registrar.register(CONTACT)
+    registrar.use(node=8, tag=b"vip", replicated=True)
+    page = SharedClusterState.create(None, 8, ("vip",))
+    page.set_sharing_tag_state(b"vip", 1, active)
+    assert len(Round(registrar, page).play(2 * INTERVAL)) == 2 * active
+
+
 @pytest.mark.parametrize(("node", "pings"), [(7, 2), (8, 0)])
 def test_without_a_tag_each_node_pings_its_own(registrar, node, pings):
     registrar.use(node=7, replicated=True)

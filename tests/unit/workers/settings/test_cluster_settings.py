@@ -245,6 +245,23 @@ def test_sharing_tag_must_be_defined_in_cluster(tmp_path):
     assert mistakes(tmp_path, alone) == ['2: [dialog] sharing_tag: [cluster] tags has no "vip"']
 
 
+@pytest.mark.parametrize(
+    ("text", "dialog", "location"),
+    [
+        ('[dialog]\nsharing_tag = "vip"', "vip", "vip"),
+        ('[location]\nsharing_tag = "vip"', "vip", "vip"),
+        ('[dialog]\nsharing_tag = "vip"\n[location]\nsharing_tag = ""', "vip", "vip"),
+        ('[dialog]\nsharing_tag = "vip"\n[location]\nsharing_tag = "b"', "vip", "b"),
+        ('anycast = true\n[location]\nsharing_tag = "vip"', "", "vip"),
+        ("", "", ""),
+    ],
+)
+def test_one_sharing_tag_covers_dialogs_and_registrations(tmp_path, text, dialog, location):
+    config = loaded(tmp_path, PAIR + 'tags = { vip = "backup", b = "backup" }\n' + text)
+    assert (config.dialog.sharing_tag, config.location.sharing_tag) == (dialog, location)
+    assert config.is_content_replicated("waking") == bool(location)
+
+
 def test_warns_when_cluster_has_tags_but_dialogs_have_none(tmp_path):
     tags, dialog = 'tags = { vip = "backup", b = "backup" }\n', "[dialog]\nenabled = true\n"
     (told,) = find_cluster_config_warnings(loaded(tmp_path, PAIR + tags + dialog))
