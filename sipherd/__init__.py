@@ -24,6 +24,7 @@ from proxy.api.public.decorators import (
     every,
     on_branch,
     on_event,
+    on_every_request,
     on_in_dialog,
     on_reply,
     on_request,
@@ -36,6 +37,7 @@ from proxy.api.public.reply import RelayResult, Reply, Response
 from proxy.api.public.request import Request
 from proxy.api.public.sdp import Sdp
 from proxy.api.public.server import Server
+from proxy.api.public.snapshot import Snapshot
 from proxy.api.public.values import Address, Branch, Gateway, Target, Uri, User
 from proxy.dialog.validation import Validity
 from proxy.features.auth.address_groups import AddressRow
@@ -62,6 +64,7 @@ __all__ = [
     "Routes",
     "Sdp",
     "Server",
+    "Snapshot",
     "SqlChange",
     "SqlResult",
     "Table",
@@ -74,6 +77,7 @@ __all__ = [
     "every",
     "on_branch",
     "on_event",
+    "on_every_request",
     "on_in_dialog",
     "on_reply",
     "on_request",

@@ -8,25 +8,22 @@ network may have caused it.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 from proxy.api.server import Task
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
+from proxy.features.auth.policy_password import ha1_columns
 from proxy.features.auth.user_lookup import PendingUserQuery, SendQuery
 from proxy.features.auth.user_queries import SUBSCRIBER, Field, Rows, SubscriberQuery
 from proxy.features.policy_tools.toolbox import PolicyServices
-from proxy.limits.bounds import PASSWORD_BYTES, USER_FETCH_TIMEOUT_SECONDS
-from proxy.sip.digest import compute_all_ha1s
+from proxy.limits.bounds import USER_FETCH_TIMEOUT_SECONDS
 from proxy.sip.grammar import as_bytes
 from proxy.storage.queries import QueryStatus
 
 FindPassword = Callable[[Any, bytes, bytes], Coroutine[Any, Any, str | bytes | None]]
-
-_HA1: Final = re.compile(rb"0x([0-9a-fA-F]{32}|[0-9a-fA-F]{64})")
 
 
 @dataclass(slots=True)
@@ -99,11 +96,7 @@ def subscriber_rows(question: SubscriberQuery, password: str | bytes | None) -> 
         return []
     if not isinstance(password, str | bytes):
         raise TypeError(f"a password must be str or bytes, not {type(password).__name__}")
-    text = as_bytes(password)
-    if not 0 < len(text) <= PASSWORD_BYTES:
-        raise ValueError(f"a password must have 1 to {PASSWORD_BYTES} bytes")
-    name = question.full_name or question.username
-    hashes: tuple[Field, Field, Field] = compute_all_ha1s(name, question.realm, text)
-    if found := _HA1.fullmatch(text):
-        hashes = (found[1], None, None) if len(found[1]) == 32 else (None, found[1], None)
+    hashes = ha1_columns(
+        question.full_name or question.username, question.realm, as_bytes(password)
+    )
     return [[question.username, question.domain, None, *hashes, *hashes]]

@@ -407,6 +407,7 @@ class Fork(BranchOwner):
         other = branch.target.other_flow
         if other is not None and not self.final_status:
             other.headers = branch.target.headers
+            other.removed_headers = branch.target.removed_headers
             self.open_branches += 1
             self.start_branch(other, branch.breadth, now)
 

@@ -309,6 +309,8 @@ class Relay:
         if target.methods and withholds_identity(message, changes):  # phones are not trusted
             changes = self.header_changes().copy_without(IDENTITY_HEADERS)
             own_lines = strip_identity_headers(own_lines)
+        if target.removed_headers is not None:
+            changes = (changes or self.header_changes()).copy_without(target.removed_headers)
         insert = _draft
         insert.reset()
         if changes is not None:

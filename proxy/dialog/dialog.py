@@ -413,11 +413,17 @@ class Dialog:
                 return True
         return False
 
-    def set_variable(self, name: bytes, value: bytes) -> bool:
-        """Set a dialog variable; return False if it does not fit or the dialog is gone."""
+    def set_variable(self, name: bytes, value: bytes | None) -> bool:
+        """Set a dialog variable, or remove it with None.
+
+        Return False if the value does not fit or the dialog is gone.
+        """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             variables = dict(decode_pairs(read_dialog_string(self.encoded_record, VARIABLES)))
-            variables[name] = value
+            if value is None:
+                variables.pop(name, None)
+            else:
+                variables[name] = value
             if (
                 len(name) > 0xFF
                 or sum(map(len, (*variables, *variables.values()))) > MAX_VARIABLES_BYTES
@@ -429,7 +435,7 @@ class Dialog:
             if self._commit(
                 bytearray(copy_with_dialog_string(self.encoded_record, VARIABLES, blob))
             ):
-                return variables[name] == self.variable(name)
+                return value == self.variable(name)
         return False
 
     def join_profile(self, name: bytes, value: bytes, limit: int) -> bool:

@@ -27,6 +27,7 @@ cdef unsigned int OTHER_METHOD
 cdef class Target:
     cdef readonly bytes uri, received, path, our_name
     cdef public bytes next_hop, socket, headers
+    cdef public tuple removed_headers
     cdef readonly int q
     cdef readonly unsigned int methods
     cdef readonly unsigned short flags

@@ -56,6 +56,7 @@ class Target:
         next_hop: A SIP URI to send to instead of `uri`, or b"".
         socket: The listener to send from, as `host:port`; b"" selects one automatically.
         headers: Extra header lines for this target only.
+        removed_headers: The names of headers that this target does not get, or None.
         origin: The node on which the contact registered.
         silence: Response timeout in seconds; 0 uses the default.
         sleeper: The phone's push notification data, or None.
@@ -76,6 +77,7 @@ class Target:
     silence: float
     other_flow: Target | None
     headers: bytes
+    removed_headers: tuple[bytes, ...] | None
     sleeper: PushClient | None
     aor: bytes  # of the binding; empty for any other target
     registered_from: bytes  # the hosts that its REGISTER passed, unless it leads back to its source
@@ -171,7 +173,7 @@ def _target_at(payload: bytes, at: int, methods: int) -> Target:
     target.phone = b""
     target.version = 0
     target.other_flow = None
-    target.sleeper = None
+    target.sleeper = target.removed_headers = None
     target.headers = target.next_hop = target.our_name = target.aor = b""
     target.registered_from = registered_from(payload, at)
     target.provenance = BINDING_URI if target.registered_from else 0
@@ -241,5 +243,5 @@ def target_for(uri: bytes, next_hop: bytes = b"", socket: bytes = b"") -> Target
     target.silence = 0.0
     target.phone = b""
     target.other_flow = None
-    target.sleeper = None
+    target.sleeper = target.removed_headers = None
     return target

@@ -27,6 +27,7 @@ REGISTRATIONS: Final = "__sipherd_handlers__"  # the name of the list in a modul
 PARAMETERS: Final[dict[str, dict[str, type]]] = {
     "on_request": {"request": Request},
     "on_in_dialog": {"request": Request},
+    "on_every_request": {"request": Request},
     "on_reply": {"request": Request, "reply": Reply},
     "on_branch": {"request": Request, "branch": Branch},
     "on_start": {"server": Server},
@@ -112,6 +113,31 @@ def on_in_dialog(*methods: Any) -> Any:
             request.sdp.disable_media("video")
     """
     return _register_for_methods("on_in_dialog", methods, {})
+
+
+def on_every_request(handler: RequestHandler) -> RequestHandler:
+    """Register `async def handler(request)` for all requests, and turn the safe defaults off.
+
+    This is the model of a Kamailio or OpenSIPS script, so `sipherd convert` uses it. The handler
+    itself must add Record-Route, check `came_by_our_route` before it relays an in-dialog request,
+    reject preloaded routes and respond to OPTIONS. The server still handles ACK and CANCEL. A
+    policy with this handler can have no `on_request` or `on_in_dialog` handler.
+
+    Raises:
+        TypeError: The handler is not an `async def` with one parameter.
+
+    Example:
+        @sipherd.on_every_request
+        async def route(request: sipherd.Request) -> None:
+            if request.in_dialog and request.came_by_our_route:
+                request.relay()
+            elif request.in_dialog or request.has_route:
+                request.reply(403)
+            else:
+                request.record_route()
+                request.relay(request.lookup())
+    """
+    return _register("on_every_request", handler)
 
 
 def on_reply(handler: ReplyHandler) -> ReplyHandler:

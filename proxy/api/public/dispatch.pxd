@@ -29,6 +29,11 @@ cdef class Dispatcher:
     cdef object _route_initial(self, InternalRequest request)
     cdef object _route_in_dialog(self, InternalRequest request)
 
+@cython.final
+cdef class SingleHandler:
+    cdef object _function
+    cpdef object route(self, InternalRequest request)
+
 cdef object _default_in_dialog(InternalRequest request)
 @cython.locals(action=DefaultAction)
 cdef DefaultAction _action(InternalRequest request, int status, str reason=*, bytes headers=*)

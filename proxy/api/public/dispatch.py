@@ -116,6 +116,17 @@ class Dispatcher:
         return _default_in_dialog(request) if handler is None else _run_in_dialog(handler, request)
 
 
+class SingleHandler:
+    """An `on_every_request` handler. `route` is the policy that the core runs."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._function = function
+
+    def route(self, request: InternalRequest) -> Any:
+        """Return the handler's coroutine for a request."""
+        return self._function(wrap_request(request))
+
+
 def allow_header(methods: Collection[str]) -> bytes:
     """Return the Allow line of a 405 response, for a policy that handles these methods."""
     calls = ["INVITE", "ACK", "CANCEL", "BYE"] if "INVITE" in methods else []

@@ -8,7 +8,13 @@ from typing import Any, Final
 
 from proxy.api.branch_hook import BranchHandler
 from proxy.api.public.decorators import Registration
-from proxy.api.public.dispatch import ANY_METHOD, DIALOG_FORMING, Dispatcher, InitialHandler
+from proxy.api.public.dispatch import (
+    ANY_METHOD,
+    DIALOG_FORMING,
+    Dispatcher,
+    InitialHandler,
+    SingleHandler,
+)
 from proxy.api.public.records import Event
 from proxy.api.public.request import wrap_request
 from proxy.api.public.server import wrap_server
@@ -45,8 +51,9 @@ class Handlers:
         in_dialog = {key: each.function for each in self._of("on_in_dialog") for key in each.keys}
         on_reply, on_branch = self._only("on_reply"), self._only("on_branch")
         dispatcher = Dispatcher(initial, in_dialog, on_reply, "accept_quality_report" in used_names)
-        namespace[POLICY] = dispatcher.route
-        self.handles_calls = "INVITE" in initial
+        on_every = self._only("on_every_request")
+        namespace[POLICY] = dispatcher.route if on_every is None else SingleHandler(on_every).route
+        self.handles_calls = "INVITE" in initial or on_every is not None
         self.on_reply = None if on_reply is None else dispatcher.call_on_reply
         self.on_branch: BranchHandler | None = on_branch and partial(_call_on_branch, on_branch)
         source = self._only("password_source")
@@ -71,7 +78,11 @@ class Handlers:
 def _reject_duplicates(registrations: Sequence[Registration]) -> None:
     """Raise ConfigError if two handlers compete for the same messages or the same timer."""
     first: dict[tuple[str, str], Registration] = {}
+    every = next((each for each in registrations if each.kind == "on_every_request"), None)
     for each in registrations:
+        if every is not None and each.kind in ("on_request", "on_in_dialog"):
+            reason = f"on_every_request at {every.location} gets all requests"
+            raise ConfigError([f"{each.location}: {each.kind} would never run, because {reason}."])
         if each.kind == "every":  # its schedule is stored under its name
             keys: Sequence[str] = (each.function.__name__,)
         elif each.kind in _REPEATABLE:

@@ -173,7 +173,9 @@ class Headers:
         if self._relay is not None:
             return self._relay.header_changes()
         if self._reply is None:
-            raise TypeError("this response is read-only: change responses in an on_reply handler")
+            if self._received.status:
+                raise TypeError("this response is read-only: change it in an on_reply handler")
+            raise TypeError("a snapshot is read-only: change request.headers")
         return self._reply.changes
 
     def _first(self, name: str) -> str | None:

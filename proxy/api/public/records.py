@@ -82,13 +82,17 @@ class Dialog:
         value = self._dialog.variable(encode_text(name))
         return None if value is None else decode_text(value)
 
-    def set_variable(self, name: str, value: str) -> bool:
-        """Set a dialog variable; return False if it does not fit or the dialog is gone.
+    def set_variable(self, name: str, value: str | None) -> bool:
+        """Set a dialog variable, or remove it if `value` is None.
+
+        Returns:
+            False if the value does not fit or the dialog is gone.
 
         Example:
             request.dialog.set_variable("carrier", result.gateway.name)
         """
-        return self._dialog.set_variable(encode_text(name), encode_text(value))
+        encoded = None if value is None else encode_text(value)
+        return self._dialog.set_variable(encode_text(name), encoded)
 
 
 class Table:

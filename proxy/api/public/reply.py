@@ -10,6 +10,7 @@ import cython
 
 from proxy.api.public.headers import Headers, wrap_headers
 from proxy.api.public.sdp import Sdp
+from proxy.api.public.snapshot import Snapshot
 from proxy.api.public.values import (
     Address,
     Gateway,
@@ -75,6 +76,11 @@ class Response:
     def sdp(self) -> Sdp:
         """The SDP in the body; false if there is none."""
         return Sdp(self._message, getattr(self, "replace_body", None))
+
+    @property
+    def received(self) -> Snapshot:
+        """The response as it arrived, without the policy's changes."""
+        return Snapshot(self._received)
 
     @property
     def source(self) -> Address | None:

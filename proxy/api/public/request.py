@@ -14,6 +14,7 @@ from proxy.api.public.records import Dialog
 from proxy.api.public.reply import RelayResult, unwrap_result, wrap_result
 from proxy.api.public.sdp import Sdp
 from proxy.api.public.server import Converted, Server
+from proxy.api.public.snapshot import Snapshot, changed_snapshot
 from proxy.api.public.values import (
     Address,
     Gateway,
@@ -153,6 +154,23 @@ class Request(Server):
         return Sdp(self._forwarded_message, self._request.replace_body)
 
     @property
+    def received(self) -> Snapshot:
+        """The request as it arrived, without the policy's changes."""
+        return Snapshot(self._request.message)
+
+    def snapshot(self) -> Snapshot:
+        """Return a read-only copy of the request, with the changes that were made so far.
+
+        Example:
+            before = request.snapshot()
+            request.change_from(user="anonymous")
+            request.log("caller withheld", caller=before.from_uri.user)
+        """
+        relay = self._request.relaying
+        start_line = encode_text(self.method) + b" " + relay.request_uri + b" SIP/2.0"
+        return changed_snapshot(start_line, self.headers, relay.message.body)
+
+    @property
     def values(self) -> dict[Any, Any]:
         """A dict for the policy's own data, shared with the request's reply and branch handlers."""
         return self._request.values
@@ -228,7 +246,12 @@ class Request(Server):
         return wrap_user(self._request.forwarder)
 
     def authorize(
-        self, realm: str | None = None, *, www: bool | None = None, check_user: bool = True
+        self,
+        realm: str | None = None,
+        *,
+        www: bool | None = None,
+        check_user: bool = True,
+        password: str | None = None,
     ) -> Awaitable[User | None]:
         """Authenticate the sender by digest (RFC 3261 §22).
 
@@ -237,6 +260,8 @@ class Request(Server):
             www: True challenges with 401, False with 407. By default only REGISTER gets 401.
             check_user: Require the To of a REGISTER, or the From of any other request, to be the
                 authenticated user's own address.
+            password: Verify against this password, or "0x" followed by an HA1, instead of the
+                `subscriber` table. Pass "" for an unknown user, which always fails.
 
         Returns:
             The user; for a forwarded or transferred call, the user in `transferred_by`. None if the
@@ -251,6 +276,10 @@ class Request(Server):
                 return
         """
         encoded_realm = None if realm is None else encode_text(realm)
+        if password is not None:
+            secret = encode_text(password)
+            authenticating = authenticate(self._request, encoded_realm, www, check_user, secret)
+            return Converted(CheckedAwaitable("authorize", authenticating), wrap_user)
         return _authorization(self._request, encoded_realm, www, check_user)
 
     def challenge(self, realm: str | None = None, *, www: bool | None = None) -> None:
@@ -780,8 +809,18 @@ class Request(Server):
 
     @property
     def in_dialog(self) -> bool:
-        """True for an in-dialog request, which only `on_in_dialog` and `on_reply` handlers see."""
+        """True for an in-dialog request, which `on_request` handlers never see."""
         return self._request.in_dialog
+
+    @property
+    def came_by_our_route(self) -> bool:
+        """True if the request has this server's signed Route, so it belongs to a relayed dialog."""
+        return self._request.own_route
+
+    @property
+    def from_caller(self) -> bool:
+        """False if this is an in-dialog request that the callee has sent; else True."""
+        return self._request.relaying.from_caller
 
     @property
     def dialog(self) -> Dialog | None:

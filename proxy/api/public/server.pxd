@@ -1,7 +1,7 @@
 cimport cython
 from proxy.api.public.headers cimport header_lines
 from proxy.api.public.reply cimport wrap_result
-from proxy.api.public.values cimport checked_uri, decode_text, wrap_target
+from proxy.api.public.values cimport checked_uri, decode_text, encode_text, wrap_target
 from proxy.api.request cimport Request as InternalRequest
 
 @cython.final

@@ -11,7 +11,14 @@ import cython
 from proxy.api.public.headers import NewHeaders, header_lines
 from proxy.api.public.records import SqlResult, Table, Translation
 from proxy.api.public.reply import RelayResult, wrap_result
-from proxy.api.public.values import Target, Uri, checked_uri, decode_text, wrap_target
+from proxy.api.public.values import (
+    Target,
+    Uri,
+    checked_uri,
+    decode_text,
+    encode_text,
+    wrap_target,
+)
 from proxy.api.request import Request as InternalRequest
 from proxy.api.server import Server as InternalServer
 from proxy.features.lookups.http_lookup import HttpResult
@@ -100,6 +107,31 @@ class Server:
             is_online = bool(server.lookup("sip:bob@example.com"))
         """
         return [wrap_target(each) for each in self._runner.lookup(checked_uri(uri).raw)]
+
+    def is_local(self, uri: str | Uri) -> bool:
+        """Return True if a URI names one of this server's domains or listeners.
+
+        Raises:
+            ValueError: The URI is invalid.
+
+        Example:
+            if not request.is_local(request.to_uri):
+                request.reply(403)
+        """
+        is_ours: bool = self._runner.worker.identity.is_ours(checked_uri(uri))
+        return is_ours
+
+    def is_local_domain(self, host: str) -> bool:
+        """Return True if a host name is in `[node] domains` or in the `domain` table.
+
+        Example:
+            if request.is_local_domain(request.from_uri.host):
+                request.challenge()
+        """
+        try:
+            return bool(self._runner.worker.identity.serves_domain(encode_text(host.lower())))
+        except ValueError:  # it has a colon, but is no IPv6 address
+            return False
 
     def http_get(self, url: str, timeout: float = 1.0) -> Awaitable[HttpResult]:
         """Send an HTTP GET request. This needs `[lookups]`.

@@ -9,7 +9,7 @@ from typing import Any
 import cython
 
 from proxy.constants import TRANSPORT_NAMES
-from proxy.core.header_changes import HeaderChanges
+from proxy.core.header_changes import HeaderChanges, header_name_key
 from proxy.core.user import User as InternalUser
 from proxy.errors import BadMessage
 from proxy.limits.bounds import ADDED_HEADERS_BYTES
@@ -387,6 +387,29 @@ class Target:
         if len(lines) > ADDED_HEADERS_BYTES:
             raise ValueError(f"at most {ADDED_HEADERS_BYTES} bytes of headers may be added")
         self._target.headers = lines
+
+    def remove_header(self, name: str) -> None:
+        """Remove all lines of a header from the request for this target only.
+
+        That includes lines that `add_header` has added so far, but not those that it adds later.
+
+        Raises:
+            ValueError: The server manages this header.
+
+        Example:
+            target.remove_header("P-Asserted-Identity")
+        """
+        target, encoded = self._target, encode_text(name)
+        header_line(name, "")  # rejects an invalid or protected name
+        key = header_name_key(encoded)
+        kept = b""
+        for line in target.headers.splitlines(True):
+            if header_name_key(line.partition(b":")[0]) != key:
+                kept += line
+        target.headers = kept
+        removed = target.removed_headers or ()
+        if encoded not in removed:
+            target.removed_headers = (*removed, encoded)
 
     def __repr__(self) -> str:
         return f"<Target {self.uri}>"

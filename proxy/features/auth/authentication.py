@@ -18,6 +18,7 @@ from proxy.core.user import User
 from proxy.dialog.rejection_sources import DATABASE, OTHER_USER, PASSWORD
 from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.nonce import DigestNonceIssuer, nonce_serial
+from proxy.features.auth.policy_password import subscriber_with_password
 from proxy.features.auth.result_cache import FOUND, CachedResult
 from proxy.features.auth.subscriber import get_ha1, has_ha1
 from proxy.features.auth.user_lookup import UserLookup
@@ -355,13 +356,12 @@ class Authentication(Feature):
         return any(kind < tried and has_ha1(answer.body, kind) for kind in kinds)
 
     def report_auth_failure(
-        self, request: ServerRequest, given: Credentials, domain: bytes
+        self, request: ServerRequest, given: Credentials, answer: CachedResult
     ) -> None:
         """Log a failed authentication and count it towards a ban.
 
         See docs/authentication.md#brute-force-protection.
         """
-        answer = self._cached_subscriber(given, domain)
         request.refuser = PASSWORD
         if not self._has_only_weaker_ha1(answer, given):
             bans = request.worker.features[PolicyServices].bans
@@ -510,7 +510,12 @@ def _challenge_or_reject(
 
 
 async def authorize(
-    request: ServerRequest, auth: Authentication, realm: bytes | None, www: bool, own: bool
+    request: ServerRequest,
+    auth: Authentication,
+    realm: bytes | None,
+    www: bool,
+    own: bool,
+    password: bytes | None = None,
 ) -> User | None:
     """Authenticate a request and return its user, or None after replying 401, 407, 403 or 503."""
     worker = request.worker
@@ -534,17 +539,13 @@ async def authorize(
         auth.challenge(request, www, realm, True)
         return None
     domain = domain or auth.subscriber_domain_for_uri(request, uri, realm)
-    user = await _authenticate_user(request, auth, given, domain, False)
-    if (
-        user is None
-        and not _is_request_handled(request)
-        and auth.should_refetch_user(given, domain)
-    ):
-        user = await _authenticate_user(request, auth, given, domain, True)
+    if password is None:
+        user = await _verify_stored_password(request, auth, given, domain)
+    else:
+        user = _verify_policy_password(request, auth, given, domain, password)
     if user is None:
         if not _is_request_handled(request):
             worker.counters.add(AUTH_WRONG, 1)
-            auth.report_auth_failure(request, given, domain)
             auth.rechallenge(request, given, www, asked_in)
         return None
     used = auth.record_nonce_use(request, given, issued_ms)
@@ -568,6 +569,31 @@ async def authorize(
 def _is_request_handled(request: ServerRequest) -> bool:
     """Return True if the request has a final response or was handed to another worker."""
     return request.answered > 0 or request.dropped
+
+
+async def _verify_stored_password(
+    request: ServerRequest, auth: Authentication, given: Credentials, domain: bytes
+) -> User | None:
+    """Return the subscriber whose password matches the credentials; else report the failure."""
+    user = await _authenticate_user(request, auth, given, domain, False)
+    if user is not None or _is_request_handled(request):
+        return user
+    if auth.should_refetch_user(given, domain):
+        user = await _authenticate_user(request, auth, given, domain, True)
+    if user is None and not _is_request_handled(request):
+        auth.report_auth_failure(request, given, auth._cached_subscriber(given, domain))
+    return user
+
+
+def _verify_policy_password(
+    request: ServerRequest, auth: Authentication, given: Credentials, domain: bytes, password: bytes
+) -> User | None:
+    """Return the user of the credentials if they match `password`; else report the failure."""
+    subscriber = subscriber_with_password(given.username, given.realm, password)
+    if auth.verify_response(request, given, subscriber):
+        return User(given.username.removesuffix(b"@" + domain), given.realm, domain)
+    auth.report_auth_failure(request, given, subscriber)
+    return None
 
 
 async def _authenticate_user(

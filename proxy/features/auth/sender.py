@@ -18,11 +18,16 @@ def needs_authentication(request: ProxyRequest) -> bool:
 
 
 async def authenticate(
-    request: ProxyRequest, realm: bytes | None = None, www: bool | None = None, own: bool = True
+    request: ProxyRequest,
+    realm: bytes | None = None,
+    www: bool | None = None,
+    own: bool = True,
+    password: bytes | None = None,
 ) -> User | None:
     """Return the authenticated sender; None if the request was challenged or rejected.
 
     A forwarded or transferred call counts as sent by the user who forwarded or transferred it.
+    With `password`, the credentials are verified against it, and no subscriber is looked up.
     """
     auth = request.worker.features.get(Authentication)
     if auth is None:
@@ -30,7 +35,7 @@ async def authenticate(
     if request.forwarder is not None:
         return request.forwarder
     as_registrar = request.method == "REGISTER" if www is None else www
-    user = await authorize(request, auth, realm, as_registrar, own)
+    user = await authorize(request, auth, realm, as_registrar, own, password)
     if user is not None and request.relaying.invite:
         _store_account(request, user.aor)
     elif user is not None and request.method in ("REFER", "MESSAGE"):

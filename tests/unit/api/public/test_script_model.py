@@ -1,0 +1,124 @@
+"""The parts of the API that reproduce a Kamailio or OpenSIPS script."""
+
+import hashlib
+
+import pytest
+
+from proxy.errors import ConfigError
+from tests.support.decorated_policies import (
+    BOB,
+    CARRIERS,
+    invite_handler,
+    kit_for,
+    lines,
+    logged,
+    write_policy,
+)
+from workers.settings.policy_script import load_policy
+
+EVERY_REQUEST = """
+    @sipherd.on_every_request
+    async def route(request):
+        request.log("seen", routed=request.came_by_our_route, caller=request.from_caller)
+        if request.method == "INVITE":
+            if "Subject" not in request.headers:
+                request.record_route()
+            request.relay(request.lookup())
+        else:
+            request.reply(486)
+"""
+
+
+@pytest.mark.parametrize(
+    ("method", "uri", "headers"),
+    [
+        ("OPTIONS", "sip:example.com", {}),
+        ("MESSAGE", BOB, {"Route": "<sip:203.0.113.66;lr>"}),
+        ("MESSAGE", BOB, {"Max-Forwards": "0"}),
+        ("BYE", BOB, {"To": f"<{BOB}>;tag=unknown"}),
+    ],
+)
+def test_on_every_request_gets_what_the_defaults_would_handle(tmp_path, method, uri, headers):
+    kit = kit_for(tmp_path, EVERY_REQUEST)
+    assert lines(kit.request(method, uri, headers=headers)) == ["486 Busy Here"]
+    assert logged(kit)[-1]["routed"] is False
+
+
+def test_on_every_request_adds_record_route_only_when_asked(tmp_path):
+    kit = kit_for(tmp_path, EVERY_REQUEST)
+    assert not kit.request("INVITE", BOB, headers={"Subject": "x"})[-1].header("Record-Route")
+    (answer,) = kit.answer(kit.request("INVITE", BOB)[-1], 200)
+    assert lines(kit.follow_up(answer, "BYE")) == ["486 Busy Here"]
+    assert logged(kit)[-1] == {"routed": True, "caller": True}
+
+
+def test_on_every_request_excludes_the_other_request_handlers(tmp_path):
+    path = write_policy(tmp_path, EVERY_REQUEST)
+    path.write_text(path.read_text() + invite_handler("request.reply(404)"))
+    with pytest.raises(ConfigError, match="on_request would never run"):
+        load_policy(path)
+
+
+def test_received_and_snapshot_ignore_later_changes(tmp_path):
+    body = """
+        request.headers["Subject"] = "second"
+        request.change_from(user="carol")
+        request.replace_body("new", "text/plain")
+        middle = request.snapshot()
+        request.headers["Subject"] = "third"
+        for each in (request.received, middle):
+            request.log("seen", all=(each.headers["Subject"], each.from_uri.user, each.body))
+            request.log("text", all=each.text.partition(" ")[0])
+        request.reply(404)
+    """
+    kit = kit_for(tmp_path, invite_handler(body))
+    kit.request("INVITE", BOB, headers={"Subject": "first", "Content-Type": "a/b"}, body="earlier")
+    seen = [each["all"] for each in logged(kit)]
+    assert seen == [("first", "alice", b"earlier"), ("second", "carol", b"new")]
+    assert logged(kit, "text") == [{"all": "INVITE"}] * 2
+
+
+def test_header_that_one_branch_removes_reaches_the_next_gateway(tmp_path):
+    branch = """
+        @sipherd.on_branch
+        def per_carrier(request, branch):
+            if not request.values:
+                request.values["tried"] = True
+                branch.add_header("s", "dropped")
+                branch.remove_header("Subject")
+                branch.add_header("Subject", "own")
+    """
+    members = {name: {"uri": f"sip:192.0.2.{50 + n}"} for n, name in enumerate("ab")}
+    gateways = {"carriers": {**CARRIERS["carriers"], "members": members}}
+    relay = invite_handler('await request.relay_to("carriers")')
+    kit = kit_for(tmp_path, relay, branch, gateways=gateways)
+    first = kit.request("INVITE", BOB, headers={"Subject": "original"})[-1]
+    assert first.header("Subject") == "own"
+    assert b"original" not in first.data
+    assert b"dropped" not in first.data
+    assert kit.answer(first, 503)[-1].header("Subject") == "original"
+
+
+def test_is_local_knows_domains_and_ports(tmp_path):
+    body = """
+        uris = ["sip:EXAMPLE.com", "sip:example.com:5999", "sip:example.org"]
+        request.log("seen", uris=[request.is_local(each) for each in uris])
+        request.log("seen", hosts=[request.is_local_domain(each[4:]) for each in uris])
+        request.reply(404)
+    """
+    kit = kit_for(tmp_path, invite_handler(body))
+    kit.request("INVITE", BOB)
+    assert logged(kit) == [{"uris": [True, False, False]}, {"hosts": [True, False, False]}]
+
+
+HA1 = "0x" + hashlib.md5(b"alice:example.com:given").hexdigest()
+
+
+@pytest.mark.parametrize(
+    ("expected", "typed", "status"),
+    [("given", "given", 486), ("given", "stored", 407), ("", "stored", 407), (HA1, "given", 486)],
+)
+def test_authorize_with_a_password_ignores_the_subscriber_table(tmp_path, expected, typed, status):
+    body = f"if await request.authorize(password={expected!r}):\n    request.reply(486)"
+    kit = kit_for(tmp_path, invite_handler(body), users={"alice": "stored"})
+    assert kit.request("INVITE", BOB, password=typed)[-1].line.startswith(str(status))
