@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from loadtests.machine.certificates import generate_certificate
 from loadtests.nodes import counted_worker
+from loadtests.nodes.counted_node import NODE_CALLS, NodeBenchmark
 from loadtests.nodes.counted_worker import STATE_EXPIRY_S, ValgrindCounter, WorkerBenchmark
 from loadtests.phones.streaming import (
     MODES,
@@ -169,8 +170,7 @@ class StreamBenchmark(WorkerBenchmark):
         for connection in list(self.streams.connections.values()):
             self.streams.close(connection, "")
         self.listener.sock.close()
-        for one in (self.server, self.phone, self.callee):
-            one.close()
+        super().close()
 
 
 def run_waves(world: StreamBenchmark, mode: str, waves: int) -> None:
@@ -193,12 +193,13 @@ def run_waves(world: StreamBenchmark, mode: str, waves: int) -> None:
 def count_instructions(operation: str, wave: int, waves: int) -> None:
     """Set up one operation and count its instructions."""
     gc.disable()  # as in every worker
-    transport, _, mode = operation.rpartition("-")
+    transport, _, mode = operation.partition("-")
     with tempfile.TemporaryDirectory() as name:
-        if not transport:
+        if transport not in ("tcp", "tls"):
             operation, _, fewer = operation.partition("@")
             parts = wave // int(fewer or wave)
-            world = WorkerBenchmark(Path(name), operation, wave // parts)
+            kind = NodeBenchmark if operation in NODE_CALLS else WorkerBenchmark
+            world = kind(Path(name), operation, wave // parts)
             counted_worker.run_waves(world, operation, waves * parts, WARMUP_WAVES * parts)
             return
         world = StreamBenchmark(Path(name), {"tcp": TCP, "tls": TLS}[transport], wave)

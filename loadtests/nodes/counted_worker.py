@@ -50,7 +50,7 @@ HIDING: Final = {  # call type -> what the policy does before routing
     "hidden": lambda request: request.hide(call_id=True),
     "between": lambda request: request.stand_between(),
 }
-CALLS: Final = ("call", "tracked", *HIDING)
+NOT_CALLS: Final = ("options", "register", "restarted", "digest", *VENDOR_REGISTERS)
 
 
 class ValgrindCounter:
@@ -88,12 +88,19 @@ class UnusedResolver:
 class WorkerBenchmark:
     """Benchmark setup with a worker, a phone that registers and calls, and a callee."""
 
+    hosts = ("127.0.0.1", "127.0.0.1", "127.0.0.1")  # of the server, the phone and the callee
+
     def __init__(self, folder: Path, operation: str, wave: int) -> None:
         self.counter, self.wave, self.now = ValgrindCounter(), wave, 1_000.0
-        self.server, self.phone, self.callee = (_socket() for _ in range(3))
+        self.server, self.phone, self.callee = map(open_socket, self.hosts)
         names = [one.getsockname() for one in (self.server, self.phone, self.callee)]
         self.to, self.me, self.other = (f"{host}:{port}" for host, port in names)
-        is_tracked = operation in CALLS[1:]
+        self.loop = self.create_loop(folder, operation)
+        self.advance_clocks(0.001)
+
+    def create_loop(self, folder: Path, operation: str) -> event_loop.WorkerEventLoop:
+        """Create a worker with the default policy and the features that `operation` needs."""
+        is_tracked = operation in ("tracked", *HIDING)
         dialogs = DialogSettings(enabled=True, capacity=2_000) if is_tracked else None
         policy = load_policy(DEFAULT_SCRIPT)
         if operation in HIDING:
@@ -107,12 +114,8 @@ class WorkerBenchmark:
             max_expires=EXPIRES_S,
         )
         if operation == "digest" or operation in VENDOR_REGISTERS:
-            users = policy_kit.FakeUsers({f"u{i}": "secret" for i in range(wave)})
+            users = policy_kit.FakeUsers({f"u{i}": "secret" for i in range(self.wave)})
             policy_kit.enable_authentication(worker, users, Config(), folder)
-        self.loop = self._loop(worker)
-        self.advance_clocks(0.001)
-
-    def _loop(self, worker: FakeWorker) -> event_loop.WorkerEventLoop:
         ring, inbox = ChangeRing.create(), Inbox.create()
         wake = os.eventfd(0, os.EFD_NONBLOCK)
         worker.location.enable_change_log(ring, LOCATION)
@@ -146,10 +149,19 @@ class WorkerBenchmark:
         """Send datagrams, run one loop iteration, and return what caller and callee received."""
         for text in sent:
             by.sendto(text.encode(), self.server.getsockname())
+        self.run_counted_iteration()
+        return _arrived(self.phone), _arrived(self.callee)
+
+    def run_counted_iteration(self) -> None:
+        """Run one iteration of the worker's event loop, and count its instructions."""
         self.counter.send_client_request(ValgrindCounter.TOGGLE)
         self.loop.run_iteration()
         self.counter.send_client_request(ValgrindCounter.TOGGLE)
-        return _arrived(self.phone), _arrived(self.callee)
+
+    def close(self) -> None:
+        """Close all sockets."""
+        for one in (self.server, self.phone, self.callee):
+            one.close()
 
     def build_request(
         self,
@@ -227,8 +239,12 @@ class WorkerBenchmark:
             sent.append(text)
         return self.exchange_datagrams(sent, self.phone)[0]
 
-    def run_call_batch(self, turn: int) -> list[str]:
-        """Run a wave of complete calls, then advance time until all their state has expired."""
+    def prepare_calls(self) -> None:
+        """Register the phones that are called."""
+        self.send_register_batch(1, self.other)
+
+    def send_invites(self, turn: int) -> list[str]:
+        """Send a wave of INVITEs and return what the callee receives."""
         headers = f"Contact: <sip:caller@{self.me}>\r\nContent-Type: application/sdp\r\n"
         invites = [
             self.build_request(
@@ -238,29 +254,38 @@ class WorkerBenchmark:
             )
             for i in range(self.wave)
         ]
+        return self.exchange_datagrams(invites, self.phone)[1]
+
+    def run_call_batch(self, turn: int) -> list[str]:
+        """Run a wave of complete calls, then advance time until all their state has expired."""
         contact = f";tag=uas\r\nContact: <sip:uas@{self.other}>"
         rung = [
             _response(one, status, contact, body)
-            for one in self.exchange_datagrams(invites, self.phone)[1]
+            for one in self.send_invites(turn)
             for status, body in (("180 Ringing", ""), ("200 OK", SDP))
         ]
         taken = [one for one in self.exchange_datagrams(rung, self.callee)[0] if " 200 OK" in one]
-        for method, cseq in (("ACK", 1), ("BYE", 2)):
-            later = [self._in_dialog_request(one, method, cseq) for one in taken]
+        for method in ("ACK", "BYE"):
+            later = [self._in_dialog_request(one, method) for one in taken]
             arrived = self.exchange_datagrams(later, self.phone)[1]
-        ended = self.exchange_datagrams([_response(one, "200 OK") for one in arrived], self.callee)[
-            0
-        ]
-        for _ in range(3):  # 64*T1, plus the timers started at that point
-            self.advance_clocks(STATE_EXPIRY_S)
+        confirmed = [_response(one, "200 OK") for one in arrived]
+        ended = self.exchange_datagrams(confirmed, self.callee)[0]
+        self.expire_calls()
         return ended
 
-    def _in_dialog_request(self, answer: str, method: str, cseq: int) -> str:
+    def expire_calls(self) -> None:
+        """Advance time until the state of all ended calls has expired."""
+        for _ in range(3):  # 64*T1, plus the timers started at that point
+            self.advance_clocks(STATE_EXPIRY_S)
+
+    def _in_dialog_request(self, answer: str, method: str) -> str:
         call = re.findall("c17f3-([^@]+)", answer)[0]
-        uri, to = _value(answer, "Contact")[1:-1], _value(answer, "To")
+        uri, to = header_value(answer, "Contact")[1:-1], header_value(answer, "To")
+        user = re.findall("sip:([^@]+)", header_value(answer, "From"))[0]
+        cseq = int(header_value(answer, "CSeq").split()[0]) + (method != "ACK")
         is_routed = "\r\nRecord-Route" in answer
-        headers = f"Route: {_value(answer, 'Record-Route')}\r\n" if is_routed else ""
-        return self.build_request(method, uri, call, to, cseq=cseq, headers=headers)
+        headers = f"Route: {header_value(answer, 'Record-Route')}\r\n" if is_routed else ""
+        return self.build_request(method, uri, call, to, cseq=cseq, user=user, headers=headers)
 
 
 def wrap_policy_with_topology_hiding(hide: Callable[[Any], None], policy: Policy) -> Policy:
@@ -274,10 +299,11 @@ def wrap_policy_with_topology_hiding(hide: Callable[[Any], None], policy: Policy
     return on_request
 
 
-def _socket() -> socket.socket:
+def open_socket(host: str) -> socket.socket:
+    """Open a UDP socket on a free port of `host`."""
     made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
-    made.bind(("127.0.0.1", 0))
+    made.bind((host, 0))
     return made
 
 
@@ -290,7 +316,8 @@ def _arrived(one: socket.socket) -> list[str]:
             return found
 
 
-def _value(message: str, name: str) -> str:
+def header_value(message: str, name: str) -> str:
+    """Return the first value of a header."""
     return re.findall(rf"^{name}: (.*)\r$", message, re.MULTILINE)[0]
 
 
@@ -298,17 +325,20 @@ def _response(request: str, status: str, to: str = "", body: str = "") -> str:
     """Build the callee's response; `to` is appended to the To header."""
     lines = [line for line in request.split("\r\n") if COPIED_HEADERS.match(line)]
     kept = [line + (to if line.startswith("To:") else "") for line in lines]
+    kept += ["Content-Type: application/sdp"] if body else []
     return "\r\n".join([f"SIP/2.0 {status}", *kept, f"Content-Length: {len(body)}", "", body])
 
 
 def run_waves(world: WorkerBenchmark, operation: str, waves: int, begun: int = 2) -> None:
     """Send the warm-up batches of operations, then the batches whose instructions are counted."""
-    calls = operation in CALLS
+    calls = operation not in NOT_CALLS
     uri, register = "sip:example.com", world.send_register_batch
     if operation in VENDOR_REGISTERS:
         uri = VENDOR_REGISTERS[operation].split()[1].replace("@DOMAIN@", "example.com")
         register = partial(world.register_as_vendor, operation)
-    asked = world.send_register_batch(1, world.other) if calls else register(1)
+    if calls:
+        world.prepare_calls()
+    asked = [] if calls else register(1)
     challenges = {int(re.findall(r"sip:u(\d+)@", one)[0]): parse(one.encode()) for one in asked}
 
     def proof(turn: int) -> Callable[[int], str]:

@@ -1,9 +1,16 @@
 """Count instructions per operation with Valgrind, independently of machine load.
 
 One worker's event loop runs with sockets on 127.0.0.1 and the default policy, plus a streams
-process for TCP and TLS. The kernel and the phones are not counted. Memory layout affects collisions
-in the interpreter's attribute cache by up to 1.4 %, so the lowest of several runs is used. Requires
-Debian's valgrind package.
+process for TCP and TLS. The provider, media and trunk calls use a complete worker with the
+configuration of `loadtests/nodes/setups`, and include the timekeeper's CDR and history. The kernel
+and the phones are not counted. Memory layout affects collisions in the interpreter's attribute
+cache by up to 1.4 %, so the lowest of several runs is used. Requires Debian's valgrind package.
+
+    python -m loadtests.speed.instructions --only provider-carrier --runs 1 --by inclusive --top 80
+
+`--by module` and `--by function` show self costs, and `--by inclusive` those of our compiled
+functions with everything they call. `--by interpreted` needs no Valgrind: it lists how often each
+of our functions runs as plain Python.
 """
 
 from __future__ import annotations
@@ -18,8 +25,16 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from types import FrameType
 
-from loadtests.nodes.counted_worker import VENDOR_REGISTERS
+from loadtests.nodes.counted_node import NODE_CALLS, NodeBenchmark
+from loadtests.nodes.counted_worker import (
+    VENDOR_REGISTERS,
+    ValgrindCounter,
+    WorkerBenchmark,
+    run_waves,
+)
+from loadtests.nodes.servers import ROOT
 from loadtests.results.command import build_option_parser
 
 OPERATIONS = ("options", "register", "restarted", "digest", "call", "tracked", *VENDOR_REGISTERS)
@@ -32,6 +47,8 @@ VALGRIND = (
     *("valgrind", "--tool=callgrind", "--instr-atstart=no", "--collect-atstart=no"),
     *("--compress-strings=no", "--compress-pos=no"),
 )
+OURS = ("proxy", "workers")
+CYTHON_PREFIX = re.compile(r"^__pyx_(?:f|pf|gb)_\d+(?:proxy|workers)_")
 Function = tuple[str, str]  # module, name
 Costs = collections.Counter[Function]
 
@@ -70,8 +87,8 @@ def instructions_per_operation(profile: Path, waves: int = WAVES) -> int:
     return int(total) // WAVE // waves
 
 
-def iter_profile_line_costs(profile: Path) -> Iterator[tuple[Function, int]]:
-    """Yield each line's cost with its function, excluding the cost of calls."""
+def iter_profile_line_costs(profile: Path, inclusive: bool) -> Iterator[tuple[Function, int]]:
+    """Yield each line's cost with its function; the cost of its calls only if `inclusive`."""
     here: Function = ("", "")
     is_call = False
     for text in profile.open():
@@ -80,21 +97,57 @@ def iter_profile_line_costs(profile: Path) -> Iterator[tuple[Function, int]]:
             ours = re.search(r"/((?:proxy|workers)/[^.]+)[^/]*\.so$", said)
             here = (ours[1] if ours else said.rsplit("/", 1)[-1], "")
         elif key == "fn":
-            here = (here[0], said)
+            here = (here[0], CYTHON_PREFIX.sub("", said))
         elif key == "calls":
             is_call = True
         elif text[:1].isdigit():
-            if not is_call:
+            if not is_call or inclusive:
                 yield here, int(text.split()[1])
             is_call = False
 
 
-def self_cost_by_function(profile: Path) -> Costs:
-    """Return each function's self cost per operation."""
+def cost_by_function(profile: Path, inclusive: bool = False) -> Costs:
+    """Return each function's cost per operation: its self cost, or with its callees."""
     costs: Costs = collections.Counter()
-    for function, cost in iter_profile_line_costs(profile):
-        costs[function] += cost
+    for function, cost in iter_profile_line_costs(profile, inclusive):
+        if not inclusive or function[0].startswith(OURS):
+            costs[function] += cost
     return collections.Counter({each: cost // WAVE // WAVES for each, cost in costs.items()})
+
+
+class PythonCallCounter(ValgrindCounter):
+    """Counts the calls of our interpreted functions in the sections that Valgrind would count."""
+
+    def __init__(self) -> None:
+        self.calls: collections.Counter[str] = collections.Counter()
+        self._is_started = self._is_collecting = False
+
+    def send_client_request(self, request: int) -> None:
+        """Turn the profiler on or off, as Valgrind would for this request."""
+        self._is_collecting ^= request == self.TOGGLE
+        if request in (self.START, self.STOP):
+            self._is_started = request == self.START
+        sys.setprofile(self._on_event if self._is_started and self._is_collecting else None)
+
+    def _on_event(self, frame: FrameType, event: str, _argument: object) -> None:
+        path = Path(frame.f_code.co_filename)
+        if event == "call" and path.is_relative_to(ROOT):
+            name = path.relative_to(ROOT)
+            if name.parts[0] in OURS:
+                self.calls[f"{name}: {frame.f_code.co_qualname}"] += 1
+
+
+def count_interpreted_calls(operation: str, folder: Path, wave: int) -> dict[str, float]:
+    """Return how often each of our functions is interpreted per operation, most frequent first."""
+    kind = NodeBenchmark if operation in NODE_CALLS else WorkerBenchmark
+    world = kind(folder, operation, wave)
+    counter = world.counter = PythonCallCounter()
+    try:
+        run_waves(world, operation, 2)
+    finally:
+        sys.setprofile(None)
+        world.close()
+    return {name: count / 2 / wave for name, count in counter.calls.most_common()}
 
 
 def sum_costs_by_label(costs: Costs, label: Callable[[Function], str]) -> collections.Counter[str]:
@@ -105,17 +158,31 @@ def sum_costs_by_label(costs: Costs, label: Callable[[Function], str]) -> collec
     return found
 
 
+def print_interpreted_calls(operations: Sequence[str], rows: int) -> None:
+    """Print the most frequently interpreted functions of each operation."""
+    for operation in operations:
+        with tempfile.TemporaryDirectory() as folder:
+            calls = count_interpreted_calls(operation, Path(folder), WAVE)
+        print(f"{operation}: {sum(calls.values()):.1f} interpreted calls")
+        for name, count in list(calls.items())[:rows]:
+            print(f"  {count:6.2f}  {name}")
+
+
 def main() -> None:
     parser = build_option_parser(
-        __doc__, top=(20, "how many rows of that"), runs=(3, "the cheapest of so many counts")
+        __doc__, top=(20, "rows of the profile"), runs=(3, "runs; the lowest count is used")
     )
     parser.add_argument(
         "--only",
-        default=",".join(OPERATIONS + HIDDEN + SMALL + BY_STREAMS),
+        default=",".join((*NODE_CALLS, *OPERATIONS, *HIDDEN, *SMALL, *BY_STREAMS)),
         help="operations, with commas",
     )
-    parser.add_argument("--by", choices=("module", "function"), help="show where it goes")
+    views = ("module", "function", "inclusive", "interpreted")
+    parser.add_argument("--by", choices=views, help="also show a profile")
     given = parser.parse_args()
+    if given.by == "interpreted":
+        print_interpreted_calls(given.only.split(","), given.top)
+        return
     if not shutil.which("valgrind"):
         raise SystemExit("valgrind is missing: apt-get install valgrind")
     result = {}
@@ -126,9 +193,8 @@ def main() -> None:
             print(f"{operation}: {result[operation]:,} instructions")
             if given.by:
                 label = (lambda one: one[0]) if given.by == "module" else ": ".join
-                for name, cost in sum_costs_by_label(
-                    self_cost_by_function(profile), label
-                ).most_common(given.top):
+                costs = cost_by_function(profile, inclusive=given.by == "inclusive")
+                for name, cost in sum_costs_by_label(costs, label).most_common(given.top):
                     print(f"  {cost:9,}  {name}")
     print(json.dumps(result))
 

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-import collections
 import platform
 import shutil
-import sys
 from pathlib import Path
-from types import FrameType
 
 import pytest
 
 import proxy.sip.message
-from loadtests.speed.instructions import OPERATIONS, WAVES, instructions_per_operation, run_profiler
+from loadtests.speed.instructions import (
+    OPERATIONS,
+    WAVES,
+    count_interpreted_calls,
+    instructions_per_operation,
+    run_profiler,
+)
 from proxy.constants import TCP
+from workers.udp import event_loop
 
 # Instructions per operation: 2 % above the measured count, slightly more for calls. If a change
 # needs more for something every message requires, raise the limit and give the reason in the
@@ -67,43 +71,11 @@ def test_no_operation_exceeds_its_instruction_limit(operation, costs, tmp_path):
 # The message path is compiled: of the project's code, only the policy is interpreted.
 
 
-OURS = ("proxy", "workers")
-ROOT = Path(__file__).parents[3]
-
-
 @pytest.mark.compiled
 @pytest.mark.parametrize("operation", [*OPERATIONS, "hidden"])
 def test_no_project_code_is_interpreted_on_the_message_path(operation, tmp_path, monkeypatch):
-    from loadtests.nodes.counted_worker import ValgrindCounter, WorkerBenchmark, run_waves
-    from workers.udp import event_loop
-
-    calls: collections.Counter[str] = collections.Counter()
-    asked: list[int] = []
-
-    def note(frame: FrameType, event: str, argument: object) -> None:
-        path = Path(frame.f_code.co_filename)
-        if event == "call" and path.is_relative_to(ROOT):
-            name = path.relative_to(ROOT)
-            if name.parts[0] in OURS:
-                calls[f"{name}: {frame.f_code.co_name}"] += 1
-
-    def ask(counter: object, request: int) -> None:
-        """Count Python calls in the same sections that valgrind measures."""
-        asked.append(request)
-        counts = ValgrindCounter.START in asked and asked.count(ValgrindCounter.TOGGLE) % 2 == 1
-        sys.setprofile(note if counts and request == ValgrindCounter.TOGGLE else None)
-
-    monkeypatch.setattr(ValgrindCounter, "send_client_request", ask)
     monkeypatch.setattr(event_loop, "time", event_loop.time)  # the simulation replaces the clock
-    world = WorkerBenchmark(tmp_path, operation, 4)
-    try:
-        run_waves(world, operation, 2)
-    finally:
-        sys.setprofile(None)
-        for one in (world.server, world.phone, world.callee):
-            one.close()
-    assert asked[-1] == ValgrindCounter.STOP
-    assert calls == {}
+    assert count_interpreted_calls(operation, tmp_path, 4) == {}
 
 
 # The TCP benchmark scenario runs to completion, here without counting instructions.

@@ -1,0 +1,267 @@
+"""A configured worker and timekeeper for instruction counts of whole calls (instructions.py).
+
+A call is counted from its first INVITE until its CDR and history entry are written. The test
+itself takes the place of the storage process and of rtpengine.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+from hashlib import md5
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from loadtests.nodes import counted_worker
+from loadtests.nodes.counted_worker import SDP, ValgrindCounter, WorkerBenchmark
+from loadtests.nodes.setups import settings
+from loadtests.nodes.setups.settings import PASSWORD, PBX_ADDRESSES, SUBSCRIBER_PREFIX
+from proxy.features.media.bencode import bencode_dumps, bencode_loads
+from proxy.shm.changes import MAX_READERS
+from proxy.sip.address import Address
+from proxy.sip.message import parse
+from proxy.storage import queries
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.internal_messages import InternalMessage, send_internal_message
+from workers.runtime.log_levels import SharedLogLevels
+from workers.runtime.logs import Log, LogStyle
+from workers.runtime.revision import ConfigRevisionBoard
+from workers.settings.file import load_config
+from workers.settings.policy_script import compile_script
+from workers.tables.runtime_dir import prepare_runtime_dir
+from workers.tables.shared_files import open_shared_tables
+from workers.testing.policy_kit import credentials
+from workers.timekeeper.dialogs import DialogMaintenance
+from workers.timekeeper.history import EventHistoryWriter
+from workers.udp import event_loop, process
+
+DIALOGS: Final = 256  # a small table, because a real server scans it once for thousands of calls
+AUTH_SETTINGS: Final = "cache_ttl = 86_400\nstale_seconds = 86_400\n"  # outlasts all waves
+UNUSED_CARRIER: Final = "127.0.9.251:5060"  # for calls to phones
+WORKER_ROW, TIMEKEEPER_ROW = 1, 2  # in the process table
+
+
+class CallKind(NamedTuple):
+    """What distinguishes one counted call from the others."""
+
+    dialled_prefix: str
+    is_provider: bool = True  # the tutorial's set-up with digest; otherwise the trunk set-up
+    statement: str = ""  # added to the tutorial's policy
+
+
+NODE_CALLS: Final = {
+    "provider-phone": CallKind(SUBSCRIBER_PREFIX),
+    "provider-carrier": CallKind("+4989123"),
+    "provider-hidden": CallKind("+4989123", statement="request.hide_topology()"),
+    "media": CallKind("+4989123", statement="request.anchor_media()"),
+    "trunk": CallKind("089123", is_provider=False),
+}
+
+
+class NodeBenchmark(WorkerBenchmark):
+    """Benchmark setup with a complete worker and the timekeeper's work on calls."""
+
+    hosts = ("127.0.0.1", "127.0.0.1", "127.0.0.2")  # a gateway is recognized by its IP address
+
+    def create_loop(self, folder: Path, operation: str) -> event_loop.WorkerEventLoop:
+        """Create the worker and the timekeeper from a configuration file."""
+        self.kind, self.relay = NODE_CALLS[operation], counted_worker.open_socket("127.0.0.1")
+        self.cdr_file = folder / "cdr.jsonl"
+        config = load_config(self._write_config(folder, has_media=operation == "media"))
+        prepare_runtime_dir(config.node.runtime_dir)
+        levels = SharedLogLevels("warning")
+        log = Log(LogStyle("counted", 0, False), levels, lambda line: bool(os.write(2, line)))
+        tables = open_shared_tables(config, log)
+        bell = os.eventfd(0, os.EFD_NONBLOCK)
+        shared = {
+            **dict.fromkeys(("stream_tables", "clusterer_mailbox", "lookups_mailbox")),
+            **dict.fromkeys(("stop_fd", "parent_fd", "wakeup_fd"), bell),
+            "config": config,
+            "tables": tables,
+            "log": log,
+            "log_levels": levels,
+            "index": 0,
+            "first": True,
+            "predecessors": {},
+            "previous_heartbeat_at": 1.0,
+            "inbox_eventfds": [bell] * len(tables.inboxes),
+            "reader_eventfds": [bell] * MAX_READERS,
+            "sockets": [[self.server.fileno()]],
+            "neighbours": [[]],
+            "listeners": [Address.parse(b"127.0.0.1", self.server.getsockname()[1])],
+            "secret": bytes(32),
+            "revision_board": ConfigRevisionBoard(),
+            "policy_bytecode": compile_script(config.routing.script),
+        }
+        self.child = ChildProcessContext(lambda: None, slot=WORKER_ROW, **shared)
+        self.udp = process.UdpWorker(self.child)
+        timekeeper = ChildProcessContext(lambda: None, slot=TIMEKEEPER_ROW, **shared)
+        self.history = EventHistoryWriter(timekeeper)
+        self.dialogs = DialogMaintenance(timekeeper, self.history)
+        self.udp.loop.reading = self.udp.loop.sockets
+        return self.udp.loop
+
+    def _write_config(self, folder: Path, has_media: bool) -> Path:
+        if self.kind.is_provider:
+            policy = settings.provider_policy(self.kind.statement)
+            carrier = (
+                UNUSED_CARRIER if self.kind.dialled_prefix == SUBSCRIBER_PREFIX else self.other
+            )
+            sections = settings.provider_settings(carrier, DIALOGS, AUTH_SETTINGS)
+        else:
+            policy, sections = settings.trunk_policy(), settings.trunk_settings(self.other, DIALOGS)
+        if has_media:
+            sections += '[media]\nrtpengine = ["{}:{}"]\n'.format(*self.relay.getsockname())
+        (folder / "routing.py").write_text(policy)
+        path = folder / "sipherd.toml"
+        path.write_text(
+            '[node]\ndomains = ["example.com", "example.net"]\nruntime_dir = "var"\n'
+            f'[listen]\nudp = ["{self.to}"]\n[workers]\nudp = 1\n[routing]\nscript = "routing.py"\n'
+            f"[registrar]\nmax_expires = {counted_worker.EXPIRES_S}\n[location]\ncapacity = 1_000\n"
+            f'[storage]\nurls = ["sqlite:///{folder}/unused.db"]\n{sections}'
+        )
+        return path
+
+    def prepare_calls(self) -> None:
+        """Load the database lists, and register the phones that are called."""
+        for _ in range(10):  # the lists are queried, published and applied in steps
+            self.exchange_datagrams([], self.phone)
+            self.advance_clocks(1.0)
+        # From here on, these would run once per wave instead of once per thousands of calls.
+        self.loop.each_second.clear()
+        self.loop.timeout_checks.clear()
+        if self.kind.dialled_prefix != SUBSCRIBER_PREFIX:
+            return
+        users = [f"{SUBSCRIBER_PREFIX}{i}" for i in range(self.wave)]
+        challenges = self.exchange_datagrams([self._register(u, 1) for u in users], self.callee)[1]
+        proved = []
+        for challenge in challenges:
+            user = re.findall(r"c17f3-([^@]+)", challenge)[0]
+            line = credentials(
+                parse(challenge.encode()), "REGISTER", "sip:example.com", user, PASSWORD
+            )
+            proved.append(self._register(user, 2, line + "\r\n"))
+        self.exchange_datagrams(proved, self.callee)
+
+    def _register(self, user: str, cseq: int, authorization: str = "") -> str:
+        contact = f"Contact: <sip:{user}@{self.other}>;expires={counted_worker.EXPIRES_S}\r\n"
+        return self.build_request(
+            *("REGISTER", "sip:example.com", user, f"<sip:{user}@example.com>"),
+            cseq=cseq,
+            user=user,
+            headers=contact + authorization,
+        ).replace(self.me, self.other)
+
+    def send_invites(self, turn: int) -> list[str]:
+        """Send a wave of INVITEs, answer any challenges, and return what the callee receives."""
+        invites = [self._invite(f"{turn}.{i}", 1) for i in range(self.wave)]
+        challenges, arrived = self.exchange_datagrams(invites, self.phone)
+        if not self.kind.is_provider:
+            return arrived
+        again = []
+        for challenge in challenges:
+            call = re.findall("c17f3-([^@]+)", challenge)[0]
+            uri, user = self._parties(call)
+            to = counted_worker.header_value(challenge, "To")
+            ack = self.build_request("ACK", uri, call, to, user=user)
+            line = credentials(parse(challenge.encode()), "INVITE", uri, user, PASSWORD)
+            again += [ack.replace("z9hG4bKA", "z9hG4bKI"), self._invite(call, 2, line + "\r\n")]
+        return self.exchange_datagrams(again, self.phone)[1]
+
+    def _parties(self, call: str) -> tuple[str, str]:
+        """Return the Request-URI and the caller's user name for the call named "TURN.INDEX"."""
+        index = int(call.partition(".")[2])
+        caller = f"{SUBSCRIBER_PREFIX}{self.wave + index}"
+        return f"sip:{self.kind.dialled_prefix}{index}@example.com", caller
+
+    def _invite(self, call: str, cseq: int, authorization: str = "") -> str:
+        uri, user = self._parties(call)
+        headers = (
+            f"Contact: <sip:{user}@{self.me}>\r\n{authorization}Content-Type: application/sdp\r\n"
+            "Allow: INVITE, ACK, BYE, CANCEL, OPTIONS, PRACK, REFER, NOTIFY, UPDATE\r\n"
+            "Supported: replaces\r\n"
+        )
+        return self.build_request(
+            "INVITE", uri, call, f"<{uri}>", cseq=cseq, user=user, headers=headers, body=SDP
+        )
+
+    def run_counted_iteration(self) -> None:
+        """Run the worker until the database and the media relay have nothing left to answer."""
+        super().run_counted_iteration()
+        while self._answer_queries():
+            super().run_counted_iteration()
+        while self._answer_relay_commands():
+            self.counter.send_client_request(ValgrindCounter.TOGGLE)
+            for fd in self.udp.engine_sockets.by_descriptor:
+                self.udp.on_socket_event(fd, select.EPOLLIN)
+            self.loop.run_iteration()
+            self.counter.send_client_request(ValgrindCounter.TOGGLE)
+
+    def _answer_queries(self) -> bool:
+        """Answer the worker's database queries; return True if there were any."""
+        messages = self.child.tables.questions.pop_batch(1_000)
+        for message in messages:
+            query = queries.decode_storage_query(message[3])
+            result = queries.QueryResultPart(query.query_id, 0, False, _rows_for(query))
+            encoded = queries.encode_result_part(result)
+            send_internal_message(self.child, 0, InternalMessage.STORAGE_RESULT, encoded)
+        return bool(messages)
+
+    def _answer_relay_commands(self) -> bool:
+        """Accept the worker's rtpengine commands; return True if there were any."""
+        answered = False
+        while select.select([self.relay], [], [], 0)[0]:
+            datagram, sender = self.relay.recvfrom(65_535)
+            cookie, _, command = datagram.partition(b" ")
+            sdp = bencode_loads(command).get(b"sdp", b"").replace(b"127.0.0.1", b"127.0.0.9")
+            response = {"result": "ok", "sdp": sdp} if sdp else {"result": "ok"}
+            self.relay.sendto(cookie + b" " + bencode_dumps(response), sender)
+            answered = True
+        return answered
+
+    def advance_clocks(self, seconds: float) -> None:
+        """Advance the fake clocks; after a long step, run the timers of both processes."""
+        super().advance_clocks(seconds)
+        process.time = event_loop.time  # type: ignore[attr-defined]
+
+    def expire_calls(self) -> None:
+        """Let the transactions expire, and the timekeeper write the CDRs and the history."""
+        super().expire_calls()
+        before = self._count_cdrs()
+        self._run_timekeeper()
+        if not self.loop.inbox.is_empty:  # the worker is asked to delete the media sessions first
+            self.run_counted_iteration()
+            self.advance_clocks(counted_worker.STATE_EXPIRY_S)
+            self._run_timekeeper()
+        if (written := self._count_cdrs() - before) != self.wave:
+            raise SystemExit(f"{written} CDRs were written for {self.wave} calls")
+
+    def _run_timekeeper(self) -> None:
+        wall_ms = event_loop.time.time_ns() // 1_000_000  # type: ignore[attr-defined]
+        self.counter.send_client_request(ValgrindCounter.TOGGLE)
+        self.history.tick(self.now, wall_ms)
+        self.dialogs.tick(self.now, wall_ms)
+        self.counter.send_client_request(ValgrindCounter.TOGGLE)
+
+    def close(self) -> None:
+        """Close all sockets."""
+        super().close()
+        self.relay.close()
+
+    def _count_cdrs(self) -> int:
+        return self.cdr_file.read_bytes().count(b"\n") if self.cdr_file.exists() else 0
+
+
+def _rows_for(query: queries.StorageQuery) -> list[queries.Fields]:
+    """Return the rows with which the storage process would answer a query."""
+    if query.kind == queries.QueryKind.SUBSCRIBER:
+        user = query.fields[0] or b""
+        ha1 = md5(b"%b:example.com:%b" % (user, PASSWORD.encode())).hexdigest().encode()
+        return [[user, b"example.com", b"", ha1, b"", b"", None]]
+    if query.kind == queries.QueryKind.ADDRESSES:
+        return [
+            [b"1", address.encode(), b"32", b"0", b"any", None, b"pbx%d" % number]
+            for number, address in enumerate(PBX_ADDRESSES)
+        ]
+    return []

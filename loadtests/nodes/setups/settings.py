@@ -1,0 +1,67 @@
+"""sipherd's policies and settings for the provider and trunk set-ups."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+HERE: Final = Path(__file__).parent
+TUTORIAL: Final = HERE.parents[2] / "docs" / "provider.md"
+SUBSCRIBER_PREFIX: Final = "+4930555"  # the tutorial's own numbers
+PASSWORD: Final = "not-a-secret"
+# Rows of the `address` table: the load generator's address, and others that never call.
+PBX_ADDRESSES: Final = ("127.0.0.1", *(f"127.0.9.{number}" for number in range(1, 231)))
+
+
+def provider_policy(statement: str = "") -> str:
+    """Return the tutorial's policy, with `statement` executed before each call is routed."""
+    policy: str = re.findall(r"^```python\n(.*?)^```", TUTORIAL.read_text(), re.M | re.S)[0]
+    if not statement:
+        return policy
+    changed, count = re.subn(
+        r"^async def route\(.*\n", rf"\g<0>    {statement}\n", policy, flags=re.M
+    )
+    if count != 1:
+        raise ValueError(f"the policy in {TUTORIAL} no longer has a function `route`")
+    return changed
+
+
+def trunk_policy() -> str:
+    """Return the policy of the trunk set-up."""
+    return (HERE / "trunk.py").read_text()
+
+
+def trunk_settings(carrier: str, dialogs: int) -> str:
+    """Return the TOML sections for dialog tracking, CDRs and a set of two carriers.
+
+    Both carriers are at the `host:port` in `carrier`. `dialogs` is the dialog table's capacity.
+    """
+    return _dialog_settings("account", dialogs) + (
+        "[gateways.carriers]\nprobe = 0\n[gateways.carriers.members]\n"
+        f'north = {{ uri = "sip:{carrier}" }}\nsouth = {{ uri = "sip:{carrier};trunk=2" }}\n'
+    )
+
+
+def provider_settings(carrier: str, dialogs: int, auth: str = "") -> str:
+    """Return the tutorial's TOML sections, plus CDRs; `auth` has further lines for `[auth]`.
+
+    Both carriers are at the `host:port` in `carrier`. `dialogs` is the dialog table's capacity.
+    """
+    south = f'south = {{ uri = "sip:{carrier};trunk=2" }}\n'
+    return _dialog_settings("caller", dialogs) + (
+        f'[auth]\nenabled = true\nalgorithms = ["MD5"]\n{auth}'
+        '[gateways.carriers]\norder = "listed"\nprobe = 0\n[gateways.carriers.members]\n'
+        f'north = {{ uri = "sip:{carrier}", username = "4930555", password = "{PASSWORD}", '
+        f"calls = {dialogs} }}\n{south}"
+        f"[gateways.mobile]\nprobe = 0\n[gateways.mobile.members]\n{south}"
+        "[gateways.voicemail]\nprobe = 0\n[gateways.voicemail.members]\n"
+        'box = { uri = "sip:127.0.9.250" }\n'
+    )
+
+
+def _dialog_settings(profile: str, capacity: int) -> str:
+    return (
+        f'[dialog]\nenabled = true\ncapacity = {capacity}\nprofiles = ["{profile}"]\n'
+        'cdr_file = "cdr.jsonl"\n'
+    )
