@@ -310,7 +310,8 @@ class Relay:
             changes = self.header_changes().copy_without(IDENTITY_HEADERS)
             own_lines = strip_identity_headers(own_lines)
         if target.removed_headers is not None:
-            changes = (changes or self.header_changes()).copy_without(target.removed_headers)
+            changes = self.header_changes() if changes is None else changes
+            changes = changes.copy_without(target.removed_headers)
         insert = _draft
         insert.reset()
         if changes is not None:
