@@ -22,6 +22,10 @@ This page lists every decorator, class, method and property of the `sipherd` pac
 policies import. [The routing policy](../policy.md) explains how they work together."""
 SECTION = re.compile(r"([A-Z][a-z]+):\n(.*)", re.DOTALL)
 LIST_SECTIONS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
+PRIVATE_BASES = {
+    "RequestEditor": "proxy/api/public/request_editor.py",
+    "RequestFields": "proxy/api/public/request_fields.py",
+}
 SPECIAL_METHODS = {"__getitem__", "__setitem__", "__delitem__", "__contains__", "__iter__"}
 
 
@@ -50,7 +54,20 @@ def _exports(file: str) -> Iterator[tuple[str, list[ast.stmt]]]:
             defined = _group_by_name(ast.parse(source.read_text()).body)
             for alias in node.names:
                 if not alias.name.isupper():
-                    yield alias.name, defined[alias.name]
+                    yield alias.name, [_with_inherited(each) for each in defined[alias.name]]
+
+
+def _with_inherited(node: ast.stmt) -> ast.stmt:
+    """Return a class with the members of those base classes that are not public themselves."""
+    while isinstance(node, ast.ClassDef) and node.bases:
+        file = PRIVATE_BASES.get(ast.unparse(node.bases[0]))
+        if file is None:
+            break
+        base = ast.parse((ROOT / file).read_text()).body[-1]
+        assert isinstance(base, ast.ClassDef)
+        node.body[1:1] = base.body[1:]  # after the docstring
+        node.bases = base.bases
+    return node
 
 
 def _group_by_name(body: list[ast.stmt]) -> dict[str, list[ast.stmt]]:

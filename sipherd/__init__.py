@@ -35,6 +35,7 @@ from proxy.api.public.headers import Headers
 from proxy.api.public.records import Dialog, Event, SqlResult, Table, Translation
 from proxy.api.public.reply import RelayResult, Reply, Response
 from proxy.api.public.request import Request
+from proxy.api.public.saved_changes import SavedChanges
 from proxy.api.public.sdp import Sdp
 from proxy.api.public.server import Server
 from proxy.api.public.snapshot import Snapshot
@@ -62,6 +63,7 @@ __all__ = [
     "Request",
     "Response",
     "Routes",
+    "SavedChanges",
     "Sdp",
     "Server",
     "Snapshot",

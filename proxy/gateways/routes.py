@@ -51,6 +51,7 @@ class Routes(GatewaySet):
         self.prefix = prefix
         self.rule = rule
         self.attrs = rule.attrs if rule else ""
+        self.set_name = ""  # the set whose timeouts apply, if the members were chosen from one
 
     def __bool__(self) -> bool:
         return bool(self.members)

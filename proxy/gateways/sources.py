@@ -91,6 +91,10 @@ class GatewaySources:
         """Return the gateways at an IP address."""
         return {*self._by_host.get(host, {}).get((ANY, ANY), ()), *self._networks.gateways_at(host)}
 
+    def has_port(self, gateway: Gateway, host: bytes, port: int) -> bool:
+        """Return True if one of a gateway's resolved addresses has this host and port."""
+        return gateway in self._by_host.get(host, {}).get((ANY, port), ())
+
     def find_gateway(self, source: Address, socket: bytes) -> Gateway | None:
         """Return the gateway at `source` for a request received on listener `socket`, or None.
 

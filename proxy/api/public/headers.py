@@ -25,6 +25,7 @@ if TYPE_CHECKING:  # in place of `@overload`, which a compiled class does not su
 NewHeaders = Mapping[str, str] | Iterable[tuple[str, str]]
 _HEADER_IDS: dict[str, int] = {}
 _MAX_CACHED_NAMES = 256
+_CONTROL_TO_SPACE = bytes.maketrans(bytes([*range(32), 127]), b" " * 33)  # unfolds a value
 
 
 @cython.no_gc
@@ -95,6 +96,24 @@ class Headers:
             request.headers.add("Diversion", f"<{request.uri}>;reason=no-answer")
         """
         self._writable().add(encode_text(name), encode_text(value))
+
+    def append(self, name: str, value: str) -> None:
+        """Add a line below the existing lines of a header.
+
+        Raises:
+            ValueError: The server manages this header, or the value has a control character.
+
+        Example:
+            request.headers.append("History-Info", f"<{request.uri}>;index=1.1")
+        """
+        changes, encoded = self._writable(), encode_text(name)
+        header_line(name, value)  # an invalid value must not remove the existing lines
+        if self._message().named(encoded):  # added lines go above all received ones
+            existing = self._values(encoded)
+            changes.remove(encoded)
+            for each in existing:
+                changes.add(encoded, each.translate(_CONTROL_TO_SPACE))
+        changes.add(encoded, encode_text(value))
 
     def pop(self, name: str, default: str | None = None) -> str | None:
         """Remove all lines of a header; return the first value, or `default` if there was none.

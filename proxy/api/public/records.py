@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple, TypeVar, overload
 
 from proxy.api.public.values import decode_text, encode_text
+from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog as InternalDialog
 from proxy.dialog.states import DialogState
 from proxy.script_tables.table import ScriptTable
 
 T = TypeVar("T")
+_MAX_TIMEOUT_S = 315_360_000
 _STATE_NAMES = {
     DialogState.UNCONFIRMED: "trying",
     DialogState.EARLY: "early",
@@ -93,6 +96,34 @@ class Dialog:
         """
         encoded = None if value is None else encode_text(value)
         return self._dialog.set_variable(encode_text(name), encoded)
+
+    def set_timeout(self, seconds: int) -> bool:
+        """End the call after this many seconds: from now, or from its answer if it has none yet.
+
+        Returns:
+            False if the call has already ended.
+
+        Raises:
+            ValueError: `seconds` is less than 1, or more than 10 years.
+
+        Example:
+            request.dialog.set_timeout(balance // price_per_second)
+        """
+        if not 1 <= seconds <= _MAX_TIMEOUT_S:
+            raise ValueError(f"a call's timeout must be 1 to {_MAX_TIMEOUT_S} s, not {seconds}")
+        now = self._dialog.store.wall
+        return self._dialog.edit_record(partial(_set_timeout, seconds=seconds, now=now))
+
+
+def _set_timeout(record: DialogRecord, seconds: int, now: int) -> bool:
+    if record.state == DialogState.DELETED:
+        return False
+    record.lifetime_s = seconds
+    if record.answered_ms:
+        record.timeout_at = now + seconds
+        record.lifetime_s = max(record.timeout_at - record.answered_ms // 1_000, 1)
+        record.next_check_at = min(record.next_check_at, record.timeout_at)
+    return True
 
 
 class Table:

@@ -1,37 +1,26 @@
 cimport cython
-from proxy.api.public.headers cimport header_lines, wrap_headers
+from proxy.api.public.headers cimport header_lines
 from proxy.api.public.reply cimport RelayResult, unwrap_result, wrap_result
-from proxy.api.public.server cimport Converted, Server
+from proxy.api.public.request_editor cimport RequestEditor
+from proxy.api.public.server cimport Converted
 from proxy.api.public.values cimport (
     checked_next_hop,
     checked_uri,
     decode_text,
     encode_text,
     unwrap_target,
-    wrap_address,
-    wrap_gateway,
     wrap_target,
-    wrap_uri,
     wrap_user,
 )
 from proxy.api.request cimport Request as InternalRequest
-from proxy.api.request cimport authenticated_at_once, has_identity_headers
+from proxy.api.request cimport authenticated_at_once
 from proxy.api.slots cimport known
-from proxy.core.relay cimport Relay
 from proxy.core.request cimport Outcome, default_target
-from proxy.core.targets cimport target_for_request_uri
-from proxy.features.auth.sender cimport needs_authentication
 from proxy.registrar.lookup cimport Target as InternalTarget
-from proxy.sip.headers cimport NameAddr, parse_name_addr
-from proxy.sip.message cimport Message
-from proxy.sip.uri cimport parse_uri
-
-cdef int FROM, TO
 
 @cython.final
-cdef class Request(Server):
-    @cython.locals(relay=Relay, changed=bytes)
-    cdef NameAddr _name_addr(self, int header)
+cdef class Request(RequestEditor):
+    pass
 
 @cython.final
 cdef class Authorization:

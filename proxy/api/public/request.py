@@ -1,5 +1,5 @@
 # cython: embedsignature=True, embedsignature.format=clinic
-"""`sipherd.Request`: everything that a policy can read from and do with a SIP request."""
+"""`sipherd.Request`: authenticating, routing and responding to a SIP request."""
 
 from __future__ import annotations
 
@@ -9,14 +9,13 @@ from typing import Any, Literal
 import cython
 
 from proxy.api.branch_hook import BranchHook
-from proxy.api.public.headers import Headers, NewHeaders, header_lines, wrap_headers
+from proxy.api.public.gateway_choice import has_free_gateway, select_gateways
+from proxy.api.public.headers import NewHeaders, header_lines
 from proxy.api.public.records import Dialog
 from proxy.api.public.reply import RelayResult, unwrap_result, wrap_result
-from proxy.api.public.sdp import Sdp
-from proxy.api.public.server import Converted, Server
-from proxy.api.public.snapshot import Snapshot, changed_snapshot
+from proxy.api.public.request_editor import RequestEditor
+from proxy.api.public.server import Converted
 from proxy.api.public.values import (
-    Address,
     Gateway,
     Target,
     Uri,
@@ -25,33 +24,26 @@ from proxy.api.public.values import (
     checked_uri,
     decode_text,
     encode_text,
+    unwrap_selected_gateway,
     unwrap_target,
-    wrap_address,
-    wrap_gateway,
+    wrap_selected_gateway,
     wrap_target,
-    wrap_uri,
     wrap_user,
 )
 from proxy.api.request import Request as InternalRequest
-from proxy.api.request import authenticated_at_once, has_identity_headers
+from proxy.api.request import authenticated_at_once
 from proxy.core.policy_usage import CheckedAwaitable
 from proxy.core.request import Outcome
-from proxy.core.targets import target_for_request_uri
 from proxy.dialog.rejection_sources import NO_PHONE
 from proxy.dialog.validation import Validity
 from proxy.features.auth.address_groups import AddressRow
-from proxy.features.auth.sender import authenticate, needs_authentication
+from proxy.features.auth.sender import authenticate
 from proxy.features.b2bua.parking import retrieve_parked_call
 from proxy.features.blf.subscribe import handle_blf_subscribe
-from proxy.features.gateways.failover import TRY_NEXT, Gateways, has_free_channel
+from proxy.features.gateways.failover import TRY_NEXT
 from proxy.features.redirect.call_forwarding import follow_redirect
-from proxy.features.stir_shaken.verdict import Verdict
 from proxy.gateways.routes import Routes
 from proxy.registrar.lookup import Target as InternalTarget
-from proxy.sip.header_ids import FROM, TO
-from proxy.sip.headers import NameAddr, parse_name_addr
-from proxy.sip.message import Message
-from proxy.sip.uri import parse_uri
 
 if not cython.compiled:
     from proxy.api.request import known
@@ -62,7 +54,7 @@ Targets = Target | Uri | str | Iterable[Target | Uri | str]
 
 @cython.no_gc
 @cython.cclass
-class Request(Server):
+class Request(RequestEditor):
     """A SIP request, as passed to a handler.
 
     The handler must `reply`, `save`, `relay` or `drop`. After an awaited relay has failed, it may
@@ -77,173 +69,7 @@ class Request(Server):
 
     __slots__ = ()
 
-    # -- the message ------------------------------------------------------------------------------
-
-    @property
-    def method(self) -> str:
-        """The method, such as "INVITE"."""
-        return self._request.method
-
-    @property
-    def uri(self) -> Uri:
-        """The Request-URI. Assign a str or a `Uri` to replace it, or use `change_uri`."""
-        return wrap_uri(self._request._parsed_uri())
-
-    @uri.setter
-    def uri(self, uri: str | Uri) -> None:
-        self._request.set_request_uri(unwrap_target(uri).uri)
-
-    @property
-    def original_uri(self) -> Uri:
-        """The Request-URI as it was received, before any change, alias or redirect."""
-        return wrap_uri(parse_uri(self._request.message.request_uri))
-
-    @property
-    def from_uri(self) -> Uri:
-        """The URI in the From header, including changes by `change_from`."""
-        return wrap_uri(parse_uri(self._name_addr(FROM).uri))
-
-    @property
-    def from_name(self) -> str:
-        """The display name in the From header, without quotes; "" if there is none."""
-        return decode_text(self._name_addr(FROM).display)
-
-    @property
-    def from_tag(self) -> str:
-        """The tag of the From header."""
-        return decode_text(self._request.message.from_tag)
-
-    @property
-    def to_uri(self) -> Uri:
-        """The URI in the To header, including changes by `change_to`."""
-        return wrap_uri(parse_uri(self._name_addr(TO).uri))
-
-    @property
-    def to_name(self) -> str:
-        """The display name in the To header, without quotes; "" if there is none."""
-        return decode_text(self._name_addr(TO).display)
-
-    @property
-    def to_tag(self) -> str:
-        """The tag of the To header; "" for an initial request."""
-        return decode_text(self._request.message.to_tag)
-
-    @property
-    def call_id(self) -> str:
-        """The Call-ID."""
-        return decode_text(self._request.message.call_id)
-
-    @property
-    def cseq(self) -> int:
-        """The CSeq number."""
-        return self._request.message.cseq
-
-    @property
-    def headers(self) -> Headers:
-        """The headers by name. Changes apply to the forwarded request."""
-        return wrap_headers(self._request.relaying, None, None)
-
-    @property
-    def body(self) -> bytes:
-        """The body, including changes by the policy; empty if there is none."""
-        return self._request.relaying.message.body
-
-    @property
-    def sdp(self) -> Sdp:
-        """The SDP in the body, for reading and editing; false if there is none."""
-        return Sdp(self._forwarded_message, self._request.replace_body)
-
-    @property
-    def received(self) -> Snapshot:
-        """The request as it arrived, without the policy's changes."""
-        return Snapshot(self._request.message)
-
-    def snapshot(self) -> Snapshot:
-        """Return a read-only copy of the request, with the changes that were made so far.
-
-        Example:
-            before = request.snapshot()
-            request.change_from(user="anonymous")
-            request.log("caller withheld", caller=before.from_uri.user)
-        """
-        relay = self._request.relaying
-        start_line = encode_text(self.method) + b" " + relay.request_uri + b" SIP/2.0"
-        return changed_snapshot(start_line, self.headers, relay.message.body)
-
-    @property
-    def values(self) -> dict[Any, Any]:
-        """A dict for the policy's own data, shared with the request's reply and branch handlers."""
-        return self._request.values
-
-    # -- the sender -------------------------------------------------------------------------------
-
-    @property
-    def source(self) -> Address:
-        """The address from which the request arrived."""
-        return wrap_address(self._request.source)
-
-    @property
-    def transport(self) -> str:
-        """The transport on which the request arrived: "udp", "tcp", "tls", "ws" or "wss"."""
-        return self._request.transport
-
-    @property
-    def socket(self) -> str:
-        """The listener on which the request arrived, as "host:port"."""
-        request = self._request
-        return decode_text(request.worker.identity.listeners[request.listener].hostport)
-
-    @property
-    def gateway(self) -> Gateway | None:
-        """The gateway that sent the request, identified by its source address; else None."""
-        gateway = self._request.gateway
-        return None if gateway is None else wrap_gateway(gateway)
-
-    @property
-    def source_group(self) -> int | None:
-        """The group of the source address in the `address` table; None if it is not listed."""
-        group = self._request.source_group
-        return None if group < 0 else group
-
-    @property
-    def certificate_names(self) -> tuple[str, ...]:
-        """The names in the sender's TLS certificate, if `[tls] client_ca` has verified it."""
-        return self._request.peer_names
-
-    @property
-    def behind_nat(self) -> bool:
-        """True if the sender advertises another address than the one it sends from."""
-        return self._request.behind_nat
-
-    @property
-    def is_from_us(self) -> bool:
-        """True if the caller claims to be in a local domain. Only `authorize` proves the claim."""
-        return self._request.is_from_us
-
-    @property
-    def is_same_domain(self) -> bool:
-        """True if the caller claims to be in the called local domain, that is, the same tenant."""
-        return self._request._is_from_colleague()
-
-    @property
-    def must_authenticate(self) -> bool:
-        """True if `[auth]` is enabled, and this is a REGISTER or `is_from_us` is true."""
-        return needs_authentication(self._request)
-
-    @property
-    def is_anonymous(self) -> bool:
-        """True if the From header withholds the caller's identity."""
-        return self._request.is_anonymous
-
-    @property
-    def has_identity(self) -> bool:
-        """True if P-Asserted-Identity, P-Preferred-Identity or Remote-Party-ID was received."""
-        return has_identity_headers(self._request.message)
-
-    @property
-    def transferred_by(self) -> User | None:
-        """The user whose transfer or 3xx redirect caused this call, and who pays; else None."""
-        return wrap_user(self._request.forwarder)
+    # -- authentication ----------------------------------------------------------------------------
 
     def authorize(
         self,
@@ -313,39 +139,7 @@ class Request(Server):
         """
         return self._request.check_source_address(group, pattern)
 
-    # -- the destination --------------------------------------------------------------------------
-
-    @property
-    def is_for_us(self) -> bool:
-        """True if the Request-URI names a local domain, a listener or an emergency service."""
-        return self._request.is_for_us
-
-    @property
-    def is_emergency(self) -> bool:
-        """True for an emergency call by `[routing] emergency`, to which no limit applies."""
-        return self._request.is_emergency
-
-    @property
-    def is_registered(self) -> bool:
-        """True if the Request-URI has contacts that support this method, even unreachable ones."""
-        return self._request.is_registered
-
-    @property
-    def is_method_unsupported(self) -> bool:
-        """True if the Request-URI has contacts, but none of them supports this method."""
-        return self._request.is_unsupported
-
-    @property
-    def has_route(self) -> bool:
-        """True if Route entries remain after this server's own were removed."""
-        return len(self._request.relaying.get_remaining_routes()) > 0
-
-    @property
-    def next_hop(self) -> Uri:
-        """Where `relay()` without targets would send the request: by Route or Request-URI."""
-        relay = self._request.relaying
-        self._request._dialog()  # a tracked dialog knows the real address of a party behind NAT
-        return wrap_uri(relay.next_hop(target_for_request_uri(relay)))
+    # -- finding targets ---------------------------------------------------------------------------
 
     def lookup(self, uri: str | Uri | None = None) -> list[Target]:
         """Return the reachable registered contacts that support this method, highest q first.
@@ -408,11 +202,32 @@ class Request(Server):
         Example:
             await request.relay_to("agents" if request.has_free_gateway("agents") else "voicemail")
         """
-        installed = self._request.worker.features[Gateways]
-        members = gateways if isinstance(gateways, Routes) else installed.get_gateway_set(gateways)
-        if resource and not isinstance(members, Routes):
-            members = installed.filter_by_resource(members, resource)
-        return any(has_free_channel(self._request, each, resource) for each in members.members)
+        return has_free_gateway(self._request, gateways, resource)
+
+    def select_gateways(
+        self, gateways: str | Routes, *, key: str | None = None, resource: str = ""
+    ) -> list[Gateway]:
+        """Return the usable members of a set, in the order in which `relay_to` would try them.
+
+        Use it if the policy must run between the attempts. No channel is reserved yet.
+
+        Args:
+            gateways: The name of a `[gateways.NAME]` section, or the result of `routes()`.
+            key: Requests with the same key get the same first gateway while it is up.
+            resource: Count only this load_balancer resource.
+
+        Raises:
+            ValueError: There is no such set.
+
+        Example:
+            for gateway in request.select_gateways("carriers"):
+                request.change_from(user=gateway.attrs)
+                if (await request.relay_to(gateway)).status < 500:
+                    break
+        """
+        encoded_key = None if key is None else encode_text(key)
+        chosen = select_gateways(self._request, gateways, encoded_key, resource)
+        return [wrap_selected_gateway(each) for each in chosen]
 
     # -- responding and forwarding ----------------------------------------------------------------
 
@@ -444,14 +259,18 @@ class Request(Server):
         """
         self._request.reply(status, reason, header_lines(headers), body)
 
-    def save(self) -> None:
+    def save(self) -> bool:
         """Store the bindings of a REGISTER and send the response (RFC 3261 §10.3).
+
+        Returns:
+            False if the REGISTER was rejected. True also if the response waits for a database.
 
         Example:
             if await request.authorize():
                 request.save()
         """
         self._request.save()
+        return self._request.answered < 300
 
     def drop(self) -> None:
         """Discard the request without a response.
@@ -511,7 +330,7 @@ class Request(Server):
 
     def relay_to(
         self,
-        gateways: str | Routes,
+        gateways: str | Routes | Gateway,
         *,
         key: str | None = None,
         max_attempts: int = 0,
@@ -523,7 +342,8 @@ class Request(Server):
         """Forward the request to a gateway set, failing over until one gateway accepts it.
 
         Args:
-            gateways: The name of a `[gateways.NAME]` section, or the result of `routes()`.
+            gateways: The name of a `[gateways.NAME]` section, the result of `routes()`, or one
+                gateway from `select_gateways`.
             key: Requests with the same key go to the same gateway while it is up.
             max_attempts: The maximum number of gateways to try; 0 tries all.
             failover_on: The status codes that cause failover, unless the call has rung; by default
@@ -545,7 +365,7 @@ class Request(Server):
                 request.log("no carrier", status=result.status)
         """
         relaying = self._request.relay_to(
-            gateways,
+            unwrap_selected_gateway(gateways) if isinstance(gateways, Gateway) else gateways,
             key=None if key is None else encode_text(key),
             at_most=max_attempts,
             try_next=TRY_NEXT if failover_on is None else failover_on,
@@ -575,235 +395,6 @@ class Request(Server):
         """
         following = follow_redirect(self._request, unwrap_result(result), max_redirects)
         return Converted(CheckedAwaitable("follow_redirect", following), self._wrap_result)
-
-    # -- changes before forwarding ----------------------------------------------------------------
-
-    def change_uri(
-        self, *, user: str | None = None, host: str | None = None, port: int | None = None
-    ) -> None:
-        """Change parts of the Request-URI, for `lookup` and for forwarding.
-
-        Args:
-            user: The new user part.
-            host: The new host. The old port is dropped with the old host.
-            port: The new port; 0 removes it.
-
-        Raises:
-            ValueError: The Request-URI is no SIP or SIPS URI, or a new part is invalid.
-
-        Example:
-            request.change_uri(user="+49" + request.uri.user.removeprefix("0"))
-        """
-        self._request.change_uri(user, host, port)
-
-    def change_from(
-        self,
-        *,
-        name: str | None = None,
-        uri: str | Uri | None = None,
-        user: str | None = None,
-        host: str | None = None,
-    ) -> None:
-        """Change the From header that the callee sees. The caller keeps seeing its own.
-
-        Args:
-            name: The new display name; "" removes it.
-            uri: The new URI.
-            user: The new user part of the URI.
-            host: The new host of the URI.
-
-        Raises:
-            ValueError: The request is in a dialog, or a new part is invalid.
-
-        Example:
-            request.change_from(name="Example Ltd", user="+4930123456")
-        """
-        self._request.change_from(name, None if uri is None else encode_text(uri), user, host)
-
-    def change_to(
-        self,
-        *,
-        name: str | None = None,
-        uri: str | Uri | None = None,
-        user: str | None = None,
-        host: str | None = None,
-    ) -> None:
-        """Change the To header that the callee sees. The caller keeps seeing its own.
-
-        Args:
-            name: The new display name; "" removes it.
-            uri: The new URI.
-            user: The new user part of the URI.
-            host: The new host of the URI.
-
-        Raises:
-            ValueError: The request is in a dialog, or a new part is invalid.
-
-        Example:
-            request.change_to(user=request.uri.user)
-        """
-        self._request.change_to(name, None if uri is None else encode_text(uri), user, host)
-
-    def replace_body(self, body: bytes | str, content_type: str | None = None) -> None:
-        """Replace the body of the forwarded request; an empty one removes it.
-
-        Args:
-            body: The new body. A str is encoded as UTF-8.
-            content_type: The new Content-Type; by default the existing one.
-
-        Raises:
-            ValueError: There is no content type, or the message would be too large.
-
-        Example:
-            request.replace_body(request.body.strip(), "text/plain")
-        """
-        self._request.replace_body(body, content_type)
-
-    def remove_identity(self) -> int:
-        """Remove P-Asserted-Identity, P-Preferred-Identity and Remote-Party-ID.
-
-        Returns:
-            The number of lines that were removed.
-
-        Example:
-            if not request.gateway:
-                request.remove_identity()
-        """
-        return self._request.remove_identity()
-
-    def attest(self, level: Literal["A", "B", "C"], origid: str | None = None) -> bool:
-        """Sign an initial INVITE with STIR/SHAKEN. Call it before `relay`.
-
-        A signed call that is forwarded to another number gets a `div` PASSporT instead.
-
-        Args:
-            level: The attestation level.
-            origid: The origination identifier. The default is a UUID for this call.
-
-        Returns:
-            False if the call stays unsigned because a party has no telephone number.
-
-        Example:
-            request.attest("A" if request.from_uri.user in own_numbers else "B")
-        """
-        return self._request.attest(level, origid)
-
-    def verify_caller(self) -> Awaitable[Verdict]:
-        """Verify an initial INVITE with STIR/SHAKEN and set `verstat` in the forwarded request.
-
-        Returns:
-            The verdict. A failure does not reject the call; the handler decides.
-
-        Example:
-            verdict = await request.verify_caller()
-            if verdict.status == 438:
-                request.reply(verdict.status, verdict.reason)
-        """
-        return self._request.verify_caller()
-
-    def remove_auto_answer(self) -> int:
-        """Remove the intercom hints that make a phone answer by itself.
-
-        Returns:
-            The number of header lines that were changed or removed.
-
-        Example:
-            if not request.is_same_domain:
-                request.remove_auto_answer()
-        """
-        return self._request.remove_auto_answer()
-
-    def record_route(self) -> None:
-        """Add Record-Route. The server does so by default for INVITE, SUBSCRIBE and REFER.
-
-        Example:
-            @sipherd.on_request("INVITE", record_route=False)
-            async def call(request: sipherd.Request) -> None:
-                if request.behind_nat:
-                    request.record_route()
-                request.relay(request.lookup())
-        """
-        self._request.record_route()
-
-    def add_path(self) -> None:
-        """Add Path to a REGISTER for another registrar, which then calls via this server.
-
-        Raises:
-            ValueError: The request is not a REGISTER.
-
-        Example:
-            request.add_path()
-            await request.relay_to("pbx")
-        """
-        self._request.add_path()
-
-    def hide_topology(
-        self,
-        *,
-        call_id: str | bool = False,
-        keep_user: bool = False,
-        dialog_id_in_user: bool = False,
-    ) -> None:
-        """Hide Via, Record-Route and Contact, so that each party sees only this server.
-
-        Args:
-            call_id: Also mask the Call-ID towards the callee. A str becomes its prefix.
-            keep_user: Keep the user part of each Contact.
-            dialog_id_in_user: Put the dialog ID into the user part of each Contact, for user agents
-                that drop URI parameters.
-
-        Raises:
-            ValueError: The prefix is not valid in a Call-ID.
-
-        Example:
-            request.hide_topology(call_id=True)
-            await request.relay_to("carriers")
-        """
-        self._request.hide(call_id, keep_user, dialog_id_in_user)
-
-    def b2bua(self, *, keep_user: bool = False) -> None:
-        """Act as a B2BUA: hide the topology, and give each leg its own Call-ID, tags and timers.
-
-        Args:
-            keep_user: Keep the user part of each Contact.
-
-        Example:
-            request.b2bua()
-            await request.relay_to("carriers")
-        """
-        self._request.stand_between(keep_user)
-
-    def anchor_media(
-        self,
-        *,
-        caller: str = "",
-        callee: str = "",
-        networks: tuple[str, str] | None = None,
-        record: bool = False,
-        relay_set: int = 0,
-        codecs: Collection[str] = (),
-    ) -> bool:
-        """Route the call's media through a relay (rtpengine) of `[media]`.
-
-        Args:
-            caller: The caller's media profile, such as "rtp", "srtp" or "webrtc".
-            callee: The callee's media profile.
-            networks: The relay's interfaces towards the caller and towards the callee.
-            record: Record the call.
-            relay_set: The number of the set of relays.
-            codecs: Offer the callee only these codecs, and transcode.
-
-        Returns:
-            False if there is no such relay, or the request does not start a tracked call.
-
-        Raises:
-            ValueError: A profile or codec name is invalid.
-            RuntimeError: The request has already been relayed.
-
-        Example:
-            request.anchor_media(caller="webrtc", callee="rtp")
-        """
-        return self._request.anchor_media(caller, callee, networks, record, relay_set, codecs)
 
     # -- dialogs ----------------------------------------------------------------------------------
 
@@ -1045,17 +636,6 @@ class Request(Server):
 
     def __repr__(self) -> str:
         return f"<Request {self.method} {decode_text(self._request.relaying.request_uri)}>"
-
-    def _forwarded_message(self) -> Message:
-        return self._request.relaying.message
-
-    def _name_addr(self, header: int) -> NameAddr:
-        """Return From or To as it would be forwarded."""
-        relay = self._request.relaying
-        changed = b"" if relay.changes is None else relay.changes.changed_value(header)
-        return parse_name_addr(
-            changed or relay.message.value(relay.message.first_header_index(header))
-        )
 
 
 @cython.no_gc

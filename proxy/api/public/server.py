@@ -8,15 +8,18 @@ from typing import Any, Literal
 
 import cython
 
+from proxy.api.public.gateway_choice import find_gateway
 from proxy.api.public.headers import NewHeaders, header_lines
 from proxy.api.public.records import SqlResult, Table, Translation
 from proxy.api.public.reply import RelayResult, wrap_result
 from proxy.api.public.values import (
+    Gateway,
     Target,
     Uri,
     checked_uri,
     decode_text,
     encode_text,
+    wrap_gateway,
     wrap_target,
 )
 from proxy.api.request import Request as InternalRequest
@@ -132,6 +135,23 @@ class Server:
             return bool(self._runner.worker.identity.serves_domain(encode_text(host.lower())))
         except ValueError:  # it has a colon, but is no IPv6 address
             return False
+
+    def find_gateway(
+        self, host: str, port: int | None = None, gateways: str = ""
+    ) -> Gateway | None:
+        """Return the gateway at an IP address, or None.
+
+        Args:
+            host: The IP address.
+            port: The gateway's port; by default any.
+            gateways: Search only the set with this name; by default all sets.
+
+        Example:
+            if request.find_gateway(request.source.host, gateways="pbx"):
+                await request.relay_to("carriers")
+        """
+        found = find_gateway(self._runner.worker, encode_text(host), port or 0, gateways)
+        return None if found is None else wrap_gateway(found)
 
     def http_get(self, url: str, timeout: float = 1.0) -> Awaitable[HttpResult]:
         """Send an HTTP GET request. This needs `[lookups]`.

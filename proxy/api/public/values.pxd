@@ -23,7 +23,7 @@ cdef class User:
 
 @cython.final
 cdef class Gateway:
-    cdef object _gateway
+    cdef object _gateway, _alone
 
 cdef class Target:
     cdef InternalTarget _target
@@ -40,6 +40,9 @@ cpdef Address wrap_address(InternalAddress address)
 cpdef User wrap_user(InternalUser user)
 @cython.locals(view=Gateway)
 cpdef Gateway wrap_gateway(object gateway)
+@cython.locals(view=Gateway)
+cpdef Gateway wrap_selected_gateway(object alone)
+cpdef object unwrap_selected_gateway(Gateway gateway)
 @cython.locals(view=Target)
 cpdef Target wrap_target(InternalTarget target)
 @cython.locals(view=Branch)

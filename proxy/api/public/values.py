@@ -8,11 +8,13 @@ from typing import Any
 
 import cython
 
+from proxy.api.public.saved_changes import remove_target_header
 from proxy.constants import TRANSPORT_NAMES
-from proxy.core.header_changes import HeaderChanges, header_name_key
+from proxy.core.header_changes import HeaderChanges
 from proxy.core.user import User as InternalUser
 from proxy.errors import BadMessage
 from proxy.limits.bounds import ADDED_HEADERS_BYTES
+from proxy.registrar.layout import BEHIND_NAT
 from proxy.registrar.lookup import Target as InternalTarget
 from proxy.registrar.lookup import target_for
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD
@@ -248,10 +250,11 @@ class Gateway:
             await request.relay_to("carriers")
     """
 
-    __slots__ = ("_gateway",)
+    __slots__ = ("_alone", "_gateway")
 
     def __init__(self) -> None:
         self._gateway: Any
+        self._alone: Any  # `Routes` with only this gateway, if `select_gateways` returned it
         raise TypeError("gateways come from the configuration, as in request.gateway")
 
     @property
@@ -366,6 +369,11 @@ class Target:
         """The flags of the contact's binding, as a bit mask; 0 for any other target."""
         return self._target.flags
 
+    @property
+    def behind_nat(self) -> bool:
+        """True for a registered contact that is reached at the source address of its REGISTER."""
+        return self._target.flags & BEHIND_NAT > 0
+
     def supports(self, method: str) -> bool:
         """Return True if this is a registered contact whose REGISTER allowed `method`.
 
@@ -399,17 +407,8 @@ class Target:
         Example:
             target.remove_header("P-Asserted-Identity")
         """
-        target, encoded = self._target, encode_text(name)
         header_line(name, "")  # rejects an invalid or protected name
-        key = header_name_key(encoded)
-        kept = b""
-        for line in target.headers.splitlines(True):
-            if header_name_key(line.partition(b":")[0]) != key:
-                kept += line
-        target.headers = kept
-        removed = target.removed_headers or ()
-        if encoded not in removed:
-            target.removed_headers = (*removed, encoded)
+        remove_target_header(self._target, encode_text(name))
 
     def __repr__(self) -> str:
         return f"<Target {self.uri}>"
@@ -466,7 +465,22 @@ def wrap_gateway(gateway: Any) -> Gateway:
     """Return the public view of a gateway."""
     view = Gateway.__new__(Gateway)
     view._gateway = gateway
+    view._alone = None
     return view
+
+
+def wrap_selected_gateway(alone: Any) -> Gateway:
+    """Return the public view of the only member of a `Routes` object."""
+    view = wrap_gateway(alone.members[0])
+    view._alone = alone
+    return view
+
+
+def unwrap_selected_gateway(gateway: Gateway) -> Any:
+    """Return the `Routes` behind a gateway from `select_gateways`."""
+    if gateway._alone is None:
+        raise ValueError("relay_to() takes only a gateway that select_gateways() has returned")
+    return gateway._alone
 
 
 def wrap_target(target: InternalTarget) -> Target:

@@ -269,14 +269,14 @@ async def relay_to(
         raise RuntimeError("this node has no gateways")
     if request.in_dialog:
         return await _relay_in_dialog(request, timeout, silence)
-    if resource and isinstance(where, Routes):
+    if resource and isinstance(where, Routes) and not where.set_name:
         raise ValueError("resource cannot be used with routes from dr_rules")
     members = where if isinstance(where, Routes) else gateways.get_gateway_set(where)
     if resource and not isinstance(members, Routes):
         members = gateways.filter_by_resource(members, resource)
     key = key or _default_key(request, members)
     selection = gateways.create_gateway_selector(members, worker, key, resource)
-    title = PREFIX_ROUTING_KEY if isinstance(where, Routes) else where.partition(":")[0]
+    title = (where.set_name if isinstance(where, Routes) else where).partition(":")[0]
     timeouts = gateways.timeouts.get(title, FailoverTimeouts())
     if silence is not None:
         timeouts = timeouts._replace(silence=silence)

@@ -24,7 +24,9 @@ OWN = [
 
 
 def public_members(kind):
-    return {name: member for name, member in vars(kind).items() if not name.startswith("_")}
+    owners = [each for each in getattr(kind, "__mro__", [kind]) if each is not tuple]
+    members = {name: member for each in owners for name, member in vars(each).items()}
+    return {name: member for name, member in members.items() if not name.startswith("_")}
 
 
 def test_package_has_exactly_the_names_in_all():

@@ -7,6 +7,7 @@ import pytest
 from proxy.errors import ConfigError
 from tests.support.decorated_policies import (
     BOB,
+    BOBS_PHONE,
     CARRIERS,
     invite_handler,
     kit_for,
@@ -122,3 +123,107 @@ def test_authorize_with_a_password_ignores_the_subscriber_table(tmp_path, expect
     body = f"if await request.authorize(password={expected!r}):\n    request.reply(486)"
     kit = kit_for(tmp_path, invite_handler(body), users={"alice": "stored"})
     assert kit.request("INVITE", BOB, password=typed)[-1].line.startswith(str(status))
+
+
+TWO_GATEWAYS = {
+    "carriers": {
+        "order": "listed",
+        "members": {"a": {"uri": "sip:192.0.2.50"}, "b": {"uri": "sip:192.0.2.51:5070"}},
+    }
+}
+
+
+def test_policy_runs_between_selected_gateways_and_undoes_its_changes(tmp_path):
+    body = """
+        saved = request.save_changes()
+        if not await request.authorize():
+            return
+        for gateway in request.select_gateways("carriers"):
+            if gateway.name == "a":
+                request.change_from(user="main")
+                request.change_uri(user="0123")
+                request.headers["Subject"] = "for a"
+                request.replace_body("for a", "text/plain")
+            if (await request.relay_to(gateway)).ok:
+                return
+            request.restore_changes(saved)
+    """
+    kit = kit_for(tmp_path, invite_handler(body), gateways=TWO_GATEWAYS, users={"alice": "pw"})
+    first = kit.request("INVITE", BOB, password="pw")[-1]
+    assert (first.line, first.body) == ("INVITE sip:0123@192.0.2.50", b"for a")
+    assert "main@" in first.header("From")
+    second = kit.answer(first, 503)[-1]
+    assert (second.line, second.body) == ("INVITE sip:bob@192.0.2.51:5070", b"")
+    assert "alice@" in second.header("From")
+    assert not second.header("Subject")
+    assert not second.header("Proxy-Authorization")
+    assert kit.answer(second, 200)[-1].line.startswith("200")
+
+
+def test_selected_gateways_leave_out_one_that_is_down(tmp_path):
+    body = """
+        request.log("seen", names=[each.name for each in request.select_gateways("carriers")])
+        asked = [("192.0.2.51", None, ""), ("192.0.2.51", 5070, "carriers")]
+        asked += [("192.0.2.51", 5060, ""), ("192.0.2.51", None, "other"), ("192.0.2.9", None, "")]
+        request.log("seen", names=[str(request.find_gateway(*each)) for each in asked])
+        request.reply(404)
+    """
+    kit = kit_for(tmp_path, invite_handler(body), gateways=TWO_GATEWAYS)
+    kit.gateway("a", up=False)
+    kit.request("INVITE", BOB)
+    assert [each["names"] for each in logged(kit)] == [["b"], ["b", "b", "None", "None", "None"]]
+
+
+def test_undone_header_changes_move_to_one_target(tmp_path):
+    body = """
+        targets = [sipherd.Target("sip:192.0.2.7"), sipherd.Target("sip:192.0.2.8")]
+        saved = request.save_changes()
+        del request.headers["Subject"]
+        request.headers.append("Accept", "b/b")
+        request.restore_changes(saved, targets[0])
+        request.relay(targets)
+    """
+    kit = kit_for(tmp_path, invite_handler(body))
+    *_, changed, plain = kit.request("INVITE", BOB, headers={"Subject": "x", "Accept": "a/a"})
+    assert b"Accept: a/a\r\nAccept: b/b\r\n" in changed.data
+    assert (changed.data.count(b"Accept:"), plain.data.count(b"Accept:")) == (2, 1)
+    assert (bool(changed.header("Subject")), plain.header("Subject")) == (False, "x")
+
+
+def test_removed_routes_are_not_followed_or_forwarded(tmp_path):
+    source = """
+        @sipherd.on_every_request
+        async def route(request):
+            request.remove_routes()
+            request.relay(request.lookup())
+    """
+    sent = kit_for(tmp_path, source).request(
+        "MESSAGE", BOB, headers={"Route": "<sip:192.0.2.9;lr>"}
+    )
+    assert sent[-1].destination == BOBS_PHONE
+    assert not sent[-1].header("Route")
+
+
+def test_timeout_counts_from_the_answer_or_from_now(tmp_path):
+    prepaid = """
+        @sipherd.on_in_dialog
+        async def top_up(request):
+            request.dialog.set_timeout(100)
+    """
+    body = (
+        "request.create_dialog()\nrequest.dialog.set_timeout(30)\nrequest.relay(request.lookup())"
+    )
+    kit = kit_for(tmp_path, invite_handler(body), prepaid, profiles=["caller"])
+    invite = kit.request("INVITE", BOB)[-1]
+    kit.answer(invite, 180)
+    kit.advance(5)
+    (answer,) = kit.answer(invite, 200)
+    kit.follow_up(answer, "ACK")
+    worker = kit.world.worker
+    table = worker.dialogs.store.table
+    ((key, _),), _ = table.scan(0, 1_000_000)
+    assert worker.dialogs.get_dialog(key).record().next_check_at == worker.wall + 30
+    kit.advance(10)
+    kit.follow_up(answer, "INFO")
+    record = worker.dialogs.get_dialog(key).record()
+    assert (record.timeout_at, record.lifetime_s) == (worker.wall + 100, 110)

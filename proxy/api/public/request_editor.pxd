@@ -1,0 +1,6 @@
+from proxy.api.public.request_fields cimport RequestFields
+from proxy.api.public.saved_changes cimport SavedChanges, capture_changes, undo_changes
+from proxy.api.public.values cimport encode_text, unwrap_target
+
+cdef class RequestEditor(RequestFields):
+    pass

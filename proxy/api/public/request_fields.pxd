@@ -1,0 +1,25 @@
+cimport cython
+from proxy.api.public.headers cimport wrap_headers
+from proxy.api.public.server cimport Server
+from proxy.api.public.values cimport (
+    decode_text,
+    encode_text,
+    unwrap_target,
+    wrap_address,
+    wrap_gateway,
+    wrap_uri,
+    wrap_user,
+)
+from proxy.api.request cimport has_identity_headers
+from proxy.core.relay cimport Relay
+from proxy.core.targets cimport target_for_request_uri
+from proxy.features.auth.sender cimport needs_authentication
+from proxy.sip.headers cimport NameAddr, parse_name_addr
+from proxy.sip.message cimport Message
+from proxy.sip.uri cimport parse_uri
+
+cdef int FROM, TO
+
+cdef class RequestFields(Server):
+    @cython.locals(relay=Relay, changed=bytes)
+    cdef NameAddr _name_addr(self, int header)

@@ -1,0 +1,260 @@
+# cython: embedsignature=True, embedsignature.format=clinic
+"""The part of `sipherd.Request` that reads the message, its sender and its destination."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import cython
+
+from proxy.api.public.headers import Headers, wrap_headers
+from proxy.api.public.sdp import Sdp
+from proxy.api.public.server import Server
+from proxy.api.public.snapshot import Snapshot, changed_snapshot
+from proxy.api.public.values import (
+    Address,
+    Gateway,
+    Uri,
+    User,
+    decode_text,
+    encode_text,
+    unwrap_target,
+    wrap_address,
+    wrap_gateway,
+    wrap_uri,
+    wrap_user,
+)
+from proxy.api.request import has_identity_headers
+from proxy.core.targets import target_for_request_uri
+from proxy.features.auth.sender import needs_authentication
+from proxy.sip.header_ids import FROM, TO
+from proxy.sip.headers import NameAddr, parse_name_addr
+from proxy.sip.message import Message
+from proxy.sip.uri import parse_uri
+
+
+@cython.no_gc
+@cython.cclass
+class RequestFields(Server):
+    """The properties of `Request` that describe the message, its sender and its destination."""
+
+    __slots__ = ()
+
+    # -- the message ------------------------------------------------------------------------------
+
+    @property
+    def method(self) -> str:
+        """The method, such as "INVITE"."""
+        return self._request.method
+
+    @property
+    def uri(self) -> Uri:
+        """The Request-URI. Assign a str or a `Uri` to replace it, or use `change_uri`."""
+        return wrap_uri(self._request._parsed_uri())
+
+    @uri.setter
+    def uri(self, uri: str | Uri) -> None:
+        self._request.set_request_uri(unwrap_target(uri).uri)
+
+    @property
+    def original_uri(self) -> Uri:
+        """The Request-URI as it was received, before any change, alias or redirect."""
+        return wrap_uri(parse_uri(self._request.message.request_uri))
+
+    @property
+    def from_uri(self) -> Uri:
+        """The URI in the From header, including changes by `change_from`."""
+        return wrap_uri(parse_uri(self._name_addr(FROM).uri))
+
+    @property
+    def from_name(self) -> str:
+        """The display name in the From header, without quotes; "" if there is none."""
+        return decode_text(self._name_addr(FROM).display)
+
+    @property
+    def from_tag(self) -> str:
+        """The tag of the From header."""
+        return decode_text(self._request.message.from_tag)
+
+    @property
+    def to_uri(self) -> Uri:
+        """The URI in the To header, including changes by `change_to`."""
+        return wrap_uri(parse_uri(self._name_addr(TO).uri))
+
+    @property
+    def to_name(self) -> str:
+        """The display name in the To header, without quotes; "" if there is none."""
+        return decode_text(self._name_addr(TO).display)
+
+    @property
+    def to_tag(self) -> str:
+        """The tag of the To header; "" for an initial request."""
+        return decode_text(self._request.message.to_tag)
+
+    @property
+    def call_id(self) -> str:
+        """The Call-ID."""
+        return decode_text(self._request.message.call_id)
+
+    @property
+    def cseq(self) -> int:
+        """The CSeq number."""
+        return self._request.message.cseq
+
+    @property
+    def max_forwards(self) -> int | None:
+        """The received Max-Forwards value; None if the header is absent."""
+        hops = self._request.message.max_forwards
+        return None if hops < 0 else hops
+
+    @property
+    def headers(self) -> Headers:
+        """The headers by name. Changes apply to the forwarded request."""
+        return wrap_headers(self._request.relaying, None, None)
+
+    @property
+    def body(self) -> bytes:
+        """The body, including changes by the policy; empty if there is none."""
+        return self._request.relaying.message.body
+
+    @property
+    def sdp(self) -> Sdp:
+        """The SDP in the body, for reading and editing; false if there is none."""
+        return Sdp(self._forwarded_message, self._request.replace_body)
+
+    @property
+    def received(self) -> Snapshot:
+        """The request as it arrived, without the policy's changes."""
+        return Snapshot(self._request.message)
+
+    def snapshot(self) -> Snapshot:
+        """Return a read-only copy of the request, with the changes that were made so far.
+
+        Example:
+            before = request.snapshot()
+            request.change_from(user="anonymous")
+            request.log("caller withheld", caller=before.from_uri.user)
+        """
+        relay = self._request.relaying
+        start_line = encode_text(self.method) + b" " + relay.request_uri + b" SIP/2.0"
+        return changed_snapshot(start_line, self.headers, relay.message.body)
+
+    @property
+    def values(self) -> dict[Any, Any]:
+        """A dict for the policy's own data, shared with the request's reply and branch handlers."""
+        return self._request.values
+
+    # -- the sender -------------------------------------------------------------------------------
+
+    @property
+    def source(self) -> Address:
+        """The address from which the request arrived."""
+        return wrap_address(self._request.source)
+
+    @property
+    def transport(self) -> str:
+        """The transport on which the request arrived: "udp", "tcp", "tls", "ws" or "wss"."""
+        return self._request.transport
+
+    @property
+    def socket(self) -> str:
+        """The listener on which the request arrived, as "host:port"."""
+        request = self._request
+        return decode_text(request.worker.identity.listeners[request.listener].hostport)
+
+    @property
+    def gateway(self) -> Gateway | None:
+        """The gateway that sent the request, identified by its source address; else None."""
+        gateway = self._request.gateway
+        return None if gateway is None else wrap_gateway(gateway)
+
+    @property
+    def source_group(self) -> int | None:
+        """The group of the source address in the `address` table; None if it is not listed."""
+        group = self._request.source_group
+        return None if group < 0 else group
+
+    @property
+    def certificate_names(self) -> tuple[str, ...]:
+        """The names in the sender's TLS certificate, if `[tls] client_ca` has verified it."""
+        return self._request.peer_names
+
+    @property
+    def behind_nat(self) -> bool:
+        """True if the sender advertises another address than the one it sends from."""
+        return self._request.behind_nat
+
+    @property
+    def is_from_us(self) -> bool:
+        """True if the caller claims to be in a local domain. Only `authorize` proves the claim."""
+        return self._request.is_from_us
+
+    @property
+    def is_same_domain(self) -> bool:
+        """True if the caller claims to be in the called local domain, that is, the same tenant."""
+        return self._request._is_from_colleague()
+
+    @property
+    def must_authenticate(self) -> bool:
+        """True if `[auth]` is enabled, and this is a REGISTER or `is_from_us` is true."""
+        return needs_authentication(self._request)
+
+    @property
+    def is_anonymous(self) -> bool:
+        """True if the From header withholds the caller's identity."""
+        return self._request.is_anonymous
+
+    @property
+    def has_identity(self) -> bool:
+        """True if P-Asserted-Identity, P-Preferred-Identity or Remote-Party-ID was received."""
+        return has_identity_headers(self._request.message)
+
+    @property
+    def transferred_by(self) -> User | None:
+        """The user whose transfer or 3xx redirect caused this call, and who pays; else None."""
+        return wrap_user(self._request.forwarder)
+
+    # -- the destination --------------------------------------------------------------------------
+
+    @property
+    def is_for_us(self) -> bool:
+        """True if the Request-URI names a local domain, a listener or an emergency service."""
+        return self._request.is_for_us
+
+    @property
+    def is_emergency(self) -> bool:
+        """True for an emergency call by `[routing] emergency`, to which no limit applies."""
+        return self._request.is_emergency
+
+    @property
+    def is_registered(self) -> bool:
+        """True if the Request-URI has contacts that support this method, even unreachable ones."""
+        return self._request.is_registered
+
+    @property
+    def is_method_unsupported(self) -> bool:
+        """True if the Request-URI has contacts, but none of them supports this method."""
+        return self._request.is_unsupported
+
+    @property
+    def has_route(self) -> bool:
+        """True if Route entries remain after this server's own were removed."""
+        return len(self._request.relaying.get_remaining_routes()) > 0
+
+    @property
+    def next_hop(self) -> Uri:
+        """Where `relay()` without targets would send the request: by Route or Request-URI."""
+        relay = self._request.relaying
+        self._request._dialog()  # a tracked dialog knows the real address of a party behind NAT
+        return wrap_uri(relay.next_hop(target_for_request_uri(relay)))
+
+    def _forwarded_message(self) -> Message:
+        return self._request.relaying.message
+
+    def _name_addr(self, header: int) -> NameAddr:
+        """Return From or To as it would be forwarded."""
+        relay = self._request.relaying
+        changed = b"" if relay.changes is None else relay.changes.changed_value(header)
+        return parse_name_addr(
+            changed or relay.message.value(relay.message.first_header_index(header))
+        )

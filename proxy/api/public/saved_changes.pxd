@@ -1,0 +1,19 @@
+cimport cython
+from proxy.core.header_changes cimport HeaderChanges
+from proxy.core.relay cimport Relay
+from proxy.registrar.lookup cimport Target
+from proxy.sip.message cimport Message
+
+@cython.final
+cdef class SavedChanges:
+    cdef Message _received, _message
+    cdef bytes _request_uri
+    cdef list _lines
+    cdef tuple _edits
+
+@cython.locals(changes=HeaderChanges, saved=SavedChanges)
+cpdef SavedChanges capture_changes(Relay relay, Message received)
+@cython.locals(changes=HeaderChanges)
+cpdef bytes undo_changes(Relay relay, Message received, SavedChanges saved, Target target)
+cdef _restore_headers(Relay relay, HeaderChanges changes, SavedChanges saved, bint keeps_from_to)
+cdef _move_to_target(HeaderChanges changes, SavedChanges saved, Target target)

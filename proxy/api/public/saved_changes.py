@@ -1,0 +1,127 @@
+# cython: embedsignature=True, embedsignature.format=clinic
+"""`sipherd.SavedChanges`: a state of a request to which the policy can return."""
+
+from __future__ import annotations
+
+import cython
+
+from proxy.core.header_changes import HeaderChanges, header_name_key
+from proxy.core.relay import Relay
+from proxy.registrar.lookup import Target
+from proxy.sip.header_ids import (
+    AUTHORIZATION,
+    CALL_ID,
+    CSEQ,
+    FROM,
+    PROXY_AUTHORIZATION,
+    ROUTE,
+    TO,
+    header_id,
+)
+from proxy.sip.message import Message
+
+# The server's own edits, such as the removal of our credentials, are never undone.
+_KEPT_HEADERS = frozenset({AUTHORIZATION, CALL_ID, CSEQ, PROXY_AUTHORIZATION, ROUTE})
+
+
+@cython.no_gc
+@cython.cclass
+class SavedChanges:
+    """The Request-URI, headers and body of a request at one moment, from `save_changes`.
+
+    Example:
+        saved = request.save_changes()
+        request.headers["X-Customer"] = "4711"
+        if not (await request.relay_to("north")).ok:
+            request.restore_changes(saved)
+            await request.relay_to("south")
+    """
+
+    __slots__ = ("_edits", "_lines", "_message", "_received", "_request_uri")
+
+    def __init__(self) -> None:
+        self._received: Message
+        self._message: Message  # with the policy's body
+        self._request_uri: bytes
+        self._lines: list[bytes]
+        self._edits: tuple[tuple[int, bytes | None], ...]
+        raise TypeError("saved changes come from request.save_changes()")
+
+
+def capture_changes(relay: Relay, received: Message) -> SavedChanges:
+    """Return the changes that the policy has made to a request so far."""
+    changes = relay.changes
+    saved = SavedChanges.__new__(SavedChanges)
+    saved._received = received
+    saved._message = relay.message
+    saved._request_uri = relay.request_uri
+    saved._lines = [] if changes is None else list(changes.lines)
+    saved._edits = () if changes is None else changes.edits
+    return saved
+
+
+def undo_changes(
+    relay: Relay, received: Message, saved: SavedChanges, target: Target | None
+) -> bytes:
+    """Undo the header and body changes since `saved`; return the Request-URI of that time.
+
+    With `target`, the undone header changes apply to that target instead. From, To and the body
+    cannot differ between targets, so they then stay as they are.
+    """
+    if saved._received is not received:
+        raise ValueError("these changes were saved from another request")
+    changes = relay.changes
+    if changes is not None and (changes.lines != saved._lines or changes.edits != saved._edits):
+        if target is not None:
+            _move_to_target(changes, saved, target)
+        _restore_headers(relay, changes, saved, target is not None)
+    if target is None:
+        relay.message = saved._message
+    return saved._request_uri
+
+
+def _restore_headers(
+    relay: Relay, changes: HeaderChanges, saved: SavedChanges, keeps_from_to: bool
+) -> None:
+    edits = dict(saved._edits)
+    for index, value in changes.edits:
+        header = header_id(_header_name(changes.message, index))
+        if header in _KEPT_HEADERS or (keeps_from_to and header in (FROM, TO)):
+            edits[index] = value
+        elif header in (FROM, TO):  # earlier branches still need their responses rewritten
+            edits.setdefault(index, changes.message.value(index))
+            relay.caller_token = None
+    changes.lines = list(saved._lines)
+    changes.edits = tuple(edits.items())
+
+
+def _move_to_target(changes: HeaderChanges, saved: SavedChanges, target: Target) -> None:
+    """Give `target` the present lines of each header that has changed since `saved`."""
+    changed_lines = {*changes.lines} ^ {*saved._lines}
+    names = [line.partition(b":")[0] for line in sorted(changed_lines)]
+    names += [
+        _header_name(changes.message, index) for index, _ in {*changes.edits} - {*saved._edits}
+    ]
+    for key, name in {header_name_key(each): each for each in names}.items():
+        if key not in _KEPT_HEADERS and key not in (FROM, TO):
+            remove_target_header(target, name)
+            for value in changes.final_values(name):
+                target.headers += name + b": " + value + b"\r\n"
+
+
+def remove_target_header(target: Target, name: bytes) -> None:
+    """Remove a header, whether received or added, from the request for one target."""
+    key = header_name_key(name)
+    kept = b""
+    for line in target.headers.splitlines(True):
+        if header_name_key(line.partition(b":")[0]) != key:
+            kept += line
+    target.headers = kept
+    removed = target.removed_headers or ()
+    if name not in removed:
+        target.removed_headers = (*removed, name)
+
+
+def _header_name(message: Message, index: int) -> bytes:
+    _, start, end, _, _ = message.header_line_offsets(index)
+    return message.data[start:end].rstrip(b": \t\r\n")
