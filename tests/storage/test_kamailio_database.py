@@ -41,7 +41,7 @@ DRIVERS = {
 }
 SCHEMAS = (
     *("standard", "auth_db", "usrloc", "dispatcher", "permissions", "alias_db", "domain"),
-    *("dialplan", "acc", "dialog", "uri_db", "uac", "drouting", "rtpengine"),
+    *("dialplan", "acc", "dialog", "uri_db", "uac", "drouting", "rtpengine", "lcr"),
 )
 HA1 = hashlib.md5(b"alice:example.com:secret").hexdigest()
 ROWS = rf"""
@@ -152,10 +152,10 @@ def run_kamailio(kind: str, kamailio_url: str, tmp_path: Path, request) -> Calla
     loads = "\n".join(f'loadmodule "{name}.so"' for name in names.split())
 
     @contextmanager
-    def run() -> Iterator[int]:
+    def run(template: str = SCRIPT) -> Iterator[int]:
         port, script, log = free_port(), tmp_path / "kamailio.cfg", tmp_path / "kamailio.log"
         script.write_text(
-            SCRIPT.format(port=port, modules=":".join(modules), loads=loads, url=location)
+            template.format(port=port, modules=":".join(modules), loads=loads, url=location)
         )
         command = ["kamailio", "-f", script, "-DD", "-E", "-m", "16", "-M", "8", "-Y", tmp_path]
         with log.open("wb") as output, subprocess.Popen(command, stderr=output) as process:
@@ -169,14 +169,16 @@ def run_kamailio(kind: str, kamailio_url: str, tmp_path: Path, request) -> Calla
     return run
 
 
-def routing_results(port: int) -> dict[tuple[str, str], str]:
+REQUESTS = [
+    *((source, "x@address.example") for source in SOURCES),
+    *(("127.0.0.1", f"{number}@dialplan.example") for number in NUMBERS),
+    *(("127.0.0.1", f"{number}@routes.example") for number in ROUTED),
+    *(("127.0.0.1", f"x@{domain}.example") for domain in ("branch", "foreign")),
+]
+
+
+def routing_results(port: int, requests=REQUESTS) -> dict[tuple[str, str], str]:
     """Return a server's reason phrase for each test request, by source address and URI."""
-    requests = [
-        *((source, "x@address.example") for source in SOURCES),
-        *(("127.0.0.1", f"{number}@dialplan.example") for number in NUMBERS),
-        *(("127.0.0.1", f"{number}@routes.example") for number in ROUTED),
-        *(("127.0.0.1", f"x@{domain}.example") for domain in ("branch", "foreign")),
-    ]
     results = {}
     for source, uri in requests:
         with Phone("caller", ("127.0.0.1", port), source) as phone:
@@ -321,8 +323,7 @@ def test_uacreg_rows_register_at_the_carrier(kamailio_url, make_node):
             kamailio_url,
             "INSERT INTO uacreg (l_uuid, r_username, r_domain, auth_proxy, expires, flags) VALUES "
             f"('off', 'no', 'carrier.example', 'sip:{carrier.address}', 300, 1), "
-            f"('line1', '4930', 'carrier.example', 'sip:{carrier.address}', 300, 0);\n"
-            "INSERT INTO trusted (src_ip, proto) VALUES ('127.0.0.9', 'any')",
+            f"('line1', '4930', 'carrier.example', 'sip:{carrier.address}', 300, 0)",
         )
         settings = '[gateways.trunks]\ntable = "registrant"\nprobe = 0'
         node = make_node(f'urls = ["{kamailio_url}"]', settings).start()
@@ -333,4 +334,78 @@ def test_uacreg_rows_register_at_the_carrier(kamailio_url, make_node):
         f"<sip:line1@127.0.0.1:{node.port}>",
         "300",
     )
-    assert "table trusted has rows, but sipherd does not read it" in describe_schema(kamailio_url)
+
+
+LCR_ROWS = """
+DELETE FROM dr_gateways;
+INSERT INTO lcr_gw (id, lcr_id, ip_addr, port, uri_scheme, strip, defunct) VALUES
+    (1, 1, '127.0.0.1', 9001, 1, 0, NULL), (2, 1, '127.0.0.1', 9002, 1, 0, NULL),
+    (3, 1, '127.0.0.1', 9003, 1, 0, NULL), (4, 1, '127.0.0.1', 9004, 1, 0, 2147483647),
+    (5, 1, '127.0.0.1', 9005, 1, 0, NULL), (6, 1, '127.0.0.1', 9005, 1, 1, NULL);
+INSERT INTO lcr_rule (id, lcr_id, prefix, stopper, enabled, from_uri) VALUES
+    (1, 1, NULL, 0, 1, NULL), (2, 1, '49', 0, 1, NULL), (3, 1, '4917', 1, 1, NULL),
+    (4, 1, '49171', 0, 1, NULL), (5, 1, '33', 0, 0, NULL), (6, 1, '44', 0, 1, NULL),
+    (7, 1, '45', 0, 1, 'nobody');
+INSERT INTO lcr_rule_target (lcr_id, rule_id, gw_id, priority, weight) VALUES
+    (1, 1, 1, 0, 1), (1, 2, 2, 7, 1), (1, 2, 3, 1, 1), (1, 3, 2, 0, 1), (1, 4, 4, 0, 1),
+    (1, 4, 3, 1, 1), (1, 5, 2, 0, 1), (1, 6, 4, 0, 9), (1, 6, 5, 0, 1), (1, 7, 2, 0, 1);
+INSERT INTO trusted (src_ip, proto, from_pattern, ruri_pattern, tag) VALUES
+    ('127.0.1.1', 'any', NULL, NULL, 'open'), ('127.0.1.2', 'tcp', NULL, NULL, 'tcp'),
+    ('127.0.2.1', 'udp', '^sip:caller@', NULL, 'from'), ('127.0.2.2', 'any', '^sip:x@', NULL, 'x'),
+    ('127.0.3.1', 'any', NULL, '^sip:y@', 'y')
+"""
+LCR_SCRIPT = """#!KAMAILIO
+listen=udp:127.0.0.1:{port}
+disable_tcp=yes
+children=1
+auto_aliases=no
+mpath="{modules}"
+{loads}
+loadmodule "lcr.so"
+modparam("usrloc|auth_db|permissions|dialplan|domain|drouting|lcr", "db_url", "{url}")
+modparam("permissions", "peer_tag_avp", "$avp(tag)")
+modparam("lcr", "gw_uri_avp", "$avp(gateways)")
+modparam("lcr", "ruri_user_avp", "$avp(user)")
+modparam("lcr", "defunct_capability", 1)
+modparam("lcr", "lcr_id_avp", "$avp(instance)")
+modparam("lcr", "defunct_gw_avp", "$avp(defunct)")
+request_route {{
+    $var(result) = "to";
+    if ($rd == "address.example" && allow_trusted()) $var(result) = $avp(tag);
+    if ($rd == "lcr.example" && load_gws(1, $rU, $fu)) {{
+        while (next_gw()) $var(result) = $var(result) + " " + $rp;
+    }}
+    sl_send_reply("200", "$var(result)");
+}}
+"""
+LCR_POLICY = """
+import sipherd
+
+@sipherd.on_request("OPTIONS")
+async def probe(request):
+    result = "to"
+    if request.uri.host == "address.example" and (peer := await request.check_trusted()):
+        result = peer.context_info
+    if request.uri.host == "lcr.example":
+        for gateway in request.select_gateways(request.routes(group=1)):
+            result += f" {gateway.uri.port}"
+    request.reply(200, result)
+"""
+
+
+@only_on("sqlite", "mariadb")
+def test_lcr_and_trusted_rows_give_same_routing(kamailio_url, run_kamailio, make_node):
+    execute(kamailio_url, LCR_ROWS)
+    requests = [(source, "x@address.example") for source in SOURCES]
+    numbers = ("1", "4930", "49170", "491711", "331", "441", "451")
+    requests += [("127.0.0.1", f"{number}@lcr.example") for number in numbers]
+    with run_kamailio(LCR_SCRIPT) as port:
+        expected = routing_results(port, requests)
+    assert {"open", "from", "to 9003 9002 9001", "to 9003 9002"} <= set(expected.values())
+    node = make_node(f'urls = ["{kamailio_url}"]', SETTINGS)
+    (node.folder / "policy.py").write_text(LCR_POLICY)
+    node.start()
+    wait_for(lambda: "gateways loaded" in node.log)
+    wait_until(lambda: routing_results(node.port, requests) == expected, 3, 0.3)
+    assert routing_results(node.port, requests) == expected
+    assert "from_uri is not supported" in node.log

@@ -32,7 +32,7 @@ from workers.runtime.gateways import ROUTING, gateway_snapshot_path
 from workers.runtime.media_relays import RELAYS_KEY
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
-from workers.storage import kamailio_rows
+from workers.storage import kamailio_lcr, kamailio_rows
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.gateway_rows import GatewayRowParser, InvalidRowReport, Row, read_text_column
@@ -271,6 +271,21 @@ class _TableSource:
     def _kamailio(self) -> KamailioTables:
         return KamailioTables(self._connection)
 
+    @cached_property
+    def lcr(self) -> kamailio_lcr.LcrTables | None:
+        """Kamailio's `lcr_*` tables, if they replace a missing or empty `dr_gateways` table."""
+        if self._has_rows(ROUTING) or not self._has_rows("lcr_gw"):
+            return None
+        gateways, rules, targets = (
+            [*_iter_table_rows(self._connection, name)] for name in kamailio_lcr.TABLES
+        )
+        return kamailio_lcr.LcrTables(gateways, rules, targets, int(time.time()))
+
+    def _has_rows(self, table: str) -> bool:
+        if table not in self._kamailio.existing:
+            return False
+        return self._connection.execute(text(f"SELECT 1 FROM {table} LIMIT 1")).first() is not None
+
     def gateway_table(self, table: str) -> str:
         """Return the name of the database table to read for the configured gateway table `table`.
 
@@ -279,11 +294,12 @@ class _TableSource:
         """
         if table != "registrant" or "uacreg" not in self._kamailio.existing:
             return table
-        is_used = table in self._kamailio.existing and [*self.rows(table)]
-        return table if is_used else "uacreg"
+        return table if self._has_rows(table) else "uacreg"
 
     def rows(self, table: str) -> Iterator[Row]:
         """Yield all rows of a table, with the columns that OpenSIPS has."""
+        if table.startswith("dr_") and self.lcr is not None:
+            return iter(self.lcr.rows[table])
         if table not in _KAMAILIO_ROUTING_TABLES or ROUTING not in self._kamailio.names:
             return _iter_table_rows(self._connection, table)
         name, convert = _KAMAILIO_ROUTING_TABLES[table]
@@ -320,6 +336,7 @@ def _read_gateway_tables(
             said["carriers"] = reader.parse_carriers(carriers, names)
             said["users"] = reader.parse_user_groups(source.rows("dr_groups"))
             rules = reader.parse_rules(source.rows("dr_rules"), names, said["carriers"])
+            reader.errors += source.lcr.errors if source.lcr else ()
     read = [entry for found in groups.values() for each in found.values() for entry in each]
     said["later"] = {entry.name: entry.extension_fields for entry in read if entry.extension_fields}
     said |= {"times": reader.time_recurrences, "read_at": int(time.time())}

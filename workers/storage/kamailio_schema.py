@@ -48,7 +48,6 @@ EXCLUSIVE_TABLES: Final = frozenset(
     {"acc_cdrs", "domain_attrs", "lcr_gw", "location_attrs", "trusted", "uacreg"}
 )
 OPENSIPS_PASSWORD_WIDTH: Final = 25
-UNREAD_TABLES: Final = ("trusted", "lcr_rule")  # tables that affect routing but are not read
 
 
 class KamailioTables:

@@ -325,12 +325,7 @@ def describe_schema(url: str) -> list[str]:
             borrowed = f", with Kamailio's {', '.join(sorted(kamailio.names))}"
             is_empty = not any(table.name in kamailio.existing for table in schema.VERSIONS)
             return [] if is_empty else [f"OpenSIPS' schema{borrowed if kamailio.names else ''}"]
-        return ["Kamailio's schema, which sipherd does not alter"] + [
-            f"table {name} has rows, but sipherd does not read it"
-            for name in kamailio_schema.UNREAD_TABLES
-            if name in kamailio.existing
-            and connection.exec_driver_sql(f"SELECT 1 FROM {name} LIMIT 1").first()
-        ]
+        return ["Kamailio's schema, which sipherd does not alter"]
 
     return [] if store_class_for_url(url) else run_in_db_transaction(url, work)
 

@@ -35,13 +35,19 @@ def select_gateways(
 def find_gateway(worker: WorkerContext, host: bytes, port: int, set_name: str) -> Gateway | None:
     """Return a gateway at an IP address; port 0 matches any port, and "" any set."""
     installed = worker.features.get(Gateways)
-    if installed is None or (set_name and set_name not in installed.sets):
+    if installed is None:
         return None
     found = installed.sources.gateways_at_host(host)
     if set_name:
-        found = found.intersection(installed.sets[set_name].members)
+        sets = [each for name, each in installed.sets.items() if _is_named(name, set_name)]
+        found = {gateway for gateway in found if any(gateway in each.members for each in sets)}
     matching = [each for each in found if not port or installed.sources.has_port(each, host, port)]
     return min(matching, key=lambda each: each.name, default=None)
+
+
+def _is_named(name: str, wanted: str) -> bool:
+    """Return True if `wanted` names this set, or the table that it comes from ("lb" for "lb:1")."""
+    return wanted in (name, name.partition(":")[0])
 
 
 def _members(installed: Gateways, where: str | Routes, resource: str) -> GatewaySet:

@@ -235,6 +235,15 @@ class RelayResult:
         return None if message is None else _wrap_response(self._runner, message)
 
     @property
+    def had_response(self) -> bool:
+        """True if any response arrived in the request's latest relay, even 100 Trying."""
+        if self.ok or self._outcome.response is not None:
+            return True
+        fork = getattr(self._runner, "context", None)
+        branches = () if fork is None else fork.branches[self._runner.earlier_branch_count :]
+        return any(each.has_provisional for each in branches)
+
+    @property
     def gateway(self) -> Gateway | None:
         """The gateway that accepted the request in `relay_to`; None if none did."""
         gateway = getattr(self._outcome, "gateway", None)

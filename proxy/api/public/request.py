@@ -15,6 +15,7 @@ from proxy.api.public.records import Dialog
 from proxy.api.public.reply import RelayResult, unwrap_result, wrap_result
 from proxy.api.public.request_editor import RequestEditor
 from proxy.api.public.server import Converted
+from proxy.api.public.trusted_peers import find_trusted_peer
 from proxy.api.public.values import (
     Gateway,
     Target,
@@ -138,6 +139,20 @@ class Request(RequestEditor):
                 request.headers["X-Trunk"] = trunk.context_info
         """
         return self._request.check_source_address(group, pattern)
+
+    def check_trusted(self) -> Awaitable[AddressRow | None]:
+        """Look up the sender in Kamailio's `trusted` table, with one SQL query.
+
+        Returns:
+            The first row that matches the source address, the transport, From and the received
+            Request-URI, with its `tag` as `context_info`. None if there is none, or if the query
+            fails, which is logged.
+
+        Example:
+            if await request.check_trusted() or await request.authorize():
+                await request.relay_to("carriers")
+        """
+        return CheckedAwaitable("check_trusted", find_trusted_peer(self))
 
     # -- finding targets ---------------------------------------------------------------------------
 

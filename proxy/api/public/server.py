@@ -144,7 +144,8 @@ class Server:
         Args:
             host: The IP address.
             port: The gateway's port; by default any.
-            gateways: Search only the set with this name; by default all sets.
+            gateways: Search only the set with this name, or all sets of the table that this
+                `[gateways.NAME]` section reads; by default all sets.
 
         Example:
             if request.find_gateway(request.source.host, gateways="pbx"):

@@ -227,3 +227,17 @@ def test_timeout_counts_from_the_answer_or_from_now(tmp_path):
     kit.follow_up(answer, "INFO")
     record = worker.dialogs.get_dialog(key).record()
     assert (record.timeout_at, record.lifetime_s) == (worker.wall + 100, 110)
+
+
+@pytest.mark.parametrize("is_trying", [False, True])
+def test_timeout_tells_whether_the_next_hop_responded_at_all(tmp_path, is_trying):
+    body = """
+        result = await request.relay(request.lookup(), timeout=5)
+        request.log("seen", status=result.status, alive=result.had_response)
+    """
+    kit = kit_for(tmp_path, invite_handler(body))
+    invite = kit.request("INVITE", BOB)[-1]
+    if is_trying:
+        kit.answer(invite, 100)
+    kit.advance(6)
+    assert logged(kit) == [{"status": 408, "alive": is_trying}]

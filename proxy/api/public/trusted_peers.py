@@ -1,0 +1,34 @@
+"""Looks up the sender of a request in Kamailio's `trusted` table."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from proxy.features.auth.address_groups import AddressRow
+
+_QUERY: Final = (
+    "SELECT proto, from_pattern, ruri_pattern, tag FROM trusted WHERE src_ip = :address "
+    "ORDER BY priority, id"
+)
+
+
+async def find_trusted_peer(request: Any) -> AddressRow | None:
+    """Return the first row that matches a `sipherd.Request`; None also if the query fails."""
+    if request.transferred_by is not None:  # its source address is that of another party
+        return None
+    host, transport = request.source.host, request.transport
+    result = await request.sql_query(_QUERY, address=host)
+    if not result.ok:
+        request.log("cannot read table trusted", level="error", reason=result.failure)
+    caller, called = str(request.received.from_uri), str(request.original_uri)
+    for row in result.rows:
+        proto, pattern = row["proto"].lower(), row["from_pattern"] or ""
+        if (
+            proto in ("any", transport)
+            and re.search(pattern, caller)
+            and re.search(row["ruri_pattern"] or "", called)
+        ):
+            mask = 128 if ":" in host else 32
+            return AddressRow(0, host, mask, 0, proto, pattern, row["tag"] or "")
+    return None

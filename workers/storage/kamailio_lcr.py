@@ -1,0 +1,106 @@
+"""Converts the tables of Kamailio's `lcr` module to dynamic routing rows, without any I/O.
+
+Kamailio tries the gateways of all matching prefixes, longest first, then by priority and weight.
+A dynamic routing rule stands alone, so each rule also lists the gateways of its shorter prefixes.
+Gateways with equal priority become a carrier that is ordered by weight.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from typing import Final
+
+from proxy.gateways.routes import BY_WEIGHT
+from workers.storage.gateway_rows import InvalidRowReport, Row, read_text_column
+
+TABLES: Final = ("lcr_gw", "lcr_rule", "lcr_rule_target")
+_SIPS_SCHEME: Final = 2
+_TRANSPORTS: Final = {1: "udp", 2: "tcp", 3: "tls", 4: "sctp"}
+_CONDITION_COLUMNS: Final = ("from_uri", "request_uri", "mt_tvalue")
+
+
+class LcrTables:
+    """The `lcr_*` tables in the form of the `dr_*` tables. `lcr_id` becomes the rule group.
+
+    `rows` holds the converted rows by table name, and `errors` the rules that cannot be converted.
+    """
+
+    def __init__(
+        self, gateways: Iterable[Row], rules: Iterable[Row], targets: Iterable[Row], now: int
+    ) -> None:
+        self.errors: list[InvalidRowReport] = []
+        self._carriers: dict[str, str] = {}  # name by gateway list
+        self._targets: dict[int, list[Row]] = defaultdict(list)  # by rule ID
+        for target in sorted(targets, key=lambda each: (each["priority"], each["gw_id"])):
+            self._targets[target["rule_id"]].append(target)
+        converted_rules = [*self._convert_rules(rules)]
+        self.rows: dict[str, list[Row]] = {
+            "dr_gateways": [_convert_gateway(row, now) for row in gateways],
+            "dr_rules": converted_rules,
+            "dr_carriers": [
+                {"carrierid": name, "gwlist": members, "sort_alg": BY_WEIGHT}
+                for members, name in self._carriers.items()
+            ],
+            "dr_groups": [],
+        }
+
+    def _convert_rules(self, rules: Iterable[Row]) -> Iterator[Row]:
+        by_prefix: dict[tuple[int, str], list[Row]] = defaultdict(list)
+        for rule in rules:
+            conditions = [name for name in _CONDITION_COLUMNS if read_text_column(rule, name)]
+            if rule["enabled"] and conditions:
+                reason = f"{conditions[0]} is not supported: test it in the policy"
+                self.errors.append(InvalidRowReport("lcr_rule", rule["id"], reason))
+            elif rule["enabled"]:
+                by_prefix[rule["lcr_id"], read_text_column(rule, "prefix")].append(rule)
+        own_lists = {key: self._gateway_list(found) for key, found in by_prefix.items()}
+        for (group, prefix), found in by_prefix.items():
+            listed: list[str] = []
+            for length in range(len(prefix), -1, -1):
+                listed += own_lists.get((group, prefix[:length]), ())
+                if any(each["stopper"] for each in by_prefix.get((group, prefix[:length]), ())):
+                    break
+            gwlist = ",".join(listed)
+            yield {"ruleid": found[0]["id"], "groupid": group, "prefix": prefix, "gwlist": gwlist}
+
+    def _gateway_list(self, rules: list[Row]) -> list[str]:
+        """Return the gateways and carriers of the rules for one prefix, in failover order."""
+        targets = [target for rule in rules for target in self._targets[rule["id"]]]
+        targets.sort(key=lambda each: each["priority"])
+        names = []
+        for _, group in groupby(targets, key=lambda each: each["priority"]):
+            equal = list(group)
+            if len(equal) == 1:
+                names.append(_gateway_name(equal[0]["gw_id"]))
+                continue
+            members = ",".join(f"{_gateway_name(each['gw_id'])}={each['weight']}" for each in equal)
+            names.append("#" + self._carriers.setdefault(members, f"lcr{len(self._carriers) + 1}"))
+        return names
+
+
+def _gateway_name(number: int) -> str:
+    return f"lcr{number}"
+
+
+def _convert_gateway(row: Row, now: int) -> Row:
+    """Convert an `lcr_gw` row. A gateway that is defunct at the Unix time `now` is disabled."""
+    host = read_text_column(row, "ip_addr") or read_text_column(row, "hostname")
+    if ":" in host and not host.startswith("["):
+        host = f"[{host}]"
+    uri = ("sips:" if row["uri_scheme"] == _SIPS_SCHEME else "sip:") + host
+    if row["port"]:
+        uri += f":{row['port']}"
+    if row["transport"] in _TRANSPORTS:
+        uri += f";transport={_TRANSPORTS[row['transport']]}"
+    return {
+        "id": row["id"],
+        "gwid": _gateway_name(row["id"]),
+        "address": uri + read_text_column(row, "params"),
+        "state": int((row["defunct"] or 0) > now),
+        "strip": row["strip"],
+        "pri_prefix": row["prefix"],
+        "attrs": row["tag"],
+        "description": row["gw_name"],
+    }
