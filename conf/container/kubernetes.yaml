@@ -44,7 +44,7 @@ spec:
           image: sipherd
           ports: [{ containerPort: 5060, protocol: UDP }]
           startupProbe:
-            httpGet: { path: /health, port: 9090 }
+            httpGet: { path: /live, port: 9090 }
             periodSeconds: 1
             failureThreshold: 60
           readinessProbe:
@@ -53,7 +53,7 @@ spec:
             failureThreshold: 1
           # sipherd restarts hung processes itself, so this probe is lenient.
           livenessProbe:
-            httpGet: { path: /health, port: 9090 }
+            httpGet: { path: /live, port: 9090 }
             periodSeconds: 10
             failureThreshold: 3
           volumeMounts:

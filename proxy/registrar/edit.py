@@ -9,6 +9,7 @@ from proxy.registrar.layout import PUSH_TOKEN, REMOVED
 from proxy.registrar.push import set_push_token
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.tombstones import (
+    binding_key,
     bindings_with_tombstones,
     make_binding_tombstones,
     wildcard_bindings,
@@ -101,6 +102,29 @@ class LocationEditor:
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to be removed")
 
+    def remove_merge_surplus(
+        self, aor: bytes, limit: int, sources: tuple[bytes, bytes], now_ms: int
+    ) -> int:
+        """Remove the bindings by which a merge has exceeded `limit`, and return their number.
+
+        `sources` are the records that were merged. If one of them already had more bindings, as
+        `ul_add` and an edge proxy allow, that number is the limit. Permanent and recently
+        registered bindings stay. Every node ranks them alike, so all remove the same ones.
+        """
+        now = now_ms // 1_000
+        for source in sources:
+            limit = max(limit, sum(each.is_live(now) for each in decode(source)))
+        for _ in range(MAX_COMMIT_ATTEMPTS):
+            stored, stamp = self._read_bindings(aor)
+            live = [binding for binding in stored if binding.is_live(now)]
+            gone = sorted(live, key=_retention_rank, reverse=True)[limit:]
+            kept = [binding for binding in live if binding not in gone]
+            if not gone or self._commit(
+                aor, stamp, stored, kept, gone, self._next_version(stored, now_ms)
+            ):
+                return len(gone)
+        raise LockTimeout(f"the record of {aor!r} is changing too fast to remove a binding")
+
     def move_bindings(self, former: bytes, aor: bytes, now: int, now_ms: int) -> None:
         """Move the live bindings from AoR key `former` to `aor`, keeping contacts already there."""
         for binding in self._read_bindings(former)[0]:
@@ -134,6 +158,11 @@ class LocationEditor:
                 kept, stored, make_binding_tombstones(gone, now, self.rules.node), version
             )
         return commit_bindings(self.table, aor, stamp, kept)
+
+
+def _retention_rank(binding: Binding) -> tuple[bool, int, int, int, bytes]:
+    is_permanent = binding.expires == 0
+    return is_permanent, binding.modified, binding.version, binding.origin, binding_key(binding)
 
 
 def _matches_contact(binding: Binding, contact: bytes, received: bytes | None) -> bool:

@@ -14,6 +14,8 @@ FAILOVER = Path(__file__).resolve().parents[2] / "conf" / "failover"
         ("0 serving", "10"),
         ("2 serving, but not synchronised: node 2 is unreachable", "0"),
         ("1 not serving: the server is stopping", "-254"),
+        ("2 impaired: the CDR file cannot be written", "0"),
+        ("4 impaired, handing over to node 2: the CDR file cannot be written", "-254"),
         ("3 /var/lib/sipherd belongs to another user", "-254"),
         ("0 serving\n1 not serving: the server is stopping", "-254"),
     ],

@@ -14,7 +14,8 @@ import pytest
 from loadtests.machine.ports import free_port
 from proxy.errors import ExitStatus
 from tests.process.cluster_harness import start_both
-from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, Server, wait_for
+from tests.support.servers.health import wait_for_health
+from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, wait_for
 from workers.control import health
 from workers.control.client import ServerNotResponding, send_command
 from workers.control.health import HealthStatus, check_health
@@ -29,16 +30,6 @@ def frozen(*pids: int) -> Iterator[None]:
     finally:
         for pid in pids:
             os.kill(pid, signal.SIGCONT)
-
-
-def wait_for_health(server: Server, status: HealthStatus, words: str) -> str:
-    """Wait for a health status whose reason contains `words`, and return the reason."""
-
-    def found() -> str:
-        seen = check_health(server.runtime_dir)
-        return seen.reason if seen.status is status and words in seen.reason else ""
-
-    return str(wait_for(found))
 
 
 def test_any_frozen_process_makes_server_unhealthy(make_server, monkeypatch):

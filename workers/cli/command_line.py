@@ -292,8 +292,8 @@ def ctl(config: Path, words: list[str]) -> int:
 def health(config: Path, watch: bool) -> int:
     """Check the health of the server.
 
-    Exit status 0: serving. 1: not serving. 2: serving, but not synchronised with the database or
-    the cluster. 3: unknown.
+    Exit status 0: serving. 1: not serving. 2: serving, but impaired or not synchronised with the
+    database or the cluster. 3: unknown. 4: impaired, and a healthier node should take over.
     """
     return quick_commands.health(config, watch)
 

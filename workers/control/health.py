@@ -1,4 +1,4 @@
-"""Node health: whether the node is serving and in sync, read from shared memory.
+"""Node health: whether the node is serving, unimpaired and in sync, read from shared memory.
 
 `sipherd health`, `GET /health`, the metrics and `uptime` all use this check. It involves no process
 but the caller, so it is just as fast under overload and a frozen server cannot block it.
@@ -15,9 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from proxy.errors import ShmError
 from proxy.shm.arena import Arena
+from proxy.shm.named_words import NamedSharedIntegers
 from proxy.shm.page import SharedByteString
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
+from workers.runtime.impairments import HANDOVER_KEY, Impairment, list_impairments
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.runtime_dir import is_runtime_dir_in_use
 
@@ -48,20 +50,29 @@ class HealthStatus(enum.IntEnum):
 
     SERVING = 0
     NOT_SERVING = 1
-    NOT_SYNCED = 2  # serving, but peers or databases may have data that this node lacks
+    # Serving, but peers or databases may have data that this node lacks, or it is impaired and no
+    # peer can take over.
+    NOT_SYNCED = 2
     UNKNOWN = 3  # invalid usage, or this user may not read the server's state
+    HANDING_OVER = 4  # impaired, and a healthier peer should take over; a restart would not help
 
 
 class HealthCheckResult(NamedTuple):
-    """The result of a health check: a status and a one-line reason."""
+    """The result of a health check: a status, a one-line reason and the node's impairments."""
 
     status: HealthStatus
     reason: str
+    impairments: tuple[Impairment, ...] = ()
 
     @property
     def is_serving(self) -> bool:
         """True if SIP traffic may be sent to this node."""
         return self.status in (HealthStatus.SERVING, HealthStatus.NOT_SYNCED)
+
+    @property
+    def is_ready(self) -> bool:
+        """True if a load balancer should use this node: it is serving and has its tables."""
+        return self.is_serving and all(each.name != "tables" for each in self.impairments)
 
 
 class HealthSources(NamedTuple):
@@ -71,6 +82,7 @@ class HealthSources(NamedTuple):
     worker_table: WorkerTable
     storage_status: SharedByteString
     cluster_status: SharedByteString | None  # None if the node is not in a cluster
+    conditions: NamedSharedIntegers | None  # None if the server's version has no such file
 
 
 def get_health_sources(tables: SharedTables) -> HealthSources:
@@ -78,14 +90,27 @@ def get_health_sources(tables: SharedTables) -> HealthSources:
 
     This is for checks that run inside a server process.
     """
-    return HealthSources(tables.slots, tables.places, tables.storage, tables.cluster_status)
+    return HealthSources(
+        tables.slots, tables.places, tables.storage, tables.cluster_status, tables.runs
+    )
 
 
 def evaluate_health(pages: HealthSources, now_ms: int, wall_ms: int) -> HealthCheckResult:
     """Evaluate a server's health from its shared memory. `now_ms` is monotonic time."""
     if why := _not_serving_reason(pages, now_ms):
         return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: {why}")
-    if why := _not_synced_reason(pages, wall_ms):
+    storage = _read_json_page(pages.storage_status) if _has_process(pages, "storage") else {}
+    cluster = None if pages.cluster_status is None else _read_json_page(pages.cluster_status)
+    impairments = list_impairments(storage, pages.conditions)
+    why = "; ".join(each.reason for each in impairments)
+    if cluster and cluster.get(HANDOVER_KEY) and not _is_stale(cluster, wall_ms):
+        why = why or _not_synced_reason(storage, cluster, wall_ms)
+        if why:  # otherwise the fault has just ended
+            reason = f"impaired, handing over to node {cluster[HANDOVER_KEY]}: {why}"
+            return HealthCheckResult(HealthStatus.HANDING_OVER, reason, impairments)
+    if why:
+        return HealthCheckResult(HealthStatus.NOT_SYNCED, f"impaired: {why}", impairments)
+    if why := _not_synced_reason(storage, cluster, wall_ms):
         return HealthCheckResult(HealthStatus.NOT_SYNCED, f"serving, but not synchronised: {why}")
     return HealthCheckResult(HealthStatus.SERVING, "serving")
 
@@ -122,7 +147,7 @@ def watch_health(folder: Path) -> Iterator[HealthCheckResult]:
         if found.status is not known:
             known = found.status
             yield found
-        time.sleep(WATCH_INTERVAL_S if found.is_serving else CHECK_RETRY_S)
+        time.sleep(CHECK_RETRY_S if found.status is HealthStatus.NOT_SERVING else WATCH_INTERVAL_S)
 
 
 def _check_once(folder: Path) -> HealthCheckResult:
@@ -175,11 +200,13 @@ def _open_health_sources(folder: Path) -> HealthSources:
         return Arena.open_shared(str(folder / name))
 
     has_cluster = (folder / "cluster.status").exists()
+    has_conditions = (folder / "runs.state").exists()
     return HealthSources(
         ProcessTable.from_arena(of("processes.table")),
         WorkerTable.from_arena(of("workers.table")),
         SharedByteString.from_arena(of("storage.state")),
         SharedByteString.from_arena(of("cluster.status")) if has_cluster else None,
+        NamedSharedIntegers.from_arena(of("runs.state")) if has_conditions else None,
     )
 
 
@@ -256,16 +283,22 @@ def _has_heartbeat(row: ProcessRow) -> bool:
 # -- Synchronization checks ------------------------------------------------------------------------
 
 
-def _not_synced_reason(pages: HealthSources, wall_ms: int) -> str:
-    """Return the reason why this node may be missing data, or "" if it is in sync."""
-    if _has_process(pages, "storage") and _read_json_page(pages.storage_status).get("away"):
+def _is_stale(cluster_status: dict[str, Any], wall_ms: int) -> bool:
+    return bool(wall_ms - cluster_status["at"] > CLUSTER_STATUS_STALE_MS)
+
+
+def _not_synced_reason(storage: dict[str, Any], known: dict[str, Any] | None, wall_ms: int) -> str:
+    """Return the reason why this node may be missing data, or "" if it is in sync.
+
+    `storage` and `known` are the status pages of the storage process and the clusterer, if any.
+    """
+    if storage.get("away"):
         return "no database is reachable"
-    if pages.cluster_status is None:
+    if known is None:
         return ""
-    known = _read_json_page(pages.cluster_status)
     if not known:
         return "the other nodes have not been contacted yet"
-    if wall_ms - known["at"] > CLUSTER_STATUS_STALE_MS:
+    if _is_stale(known, wall_ms):
         return f"no cluster status update for {(wall_ms - known['at']) / 1_000:.0f} s"
     reasons = (
         _cluster_unsynced_reason(each["status"], each.get("tags", ())) for each in known["clusters"]

@@ -59,6 +59,7 @@ from workers.control.statistics import (
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
+from workers.runtime.impairments import SEVERITIES
 from workers.settings.value_types import Endpoint
 from workers.system.kernel_sockets import QUEUES, format_proc_net_address, read_proc_file
 from workers.system.version import VERSION
@@ -372,13 +373,23 @@ class NodePrometheusCollector(Collector):
 
     def _health_metrics(self) -> Iterator[Metric]:
         """Yield the result of `sipherd health` as gauges."""
-        status = current_health(get_health_sources(self._child.tables)).status
-        serves = status is not HealthStatus.NOT_SERVING
-        yield _gauge("serving", "1 if this node is ready for SIP traffic.", [({}, serves)])
-        synced = status is HealthStatus.SERVING
+        health = current_health(get_health_sources(self._child.tables))
+        yield _gauge("serving", "1 if this node is ready for SIP traffic.", [({}, health.is_ready)])
+        causes = {each.name for each in health.impairments}
+        yield _gauge(
+            "impaired",
+            "1 if this cause keeps the node from authenticating, routing or billing properly.",
+            [({"cause": name}, name in causes) for name in SEVERITIES],
+        )
+        yield _gauge(
+            "handing_over",
+            "1 if this node is leaving its traffic to a healthier peer.",
+            [({}, health.status is HealthStatus.HANDING_OVER)],
+        )
+        synced = health.status is HealthStatus.SERVING
         yield _gauge(
             "synchronised",
-            "1 if this node is serving and synchronised with its databases and peers.",
+            "1 if this node is serving, unimpaired and synchronised with its databases and peers.",
             [({}, synced)],
         )
 
@@ -499,16 +510,18 @@ def _seconds(milliseconds: float | None) -> float | None:
 METRICS_CACHE_S: Final = 1.0
 METRICS_PATH: Final = b"/metrics"
 HEALTH_PATH: Final = b"/health"
+LIVENESS_PATH: Final = b"/live"  # fails only if a restart could help
 ALLOWED_METHODS: Final = {
     METRICS_PATH: (b"GET", b"HEAD"),
     HEALTH_PATH: (b"GET", b"HEAD", b"OPTIONS"),
+    LIVENESS_PATH: (b"GET", b"HEAD"),
     b"/": (b"OPTIONS",),  # the default request of HAProxy's `option httpchk`
 }
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class MetricsEndpoint(HttpEndpoint):
-    """The HTTP endpoint for `/metrics` and `/health`.
+    """The HTTP endpoint for `/metrics`, `/health` and `/live`.
 
     Clients that are slow, send too much or open too many connections are disconnected. Rendered
     metrics are cached for one second, measured by `clock`, so frequent scrapes are cheap.
@@ -538,7 +551,7 @@ class MetricsEndpoint(HttpEndpoint):
         """Accept only read requests for the metrics and health paths."""
         if request.method not in ALLOWED_METHODS.get(request_path(request), ()):
             raise HttpRejection(
-                HTTPStatus.NOT_FOUND, "Only GET /metrics and GET /health are available here."
+                HTTPStatus.NOT_FOUND, "Only GET /metrics, /health and /live are available here."
             )
         if request_path(request) == METRICS_PATH:
             host = dict(request.headers).get(b"host", b"")
@@ -550,7 +563,9 @@ class MetricsEndpoint(HttpEndpoint):
         """Return the metrics for `/metrics`, and the health status for the other paths."""
         if path != METRICS_PATH:
             health = current_health(self._pages)
-            status = HTTPStatus.OK if health.is_serving else HTTPStatus.SERVICE_UNAVAILABLE
+            is_alive = health.status is not HealthStatus.NOT_SERVING
+            is_ok = is_alive if path == LIVENESS_PATH else health.is_ready
+            status = HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE
             return HttpResponse(status, f"{health.reason}\n".encode())
         now = self._clock()
         if now - self._rendered_at >= METRICS_CACHE_S:

@@ -143,6 +143,7 @@ class CdrTableWriter:
         self._caught_up_at: dict[Database, tuple[int, int]] = {}
         # by database and table name: a description of the columns, and the table built from it
         self._tables: dict[tuple[Engine, str], tuple[str, Table]] = {}
+        self.failures: dict[Database, str] = {}  # why a database has not taken the latest CDRs
 
     def tick(self, now: float) -> bool:
         """Copy new CDRs from the CDR file to each database whose poll interval has passed.
@@ -160,17 +161,22 @@ class CdrTableWriter:
                     continue
                 if not database.is_writable():
                     continue
-                if self._write_batch(database):
+                has_written = self._write_batch(database)
+                self.failures.pop(database, None)
+                if has_written:
                     self._due[database] = now
                     more = True
                 else:
                     self._caught_up_at[database] = (file.st_ino, file.st_size)
             except SqlStatementRejected as error:
                 self._due[database] = now + REJECTED_RETRY_S
+                self.failures[database] = str(error)
                 self._child.log.error(
                     "cannot write CDRs, will retry", database=database.name, reason=error
                 )
-            except (OSError, DatabaseUnavailable):
+            except DatabaseUnavailable as error:  # for example, its disk is full
+                self.failures[database] = str(error)
+            except OSError:
                 continue
         return more
 

@@ -87,6 +87,7 @@ class GatewayTableLoader:
         self._retry_at = 0.0
         self._thread: threading.Thread | None = None
         self._load_requested = False
+        self.failure = ""  # why the last load was rejected
         # snapshots kept open so that other processes can open them
         self._snapshots: list[RouteTable] = []
         self._table.set_loading_from_db(False)  # any previous loader has exited
@@ -171,6 +172,7 @@ class GatewayTableLoader:
             self._load(described)
         except Exception as error:  # noqa: BLE001 - a command may be waiting for this load
             self._child.log.error("cannot load gateways", reason=repr(error))
+            self.failure = repr(error)
             self._table.count_db_load_attempt()
         finally:
             self._last_loaded = described
@@ -184,11 +186,13 @@ class GatewayTableLoader:
             database = Database(url, self._child.log, reading=True)
             try:
                 self._publish(database.run_in_transaction(self._make_read_transaction(described)))
+                self.failure = ""
                 break
             except DatabaseUnavailable:
                 continue
             except (SqlStatementRejected, ShmError) as error:
                 self._child.log.error("cannot load gateways", reason=error)
+                self.failure = str(error)
                 break
             finally:
                 database.close()

@@ -37,6 +37,7 @@ from proxy.storage.queries import (
 from proxy.storage.rejected_writes import RejectedWriteLog
 from proxy.storage.status import REMOVALS_WRITTEN_KEY
 from workers.runtime.child import ChildProcessContext, Commit
+from workers.runtime.impairments import IMPAIRMENTS_KEY
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
 from workers.settings import contents
 from workers.settings.sections import Config
@@ -50,7 +51,7 @@ from workers.storage.database import (
     install_statement_counters,
 )
 from workers.storage.database_set import DatabaseSet
-from workers.storage.gateway_tables import GatewayTableLoader
+from workers.storage.gateway_tables import GatewayTableLoader, configured_gateway_tables
 from workers.storage.location_mirror import LocationSqlMirror
 from workers.storage.mirror import SqlMirror
 from workers.storage.policy_sql import PolicySqlSession
@@ -60,6 +61,7 @@ from workers.storage.row_caches import RowCacheInvalidator
 from workers.storage.shutdown_marker import write_shutdown_marker
 from workers.storage.sql_only import SqlOnlyRegistrar
 from workers.storage.subscriber_preload import SubscriberPreloader
+from workers.storage.table_check import RequiredTableCheck
 from workers.system.kernel_addresses import Address, NetlinkAddressWatcher
 from workers.system.wakeups import signal_eventfd
 
@@ -326,6 +328,7 @@ class StorageProcess:
         self.stores.loaded.update(orjson.loads(self.page.read() or b"{}").get("tables", ()))
         self.takeover_watcher = AddressTakeoverWatcher(child, self.stores)
         self.query_handler = StorageQueryHandler(child, self.stores)
+        self.table_check = RequiredTableCheck(child, self.stores)
         self.users = SubscriberPreloader(child, self.stores)
         self.policy_sql = PolicySqlPool(child, self.stores.databases, self.query_handler)
         self.policy_sql.wake_fd = self.wake_fd
@@ -450,7 +453,7 @@ class StorageProcess:
         self.stores.poll_remote_changes(now)
         self.takeover_watcher.tick(now)
         self.gateways.start_load_if_due(now)
-        if now >= self.status_at:
+        if self.table_check.tick(now, self.query_handler.schema_errors) or now >= self.status_at:
             self.status_at = now + STATUS_INTERVAL_S
             for store in self.stores.stores:
                 if store not in self.stores.active_databases:
@@ -608,9 +611,23 @@ class StorageProcess:
                     "written": self.written,
                     REMOVALS_WRITTEN_KEY: self.stores.tombstone_cutoffs(int(time.time())),
                     "databases": self.stores.status_per_database(),
+                    IMPAIRMENTS_KEY: self._describe_impairments(),
                 }
             )
         )
+
+    def _describe_impairments(self) -> dict[str, str]:
+        """Return the current database faults for the health check, as reasons by name."""
+        found = {}
+        if missing := ", ".join(self.table_check.missing):
+            found["tables"] = f"the database lacks the table {missing}: run `sipherd db create`"
+        if self.gateways.failure and configured_gateway_tables(self.child.config).has_tables:
+            found["gateways"] = f"the gateway tables cannot be loaded: {self.gateways.failure}"
+        if failure := self.provisioning.describe_failure():
+            found["provisioning"] = f"provisioned rows are not replicated: {failure}"
+        for database, failure in self.cdr_writer.failures.items():
+            found["cdr_tables"] = f"CDRs cannot be copied to {database.name}: {failure}"
+        return found
 
 
 def mirror_write_intervals(config: Config) -> dict[int, float]:

@@ -111,7 +111,8 @@ class ProvisioningSyncState:
         self.tables: dict[str, ProvisionedTable] = {}
         self._never_scanned: set[str] = set()  # tables that have never been scanned
         self._emptied_at: dict[str, int] = {}
-        self._reported_errors: set[tuple[str, int]] = set()
+        # why a table (record ID 0) or a record is not replicated, by table name and record ID
+        self.errors: dict[tuple[str, int], str] = {}
         self._pages: dict[str, dict[int, ScannedPage]] = {}  # from the last scan
         # records to recheck even if their pages are unchanged
         self._to_recheck: dict[str, set[int]] = {}
@@ -183,7 +184,7 @@ class ProvisioningSyncState:
                 self.tables.pop(name, None)
                 self._log_not_replicated(name, 0, error)
             else:
-                self._reported_errors.discard((name, 0))
+                self.errors.pop((name, 0), None)
         # changes may be newer than the token, and undoing them would then go unnoticed
         if not self._changes:
             self._change_token = traces
@@ -391,6 +392,7 @@ class ProvisioningSyncState:
         for _, key, state in states:
             number = record_id_for_key(table.name, key)
             self.known.set_record_state(table.name, number, state)
+            self.errors.pop((table.name, number), None)
             self._changes.setdefault(table.name, []).append(key)
             # If this write is undone before the next scan, pages and checksums would look
             # unchanged.
@@ -436,9 +438,13 @@ class ProvisioningSyncState:
 
     def _log_not_replicated(self, table: str, number: int, reason: object) -> None:
         """Log a table or record that cannot be replicated, once only."""
-        if (table, number) not in self._reported_errors:
-            self._reported_errors.add((table, number))
+        if (table, number) not in self.errors:
+            self.errors[table, number] = f"table {table}: {reason}"
             self.log.error("row not replicated", table=table, reason=reason)
+
+    def clear_record_errors(self) -> None:
+        """Discard the errors of single records, because a peer has exactly the same records."""
+        self.errors = {key: reason for key, reason in self.errors.items() if not key[1]}
 
     def close(self) -> None:
         """Close the database connections."""
@@ -499,9 +505,14 @@ class ProvisioningReplicator:
         self._inbound: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
         self._outbound: queue.SimpleQueue[tuple[int, bytes] | ChangedKeys] = queue.SimpleQueue()
         tables = config.cluster.provisioned if config.cluster.is_clustering_enabled else ()
+        self._sync: ProvisioningSyncThread | None = None
         if tables:
-            thread = ProvisioningSyncThread(child, tables, self._inbound, self._post_to_loop)
-            threading.Thread(target=thread.run, daemon=True).start()
+            self._sync = ProvisioningSyncThread(child, tables, self._inbound, self._post_to_loop)
+            threading.Thread(target=self._sync.run, daemon=True).start()
+
+    def describe_failure(self) -> str:
+        """Return why this node may lack rows that its peers have, or "" if replication works."""
+        return "" if self._sync is None else self._sync.failure
 
     def on_peer_message(self, question: StorageQuery) -> None:
         """Queue a peer's provisioning replication message for the replication thread.
@@ -556,6 +567,9 @@ class ProvisioningSyncThread:
         self._sync_backoff: dict[int, tuple[int, int, float]] = {}
         self._peer_roots: dict[int, int] = {}
         self._mismatched_nodes: set[int] = set()
+        self.failure = ""  # for the health check; the main loop reads it
+        self._has_caught_up = False  # with a peer, since the start or the creation of a table
+        self._last_error = ""  # what has interrupted replication since it last caught up
 
     def run(self) -> None:
         """Run the replication loop for the lifetime of the process, whatever error occurs.
@@ -572,20 +586,35 @@ class ProvisioningSyncThread:
                     self._rows.load_replication_state(wall_ms())
                     is_loaded = True
                 self._run_iteration()
+                self.failure = self._find_failure()
             except ReadOnlyDatabase:
                 self._rows.close()
                 self._rows, is_loaded = self._open_rows(next(self._urls)), False
                 self._pause(RETRY_S)
-            except DatabaseUnavailable:
+            except DatabaseUnavailable as error:
+                self.failure = self._last_error = str(error)
                 self._pause(RETRY_S)
             except SqlStatementRejected as error:
                 self._log.error("table replication failed", reason=error)
+                self.failure = self._last_error = str(error)
                 self._pause(SYNC_BACKOFF_S)
             except Exception as error:  # noqa: BLE001 - nothing would restart this thread
                 self._log.error("table replication failed", reason=repr(error))
+                self.failure = self._last_error = repr(error)
                 self._rows.write_database.drop_connection()
                 self._rows.read_database.drop_connection()
                 self._pause(RETRY_S)
+
+    def _find_failure(self) -> str:
+        """Return why this node may lack rows that its peers have, or "" if there is no reason."""
+        for reason in self._rows.errors.values():
+            return reason
+        for node in self._mismatched_nodes:
+            return f"node {node} has a different [cluster] provisioned"
+        if all(root == self._rows.known.root_hash for root in self._peer_roots.values()):
+            return ""
+        # A full disk fails only the writes, so the scans in between prove nothing.
+        return self._last_error or ("" if self._has_caught_up else "they are still being copied")
 
     def _pause(self, seconds: float) -> None:
         """Pause without using the database, discarding messages, which peers will resend."""
@@ -597,9 +626,13 @@ class ProvisioningSyncThread:
     def _run_iteration(self) -> None:
         now = time.monotonic()
         if now >= self._next_scan_at:
+            readable = set(self._rows.tables)
             if changes := self._rows.scan_for_changes(wall_ms()):
                 self._report_changes("local row changes detected", changes)
                 self._next_announce_at = 0.0
+            if self._rows.tables.keys() - readable:  # `sipherd db create` has added a table
+                self._sync_backoff.clear()
+                self._has_caught_up = False
             took = time.monotonic() - now
             self._next_scan_at = now + max(SCAN_INTERVAL_S, SCAN_BACKOFF_FACTOR * took)
         if now >= self._next_announce_at:
@@ -642,6 +675,9 @@ class ProvisioningSyncThread:
         A peer that recently had nothing new is skipped.
         """
         now, roots = time.monotonic(), (self._peer_roots[node], self._rows.known.root_hash)
+        if roots[0] == roots[1]:
+            self._rows.clear_record_errors()
+            self._has_caught_up, self._last_error = True, ""
         if roots[0] == roots[1] or now < self._requested_at.get(node, 0.0) + SYNC_TIMEOUT_S:
             return
         if self._sync_backoff.get(node, ())[:2] != roots or now >= self._sync_backoff[node][2]:
@@ -660,6 +696,7 @@ class ProvisioningSyncThread:
             self._report_changes("rows received from node", changes, node=node)
         if answer.next_bucket:
             return
+        self._has_caught_up, self._last_error = True, ""
         # Any remaining difference is for the peer to fetch, or was rejected here.
         until = time.monotonic() + SYNC_BACKOFF_S
         self._sync_backoff[node] = (

@@ -184,6 +184,7 @@ class StorageQueryHandler:
         self.stores = stores
         self.deliveries = RetryingInboxSender(child)
         self.logged_errors: dict[int, str] = {}  # last logged error, by query type
+        self.schema_errors: set[int] = set()  # query types that have hit a missing table or column
 
     def handle_query(self, question: StorageQuery) -> None:
         """Run one built-in query and send its result to the worker."""
@@ -201,6 +202,8 @@ class StorageQueryHandler:
             if question.kind in OPTIONAL_QUERIES and isinstance(error, SqlSchemaMismatch):
                 self.send_result(question, QueryStatus.ANSWERED, [])
                 return
+            if isinstance(error, SqlSchemaMismatch):
+                self.schema_errors.add(question.kind)
             if self.logged_errors.get(question.kind) != str(error):
                 self.logged_errors[question.kind] = str(error)
                 self.child.log.error(

@@ -32,6 +32,7 @@ from proxy.features.sql_location.sql_only import SqlOnlyClient
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.limits.counters import INBOX_FULL
 from proxy.shm.location_table import LocationTable
+from proxy.shm.node_conditions import READS_SUBSCRIBERS, publish_condition
 from proxy.shm.process_table import Counters
 from proxy.shm.table_ids import READER_STORAGE
 from proxy.shm.timed_runs import PeriodicTaskRuns
@@ -248,6 +249,8 @@ class UdpWorker:
         self.periodic_tasks.set_jobs(self.script.periodic_tasks)
         self.policy_tasks.set_handlers(self.script.on_start, self.script.on_event)
         publish_wanted_events(self.child.tables.runs, self.script.on_event)
+        reads_subscribers = self.child.config.auth.enabled and self.script.find_password is None
+        publish_condition(self.child.tables.runs, READS_SUBSCRIBERS, reads_subscribers)
         revision.apply(self.worker, self.loop)
         self._install_policy()
 

@@ -29,6 +29,7 @@ STATUS_BY_HEALTH: Final = {
     HealthStatus.SERVING: READY,
     HealthStatus.NOT_SYNCED: READY_AND_LOADING,
     HealthStatus.NOT_SERVING: NOT_READY,
+    HealthStatus.HANDING_OVER: NOT_READY,
 }
 ALL_IDENTIFIERS: Final = "all"
 

@@ -596,6 +596,32 @@ def test_metrics_and_health_endpoint_agree(child, pages, monkeypatch):
     assert figures() == (0, 0, 503)
 
 
+@pytest.mark.parametrize(
+    ("cause", "successor", "status", "readiness"),
+    [("tables", 0, 2, 503), ("provisioning", 0, 2, 200), ("cdr_tables", 0, 2, 200),
+     ("tables", 2, 4, 503), ("gateways", 2, 4, 503)],
+)  # fmt: skip
+def test_impairment_reaches_health_endpoints_and_metrics(
+    child, pages, monkeypatch, cause, successor, status, readiness
+):
+    monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
+    pages.process_table.claim_row(FIRST_WORKER_ROW - 1, 40, "storage", 1_001)
+    storage = {"loaded": True, "databases": [{"state": "up"}], "impairments": {cause: "broken"}}
+    pages.storage_status.write(orjson.dumps(storage))
+    child.tables.cluster_status = SharedByteString.create(None)
+    cluster = {"at": wall_ms() + 10**9, "clusters": [], "hand_over_to": successor}
+    child.tables.cluster_status.write(orjson.dumps(cluster))
+    found = health.current_health(get_health_sources(child.tables))
+    assert (found.status, found.reason.rpartition(": ")[2]) == (status, "broken")
+    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
+    statuses = [asyncio.run(endpoint.handle_request(at)).status for at in (b"/health", b"/live")]
+    assert statuses == [readiness, 200]
+    gauges = samples(child)
+    impaired = [name for name in gauges if name.startswith("sipherd_impaired") and gauges[name]]
+    assert impaired == [f"sipherd_impaired cause={cause}"]
+    assert gauges["sipherd_handing_over"] == bool(successor)
+
+
 def test_message_counters_and_latency_histograms(whole):
     row = whole.tables.slots.counters(3)
     row.add(measures.RECEIVED_METHOD + measures.METHODS.index("BYE"), 4)
@@ -674,8 +700,9 @@ def test_the_dashboard_names_only_what_is_exported(whole):
     assert named <= exported(whole)
 
 
-def test_manual_names_only_exported_metrics(whole):
-    text = (ROOT / "docs" / "monitoring.md").read_text()
+@pytest.mark.parametrize("file", ["docs/monitoring.md", "conf/prometheus-alerts.yml"])
+def test_manual_and_alert_rules_name_only_exported_metrics(whole, file):
+    text = (ROOT / file).read_text()
     named = set(re.findall(r"\bsipherd_\w+", text))
     assert named
     assert named <= exported(whole)

@@ -1,0 +1,84 @@
+# Prometheus alerting rules for sipherd; see docs/monitoring.md. List this file under `rule_files`.
+groups:
+  - name: sipherd
+    rules:
+      - alert: SipherdNotServing
+        expr: sipherd_serving == 0 and sipherd_handing_over == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} does not serve SIP traffic. Run `sipherd health` there."
+      - alert: SipherdTablesMissing
+        expr: sipherd_impaired{cause="tables"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} rejects requests with 503 because a database table is missing."
+      - alert: SipherdCannotWriteCdrs
+        expr: sipherd_impaired{cause=~"cdr_file|cdr_tables"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot write CDRs ({{ $labels.cause }})."
+      - alert: SipherdProvisioningOutdated
+        expr: sipherd_impaired{cause=~"provisioning|gateways"} == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} uses outdated users or routes ({{ $labels.cause }})."
+      - alert: SipherdHandingOver
+        expr: sipherd_handing_over == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is impaired and leaves its traffic to a peer."
+      - alert: SipherdDatabaseDown
+        expr: sipherd_database_up == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach the database {{ $labels.database }}."
+      - alert: SipherdClusterDegraded
+        expr: sipherd_cluster_synced == 0 or sipherd_peer_up == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach a peer, or is not synchronised."
+      - alert: SipherdGatewayDown
+        expr: sipherd_gateway_up == 0 and sipherd_gateway_enabled == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The gateway {{ $labels.gateway }} is down."
+      - alert: SipherdLocationTableAlmostFull
+        expr: sipherd_usrloc_registered_users / sipherd_location_capacity > 0.9
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Raise [location] capacity on {{ $labels.instance }}."
+      - alert: SipherdDialogTableAlmostFull
+        expr: (sipherd_dialog_active_dialogs + sipherd_dialog_early_dialogs) / sipherd_dialog_capacity > 0.9
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Raise [dialog] capacity on {{ $labels.instance }}."
+      - alert: SipherdLosingMessages
+        expr: rate(sipherd_receive_drops_total[5m]) > 0 or rate(sipherd_inbox_full_total[5m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A receive queue or a worker's inbox overflows on {{ $labels.instance }}."
+      - alert: SipherdOverloaded
+        expr: rate(sipherd_shed_answered_total[5m]) > 0 or rate(sipherd_shed_late_total[5m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Overload control rejects or drops requests on {{ $labels.instance }}."
+      - alert: SipherdSlow
+        expr: histogram_quantile(0.99, rate(sipherd_queue_delay_seconds_bucket[5m])) > 0.02
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The 99th percentile of the queue delay exceeds 20 ms on {{ $labels.instance }}."
+      - alert: SipherdCrashing
+        expr: increase(sipherd_restarts_total[10m]) > 3 or increase(sipherd_internal_errors_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Processes keep restarting, or sipherd has hit a bug, on {{ $labels.instance }}."

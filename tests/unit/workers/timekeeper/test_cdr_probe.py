@@ -1,0 +1,38 @@
+"""The timekeeper tells the health check whether CDRs can be written."""
+
+from __future__ import annotations
+
+import errno
+import os
+
+from proxy.limits.counters import CDR_FAILURES, CDR_WRITTEN
+from proxy.shm.node_conditions import CDR_FILE_ERRNO, read_condition
+from tests.support.workers.child_fixtures import without_root_privileges
+from workers.timekeeper.cdr_probe import FAILURE_MEMORY_S, CdrFileProbe, predict_write_error
+
+
+def test_write_errors_are_predicted_without_creating_the_file(tmp_path, monkeypatch):
+    path = tmp_path / "cdr.jsonl"
+    assert (predict_write_error(path), path.exists()) == (0, False)
+    assert predict_write_error(tmp_path / "gone" / "cdr.jsonl") == errno.ENOENT
+    assert predict_write_error(tmp_path) == errno.EISDIR
+    path.touch(0o400)
+    with without_root_privileges():
+        assert predict_write_error(path) == errno.EACCES
+    path.chmod(0o600)
+    full = os.statvfs_result((4_096, 4_096, 1_000, 1, 1, 100, 50, 50, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _: full)
+    assert predict_write_error(path) == errno.ENOSPC
+
+
+def test_failed_write_counts_until_one_succeeds_or_it_is_forgotten(child):
+    probe, counters = CdrFileProbe(child), child.tables.slots.counters(child.slot)
+    seen = []
+    for now, counter in enumerate((None, CDR_FAILURES, None, CDR_WRITTEN, CDR_FAILURES)):
+        if counter is not None:
+            counters.add(counter)
+        probe.tick(now)
+        seen.append(read_condition(child.tables.runs, CDR_FILE_ERRNO))
+    assert seen == [0, errno.EIO, errno.EIO, 0, errno.EIO]
+    probe.tick(4 + FAILURE_MEMORY_S)
+    assert read_condition(child.tables.runs, CDR_FILE_ERRNO) == 0

@@ -1,0 +1,59 @@
+"""Impairments: faults that keep a running node from authenticating, routing or billing.
+
+The storage process and the timekeeper detect them. The health check reports them, and the clusterer
+compares their severity with that of its peers.
+"""
+
+from __future__ import annotations
+
+import enum
+import os
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
+
+from proxy.shm.named_words import NamedSharedIntegers
+from proxy.shm.node_conditions import CDR_FILE_ERRNO, read_condition
+
+IMPAIRMENTS_KEY: Final = "impairments"  # in the storage process's status: the reasons, by name
+HANDOVER_KEY: Final = "hand_over_to"  # in the clusterer's status: a healthier node's ID, or 0
+
+
+class Severity(enum.IntEnum):
+    """How badly a node is impaired. Nodes exchange these numbers in HEALTH frames."""
+
+    NONE = 0  # nothing that a failover would improve
+    PARTIAL = 1  # calls work, but with outdated data or without CDRs
+    TOTAL = 2  # requests are rejected
+    STOPPING = 3
+
+
+# The names are the values of the label `cause` of the metric `sipherd_impaired`.
+SEVERITIES: Final = {
+    "tables": Severity.TOTAL,
+    "gateways": Severity.PARTIAL,
+    "provisioning": Severity.PARTIAL,
+    "cdr_file": Severity.PARTIAL,
+    "cdr_tables": Severity.NONE,  # the file has the CDRs, and the tables catch up from it
+}
+
+
+class Impairment(NamedTuple):
+    """One fault of a node: its name in `SEVERITIES`, and a sentence for the operator."""
+
+    name: str
+    reason: str
+
+
+def list_impairments(
+    storage_status: Mapping[str, Any], conditions: NamedSharedIntegers | None
+) -> tuple[Impairment, ...]:
+    """Return this node's current impairments, the most severe first."""
+    reasons = dict(storage_status.get(IMPAIRMENTS_KEY, {}))
+    if conditions is not None and (errno := read_condition(conditions, CDR_FILE_ERRNO)):
+        reasons["cdr_file"] = f"the CDR file cannot be written: {os.strerror(errno)}"
+    return tuple(Impairment(name, reasons[name]) for name in SEVERITIES if name in reasons)
+
+
+def worst_severity(impairments: Iterable[Impairment]) -> Severity:
+    """Return the highest severity among the impairments."""
+    return max((SEVERITIES[each.name] for each in impairments), default=Severity.NONE)

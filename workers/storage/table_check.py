@@ -1,0 +1,74 @@
+"""Checks that the tables which this node needs can be read, before a request depends on them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from sqlalchemy import Table, false, literal_column, select
+
+from proxy.shm.node_conditions import READS_SUBSCRIBERS, read_condition
+from proxy.storage import schema
+from proxy.storage.modes import SQL_ONLY
+from proxy.storage.queries import QueryKind
+from workers.runtime.child import ChildProcessContext
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import SqlSchemaMismatch, SqlStatementRejected
+from workers.storage.database_set import DatabaseSet
+
+CHECK_INTERVAL_S: Final = 10.0
+RECHECK_INTERVAL_S: Final = 1.0  # while a table is missing or a query has failed
+# Only some policies use these tables, so they are checked after a query has failed.
+TABLES_BY_QUERY: Final[dict[int, Table]] = {
+    QueryKind.SUBSCRIBER: schema.subscriber,
+    QueryKind.URIS: schema.uri,
+    QueryKind.ALIASES: schema.dbaliases,
+}
+
+
+class RequiredTableCheck:
+    """Finds out periodically which of the required tables are missing or may not be read."""
+
+    def __init__(self, child: ChildProcessContext, databases: DatabaseSet) -> None:
+        self._child, self._databases = child, databases
+        self._checked: list[str] = []
+        self._next_check_at = 0.0
+        self.missing: list[str] = []
+
+    def tick(self, now: float, failed_queries: set[int]) -> bool:
+        """Check the tables if that is due, and return True if `missing` has changed.
+
+        `failed_queries` holds the kinds of query that have hit a missing table. A kind is removed
+        from it once its table can be read.
+        """
+        failed = {kind: TABLES_BY_QUERY[kind] for kind in failed_queries & TABLES_BY_QUERY.keys()}
+        tables = {each.name: each for each in (*self._required_tables(), *failed.values())}
+        is_known = [*tables] == self._checked
+        self._checked = [*tables]
+        delay = 0.0 if failed or self.missing else CHECK_INTERVAL_S - RECHECK_INTERVAL_S
+        if is_known and now < self._next_check_at + delay:
+            return False
+        self._next_check_at = now + RECHECK_INTERVAL_S
+        before = self.missing
+        try:
+            self.missing = [name for name, table in tables.items() if not self._can_read(table)]
+        except (DatabaseUnavailable, SqlStatementRejected):  # an outage is reported separately
+            return False
+        failed_queries -= {kind for kind, table in failed.items() if table.name not in self.missing}
+        return self.missing != before
+
+    def _required_tables(self) -> list[Table]:
+        tables = []
+        if read_condition(self._child.tables.runs, READS_SUBSCRIBERS):
+            tables.append(schema.subscriber)
+        if self._child.config.storage.mode == SQL_ONLY:
+            tables.append(schema.location)
+        return tables
+
+    def _can_read(self, table: Table) -> bool:
+        try:
+            self._databases.fetch_rows(
+                select(literal_column("1")).select_from(table).where(false())
+            )
+        except SqlSchemaMismatch:
+            return False
+        return True

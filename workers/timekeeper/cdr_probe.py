@@ -1,0 +1,61 @@
+"""Tells the health check whether CDRs can be written, even on a standby that writes none."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+from typing import Final
+
+from proxy.limits.counters import CDR_FAILURES, CDR_WRITTEN
+from proxy.shm.node_conditions import CDR_FILE_ERRNO, publish_condition
+from workers.runtime.child import ChildProcessContext
+
+MIN_FREE_BYTES: Final = 65_536
+# How long a failed write counts if no later one shows a recovery. A node that has handed over the
+# virtual IP makes no further attempts.
+FAILURE_MEMORY_S: Final = 60.0
+
+
+def predict_write_error(path: Path) -> int:
+    """Return the errno with which appending to a file would fail, or 0, without writing to it."""
+    try:
+        existing = path if path.exists() else path.parent
+        disk = os.statvfs(existing)
+    except OSError as error:
+        return error.errno or errno.EIO
+    if path.is_dir():
+        return errno.EISDIR
+    if not os.access(existing, os.W_OK, effective_ids=True):
+        return errno.EROFS if disk.f_flag & os.ST_RDONLY else errno.EACCES
+    free_blocks = disk.f_bavail if os.geteuid() else disk.f_bfree
+    is_full = disk.f_blocks and free_blocks * disk.f_frsize < MIN_FREE_BYTES
+    lacks_inode = existing != path and disk.f_files and not disk.f_favail
+    return errno.ENOSPC if is_full or lacks_inode else 0
+
+
+class CdrFileProbe:
+    """Publishes once a second whether the CDR file is writable."""
+
+    def __init__(self, child: ChildProcessContext) -> None:
+        self._child = child
+        self._counters = child.tables.slots.counters(child.slot)
+        self._attempts = self._read_attempts()
+        self._failing_until = 0.0
+
+    def _read_attempts(self) -> tuple[int, int]:
+        return self._counters.get(CDR_FAILURES), self._counters.get(CDR_WRITTEN)
+
+    def tick(self, now: float) -> None:
+        """Inspect the file system and the outcome of the latest writes, and publish the result."""
+        (failures, written), self._attempts = self._attempts, self._read_attempts()
+        if self._attempts[0] > failures:
+            self._failing_until = now + FAILURE_MEMORY_S
+        elif self._attempts[1] > written:
+            self._failing_until = 0.0
+        dialog, error = self._child.config.dialog, 0
+        if dialog.enabled and dialog.cdr_file is not None:
+            error = predict_write_error(dialog.cdr_file)
+        if not error and now < self._failing_until:
+            error = errno.EIO  # the log has the exact reason
+        publish_condition(self._child.tables.runs, CDR_FILE_ERRNO, error)
