@@ -158,6 +158,7 @@ class FrameKind(IntEnum):
     COPY = 23
     AUTH_DROP = 24
     AUTH_DROP_ACK = 25
+    HEALTH = 30
 
 
 class Hello(NamedTuple):

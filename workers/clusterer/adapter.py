@@ -36,3 +36,6 @@ class ReplicationAdapter:
         a commit conflict. `TableFull` and `LockTimeout` leave the record unchanged.
         """
         raise NotImplementedError
+
+    def on_combined(self, key: bytes, ours: bytes, theirs: bytes) -> None:
+        """Handle a committed merge whose result has parts of both the local and a peer's record."""

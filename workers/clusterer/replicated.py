@@ -36,6 +36,7 @@ from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import DESTINATIONS, DIALOGS, LOCATION
 from proxy.shm.words import get_u32
 from workers.clusterer.adapter import ReplicationAdapter
+from workers.clusterer.contact_limit import MergedContactLimit
 from workers.clusterer.store import ReplicatedTableStore
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster_rules import gateway_quota_cluster_id
@@ -61,6 +62,18 @@ class LocationAdapter(ReplicationAdapter):
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
         """Write a location record merged from a peer into the table; return False on a conflict."""
         return commit_location_record(self.table, key, stamp, body)
+
+
+class RegistrationAdapter(LocationAdapter):
+    """Replication adapter for the location table, which also enforces `max_contacts`."""
+
+    def __init__(self, child: ChildProcessContext) -> None:
+        super().__init__(child.tables.location)
+        self._limit = MergedContactLimit(child)
+
+    def on_combined(self, key: bytes, ours: bytes, theirs: bytes) -> None:
+        """Remove the bindings by which the merge has exceeded `max_contacts`."""
+        self._limit.enforce(key, ours, theirs)
 
 
 class GatewayStateAdapter(ReplicationAdapter):
@@ -221,7 +234,7 @@ def create_dialog_adapter(child: ChildProcessContext) -> DialogAdapter | None:
 
 
 ADAPTERS: Final[dict[int, Callable[[ChildProcessContext], ReplicationAdapter | None]]] = {
-    table_ids.LOCATION: lambda child: LocationAdapter(child.tables.location),
+    table_ids.LOCATION: RegistrationAdapter,
     table_ids.DIALOGS: create_dialog_adapter,
     table_ids.SUBSCRIPTIONS: _subscription_adapter,
     table_ids.WAKING: lambda child: LocationAdapter(child.tables.waking, table_ids.WAKING),

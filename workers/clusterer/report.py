@@ -12,8 +12,10 @@ from proxy.cluster.cluster import Cluster
 from proxy.errors import ShmError
 from proxy.limits import counters as ids
 from proxy.shm.history import EventKind, HistoryEvent
+from workers.clusterer.handover import HealthExchange
 from workers.clusterer.saved_state import WRITE_RETRY_MS
 from workers.clusterer.topology import ClusterTopology
+from workers.runtime.impairments import HANDOVER_KEY
 from workers.settings.contents import COUNTER_CAPABILITIES
 
 # Mapping from the bus's and the clusters' counter names to statistics counters.
@@ -62,6 +64,7 @@ class ClusterStatusReporter:
         self._command_results = command_results  # results of control commands
         self._counters = topology.child.tables.slots.counters(topology.child.slot)
         self._reported_counts: dict[int, Counter[str]] = {}
+        self._health = HealthExchange(topology)
         self._write_at = 0
         self._watch_at = -1
         self._is_new = False  # this node has never seen a peer
@@ -153,6 +156,7 @@ class ClusterStatusReporter:
             "at": wall,
             "epoch": topology.saved_state.epoch,
             "answers": self._command_results,
+            HANDOVER_KEY: self._health.tick(now),
             "clusters": [
                 self._cluster_entry(cluster, now) for cluster in topology.clusters.values()
             ],

@@ -152,6 +152,8 @@ class ReplicatedTableStore:
             if adapter.commit(key, stamp, payload, merged):
                 if not self._reader.skip_own_change(key, records.last_change_position):
                     self._own_changes.add(records.last_change_position)
+                if ours is not None and adapter.codec.was_combined:
+                    adapter.on_combined(key, ours, body)
                 return merged
         raise LockTimeout(
             f"too many concurrent changes to the record of {key!r} to merge a peer's update"

@@ -33,6 +33,7 @@ from proxy.storage.status import persisted_removal_version
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.settings.contents import DESTINATIONS, TABLES
+from workers.timekeeper.cdr_probe import CdrFileProbe
 from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.gateways import GatewayHealthMonitor
 from workers.timekeeper.history import EventHistoryWriter, expired_binding_events
@@ -55,6 +56,7 @@ def run(child: ChildProcessContext) -> int:
     sweeper = TableSweeper(child, history)
     dialogs = DialogMaintenance(child, history)
     gateways = GatewayHealthMonitor(child, history)
+    cdr_probe = CdrFileProbe(child)
     gauge = SystemLoadSampler(child)
     load = ProcessCpuSampler(child)
     next_turn = time.monotonic() + TICK_INTERVAL_S
@@ -71,6 +73,7 @@ def run(child: ChildProcessContext) -> int:
             history.tick(now, wall_ms)
             sweeper.tick(now, wall_ms // 1_000)
             dialogs.tick(now, wall_ms)
+            cdr_probe.tick(now)
         has_gateways = child.config.gateways or child.tables.gateways.snapshot_generation
         if gauge.is_needed or has_gateways or dialogs.reports_answered_calls:
             return int(SAMPLE_S * 1_000)

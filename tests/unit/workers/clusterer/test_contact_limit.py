@@ -1,0 +1,51 @@
+"""`max_contacts` also holds for an AoR whose bindings were accepted by two nodes."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from proxy.cluster.store import ExpiryCutoffs
+from proxy.registrar.binding import Binding, decode, encode
+from proxy.registrar.commit import commit_location_record
+from proxy.shm.table_ids import LOCATION
+from tests.support.workers.changed_settings import with_setting
+from workers.clusterer.replicated import open_replicated_table_store
+
+AOR = b"alice@example.com"
+
+
+def record(node: int, ages: list[int]) -> bytes:
+    """Return a location record with bindings that were registered so many seconds ago."""
+    now, bindings = int(time.time()), []
+    for age in ages:
+        binding = Binding(b"sip:%d@192.0.2.1" % age, b"call", 1)
+        binding.origin, binding.modified, binding.expires = node, now - age, now + 600
+        binding.version = (now - age) * 1_000 << 16
+        bindings.append(binding)
+    return encode(bindings)
+
+
+@pytest.mark.parametrize("is_swapped", [False, True])
+@pytest.mark.parametrize(
+    ("first", "second", "kept"),
+    [
+        ([1, 4, 5], [2, 3, 6], [1, 2, 3]),
+        ([1], [2, 3], [1, 2, 3]),
+        ([1, 3, 4, 5], [2], [1, 2, 3, 4]),  # an operator has exceeded the limit on purpose
+    ],
+)
+def test_both_nodes_keep_the_newest_contacts(child, first, second, kept, is_swapped):
+    child.config = with_setting(child.config, "registrar", "max_contacts", 3)
+    records = [record(1, first), record(2, second)]
+    ours, theirs = reversed(records) if is_swapped else records
+    assert commit_location_record(child.tables.location, AOR, 0, ours)
+    store = open_replicated_table_store(child, ["location"])
+    now = int(time.time())
+    for _ in range(2):  # the tombstones keep a repeated record from bringing the surplus back
+        store.merge_peer_record(LOCATION, AOR, theirs, ExpiryCutoffs(7, now, 0, 0))
+        stored = decode(child.tables.location.read(AOR))
+        live = sorted(each.contact for each in stored if each.is_live(now))
+        assert live == [b"sip:%d@192.0.2.1" % age for age in kept]
+    assert store.at_end == (len(kept) == len(first + second)), "a removal must be replicated"

@@ -1,0 +1,35 @@
+"""Enforces `[registrar] max_contacts` on AoRs whose bindings were accepted by different nodes."""
+
+from __future__ import annotations
+
+from proxy.errors import ShmError
+from proxy.limits.counters import LOCK_TIMEOUTS
+from proxy.registrar.edit import LocationEditor
+from proxy.registrar.record import binding_count
+from proxy.registrar.rules import RegistrarRules
+from proxy.versions.hlc import HybridClock
+from workers.runtime.child import ChildProcessContext
+from workers.system.clocks import wall_ms
+
+
+class MergedContactLimit:
+    """Removes the surplus after a merge, as a local change that replicates like any other."""
+
+    def __init__(self, child: ChildProcessContext) -> None:
+        self._child = child
+        rules = RegistrarRules((), node=child.config.node.id, replicated=True)
+        self._editor = LocationEditor(child.tables.location, rules, HybridClock())
+
+    def enforce(self, aor: bytes, ours: bytes, theirs: bytes) -> None:
+        """Apply the limit to an AoR after the records `ours` and `theirs` have been merged."""
+        limit = self._child.config.registrar.max_contacts
+        # a delta record (-1) only refreshes the bindings that are already here
+        if binding_count(theirs) < 0 or binding_count(ours) + binding_count(theirs) <= limit:
+            return
+        try:
+            removed = self._editor.remove_merge_surplus(aor, limit, (ours, theirs), wall_ms())
+        except ShmError:  # the peer applies the same limit
+            self._child.tables.slots.counters(self._child.slot).add(LOCK_TIMEOUTS)
+            return
+        if removed:
+            self._child.log.info("surplus contacts removed", aor=aor, contacts=removed)

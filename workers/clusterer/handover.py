@@ -1,0 +1,113 @@
+"""Decides whether an impaired node should hand its traffic over to a healthier peer.
+
+keepalived and Pacemaker see only the local health check. If it failed on every impaired node, a
+fault that all nodes share would leave the virtual IP with none of them. So the nodes compare their
+severities, and only one that is worse off than a peer gives way.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import orjson
+
+from proxy.cluster.cluster import Cluster
+from proxy.cluster.frames import Frame
+from proxy.cluster.link import PeerLink
+from proxy.cluster.messages import FrameKind
+from workers.clusterer.topology import ClusterTopology
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.impairments import Severity, list_impairments, worst_severity
+
+HANDOVER_DELAY_MS: Final = 3_000  # time for a peer to notice a fault that both nodes have
+TAKEOVER_WAIT_MS: Final = 10_000  # time for a peer to take the virtual IP
+SEVERITY_LIFETIME_MS: Final = 3_000  # an impaired node repeats its severity every second
+RETRY_MS: Final = 600_000  # delay after a handover that no peer accepted
+
+
+def local_severity(child: ChildProcessContext) -> Severity:
+    """Return how badly this node is impaired, for comparison with its peers."""
+    tables, config = child.tables, child.config
+    storage = orjson.loads(tables.storage.read() or b"{}") if config.needs_storage_process else {}
+    if tables.places.is_stopping:
+        return Severity.STOPPING
+    if storage.get("away") and config.auth.enabled:  # only cached credentials still work
+        return Severity.TOTAL
+    return worst_severity(list_impairments(storage, tables.runs))
+
+
+class HandoverDecision:
+    """The decision to give way to a healthier peer, which is withdrawn if no peer takes over."""
+
+    def __init__(self) -> None:
+        self._start_at: int | None = None  # None while no peer is healthier
+        self._give_up_at = 0
+
+    def update(self, own: int, peers: dict[int, int], is_peer_active: bool | None, now: int) -> int:
+        """Return the ID of the peer that should take over, or 0 if this node should keep serving.
+
+        Args:
+            own: This node's `Severity`.
+            peers: The severities of the reachable, synchronised peers, by node ID.
+            is_peer_active: Whether a peer has the virtual IP; None if no sharing tag follows one.
+            now: Monotonic time in milliseconds.
+        """
+        severity, best = min(((each, node) for node, each in peers.items()), default=(own, 0))
+        if severity >= own or own == Severity.STOPPING:
+            self._start_at = None
+            return 0
+        if self._start_at is None:
+            self._start_at = now + HANDOVER_DELAY_MS
+        if is_peer_active is not False:
+            self._start_at = min(self._start_at, now + HANDOVER_DELAY_MS)
+        if is_peer_active is not False or now < self._start_at:
+            self._give_up_at = max(now, self._start_at) + TAKEOVER_WAIT_MS
+        if now >= self._give_up_at:  # the peer's keepalived may be stopped
+            self._start_at = now + RETRY_MS
+        return best if now >= self._start_at else 0
+
+
+class HealthExchange:
+    """Tells the peers this node's severity, and compares it with theirs.
+
+    Only an impaired node sends HEALTH frames, so a silent peer, such as one of an earlier version,
+    counts as healthy. Only `[cluster]` itself takes part, because further ones span other sites.
+    """
+
+    def __init__(self, topology: ClusterTopology) -> None:
+        self._child, self._clusters = topology.child, topology.clusters
+        self._decision = HandoverDecision()
+        self._successor = 0
+        self._received: dict[int, tuple[int, int]] = {}  # by node ID: severity and its expiry
+        topology.listeners.append(self._register_handler)
+
+    def _register_handler(self, cluster: Cluster) -> None:
+        cluster.register_frame_handler(FrameKind.HEALTH, self._on_health_frame)
+
+    def _on_health_frame(self, link: PeerLink, frame: Frame, now: int, _wall: int) -> None:
+        if frame.body:
+            self._received[link.peer] = frame.body[0], now + SEVERITY_LIFETIME_MS
+
+    def tick(self, now: int) -> int:
+        """Return the ID of the peer that should take over, or 0 if this node keeps serving."""
+        settings = self._child.config.cluster
+        cluster = self._clusters.get(settings.id)
+        if cluster is None:
+            return 0
+        own, peers = local_severity(self._child), {}
+        for node, link in cluster.links.items():
+            if own:
+                cluster.wire.send_frame(link, FrameKind.HEALTH, 0, bytes((own,)))
+            heartbeat = cluster.membership.peers[node].last_heartbeat
+            if link.next_hop and heartbeat is not None and heartbeat.has_baseline:
+                severity, expires_at = self._received.get(node, (0, 0))
+                peers[node] = severity if now < expires_at else Severity.NONE
+        floating = [name for name, tag in settings.tags.items() if tag.address is not None]
+        is_peer_active = all(cluster.tags.get(name).active_node in peers for name in floating)
+        successor = self._decision.update(own, peers, is_peer_active if floating else None, now)
+        if successor and not self._successor:
+            self._child.log.warning("handing over to a healthier node", node=successor)
+        elif self._successor and not successor:
+            self._child.log.notice("no longer handing over")
+        self._successor = successor
+        return successor
