@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import inspect
 import json
+import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from reference_markdown import code_block, page, paragraph, table
 
 from workers.control.commands import _opensips4_name, command_help, commands_by_topic
+from workers.control.commands.help_texts import (
+    describe_fields,
+    describe_parameters,
+    describe_result,
+)
 
 INTRODUCTION = """\
-This page lists every management command of `sipherd ctl` with its parameters. The commands have the
+This page lists every management command of `sipherd ctl` with its parameters and result
+fields. The commands have the
 names and result formats of the corresponding OpenSIPS MI functions, where those exist.
 
 Give parameters by position or as `name=value`. A boolean is `1` or `0`, `yes` or `no`, `on` or
@@ -46,9 +53,20 @@ def _command(name: str, method: Callable[..., Any]) -> Iterator[str]:
     yield f"### `{name}`"
     yield code_block(f"sipherd ctl {name}{usage}", "text")
     yield from map(paragraph, texts["Help"].split("\n\n"))
-    yield table(("Parameter", "Type", "Default"), map(_parameter, parameters))
+    meanings = describe_parameters(method)
+    rows = [(*_parameter(each), _markdown(meanings[each.name])) for each in parameters]
+    yield table(("Parameter", "Type", "Default", "Meaning"), rows)
+    fields = [(f"`{field}`", _markdown(text)) for field, text in describe_fields(name).items()]
+    if not fields:
+        yield f"Result: {describe_result(name)}"
+    yield table(("Result field", "Meaning"), fields)
     if (alias := _opensips4_name(name)) != name:
         yield f"OpenSIPS 4 name: `{alias}`."
+
+
+def _markdown(text: str) -> str:
+    """Format the names of configuration sections as code."""
+    return re.sub(r"\[[\w.]+\]", r"`\g<0>`", text)
 
 
 def _parameter(parameter: inspect.Parameter) -> tuple[str, str, str]:

@@ -115,7 +115,9 @@ def ctl(config: Path, method: str, params: list[str]) -> int:
         _print_error(answer["error"])
         return ExitStatus.FAILED
     if os.isatty(1):
-        result = answer["result"]
+        from workers.cli.readable_values import make_readable
+
+        result = make_readable(answer["result"])
         columns = os.get_terminal_size(1).columns or COLUMNS
         if method in DUMPS:
             result = fit_rows_to_width(flatten_ul_dump(result), columns)

@@ -25,6 +25,11 @@ from workers.control.commands.command import (
 from workers.control.commands.core import ConnectionCommands, CoreCommands
 from workers.control.commands.dialog import DialogCommands
 from workers.control.commands.gateways import GatewayCommands
+from workers.control.commands.help_texts import (
+    describe_fields,
+    describe_parameters,
+    describe_result,
+)
 from workers.control.commands.history import HistoryCommands
 from workers.control.commands.limits import LimitCommands
 from workers.control.commands.location import LocationCommands
@@ -162,8 +167,9 @@ class CommandRegistry(CommandGroup):
     @runs_inline
     @command
     def help(self, mi_cmd: str = "") -> dict[str, str]:
-        """Describe all commands, or one command and its parameters. `help statistics` describes the
-        statistics.
+        """Describe all commands, or one command with its parameters and result fields.
+
+        `help statistics` describes the statistics.
         """
         return command_help(mi_cmd)
 
@@ -216,7 +222,13 @@ def command_help(subject: str = "") -> dict[str, str]:
         raise CommandError(NOT_FOUND, UNKNOWN_COMMAND, HELP)
     _, *takes = inspect.signature(method).parameters.values()
     words = [each.name if each.default is each.empty else f"[{each.name}]" for each in takes]
-    return {"Help": inspect.getdoc(method) or "", "Parameters": " ".join(words) or "none"}
+    return {
+        "Help": inspect.getdoc(method) or "",
+        "Parameters": " ".join(words) or "none",
+        **{f"  {name}": text for name, text in describe_parameters(method).items()},
+        "Result": describe_result(method.__name__),
+        **{f"  .{name}": text for name, text in describe_fields(method.__name__).items()},
+    }
 
 
 def _resolve_command(

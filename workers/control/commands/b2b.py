@@ -119,10 +119,9 @@ class B2bCommands(DialogCommandBase):
 
     @command
     def b2b_list(self) -> dict[str, Any]:
-        """List the B2BUA sessions: bridged calls, calls being transferred, and `stand_between`
-        calls.
+        """List the B2BUA sessions: bridged calls, calls being transferred, and `b2bua()` calls.
 
-        `stand_between` corresponds to OpenSIPS' "top hiding" scenario.
+        `b2bua()` corresponds to OpenSIPS' "top hiding" scenario.
         """
         sessions: dict[bytes, dict[str, Any]] = {}
         for dialog in self._iter_dialogs():

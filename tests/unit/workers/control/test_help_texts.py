@@ -1,0 +1,80 @@
+"""`help COMMAND` describes every parameter and every result field."""
+
+import ast
+import inspect
+from pathlib import Path
+
+import pytest
+
+from proxy.cluster import status
+from proxy.shm.history import HistoryEvent
+from workers.cli.readable_values import make_readable
+from workers.control.commands import command_help, commands_by_topic
+from workers.control.commands.help_texts import describe_fields, describe_parameters, load_help
+
+COMMANDS = {name: method for each in commands_by_topic().values() for name, method in each.items()}
+# Keys of dict literals that only wrap a list or another object, or that belong to no result.
+NOT_FIELDS = """
+    AORs, Buckets, CALLEES, Capabilities, Carriers, Clusters, Contacts, Destinations, Dialog,
+    Dialogs, Domains, GW List, Gateways, Identifiers, Nodes, PARTITIONS, Partitions, Phones, Pipe,
+    Pipes, Processes, Profile, Profiles, Records, Registrant, Replication Nodes, Reports, Resources,
+    SET, SETS, Subscriptions, Tables, Tuples, URLS, context, events, peers, trace destinations,
+    arguments, at, begin, capability, cluster, clusterer, collector, core, databases, end, ends_at,
+    gateways, name, node, number, on, status
+"""
+
+
+def literal_keys(path):
+    tree = ast.parse(Path(path).read_text())
+    keys = [key for node in ast.walk(tree) if isinstance(node, ast.Dict) for key in node.keys]
+    return {key.value for key in keys if isinstance(getattr(key, "value", None), str)}
+
+
+def test_help_describes_only_existing_commands_and_parameters():
+    sections = {name: each for name, each in load_help().items() if name != "common_parameters"}
+    assert set(sections) <= set(COMMANDS)
+    for name, section in sections.items():
+        assert set(section.get("parameters", ())) <= set(describe_parameters(COMMANDS[name])), name
+
+
+@pytest.mark.parametrize("name", sorted(set(COMMANDS) - {"help", "which"}))
+def test_command_that_returns_more_than_ok_describes_its_result(name):
+    returns_text = inspect.signature(COMMANDS[name]).return_annotation == "str"
+    assert (command_help(name)["Result"] == '"OK".') == returns_text
+
+
+def test_every_field_that_a_command_module_writes_is_described():
+    by_file = {}
+    for name, method in COMMANDS.items():
+        by_file.setdefault(inspect.getfile(method), set()).update(describe_fields(name))
+    del by_file[inspect.getfile(COMMANDS["help"])]
+    by_file[status.__file__] = by_file[inspect.getfile(COMMANDS["cluster_status"])]
+    ignored = {each.strip() for each in NOT_FIELDS.split(",")}
+    for path, described in by_file.items():
+        assert literal_keys(path) - described - ignored == set(), path
+    assert set(HistoryEvent._fields) <= set(describe_fields("history"))
+
+
+def test_help_for_a_command_lists_its_parameters_and_fields():
+    texts = command_help("table_get")
+    assert texts["Parameters"] == "table key"
+    assert [name for name in texts if name[0] == " "] == [
+        "  table",
+        "  key",
+        "  .value",
+        "  .seconds",
+    ]
+
+
+def test_terminal_output_has_local_times_and_method_names():
+    result = {
+        "Contacts": [{"Methods": 1 | 8 | 16384}, {"Methods": 0xFFFF_FFFF}],
+        "Dialog": {"callid": "a", "state": 2, "timestart": 7, "datestart": "then"},
+        "since": None,
+        "until": 86_400 * 180,
+        "state": 4,
+    }
+    shown = make_readable(result)
+    assert shown["Contacts"] == [{"Methods": "INVITE, BYE, others"}, {"Methods": "all"}]
+    assert shown["Dialog"] == {"callid": "a", "state": "2 (early)", "datestart": "then"}
+    assert (shown["since"], shown["until"][:7], shown["state"]) == (None, "1970-06", 4)

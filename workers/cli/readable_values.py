@@ -1,0 +1,54 @@
+"""Replaces Unix times, bit masks and state numbers in a command's result, for a terminal."""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final
+
+from proxy.dialog.states import DialogState
+from proxy.registrar.methods import ALL_METHODS, METHOD_BITS, OTHER_METHOD
+
+_TIME_FIELDS: Final = frozenset({"Started", "lifetime", "opened", "since", "until"})
+# The result already has these as local time too.
+_REDUNDANT_TIME_FIELDS: Final = {
+    "timestart": "datestart",
+    "timeout": "dateout",
+    "Timestamp": "Date",
+}
+_DIALOG_STATES: Final[dict[int, str]] = {
+    DialogState.UNCONFIRMED: "INVITE sent",
+    DialogState.EARLY: "early",
+    DialogState.CONFIRMED_NA: "answered, no ACK yet",
+    DialogState.CONFIRMED: "confirmed",
+    DialogState.DELETED: "ended",
+}
+
+
+def make_readable(value: Any) -> Any:
+    """Return a copy of a JSON result in which people can read the numbers."""
+    if isinstance(value, list):
+        return [make_readable(each) for each in value]
+    if not isinstance(value, dict):
+        return value
+    return {
+        name: _readable_number(name, each, value) if type(each) is int else make_readable(each)
+        for name, each in value.items()
+        if _REDUNDANT_TIME_FIELDS.get(name) not in value
+    }
+
+
+def _readable_number(name: str, number: int, fields: dict[str, Any]) -> Any:
+    if name in _TIME_FIELDS:
+        return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(number)) if number else None
+    if name == "Methods":
+        return _method_names(number)
+    if name == "state" and "callid" in fields:
+        return f"{number} ({_DIALOG_STATES[number]})"
+    return number
+
+
+def _method_names(mask: int) -> str:
+    if mask == ALL_METHODS:
+        return "all"
+    bits = {**METHOD_BITS, "others": OTHER_METHOD}
+    return ", ".join(name for name, bit in bits.items() if mask & bit)
