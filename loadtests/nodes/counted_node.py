@@ -13,10 +13,11 @@ from hashlib import md5
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from loadtests.databases.subscribers import PASSWORD
 from loadtests.nodes import counted_worker
 from loadtests.nodes.counted_worker import SDP, ValgrindCounter, WorkerBenchmark
 from loadtests.nodes.setups import settings
-from loadtests.nodes.setups.settings import PASSWORD, PBX_ADDRESSES, SUBSCRIBER_PREFIX
+from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_PREFIX
 from proxy.features.media.bencode import bencode_dumps, bencode_loads
 from proxy.shm.changes import MAX_READERS
 from proxy.sip.address import Address

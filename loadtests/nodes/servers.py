@@ -12,7 +12,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -281,14 +281,18 @@ class Sipherd(Server):
 
 
 class Kamailio(Server):
-    """A Kamailio server with the minimal configuration that allows a fair comparison."""
+    """A Kamailio server, by default with the minimal configuration that allows a fair comparison.
+
+    In `template`, `#LISTEN#` becomes the listen lines, and `#NAME#` becomes `values[NAME]`.
+    """
 
     name = "kamailio"
     defines: tuple[str, ...] = ()
-    password = ""
+    template = Path(__file__).with_name("kamailio.cfg")
+    values: Mapping[str, str] = {}
 
     def command(self) -> list[str]:
-        template = (Path(__file__).with_name("kamailio.cfg")).read_text()
+        template = self.template.read_text()
         listen = f"listen=udp:{self.host}:{self.port}"
         if self.ipv6:
             listen += f"\nlisten=udp:[::1]:{self.port}"
@@ -296,7 +300,8 @@ class Kamailio(Server):
             tcp, tls = self.streams_port, self.streams_port + 1
             listen += f"\nlisten=tcp:{self.host}:{tcp}\nlisten=tls:{self.host}:{tls}"
         config = self.directory / "kamailio.cfg"
-        template = template.replace("#PASSWORD#", self.password)
+        for name, value in self.values.items():
+            template = template.replace(f"#{name}#", value)
         config.write_text(template.replace("#LISTEN#", listen))
         return [
             "kamailio",
@@ -314,6 +319,8 @@ class Kamailio(Server):
             "16",
             "-f",
             str(config),
+            "-w",
+            str(self.directory),
             "-Y",
             str(self.directory),
             *(word for define in self.defines for word in ("-A", define)),

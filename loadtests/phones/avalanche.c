@@ -96,7 +96,7 @@ static void send_register(int number) {
                     "Call-ID: a%x-%d@%s\r\nCSeq: %u REGISTER\r\nContact: <sip:%s@%s;transport=udp>;expires=3600\r\n",
                     want.domain, line->name, run_id, number, p->serial, name, want.domain, p->serial, name,
                     want.domain, run_id, number, line->name, first_cseq + p->serial, name, line->name);
-    if (want.password) n += write_authorization(b + n, &p->credentials, name, want.domain, run_id);
+    if (want.password) n += write_authorization(b + n, &p->credentials, name, "REGISTER", want.domain, run_id);
     n += sprintf(b + n, "User-Agent: avalanche\r\nAllow: INVITE, ACK, BYE, CANCEL, OPTIONS, NOTIFY\r\n"
                  "Content-Length: 0\r\n\r\n");
     queue(line, n, &want.server);

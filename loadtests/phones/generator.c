@@ -15,7 +15,13 @@
  * Unanswered requests are sent again after 0.5, 1, 2, 4 s and given up after 8 s; new ones of a mix after 3 s.
  * -p PID: processor time (user + system) of PID and all its descendants is read at both ends of the
  *         measured part. Filling is not part of it.
- * -a PASSWORD: telephones answer challenges (SHA-256, qop auth), each reuses its nonce with the next nc.
+ * -a PASSWORD: phones answer challenges (SHA-256 or MD5), and reuse the nonce for later REGISTERs.
+ * -C: phones do not reuse nonces, so every REGISTER is challenged.
+ * -U PREFIX: the phones' names are PREFIX and a number. They also make the calls, answering a 407 with -a.
+ * -n PREFIX: calls go to PREFIX and a number, and are answered by a gateway on 127.0.0.2.
+ * -N: phones are behind NAT, so Via and Contact have a private address.
+ * -K: skip the fill, because the phones are already registered or need not be.
+ * -L: each phone makes one call and never hangs up.
  * -A RATE: ten more seconds at this rate; `calm_after_s` is when in them nobody was refused any more.
  * -c N: in a mix every N-th operation is a call.  -H SECONDS: how long a call lasts.
  * -i: telephones name a +sip.instance.  -f: first local port (two are used).  -D: domain.
@@ -36,8 +42,9 @@ enum { MODES = sizeof mode_names / sizeof *mode_names };
 static struct {
     enum mode mode;
     struct sockaddr_in server;
-    const char *domain, *password;
+    const char *domain, *password, *user_prefix, *dialled_prefix;
     int users, window, first_port, root_pid, with_instance, call_every;
+    int forgets_nonces, behind_nat, skips_fill, leaves_calls_up;
     double seconds, rate, hold, rate_after;
 } want = {.domain = "example.com", .users = 1000, .window = 128, .first_port = 23000, .seconds = 5, .call_every = 5};
 
@@ -86,6 +93,8 @@ static double tree_cpu(int root) {
 }
 
 static struct channel caller, callee;
+static struct channel *registrant; /* the socket that sends REGISTERs */
+static const char *caller_address, *callee_address; /* in Via and Contact */
 
 /* ---- operations ---- */
 
@@ -94,12 +103,12 @@ struct operation {
     uint32_t serial;
     int user, challenged, is_call, again;
     double due, sent, patience, hung_up;
-    char to_tag[128], target[256], routes[1024];
+    char to_tag[128], target[768], routes[1024];
 };
 static struct operation operations[OPERATIONS];
 static int free_list[OPERATIONS], free_count, highest; /* slot that was ever taken */
 static uint32_t run_id, serial, first_cseq;
-static char prefix = 'u'; /* telephones u0, u1 ...; those that are called b0, b1 ... */
+static const char *prefix; /* without -U, phones are u0, u1 ..., and those that are called b0, b1 ... */
 static struct { long done, challenged, resent, gave_up, refused, skipped, errors[700]; } tally;
 static struct histogram whole, setup, refreshes, byes;
 static struct { long calls, refreshes, byes, byes_answered, calls_refused, refreshes_refused, admitted_late; } mix;
@@ -114,7 +123,8 @@ static const char SDP[] =
 
 static int write_via(char *b, int slot, char kind) {
     return sprintf(b, "Via: SIP/2.0/UDP %s;branch=z9hG4bK%x.%x.%x.%c;rport\r\nMax-Forwards: 70\r\n",
-                   caller.name, run_id, slot, operations[slot].serial, kind);
+                   kind == 'r' && registrant == &callee ? callee_address : caller_address,
+                   run_id, slot, operations[slot].serial, kind);
 }
 
 static int write_options(char *b, int slot) {
@@ -130,50 +140,81 @@ static int write_options(char *b, int slot) {
 static struct credentials *credentials;
 static char *registering; /* by user: its REGISTER of a refresh run is not answered yet */
 
+/* The results of these three functions are valid until the next call of the same function. */
+
 static const char *name_of(int user) {
-    static char name[16];
-    snprintf(name, sizeof name, "%c%d", prefix, user);
+    static char name[64];
+    snprintf(name, sizeof name, "%s%d", prefix, user);
     return name;
 }
 
+static const char *caller_of(const struct operation *o) {
+    static char name[64];
+    if (!want.user_prefix) return "caller";
+    snprintf(name, sizeof name, "%s%d", prefix, (o->user + 1) % want.users);
+    return name;
+}
+
+static const char *dialled_by(const struct operation *o) {
+    static char address[160];
+    snprintf(address, sizeof address, "%s%d@%s", want.dialled_prefix ? want.dialled_prefix : prefix, o->user,
+             want.domain);
+    return address;
+}
+
+static int is_called(void) { return want.mode == CALL_MODE || want.mode == MIX_MODE; }
+
 static int write_register(char *b, int slot) {
     struct operation *o = &operations[slot];
-    const char *contact = want.mode == CALL_MODE || want.mode == MIX_MODE ? callee.name : caller.name;
+    const char *name = name_of(o->user), *contact = is_called() ? callee_address : caller_address;
     int n = sprintf(b, "REGISTER sip:%s SIP/2.0\r\n", want.domain);
     n += write_via(b + n, slot, 'r');
-    n += sprintf(b + n, "From: \"Phone %d\" <sip:%c%d@%s>;tag=r%x\r\nTo: \"Phone %d\" <sip:%c%d@%s>\r\n"
-                 "Call-ID: r%x-%d@%s\r\nCSeq: %u REGISTER\r\nContact: <sip:%c%d@%s;transport=udp>",
-                 o->user, prefix, o->user, want.domain, o->serial, o->user, prefix, o->user, want.domain, run_id,
-                 o->user, caller.name, first_cseq + o->serial, prefix, o->user, contact);
+    n += sprintf(b + n, "From: \"Phone %d\" <sip:%s@%s>;tag=r%x\r\nTo: \"Phone %d\" <sip:%s@%s>\r\n"
+                 "Call-ID: r%x-%d@%s\r\nCSeq: %u REGISTER\r\nContact: <sip:%s@%s;transport=udp>",
+                 o->user, name, want.domain, o->serial, o->user, name, want.domain, run_id,
+                 o->user, caller.name, first_cseq + o->serial, name, contact);
     if (want.with_instance)
         n += sprintf(b + n, ";+sip.instance=\"<urn:uuid:5a0bd0e6-11a5-4b2c-8c55-%012x>\"", o->user);
     n += sprintf(b + n, ";expires=3600\r\n");
-    if (want.password)
-        n += write_authorization(b + n, &credentials[o->user], name_of(o->user), want.domain, run_id);
+    if (want.password && (o->challenged || !want.forgets_nonces))
+        n += write_authorization(b + n, &credentials[o->user], name, "REGISTER", want.domain, run_id);
     return n + sprintf(b + n, "User-Agent: generator\r\n"
                        "Allow: INVITE, ACK, BYE, CANCEL, OPTIONS, NOTIFY\r\nContent-Length: 0\r\n\r\n");
 }
 
+static int write_from_and_call_id(char *b, const struct operation *o) {
+    return sprintf(b, "From: \"Caller\" <sip:%s@%s>;tag=c%x\r\nCall-ID: c%x-%x@%s\r\n", caller_of(o),
+                   want.domain, o->serial, run_id, o->serial, caller.name);
+}
+
+/* The last letter of the Via branch: 'i' for a call's first INVITE, 'j' for the one with credentials. */
+static char invite_kind(const struct operation *o) { return o->challenged ? 'j' : 'i'; }
+
 static int write_invite(char *b, int slot) {
     struct operation *o = &operations[slot];
-    int n = sprintf(b, "INVITE sip:%c%d@%s SIP/2.0\r\n", prefix, o->user, want.domain);
-    n += write_via(b + n, slot, 'i');
-    return n + sprintf(b + n, "From: \"Caller\" <sip:caller@%s>;tag=c%x\r\nTo: <sip:%c%d@%s>\r\n"
-                       "Call-ID: c%x-%x@%s\r\nCSeq: 1 INVITE\r\nContact: <sip:caller@%s>\r\n"
-                       "User-Agent: generator\r\nAllow: INVITE, ACK, BYE, CANCEL, OPTIONS\r\n"
+    const char *dialled = dialled_by(o);
+    int n = sprintf(b, "INVITE sip:%s SIP/2.0\r\n", dialled);
+    n += write_via(b + n, slot, invite_kind(o));
+    n += write_from_and_call_id(b + n, o);
+    n += sprintf(b + n, "To: <sip:%s>\r\nCSeq: %d INVITE\r\nContact: <sip:%s@%s>\r\n", dialled,
+                 1 + o->challenged, caller_of(o), caller_address);
+    if (o->challenged) {
+        struct credentials unchanged = credentials[o->user]; /* a retransmission keeps its nonce count */
+        n += write_authorization(b + n, &unchanged, caller_of(o), "INVITE", dialled, run_id);
+    }
+    return n + sprintf(b + n, "User-Agent: generator\r\nAllow: INVITE, ACK, BYE, CANCEL, OPTIONS\r\n"
                        "Content-Type: application/sdp\r\nContent-Length: %d\r\n\r\n%s",
-                       want.domain, o->serial, prefix, o->user, want.domain, run_id, o->serial,
-                       caller.name, caller.name, (int)sizeof SDP - 1, SDP);
+                       (int)sizeof SDP - 1, SDP);
 }
 
 static int write_in_dialog(char *b, int slot, const char *method, int cseq) {
     struct operation *o = &operations[slot];
     int n = sprintf(b, "%s %s SIP/2.0\r\n", method, o->target);
     n += write_via(b + n, slot, (char)tolower((unsigned char)method[0]));
-    return n + sprintf(b + n, "%sFrom: \"Caller\" <sip:caller@%s>;tag=c%x\r\nTo: <sip:%c%d@%s>%s\r\n"
-                       "Call-ID: c%x-%x@%s\r\nCSeq: %d %s\r\nUser-Agent: generator\r\n"
-                       "Content-Length: 0\r\n\r\n", o->routes, want.domain, o->serial, prefix, o->user,
-                       want.domain, o->to_tag, run_id, o->serial, caller.name, cseq, method);
+    n += sprintf(b + n, "%s", o->routes);
+    n += write_from_and_call_id(b + n, o);
+    return n + sprintf(b + n, "To: <sip:%s>%s\r\nCSeq: %d %s\r\nUser-Agent: generator\r\n"
+                       "Content-Length: 0\r\n\r\n", dialled_by(o), o->to_tag, cseq + o->challenged, method);
 }
 
 static int write_answer(char *b, const char *request, const char *status, int with_sdp) {
@@ -186,7 +227,7 @@ static int write_answer(char *b, const char *request, const char *status, int wi
     n += sprintf(b + n, "To: %.*s%s\r\n", to.length, to.at ? to.at : "", tagged ? "" : ";tag=callee");
     n += copy_headers(b + n, request, "Call-ID");
     n += copy_headers(b + n, request, "CSeq");
-    n += sprintf(b + n, "Contact: <sip:callee@%s>\r\n", callee.name);
+    n += sprintf(b + n, "Contact: <sip:callee@%s>\r\n", callee_address);
     if (with_sdp) n += sprintf(b + n, "Content-Type: application/sdp\r\n");
     return n + sprintf(b + n, "Content-Length: %d\r\n\r\n%s", with_sdp ? (int)sizeof SDP - 1 : 0,
                        with_sdp ? SDP : "");
@@ -195,12 +236,14 @@ static int write_answer(char *b, const char *request, const char *status, int wi
 static int filling = 0;
 
 static void ask(int slot) {
-    char *b = next_buffer(&caller);
-    int n;
-    if (operations[slot].state == HANGING_UP) n = write_in_dialog(b, slot, "BYE", 2);
-    else if (operations[slot].is_call) n = write_invite(b, slot);
-    else n = filling || want.mode != OPTIONS_MODE ? write_register(b, slot) : write_options(b, slot);
-    queue(&caller, n, &want.server);
+    struct operation *o = &operations[slot];
+    int is_register = !o->is_call && (filling || want.mode != OPTIONS_MODE), n;
+    struct channel *sender = is_register ? registrant : &caller;
+    char *b = next_buffer(sender);
+    if (o->state == HANGING_UP) n = write_in_dialog(b, slot, "BYE", 2);
+    else if (o->is_call) n = write_invite(b, slot);
+    else n = is_register ? write_register(b, slot) : write_options(b, slot);
+    queue(sender, n, &want.server);
 }
 
 static void start(double due, int user) {
@@ -280,17 +323,45 @@ static void hang_up(int slot, double t) {
     ask(slot);
 }
 
+/* The established calls in the order in which they end, which is that of their answers. */
+static int talking[OPERATIONS];
+static unsigned talking_head, talking_tail;
+
+/* Hang up the calls that have lasted long enough. Return the seconds until the next one, at most 1. */
+static double hang_up_due_calls(double t) {
+    for (; talking_head != talking_tail; talking_head++) {
+        int slot = talking[talking_head % OPERATIONS];
+        if (operations[slot].state != TALKING) continue;
+        if (t < operations[slot].sent + want.hold) return operations[slot].sent + want.hold - t;
+        hang_up(slot, t);
+    }
+    return 1;
+}
+
 /* A failure is acknowledged hop by hop, with the branch of the INVITE. */
-static void acknowledge_failure(int slot, const char *answer) {
+static void acknowledge_failure(int slot, const char *answer, char kind) {
     struct operation *o = &operations[slot];
     struct text to = header(answer, "To");
     char *b = next_buffer(&caller);
-    int n = sprintf(b, "ACK sip:%c%d@%s SIP/2.0\r\n", prefix, o->user, want.domain);
-    n += write_via(b + n, slot, 'i');
-    n += sprintf(b + n, "From: \"Caller\" <sip:caller@%s>;tag=c%x\r\nTo: %.*s\r\nCall-ID: c%x-%x@%s\r\n"
-                 "CSeq: 1 ACK\r\nContent-Length: 0\r\n\r\n", want.domain, o->serial, to.length,
-                 to.at ? to.at : "", run_id, o->serial, caller.name);
+    int n = sprintf(b, "ACK sip:%s SIP/2.0\r\n", dialled_by(o));
+    n += write_via(b + n, slot, kind);
+    n += write_from_and_call_id(b + n, o);
+    n += sprintf(b + n, "To: %.*s\r\nCSeq: %d ACK\r\nContent-Length: 0\r\n\r\n", to.length,
+                 to.at ? to.at : "", kind == 'j' ? 2 : 1);
     queue(&caller, n, &want.server);
+}
+
+/* The 407 of a call's first INVITE: ACK it each time it comes, and send credentials the first time. */
+static void on_call_challenged(int slot, const char *response, double t) {
+    struct operation *o = &operations[slot];
+    acknowledge_failure(slot, response, 'i');
+    if (o->challenged) return;
+    if (!take_challenge(&credentials[o->user], caller_of(o), want.password, response)) fail("407 without challenge");
+    o->challenged = 1;
+    o->sent = t;
+    o->patience = FIRST_RETRY_MS * 1e-3;
+    tally.challenged++;
+    ask(slot);
 }
 
 /* The 200 of an INVITE: ACK it each time it comes, hang up the first time. */
@@ -303,9 +374,10 @@ static void answered(int slot, const char *answer, double t) {
     if (!first) return;
     record(&setup, t - o->due);
     o->sent = t;
-    o->patience = want.hold;
     o->state = TALKING;
-    if (want.hold <= 0) hang_up(slot, t);
+    if (want.leaves_calls_up) { tally.done++; finish(slot); }
+    else if (want.hold > 0) talking[talking_tail++ % OPERATIONS] = slot;
+    else hang_up(slot, t);
 }
 
 static void handle_caller(const char *message, double t) {
@@ -313,7 +385,10 @@ static void handle_caller(const char *message, double t) {
     int status = status_of(message), slot = slot_of(message, &kind);
     if (slot < 0 || status < 200) return;
     struct operation *o = &operations[slot];
-    if (status == 401 && want.password && !o->challenged &&
+    int is_invite = kind == 'i' || kind == 'j';
+    if (status == 407 && kind == 'i' && want.password && want.user_prefix) {
+        on_call_challenged(slot, message, t);
+    } else if (status == 401 && want.password && !o->challenged &&
         take_challenge(&credentials[o->user], name_of(o->user), want.password, message)) {
         *o = (struct operation){.state = ASKED, .serial = ++serial, .user = o->user, .due = o->due, .sent = t,
                                 .patience = FIRST_RETRY_MS * 1e-3, .challenged = 1};
@@ -323,10 +398,10 @@ static void handle_caller(const char *message, double t) {
         tally.refused++;
         tally.errors[status < 700 ? status : 0]++;
         if (over_at > 0 && o->due > over_at) calm_after = o->due - over_at;
-        if (kind == 'i') acknowledge_failure(slot, message);
+        if (is_invite) acknowledge_failure(slot, message, kind);
         if (o->state == ASKED) *(o->is_call ? &mix.calls_refused : &mix.refreshes_refused) += 1;
         finish(slot);
-    } else if (kind == 'i') {
+    } else if (is_invite) {
         answered(slot, message, t);
     } else if (o->state == ASKED || kind == 'b') {
         tally.done++;
@@ -350,6 +425,8 @@ static void handle_callee(const char *message, const struct sockaddr_in *from) {
         queue(&callee, write_answer(next_buffer(&callee), message, "200 OK", 1), from);
     } else if (!strncmp(message, "BYE ", 4)) {
         queue(&callee, write_answer(next_buffer(&callee), message, "200 OK", 0), from);
+    } else if (registrant == &callee) {
+        handle_caller(message, now());
     }
 }
 
@@ -358,8 +435,7 @@ static void retry(double t) {
     double patience = want.mode == MIX_MODE && !filling ? IMPATIENT_MS * 1e-3 : GIVE_UP_MS * 1e-3;
     for (int slot = 0; slot <= highest; slot++) {
         struct operation *o = &operations[slot];
-        if (o->state == FREE || t < o->sent + o->patience) continue;
-        if (o->state == TALKING) { hang_up(slot, t); continue; }
+        if (o->state == FREE || o->state == TALKING || t < o->sent + o->patience) continue;
         if (t > (o->state == HANGING_UP ? o->hung_up + GIVE_UP_MS * 1e-3 : o->due + patience)) { tally.gave_up++; finish(slot); continue; }
         o->sent = t;
         o->patience *= 2;
@@ -376,8 +452,11 @@ static int in_flight(void) { return OPERATIONS - free_count; }
 
 static void turn(double wait, double *last_retry) {
     struct pollfd sockets[2] = {{caller.fd, POLLIN, 0}, {callee.fd, POLLIN, 0}};
+    double next_bye = hang_up_due_calls(now());
+    if (next_bye < wait) wait = next_bye;
     long ns = wait < 0 ? 0 : (long)(wait * 1e9);
     flush(&caller);
+    flush(&callee);
     ppoll(sockets, 2, &(struct timespec){0, ns > 5000000 ? 5000000 : ns}, NULL);
     int n = receive(&callee);
     for (int i = 0; i < n; i++) handle_callee(callee.in[i], &callee.from[i]);
@@ -388,10 +467,10 @@ static void turn(double wait, double *last_retry) {
     if (t > *last_retry + 0.05) { *last_retry = t; retry(t); }
 }
 
-/* Register every user once. */
-static void fill(void) {
+/* Run one operation for every phone: a REGISTER if `registers`, or else that of the mode. */
+static void run_once_per_user(int registers) {
     double last_retry = now(), deadline = now() + 120;
-    filling = 1;
+    filling = registers;
     for (int next = 0; (next < want.users || in_flight()) && now() < deadline;) {
         while (next < want.users && in_flight() < want.window) start(now(), next++);
         turn(0.005, &last_retry);
@@ -461,11 +540,10 @@ static void read_options(int argc, char **argv) {
     for (int i = 0; i < MODES && argc > 1; i++) if (!strcmp(argv[1], mode_names[i])) found = i;
     if (found < 0) fail("say options, fill, refresh, call or mix first (see the head of generator.c)");
     want.mode = (enum mode)found;
-    prefix = want.mode == CALL_MODE || want.mode == MIX_MODE ? 'b' : 'u';
     want.server = (struct sockaddr_in){.sin_family = AF_INET, .sin_port = htons(5060)};
     want.server.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
     optind = 2;
-    while ((option = getopt(argc, argv, "t:u:d:w:r:p:f:D:a:ic:H:A:")) > 0) switch (option) {
+    while ((option = getopt(argc, argv, "t:u:d:w:r:p:f:D:a:ic:H:A:CU:n:NKL")) > 0) switch (option) {
         case 't': want.server = server_at(optarg); break;
         case 'u': want.users = atoi(optarg); break;
         case 'd': want.seconds = atof(optarg); break;
@@ -479,8 +557,15 @@ static void read_options(int argc, char **argv) {
         case 'c': want.call_every = atoi(optarg) > 0 ? atoi(optarg) : 1; break;
         case 'A': want.rate_after = atof(optarg); break;
         case 'H': want.hold = atof(optarg); break;
+        case 'C': want.forgets_nonces = 1; break;
+        case 'U': want.user_prefix = optarg; break;
+        case 'n': want.dialled_prefix = optarg; break;
+        case 'N': want.behind_nat = 1; break;
+        case 'K': want.skips_fill = 1; break;
+        case 'L': want.leaves_calls_up = 1; break;
         default: exit(2);
     }
+    prefix = want.user_prefix ? want.user_prefix : is_called() ? "b" : "u";
     if (want.mode == REFRESH_MODE && want.rate <= 0 && want.users < want.window)
         fail("refresh: -w of more than -u telephones");
     if (want.users < 1 || want.window < 1 || want.window > OPERATIONS) fail("-u or -w out of range");
@@ -504,10 +589,13 @@ int main(int argc, char **argv) {
     registering = calloc((size_t)want.users, 1);
     if (!credentials || !registering) fail("too many users");
     open_channel(&caller, "127.0.0.1", want.first_port);
-    open_channel(&callee, "127.0.0.1", want.first_port + 1);
+    open_channel(&callee, want.dialled_prefix ? "127.0.0.2" : "127.0.0.1", want.first_port + 1);
+    caller_address = want.behind_nat ? "192.168.1.17:5062" : caller.name;
+    callee_address = want.behind_nat && !want.dialled_prefix ? "192.168.1.18:5062" : callee.name;
+    registrant = want.behind_nat && is_called() && !want.dialled_prefix ? &callee : &caller;
     for (int i = OPERATIONS; i--;) free_list[free_count++] = i;
     double before = tree_cpu(want.root_pid), own_before = own_cpu(), began = now();
-    if (want.mode != OPTIONS_MODE) fill();
+    if (want.mode != OPTIONS_MODE && !want.skips_fill) run_once_per_user(1);
     if (want.mode != FILL_MODE) {
         if (tally.gave_up || tally.refused) { /* nothing measured after it would mean anything */
             fprintf(stderr, "filling failed: %ld gave up, %ld refused:", tally.gave_up, tally.refused);
@@ -520,9 +608,10 @@ int main(int argc, char **argv) {
         memset(&whole, 0, sizeof whole);
         memset(&refreshes, 0, sizeof refreshes);
         memset(&mix, 0, sizeof mix);
-        usleep(300000); /* let what the filling left behind settle */
+        if (!want.skips_fill) usleep(300000); /* let what the filling left behind settle */
         before = tree_cpu(want.root_pid), own_before = own_cpu(), began = now();
-        measure();
+        if (want.leaves_calls_up) run_once_per_user(0);
+        else measure();
     }
     double elapsed = now() - began;
     report(elapsed, tree_cpu(want.root_pid) - before, own_cpu() - own_before);

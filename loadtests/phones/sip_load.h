@@ -145,10 +145,10 @@ static inline int status_of(const char *message) {
     return strncmp(message, "SIP/2.0 ", 8) ? 0 : atoi(message + 8);
 }
 
-/* ---- digest (RFC 8760: SHA-256, qop auth) ---- */
+/* ---- digest (RFC 8760: SHA-256 or MD5, qop auth) ---- */
 
-/* Who a telephone is, and what it has been challenged with. */
-struct credentials { unsigned nc; char ha1[65], nonce[200], realm[64]; };
+/* A phone's HA1 and the last challenge that it received. */
+struct credentials { unsigned nc; int is_sha256, is_proxy; char ha1[65], nonce[200], realm[64]; };
 
 /* The value of a quoted parameter. */
 static inline struct text quoted(struct text value, const char *name) {
@@ -161,39 +161,47 @@ static inline struct text quoted(struct text value, const char *name) {
     return (struct text){at, end ? (int)(end - at) : 0};
 }
 
-/* The digest of `text` in hex, 64 characters and a zero. */
-static inline void sha256_hex(const char *text, char *hex) {
-    hex[hash_hex(1, (const unsigned char *)text, (int)strlen(text), (unsigned char *)hex)] = 0;
+/* Write the digest of `text` as a hex string of up to 64 characters. */
+static inline void digest_hex(const struct credentials *c, const char *text, char *hex) {
+    hex[hash_hex(c->is_sha256, (const unsigned char *)text, (int)strlen(text), (unsigned char *)hex)] = 0;
 }
 
-/* Of several challenges the one for SHA-256; 0 if there is none. */
-static inline int take_challenge(struct credentials *c, const char *user, const char *password, const char *answer) {
+/* Store the challenge of a 401 or 407, preferring SHA-256 to MD5. Return 0 if it has none. */
+static inline int take_challenge(struct credentials *c, const char *user, const char *password, const char *response) {
     char text[400];
-    for (struct text line = header(answer, "WWW-Authenticate"); line.at; line = header(line.at, "WWW-Authenticate")) {
+    int found = 0;
+    c->is_proxy = status_of(response) == 407;
+    const char *name = c->is_proxy ? "Proxy-Authenticate" : "WWW-Authenticate";
+    for (struct text line = header(response, name); line.at; line = header(line.at, name)) {
         struct text nonce = quoted(line, "nonce"), realm = quoted(line, "realm");
-        if (!memmem(line.at, (size_t)line.length, "SHA-256", 7) || !nonce.at || !realm.at) continue;
+        if (!nonce.at || !realm.at || memmem(line.at, (size_t)line.length, "SHA-512", 7)) continue;
+        found = 1;
+        c->is_sha256 = memmem(line.at, (size_t)line.length, "SHA-256", 7) != NULL;
         snprintf(c->nonce, sizeof c->nonce, "%.*s", nonce.length, nonce.at);
         snprintf(c->realm, sizeof c->realm, "%.*s", realm.length, realm.at);
-        snprintf(text, sizeof text, "%s:%s:%s", user, c->realm, password);
-        sha256_hex(text, c->ha1);
-        c->nc = 0;
-        return 1;
+        if (c->is_sha256) break;
     }
-    return 0;
+    if (!found) return 0;
+    snprintf(text, sizeof text, "%s:%s:%s", user, c->realm, password);
+    digest_hex(c, text, c->ha1);
+    c->nc = 0;
+    return 1;
 }
 
-/* The header field of a REGISTER, with the next nonce count; nothing before the first challenge. */
-static inline int write_authorization(char *b, struct credentials *c, const char *user, const char *domain,
-                                      uint32_t cnonce) {
+/* Write the (Proxy-)Authorization header with the next nonce count; nothing before the first challenge.
+ * The Request-URI is "sip:" followed by `target`. */
+static inline int write_authorization(char *b, struct credentials *c, const char *user, const char *method,
+                                      const char *target, uint32_t cnonce) {
     char text[600], ha2[65], response[65];
     if (!c->nonce[0]) return 0;
-    snprintf(text, sizeof text, "REGISTER:sip:%s", domain);
-    sha256_hex(text, ha2);
+    snprintf(text, sizeof text, "%s:sip:%s", method, target);
+    digest_hex(c, text, ha2);
     snprintf(text, sizeof text, "%s:%s:%08x:%08x:auth:%s", c->ha1, c->nonce, ++c->nc, cnonce, ha2);
-    sha256_hex(text, response);
-    return sprintf(b, "Authorization: Digest username=\"%s\", realm=\"%s\", nonce=\"%s\", uri=\"sip:%s\", "
-                   "response=\"%s\", algorithm=SHA-256, cnonce=\"%08x\", qop=auth, nc=%08x\r\n",
-                   user, c->realm, c->nonce, domain, response, cnonce, c->nc);
+    digest_hex(c, text, response);
+    return sprintf(b, "%sAuthorization: Digest username=\"%s\", realm=\"%s\", nonce=\"%s\", uri=\"sip:%s\", "
+                   "response=\"%s\", algorithm=%s, cnonce=\"%08x\", qop=auth, nc=%08x\r\n",
+                   c->is_proxy ? "Proxy-" : "", user, c->realm, c->nonce, target, response,
+                   c->is_sha256 ? "SHA-256" : "MD5", cnonce, c->nc);
 }
 
 /* ---- the command line ---- */

@@ -1,11 +1,12 @@
 """Compare the cost per operation of this version with another, on a noisy machine.
 
-    python -m loadtests.speed.versions FOLDER [--setup dialogs] [--pairs 80]
+    python -m loadtests.speed.versions FOLDER [--rows tracked,trunk] [--pairs 80]
 
 FOLDER is another sipherd tree, compiled in place. Both servers run at once and get short runs in
 turn. Noise affects adjacent runs alike, so the median of their ratios resolves a few percent even
 when single runs differ by a third. Memory layout changes a server's cost by up to 5 %, so both are
-restarted several times. The exit status is 1 if this version costs more.
+restarted several times. Work that a server defers beyond its run is not counted; `side_by_side`
+describes the rows. The exit status is 1 if this version costs more.
 """
 
 from __future__ import annotations
@@ -13,39 +14,38 @@ from __future__ import annotations
 import argparse
 import random
 import sys
+from contextlib import ExitStack
 from math import sqrt
 from pathlib import Path
 from statistics import median
 from typing import Any
 
+from loadtests.comparison.deployment import Services, SipherdDeployment
+from loadtests.comparison.rounds import Meter
+from loadtests.comparison.rows import ROWS, Row
+from loadtests.machine.isolation import enter_private_network
+from loadtests.machine.namespaces import NamespacesNotPermitted
 from loadtests.results.command import build_option_parser, run_and_report
-from loadtests.speed.side_by_side import SETUPS, BenchmarkSetup
-
-SETUP_NAMES = [name for name, setup in SETUPS.items() if not setup.auth_user_count]
 
 
 def measure_cost_pairs(
-    setup: BenchmarkSetup, other: Path, folder: Path, pairs: int, seconds: float
-) -> dict[str, Any]:
-    """Return the cost pairs (this version, other version) of adjacent runs, by mode."""
-    costs: dict[str, Any] = {}
-    with setup.create_server("sipherd", folder / "ours", None) as ours:
-        theirs = setup.create_server("sipherd", folder / "other", None)
+    row: Row, other: Path, folder: Path, pairs: int, seconds: float
+) -> list[tuple[float, float]]:
+    """Start both versions, and return the costs (this version, other version) of adjacent runs."""
+    folder.mkdir()
+    with ExitStack() as cleanup:
+        services = Services(row, folder, cleanup)
+        ours, theirs = (SipherdDeployment(row, services, folder / each) for each in ("a", "b"))
         theirs.root = other
-        with theirs:
-            for mode, (_, _, extra) in setup.modes.items():
-                if mode.endswith("memory"):
-                    continue
-                costs[mode] = []
-                for server in (ours, theirs):
-                    setup.run(server, mode, (*extra, "-d", 1.0), True)
-                for _ in range(pairs):
-                    found = {}
-                    for server in random.sample((ours, theirs), 2):
-                        run = setup.run(server, mode, (*extra, "-d", seconds), True)
-                        found[server] = run["server_cpu_us"]
-                    costs[mode].append((found[ours], found[theirs]))
-    return costs
+        meters = []
+        for deployment in (ours, theirs):
+            deployment.start(cleanup)
+            meters.append(Meter(deployment))
+            meters[-1].run_round(1.0)
+        for _ in range(pairs):
+            for meter in random.sample(meters, 2):
+                meter.run_round(seconds)
+    return list(zip(meters[0].costs_us, meters[1].costs_us, strict=True))
 
 
 def summarize_cost_pairs(costs: list[tuple[float, float]]) -> dict[str, Any]:
@@ -63,21 +63,16 @@ def summarize_cost_pairs(costs: list[tuple[float, float]]) -> dict[str, Any]:
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Compare the versions over several restarts; return the report and whether it passed."""
-    setup = SETUPS[args.setup]
-    costs: dict[str, list[tuple[float, float]]] = {}
-    for start in range(args.starts):
-        place = folder / str(start)
-        place.mkdir()
-        found = measure_cost_pairs(
-            setup, args.folder.resolve(), place, args.pairs // args.starts, args.seconds
-        )
-        for mode, pairs in found.items():
-            costs.setdefault(mode, []).extend(pairs)
-            print(
-                f"start {start + 1}, {mode}: {summarize_cost_pairs(pairs)}",
-                file=sys.stderr,
-                flush=True,
-            )
+    if not enter_private_network():
+        raise NamespacesNotPermitted("this test needs permission to create a network namespace")
+    costs: dict[str, list[tuple[float, float]]] = {name: [] for name in args.rows.split(",")}
+    other, count = args.folder.resolve(), args.pairs // args.starts
+    for start in range(1, args.starts + 1):
+        for name, all_pairs in costs.items():
+            place = folder / f"{name}-{start}"
+            pairs = measure_cost_pairs(ROWS[name], other, place, count, args.seconds)
+            all_pairs.extend(pairs)
+            print(f"start {start}, {name}: {summarize_cost_pairs(pairs)}", file=sys.stderr)
     report = {mode: summarize_cost_pairs(pairs) for mode, pairs in costs.items()}
     return report, all(row["between"][0] <= 1 for row in report.values())
 
@@ -87,5 +82,5 @@ if __name__ == "__main__":
         __doc__, pairs=80, starts=(4, "of both servers"), seconds=(0.25, "of each run")
     )
     parser.add_argument("folder", type=Path, help="the other version's tree")
-    parser.add_argument("--setup", choices=SETUP_NAMES, default="lean")
+    parser.add_argument("--rows", default="options,refresh,call", help="separated by commas")
     sys.exit(run_and_report(run, parser.parse_args()))

@@ -6,30 +6,45 @@ import re
 from pathlib import Path
 from typing import Final
 
+from loadtests.databases.subscribers import PASSWORD
+
 HERE: Final = Path(__file__).parent
 TUTORIAL: Final = HERE.parents[2] / "docs" / "provider.md"
 SUBSCRIBER_PREFIX: Final = "+4930555"  # the tutorial's own numbers
-PASSWORD: Final = "not-a-secret"
 # Rows of the `address` table: the load generator's address, and others that never call.
 PBX_ADDRESSES: Final = ("127.0.0.1", *(f"127.0.9.{number}" for number in range(1, 231)))
 
 
-def provider_policy(statement: str = "") -> str:
-    """Return the tutorial's policy, with `statement` executed before each call is routed."""
+def provider_policy(statement: str = "", uses_lcr: bool = False) -> str:
+    """Return the tutorial's policy, with `statement` executed before each call is routed.
+
+    With `uses_lcr`, the carriers are selected by the rules in `dr_rules`.
+    """
     policy: str = re.findall(r"^```python\n(.*?)^```", TUTORIAL.read_text(), re.M | re.S)[0]
-    if not statement:
-        return policy
-    changed, count = re.subn(
-        r"^async def route\(.*\n", rf"\g<0>    {statement}\n", policy, flags=re.M
-    )
-    if count != 1:
-        raise ValueError(f"the policy in {TUTORIAL} no longer has a function `route`")
-    return changed
+    if statement:
+        policy = replace_once(policy, r"^async def route\(.*\n", rf"\g<0>    {statement}\n")
+    if uses_lcr:
+        policy = replace_once(policy, r'relay_to\("mobile" .*', "relay_to(request.routes())")
+    return policy
 
 
 def trunk_policy() -> str:
     """Return the policy of the trunk set-up."""
     return (HERE / "trunk.py").read_text()
+
+
+def lookup_policy(source: str, web_service: str, gateway: str) -> str:
+    """Return the policy that finds each call's gateway in `source`: "sql", "http" or "table"."""
+    values = f"SOURCE, WEB_SERVICE, GATEWAY = {source!r}, {web_service!r}, {gateway!r}"
+    return replace_once((HERE / "lookup.py").read_text(), r"^SOURCE, .*", values)
+
+
+def replace_once(text: str, pattern: str, replacement: str) -> str:
+    """Replace the one match of a regular expression; raise ValueError if there are none or more."""
+    changed, count = re.subn(pattern, replacement, text, flags=re.M)
+    if count != 1:
+        raise ValueError(f"{pattern!r} matches {count} times instead of once")
+    return changed
 
 
 def trunk_settings(carrier: str, dialogs: int) -> str:

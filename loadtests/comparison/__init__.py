@@ -1,0 +1,1 @@
+"""The parts of the speed comparison, `python -m loadtests.speed.side_by_side`."""

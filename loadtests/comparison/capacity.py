@@ -1,0 +1,104 @@
+"""The highest sustained call rate, the latency at a given rate, and the cost with full tables."""
+
+from __future__ import annotations
+
+import sys
+import time
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from statistics import median
+from typing import Any, Final
+
+from loadtests.comparison.deployment import Deployment, Services, SipherdDeployment
+from loadtests.comparison.rounds import LoadFailed, count_failures, require_success
+from loadtests.comparison.rows import E164_PREFIX, ROWS
+from loadtests.nodes.servers import Sipherd, wait_for
+
+TRIAL_ROUNDS: Final = 4  # a trial lasts as long as this many rounds, to include deferred work
+BISECTIONS: Final = 4
+SEARCH_RANGE: Final = (0.4, 1.2)  # relative to the rate with 64 calls in flight
+MAX_RETRANSMITTED: Final = 0.001  # share of calls
+CALL_S: Final = 0.1  # from ACK to BYE
+MAX_HISTORY_FILL_S: Final = 600
+FULL_TABLES_GOAL: Final = 1.1  # the cost must not grow; rounds differ by about this much
+
+
+def find_sustained_rate(deployment: Deployment, seconds: float) -> int:
+    """Return the highest rate of calls at which none fails and hardly any is retransmitted.
+
+    Return 0 if the lowest rate that is tried is already too high.
+    """
+    busy = deployment.run_load(seconds)
+    require_success(deployment, busy)
+    low, high = (share * busy["per_second"] for share in SEARCH_RANGE)
+    best = 0
+    for _ in range(BISECTIONS):
+        rate = round((low + high) / 2)
+        run = deployment.run_load(TRIAL_ROUNDS * seconds, "-r", rate, "-H", CALL_S)
+        is_sustained = not count_failures(run) and run["resent"] <= MAX_RETRANSMITTED * run["done"]
+        print(
+            f"{deployment.title} at {rate} CPS: {count_failures(run)} failed, "
+            f"{run['resent']} retransmissions",
+            file=sys.stderr,
+            flush=True,
+        )
+        if is_sustained:
+            low = best = rate
+        else:
+            high = rate
+    return best
+
+
+def measure_latency(
+    deployment: Deployment, rate: int, rounds: int, seconds: float
+) -> dict[str, Any]:
+    """Return the median and p99 latency at a steady rate, as medians of consecutive rounds.
+
+    For calls this is the set-up time, from the first INVITE to the 200. The rounds do not alternate
+    with another server's, so that each server is slowed down by its own deferred work.
+    """
+    runs = [deployment.run_load(seconds, "-r", rate, "-H", CALL_S) for _ in range(rounds)]
+    for run in runs:
+        require_success(deployment, run)
+    prefix = "setup_" if deployment.row.mode == "call" else ""
+    return {
+        "server": deployment.title,
+        "rate": rate,
+        "p50_ms": median(run[f"{prefix}p50_ms"] for run in runs),
+        "p99_ms": median(run[f"{prefix}p99_ms"] for run in runs),
+        "failed": sum(map(count_failures, runs)),
+        "runs": runs,
+    }
+
+
+def start_with_full_tables(phones: int, folder: Path, cleanup: ExitStack) -> Deployment:
+    """Start sipherd in the provider set-up with least-cost routing, and fill its tables.
+
+    It gets one routing prefix per phone, one established call per two phones, and a full history.
+    """
+    row = replace(ROWS["provider-carrier"], feature="lcr", phones=phones)
+    deployment = SipherdDeployment(row, Services(row, folder, cleanup), folder / str(phones))
+    deployment.title = f"{phones:,} phones"
+    deployment.start(cleanup)
+    require_success(deployment, deployment.run_load(0, "-L", "-u", phones // 2))
+    _fill_history(deployment)
+    return deployment
+
+
+def _fill_history(deployment: Deployment) -> None:
+    """Make calls until the history has overwritten a call that was made before them."""
+    node = deployment.nodes[0]
+    assert isinstance(node, Sipherd)
+    marker = f"{E164_PREFIX}0999"  # no other call dials a number with a leading zero
+    require_success(deployment, deployment.run_load(0.001, "-w", 1, "-u", 1, "-n", marker))
+
+    def has_marker() -> bool:
+        return marker in str(node.ctl("history", about=f"{marker}0").get("Events"))
+
+    wait_for(has_marker, 60)
+    deadline = time.monotonic() + MAX_HISTORY_FILL_S
+    while has_marker():
+        require_success(deployment, deployment.run_load(2))
+        if time.monotonic() > deadline:
+            raise LoadFailed(f"the history of {deployment.title} does not fill up")

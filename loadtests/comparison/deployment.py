@@ -1,0 +1,341 @@
+"""Starts sipherd, Kamailio or OpenSIPS in the set-up of a row, with the services that it needs."""
+
+from __future__ import annotations
+
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Iterable
+from contextlib import ExitStack, closing
+from hashlib import md5
+from pathlib import Path
+from typing import Any, Final
+
+from loadtests.comparison.rows import E164_PREFIX, NATIONAL_PREFIX, Row
+from loadtests.databases.mariadb import MariaDb
+from loadtests.databases.subscribers import PASSWORD, run_subscriber_database
+from loadtests.machine import processes
+from loadtests.machine.certificates import generate_certificate
+from loadtests.machine.ports import free_port
+from loadtests.nodes.opensips import OpenSips
+from loadtests.nodes.pair import make_cluster_pair
+from loadtests.nodes.rtpengine import Rtpengine
+from loadtests.nodes.servers import (
+    DOMAIN,
+    NO_LOAD_SHEDDING,
+    ROOT,
+    Kamailio,
+    Server,
+    ServerFailed,
+    Sipherd,
+    wait_for,
+)
+from loadtests.nodes.setups import settings
+from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_PREFIX, replace_once
+from loadtests.phones.generating import run_load_generator
+from loadtests.phones.streaming import run_stream_benchmark
+from workers.storage.setup import create_tables
+
+DEBIAN_SCRIPT: Final = Path("/etc/kamailio/kamailio.cfg")
+DIALOGS: Final = 100_000  # ended calls stay in the table for some seconds
+TRANSACTIONS: Final = "[limits]\ntransactions = 2_000_000\n"
+NO_KEEPALIVES: Final = "[nat]\nping = 0\n"  # their cost depends on the phones, not on the load
+MINIMAL_SETTINGS: Final = {
+    "dialogs": "[dialog]\nenabled = true\ncapacity = 200_000\n",
+    "streams": '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n'
+    '[streams]\ntrusted = ["127.0.0.0/8"]\n',
+}
+
+
+class Services:
+    """The relay, database or web service that the servers of one row share, and their gateway."""
+
+    def __init__(self, row: Row, folder: Path, cleanup: ExitStack) -> None:
+        self.generator_port = free_port(2)
+        self.gateway = f"127.0.0.2:{self.generator_port + 1}"
+        self.relay = self.database = self.web_service = self.auth_settings = ""
+        if row.feature in ("media", "nat"):
+            self.relay = cleanup.enter_context(Rtpengine(folder)).address
+        elif row.feature == "sql":
+            self._start_database(row.phones, folder, cleanup)
+        elif row.feature == "http":
+            self._start_web_service(cleanup)
+        elif row.feature == "auth":
+            users = cleanup.enter_context(run_subscriber_database(row.phones))
+            self.auth_settings = users.auth_settings_toml()
+
+    def _start_database(self, numbers: int, folder: Path, cleanup: ExitStack) -> None:
+        server = MariaDb(folder)
+        cleanup.callback(server.stop)
+        server.start()
+        server.prepare_empty_database("routing")
+        rows = ",".join(f"('{NATIONAL_PREFIX}{n}', '{self.gateway}')" for n in range(numbers))
+        server.sql(
+            "CREATE TABLE numbers (number VARCHAR(32) PRIMARY KEY, gateway VARCHAR(64));"
+            f"INSERT INTO numbers VALUES {rows};"
+            # Kamailio does not decode the URL, so the usual password would not work.
+            f"GRANT ALL ON routing.* TO 'load'@'127.0.0.1' IDENTIFIED BY '{PASSWORD}'",
+            "routing",
+        )
+        self.database = f"mysql://load:{PASSWORD}@127.0.0.1:{server.port}/routing"
+
+    def _start_web_service(self, cleanup: ExitStack) -> None:
+        port = free_port()
+        program = Path(__file__).with_name("web_service.py")
+        process = subprocess.Popen([sys.executable, "-I", program, str(port), self.gateway])
+        cleanup.callback(process.wait)
+        cleanup.callback(process.kill)
+        self.web_service = f"127.0.0.1:{port}"
+
+
+class Deployment:
+    """The nodes of one server in the set-up of a row. The first node gets the load.
+
+    The set-ups are "provider", "trunk" and "lookup" from `loadtests/nodes/setups`; "debian",
+    Debian's kamailio.cfg, converted for sipherd; and "plain" and "minimal", the default policy
+    beside a Kamailio script with or without validation of requests.
+    """
+
+    title = ""
+    # Seconds after the last request until all timers have fired and all state is freed.
+    deferred_s = 0.0
+
+    def __init__(self, row: Row, services: Services, folder: Path) -> None:
+        self.row, self.services, self.folder = row, services, folder
+        self.nodes: list[Server] = []
+        folder.mkdir()
+
+    def create_nodes(self) -> list[Server]:
+        """Write the configuration and return the nodes, which are not started yet."""
+        raise NotImplementedError
+
+    def count_cdrs(self) -> int:
+        """Return the number of CDRs that the first node has written."""
+        files = self.nodes[0].directory.glob("cdr*")
+        return sum(file.read_bytes().count(b"\n") for file in files)
+
+    def start(self, cleanup: ExitStack) -> None:
+        """Start the nodes, and register the phones if the row needs them."""
+        self.nodes = self.create_nodes()
+        for node in self.nodes:
+            node.generator_port = self.services.generator_port
+            cleanup.callback(node.kill_everything)
+            node.start()
+        self.wait_until_ready()
+        if self.row.needs_registrations and not self.row.uses_streams:
+            options = ("-u", self.row.phones, *self.row.options, "-d", 0)
+            run_load_generator(self.nodes[0], self.row.mode, *options)
+
+    def wait_until_ready(self) -> None:
+        """Wait for anything that a response to OPTIONS does not prove."""
+
+    def run_load(self, seconds: float, *options: object) -> dict[str, Any]:
+        """Run the row's load and return the generator's result, whether or not calls failed."""
+        node, row = self.nodes[0], self.row
+        if not row.uses_streams:
+            words = ("-K", "-u", row.phones, *row.options, "-d", seconds, *options)
+            return run_load_generator(node, row.mode, *words, strict=False)
+        try:
+            return run_stream_benchmark(node, row.mode, seconds)
+        except TimeoutError:
+            if isinstance(node, Sipherd):
+                raise
+            return run_stream_benchmark(node, row.mode, seconds)  # Kamailio may lose a message
+
+    def cpu_seconds(self) -> float:
+        """Return the CPU time that all processes of all nodes have used so far."""
+        pids = [pid for node in self.nodes for pid in processes.process_tree_pids(node.pid)]
+        return sum(map(processes.process_cpu_seconds, pids))
+
+    def stop(self) -> None:
+        """Kill all nodes."""
+        for node in self.nodes:
+            node.kill_everything()
+
+    def _allocate_streams_port(self) -> int:
+        """Return the TCP port, which is followed by the TLS port; 0 if the row uses UDP."""
+        if not self.row.uses_streams:
+            return 0
+        generate_certificate(self.folder)
+        return free_port(2)
+
+    def _write_debian_script(self) -> Path:
+        """Write Debian's kamailio.cfg with the changes that every installation needs."""
+        text = replace_once(DEBIAN_SCRIPT.read_text(), "^children=8$", "children=2")
+        text = text.replace("udp:127.0.0.1:2223", f"udp:{self.services.relay}")
+        defines = "#!define WITH_NAT\n#!define WITH_RTPENGINE\n" if self.row.feature else ""
+        local = (
+            f'#LISTEN#\nalias="{DOMAIN}"\nauto_aliases=no\ndisable_tcp=yes\nshm_force_alloc=yes\n'
+        )
+        path = self.folder / "debian.cfg"
+        path.write_text(f"#!KAMAILIO\n{defines}{local}{text}")
+        return path
+
+
+class SipherdDeployment(Deployment):
+    """sipherd in the set-up of a row."""
+
+    title = "sipherd"
+    deferred_s = 33.0  # transactions are kept for 64*T1
+    root = ROOT  # the source tree to run
+
+    def create_nodes(self) -> list[Server]:
+        nodes: list[Server]
+        capacity = 2 * self.row.phones
+        if self.row.feature == "cluster":
+            folders = [self.folder / f"node-{number}" for number in (1, 2)]
+            sections = [self._settings(each) for each in folders]
+            nodes = [*make_cluster_pair(self.folder, capacity, sections, ("dialogs", "profiles"))]
+        elif self.row.setup == "debian":
+            nodes = [self._convert_debian_script()]
+        else:
+            port = self._allocate_streams_port()
+            listen = {"tcp": [f"127.0.0.1:{port}"], "tls": [f"127.0.0.1:{port + 1}"]}
+            node = Sipherd(
+                self.folder,
+                capacity=capacity,
+                settings=self._settings(self.folder),
+                streams=listen if port else None,
+            )
+            node.streams_port = port
+            nodes = [node]
+        for each in nodes:
+            each.root = self.root
+            self._write_policy_and_database(each.directory)
+        return nodes
+
+    def wait_until_ready(self) -> None:
+        for node in self.nodes if len(self.nodes) > 1 else ():
+            assert isinstance(node, Sipherd)
+            wait_for(lambda node=node: "has everything" in str(node.ctl("cluster_status")))  # type: ignore[misc]
+
+    def _settings(self, folder: Path) -> str:
+        """Return the TOML sections that the row adds to those of `Sipherd`."""
+        row, services = self.row, self.services
+        if row.setup in ("plain", "minimal"):
+            return TRANSACTIONS + MINIMAL_SETTINGS.get(row.feature, services.auth_settings)
+        sections = TRANSACTIONS + NO_KEEPALIVES + '[routing]\nscript = "routing.py"\n'
+        if row.setup == "lookup":
+            return sections + {
+                "sql": f'[storage]\nurls = ["{services.database}"]\n',
+                "http": "[lookups]\nenabled = true\n",
+                "table": f"[tables.calls]\ncapacity = {2 * row.phones}\n",
+            }[row.feature]  # fmt: skip
+        sections += f'[storage]\nurls = ["sqlite:///{folder}/sipherd.db"]\n'
+        if row.setup == "trunk":
+            return sections + settings.trunk_settings(services.gateway, DIALOGS)
+        if row.feature == "media":
+            sections += f'[media]\nrtpengine = ["{services.relay}"]\n'
+        if row.feature == "lcr":
+            sections += '[gateways.lcr]\ntable = "dr_gateways"\nprobe = 0\n'
+        auth = f"nonces = 2_000_000\ncache = {2 * row.phones}\n"
+        return sections + settings.provider_settings(services.gateway, DIALOGS + row.phones, auth)
+
+    def _write_policy_and_database(self, folder: Path) -> None:
+        row, services = self.row, self.services
+        if row.setup == "lookup":
+            policy = settings.lookup_policy(row.feature, services.web_service, services.gateway)
+        elif row.setup == "trunk":
+            policy = settings.trunk_policy()
+            accounts = [(1, ip, 32, f"pbx{n}") for n, ip in enumerate(PBX_ADDRESSES)]
+            _insert_rows(folder, "address (grp, ip, mask, context_info)", accounts)
+        elif row.setup == "provider":
+            statements = {"hiding": "request.hide_topology()", "media": "request.anchor_media()"}
+            policy = settings.provider_policy(statements.get(row.feature, ""), row.feature == "lcr")
+            self._insert_provider_rows(folder)
+        else:
+            return
+        (folder / "routing.py").write_text(policy)
+
+    def _insert_provider_rows(self, folder: Path) -> None:
+        numbers = range(self.row.phones)
+        names = (f"{SUBSCRIBER_PREFIX}{number}" for number in numbers)
+        users = [(n, DOMAIN, md5(f"{n}:{DOMAIN}:{PASSWORD}".encode()).hexdigest()) for n in names]
+        _insert_rows(folder, "subscriber (username, domain, ha1)", users)
+        if self.row.feature == "lcr":
+            gateways = [(f"gw{n}", f"sip:{self.services.gateway};trunk={n}") for n in (1, 2)]
+            _insert_rows(folder, "dr_gateways (gwid, address)", gateways)
+            rules = [("0", f"{E164_PREFIX}{number}", "gw1,gw2") for number in numbers]
+            _insert_rows(folder, "dr_rules (groupid, prefix, gwlist)", rules)
+
+    def _convert_debian_script(self) -> Sipherd:
+        node = Sipherd(self.folder)
+        script = self._write_debian_script()
+        listen = f"listen=udp:{node.host}:{node.port}"
+        script.write_text(script.read_text().replace("#LISTEN#", listen))
+        converted = node.run_command("convert", str(script), "-o", str(self.folder / "converted"))
+        if converted.returncode:
+            raise ServerFailed(f"sipherd convert: {converted.stdout}{converted.stderr}")
+        node.config_path = self.folder / "converted" / "sipherd.toml"
+        text = node.config_path.read_text()
+        text = replace_once(text, r"^\[node\]$", f'[node]\nruntime_dir = "{node.runtime_dir}"')
+        text = text.replace("\n[dialog]\n", f"\n[dialog]\ncapacity = {DIALOGS}\n")
+        node.config_path.write_text(text + TRANSACTIONS + NO_LOAD_SHEDDING)
+        return node
+
+
+class KamailioDeployment(Deployment):
+    """Kamailio in the set-up of a row."""
+
+    title = "Kamailio"
+    deferred_s = 7.0  # `wt_timer` keeps a completed transaction for five seconds
+
+    def create_nodes(self) -> list[Server]:
+        row = self.row
+        nodes = [Kamailio(self.folder)]
+        if row.feature == "cluster":
+            nodes.append(Kamailio(self.folder / "second"))
+            nodes[1].directory.mkdir()
+        for node, peer in zip(nodes, reversed(nodes), strict=True):
+            node.streams_port = self._allocate_streams_port()
+            node.defines = (row.feature.upper(),) if row.feature else ()
+            node.values = {
+                "SELF": f"{node.host}:{node.port}",
+                "PEER": f"{peer.host}:{peer.port}",
+                "DIRECTORY": str(node.directory),
+                "PASSWORD": PASSWORD,
+                "GATEWAY": self.services.gateway,
+                "RELAY": self.services.relay,
+                "DATABASE": self.services.database,
+                "WEB_SERVICE": self.services.web_service,
+            }
+            if row.setup == "debian":
+                node.template, node.defines = self._write_debian_script(), ()
+            elif row.setup != "minimal":
+                node.template = settings.HERE / "kamailio.cfg"
+                node.defines += (row.setup.upper(),)
+                self._write_lists(node.directory)
+        return [*nodes]
+
+    def _write_lists(self, folder: Path) -> None:
+        north = f"sip:{self.services.gateway}"
+        south = f"{north};trunk=2"
+        sets = f"1 {north}\n1 {south}\n2 {south}\n3 sip:127.0.9.250\n"
+        (folder / "gateways.list").write_text(sets)
+        accounts = (f"1 {ip} 32 0 pbx{number}\n" for number, ip in enumerate(PBX_ADDRESSES))
+        (folder / "pbx.list").write_text("".join(accounts))
+
+
+class OpenSipsDeployment(Deployment):
+    """OpenSIPS in the minimal set-up."""
+
+    title = "OpenSIPS"
+    deferred_s = 10.0
+    program = "opensips"
+
+    def create_nodes(self) -> list[Server]:
+        return [OpenSips(self.folder, self.program)]
+
+    def wait_until_ready(self) -> None:
+        """Warm the server up, because it pays for each new page of shared memory."""
+        run_load_generator(self.nodes[0], "call", "-w", 64, "-u", 1_000, "-d", 15, strict=False)
+
+
+def _insert_rows(folder: Path, table_and_columns: str, rows: Iterable[tuple[object, ...]]) -> None:
+    """Insert rows into a node's SQLite database, which is created if it is missing."""
+    file = folder / "sipherd.db"
+    if not file.exists():
+        create_tables(f"sqlite:///{file}")
+    marks = ", ".join("?" * (table_and_columns.count(",") + 1))
+    with closing(sqlite3.connect(file)) as database, database:
+        database.executemany(f"INSERT INTO {table_and_columns} VALUES ({marks})", rows)

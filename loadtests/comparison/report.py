@@ -1,0 +1,73 @@
+"""Formats the results of the comparison as Markdown tables and as a chart."""
+
+from __future__ import annotations
+
+import os
+import platform
+from collections.abc import Sequence
+from datetime import date
+from pathlib import Path
+from typing import Any
+
+Result = dict[str, Any]
+
+
+def format_costs(results: Sequence[Result]) -> str:
+    """Return a table of CPU times: medians, with the lowest and highest round in brackets."""
+    names = [f"{server['server']}, µs" for server in results[0]["servers"]]
+    lines = [["Set-up", *names, "Ratio", "Goal", "Failed operations"]]
+    for result in results:
+        servers = result["servers"]
+        lines.append(
+            [
+                result["title"],
+                *(_with_range(each["us"], each["us_range"], "{:,.0f}") for each in servers),
+                _with_range(result["ratio"], result["ratio_range"], "{:.2f}"),
+                f"{result['goal']}" + ("" if result["met"] else ", **missed**"),
+                "; ".join(str(each["failed"]) for each in servers),
+            ]
+        )
+    return _format_table(lines)
+
+
+def format_latencies(results: Sequence[Result]) -> str:
+    """Return a table of each server's highest rate, and its latency at a common lower rate."""
+    lines = [["Set-up", "Server", "Highest rate, per s", "At", "Median, ms", "p99, ms", "Failed"]]
+    lines += [
+        [
+            *(result["title"], each["server"], f"{each['highest_rate']:,}", f"{each['rate']:,}"),
+            *(f"{each['p50_ms']:.2f}", f"{each['p99_ms']:.2f}", str(each["failed"])),
+        ]
+        for result in results
+        for each in result["servers"]
+    ]
+    return _format_table(lines)
+
+
+def _with_range(value: float, extremes: Sequence[float], form: str) -> str:
+    return f"{form} ({form}-{form})".format(value, *extremes)
+
+
+def _format_table(lines: Sequence[Sequence[str]]) -> str:
+    head, *body = (f"| {' | '.join(cells)} |" for cells in lines)
+    return "\n".join([head, "|---" * len(lines[0]) + "|", *body])
+
+
+def draw_chart(results: Sequence[Result], path: Path) -> None:
+    """Draw a PNG bar chart of both servers' CPU time per operation."""
+    from matplotlib.figure import Figure  # from the `load` extra; needed only here
+
+    figure = Figure(figsize=(10, 1.5 + 0.5 * len(results)), layout="constrained")
+    axes = figure.subplots()
+    for index, shift in enumerate((-0.2, 0.2)):
+        servers = [result["servers"][index] for result in results]
+        positions = [number + shift for number in range(len(results))]
+        costs = [each["us"] for each in servers]
+        bars = axes.barh(positions, costs, height=0.4, label=servers[0]["server"])
+        axes.bar_label(bars, fmt="%.0f", fontsize=8)
+    axes.set_yticks(range(len(results)), [result["title"] for result in results])
+    axes.invert_yaxis()
+    axes.set_xlabel("CPU time, µs per operation")
+    axes.legend()
+    figure.suptitle(f"{platform.system()}, {os.cpu_count()} cores, {date.today()}")
+    figure.savefig(path, dpi=100)

@@ -1,0 +1,144 @@
+"""Measures the CPU time per operation of two servers in alternating rounds.
+
+A server does part of its work after the round that caused it, for example when it writes CDRs or
+frees transactions. The CPU time that it uses outside its own rounds, until that work is done, is
+therefore added to all its rounds in equal parts per operation. Only what the idle server would have
+used in that time is left out.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from statistics import median
+from typing import Any, Final
+
+from loadtests.comparison.deployment import Deployment
+
+WARMUP_S: Final = 0.5
+IDLE_SAMPLE_S: Final = 3.0
+TOLERATED_TIMEOUTS: Final = 0.001  # share of operations
+
+
+class LoadFailed(Exception):
+    """A server rejected or lost operations, so its CPU time says nothing."""
+
+
+@dataclass
+class Meter:
+    """The rounds of one server, and its CPU time within and between them."""
+
+    deployment: Deployment
+    runs: list[dict[str, Any]] = field(default_factory=list)  # the first is the warm-up
+    deferred_us: float = 0.0  # per operation
+    idle_share: float = 0.0  # of one core
+
+    def __post_init__(self) -> None:
+        self._began_at = self._last_run_at = time.monotonic()
+        self._cpu_at_start = self.deployment.cpu_seconds()
+        self._cdrs_at_start = self.deployment.count_cdrs()
+        self._loaded_s = self._loaded_cpu_s = 0.0
+
+    def run_round(self, seconds: float) -> None:
+        """Run the load once; raise `LoadFailed` if the server rejects or loses operations."""
+        deployment = self.deployment
+        began, before = time.monotonic(), deployment.cpu_seconds()
+        run = deployment.run_load(seconds)
+        cpu_s = deployment.cpu_seconds() - before
+        self._last_run_at = time.monotonic()
+        self._loaded_s += self._last_run_at - began
+        self._loaded_cpu_s += cpu_s
+        if not deployment.row.uses_streams:  # that benchmark leaves out its own set-up
+            require_success(deployment, run)
+            run["server_cpu_us"] = 1e6 * cpu_s / run["done"]
+        self.runs.append(run)
+
+    def add_deferred_work(self) -> None:
+        """Wait until the server is idle and count what it did outside its rounds; then stop it."""
+        deployment = self.deployment
+        if not deployment.row.uses_streams:
+            time.sleep(max(0.0, self._last_run_at + deployment.deferred_s - time.monotonic()))
+            ended_at, cpu_s = time.monotonic(), deployment.cpu_seconds()
+            time.sleep(IDLE_SAMPLE_S)
+            self.idle_share = (deployment.cpu_seconds() - cpu_s) / (time.monotonic() - ended_at)
+            idle_cpu_s = self.idle_share * (ended_at - self._began_at - self._loaded_s)
+            deferred_s = cpu_s - self._cpu_at_start - self._loaded_cpu_s - idle_cpu_s
+            done = sum(run["done"] for run in self.runs)
+            self.deferred_us = 1e6 * max(0.0, deferred_s) / done
+            self._require_cdrs(done)
+        deployment.stop()
+
+    def _require_cdrs(self, calls: int) -> None:
+        """Raise `LoadFailed` if the server saved work by leaving calls without a CDR."""
+        row = self.deployment.row
+        if row.mode == "call" and row.setup in ("provider", "trunk"):
+            written = self.deployment.count_cdrs() - self._cdrs_at_start
+            if written < calls * (1 - TOLERATED_TIMEOUTS):
+                raise LoadFailed(f"{self.deployment.title} wrote {written} CDRs for {calls} calls")
+
+    @property
+    def costs_us(self) -> list[float]:
+        """The CPU time per operation of each round, including the deferred work."""
+        return [run["server_cpu_us"] + self.deferred_us for run in self.runs[1:]]
+
+    def summarize(self) -> dict[str, Any]:
+        """Return the medians, the number of failed operations and the raw results."""
+        return {
+            "server": self.deployment.title,
+            "us": median(self.costs_us),
+            "us_range": [min(self.costs_us), max(self.costs_us)],
+            "deferred_us": self.deferred_us,
+            "idle_share": self.idle_share,
+            "per_second": median(run["per_second"] for run in self.runs[1:]),
+            "failed": sum(map(count_failures, self.runs)),
+            "runs": self.runs,
+        }
+
+
+def count_failures(run: dict[str, Any]) -> int:
+    """Return the number of operations in a run that were rejected, timed out or never started."""
+    return sum(run.get(name, 0) for name in ("refused", "gave_up", "skipped"))
+
+
+def require_success(deployment: Deployment, run: dict[str, Any]) -> None:
+    """Raise `LoadFailed` if any operation was rejected, or more than a few timed out."""
+    if run["refused"] or not run["done"] or count_failures(run) > TOLERATED_TIMEOUTS * run["done"]:
+        raise LoadFailed(
+            f"{deployment.title} completed {run['done']} operations, rejected {run['refused']} "
+            f"{run['statuses']} and left {run['gave_up']} without a response. Its log ends with:\n"
+            f"{deployment.nodes[0].log[-1_000:]}"
+        )
+
+
+def run_alternating_rounds(
+    deployments: Sequence[Deployment], rounds: int, seconds: float
+) -> list[Meter]:
+    """Warm the started servers up, then load them in turn, changing the order in each round."""
+    meters = [Meter(each) for each in deployments]
+    for meter in meters:
+        meter.run_round(WARMUP_S)
+    if deployments[0].row.mode == "tls memory":
+        rounds = 1  # later rounds would reuse the memory that the first has freed
+    for number in range(rounds):
+        for meter in meters if number % 2 == 0 else reversed(meters):
+            meter.run_round(seconds)
+    for meter in meters:
+        costs = " ".join(f"{cost:.0f}" for cost in meter.costs_us)
+        title = f"{meter.deployment.row.title}, {meter.deployment.title}"
+        print(f"{title}: {costs} µs, before deferred work", file=sys.stderr, flush=True)
+    return meters
+
+
+def compare_costs(ours: Meter, theirs: Meter, title: str, goal: float) -> dict[str, Any]:
+    """Return one line of the result: both servers' figures, and the ratio of adjacent rounds."""
+    ratios = [a / b for a, b in zip(ours.costs_us, theirs.costs_us, strict=True)]
+    return {
+        "title": title,
+        "ratio": median(ratios),
+        "ratio_range": [min(ratios), max(ratios)],
+        "goal": goal,
+        "met": median(ratios) <= goal,
+        "servers": [ours.summarize(), theirs.summarize()],
+    }
