@@ -70,6 +70,8 @@ class MediaRelaySockets:
                 media.engines.on_datagram(datagram)
             except Exception as error:  # noqa: BLE001 - as for any datagram
                 core.log_internal_error(error)
+            if not media.engines.pending:  # saves the call that would find nothing
+                return
 
 
 class MediaRelayUpdater:

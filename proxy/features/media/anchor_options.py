@@ -51,12 +51,9 @@ def anchor_request_media(
     dialog = request.relaying.dialog
     if dialog is None:  # a spiral: the call is tracked on its first pass
         return False
-    session = MediaSession(
-        group=str(engines or ""),
-        caller=caller,
-        callee=callee,
-        networks=names,
-        codecs=" ".join(codecs),
-        records="yes" if record else "",
-    )
+    session = MediaSession()
+    session.group = str(engines or "")
+    session.caller, session.callee = caller, callee
+    session.networks, session.codecs = names, " ".join(codecs)
+    session.records = "yes" if record else ""
     return media.anchor_call(dialog, session)

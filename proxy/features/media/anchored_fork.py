@@ -6,7 +6,6 @@ as not yet received. Everything else works as in any fork.
 
 from __future__ import annotations
 
-from collections import deque
 from functools import partial
 
 from proxy.core.branch import Branch
@@ -27,8 +26,8 @@ from proxy.sip.message import Message
 
 def create_anchored_fork(relay: Relay, dialog: Dialog) -> Fork:
     """Create the fork for a request of an anchored call; a plain one if it needs no relay."""
-    media = get_sdp_rewriter(relay.worker, dialog)
-    if media is None or relay.message.method not in SDP_METHODS:
+    media = get_sdp_rewriter(relay.worker, dialog) if relay.message.method in SDP_METHODS else None
+    if media is None:
         return Fork.__new__(Fork)
     made = AnchoredFork.__new__(AnchoredFork)
     made.init_media(media, relay.message, dialog)
@@ -50,7 +49,7 @@ class AnchoredFork(Fork):
             load_media_session(dialog)
         )
         # queued responses, in order of arrival
-        self.queued_responses: deque[tuple[Branch, Message]] = deque()
+        self.queued_responses: list[tuple[Branch, Message]] = []
 
     # -- requests -----------------------------------------------------------------------------
 
@@ -84,7 +83,7 @@ class AnchoredFork(Fork):
         encryption or network gets its own offer, and the key is its Via branch.
         """
         source = self.relay.source
-        is_plain = not {address.transport, source.transport} & WEBSOCKET_TRANSPORTS
+        is_plain = WEBSOCKET_TRANSPORTS.isdisjoint((address.transport, source.transport))
         if self.is_in_dialog or (
             self.can_share_offer and is_plain and address.is_v6 == source.is_v6
         ):
@@ -133,12 +132,12 @@ class AnchoredFork(Fork):
                 self.anchored_dialog, message, self._on_response_rewritten, self.server.address
             ):
                 return
-            self.queued_responses.popleft()
+            self.queued_responses.pop(0)
             self._process_response(branch, message)
 
     def _on_response_rewritten(self, response: Message | None) -> None:
         """Forward the first queued response as rewritten, or unchanged if the relay failed."""
-        branch, came = self.queued_responses.popleft()
+        branch, came = self.queued_responses.pop(0)
         self._process_response(branch, response or came)
         self._process_queued_responses()
 
@@ -153,5 +152,6 @@ class AnchoredFork(Fork):
 
 def _is_plain_rtp_session(session: MediaSession) -> bool:
     """Return True if a session asks for no particular networks, codecs or encryption."""
-    has_wishes = session.networks or session.codecs
-    return not has_wishes and {session.caller, session.callee} <= {"", "rtp"}
+    if session.networks or session.codecs:
+        return False
+    return session.caller in ("", "rtp") and session.callee in ("", "rtp")

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+import cython
 
 from proxy.constants import UDP
-from proxy.dialog.decoded import DialogRecord
+from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import AT_FLAGS, CDR_STARTED, MEDIA
+from proxy.dialog.fields import copy_with_extension, read_extension
+from proxy.dialog.layout import AT_ANSWERED, AT_FLAGS, CDR_STARTED, MEDIA
 from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.profiles import (
     NO_ENDPOINT_LEARNING,
@@ -28,20 +31,22 @@ from proxy.features.media.quality import (
     parse_relay_quality,
 )
 from proxy.features.media.relays import MediaRelayClient, NgResponse, ignore_response
-from proxy.features.media.session import MediaSession, sender_receiver_tags
+from proxy.features.media.session import MediaSession, decode_media_session, sender_receiver_tags
+from proxy.gateways.choice import GatewaySelector
 from proxy.limits.counters import MEDIA_FAILURES, MEDIA_ONE_WAY
-from proxy.shm.words import get_u32
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, with_sdp
 
-if TYPE_CHECKING:
-    from proxy.core.context import WorkerContext
-    from proxy.gateways.choice import GatewaySelector
+if not cython.compiled:
+    from proxy.shm.words import get_u32, get_u64, mutable_copy, put_u32
 
 # called with None if no media relay accepted the SDP
 SdpRewriteCallback = Callable[[Message | None], None]
 MAX_RELAY_ATTEMPTS: Final = 3  # attempts if there is no other relay, because it may just be busy
+# extension fields of the dialog record
+SESSION_FIELD: Final = b"media"
+QUALITY_FIELD: Final = b"heard"
 SDP_METHODS: Final = ("INVITE", "UPDATE", "PRACK", "ACK")
 
 
@@ -65,7 +70,7 @@ class MediaAnchor:
 
     def anchor_call(self, dialog: Dialog, session: MediaSession) -> bool:
         """Mark a new call as anchored and store its media session; return False on failure."""
-        return dialog.edit_record(partial(_write_media_session, session=session, flag=MEDIA))
+        return dialog.edit_encoded(partial(_copy_with_anchor, session.encode()))
 
     def reopen_dialog(self, dialog: Dialog) -> Dialog | None:
         """Return the current state of a dialog, or None if its record is gone."""
@@ -88,19 +93,21 @@ class MediaAnchor:
         is the message's destination, and `branch` the Via branch of a per-branch offer. With
         `is_exact`, the relay uses the SDP's address and does not learn another from incoming RTP.
         """
+        text = extract_sdp(message)
+        if not text and (message.method != "INVITE" or 0 < message.status < 200):
+            return False
         current = self.reopen_dialog(dialog)
         if current is None or not is_media_anchored(current):
             return False
         session = load_media_session(current)
-        text = extract_sdp(message)
         if not text:
             return self._on_message_without_sdp(current, session, message)
         known = session.cached_answer(message, text)
         if known:
             callback(with_sdp(message, known))
         else:
-            what = (message, text, callback, receiver, branch, is_exact)
-            SdpRewrite(self, current, *what).send_sdp_to_relay(session)
+            rewrite = SdpRewrite(self, current, message, text, callback, receiver, branch, is_exact)
+            rewrite.send_sdp_to_relay(session)
         return True
 
     def _on_message_without_sdp(
@@ -141,7 +148,7 @@ class MediaAnchor:
             current is None
             or session.offerer != by
             or not session.before
-            or not session.has_sdp_for_tags(to)
+            or to not in session.sides
         ):
             return
         before, session.before, session.answerer = session.before, b"", to
@@ -152,11 +159,15 @@ class MediaAnchor:
             session.revert_to_previous_relay()
         else:
             answer = _answer_command(name, by, to, session.sides[to].received)
-            ask = partial(self.engines.send_command, session.engine, answer, ignore_response)
-            self.engines.send_command(
-                session.engine, _offer_command(name, by, to, before), lambda _: ask()
-            )
+            then_answer = partial(self._replay_answer, session.engine, answer)
+            offer = _offer_command(name, by, to, before)
+            self.engines.send_command(session.engine, offer, then_answer)
         _store_media_session(current, session)
+
+    def _replay_answer(
+        self, engine: str, command: dict[str, BencodeValue], _response: NgResponse | None
+    ) -> None:
+        self.engines.send_command(engine, command, ignore_response)
 
     def release_old_session(self, dialog: Dialog, engine: str, name: bytes) -> None:
         """Delete a call's session on its previous media relay after the call has moved."""
@@ -177,21 +188,18 @@ class MediaAnchor:
         if answer is None:
             self.engines.deferred_deletes.append((engine, name))
         elif current is not None:
-            current.edit_record(
-                partial(
-                    add_relay_quality, found=parse_relay_quality(answer, dialog_caller_tag(current))
-                )
-            )
+            found = parse_relay_quality(answer, dialog_caller_tag(current))
+            current.edit_encoded(partial(copy_with_relay_quality, found))
 
     def release_relay_sessions(self, dialog: Dialog) -> None:
         """Delete an ended call's media relay sessions; this is idempotent."""
         session = load_media_session(dialog)
         name = relay_call_id(dialog, session.number)
         if not session.engine:
-            self.on_session_deleted(dialog, name, {})
+            self.on_session_deleted(dialog, name, session.recording, {})
         elif name not in self.pending_deletes and not self.engines.is_relay_down(session.engine):
             self.pending_deletes.add(name)
-            done = partial(self.on_session_deleted, dialog, name)
+            done = partial(self.on_session_deleted, dialog, name, session.recording)
             self.engines.delete_session(session.engine, name, done, dialog_caller_tag(dialog))
             if session.former:
                 session.revert_to_previous_relay()
@@ -199,7 +207,9 @@ class MediaAnchor:
                     dialog, session.engine, relay_call_id(dialog, session.number)
                 )
 
-    def on_session_deleted(self, dialog: Dialog, name: bytes, answer: NgResponse | None) -> None:
+    def on_session_deleted(
+        self, dialog: Dialog, name: bytes, recording: str, answer: NgResponse | None
+    ) -> None:
         """Store an ended call's quality statistics from the media relay's response to `delete`.
 
         If the relay did not respond, the `delete` is retried later.
@@ -208,18 +218,17 @@ class MediaAnchor:
         current = self.reopen_dialog(dialog)
         if current is None or answer is None or current.is_live:
             return
-        record = current.record()
         found = add_earlier_packet_counts(
-            record.media_stats, parse_relay_quality(answer, dialog_caller_tag(current))
+            current.extension(QUALITY_FIELD),
+            parse_relay_quality(answer, dialog_caller_tag(current)),
         )
-        silent = [side for side, heard in found.items() if not heard["packets"]]
-        if silent and record.answered_ms:
+        silent = [side for side, received in found.items() if not received["packets"]]
+        if silent and get_u64(current.encoded_record, AT_ANSWERED):
             self.worker.counters.add(MEDIA_ONE_WAY, 1)
             found["silent"] = sorted(silent)
-        recording = load_media_session(current).recording
         if recording:
             found["recording"] = recording
-        current.edit_record(partial(_clear_media_session, found=found))
+        current.edit_encoded(partial(_copy_without_anchor, found))
 
 
 class SdpRewrite:
@@ -253,9 +262,9 @@ class SdpRewrite:
         """Send the SDP to the call's media relay, selecting one if it has none or it is down."""
         engines = self.anchoring.engines
         self.engine = session.engine
-        self.modifies_session = session.has_sdp_for_tags(
-            *sender_receiver_tags(self.message)
-        ) and not session.carries_sdp_answer(self.message)
+        by, to = sender_receiver_tags(self.message)
+        is_offer = not session.carries_sdp_answer(self.message)
+        self.modifies_session = is_offer and session.has_sdp_of_both(by, to)
         if self.modifies_session or not session.engine:
             name = relay_call_id(self.dialog, session.number)
             self.selection = engines.select_relays(name, session.relay_set)
@@ -311,15 +320,15 @@ class SdpRewrite:
         name = relay_call_id(self.dialog, session.number)
         profile = session.caller if to == caller else session.callee
         transport = self.receiver.transport if self.receiver else UDP
-        asked = media_profile_options(profile, transport, self.sdp) | (
-            NO_ENDPOINT_LEARNING if self.is_exact else {}
-        )
+        asked = dict(media_profile_options(profile, transport, self.sdp))
+        if self.is_exact:
+            asked.update(NO_ENDPOINT_LEARNING)
         if session.carries_sdp_answer(self.message):
-            asked = asked | _answer_command(name, to, by, self.sdp)
+            asked.update(_answer_command(name, to, by, self.sdp))
             if self.message.branch in session.branches.split():
                 asked["via-branch"] = self.message.branch
             return asked
-        asked = asked | _offer_command(name, by, to, self.sdp)
+        asked.update(_offer_command(name, by, to, self.sdp))
         family = session.media_address_family(to, self.receiver)
         if family:
             asked["address-family"] = family
@@ -330,7 +339,7 @@ class SdpRewrite:
             asked["direction"] = networks if by == caller else networks[::-1]
         if session.codecs and to != caller:
             asked |= callee_codec_options(session.codecs)
-        elif session.codecs and session.has_sdp_for_tags(to):
+        elif session.codecs and to in session.sides:
             asked |= caller_codec_options(session.codecs, session.sides[to].received)
         if session.records:
             asked["record-call"] = session.records
@@ -417,8 +426,7 @@ def _offer_command(name: bytes, by: bytes, to: bytes, text: bytes) -> dict[str, 
 
     `by` is the offerer's tag, and `to` the receiver's tag, which may still be empty.
     """
-    said = _sdp_command("offer", name, by, text)
-    return {**said, "to-tag": to} if to else said
+    return _sdp_command("offer", name, by, to, text)
 
 
 def _answer_command(name: bytes, offerer: bytes, by: bytes, text: bytes) -> dict[str, BencodeValue]:
@@ -426,18 +434,23 @@ def _answer_command(name: bytes, offerer: bytes, by: bytes, text: bytes) -> dict
 
     `by` is the answering party's tag, and `offerer` the tag of the party that made the offer.
     """
-    return {**_sdp_command("answer", name, offerer, text), "to-tag": by}
+    return _sdp_command("answer", name, offerer, by, text)
 
 
-def _sdp_command(command: str, name: bytes, offerer: bytes, text: bytes) -> dict[str, BencodeValue]:
+def _sdp_command(
+    command: str, name: bytes, offerer: bytes, answerer: bytes, text: bytes
+) -> dict[str, BencodeValue]:
     """Build the fields that the `offer` and `answer` commands share."""
-    return {
+    fields: dict[str, BencodeValue] = {
         "command": command,
         "call-id": name,
         "from-tag": offerer,
         "sdp": text,
         "replace": ["origin", "SDP-version"],
     }
+    if answerer or command == "answer":
+        fields["to-tag"] = answerer
+    return fields
 
 
 # -- state in the dialog record -------------------------------------------------------------------
@@ -450,36 +463,34 @@ def dialog_caller_tag(dialog: Dialog) -> bytes:
 
 def load_media_session(dialog: Dialog) -> MediaSession:
     """Decode the media session stored in a dialog's record."""
-    return MediaSession.decode(dialog.record().media_relay_state)
+    return decode_media_session(read_extension(dialog.encoded_record, SESSION_FIELD))
 
 
 def _store_media_session(dialog: Dialog, session: MediaSession) -> None:
     """Store a media session in its dialog's record."""
-    dialog.edit_record(partial(_write_media_session, session=session, flag=0))
+    dialog.set_extension(SESSION_FIELD, session.encode())
 
 
-def _write_media_session(record: DialogRecord, session: MediaSession, flag: int) -> bool:
-    """Write a media session into a dialog record and set `flag`."""
-    record.media_relay_state = session.encode()
-    record.flags |= flag
-    return True
+def _copy_with_anchor(session: bytes, record: bytes) -> bytearray:
+    """Return a dialog record that is marked as anchored and has this encoded media session."""
+    draft = mutable_copy(copy_with_extension(record, SESSION_FIELD, session))
+    put_u32(draft, AT_FLAGS, get_u32(record, AT_FLAGS) | MEDIA)
+    return draft
 
 
-def add_relay_quality(record: DialogRecord, found: QualityStats) -> bool:
-    """Add a media relay's call quality statistics to the record of a live call."""
-    if not found or record.flags & CDR_STARTED:
-        return False
-    record.media_stats = merge_quality_stats(
-        record.media_stats, add_earlier_packet_counts(record.media_stats, found)
-    )
-    return True
+def copy_with_relay_quality(found: QualityStats, record: bytes) -> bytes:
+    """Return a dialog record with a relay's quality statistics added, unless it is final."""
+    if not found or get_u32(record, AT_FLAGS) & CDR_STARTED:
+        return record
+    stored = read_extension(record, QUALITY_FIELD)
+    merged = merge_quality_stats(stored, add_earlier_packet_counts(stored, found))
+    return copy_with_extension(record, QUALITY_FIELD, merged)
 
 
-def _clear_media_session(record: DialogRecord, found: QualityStats) -> bool:
-    """Clear a record's media session and store the final call quality `found`."""
-    record.media_relay_state, record.media_stats = (
-        b"",
-        merge_quality_stats(record.media_stats, found),
-    )
-    record.flags &= ~MEDIA
-    return True
+def _copy_without_anchor(found: QualityStats, record: bytes) -> bytearray:
+    """Return a dialog record without its media session, and with the final call quality `found`."""
+    merged = merge_quality_stats(read_extension(record, QUALITY_FIELD), found)
+    record = copy_with_extension(record, SESSION_FIELD, b"")
+    draft = mutable_copy(copy_with_extension(record, QUALITY_FIELD, merged))
+    put_u32(draft, AT_FLAGS, get_u32(record, AT_FLAGS) & ~MEDIA)
+    return draft

@@ -2,56 +2,116 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
-from proxy.sip.grammar import as_bytes
+from proxy.sip.draft import BytesBuilder
 
-BencodeValue = int | str | bytes | Sequence["BencodeValue"] | Mapping[str, "BencodeValue"]
+BencodeValue = int | str | bytes | Sequence["BencodeValue"] | dict[str, "BencodeValue"]
+MAX_DEPTH = 32  # of nested lists and dictionaries; rtpengine's statistics have eight levels
+_draft = BytesBuilder()
 
 
 def bencode_dumps(value: BencodeValue) -> bytes:
     """Encode a value as bencode."""
+    _draft.reset()
+    _encode_value(_draft, value)
+    return _draft.to_bytes()
+
+
+def _encode_value(draft: BytesBuilder, value: Any) -> None:
+    if isinstance(value, (bytes, str)):
+        text = value.encode("utf-8", "surrogateescape") if isinstance(value, str) else value
+        draft.add_number(len(text))
+        draft.add(b":")
+        draft.add(text)
+        return
     if isinstance(value, int):
-        return b"i%de" % value
-    if isinstance(value, (str, bytes)):
-        text = as_bytes(value)
-        return b"%d:%b" % (len(text), text)
-    if isinstance(value, Mapping):
-        pairs = (bencode_dumps(name) + bencode_dumps(each) for name, each in value.items())
-        return b"d" + b"".join(pairs) + b"e"
-    return b"l" + b"".join(map(bencode_dumps, value)) + b"e"
+        draft.add(b"i%d" % value)
+    elif isinstance(value, dict):
+        draft.add(b"d")
+        pairs = value
+        for name, each in pairs.items():
+            _encode_value(draft, name)
+            _encode_value(draft, each)
+    else:
+        draft.add(b"l")
+        for each in value:
+            _encode_value(draft, each)
+    draft.add(b"e")
 
 
 def bencode_loads(data: bytes) -> Any:
     """Decode bencoded data, with strings as bytes; raise ValueError if it is invalid."""
-    try:
-        value, end = _decode_value(data, 0)
-    except (IndexError, RecursionError, TypeError) as error:
-        raise ValueError("invalid bencode") from error
-    if end != len(data):
+    reader = BencodeReader(data)
+    value = reader.read_value(0)
+    if reader.at != len(data):
         raise ValueError("trailing data after the bencode value")
     return value
 
 
-def _decode_value(data: bytes, at: int) -> tuple[Any, int]:
-    kind = data[at : at + 1]
-    if kind == b"i":
-        end = data.index(b"e", at)
-        return int(data[at + 1 : end]), end + 1
-    if kind in (b"l", b"d"):
-        found = []
-        at += 1
-        while data[at] != ord("e"):
-            one, at = _decode_value(data, at)
-            found.append(one)
-        if kind == b"l":
-            return found, at + 1
-        return dict(zip(found[::2], found[1::2], strict=True)), at + 1
-    colon = data.index(b":", at)
-    if not data[at:colon].isdigit():
-        raise ValueError("a bencode string has no length")
-    end = colon + 1 + int(data[at:colon])
-    if end > len(data):
-        raise ValueError("a bencode string is truncated")
-    return data[colon + 1 : end], end
+class BencodeReader:
+    """A position in bencoded data."""
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+        self.at = 0
+
+    def read_value(self, depth: int) -> Any:
+        """Decode the value at the position, which is inside `depth` lists and dictionaries."""
+        kind = self._peek()
+        if kind == ord("i"):
+            return self._read_integer()
+        if kind != ord("l") and kind != ord("d"):
+            return self._read_string()
+        if depth >= MAX_DEPTH:
+            raise ValueError("bencode is nested too deeply")
+        self.at += 1
+        if kind == ord("l"):
+            items = []
+            while not self._skip_end():
+                items.append(self.read_value(depth + 1))
+            return items
+        pairs = {}
+        while not self._skip_end():
+            name = self._read_string()
+            pairs[name] = self.read_value(depth + 1)
+        return pairs
+
+    def _peek(self) -> int:
+        if self.at >= len(self.data):
+            raise ValueError("bencode is truncated")
+        p = self.data
+        return p[self.at]
+
+    def _skip_end(self) -> bool:
+        """Move past the "e" that ends a list or dictionary; return False if there is none."""
+        if self._peek() != ord("e"):
+            return False
+        self.at += 1
+        return True
+
+    def _read_integer(self) -> int:
+        start = self.at + 1
+        while not self._skip_end():
+            self.at += 1
+        p = self.data
+        if self.at == start + 2 and ord("0") <= p[start] <= ord("9"):
+            return p[start] - ord("0")
+        return int(p[start : self.at - 1])
+
+    def _read_string(self) -> bytes:
+        start, length = self.at, 0
+        byte = self._peek()
+        while ord("0") <= byte <= ord("9") and length <= len(self.data):
+            length = 10 * length + byte - ord("0")
+            self.at += 1
+            byte = self._peek()
+        if self.at == start or byte != ord(":"):
+            raise ValueError("a bencode string has no valid length")
+        start = self.at + 1
+        self.at = start + length
+        if self.at > len(self.data):
+            raise ValueError("a bencode string is truncated")
+        p = self.data
+        return p[start : self.at]

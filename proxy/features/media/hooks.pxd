@@ -3,6 +3,8 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.hooks cimport Feature
 from proxy.core.relay cimport Relay
 from proxy.dialog.dialog cimport Dialog
+from proxy.features.media.anchored_fork cimport create_anchored_fork
+from proxy.features.media.stateless_sdp cimport rewrite_stateless_sdp
 from proxy.shm.packed cimport get_u32
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message

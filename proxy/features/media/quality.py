@@ -54,8 +54,9 @@ def _rtcp_averages(report: Any) -> QualityStats:
     average = report.get(b"average MOS", {})
     found: QualityStats = {}
     for name, said in (("lost_percent", b"packet loss"), ("jitter_ms", b"jitter")):
-        with suppress(KeyError, TypeError, ValueError):
-            found[name] = int(average[said])
+        if said in average:
+            with suppress(TypeError, ValueError):
+                found[name] = int(average[said])
     return found
 
 
@@ -70,10 +71,11 @@ def add_earlier_packet_counts(stored: bytes, found: QualityStats) -> QualityStat
 
 def decode_quality_stats(stored: bytes) -> QualityStats:
     """Decode the call quality statistics stored in a dialog record."""
-    with suppress(orjson.JSONDecodeError):  # a cluster peer may have sent invalid data
-        found: QualityStats = orjson.loads(stored or b"{}")
-        return found
-    return {}
+    try:
+        found: QualityStats = orjson.loads(stored) if stored else {}
+    except orjson.JSONDecodeError:  # a cluster peer may have sent invalid data
+        return {}
+    return found
 
 
 def merge_quality_stats(stored: bytes, found: QualityStats) -> bytes:

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from proxy.core.context import WorkerContext
 from proxy.features.media.bencode import BencodeValue, bencode_dumps, bencode_loads
 from proxy.gateways import health
 from proxy.gateways.choice import WEIGHT, GatewaySelector
@@ -19,9 +20,6 @@ from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
 from proxy.limits.counters import MEDIA_ERRORS, MEDIA_QUESTIONS_REFUSED, MEDIA_SILENCES
 from proxy.shm.gateway_table import DOWN, GatewayTable
 from proxy.transaction.timers import TimerOwner
-
-if TYPE_CHECKING:
-    from proxy.core.context import WorkerContext
 
 # seconds before each retransmission; the last one is the final timeout
 RETRANSMIT_INTERVALS_S: Final = (0.1, 0.2, 0.4)
@@ -80,7 +78,7 @@ class MediaRelayClient:
         self.worker = worker
         self.table = table
         self.send = send
-        self.name = name
+        self.cookie_format = name.encode() + b".%x"
         self.cookie_counter = 0
         self.pending: dict[bytes, NgCommand] = {}
         self.deferred_deletes: deque[tuple[str, bytes]] = deque(maxlen=MAX_PENDING_MEDIA_REQUESTS)
@@ -104,12 +102,12 @@ class MediaRelayClient:
         """Return the order in which a call tries a set's relays; it is the same on all nodes."""
         wall_ms = self.worker.wall_ms
         engines = self.sets.get(number) or GatewaySet([], WEIGHT)
-        return GatewaySelector(engines, self.table, lambda: 0.0, lambda _: 0, wall_ms, key)
+        return GatewaySelector(engines, self.table, _zero, _zero, wall_ms, key)
 
     def send_command(
         self,
         engine: str,
-        command: Mapping[str, BencodeValue],
+        command: dict[str, BencodeValue],
         done: NgCallback,
         may_fail: bool = False,
     ) -> None:
@@ -123,34 +121,34 @@ class MediaRelayClient:
             done(None)
             return
         self.cookie_counter += 1
-        cookie = f"{self.name}.{self.cookie_counter:x}".encode()
-        question = NgCommand(self, engine, cookie, cookie + b" " + bencode_dumps(command), done)
-        question.may_fail = may_fail
-        self.pending[cookie] = question
-        question.send(self.worker.now)
+        cookie = self.cookie_format % self.cookie_counter
+        sent = NgCommand(self, engine, cookie, cookie + b" " + bencode_dumps(command), done)
+        sent.may_fail = may_fail
+        self.pending[cookie] = sent
+        sent.send(self.worker.now)
 
     def on_datagram(self, datagram: bytes) -> None:
         """Handle a relay's response; duplicate and late responses are ignored."""
         cookie, _, body = datagram.partition(b" ")
-        question = self.pending.pop(cookie, None)
-        if question is None:
+        sent = self.pending.pop(cookie, None)
+        if sent is None:
             return
-        self.set_relay_health(question.engine, False)
+        self.set_relay_health(sent.engine, False)
         answer = parse_ng_response(body)
-        if answer.get(b"result") == b"error" and not question.may_fail:
+        if answer.get(b"result") == b"error" and not sent.may_fail:
             self.worker.counters.add(MEDIA_ERRORS, 1)
             reason = answer.get(b"error-reason")
             self.worker.log.warning(
-                "media relay returned an error", engine=question.engine, reason=reason
+                "media relay returned an error", engine=sent.engine, reason=reason
             )
-        question.callback(answer)
+        sent.callback(answer)
 
-    def on_timeout(self, question: NgCommand) -> None:
+    def on_timeout(self, sent: NgCommand) -> None:
         """Fail a command that has timed out, and mark its relay as down."""
-        del self.pending[question.cookie]
+        del self.pending[sent.cookie]
         self.worker.counters.add(MEDIA_SILENCES, 1)
-        self.set_relay_health(question.engine, True)
-        question.callback(None)
+        self.set_relay_health(sent.engine, True)
+        sent.callback(None)
 
     def set_relay_health(self, engine: str, down: bool) -> None:
         """Publish a relay's up or down state to all workers, and log a change."""
@@ -190,6 +188,11 @@ class MediaRelayClient:
                 self.delete_session(engine, call, ignore_response)
 
 
+def _zero(*_: object) -> int:
+    """Stand in for the random numbers and call counts that selection by key does not use."""
+    return 0
+
+
 def parse_ng_response(body: bytes) -> NgResponse:
     """Decode a relay's response; a malformed one is returned as an error response."""
     try:
@@ -199,8 +202,12 @@ def parse_ng_response(body: bytes) -> NgResponse:
     if not isinstance(answer, dict) or not isinstance(answer.get(b"sdp", b""), bytes):
         return UNREADABLE_RESPONSE
     files = answer.get(b"recordings", [])
-    is_sound = isinstance(files, list) and all(isinstance(each, bytes) for each in files)
-    return answer if is_sound else UNREADABLE_RESPONSE
+    if not isinstance(files, list):
+        return UNREADABLE_RESPONSE
+    for each in files:
+        if not isinstance(each, bytes):
+            return UNREADABLE_RESPONSE
+    return answer
 
 
 def ignore_response(answer: NgResponse | None) -> None:

@@ -7,8 +7,8 @@ offer or an answer (RFC 3264) depends on the previous exchange, not on the messa
 from __future__ import annotations
 
 import re
+import struct
 import zlib
-from dataclasses import dataclass, field, replace
 from typing import Final
 
 from proxy.errors import CorruptRecord
@@ -17,87 +17,91 @@ from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 
-STR_FIELDS: Final = (
-    *("engine", "number", "former", "group", "caller", "callee", "networks"),
-    *("codecs", "records", "recording"),
-)
-BYTES_FIELDS: Final = ("offerer", "answerer", "before", "branches")
+# Attributes of `MediaSession`, by their names in the record.
+TEXT_FIELDS: Final = {
+    name.encode(): name
+    for name in (
+        *("engine", "number", "former", "group", "caller", "callee", "networks"),
+        *("codecs", "records", "recording"),
+    )
+}
+BYTES_FIELDS: Final = {
+    name.encode(): name for name in ("offerer", "answerer", "before", "branches")
+}
 FAX_MEDIA_LINE: Final = b"m=image "
 CONNECTION_FAMILY: Final = re.compile(rb"(?m)^c=IN (IP4|IP6) (?!0\.0\.0\.0|::\s)")
+# A session is stored in zlib format. Up to this size it is not worth compressing, and is written as
+# one stored block (RFC 1951 §3.2.4), which needs no compressor.
+MAX_UNCOMPRESSED_BYTES: Final = 768
+STORED_BLOCK_START: Final = b"\x78\x01\x01"  # the zlib header, and the flags of a final block
+STORED_BLOCK: Final = struct.Struct("<3sHH")  # the start, the length, and its complement
+CHECKSUM_BYTES: Final = 4
 
 
-@dataclass(slots=True)
 class PartySdp:
     """One party's SDP, as received and as rewritten by the media relay."""
 
-    received: bytes = b""
-    sent: bytes = b""
+    def __init__(self, received: bytes = b"", sent: bytes = b"") -> None:
+        self.received = received
+        self.sent = sent
 
 
-@dataclass(slots=True)
 class MediaSession:
     """The media relay session of one call; parties are identified by their tags."""
 
-    engine: str = ""
-    number: str = ""  # suffix of the call's ID at the relay, if the session has moved
-    former: str = ""  # previous relay and number, kept while the last offer may still be rejected
-    group: str = ""  # number of the relay set, unless it is 0
-    caller: str = ""  # media profiles of both parties, if set by the policy
-    callee: str = ""
-    networks: str = ""  # the relay's interface names for caller and callee, space-separated
-    codecs: str = ""  # the only codecs offered to the callee, space-separated
-    records: str = ""  # "yes": the relay records the call
-    recording: str = ""  # the recording files, space-separated
-    offerer: bytes = b""  # tag of the party that made the last offer
-    answerer: bytes = b""  # tag of the party that answered it; b"": no answer yet
-    before: bytes = b""  # the offerer's previous SDP, for rollback
-    branches: bytes = b""  # Via branches of the INVITE that have their own offer
-    sides: dict[bytes, PartySdp] = field(default_factory=dict)
+    def __init__(self) -> None:
+        self.engine = ""  # the media relay
+        self.number = ""  # suffix of the call's ID at the relay, if the session has moved
+        self.former = ""  # previous relay and number, kept while the last offer may be rejected
+        self.group = ""  # number of the relay set, unless it is 0
+        self.caller = ""  # media profiles of both parties, if set by the policy
+        self.callee = ""
+        self.networks = ""  # the relay's interface names for caller and callee, space-separated
+        self.codecs = ""  # the only codecs offered to the callee, space-separated
+        self.records = ""  # "yes": the relay records the call
+        self.recording = ""  # the recording files, space-separated
+        self.offerer = b""  # tag of the party that made the last offer
+        self.answerer = b""  # tag of the party that answered it; b"": no answer yet
+        self.before = b""  # the offerer's previous SDP, for rollback
+        self.branches = b""  # Via branches of the INVITE that have their own offer
+        self.sides: dict[bytes, PartySdp] = {}
 
     def encode(self) -> bytes:
-        """Encode the session for the dialog record, compressed because the SDPs are similar."""
-        found: NameValuePairs = [
-            (name.encode(), getattr(self, name).encode()) for name in STR_FIELDS
-        ]
-        found += [(name.encode(), getattr(self, name)) for name in BYTES_FIELDS]
+        """Encode the session for the dialog record, without the SDPs if they are too large."""
+        pairs: NameValuePairs = []
+        _add_text(pairs, b"engine", self.engine)
+        _add_text(pairs, b"number", self.number)
+        _add_text(pairs, b"former", self.former)
+        _add_text(pairs, b"group", self.group)
+        _add_text(pairs, b"caller", self.caller)
+        _add_text(pairs, b"callee", self.callee)
+        _add_text(pairs, b"networks", self.networks)
+        _add_text(pairs, b"codecs", self.codecs)
+        _add_text(pairs, b"records", self.records)
+        _add_text(pairs, b"recording", self.recording)
+        _add_bytes(pairs, b"offerer", self.offerer)
+        _add_bytes(pairs, b"answerer", self.answerer)
+        _add_bytes(pairs, b"branches", self.branches)
+        without_sdp = len(pairs)
+        _add_bytes(pairs, b"before", self.before)
         for tag, side in self.sides.items():
-            found += [(b"side", tag), (b"received", side.received), (b"sent", side.sent)]
-        text = encode_pairs([each for each in found if each[1]])
-        packed = zlib.compress(text, 1)
-        if self.sides and (len(text) > CALL_SDP_BYTES or len(packed) > MEDIA_RECORD_BYTES):
-            return replace(self, sides={}, before=b"").encode()
+            _add_bytes(pairs, b"side", tag)
+            _add_bytes(pairs, b"received", side.received)
+            _add_bytes(pairs, b"sent", side.sent)
+        text = encode_pairs(pairs)
+        packed = _compress(text)
+        if len(text) > CALL_SDP_BYTES or len(packed) > MEDIA_RECORD_BYTES:
+            return _compress(encode_pairs(pairs[:without_sdp]))
         return packed
-
-    @classmethod
-    def decode(cls, data: bytes) -> MediaSession:
-        """Decode a stored session; unreadable data gives an empty session."""
-        made, side = cls(), PartySdp()
-        try:
-            found = (
-                decode_pairs(zlib.decompressobj().decompress(data, CALL_SDP_BYTES)) if data else []
-            )
-        except (zlib.error, CorruptRecord):
-            found = []
-        for key, value in found:
-            name = key.decode("ascii", "replace")
-            if name == "side":
-                side = made.sides[value] = PartySdp()
-            elif name in ("received", "sent"):
-                setattr(side, name, value)
-            elif name in STR_FIELDS:
-                setattr(made, name, value.decode("utf-8", "replace"))
-            elif name in BYTES_FIELDS:
-                setattr(made, name, value)
-        return made
 
     @property
     def relay_set(self) -> int:
         """The number of the relay set that this call may use."""
         return int(self.group) if self.group.isdecimal() else 0
 
-    def has_sdp_for_tags(self, *tags: bytes) -> bool:
-        """Return True if an SDP is stored for each of the tags."""
-        return all(tag in self.sides for tag in tags)
+    def has_sdp_of_both(self, tag: bytes, other_tag: bytes) -> bool:
+        """Return True if an SDP is stored for both parties."""
+        return tag in self.sides and other_tag in self.sides
 
     def media_address_family(self, tag: bytes, receiver: Address | None) -> str:
         """Return "IP4" or "IP6" for a party's media, from its SDP or else its signalling
@@ -157,9 +161,11 @@ class MediaSession:
             self.answerer = by
             self.before = b""
             if message.status >= 200:  # drop the other early dialogs
-                self.sides = {tag: self.sides[tag] for tag in (by, to) if tag in self.sides}
+                for tag in list(self.sides):
+                    if tag != by and tag != to:
+                        del self.sides[tag]
         else:
-            crosses = self.offerer == to and self.before != b"" and self.has_sdp_for_tags(by, to)
+            crosses = self.offerer == to and self.before != b"" and self.has_sdp_of_both(by, to)
             if crosses:  # glare: both offers will be rejected (RFC 3261 §14.2)
                 self.sides[to].received = self.before
             if crosses or (self.answerer and by in self.sides):
@@ -167,6 +173,55 @@ class MediaSession:
             self.offerer, self.answerer = by, b""
         if by in self.sides or len(self.sides) < MAX_MEDIA_PARTIES:
             self.sides[by] = PartySdp(received, sent)
+
+
+def decode_media_session(data: bytes) -> MediaSession:
+    """Decode a stored session; unreadable data gives an empty session."""
+    session, side = MediaSession(), PartySdp()
+    try:
+        pairs = decode_pairs(_decompress(data))
+    except (zlib.error, CorruptRecord):
+        return session
+    for name, value in pairs:
+        if name == b"side":
+            side = session.sides[value] = PartySdp()
+        elif name == b"received":
+            side.received = value
+        elif name == b"sent":
+            side.sent = value
+        elif name in BYTES_FIELDS:
+            setattr(session, BYTES_FIELDS[name], value)
+        elif name in TEXT_FIELDS:
+            setattr(session, TEXT_FIELDS[name], value.decode("utf-8", "replace"))
+    return session
+
+
+def _add_text(pairs: NameValuePairs, name: bytes, value: str) -> None:
+    if value:
+        pairs.append((name, value.encode()))
+
+
+def _add_bytes(pairs: NameValuePairs, name: bytes, value: bytes) -> None:
+    if value:
+        pairs.append((name, value))
+
+
+def _compress(text: bytes) -> bytes:
+    """Return `text` in zlib format. It compresses well, because a call's SDPs are similar."""
+    size = len(text)
+    if size <= MAX_UNCOMPRESSED_BYTES:
+        header = STORED_BLOCK.pack(STORED_BLOCK_START, size, size ^ 0xFFFF)
+        return header + text + zlib.adler32(text).to_bytes(CHECKSUM_BYTES, "big")
+    # With the default sizes, zlib would clear 128 kB of memory for each call.
+    window_bits = min(len(text).bit_length(), zlib.MAX_WBITS)
+    compressor = zlib.compressobj(1, zlib.DEFLATED, window_bits, window_bits - 7, zlib.Z_FIXED)
+    return compressor.compress(text) + compressor.flush()
+
+
+def _decompress(data: bytes) -> bytes:
+    if not data or data.startswith(STORED_BLOCK_START):
+        return data[STORED_BLOCK.size : -CHECKSUM_BYTES]
+    return zlib.decompressobj(0).decompress(data, CALL_SDP_BYTES)
 
 
 def sender_receiver_tags(message: Message) -> tuple[bytes, bytes]:

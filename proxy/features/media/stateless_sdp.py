@@ -25,8 +25,11 @@ def rewrite_stateless_sdp(
 
     Return False if no relay is involved and the message can be forwarded at once.
     """
-    media = worker.features.get(MediaAnchor)
-    if (media is None and not message.body) or message.method not in SDP_METHODS:
+    if message.method not in SDP_METHODS:
+        return False
+    if message.body_start == message.body_end and (
+        message.method == "ACK" or MediaAnchor not in worker.features
+    ):
         return False
     dialog = _find_message_dialog(worker, message)
     media = None if dialog is None else get_sdp_rewriter(worker, dialog)

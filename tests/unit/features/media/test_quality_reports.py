@@ -10,7 +10,7 @@ from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.layout import CDR_STARTED
 from proxy.dialog.topology_hiding import TO_CALLER, TopologyHidingState
-from proxy.features.media.anchoring import add_relay_quality
+from proxy.features.media.anchoring import copy_with_relay_quality
 from proxy.features.media.quality import (
     add_earlier_packet_counts,
     decode_quality_stats,
@@ -95,8 +95,8 @@ def test_report_does_not_change_cdr_already_written(call):
     ((key, _),) = call.world.dialog_table.scan(0, 10)[0]
     assert call.world.worker.dialogs.get_dialog(key).edit_record(seal)
     assert call.report(call.alice, SPACED) == 200
-    assert not call.world.worker.dialogs.get_dialog(key).edit_record(
-        partial(add_relay_quality, found={"caller": {}})
+    assert not call.world.worker.dialogs.get_dialog(key).edit_encoded(
+        partial(copy_with_relay_quality, {"caller": {}})
     )
     assert call.media is None
 

@@ -122,7 +122,7 @@ def test_relay_result_is_not_applied_to_next_call_with_same_key(call):
     ((key, _),) = call.stage.world.dialog_table.scan(0, 1000)[0]
     before = tracker.get_dialog(key)
     assert media.reopen_dialog(before) is not None
-    media.on_session_deleted(before, b"", {})
+    media.on_session_deleted(before, b"", "", {})
     assert call.ask(call.alice, "INVITE", sdp(4002)) == 14002, "it has come back to life"
     before.did = bytes(16)
     assert media.reopen_dialog(before) is None

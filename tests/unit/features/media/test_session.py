@@ -3,18 +3,38 @@
 from __future__ import annotations
 
 import zlib
-from dataclasses import fields
 from random import Random
 
 import pytest
 
-from proxy.features.media.session import MediaSession, PartySdp
+from proxy.features.media.session import (
+    BYTES_FIELDS,
+    MAX_UNCOMPRESSED_BYTES,
+    TEXT_FIELDS,
+    MediaSession,
+    PartySdp,
+    decode_media_session,
+)
 from proxy.limits.bounds import MAX_MEDIA_PARTIES, MEDIA_RECORD_BYTES
-from proxy.shm.named_values import encode_pairs
+from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import parse_address
 from proxy.sip.message import Message, parse
 
 AUDIO, SAFE, FAX = b"m=audio 4 RTP/AVP 0", b"m=audio 4 RTP/SAVP 0", b"m=image 4 udptl t38"
+
+
+def session_with(**attributes: object) -> MediaSession:
+    session = MediaSession()
+    for name, value in attributes.items():
+        setattr(session, name, value)
+    return session
+
+
+def state_of(session: MediaSession) -> dict[str, object]:
+    """Return all data attributes of a session, in a form that can be compared."""
+    names = [name for name in dir(session) if not name.startswith("_") and name != "relay_set"]
+    state = {name: value for name in names if not callable(value := getattr(session, name))}
+    return state | {"sides": {tag: (s.received, s.sent) for tag, s in session.sides.items()}}
 
 
 def said(method: str, by: str, to: str, status: int = 0) -> Message:
@@ -42,7 +62,7 @@ def said(method: str, by: str, to: str, status: int = 0) -> Message:
     ],
 )
 def test_which_messages_answer_the_pending_offer(message, answered_by, is_answer):
-    session = MediaSession(offerer=b"bob", answerer=answered_by)
+    session = session_with(offerer=b"bob", answerer=answered_by)
     assert session.carries_sdp_answer(message) == is_answer
 
 
@@ -60,7 +80,7 @@ def test_rollback_state_is_last_negotiated_sdp():
 
 
 def test_offer_after_completed_negotiation_is_not_glare():
-    session = MediaSession(offerer=b"alice", answerer=b"bob")
+    session = session_with(offerer=b"alice", answerer=b"bob")
     session.sides = {b"alice": PartySdp(b"offer"), b"bob": PartySdp(b"yes")}
     session.record_sdp(said("UPDATE", "bob", "alice"), b"his own", b"")
     assert (session.before, session.sides[b"alice"].received) == (b"yes", b"offer")
@@ -72,7 +92,7 @@ def test_early_forks_are_dropped_when_one_answers():
     for name, status, known in (("bob", 183, 2), ("carol", 183, 3), ("carol", 200, 2)):
         session.record_sdp(said("INVITE", name, "alice", status), b"yes", b"")
         assert len(session.sides) == known
-    assert session.has_sdp_for_tags(b"alice", b"carol")
+    assert session.has_sdp_of_both(b"alice", b"carol")
 
 
 def test_only_first_early_forks_are_tracked_up_to_limit():
@@ -114,11 +134,11 @@ def test_repeated_answer_is_served_from_cache():
 )
 def test_stored_sdp_is_size_limited(text, sides, is_kept):
     """If the SDP is dropped, the call still keeps its media relay."""
-    session = MediaSession("engine", offerer=b"0", before=b"1")
+    session = session_with(engine="engine", offerer=b"0", before=b"1")
     session.sides = {b"%d" % n: PartySdp(text, text) for n in range(sides)}
-    found = MediaSession.decode(session.encode())
+    found = decode_media_session(session.encode())
     assert (found.engine, found.offerer) == ("engine", b"0")
-    assert (found.has_sdp_for_tags(b"0"), found.before) == (is_kept, b"1" if is_kept else b"")
+    assert (b"0" in found.sides, found.before) == (is_kept, b"1" if is_kept else b"")
 
 
 V4, V6 = parse_address(b"192.0.2.1", 5060), parse_address(b"2001:db8::1", 5060)
@@ -136,7 +156,7 @@ V4, V6 = parse_address(b"192.0.2.1", 5060), parse_address(b"2001:db8::1", 5060)
     ],
 )
 def test_address_family_follows_sdp_of_receiver(text, receiver, family):
-    session = MediaSession(sides={b"bob": PartySdp(text)})
+    session = session_with(sides={b"bob": PartySdp(text)})
     assert session.media_address_family(b"bob", receiver) == family
     assert MediaSession().media_address_family(b"bob", V6) == "IP6"
 
@@ -152,12 +172,12 @@ def test_address_family_follows_sdp_of_receiver(text, receiver, family):
 )
 def test_first_t38_offer_would_lose_srtp_keys(receiver, before, text, would):
     sides = {b"alice": PartySdp(before), b"bob": PartySdp(receiver)}
-    session = MediaSession(sides=sides)
+    session = session_with(sides=sides)
     assert session.would_lose_srtp_keys(said("INVITE", "alice", "bob"), text) == would
 
 
 def test_rejected_offer_returns_call_to_original_relay():
-    session = MediaSession("first", "7")
+    session = session_with(engine="first", number="7")
     session.move_to_relay("second", 8)
     session.move_to_relay("third", 9)
     assert (session.engine, session.number) == ("third", "9")
@@ -168,21 +188,34 @@ def test_rejected_offer_returns_call_to_original_relay():
 @pytest.mark.parametrize(("group", "number"), [("", 0), ("3", 3), ("three", 0)])
 def test_relay_set_number_is_parsed_with_fallback(group, number):
     """A peer node may have written an invalid value."""
-    assert MediaSession(group=group).relay_set == number
+    assert session_with(group=group).relay_set == number
 
 
 def test_media_session_round_trip():
-    texts = {each.name: f"{each.name}ü" for each in fields(MediaSession) if each.type == "str"}
-    tags = {each.name: each.name.encode() for each in fields(MediaSession) if each.type == "bytes"}
-    session = MediaSession(**texts, **tags)
+    texts = {name: f"{name}ü" for name in TEXT_FIELDS.values()}
+    tags = {name: name.encode() for name in BYTES_FIELDS.values()}
+    session = session_with(**texts, **tags)
     session.sides = {b"alice": PartySdp(b"as it came", b"as it went"), b"bob": PartySdp()}
-    assert len(texts) + len(tags) == len(fields(MediaSession)) - 1
-    assert MediaSession.decode(session.encode()) == session
+    assert state_of(session).keys() == {*texts, *tags, "sides"}
+    assert state_of(decode_media_session(session.encode())) == state_of(session)
+
+
+@pytest.mark.parametrize(
+    "size", [1, *range(MAX_UNCOMPRESSED_BYTES - 20, MAX_UNCOMPRESSED_BYTES), 60_000]
+)
+@pytest.mark.parametrize("is_compressible", [True, False])
+def test_sessions_are_exchanged_with_released_versions_in_zlib_format(size, is_compressible):
+    sdp = b"x" * size if is_compressible else Random(size).randbytes(min(size, 20_000))
+    pairs = [(b"side", b"a"), (b"received", sdp)]
+    assert (
+        decode_pairs(zlib.decompress(session_with(sides={b"a": PartySdp(sdp)}).encode())) == pairs
+    )
+    assert decode_media_session(zlib.compress(encode_pairs(pairs), 1)).sides[b"a"].received == sdp
 
 
 def test_unreadable_media_session_data_is_ignored():
     odd = encode_pairs([(b"\xff", b"1"), (b"group", b"\xff"), (b"engine", b"first")])
     for data in (b"not packed", zlib.compress(odd[:-1])):
-        assert MediaSession.decode(data) == MediaSession()
-    found = MediaSession.decode(zlib.compress(odd))
+        assert state_of(decode_media_session(data)) == state_of(MediaSession())
+    found = decode_media_session(zlib.compress(odd))
     assert (found.engine, found.relay_set) == ("first", 0)

@@ -149,7 +149,9 @@ def test_relay_response_is_received_on_sending_socket():
         if datagram == b"bad":
             raise ValueError(datagram)
 
-    media: Any = SimpleNamespace(engines=SimpleNamespace(on_datagram=received))
+    media: Any = SimpleNamespace(
+        engines=SimpleNamespace(on_datagram=received, pending={b"1": None})
+    )
     core: Any = SimpleNamespace(log_internal_error=failed.append)
     sockets = MediaRelaySockets(lambda *watch: watched.append(watch))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as engine:

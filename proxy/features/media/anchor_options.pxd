@@ -1,0 +1,8 @@
+cimport cython
+from proxy.features.media.anchoring cimport MediaAnchor
+from proxy.features.media.session cimport MediaSession
+
+@cython.locals(media=MediaAnchor, session=MediaSession)
+cpdef bint anchor_request_media(
+    object request, object caller=*, object callee=*, object networks=*, object record=*,
+    object engines=*, object codecs=*) except -1

@@ -1,0 +1,39 @@
+cimport cython
+from proxy.core.branch cimport Branch
+from proxy.core.fork cimport Fork
+from proxy.core.relay cimport Relay
+from proxy.dialog.dialog cimport Dialog
+from proxy.features.media.anchoring cimport load_media_session
+from proxy.features.media.session cimport MediaSession
+from proxy.features.media.stateless_sdp cimport get_sdp_rewriter
+from proxy.sip.address cimport Address
+from proxy.sip.message cimport Message
+
+@cython.locals(made=AnchoredFork)
+cpdef Fork create_anchored_fork(Relay relay, Dialog dialog)
+
+cdef class AnchoredFork(Fork):
+    cdef object media
+    cdef readonly Message original_request
+    cdef readonly dict offers
+    cdef dict waiting_branches
+    cdef Dialog anchored_dialog
+    cdef bint can_share_offer
+    cdef list queued_responses
+    cdef init_media(self, object media, Message message, Dialog dialog)
+    @cython.locals(message=Message, address=Address, name=bytes, offer=Message, asking=list)
+    cpdef send_branch(self, Branch branch, double now)
+    @cython.locals(source=Address)
+    cdef bytes _offer_key(self, Branch branch, Address address)
+    @cython.locals(now=double, branch=Branch)
+    cpdef _on_offer_rewritten(self, bytes name, Message offer)
+    cpdef free_failure_responses(self)
+    cpdef on_branch_response(self, Branch branch, Message message, double now)
+    @cython.locals(branch=Branch, message=Message)
+    cdef _process_queued_responses(self)
+    @cython.locals(branch=Branch, came=Message)
+    cpdef _on_response_rewritten(self, Message response)
+    @cython.locals(now=double)
+    cdef _process_response(self, Branch branch, Message message)
+
+cdef bint _is_plain_rtp_session(MediaSession session) except -1

@@ -1,0 +1,74 @@
+cimport cython
+from proxy.core.context cimport WorkerContext
+from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.fields cimport copy_with_extension, read_extension
+from proxy.dialog.tracker cimport DialogTracker
+from proxy.features.media.relays cimport MediaRelayClient
+from proxy.features.media.session cimport MediaSession, decode_media_session, sender_receiver_tags
+from proxy.shm.packed cimport get_u32, get_u64, mutable_copy, put_u32
+from proxy.sip.address cimport Address
+from proxy.sip.message cimport Message
+
+cdef int AT_ANSWERED, AT_FLAGS
+cdef unsigned int CDR_STARTED, MEDIA
+
+cpdef bint is_media_anchored(Dialog dialog) except -1
+
+@cython.final
+cdef class MediaAnchor:
+    cdef readonly WorkerContext worker
+    cdef readonly MediaRelayClient engines
+    cdef readonly set pending_deletes, playback_failed
+    cdef public str music
+    cpdef bint anchor_call(self, Dialog dialog, MediaSession session) except -1
+    @cython.locals(tracker=DialogTracker, found=Dialog)
+    cpdef Dialog reopen_dialog(self, Dialog dialog)
+    @cython.locals(text=bytes, known=bytes, current=Dialog, session=MediaSession, rewrite=SdpRewrite)
+    cpdef bint rewrite_sdp(
+        self, Dialog dialog, Message message, object callback, Address receiver=*, bytes branch=*,
+        bint is_exact=*) except -1
+    cdef bint _on_message_without_sdp(
+        self, Dialog dialog, MediaSession session, Message message) except -1
+    @cython.locals(session=MediaSession, name=bytes)
+    cpdef release_relay_sessions(self, Dialog dialog)
+    @cython.locals(current=Dialog, found=dict)
+    cpdef on_session_deleted(self, Dialog dialog, bytes name, str recording, dict answer)
+
+@cython.final
+cdef class SdpRewrite:
+    cdef MediaAnchor anchoring
+    cdef Dialog dialog
+    cdef Message message
+    cdef bytes sdp, branch
+    cdef object callback, selection
+    cdef Address receiver
+    cdef bint is_exact, modifies_session
+    cdef str engine
+    cdef int attempts
+    @cython.locals(engines=MediaRelayClient, is_offer=bint)
+    cdef send_sdp_to_relay(self, MediaSession session)
+    cdef bint _select_next_relay(self, MediaSession session) except -1
+    cdef _assign_relay(self, str engine, MediaSession session)
+    cdef send_command(self, MediaSession session)
+    @cython.locals(by=bytes, to=bytes, caller=bytes, name=bytes, asked=dict)
+    cdef dict _build_command(self, MediaSession session)
+    @cython.locals(current=Dialog, session=MediaSession, sent=bytes)
+    cpdef _on_relay_response(self, dict answer)
+    cdef bint _retry_or_fail_over(self, MediaSession session, dict answer) except -1
+    cdef _store_result(self, MediaSession session, dict answer, bytes sent)
+    cdef _fail(self)
+
+@cython.locals(name=bytes)
+cpdef bytes relay_call_id(Dialog dialog, str number)
+cdef dict _offer_command(bytes name, bytes by, bytes to, bytes text)
+cdef dict _answer_command(bytes name, bytes offerer, bytes by, bytes text)
+@cython.locals(fields=dict)
+cdef dict _sdp_command(str command, bytes name, bytes offerer, bytes answerer, bytes text)
+cpdef bytes dialog_caller_tag(Dialog dialog)
+cpdef MediaSession load_media_session(Dialog dialog)
+cdef _store_media_session(Dialog dialog, MediaSession session)
+@cython.locals(draft=bytearray)
+cpdef bytearray _copy_with_anchor(bytes session, bytes record)
+cpdef bytes copy_with_relay_quality(dict found, bytes record)
+@cython.locals(draft=bytearray)
+cpdef bytearray _copy_without_anchor(dict found, bytes record)

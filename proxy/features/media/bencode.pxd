@@ -1,0 +1,24 @@
+cimport cython
+from proxy.sip.draft cimport BytesBuilder
+
+cdef BytesBuilder _draft
+
+cpdef bytes bencode_dumps(object value)
+@cython.locals(text=bytes, pairs=dict)
+cdef _encode_value(BytesBuilder draft, object value)
+@cython.locals(reader=BencodeReader)
+cpdef object bencode_loads(bytes data)
+
+@cython.final
+cdef class BencodeReader:
+    cdef bytes data
+    cdef Py_ssize_t at
+    @cython.locals(kind=int, items=list, pairs=dict, name=bytes)
+    cdef object read_value(self, int depth)
+    @cython.locals(p="const unsigned char *")
+    cdef int _peek(self) except -1
+    cdef bint _skip_end(self) except -1
+    @cython.locals(p="const unsigned char *", start=Py_ssize_t)
+    cdef object _read_integer(self)
+    @cython.locals(p="const unsigned char *", start=Py_ssize_t, length=Py_ssize_t, byte=int)
+    cdef bytes _read_string(self)

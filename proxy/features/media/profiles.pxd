@@ -1,0 +1,1 @@
+cpdef dict media_profile_options(str profile, int transport, bytes text)

@@ -1,0 +1,1 @@
+cpdef dict parse_relay_quality(dict answer, bytes caller)

@@ -1,0 +1,40 @@
+cimport cython
+from proxy.core.context cimport WorkerContext
+from proxy.features.media.bencode cimport bencode_dumps, bencode_loads
+from proxy.gateways.gateway cimport Gateway
+from proxy.shm.gateway_table cimport GatewayTable
+from proxy.transaction.timers cimport TimerOwner
+
+cdef class NgCommand(TimerOwner):
+    cdef MediaRelayClient client
+    cdef str engine
+    cdef bytes cookie, datagram
+    cdef object callback
+    cdef int send_count
+    cdef bint may_fail
+    cdef send(self, double now)
+    cpdef on_timer(self, int timer, double now)
+
+@cython.final
+cdef class MediaRelayClient:
+    cdef readonly WorkerContext worker
+    cdef readonly GatewayTable table
+    cdef public object send
+    cdef bytes cookie_format
+    cdef object cookie_counter
+    cdef readonly dict pending, members, sets
+    cdef public object deferred_deletes
+    cpdef object select_relays(self, bytes key, object number=*)
+    @cython.locals(cookie=bytes, sent=NgCommand)
+    cpdef send_command(self, str engine, dict command, object done, bint may_fail=*)
+    @cython.locals(cookie=bytes, body=bytes, sent=NgCommand, answer=dict)
+    cpdef on_datagram(self, bytes datagram)
+    cdef on_timeout(self, NgCommand sent)
+    @cython.locals(member=Gateway)
+    cpdef set_relay_health(self, str engine, bint down)
+    @cython.locals(member=Gateway)
+    cpdef bint is_relay_down(self, str engine) except -1
+    @cython.locals(command=dict)
+    cpdef delete_session(self, str engine, bytes call, object done, bytes tag=*)
+
+cpdef dict parse_ng_response(bytes body)

@@ -1,0 +1,35 @@
+cimport cython
+from proxy.shm.named_values cimport decode_pairs, encode_pairs
+from proxy.sip.address cimport Address
+from proxy.sip.message cimport Message
+
+@cython.final
+cdef class PartySdp:
+    cdef public bytes received, sent
+
+@cython.final
+cdef class MediaSession:
+    cdef public str engine, number, former, group, caller, callee, networks, codecs, records
+    cdef public str recording
+    cdef public bytes offerer, answerer, before, branches
+    cdef public dict sides
+    @cython.locals(pairs=list, without_sdp=Py_ssize_t, tag=bytes, side=PartySdp, text=bytes,
+                   packed=bytes)
+    cpdef bytes encode(self)
+    cpdef bint has_sdp_of_both(self, bytes tag, bytes other_tag) except -1
+    cpdef str media_address_family(self, bytes tag, Address receiver)
+    @cython.locals(by=bytes, to=bytes)
+    cpdef bint carries_sdp_answer(self, Message message) except -1
+    @cython.locals(by=bytes, side=PartySdp)
+    cpdef bytes cached_answer(self, Message message, bytes text)
+    @cython.locals(by=bytes, to=bytes, tag=bytes, crosses=bint)
+    cpdef record_sdp(self, Message message, bytes received, bytes sent)
+
+@cython.locals(session=MediaSession, side=PartySdp, pairs=list, name=bytes, value=bytes)
+cpdef MediaSession decode_media_session(bytes data)
+cdef _add_text(list pairs, bytes name, str value)
+cdef _add_bytes(list pairs, bytes name, bytes value)
+@cython.locals(size=Py_ssize_t)
+cdef bytes _compress(bytes text)
+cdef bytes _decompress(bytes data)
+cpdef tuple sender_receiver_tags(Message message)

@@ -1,0 +1,13 @@
+cimport cython
+from proxy.core.context cimport WorkerContext
+from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.tracker cimport DialogTracker
+from proxy.sip.address cimport Address
+from proxy.sip.message cimport Message
+
+@cython.locals(dialog=Dialog)
+cpdef bint rewrite_stateless_sdp(
+    WorkerContext worker, Message message, object callback, Address receiver=*) except -1
+cpdef object get_sdp_rewriter(WorkerContext worker, Dialog dialog)
+@cython.locals(tracker=DialogTracker, found=Dialog)
+cdef Dialog _find_message_dialog(WorkerContext worker, Message message)
