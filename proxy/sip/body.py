@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-import re
-from typing import Final
-
+from proxy.sip.header_ids import CONTENT_LENGTH, CONTENT_TYPE
 from proxy.sip.message import Message, parse
-
-_LENGTH: Final = re.compile(rb"(?im)^(content-length|l)[ \t]*:[^\r\n]*(?:\r?\n[ \t][^\r\n]*)*")
-_TYPE: Final = re.compile(rb"(?im)^(content-type|c)[ \t]*:[^\r\n]*(?:\r?\n[ \t][^\r\n]*)*")
 
 
 def with_body(message: Message, body: bytes, content_type: bytes = b"") -> Message:
     """Return a copy of the message with a new body and, if given, a new Content-Type."""
-    head = message.data[message.start : message.body_start].rstrip(b"\r\n") + b"\r\n"
-    head = _set_header(head, _LENGTH, b"Content-Length", b"%d" % len(body))
-    if content_type:
-        head = _set_header(head, _TYPE, b"Content-Type", content_type)
-    return parse(head + b"\r\n" + body)
+    length = b"%d" % len(body)
+    changed = parse(_head_with_value(message, CONTENT_LENGTH, b"Content-Length", length) + body)
+    if not content_type:
+        return changed
+    return parse(_head_with_value(changed, CONTENT_TYPE, b"Content-Type", content_type) + body)
 
 
-def _set_header(head: bytes, line: re.Pattern[bytes], name: bytes, value: bytes) -> bytes:
-    """Replace a header's value in `head`, or append the header if it is missing."""
-    changed, found = line.subn(lambda known: known[1] + b": " + value, head, count=1)
-    return changed if found else head + name + b": " + value + b"\r\n"
+def _head_with_value(message: Message, header_id: int, name: bytes, value: bytes) -> bytes:
+    """Return a message up to its body, with a header's value replaced or the header appended."""
+    data, index = message.data, message.first_header_index(header_id)
+    if index < 0:
+        head = data[message.start : message.body_start].rstrip(b"\r\n")
+        return b"%b\r\n%b: %b\r\n\r\n" % (head, name, value)
+    before = data[message.start : data.index(b":", message.name_start[index])].rstrip()
+    after = data[message.value_end[index] : message.body_start].rstrip(b"\r\n")
+    return b"".join([before, b": ", value, after, b"\r\n\r\n"])

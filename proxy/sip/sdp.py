@@ -133,12 +133,12 @@ def with_sdp(message: Message, text: bytes) -> Message:
 def _sdp_span(message: Message) -> tuple[int, int]:
     """Return the start and end offsets of a message's SDP; they are equal if it has none."""
     start, end = message.body_start, message.body_end
+    if start == end:
+        return start, end
     kind, _, params = (message.header(CONTENT_TYPE) or b"").partition(b";")
     kind = kind.strip().lower()
-    if (
-        start == end
-        or kind == SDP_CONTENT_TYPE
-        or (not kind and message.data.startswith(SDP_FIRST_LINE, start, end))
+    if kind == SDP_CONTENT_TYPE or (
+        not kind and message.data.startswith(SDP_FIRST_LINE, start, end)
     ):
         return start, end
     if kind.startswith(b"multipart/"):

@@ -1,0 +1,11 @@
+cimport cython
+from proxy.sip.body cimport with_body
+from proxy.sip.message cimport Message
+
+cdef int CONTENT_TYPE
+
+@cython.locals(start=Py_ssize_t, end=Py_ssize_t)
+cpdef bytes extract_sdp(Message message)
+@cython.locals(start=Py_ssize_t, end=Py_ssize_t, data=bytes)
+cpdef Message with_sdp(Message message, bytes text)
+cdef tuple _sdp_span(Message message)
