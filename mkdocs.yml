@@ -63,6 +63,7 @@ nav:
       - Gateways and load balancing: gateways.md
       - SIP trunking: trunking.md
       - Least-cost routing (LCR): lcr.md
+      - Topology hiding and B2BUA mode: topology-hiding.md
       - Media relay with rtpengine: media.md
       - Mobile push notifications: mobile.md
       - Call transfer, parking and pickup: transfers.md

@@ -96,6 +96,8 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     if page.file.src_uri.startswith(f"{SOURCE}/") and markdown.startswith("# `"):
         page.meta["search"] = {"exclude": True}
         return markdown
+    if page.file.src_uri.startswith(f"{SOURCE}/"):  # such as CONTRIBUTING.md: rank below the manual
+        page.meta["search"] = {"boost": 0.2}
     markdown = FENCE_OR_LIST_ITEM.sub(_indent_list_content, markdown)
     return TABLE_ROW.sub(
         lambda row: CODE_SPAN.sub(lambda code: code[0].replace(r"\|", "|"), row[0]), markdown
