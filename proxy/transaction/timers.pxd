@@ -8,12 +8,10 @@ cdef class TimerOwner:
 @cython.final
 cdef class TimerQueue:
     cdef object entries
-    cdef double deadline
+    cdef double deadline, first_deadline
     cdef list newest_entry
     cdef Py_ssize_t fired
     cdef int start(self, double deadline, TimerOwner owner, int timer) except -1
-    @cython.locals(entry=tuple)
-    cdef double next_deadline(self) except *
     @cython.locals(fired=int, waiting=list, at=Py_ssize_t, owner=TimerOwner)
     cdef int fire_due(self, double now) except -1
 

@@ -40,21 +40,20 @@ class TimerQueue:
         # (deadline, [owner, timer, owner, timer, ...])
         self.entries: deque[tuple[float, list[Any]]] = deque()
         self.deadline = NEVER  # deadline of the newest entry
+        self.first_deadline = NEVER  # of the oldest entry; read in every loop iteration
         self.newest_entry: list[Any] = []
         self.fired = 0  # list items of the first entry already processed
 
     def start(self, deadline: float, owner: TimerOwner, timer: int) -> None:
         """Schedule `owner.on_timer(timer, now)` for `deadline`."""
         if deadline != self.deadline:
+            if self.deadline == NEVER:
+                self.first_deadline = deadline
             self.deadline = deadline
             self.newest_entry = []
             self.entries.append((deadline, self.newest_entry))
         self.newest_entry.append(owner)
         self.newest_entry.append(timer)
-
-    def next_deadline(self) -> float:
-        """Return the earliest deadline in the queue, or NEVER if it is empty."""
-        return NEVER if self.deadline == NEVER else self.entries[0][0]
 
     def fire_due(self, now: float) -> int:
         """Fire the timers that have expired, and return their number.
@@ -62,7 +61,7 @@ class TimerQueue:
         If a callback raises an exception, only that timer is lost; the others stay queued.
         """
         fired = 0
-        while self.next_deadline() <= now:
+        while self.first_deadline <= now:
             waiting = self.entries[0][1]
             while self.fired < len(waiting):
                 at = self.fired
@@ -72,8 +71,10 @@ class TimerQueue:
                 fired += 1
             self.entries.popleft()
             self.fired = 0
-            if not self.entries:
-                self.deadline = NEVER
+            if self.entries:
+                self.first_deadline = self.entries[0][0]
+            else:
+                self.first_deadline = self.deadline = NEVER
                 self.newest_entry = []  # drop the references to the timers' owners
         return fired
 
@@ -104,14 +105,15 @@ class Timers:
         """Return the earliest deadline of all timers, or None if there are none."""
         earliest = NEVER
         for queue in self._all:
-            earliest = min(earliest, queue.next_deadline())
+            earliest = min(earliest, queue.first_deadline)
         return None if earliest == NEVER else earliest
 
     def fire_due(self, now: float) -> int:
         """Fire all due timers and return their number."""
         fired = 0
         for queue in self._all:  # a callback may add a queue
-            fired += queue.fire_due(now)
+            if queue.first_deadline <= now:
+                fired += queue.fire_due(now)
         return fired
 
     def __len__(self) -> int:
