@@ -21,7 +21,9 @@ cdef class BranchOwner:
     cdef public int final_status
     cdef public int ignored_ring_status
     cdef public bint cancelled
-    cdef readonly unsigned int original_cseq
+    cdef public unsigned int original_cseq
+    cdef public int relay_number
+    cdef public long long deadline_ms
     cdef bytes dialog_key, dialog_id
     cdef public ReplyRewriter response_rewriter
     cpdef on_branch_response(self, Branch branch, Message message, double now)
@@ -56,6 +58,11 @@ cdef class Branch(TransactionUser):
     cdef public Address address
     cdef public tuple addresses
     cdef public int attempt
+    cdef public int relay_number, listener, failure_status
+    cdef public long long deadline_ms, sent_ms
+    cdef public bytes via_branch, failure_response
+    cdef public Address destination
+    cdef public object resume
     cdef init_branch(self, BranchOwner context, Target target, int breadth)
     @cython.locals(context=BranchOwner)
     cdef int record_provisional(self, int status, double now) except -1

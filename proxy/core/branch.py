@@ -5,7 +5,7 @@ See RFC 3261 §16.6 and §16.7. `Fork` starts and controls the branches.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from proxy.constants import SIP_PORT
 from proxy.core.branch_states import (
@@ -55,6 +55,8 @@ class BranchOwner:
     dialog_key: bytes  # key of the tracked dialog, set after the first 2xx
     dialog_id: bytes
     response_rewriter: ReplyRewriter | None  # optional rewriter for forwarded responses
+    relay_number: int  # counts the `relay()` calls that have used this fork
+    deadline_ms: int  # wall-clock time at which the latest `relay()` times out; 0 for never
 
     def on_branch_response(self, branch: Branch, message: Message, now: float) -> None:
         """Handle a response received on a branch.
@@ -116,6 +118,17 @@ class Branch(TransactionUser):
         self.address: Address | None = None  # the destination if no DNS lookup was needed
         self.addresses: tuple[Address, ...] = ()
         self.attempt = 0
+        # What another worker needs to continue the branch after a takeover:
+        self.relay_number = context.relay_number
+        self.deadline_ms = context.deadline_ms
+        self.via_branch = b""  # set once the request is sent, like the next three
+        self.destination: Address | None = None
+        self.listener = 0
+        self.sent_ms = 0
+        self.failure_status = 0  # as received, whereas `status` and `response` may be replaced
+        self.failure_response = b""
+        # for a branch that another worker has sent: called instead of sending a new request
+        self.resume: Callable[[Branch, float], None] | None = None
 
     def record_provisional(self, status: int, now: float) -> int:
         """Note that the branch has received a provisional response, and when it began to ring.

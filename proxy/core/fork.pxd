@@ -12,6 +12,7 @@ from proxy.core.branch cimport (
 )
 from proxy.core.signing.flow_token cimport contact_with_address, callee_token_edits
 from proxy.core.next_hop.flows cimport current_phone_address
+from proxy.core.pending cimport round_timeout
 from proxy.core.privacy cimport has_privacy_header
 from proxy.core.relay cimport Relay
 from proxy.core.targets cimport check_destination_allowed
@@ -59,7 +60,7 @@ cdef class Fork(BranchOwner):
     @cython.locals(branch=Branch)
     cpdef _fail_max_breadth(self, Target target, double now)
     @cython.locals(branch=Branch)
-    cdef Branch _add_branch(self, Target target, int breadth)
+    cpdef Branch add_branch(self, Target target, int breadth)
     @cython.locals(branch=Branch, address=Address, feature=Feature)
     cpdef start_branch(self, Target target, int breadth, double now)
     cpdef on_branch_resolved(self, Branch branch, object located)
@@ -95,9 +96,14 @@ cdef class Fork(BranchOwner):
     @cython.locals(follows=bint, client=Transaction, successor=Branch)
     cpdef on_response_timeout(self, Branch branch, double now)
     cdef _expire_branch(self, Branch branch, double now)
-    cdef _start_response_timer(self, Branch branch, double seconds, double now)
+    cdef start_response_timer(self, Branch branch, double seconds, double now)
+    @cython.locals(worker=WorkerContext)
+    cpdef start_branch_timers(self, Branch branch, double now)
+    @cython.locals(branch=Branch, user=ForkOwner, layer=TransactionLayer, client=Transaction)
+    cpdef drop_silently(self)
+    cpdef bint drop_if_taken_over(self) except -1
     @cython.locals(user=ForkOwner)
-    cpdef _on_no_open_branches(self, double now)
+    cpdef on_no_open_branches(self, double now)
     cpdef abandon_branch(self, Branch branch, double now)
     @cython.locals(branch=Branch, unheard=bint, told=bytes)
     cpdef _cancel_open_branches(self, double now)

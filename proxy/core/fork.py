@@ -61,6 +61,7 @@ from proxy.transaction.timers import TimerOwner
 
 NULL_TRANSACTION_USER = TransactionUser()
 NOTHING = b""
+TAKEN_OVER = 500  # the final status of a dropped fork, which is never sent
 MAX_FORWARDS = 70  # for locally generated requests
 
 # Reason headers for CANCEL; without them a phone lists a missed call (RFC 3326 §3.1).
@@ -115,6 +116,8 @@ class Fork(BranchOwner):
         self.continues_after_6xx = False  # if True, a 6xx does not cancel the other branches
         self.hides_topology = relay.hiding is not None  # topology hiding is on
         self.response_timeout = 0.0  # per-address response timeout in seconds, set by the policy
+        self.relay_number = 0
+        self.deadline_ms = 0
 
     # -- starting ---------------------------------------------------------------------------
 
@@ -166,10 +169,10 @@ class Fork(BranchOwner):
 
     def _fail_max_breadth(self, target: Target, now: float) -> None:
         """Fail a target with 440 because Max-Breadth is used up (RFC 5393 §5.3.3.3)."""
-        branch = self._add_branch(target, 0)
+        branch = self.add_branch(target, 0)
         self.close_branch(branch, 440, None, now)
 
-    def _add_branch(self, target: Target, breadth: int) -> Branch:
+    def add_branch(self, target: Target, breadth: int) -> Branch:
         """Create a branch for a target and add it to the fork, without sending it."""
         branch = Branch.__new__(Branch)
         branch.init_branch(self, target, breadth)
@@ -197,7 +200,7 @@ class Fork(BranchOwner):
 
     def start_branch(self, target: Target, breadth: int, now: float) -> None:
         """Add a branch and resolve its target; send at once if no DNS lookup is needed."""
-        branch = self._add_branch(target, breadth)
+        branch = self.add_branch(target, breadth)
         if target.sleeper is not None:
             for feature in self.worker.features.delay_branch:
                 if feature.delay_branch(branch, now):
@@ -213,9 +216,9 @@ class Fork(BranchOwner):
             branch.address = address
             self.send_branch(branch, now)
         elif branch.state == LOCATING:
-            self._start_response_timer(branch, self.response_timeout, now)
+            self.start_response_timer(branch, self.response_timeout, now)
 
-    def _start_response_timer(self, branch: Branch, seconds: float, now: float) -> None:
+    def start_response_timer(self, branch: Branch, seconds: float, now: float) -> None:
         """Start a branch's response timeout; 0 leaves it to the transaction's timers."""
         if seconds > 0:
             seconds = round_timeout(seconds)
@@ -238,6 +241,9 @@ class Fork(BranchOwner):
         """Send a branch's request to its current address."""
         worker = self.worker
         relay = self.relay
+        if branch.resume is not None:
+            branch.resume(branch, now)
+            return
         address = branch.address
         if address is None:
             address = branch.addresses[branch.attempt]
@@ -256,8 +262,6 @@ class Fork(BranchOwner):
         self.original_cseq = relay.original_cseq
         if self.original_cseq:
             branch.outgoing_cseq = outgoing_cseq(relay)
-        if self.calls is not None:
-            self.calls.on_branch_sent(self)
         attempt = branch.attempt
         if len(self.branches) > 1:
             attempt += MAX_RESOLVED_TARGETS * self.count_earlier_attempts(branch)
@@ -277,17 +281,26 @@ class Fork(BranchOwner):
         branch.client = worker.layer.send_request(
             name, method, datagram, address, listener, branch, now, call
         )
+        branch.via_branch, branch.destination = name, address
+        branch.listener, branch.sent_ms = listener, worker.wall_ms
+        if self.calls is not None:  # the request is only queued so far
+            self.calls.on_branches_changed(self)
         worker.counters.add(FWD_REQUESTS, 1)
         worker.counters.add(TM_UAC_TRANSACTIONS, 1)
+        self.start_branch_timers(branch, now)
+
+    def start_branch_timers(self, branch: Branch, now: float) -> None:
+        """Start timer C and the response timeout of a branch that has been sent."""
+        worker = self.worker
         if self.invite:
             branch.timer_c_at = now + worker.timer_c
             branch.schedule_timer_c(worker, now)
         if self.response_timeout > 0:
-            self._start_response_timer(branch, self.response_timeout, now)
+            self.start_response_timer(branch, self.response_timeout, now)
         elif self.invite and branch.target.silence > 0:
-            self._start_response_timer(branch, branch.target.silence, now)
+            self.start_response_timer(branch, branch.target.silence, now)
         elif branch.attempt + 1 < len(branch.addresses) or branch.target.other_flow is not None:
-            self._start_response_timer(branch, worker.dns_failover_s, now)
+            self.start_response_timer(branch, worker.dns_failover_s, now)
 
     def _try_tcp_first(self, branch: Branch, address: Address, now: float) -> bool:
         """Send a request that is large for UDP over TCP first, with UDP as the fallback.
@@ -417,13 +430,14 @@ class Fork(BranchOwner):
         """Close a branch that failed with `status`; `message` is None for a local failure."""
         branch.state = FINAL
         if branch.client is None:
-            branch.context = None
+            branch.context = branch.resume = None
         if branch.is_expired:
             self._report_branch_ended(branch, message)
             return
-        branch.status = status
+        branch.status = branch.failure_status = status
         if not self.final_status:
             branch.response = message
+            branch.failure_response = NOTHING if message is None else message.data
         if (message is None or status == FLOW_FAILED) and not branch.is_abandoned:
             if branch.target.other_flow is not None:
                 self._try_other_flow(branch, now)
@@ -442,7 +456,7 @@ class Fork(BranchOwner):
                 self._report_branch_ended(branch, message)
                 if self._yield_to_peer(now):
                     return
-            self._on_no_open_branches(now)
+            self.on_no_open_branches(now)
         self._report_branch_ended(branch, message)
 
     def _report_branch_ended(self, branch: Branch, message: Message | None) -> None:
@@ -450,7 +464,7 @@ class Fork(BranchOwner):
         if self.calls is not None and self.invite and not self.final_status:
             self.calls.on_branch_ended(self, branch, message)
 
-    def _on_no_open_branches(self, now: float) -> None:
+    def on_no_open_branches(self, now: float) -> None:
         """Continue after the last open branch has failed.
 
         The targets with the next lower q value are tried. If there are none, the fork's owner is
@@ -572,7 +586,7 @@ class Fork(BranchOwner):
         """Free the stored failure responses, because timer C keeps branches for minutes."""
         for branch in self.branches:
             branch.response = None
-            branch.datagram = b""
+            branch.datagram = branch.failure_response = NOTHING
 
     def best_failed_branch(self, first: int = 0) -> Branch:
         """Return the branch with the best failure response; prefer 487 if the caller cancelled.
@@ -636,6 +650,8 @@ class Fork(BranchOwner):
         self.cancelled = True
         self.cancel_reason = reason
         self.untried_groups = None
+        if self.calls is not None:
+            self.calls.on_branches_changed(self)
         self._cancel_open_branches(now)
 
     def end_with_status(self, status: int, now: float) -> None:
@@ -656,14 +672,47 @@ class Fork(BranchOwner):
             self.untried_groups = None
             self._cancel_open_branches(now)
 
+    def drop_if_taken_over(self) -> bool:
+        """Drop the fork and return True if another worker or node has taken over its call."""
+        if self.calls is None or self.final_status or not self.calls.is_taken_over(self):
+            return False
+        self.drop_silently()
+        return True
+
+    def drop_silently(self) -> None:
+        """Free an unfinished fork without sending anything or changing its dialog record.
+
+        Its branches keep ringing for the worker or node that continues the call.
+        """
+        if self.final_status:
+            return
+        user, layer = self.user, self.worker.layer
+        self.user = self.calls = self.response_rewriter = self.untried_groups = None
+        self.final_status = TAKEN_OVER
+        self.free_failure_responses()
+        for branch in self.branches:
+            branch.state = FINAL
+            branch.context = branch.resume = None
+            for method in ("INVITE", "CANCEL") if branch.via_branch else ():
+                client = layer.find_client_transaction(branch.via_branch, method)
+                if client is not None:
+                    layer.abandon_transaction(client)
+        layer.abandon_transaction(self.server)
+        if user is not None:
+            user.on_peer_takeover()
+
     def _yield_to_peer(self, now: float) -> bool:
-        """End the fork silently and return True if another anycast node has the responses.
+        """End the fork and return True if another worker or node handles the call.
+
+        That is so after a takeover, and if another anycast node receives the responses.
 
         Two nodes that share an address may forward the same INVITE with the same branch. A phone
         responds to the first, and may ring again for the second's retransmission. Each node may get
         the responses of different phones; a node that got only non-6xx failures leaves the ringing
         phones to the other.
         """
+        if self.drop_if_taken_over():
+            return True
         calls = self.calls
         if calls is None or self.final_status or self.cancelled:
             return False
@@ -721,7 +770,7 @@ class Fork(BranchOwner):
             if branch.state != FINAL and not branch.is_expired:
                 self._expire_branch(branch, now)
         if self.open_branches == 0:
-            self._on_no_open_branches(now)
+            self.on_no_open_branches(now)
 
     def on_response_timeout(self, branch: Branch, now: float) -> None:
         """Handle a branch that got no response in time by trying its next address or flow.
@@ -740,25 +789,27 @@ class Fork(BranchOwner):
                 # otherwise both addresses would get the request once this one is up again
                 self.worker.layer.abandon_transaction(client)
             self.open_branches += 1
-            successor = self._add_branch(branch.target, branch.breadth)
+            successor = self.add_branch(branch.target, branch.breadth)
             successor.addresses = branch.addresses
             successor.attempt = branch.attempt + 1
             self.send_branch(successor, now)
         elif is_wanted:
             self._try_other_flow(branch, now)
         if self.open_branches == 0:
-            self._on_no_open_branches(now)
+            self.on_no_open_branches(now)
 
     def _expire_branch(self, branch: Branch, now: float) -> None:
         """Stop waiting for a branch and cancel it if it is an INVITE; a 2xx is still forwarded."""
         branch.is_expired = branch.is_abandoned = True
-        branch.status = 408
+        branch.status = branch.failure_status = 408
         self.open_branches -= 1
         if self.invite or branch.state == LOCATING:
             self._cancel_branch(branch, now)
 
     def abandon_branch(self, branch: Branch, now: float) -> None:
         """Abandon a branch that CANCEL did not end (§9.1); a late 2xx is forwarded statelessly."""
+        if self.drop_if_taken_over():
+            return
         client = branch.client
         self.close_branch(branch, 487 if self.cancelled else 408, None, now)
         if client is not None:

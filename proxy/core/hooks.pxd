@@ -38,7 +38,10 @@ cdef class DialogObserver:
     cpdef Dialog find_dialog(self, Relay relay)
     cdef int before_forward(self, Relay relay) except -1
     cdef on_rejected(self, Relay relay, int status)
-    cdef on_branch_sent(self, BranchOwner fork)
+    cdef on_initial_invite(self, object request)
+    cdef on_branches_changed(self, BranchOwner fork)
+    cdef bint is_taken_over(self, BranchOwner fork) except -1
+    cdef bint resume_call(self, Message message, bytes data, Address source, int listener) except -1
     cdef on_response(self, BranchOwner fork, int status, Message message, Branch branch)
     cdef on_branch_ended(self, BranchOwner fork, Branch branch, Message message)
     cdef on_fork_succeeded(self, BranchOwner fork)

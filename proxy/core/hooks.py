@@ -12,7 +12,7 @@ that is not installed costs one test of an empty tuple or a pointer.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, Protocol
 
 from proxy.core.branch import Branch, BranchOwner
 from proxy.core.context import WorkerContext
@@ -26,6 +26,26 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message
 
 Handler = Callable[[Any], Coroutine[Any, Any, None]]
+
+
+class Replay(Protocol):
+    """The recorded progress of an INVITE whose policy runs again after a takeover or crash (R22).
+
+    While `request.replay` is set, the policy's operations reproduce the record and send nothing
+    new.
+    """
+
+    def next_branch(self) -> Any:
+        """Return the first recorded branch of the next `relay()`."""
+
+    def restore_relay(self, targets: list[Target] | None) -> None:
+        """Give the request's fork the recorded branches of the next `relay()`."""
+
+    def continue_without_policy(self) -> None:
+        """Restore all remaining branches, because the policy has decided differently this time."""
+
+    def cancel_later(self, reason: bytes) -> None:
+        """Cancel the request once its branches are restored."""
 
 
 class Feature:
@@ -209,8 +229,23 @@ class DialogObserver:
     def on_rejected(self, relay: Relay, status: int) -> None:
         """Handle a request that was rejected or dropped before any branch was sent."""
 
-    def on_branch_sent(self, fork: BranchOwner) -> None:
-        """Handle a branch that is about to be sent."""
+    def on_initial_invite(self, request: Any) -> None:
+        """Handle an initial INVITE before the policy runs; the observer may set its `replay`."""
+
+    def on_branches_changed(self, fork: BranchOwner) -> None:
+        """Handle a new branch or the caller's CANCEL, before anything is sent because of it."""
+
+    def is_taken_over(self, fork: BranchOwner) -> bool:
+        """Return True if another worker or node now handles the call of an unfinished fork."""
+        return False
+
+    def resume_call(self, message: Message, data: bytes, source: Address, listener: int) -> bool:
+        """Take over the call in setup that a response or CANCEL without a transaction belongs to.
+
+        Return True if so. The observer then has `data`, the message as received, processed again
+        once the call's transactions exist.
+        """
+        return False
 
     def on_response(
         self, fork: BranchOwner, status: int, message: Message | None, branch: Branch

@@ -22,3 +22,7 @@ cdef class PendingOperations:
     cpdef bint start_operation(self, Pending pending, double seconds, double now) except *
     cpdef on_finished(self)
     cpdef on_timed_out(self)
+
+cdef double FINE_TIMER_SECONDS, MAX_LOOKUP_SECONDS
+
+cpdef double round_timeout(double seconds) except? -1

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, Protocol
 
+import cython
+
 from proxy.limits.bounds import MAX_LOOKUP_SECONDS, MAX_PENDING_LOOKUPS
 from proxy.limits.counters import PENDINGS_LATE, PENDINGS_REFUSED
 from proxy.shm.process_table import Counters
@@ -125,6 +127,8 @@ def round_timeout(seconds: float) -> float:
     """Round a timeout to tenths of a second below FINE_TIMER_SECONDS, else to whole seconds."""
     if seconds >= MAX_LOOKUP_SECONDS:
         return float(MAX_LOOKUP_SECONDS)
+    if seconds >= 1 and seconds == cython.cast(cython.int, seconds):  # `round` is slow
+        return float(seconds)
     if seconds < FINE_TIMER_SECONDS:
         return max(1, round(seconds * 10)) / 10
     return float(round(seconds))

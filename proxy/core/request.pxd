@@ -4,7 +4,7 @@ from proxy.constants cimport reason_phrase
 from proxy.dialog.dialog cimport Dialog
 from proxy.registrar.lookup cimport Target
 from proxy.core.targets cimport target_for_request_uri
-from proxy.core.pending cimport Pending
+from proxy.core.pending cimport Pending, round_timeout
 from proxy.core.privacy cimport has_privacy_header
 from proxy.core.relay cimport Relay
 from proxy.core.reply cimport ReplyRewriter
@@ -20,17 +20,19 @@ from proxy.sip.patching cimport via_matches_source, build_response
 from proxy.sip.scanner cimport is_stateless_request
 from proxy.sip.uri cimport Uri
 from proxy.transaction.layer cimport Transaction, TransactionLayer
+from proxy.transaction.timers cimport Timers
 
 cdef int MAX_TRYING_DELAYS
 cdef int LOOPS_DETECTED, PROXY_REQUIRE, REPLACES, RELAYED_HEADER_LINES, ROUTE, SIP_PORT
 cdef int SL_1XX_REPLIES, SL_SENT_REPLIES, TM_UAS_TRANSACTIONS, TOO_MANY_HOPS
-cdef int TRANSACTIONS_REFUSED, TRYING_TIMER
+cdef int TRANSACTIONS_REFUSED, TRYING_TIMER, TIMEOUT_TIMER, STORE_TIMER
+cdef double STORE_AFTER_S
 cdef bytes CAPABILITY_HEADERS, FAULT, NOTHING, OVERLOAD, REQUEST
 
 @cython.locals(feature=Feature, fork=Fork)
 cdef Fork _new_fork(Relay relay)
 @cython.locals(target=Target, feature=Feature)
-cdef Target default_target(Relay relay, bint own_route)
+cpdef Target default_target(Relay relay, bint own_route)
 
 @cython.final
 cdef class Outcome(Pending):
@@ -42,9 +44,12 @@ cdef class Outcome(Pending):
     cdef init_outcome(self)
     @cython.locals(context=Fork)
     cpdef end(self, int status)
+    @cython.locals(timers=Timers)
+    cpdef set_timeout(self, Fork context, double timeout, double now)
 
 cdef class ServerRequest(PolicyRunner):
     cdef readonly Message message
+    cdef readonly bytes datagram
     cdef readonly Address source
     cdef readonly int listener
     cdef readonly Relay relaying
@@ -57,7 +62,8 @@ cdef class ServerRequest(PolicyRunner):
     cdef readonly bint is_handed_over
     cdef public bint cancelled
     cdef public bint waiting
-    cdef public bint own_route, is_from_peer_node
+    cdef public bint own_route, is_from_peer_node, is_resumed
+    cdef public object replay
     cdef readonly object last_hop, in_dialog  # objects, for slots.pyx
     cdef public Outcome outcome
     cdef public int earlier_branch_count
@@ -79,7 +85,7 @@ cdef class ServerRequest(PolicyRunner):
     @cython.locals(worker=WorkerContext, layer=TransactionLayer)
     cpdef bint ensure_transaction(self) except *
     @cython.locals(worker=WorkerContext, relay=Relay, calls=DialogObserver, context=Fork)
-    cdef bint create_fork(self) except *
+    cpdef bint create_fork(self) except *
     @cython.locals(port=int)
     cpdef bint _hand_over_to_owner(self) except *
     @cython.locals(context=Fork, branch=Branch)
@@ -95,7 +101,7 @@ cdef class ServerRequest(PolicyRunner):
     cdef bint _is_admitted(self, DialogObserver calls) except *
     @cython.locals(context=Fork, dialog=Dialog)
     cpdef cancel(self, bytes reason, double now)
-    @cython.locals(message=Message, feature=Feature)
+    @cython.locals(message=Message, feature=Feature, calls=DialogObserver)
     cpdef run(self, object policy)
     cpdef bint is_valid_await_target(self, Pending pending) except *
     cdef bint prepare_to_suspend(self) except *
@@ -106,7 +112,9 @@ cdef class ServerRequest(PolicyRunner):
     cpdef dict log_context(self)
     @cython.locals(outcome=Outcome, context=Fork, now=double, feature=Feature)
     cdef Outcome forward(self, list targets, object timeout, object silence, bint ring_on=*)
-    @cython.locals(context=Fork, relay=Relay, calls=DialogObserver)
+    @cython.locals(outcome=Outcome)
+    cpdef Outcome start_outcome(self)
+    @cython.locals(context=Fork, relay=Relay, calls=DialogObserver, branch=Branch)
     cdef bint _reuse_fork(self) except *
     @cython.locals(worker=WorkerContext, relay=Relay)
     cpdef ReplyRewriter _reply_rewriter(self)

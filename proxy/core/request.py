@@ -10,12 +10,14 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import cython
+
 from proxy.constants import CAPABILITY_HEADERS, SIP_PORT, reason_phrase
 from proxy.core import history
 from proxy.core.branch import CHALLENGES, suppress_challenge
 from proxy.core.context import WorkerContext
 from proxy.core.fork import Fork
-from proxy.core.hooks import DialogObserver, get_topology_filter
+from proxy.core.hooks import DialogObserver, Replay, get_topology_filter
 from proxy.core.loop_detection import has_looped
 from proxy.core.next_hop.locate import literal_hop_address, next_hop
 from proxy.core.next_hop.route_names import resolve_routes_then_run
@@ -107,6 +109,7 @@ class Outcome(Pending):
         """
         self.context = context
         self.timeout = round_timeout(timeout)
+        context.deadline_ms = context.worker.wall_ms + cython.cast(cython.int, self.timeout * 1_000)
         timers = context.worker.layer.timers
         timers.start(now, self.timeout, self, TIMEOUT_TIMER)
         if context.invite and not context.is_in_dialog:
@@ -175,6 +178,7 @@ class ServerRequest(PolicyRunner):
         """Initialise the state; cheaper than calling the class."""
         self.init_runner(worker)
         self.message = message
+        self.datagram = message.data  # as received, whereas `message` may be replaced
         self.source = source
         self.listener = listener
         self.relaying = Relay.__new__(Relay)
@@ -190,6 +194,8 @@ class ServerRequest(PolicyRunner):
         self.waiting = False  # the response is sent after a database write, without the policy
         self.own_route = False
         self.is_from_peer_node = False  # another node of the cluster has already run the policy
+        self.is_resumed = False  # accepted earlier by a worker or node that has since lost it
+        self.replay: Replay | None = None  # set while the policy repeats that earlier run
         # read by nearly every policy; slots.pyx makes these fast
         self.last_hop = message.max_forwards == 0
         self.in_dialog = len(message.to_tag) > 0
@@ -210,6 +216,10 @@ class ServerRequest(PolicyRunner):
         """Preprocess the Route and run the policy for the request."""
         self.policy = policy
         message = self.message
+        if self.relaying.invite and not self.in_dialog:
+            calls = self.worker.features.dialogs
+            if calls is not None:
+                calls.on_initial_invite(self)
         if (
             message.has(ROUTE)
             or self.in_dialog
@@ -260,6 +270,9 @@ class ServerRequest(PolicyRunner):
 
     def _fail(self, status: int, reason: str, headers: bytes = b"") -> None:
         """Send an error response on behalf of a failed policy, and end any fork."""
+        if self.replay is not None:
+            self.replay.continue_without_policy()
+            return
         self.refuser = FAULT if not reason else OVERLOAD if status == 503 else REQUEST
         self.send_response(status, reason.encode() or reason_phrase(status), headers, b"")
         calls = self.worker.features.dialogs
@@ -272,6 +285,13 @@ class ServerRequest(PolicyRunner):
         """Log an exception in the policy and reply 500."""
         PolicyRunner.on_policy_error(self, error)
         self._fail(500, "")
+
+    def pause(self, seconds: float) -> Pending:
+        """Return an awaitable that finishes after `seconds`; at once if a replay is past it."""
+        pending = PolicyRunner.pause(self, seconds)
+        if self.replay is not None:
+            pending.finish(None)
+        return pending
 
     def policy_invocation_id(self) -> bytes:
         """Return an ID for the request that is the same for its retransmissions."""
@@ -402,10 +422,7 @@ class ServerRequest(PolicyRunner):
         With `ring_on`, a 6xx does not cancel the other branches.
         """
         self.count_policy_operation()
-        outcome = self.outcome
-        if outcome is None or outcome.status:
-            outcome = self.outcome = Outcome.__new__(Outcome)
-            outcome.init_outcome()
+        outcome = self.start_outcome()
         if self.cancelled:
             self.reject(487)
         for feature in self.worker.features.before_relay:
@@ -427,12 +444,17 @@ class ServerRequest(PolicyRunner):
         assert context is not None
         if context.response_rewriter is None:
             context.response_rewriter = self._reply_rewriter()
+        context.response_timeout = 0.0 if silence is None else silence
+        context.continues_after_6xx = ring_on
+        if self.replay is not None:
+            self.replay.restore_relay(targets)
+            return outcome
+        context.relay_number += 1
+        context.deadline_ms = 0
         if timeout is None and self.worker.invite_timeout_s > 0 and self.relaying.invite:
             timeout = self.worker.invite_timeout_s
         if timeout is not None:
             outcome.set_timeout(context, timeout, now)
-        context.response_timeout = 0.0 if silence is None else silence
-        context.continues_after_6xx = ring_on
         if targets is None:
             context.start_single_target(default_target(self.relaying, self.own_route), now)
         elif len(targets) == 1:
@@ -442,6 +464,14 @@ class ServerRequest(PolicyRunner):
         elif not context.open_branches:
             self.reject(480)
             outcome.end(480)
+        return outcome
+
+    def start_outcome(self) -> Outcome:
+        """Return the outcome of the running `relay()`, or a new one if none is running."""
+        outcome = self.outcome
+        if outcome is None or outcome.status:
+            outcome = self.outcome = Outcome.__new__(Outcome)
+            outcome.init_outcome()
         return outcome
 
     def create_fork(self) -> bool:
@@ -514,6 +544,9 @@ class ServerRequest(PolicyRunner):
 
     def cancel(self, reason: bytes, now: float) -> None:
         """Handle a CANCEL for this INVITE (§9.2, §16.10); `reason` has Reason lines to pass on."""
+        if self.replay is not None:
+            self.replay.cancel_later(reason)
+            return
         self.cancelled = True
         dialog = self.relaying.dialog
         if dialog is not None:
@@ -529,6 +562,8 @@ class ServerRequest(PolicyRunner):
 
     def on_policy_returned(self) -> None:
         """Make sure that the request gets a final response after the policy has returned."""
+        if self.replay is not None:
+            self.replay.continue_without_policy()
         context = self.context
         self.outcome = None
         if context is None:
@@ -605,7 +640,7 @@ class ServerRequest(PolicyRunner):
     def on_peer_takeover(self) -> None:
         """Stop the policy and the relay, because another node has taken over the call."""
         self.dropped = self.is_handed_over = True
-        self.coroutine = self.awaited = self.context = None
+        self.coroutine = self.awaited = self.context = self.replay = None
         outcome = self.outcome
         if outcome is not None:
             outcome.context = outcome.waiter = None
@@ -658,6 +693,10 @@ class ServerRequest(PolicyRunner):
     def send_response(self, status: int, reason: bytes, headers: bytes, body: bytes) -> None:
         """Send a response to the request; a second final response is ignored."""
         if self.answered or self.dropped:
+            return
+        if self.replay is not None:  # the caller has had this response, or must not get it
+            if status >= 200:
+                self.replay.continue_without_policy()
             return
         worker = self.worker
         if status == 200 and self.method == "OPTIONS":

@@ -20,7 +20,8 @@ cdef int CONTACT, DROP_REPLIES, DROP_REQUESTS, FWD_REPLIES, FWD_REQUESTS, MAX_BR
 cdef int OWN_TAG_BYTES, RECORD_ROUTE, ROUTE, SL_RECEIVED_ACKS, STATELESS_REQUESTS
 cdef int STATELESS_RESPONSES, VIA
 
-@cython.locals(calls=DialogObserver, top=Via, below=Via, address=Address, towards=int, vias=list)
+@cython.locals(calls=DialogObserver, top=Via, below=Via, address=Address, towards=int, vias=list,
+               received=bytes)
 cpdef handle_unmatched_response(WorkerContext worker, Message message, Address source, int listener)
 @cython.locals(calls=DialogObserver)
 cpdef _forward_stateless_response(WorkerContext worker, Address address, int out_listener,

@@ -69,7 +69,7 @@ def handle_unmatched_response(
     worker: WorkerContext, message: Message, source: Address, listener: int
 ) -> None:
     """Forward a response without a transaction (§16.7) if its Via branch is ours (R4)."""
-    calls = worker.features.dialogs
+    calls, received = worker.features.dialogs, message.data
     pings = worker.nat_pings if message.via_count == 1 else None
     if pings is not None and pings.on_response(message.branch, worker.wall_ms):
         return
@@ -89,6 +89,8 @@ def handle_unmatched_response(
         if address is not None and worker.signer.verify_via_branch(
             message.branch, below.branch, origin, message
         ):
+            if calls is not None and calls.resume_call(message, received, source, listener):
+                return
             towards = worker.identity.find_listener_with_route(address, listener)
             if towards >= 0 and not _is_abandoned_branch(worker, message):
                 go_on = partial(
@@ -245,11 +247,17 @@ def _forward_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
 
 def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> bool:
     """Forward an ACK or CANCEL statelessly; return False if it has no destination."""
+    calls = request.worker.features.dialogs
+    if (
+        calls is not None
+        and request.method == "CANCEL"
+        and calls.resume_call(request.message, request.datagram, request.source, request.listener)
+    ):
+        return True
     if request.message.has(ROUTE) or request.in_dialog:
         request.preprocess_route()
         if not request.own_route and len(request.relaying.get_remaining_routes()) > 0:
             pop_cached_local_routes(request)
-    calls = request.worker.features.dialogs
     if not request.own_route:
         request.relaying.hiding = get_topology_filter(request.worker).state_of_invite(
             request.message

@@ -2,7 +2,7 @@ cimport cython
 from libc.math cimport log
 from libc.stdint cimport uint64_t
 
-from proxy.gateways.gateway cimport Gateway
+from proxy.gateways.gateway cimport Gateway, GatewaySet
 from proxy.shm.gateway_table cimport GatewayTable
 from proxy.shm.mixing cimport fnv1a, mix64
 

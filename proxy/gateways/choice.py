@@ -47,15 +47,16 @@ class GatewaySelector:
         members: GatewaySet,
         table: GatewayTable,
         uniform: Uniform,
-        load: GatewayLoadFunction,
+        load: GatewayLoadFunction | None,
         wall_ms: int,
         key: bytes | None = None,
     ) -> None:
-        self.first_choices = members.first_choices or members.compute_first_choices()
-        self.cumulative_weights = members.cumulative_weights
-        self.members = members.members
-        self.order = members.order if key is None else _BY_KEY
-        self.first_ignores_priority = members.first_ignores_priority
+        group: GatewaySet = cython.declare(GatewaySet, members)
+        self.first_choices = group.first_choices or group.compute_first_choices()
+        self.cumulative_weights = group.cumulative_weights
+        self.members = group.members
+        self.order = group.order if key is None else _BY_KEY
+        self.first_ignores_priority = group.first_ignores_priority
         self.table = table
         self.uniform = uniform
         self.load = load
@@ -192,7 +193,7 @@ class GatewaySelector:
         Without a call limit, return minus its calls per unit of weight, so that fewer calls score
         higher.
         """
-        calls: int = self.load(gateway)
+        calls = 0 if self.load is None else self.load(gateway)
         if gateway.calls > 0:
             return 1.0 - float(calls) / gateway.calls
         return -float(calls) / max(gateway.weight, 1)

@@ -9,7 +9,7 @@ from proxy.shm.mixing cimport fnv1a, mix64
 cdef class Gateway:
     cdef readonly object entry
     cdef readonly str name
-    cdef readonly bytes uri
+    cdef readonly bytes encoded_name, uri
     cdef readonly int row, weight, priority, calls, per_second
     cdef readonly bytes prefix
     cdef readonly int strip
@@ -22,3 +22,9 @@ cdef class Gateway:
 
     @cython.locals(target=Target)
     cpdef Target target(self, bytes request_uri, bytes user, bint as_dialled=*)
+
+
+cdef class GatewaySet:
+    cdef public list members, first_choices, cumulative_weights
+    cdef public int order
+    cdef public bint first_ignores_priority

@@ -107,6 +107,7 @@ class Gateway:
         self.row = row
         self.keeps_uri = keeps_uri  # forward the Request-URI unchanged
         self.name = entry.name
+        self.encoded_name = entry.name.encode()
         self.uri = entry.uri.encode()
         self.weight = entry.weight
         self.priority = entry.priority
@@ -120,7 +121,7 @@ class Gateway:
         self.password = entry.password.encode()
         self.our_name = entry.our_name.encode()
         self.user = entry.user.encode()
-        self.hash = mix64(fnv1a(entry.name.encode(), 0))
+        self.hash = mix64(fnv1a(self.encoded_name, 0))
         self.address = _address_of_uri(self.uri)
 
     def __repr__(self) -> str:

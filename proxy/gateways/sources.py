@@ -11,6 +11,7 @@ from proxy.limits.source import Network
 from proxy.sip.address import Address
 
 ANY: Final = None  # wildcard for our listener or the gateway's port
+ANY_KEY: Final = (ANY, ANY)  # under which all gateways of a host are indexed
 CACHED_HOSTS: Final = 65_536
 SourceKey = tuple[bytes | None, int | None]
 
@@ -48,6 +49,12 @@ class SourceNetworks:
             self._cache[host] = found
         return found
 
+    def find_gateway(self, host: bytes, socket: bytes) -> Gateway | None:
+        """Return the gateway whose networks contain a host; one with this listener is preferred."""
+        matches = self.gateways_at(host)
+        on_socket = [each for each in matches if each.socket == socket != b""]
+        return (on_socket or matches)[0] if matches else None
+
 
 class GatewaySources:
     """An index that identifies the gateway that sent a request by its source address.
@@ -60,6 +67,7 @@ class GatewaySources:
         self._by_host: dict[bytes, dict[SourceKey, dict[Gateway, None]]] = {}
         self._addresses: dict[Gateway, tuple[Address, ...]] = {}
         self._networks = SourceNetworks(gateways, self._by_host.keys())
+        self._has_networks = len(self._networks.entries) > 0
         # a live view of the IP addresses of all gateways; without networks, a plain dict lookup
         self.hosts: Container[bytes] = (
             self._networks if self._networks.entries else self._by_host.keys()
@@ -75,7 +83,7 @@ class GatewaySources:
             places = self._by_host.get(address.host, {})
             for place in _source_keys(gateway, address):
                 places.get(place, {}).pop(gateway, None)
-            if not places.get((ANY, ANY)):
+            if not places.get(ANY_KEY):
                 self._by_host.pop(address.host, None)
         self._addresses[gateway] = found
         for address in found:
@@ -89,7 +97,7 @@ class GatewaySources:
 
     def gateways_at_host(self, host: bytes) -> set[Gateway]:
         """Return the gateways at an IP address."""
-        return {*self._by_host.get(host, {}).get((ANY, ANY), ()), *self._networks.gateways_at(host)}
+        return {*self._by_host.get(host, {}).get(ANY_KEY, ()), *self._networks.gateways_at(host)}
 
     def has_port(self, gateway: Gateway, host: bytes, port: int) -> bool:
         """Return True if one of a gateway's resolved addresses has this host and port."""
@@ -103,13 +111,15 @@ class GatewaySources:
         """
         places = self._by_host.get(source.host)
         if places is None:
-            matches = self._networks.gateways_at(source.host)
-            if not matches:
-                return None
-            return next((each for each in matches if each.socket == socket != b""), matches[0])
-        for place in ((socket, source.port), (socket, ANY), (ANY, source.port), (ANY, ANY)):
-            if found := places.get(place):
-                return next(iter(found))
+            return self._networks.find_gateway(source.host, socket) if self._has_networks else None
+        found = places.get(ANY_KEY, {})
+        if len(found) > 1:
+            for place in ((socket, source.port), (socket, ANY), (ANY, source.port)):
+                if places.get(place):
+                    found = places[place]
+                    break
+        for gateway in found:
+            return gateway
         return None
 
 

@@ -280,6 +280,10 @@ class TransactionLayer:
         found: Transaction | None = self.servers.find(method, server_transaction_key(request))
         return found
 
+    def get_server_transaction(self, request: Message) -> Transaction | None:
+        """Return the server transaction that would absorb this request, or None."""
+        return self.find_server_transaction(request, request.method)
+
     def last_response(self, request: Message) -> bytes:
         """Return the response that a request's server transaction would retransmit, or b""."""
         server = self.find_server_transaction(request, request.method)
@@ -338,6 +342,21 @@ class TransactionLayer:
         self.reserve_capacity(client, len(datagram))
         for action in INITIAL_ACTIONS[machine]:
             self._perform_action(client, action, None, now)
+        return client
+
+    def restore_invite_transaction(
+        self, invite: Message, address: Address, listener: int, user: TransactionUser, call: int
+    ) -> Transaction:
+        """Create the client transaction of an INVITE that another worker has sent.
+
+        It starts in the Proceeding state, so nothing is sent and no timer runs.
+        """
+        client: Transaction = cython.declare(Transaction, Transaction.__new__(Transaction))
+        client.initialize(self, CLIENT_INVITE, user, address, listener, call)
+        client.state = TransactionState.PROCEEDING
+        client.datagram = invite.data
+        self.clients.add("INVITE", invite.branch, client)
+        self.reserve_capacity(client, len(invite.data))
         return client
 
     def send_stateless(self, datagram: bytes, address: Address, listener: int) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from proxy.cluster.destinations import GatewayStateStore
 from proxy.core.context import WorkerContext
 from proxy.features.gateways.addresses import GatewayAddresses
-from proxy.features.gateways.failover import Gateways
+from proxy.features.gateways.gateway_sets import Gateways
 from proxy.features.gateways.health_check import GatewayProber
 from proxy.features.gateways.registration import GatewayRegistration, TrunkRegistration
 from workers.runtime.child import ChildProcessContext

@@ -1,4 +1,4 @@
-"""Resumes the stored requests of a crashed worker or a failed node."""
+"""Resumes the calls in setup and the stored requests of a crashed worker or a failed node."""
 
 from __future__ import annotations
 
@@ -7,10 +7,17 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from proxy.constants import SIP_PORT
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.dialog_tracking.takeover import (
+    CallTakeover,
+    VirtualIpWatcher,
+    resume_stored_request,
+)
 from proxy.features.stored_requests.request_store import RequestStore, StoredRequest
 from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
+from proxy.sip.address import address_from_sockaddr, parse_address
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.runtime.internal_messages import find_call_owner
@@ -23,9 +30,9 @@ SWEEP_S: Final = 10.0
 
 
 class StoredRequestRecovery:
-    """Resumes stored requests whose worker has crashed or whose node has failed.
+    """Resumes the requests that a crashed worker or a failed node has left behind.
 
-    These are requests that were still waiting for a phone, for example after a push notification.
+    These are tracked calls in setup, and the stored requests that were waiting for a phone.
     """
 
     def __init__(self, child: ChildProcessContext, core: ProxyCore, kept: RequestStore) -> None:
@@ -34,51 +41,57 @@ class StoredRequestRecovery:
         self.kept = kept
         self.cluster = child.tables.cluster
         self.tag = child.config.location.sharing_tag.encode()
-        self.tags = 0 if self.cluster is None else self.cluster.tag_change_count()
         self.swept_at = 0.0
+        self.watcher: VirtualIpWatcher | None = None
+        if self.cluster is not None:
+            addresses = _virtual_ips(child)
+            self.watcher = VirtualIpWatcher(core, self.cluster, addresses, self._on_tag_change)
+        self.takeover: CallTakeover | None = None
         if CallTracker in core.worker.features:
             core.worker.features[CallTracker].bridges.resume = partial(resume_transfer, core)
+            self.takeover = CallTakeover(core, kept.process, self._handles_call)
+            self.takeover.watcher = self.watcher
 
-    def tick(self) -> None:
-        """Take over a failed node's stored requests after a failover, and delete expired ones.
-
-        Stored requests are those waiting for a phone, for example after a push notification. This
-        is called once a second.
-        """
-        if not self.kept.table.count:
-            return
-        if self.cluster is not None and self.cluster.tag_change_count() != self.tags:
-            self.tags = self.cluster.tag_change_count()
-            self.resume_orphaned_requests()
+    def tick(self, now: float = 0.0) -> None:
+        """Drop or take over requests after a failover, and delete expired stored requests."""
+        if self.watcher is not None:
+            self.watcher.poll()
         if self.core.worker.now >= self.swept_at + SWEEP_S:
             self.swept_at = self.core.worker.now
-            self.kept.delete_expired_requests(self._horizon())
+            if self.kept.table.count:
+                self.kept.delete_expired_requests(self._horizon())
 
     def resume_orphaned_requests(self) -> None:
-        """Route again the stored requests that a crashed worker or failed node has left behind.
+        """Route again the requests that a crashed worker or failed node has left behind.
 
         Each worker takes those whose Call-ID it owns.
         """
-        child, worker = self.child, self.core.worker
-        worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
-        left = [
-            row
-            for row in self.kept.list_stored_requests()
-            if self._is_orphaned(row)
-            and find_call_owner(child, datagram_call_id_hash(row.data)) == child.index
-        ]
-        if CallTracker in worker.features:
-            for row in left:
-                worker.features[CallTracker].adopt_invite(parse(row.data))
-        # no timestamp, because they were not received again
-        self.core.receive_batch([(row.listener, row.sockaddr, 0, row.data) for row in left])
+        self.core.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
+        self._on_tag_change()
+
+    def _on_tag_change(self) -> None:
+        if self.takeover is not None:
+            self.takeover.resume_orphaned_calls()
+        for row in self.kept.list_stored_requests() if self.kept.table.count else ():
+            if self._is_orphaned(row) and self._handles_call(datagram_call_id_hash(row.data)):
+                try:
+                    source = address_from_sockaddr(row.sockaddr)
+                    resume_stored_request(self.core, parse(row.data), source, row.listener)
+                except Exception as error:  # noqa: BLE001 - one request must not cost the others
+                    self.core.log_internal_error(error)
+
+    def _handles_call(self, call_id_hash: int) -> bool:
+        return find_call_owner(self.child, call_id_hash) == self.child.index
 
     def _is_orphaned(self, row: StoredRequest) -> bool:
-        if row.owner_node == self.child.config.node.id:
-            return not _is_process_alive(row.owner_pid)
-        return self.cluster is not None and self.cluster.is_responsible_for(
-            self.tag, row.owner_node
-        )
+        """Return True if this node is responsible for a request that no other worker here has."""
+        is_own_node = row.owner_node == self.child.config.node.id
+        if self.cluster is None:
+            is_responsible = is_own_node
+        else:
+            is_responsible = self.cluster.is_responsible_for(self.tag, row.owner_node)
+        is_other_worker = is_own_node and row.owner_pid != self.kept.process
+        return is_responsible and not (is_other_worker and _is_process_alive(row.owner_pid))
 
     def _horizon(self) -> BindingExpiryCutoffs:
         now = int(time.time())
@@ -86,6 +99,16 @@ class StoredRequestRecovery:
             return standalone_expiry_cutoffs(self.child.config.node.id, now)
         node, grace, before = self.cluster.expiry_cutoffs(self.tag)
         return BindingExpiryCutoffs(node, now, grace, before)
+
+
+def _virtual_ips(child: ChildProcessContext) -> dict[bytes, bytes]:
+    """Return the virtual IP of each sharing tag that follows one, spelled as a listener's host."""
+    return {
+        name.encode(): parse_address(tag.address.encode(), SIP_PORT).host
+        for cluster in child.config.cluster.clusters
+        for name, tag in cluster.tags.items()
+        if tag.address is not None
+    }
 
 
 def _is_process_alive(process: int) -> bool:

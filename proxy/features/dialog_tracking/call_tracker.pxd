@@ -5,7 +5,9 @@ from proxy.core.hooks cimport DialogObserver
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.ended_call cimport user_at_host
 from proxy.dialog.nat cimport caller_real_address, real_address_for_contact, sender_real_address
-from proxy.dialog.record cimport format_dialog_id, read_leg_string, read_dialog_string
+from proxy.dialog.record cimport (
+    dialog_key, format_dialog_id, read_leg_string, read_dialog_string,
+)
 from proxy.dialog.route_set cimport remote_target
 from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.dialog.store cimport DialogStore
@@ -19,6 +21,8 @@ from proxy.features.dialog_tracking.cseq cimport (
     shift_request_cseq,
     restore_response_cseq,
 )
+from proxy.features.dialog_tracking.setup_state cimport discard_setup_state, store_setup_state
+from proxy.core.request cimport ServerRequest
 from proxy.core.branch cimport Branch, BranchOwner
 from proxy.core.header_changes cimport HeaderChanges, contact_set_by_policy
 from proxy.core.privacy cimport has_privacy_header, is_anonymous_uri, withholds_identity
@@ -46,7 +50,12 @@ cdef class CallTracker(DialogObserver):
     cdef readonly WorkerContext worker
     cdef readonly DialogTracker tracker
     cdef ProtectedAddresses protected
-    cdef public object bridges
+    cdef public object bridges, takeover
+    cdef public unsigned int process
+    @cython.locals(invite=ServerRequest, message=Message, dialog=Dialog)
+    cdef on_initial_invite(self, object request)
+    cdef bint is_taken_over(self, BranchOwner fork) except -1
+    cdef bint resume_call(self, Message message, bytes data, Address source, int listener) except -1
     cdef public bint stores_sdp
     @cython.locals(rules=DialogTrackingSettings, dialog=Dialog)
     cdef int before_forward(self, Relay relay) except -1
@@ -63,7 +72,7 @@ cdef class CallTracker(DialogObserver):
     @cython.locals(dialog=Dialog)
     cdef on_rejected(self, Relay relay, int status)
     @cython.locals(dialog=Dialog)
-    cdef on_branch_sent(self, BranchOwner fork)
+    cdef on_branches_changed(self, BranchOwner fork)
     @cython.locals(dialog=Dialog, store=DialogStore, found=bytes)
     cdef bint is_handled_elsewhere(self, Relay relay, bint heard, list unheard) except *
     @cython.locals(relay=Relay, client=Transaction, dialog=Dialog, seen=Address, contact=bytes,

@@ -13,6 +13,7 @@ import cython
 
 from proxy.core.branch import Branch, BranchOwner
 from proxy.core.context import WorkerContext
+from proxy.core.cseq import response_with_cseq
 from proxy.core.header_changes import contact_set_by_policy
 from proxy.core.hooks import DialogObserver
 from proxy.core.loop_detection import first_pass_branch
@@ -28,6 +29,7 @@ from proxy.dialog.layout import (
     ANONYMOUS_FROM,
     AT_ANSWERED,
     AT_FLAGS,
+    AT_INVITE_CSEQ,
     AT_LEGS,
     AT_OWNER,
     AT_STATE,
@@ -42,7 +44,7 @@ from proxy.dialog.layout import (
     STORE_CALLER_SDP,
 )
 from proxy.dialog.nat import caller_real_address, real_address_for_contact, sender_real_address
-from proxy.dialog.record import format_dialog_id, read_dialog_string, read_leg_string
+from proxy.dialog.record import dialog_key, format_dialog_id, read_dialog_string, read_leg_string
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
@@ -60,6 +62,13 @@ from proxy.features.dialog_tracking.cseq import (
     shift_request_cseq,
 )
 from proxy.features.dialog_tracking.identity import store_callee_privacy, store_caller_identity
+from proxy.features.dialog_tracking.setup_state import (
+    StoredBranch,
+    discard_setup_state,
+    find_stored_branch,
+    restore_relay_state,
+    store_setup_state,
+)
 from proxy.features.dialog_tracking.unreplicated import recover_unreplicated_dialog
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.features.topology_hiding.glare import reply_locally_if_needed
@@ -111,8 +120,19 @@ class CallTracker(DialogObserver):
         self.protected = worker.features[ProtectedAddresses]
         self.stores_sdp = False  # True if the policy transfers calls, which needs the latest SDP
         self.bridges: Any = None  # the manager of bridged (transferred or parked) calls
+        self.takeover: Any = None  # the `CallTakeover`, if this worker resumes calls in setup
+        self.process = 0  # this worker's PID, which marks the calls in setup that it owns
 
     # -- requests ---------------------------------------------------------------------------------
+
+    def on_initial_invite(self, request: Any) -> None:
+        """Replay an INVITE that another worker or node has already forwarded."""
+        if self.takeover is not None:
+            invite = request
+            message = invite.message
+            dialog = self.tracker.get_dialog(dialog_key(message.call_id, message.from_tag))
+            if dialog is not None:
+                self.takeover.attach_replay(request, dialog)
 
     def before_forward(self, relay: Relay) -> int:
         """Track a request before it is forwarded; return 0, or a status to reject it with."""
@@ -233,13 +253,22 @@ class CallTracker(DialogObserver):
 
     # -- fork events ------------------------------------------------------------------------------
 
-    def on_branch_sent(self, fork: BranchOwner) -> None:
-        """Extend the setup timeout of an unanswered call, because a new branch of its INVITE is
-        sent.
-        """
+    def on_branches_changed(self, fork: BranchOwner) -> None:
+        """Store the setup state of an unanswered call, and extend its setup timeout."""
         dialog = fork.relay.dialog
         if dialog is not None and dialog.callee_leg_offset < 0:
             dialog.extend_setup_deadline()
+            store_setup_state(dialog, fork, self.process)
+
+    def is_taken_over(self, fork: BranchOwner) -> bool:
+        """Return True if another worker or node now handles a fork's unanswered call."""
+        return self.takeover is not None and self.takeover.is_taken_over(fork)
+
+    def resume_call(self, message: Message, data: bytes, source: Address, listener: int) -> bool:
+        """Take over the call in setup that a message belongs to; return False if there is none."""
+        return self.takeover is not None and self.takeover.resume_for_message(
+            message, data, source, listener
+        )
 
     def is_handled_elsewhere(self, relay: Relay, heard: bool, unheard: list[Branch]) -> bool:
         """Return True if another anycast node is receiving the responses to an INVITE.
@@ -305,6 +334,7 @@ class CallTracker(DialogObserver):
                     self._record_callee(dialog, relay, branch.target, seen, flags)
                 if self.stores_sdp:
                     flags |= LEG_STORE_SDP
+                discard_setup_state(dialog)
                 dialog.on_answer(
                     message, socket, seen.uri_target, contact, branch.responder_address, flags
                 )
@@ -312,10 +342,7 @@ class CallTracker(DialogObserver):
                     store_callee_privacy(dialog, message)
             # resent with credentials and a higher CSeq
             if branch.outgoing_cseq > fork.original_cseq:
-                tag, sent = message.to_tag, branch.outgoing_cseq
-                dialog.edit_record(
-                    partial(set_initial_cseq_shift, tag=tag, number=fork.original_cseq, sent=sent)
-                )
+                _shift_leg_cseq(dialog, message.to_tag, fork.original_cseq, branch.outgoing_cseq)
         if message.status < 200 or relay is None:
             return
         if dialog.callee_leg_offset >= 0:
@@ -390,6 +417,7 @@ class CallTracker(DialogObserver):
         if dialog.callee_leg_offset < 0:
             if dialog.pending_extensions is None and chosen is not None and not fork.cancelled:
                 dialog.pending_extensions = record_branch_failure(relay, chosen)
+            discard_setup_state(dialog)
             dialog.on_failure(fork.final_status)
         elif relay.message.method == "BYE" and chosen is not None:
             status = 408 if chosen.response is None else chosen.status
@@ -401,7 +429,10 @@ class CallTracker(DialogObserver):
         BLF and call pickup depend on this.
         """
         dialog = fork.relay.dialog
-        if dialog is None or dialog.callee_leg_offset >= 0 or not dialog.encoded_record[AT_LEGS]:
+        if dialog is None or dialog.callee_leg_offset >= 0:
+            return
+        store_setup_state(dialog, fork, self.process)
+        if not dialog.encoded_record[AT_LEGS]:
             return
         store = dialog.store
         if store.rules.anycast and message is None and not branch.has_provisional:
@@ -451,7 +482,12 @@ class CallTracker(DialogObserver):
         ):
             message: Message = crossed
             return message
-        return restore_response_cseq(self.tracker, response)
+        restored = restore_response_cseq(self.tracker, response)
+        if restored is response and response.cseq_method == "INVITE":
+            dialog = self.tracker.get_dialog(dialog_key(response.call_id, response.from_tag))
+            if dialog is not None and find_stored_branch(dialog, response.branch) is not None:
+                return response_with_cseq(response, get_u32(dialog.encoded_record, AT_INVITE_CSEQ))
+        return restored
 
     def on_unmatched_response(self, response: Message) -> bool:
         """Pass an unmatched response on to the other bridged leg; return True if that was done."""
@@ -469,14 +505,32 @@ class CallTracker(DialogObserver):
             return
         ours: Address = self.worker.identity.listeners[listener]
         reached = real_address_for_contact(remote_target(response), NOTHING, source)
-        if status < 200:
-            dialog.on_provisional(response, ours.uri_target, source.uri_target, NOTHING, reached)
-        elif status < 300:
-            dialog.on_answer(response, ours.uri_target, source.uri_target, NOTHING, reached)
-        else:
+        stored = find_stored_branch(dialog, response.branch)
+        flags = 0 if stored is None or status < 200 else self._record_route(dialog, stored, source)
+        if status >= 300:
             dialog.cancelled = status == 487  # the worker that saw the CANCEL has crashed
-            dialog.pending_extensions = {b"phrase": response.reason[:MAX_FIELD_BYTES]}
+            dialog.stage_extension(b"phrase", response.reason[:MAX_FIELD_BYTES])
+            discard_setup_state(dialog)
             dialog.on_failure(status)
+            return
+        socket, destination = ours.uri_target, source.uri_target
+        if status < 200:
+            dialog.on_provisional(response, socket, destination, NOTHING, reached)
+        else:
+            discard_setup_state(dialog)
+            dialog.on_answer(response, socket, destination, NOTHING, reached, flags)
+        if stored is not None and stored.cseq > response.cseq:
+            _shift_leg_cseq(dialog, response.to_tag, response.cseq, stored.cseq)
+
+    def _record_route(self, dialog: Dialog, branch: StoredBranch, source: Address) -> int:
+        """Store the CDR fields of a branch that another worker sent; return its leg's flags."""
+        relay = restore_relay_state(self.worker, dialog)
+        flags = LEG_NOT_REGISTERED if _is_external_target(relay, branch.target) else 0
+        for target, _ in relay.gateways_tried or ():
+            if target.uri == branch.target.uri and target.received == branch.target.received:
+                branch.target = target
+        self._record_callee(dialog, relay, branch.target, source, flags)
+        return flags
 
     def _track_in_dialog_response(self, response: Message, source: Address) -> None:
         """Update the dialog after forwarding a response to an in-dialog request statelessly."""
@@ -533,6 +587,11 @@ def _merge_dialog_options(record: DialogRecord, flags: int, lifetime: int, tag: 
     wanted = record.flags | flags, lifetime or record.lifetime_s, tag or record.sharing_tag
     record.flags, record.lifetime_s, record.sharing_tag = wanted
     return wanted != before
+
+
+def _shift_leg_cseq(dialog: Dialog, tag: bytes, received: int, sent: int) -> None:
+    """Record that a callee got the INVITE with a higher CSeq, after trunk authentication."""
+    dialog.edit_record(partial(set_initial_cseq_shift, tag=tag, number=received, sent=sent))
 
 
 def _from_identity_flags(relay: Relay) -> int:

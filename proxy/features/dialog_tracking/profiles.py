@@ -29,7 +29,8 @@ def track_call(request: ProxyRequest, flags: str = "", timeout: int = 0, tag: Te
     if tag and cluster is not None and not cluster.has_tag(tag):
         raise ValueError(f"[cluster] tags has no {as_text(tag)}")
     request.record_route()
-    if not calls.create_dialog(relay, parse_dialog_flag_letters(flags), timeout, tag):
+    bits = parse_dialog_flag_letters(flags) if flags else 0
+    if not calls.create_dialog(relay, bits, timeout, tag):
         request.refuser = OVERLOAD
         return False
     if relay.dialog is not None:

@@ -9,7 +9,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.next_hop.dns_cache import TEMPORARY_DNS_FAILURES
 from proxy.core.next_hop.locate import NextHop, NextHopResult, literal_hop_address, next_hop
 from proxy.errors import BadMessage, LocateError
-from proxy.features.gateways.failover import Gateways
+from proxy.features.gateways.gateway_sets import Gateways
 from proxy.gateways.gateway import Gateway
 from proxy.sip.uri import parse_uri
 

@@ -70,7 +70,9 @@ class Challengers:
 
         The result is None if none of them did.
         """
-        name = self._names.get(hash(call_id)) if self._names else None
+        if not self._names:
+            return None
+        name = self._names.get(hash(call_id))
         for gateway in members.members if name else ():
             if gateway.name == name:
                 del self._names[hash(call_id)]

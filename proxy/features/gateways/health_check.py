@@ -7,13 +7,8 @@ from functools import partial
 from proxy.constants import ALLOW
 from proxy.core.client_request import ClientRequest
 from proxy.core.context import WorkerContext
-from proxy.features.gateways.failover import (
-    NO_ADDRESS,
-    NO_ANSWER,
-    UNAVAILABLE,
-    Gateways,
-    log_gateway_state,
-)
+from proxy.features.gateways.gateway_sets import Gateways
+from proxy.features.gateways.results import NO_ADDRESS, NO_ANSWER, UNAVAILABLE, log_gateway_state
 from proxy.gateways import health
 from proxy.gateways.gateway import Gateway
 from proxy.sip.address import Address

@@ -11,7 +11,7 @@ from proxy.core.client_request import STATUS_TIMEOUT, ClientRequest, ignore_stat
 from proxy.core.context import WorkerContext
 from proxy.core.policy_errors import should_log_occurrence
 from proxy.errors import BadMessage
-from proxy.features.gateways.failover import Gateways
+from proxy.features.gateways.gateway_sets import Gateways
 from proxy.features.gateways.trunk_auth import new_cnonce
 from proxy.gateways import health
 from proxy.gateways.gateway import REGISTRATION_FIELDS, GatewayEntry

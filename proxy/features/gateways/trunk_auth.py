@@ -34,6 +34,14 @@ from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 DIALOG_CREATING_METHODS = ("INVITE", "SUBSCRIBE", "REFER")
 
 
+def is_challenged(gateway: Gateway, branch: Branch) -> bool:
+    """Return True if a branch ended with a challenge and its gateway has credentials."""
+    has_credentials = len(gateway.username) > 0
+    return (
+        has_credentials and branch.response is not None and branch.status in AUTH_HEADERS_BY_STATUS
+    )
+
+
 class TrunkAuthentication:
     """The digest authentication state of one request towards one gateway."""
 
@@ -44,14 +52,6 @@ class TrunkAuthentication:
         self.target = target
         self.credentials = b""  # the header lines that the last attempt added to the target
         self.login = DigestClient(gateway.username, gateway.password)
-
-    def is_challenged(self, branch: Branch) -> bool:
-        """Return True if a branch ended with a challenge and the gateway has credentials."""
-        return (
-            self.gateway.username != b""
-            and branch.status in AUTH_HEADERS_BY_STATUS
-            and branch.response is not None
-        )
 
     def prepare_retry(self, branch: Branch) -> bool:
         """Prepare a request that a gateway has challenged for resending with the trunk's
@@ -112,7 +112,7 @@ class InDialogAuthRetry(ForkOwner):
         """Retry with credentials after a challenge; pass any other failure on to the owner."""
         branch = context.branches[-1]
         login = self.login
-        if login.is_challenged(branch):
+        if is_challenged(login.gateway, branch):
             if context.cancelled:
                 suppress_challenge(branch)
             elif login.prepare_retry(branch):

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 import orjson
 
-from proxy.core.branch_states import CALLING, LOCATING
+from proxy.core.branch_states import CALLING, FINAL, LOCATING
 from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
 from proxy.core.privacy import is_anonymous_uri, withholds_identity
@@ -205,6 +205,8 @@ class PushNotifier(Feature):
         Return True if the branch has to keep waiting.
         """
         branch, context = one.branch, one.branch.context
+        if branch.state == FINAL and not branch.status:
+            return False  # taken over by another node, which needs the stored request
         if context is None or context.final_status or branch.state > CALLING or branch.is_abandoned:
             if one.key and branch.is_abandoned and not branch.has_provisional:
                 self._send_cancel_push(one)

@@ -473,10 +473,10 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
 
 def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
     """No process has the highest possible PID."""
-    acts = {(b"vip", 8)}
+    acts = {(b"vip", 7), (b"vip", 8)}
     heir = StoredRequestRecovery.__new__(StoredRequestRecovery)
     heir.child = SimpleNamespace(config=SimpleNamespace(node=SimpleNamespace(id=7)))
-    heir.tag = b"vip"
+    heir.tag, heir.kept = b"vip", SimpleNamespace(process=os.getppid())
     found = []
     for heir.cluster in (
         None,
@@ -487,6 +487,8 @@ def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
             [heir._is_orphaned(SimpleNamespace(owner_node=o, owner_pid=p)) for o, p in rows]
         )
     assert found == [[False, True, False, False], [False, True, True, False]]
+    acts.clear()  # a node that has restarted as the standby
+    assert not heir._is_orphaned(SimpleNamespace(owner_node=7, owner_pid=2**31 - 1))
 
 
 def test_replacement_worker_answers_stored_requests(child, tmp_path):
@@ -506,7 +508,7 @@ def test_replacement_worker_answers_stored_requests(child, tmp_path):
         ]
         others = [each for each in requests if each not in ours]
         dead = 2**31 - 1
-        rows = [(ours[0], dead, 60), (ours[1], os.getpid(), 60), (others[0], dead, 60)]
+        rows = [(ours[0], dead, 60), (ours[1], os.getppid(), 60), (others[0], dead, 60)]
         for number, (data, process, left) in enumerate([*rows, (ours[2], dead, -1)]):
             row = StoredRequest(now + left, 7, process, 0, phone.sockaddr, data)
             assert kept._write(b"%016d" % number, row.to_binding())
@@ -591,19 +593,21 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
         )
 
 
-def test_tag_takeover_resumes_stored_requests_at_once(monkeypatch):
-    taken: list[int] = []
-    heir: Any = StoredRequestRecovery.__new__(StoredRequestRecovery)
-    heir.kept = SimpleNamespace(table=SimpleNamespace(count=1), sweep=lambda horizon: None)
-    heir.core = SimpleNamespace(worker=SimpleNamespace(now=100.0))
-    heir.tags, heir.swept_at = 4, 100.0
-    monkeypatch.setattr(
-        StoredRequestRecovery, "resume_orphaned_requests", lambda _: taken.append(heir.tags)
-    )
-    for changes in (4, 5, 5):
-        heir.cluster = SimpleNamespace(tag_change_count=lambda changes=changes: changes)
+def test_tag_takeover_resumes_stored_requests_at_once(child, tmp_path, monkeypatch):
+    resumed: list[int] = []
+    with office_with(child, tmp_path / "own") as office:
+        page = child.tables.cluster = SharedClusterState.create(None, 7, ["vip"])
+        monkeypatch.setattr(
+            StoredRequestRecovery,
+            "_on_tag_change",
+            lambda _: resumed.append(page.tag_epoch(b"vip")),
+        )
+        heir = StoredRequestRecovery(child, office.worker.loop.core, office.worker.stored_requests)
         heir.tick()
-    assert taken == [5]
+        page.set_sharing_tag_state(b"vip", 5, True)
+        heir.tick()
+        heir.tick()
+    assert resumed == [5]
 
 
 # -- Waiting for the database ----------------------------------------------------------------------

@@ -1,0 +1,247 @@
+"""Rebuilds the fork of a call in setup by running its policy again (R22).
+
+Each `relay()` of that run gets the branches that the setup state has for it. Those that have
+failed fail again at once, with the same response, and those that are open get a client transaction
+with the same Via branch. So the policy arrives where the former owner was, and goes on from there.
+
+A policy may decide differently the second time, for example because a limit has been reached. The
+stored branches count nevertheless, and their result goes straight to the caller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import groupby
+from typing import Final
+
+from proxy.core.branch import Branch, group_by_q
+from proxy.core.branch_states import CALLING, FINAL, PROCEEDING
+from proxy.core.cseq import increase_cseq
+from proxy.core.fork import Fork
+from proxy.core.hooks import get_topology_filter
+from proxy.core.privacy import identity_removal_edits
+from proxy.core.request import ServerRequest, default_target
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.states import DialogState
+from proxy.features.dialog_tracking.setup_state import SetupState, StoredBranch, copy_route
+from proxy.registrar.lookup import Target
+from proxy.sip.message import parse
+from proxy.sip.patching import build_forwarded_response
+from proxy.transaction.timers import TimerOwner
+
+CHECK_INTERVAL_S: Final = 0.1
+MAX_REPLAY_S: Final = 4.0  # for the policy's lookups; then the call continues without the policy
+MAX_HELD_MESSAGES: Final = 16  # further ones are dropped, and their senders retransmit them
+
+
+class CallReplay(TimerOwner):
+    """The replay of one INVITE, from the start of its policy until its branches are restored.
+
+    `on_finished` is called after that, before the held messages are processed.
+    """
+
+    def __init__(
+        self,
+        request: ServerRequest,
+        dialog: Dialog,
+        state: SetupState,
+        on_finished: Callable[[], object],
+    ) -> None:
+        self.request = request
+        self.dialog = dialog
+        self.on_finished = on_finished
+        by_relay = groupby(state.branches, lambda each: each.relay_number)
+        self.relays = [list(branches) for _, branches in by_relay]  # those not yet restored
+        self.cancel_reason = state.cancel_reason if state.cancelled else None
+        self.may_send_invite = not state.cancelled
+        legs = dialog.record().callees
+        self.ringing_at = {leg.destination for leg in legs if leg.state == DialogState.EARLY}
+        self.held_messages: list[Callable[[], None]] = []
+        worker = request.worker
+        self.give_up_at = worker.now + MAX_REPLAY_S
+        request.relaying.dialog, request.relaying.did = dialog, dialog.did
+        request.is_resumed = True
+        worker.layer.timers.start(worker.now, 0.0, self, 0)
+
+    def hold(self, process_message: Callable[[], None]) -> None:
+        """Postpone a response or CANCEL until the call's transactions exist."""
+        if len(self.held_messages) < MAX_HELD_MESSAGES:
+            self.held_messages.append(process_message)
+
+    def on_timer(self, timer: int, now: float) -> None:
+        """Release the held messages once all branches are restored."""
+        request = self.request
+        if request.replay is self and now >= self.give_up_at:
+            self.continue_without_policy()
+        if request.replay is self or (self._waits_for_media() and now < self.give_up_at):
+            request.worker.layer.timers.start(now, CHECK_INTERVAL_S, self, 0)
+            return
+        if self.cancel_reason is not None and not request.cancelled:
+            request.cancel(self.cancel_reason, now)
+        self.on_finished()
+        for process_message in self.held_messages:
+            process_message()
+
+    def _waits_for_media(self) -> bool:
+        """Return True if a restored branch has no transaction yet, pending the media relay."""
+        fork = self.request.context
+        return fork is not None and any(each.resume is not None for each in fork.branches)
+
+    # -- the core's `Replay` interface ------------------------------------------------------------
+
+    def next_branch(self) -> StoredBranch:
+        """Return the first stored branch of the next `relay()`."""
+        return self.relays[0][0]
+
+    def cancel_later(self, reason: bytes) -> None:
+        """Cancel the request once its branches are restored."""
+        self.cancel_reason = reason
+
+    def restore_relay(self, targets: list[Target] | None) -> None:
+        """Give the fork the stored branches of the next `relay()`, in place of new ones."""
+        request, fork = self.request, self.request.context
+        assert fork is not None
+        if targets is None:
+            targets = [default_target(request.relaying, request.own_route)]
+        stored = self.relays.pop(0)
+        matches = [_find_target(targets, each) for each in stored]
+        for each, target in zip(stored, matches, strict=True):
+            self._restore_branch(fork, each, target or each.target)
+        if not self.relays:
+            request.replay = None
+            if all(matches) and self.cancel_reason is None:
+                _add_untried_targets(fork, targets, [each for each in matches if each])
+        self._wait_for_branches(fork, stored[-1].deadline_ms)
+
+    def continue_without_policy(self) -> None:
+        """Restore all remaining branches, because the policy has decided differently this time."""
+        request, relay = self.request, self.request.relaying
+        request.replay = request.coroutine = request.awaited = None
+        request.dropped, request.refuser = False, b""
+        self.may_send_invite = False  # it would lack the policy's changes
+        if request.context is None:
+            relay.record_route = True
+            topology = get_topology_filter(request.worker)
+            relay.hiding = relay.hiding or topology.state_of_invite(request.message)
+            if not request.ensure_transaction() or not request.create_fork():
+                return
+        fork = request.context
+        assert fork is not None
+        request.start_outcome()
+        for stored in self.relays:
+            if not fork.open_branches:
+                request.earlier_branch_count = len(fork.branches)
+            for each in stored:
+                self._restore_branch(fork, each, each.target)
+        self._wait_for_branches(fork, self.relays[-1][-1].deadline_ms)
+
+    # -- restoring branches -----------------------------------------------------------------------
+
+    def _wait_for_branches(self, fork: Fork, deadline_ms: int) -> None:
+        """Continue a restored `relay()` with what is left of its timeout, or report its failure."""
+        request, worker = self.request, self.request.worker
+        outcome = request.outcome
+        if fork.open_branches and deadline_ms and outcome is not None:
+            # Whole seconds keep the number of timer queues small.
+            left_s = max(round((deadline_ms - worker.wall_ms) / 1_000), CHECK_INTERVAL_S)
+            outcome.set_timeout(fork, left_s, worker.now)
+        fork.deadline_ms = deadline_ms
+        if not (request.replay or self.cancel_reason is None or self._waits_for_media()):
+            request.cancel(self.cancel_reason, worker.now)
+        elif not fork.open_branches:
+            fork.on_no_open_branches(worker.now)
+
+    def _restore_branch(self, fork: Fork, stored: StoredBranch, target: Target) -> None:
+        """Add a stored branch to the fork, as failed or as waiting for responses."""
+        relay = fork.relay
+        tried = relay.gateways_tried or []
+        if stored.gateway and (not tried or tried[-1][1] != stored.gateway):
+            relay.gateways_tried = [*tried, (target, stored.gateway)]
+        fork.relay_number, fork.deadline_ms = stored.relay_number, stored.deadline_ms
+        branch = fork.add_branch(target, stored.breadth)
+        branch.via_branch, branch.sent_ms = stored.via_branch, stored.sent_ms
+        branch.address = branch.destination = stored.destination
+        branch.listener, branch.outgoing_cseq = stored.listener, stored.cseq
+        if stored.failure_status:
+            _restore_failure(fork, branch, stored)
+            return
+        fork.open_branches += 1
+        branch.resume = partial(self._restore_transaction, fork)
+        fork.send_branch(branch, fork.worker.now)  # which may first ask the media relay
+
+    def _restore_transaction(self, fork: Fork, branch: Branch, now: float) -> None:
+        """Create an open branch's client transaction, and retransmit its INVITE.
+
+        The callee then repeats its latest response, or rings if the former owner failed before it
+        could send the INVITE.
+        """
+        worker, relay, address = fork.worker, fork.relay, branch.destination
+        assert address is not None
+        layer, name, listener = worker.layer, branch.via_branch, branch.listener
+        branch.resume = None
+        if branch.outgoing_cseq:
+            increase_cseq(relay, branch.outgoing_cseq - relay.message.cseq)
+            fork.original_cseq = relay.original_cseq
+        relay.top_via_with_received()
+        invite = relay.build_branch_request(branch.target, name, listener, branch.breadth)
+        call = fork.server.call_id_hash if relay.hiding is None else 0
+        is_ringing = address.uri_target in self.ringing_at
+        # Timer B would have ended an older branch without a response. If the record is out of date,
+        # its callee has forgotten the transaction and would take the INVITE for a new call.
+        is_recent = worker.wall_ms - branch.sent_ms < layer.transaction_timeout * 1_000
+        may_send = self.may_send_invite and is_recent
+        if may_send and not is_ringing:
+            branch.state = CALLING
+            client = layer.send_request(
+                name, "INVITE", invite, address, listener, branch, now, call
+            )
+        else:
+            branch.state = PROCEEDING
+            branch.has_provisional, branch.rang_at = True, now if is_ringing else 0.0
+            client = layer.restore_invite_transaction(
+                parse(invite), address, listener, branch, call
+            )
+            if may_send:
+                layer.outbox.append((invite, address, listener, client))
+        branch.client = client
+        fork.start_branch_timers(branch, now)
+
+
+def _restore_failure(fork: Fork, branch: Branch, stored: StoredBranch) -> None:
+    """Give a restored branch the failure that it had, ready to be forwarded."""
+    branch.state, branch.context = FINAL, None
+    branch.status = branch.failure_status = stored.failure_status
+    branch.failure_response = stored.failure_response
+    if stored.failure_response:
+        response = branch.response = parse(stored.failure_response)
+        branch.edits = identity_removal_edits(fork.worker, response, fork.server.address)
+        branch.datagram = build_forwarded_response(response, branch.edits)
+
+
+def _find_target(targets: list[Target], stored: StoredBranch) -> Target | None:
+    """Return the one of the policy's targets that a stored branch went to, or None."""
+    wanted = stored.target
+    if stored.gateway and len(targets) == 1 and not targets[0].methods:
+        copy_route(targets[0], wanted)
+        return targets[0]
+    for target in targets:
+        for flow in _flows(target):
+            if (flow.uri, flow.received, flow.path) == (wanted.uri, wanted.received, wanted.path):
+                return flow
+    return None
+
+
+def _flows(target: Target) -> list[Target]:
+    """Return a target and the other outbound flows to the same phone (RFC 5626)."""
+    return [target] if target.other_flow is None else [target, *_flows(target.other_flow)]
+
+
+def _add_untried_targets(fork: Fork, targets: list[Target], tried: list[Target]) -> None:
+    """Start the targets that were still waiting for DNS or a push, and queue those of lower q."""
+    rest = [each for each in targets if not any(flow in tried for flow in _flows(each))]
+    current_q = min(each.q for each in tried)
+    parallel = [each for each in rest if each.q >= current_q and fork.open_branches]
+    fork.untried_groups = group_by_q([each for each in rest if each not in parallel])
+    if parallel:
+        fork.start(parallel, fork.worker.now)

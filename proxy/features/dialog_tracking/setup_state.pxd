@@ -1,0 +1,35 @@
+cimport cython
+
+from proxy.core.branch cimport Branch
+from proxy.core.fork cimport Fork
+from proxy.core.relay cimport Relay
+from proxy.core.request cimport ServerRequest
+from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.fields cimport read_extension
+from proxy.registrar.lookup cimport Target, target_for
+from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
+from proxy.sip.address cimport Address
+from proxy.sip.draft cimport put_bytes
+
+cdef bytes FIELD, NOTHING
+cdef Py_ssize_t MAX_SETUP_BYTES, CALL_HEADER_BYTES, BRANCH_HEADER_BYTES
+cdef bytearray _buffer
+
+@cython.locals(request=ServerRequest, encoded=bytes)
+cpdef store_setup_state(Dialog dialog, Fork fork, unsigned int process)
+cpdef discard_setup_state(Dialog dialog)
+cpdef copy_route(Target target, Target stored)
+@cython.locals(p="unsigned char *", at=Py_ssize_t, call_end=Py_ssize_t, branch=Branch, text=bytes)
+cdef bytes _encode(ServerRequest request, Fork fork, unsigned int process)
+@cython.locals(target=Target, destination=Address, at=Py_ssize_t, has_room=bint)
+cdef Py_ssize_t _put_branch(
+    unsigned char *p, Py_ssize_t start, Branch branch, bytes gateway) except -1
+@cython.locals(size=Py_ssize_t)
+cdef Py_ssize_t _put_string(unsigned char *p, Py_ssize_t at, bytes text) except -1
+@cython.locals(tried=tuple)
+cdef bytes _gateway_name(Relay relay, Target target)
+@cython.locals(at=Py_ssize_t, size=Py_ssize_t)
+cdef list _split_blocks(bytes encoded)
+cdef list _read_strings(bytes block, Py_ssize_t at, int count)
+@cython.locals(target=Target)
+cdef Target _make_target(list texts, unsigned int methods)

@@ -1,0 +1,239 @@
+"""The state of a call in setup, as stored in its dialog record until the answer or failure (R22).
+
+It is written before each branch leaves, and has all that another worker or node needs to continue
+or cancel the call. It is a sequence of blocks, one for the call and one for each branch. Integers
+are little-endian, and a string is a u16 length and its bytes. Later versions may append to a block.
+
+    call    0 u16 block length   2 u16 owning node    4 u32 PID of the owning worker
+            8 u16 listener      10 u8 cancelled
+           11 strings: source address, the INVITE as received, the Reason headers of the CANCEL
+    branch  0 u16 block length   2 u16 number of its `relay()`   4 u16 failure status, 0 if open
+            6 u16 listener       8 u16 Max-Breadth   10 u32 CSeq, 0 if unchanged
+           14 u32 methods of the contact             18 u64 sent at ms   26 u64 deadline ms
+           34 strings: Via branch, destination, Request-URI, received address, Path, our name, AoR,
+              gateway name, failure response
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import cython
+
+from proxy.core.branch import Branch
+from proxy.core.context import WorkerContext
+from proxy.core.relay import Relay
+from proxy.core.request import ServerRequest
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.fields import read_extension
+from proxy.registrar.lookup import Target, target_for
+from proxy.sip.address import Address, address_from_sockaddr
+from proxy.sip.message import parse
+
+if not cython.compiled:
+    from proxy.shm.words import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
+    from proxy.sip.draft import put_bytes
+
+FIELD = b"branches"  # the name of the dialog record's extension field
+MAX_SETUP_BYTES = 16_384  # a call with a larger state is not resumed
+CALL_HEADER_BYTES = 11
+BRANCH_HEADER_BYTES = 34
+NOTHING = b""
+_buffer = bytearray(MAX_SETUP_BYTES + BRANCH_HEADER_BYTES)
+
+
+class StoredBranch:
+    """One decoded branch of a call in setup."""
+
+    def __init__(self, block: bytes) -> None:
+        texts = _read_strings(block, BRANCH_HEADER_BYTES, 9)
+        self.relay_number: int = get_u16(block, 2)
+        self.failure_status: int = get_u16(block, 4)  # 0 while the branch is open
+        self.listener: int = get_u16(block, 6)
+        self.breadth: int = get_u16(block, 8)
+        self.cseq: int = get_u32(block, 10)  # 0 if the caller's CSeq was kept
+        self.sent_ms: int = get_u64(block, 18)
+        self.deadline_ms: int = get_u64(block, 26)  # of the ring timeout; 0 for none
+        self.via_branch = texts[0]  # empty if the branch failed before it was sent
+        self.destination: Address | None = address_from_sockaddr(texts[1]) if texts[1] else None
+        self.target: Target = _make_target(texts[2:7], get_u32(block, 14))
+        self.gateway = texts[7]  # empty if the target is no gateway
+        self.failure_response = texts[8]
+
+
+class SetupState:
+    """The decoded state of a call in setup; raises ValueError if `encoded` is malformed."""
+
+    def __init__(self, encoded: bytes) -> None:
+        call, *branches = _split_blocks(encoded)
+        source, self.invite, self.cancel_reason = _read_strings(call, CALL_HEADER_BYTES, 3)
+        self.owner: tuple[int, int] = (get_u16(call, 2), get_u32(call, 4))  # node and PID
+        self.listener: int = get_u16(call, 8)
+        self.cancelled = call[10] > 0
+        self.source: Address = address_from_sockaddr(source)
+        self.branches = [StoredBranch(block) for block in branches]
+
+
+def store_setup_state(dialog: Dialog, fork: Any, process: int) -> None:
+    """Write the state of an INVITE's fork into its dialog record, if it has changed."""
+    request = fork.user
+    if request is None or request.replay is not None:  # a replay has only some of the branches
+        return
+    encoded = _encode(request, fork, process)
+    if encoded != read_extension(dialog.encoded_record, FIELD):
+        dialog.set_extension(FIELD, encoded)
+
+
+def discard_setup_state(dialog: Dialog) -> None:
+    """Have the dialog's next commit remove the setup state, because the INVITE is finished."""
+    dialog.stage_extension(FIELD, NOTHING)
+
+
+def claim_setup_state(dialog: Dialog, node: int, process: int) -> None:
+    """Make a worker the owner of a call in setup; the former owner then drops its fork."""
+
+    def with_new_owner(record: bytes) -> dict[bytes, bytes]:
+        draft = bytearray(read_extension(record, FIELD))
+        if len(draft) < CALL_HEADER_BYTES:
+            return {}
+        put_u16(draft, 2, node)
+        put_u32(draft, 4, process)
+        return {FIELD: bytes(draft)}
+
+    dialog.update_extensions(with_new_owner)
+
+
+def load_setup_state(record: bytes) -> SetupState | None:
+    """Return the setup state in an encoded dialog record; None if it has none that is usable."""
+    encoded = read_extension(record, FIELD)
+    try:
+        return SetupState(encoded) if encoded else None
+    except ValueError:
+        return None
+
+
+def find_stored_branch(dialog: Dialog, via_branch: bytes) -> StoredBranch | None:
+    """Return the stored branch that was sent with this Via branch parameter, or None."""
+    state = load_setup_state(dialog.encoded_record)
+    for branch in () if state is None else state.branches:
+        if branch.via_branch == via_branch:
+            return branch
+    return None
+
+
+def restore_relay_state(worker: WorkerContext, dialog: Dialog) -> Relay:
+    """Return the INVITE of a dialog that has a setup state, with the gateways that were tried."""
+    state = SetupState(dialog.extension(FIELD))
+    relay = Relay.__new__(Relay)
+    relay.init_relay(worker, parse(state.invite), state.source, state.listener)
+    # A gateway has several branches after a challenge or with several addresses.
+    tried = {each.gateway: each.target for each in state.branches if each.gateway}
+    relay.gateways_tried = [(target, name) for name, target in tried.items()] or None
+    return relay
+
+
+def copy_route(target: Target, stored: Target) -> None:
+    """Give a target the Request-URI and route with which its branch was sent before."""
+    target.uri, target.received, target.path = stored.uri, stored.received, stored.path
+
+
+# -- encoding -------------------------------------------------------------------------------------
+
+
+def _encode(request: ServerRequest, fork: Any, process: int) -> bytes:
+    """Return the encoded state of a fork; empty if it has no branch yet or is too large."""
+    p = _buffer
+    put_u16(p, 2, request.worker.dialogs.store.rules.node)  # type: ignore[union-attr]
+    put_u32(p, 4, process)
+    put_u16(p, 8, fork.server.listener)  # `LOCAL_LISTENER` for the INVITE of a transfer
+    p[10] = fork.cancelled
+    at = _put_string(p, CALL_HEADER_BYTES, request.source.sockaddr)
+    at = _put_string(p, at, request.datagram)
+    at = call_end = _put_string(p, at, fork.cancel_reason if fork.cancelled else NOTHING)
+    put_u16(p, 0, at)
+    for branch in fork.branches:
+        if at < MAX_SETUP_BYTES and (branch.failure_status or len(branch.via_branch) > 0):
+            at = _put_branch(p, at, branch, _gateway_name(fork.relay, branch.target))
+    if at >= MAX_SETUP_BYTES or at == call_end:
+        return NOTHING
+    text = p[:at]
+    return text if cython.compiled else bytes(text)  # type: ignore[return-value]
+
+
+def _put_branch(p: bytearray, start: int, branch: Branch, gateway: bytes) -> int:
+    """Write a branch's block at offset `start`, and return the offset after it."""
+    target, destination = branch.target, branch.destination
+    put_u16(p, start + 2, branch.relay_number)
+    put_u16(p, start + 4, branch.failure_status)
+    put_u16(p, start + 6, branch.listener)
+    put_u16(p, start + 8, branch.breadth)
+    put_u32(p, start + 10, branch.outgoing_cseq)
+    put_u32(p, start + 14, target.methods)
+    put_u64(p, start + 18, branch.sent_ms)
+    put_u64(p, start + 26, branch.deadline_ms)
+    at = _put_string(p, start + BRANCH_HEADER_BYTES, branch.via_branch)
+    at = _put_string(p, at, NOTHING if destination is None else destination.sockaddr)
+    at = _put_string(p, at, target.uri)
+    at = _put_string(p, at, target.received)
+    at = _put_string(p, at, target.path)
+    at = _put_string(p, at, target.our_name)
+    at = _put_string(p, at, target.aor)
+    at = _put_string(p, at, gateway)
+    # The status alone is enough to continue, so responses give way to further branches.
+    has_room = at + len(branch.failure_response) < MAX_SETUP_BYTES // 2
+    at = _put_string(p, at, branch.failure_response if has_room else NOTHING)
+    put_u16(p, start, at - start)
+    return at
+
+
+def _put_string(p: bytearray, at: int, text: bytes) -> int:
+    """Write a string and return the offset after it, or `MAX_SETUP_BYTES` if it does not fit."""
+    size = len(text)
+    if at + 2 + size >= MAX_SETUP_BYTES:
+        return MAX_SETUP_BYTES
+    put_u16(p, at, size)
+    put_bytes(p, at + 2, text, 0, size)
+    return at + 2 + size
+
+
+def _gateway_name(relay: Relay, target: Target) -> bytes:
+    """Return the name of the gateway that a target stands for, or empty bytes."""
+    if relay.gateways_tried is not None:
+        for tried in relay.gateways_tried:
+            if tried[0] is target:
+                return tried[1]
+    return NOTHING
+
+
+# -- decoding -------------------------------------------------------------------------------------
+
+
+def _split_blocks(encoded: bytes) -> list[bytes]:
+    """Return the blocks of an encoded state; raise ValueError if one is cut off."""
+    blocks, at = [], 0
+    while at < len(encoded):
+        size = get_u16(encoded, at) if at + 2 <= len(encoded) else 0
+        if size < CALL_HEADER_BYTES or at + size > len(encoded):
+            raise ValueError("a block of the setup state is cut off")
+        blocks.append(encoded[at : at + size])
+        at += size
+    return blocks
+
+
+def _read_strings(block: bytes, at: int, count: int) -> list[bytes]:
+    """Return `count` strings from offset `at` of a block; raise ValueError if one is cut off."""
+    texts = []
+    for _ in range(count):
+        if at + 2 > len(block) or at + 2 + get_u16(block, at) > len(block):
+            raise ValueError("a string of the setup state is cut off")
+        texts.append(block[at + 2 : at + 2 + get_u16(block, at)])
+        at += 2 + get_u16(block, at)
+    return texts
+
+
+def _make_target(texts: list[bytes], methods: int) -> Target:
+    """Return a target with the stored Request-URI, received address, Path, our name and AoR."""
+    target = target_for(texts[0])
+    target.received, target.path, target.our_name, target.aor = texts[1:]
+    target.methods = methods
+    return target

@@ -1,0 +1,20 @@
+cimport cython
+
+from proxy.core.context cimport WorkerContext
+from proxy.core.proxy_request cimport ProxyRequest
+from proxy.features.dialog_tracking.profiles cimport add_to_profile, remove_from_profile
+from proxy.gateways.gateway cimport Gateway
+from proxy.shm.gateway_table cimport GatewayTable
+
+cdef bytes GATEWAY
+cdef long long UNLIMITED
+cdef size_t CALL_LIMIT_OVERRIDE
+
+cdef bytes _profile_value(Gateway gateway, str resource)
+cdef long long _capacity_row(GatewayTable table, Gateway gateway, str resource) except -2
+@cython.locals(row="long long", resized="long long")
+cdef long long _call_limit(GatewayTable table, Gateway gateway, str resource) except -2
+@cython.locals(worker=WorkerContext, limit="long long", value=bytes)
+cpdef bint acquire_channel(
+    ProxyRequest request, GatewayTable table, Gateway gateway, str resource, bint limited) except -1
+cpdef release_channel(ProxyRequest request, Gateway gateway, str resource)

@@ -1,0 +1,122 @@
+"""Channels of gateways: their limits on concurrent calls and calls per second (CPS)."""
+
+from __future__ import annotations
+
+from proxy.core.context import WorkerContext
+from proxy.core.proxy_request import ProxyRequest
+from proxy.dialog.profiles import GATEWAY, QUOTA_BASE, gateway_quota_key
+from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile
+from proxy.features.policy_tools.ratelimit import Ratelimit
+from proxy.gateways.gateway import Gateway, GatewaySet, gateway_profile_value
+from proxy.shm.gateway_table import (
+    CALL_LIMIT_OVERRIDE,
+    OVER_CALL_LIMIT,
+    OVER_CPS_LIMIT,
+    GatewayTable,
+)
+
+UNLIMITED = -1
+
+
+def _profile_value(gateway: Gateway, resource: str) -> bytes:
+    """Return the value of the dialog profile that counts a gateway's calls for a resource."""
+    if not resource:
+        return gateway.encoded_name
+    return gateway_profile_value(gateway.name, resource).encode()
+
+
+def active_call_count(worker: WorkerContext, gateway: Gateway, resource: str) -> int:
+    """Return a gateway's number of active calls, in total or for one resource."""
+    if worker.dialogs is None:
+        return 0
+    value = _profile_value(gateway, resource)
+    return worker.dialogs.store.profiles.count_dialogs(GATEWAY, value, worker.wall)
+
+
+def _capacity_row(table: GatewayTable, gateway: Gateway, resource: str) -> int:
+    """Return the index of the shared gateway table's row that holds a gateway's call limit.
+
+    With `resource`, it is the row for that resource of the gateway, or -1 if there is none.
+    """
+    return table.find_row(_profile_value(gateway, resource)) if resource else gateway.row
+
+
+def _call_limit(table: GatewayTable, gateway: Gateway, resource: str) -> int:
+    """Return a gateway's concurrent call limit, or `UNLIMITED`."""
+    row = _capacity_row(table, gateway, resource)
+    resized = table.read_u32(row, CALL_LIMIT_OVERRIDE) if row >= 0 else 0
+    return resized - 1 if resized else gateway.calls or UNLIMITED
+
+
+def is_channel_free(
+    request: ProxyRequest, table: GatewayTable, gateway: Gateway, resource: str
+) -> bool:
+    """Return True if a gateway is enabled, ready and probably below its call limit."""
+    worker, row = request.worker, gateway.row
+    if table.is_disabled(row) or not table.is_gateway_available(row, worker.wall_ms):
+        return False
+    limit = _call_limit(table, gateway, resource)
+    if limit == UNLIMITED or request.is_emergency:
+        return True
+    return active_call_count(worker, gateway, resource) < limit
+
+
+def is_quota_exhausted(
+    worker: WorkerContext, table: GatewayTable, members: GatewaySet, resource: str
+) -> bool:
+    """Return True if a gateway has room for a call, but this node has used up its quota.
+
+    In a cluster, a gateway's concurrent call limit is divided into quotas for the nodes.
+    """
+    if worker.dialogs is None:
+        return False
+    profiles = worker.dialogs.store.profiles
+    for gateway in members.members if profiles.uses_quotas else ():
+        limit = _call_limit(table, gateway, resource)
+        if limit == UNLIMITED or table.is_disabled(gateway.row):
+            continue
+        if active_call_count(worker, gateway, resource) >= limit:
+            continue
+        quota = gateway_quota_key(_profile_value(gateway, resource))
+        if profiles.table.member_count(quota, worker.wall) >= QUOTA_BASE:
+            return True
+    return False
+
+
+def acquire_channel(
+    request: ProxyRequest, table: GatewayTable, gateway: Gateway, resource: str, limited: bool
+) -> bool:
+    """Reserve a channel on a gateway; return False if its call or CPS limit is reached.
+
+    Emergency calls ignore both limits, and so does every call unless `limited` is set.
+    """
+    worker = request.worker
+    if not request.relaying.invite:
+        return True
+    if worker.dialogs is not None:
+        limit = _call_limit(table, gateway, resource) if limited else UNLIMITED
+        value = _profile_value(gateway, resource)
+        if limit == UNLIMITED:
+            add_to_profile(request, GATEWAY, value, None)
+        elif not add_to_profile(request, GATEWAY, value, limit) and not request.is_emergency:
+            for row in {gateway.row, _capacity_row(table, gateway, resource)} - {-1}:
+                table.increment_counter(row, OVER_CALL_LIMIT)
+            return False
+        if resource:  # also count it in the gateway's total
+            add_to_profile(request, GATEWAY, gateway.encoded_name, None)
+    if limited and gateway.per_second and not request.is_emergency:
+        rates = worker.features.get(Ratelimit)
+        pipe = "gateway:" + gateway.name
+        if rates and not rates.admit_request(pipe, gateway.per_second, "SECOND", worker.now):
+            release_channel(request, gateway, resource)
+            table.increment_counter(gateway.row, OVER_CPS_LIMIT)
+            return False
+    return True
+
+
+def release_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> None:
+    """Release the request's channel on a gateway."""
+    if request.relaying.invite and request.worker.dialogs is not None:
+        remove_from_profile(request, GATEWAY, gateway.encoded_name)
+        if resource:
+            remove_from_profile(request, GATEWAY, _profile_value(gateway, resource))

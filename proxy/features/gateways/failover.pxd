@@ -1,0 +1,81 @@
+cimport cython
+
+from proxy.core.branch cimport Branch
+from proxy.core.fork cimport Fork
+from proxy.core.pending cimport Pending
+from proxy.core.proxy_request cimport ProxyRequest
+from proxy.core.relay cimport Relay
+from proxy.core.request cimport Outcome
+from proxy.features.gateways.affinity cimport is_user_affine
+from proxy.features.gateways.channels cimport acquire_channel, release_channel
+from proxy.features.gateways.gateway_sets cimport FailoverTimeouts
+from proxy.features.gateways.gateway_sets cimport Gateways as InstalledGateways
+from proxy.features.gateways.results cimport record_gateway_result
+from proxy.features.gateways.trunk_auth cimport TrunkAuthentication, is_challenged
+from proxy.gateways.choice cimport GatewaySelector
+from proxy.gateways.gateway cimport Gateway, GatewaySet
+from proxy.gateways.health cimport record_trial_call
+from proxy.registrar.lookup cimport Target
+from proxy.shm.gateway_table cimport GatewayTable
+from proxy.sip.message cimport Message
+from proxy.sip.uri cimport Uri
+
+cdef int UNAVAILABLE
+
+@cython.final
+cdef class GatewayResult:
+    cdef public int status
+    cdef public Message response
+    cdef public Gateway gateway
+    cdef public list tried
+
+@cython.final
+cdef class GatewayFailover:
+    cdef ProxyRequest request
+    cdef InstalledGateways gateways
+    cdef long long at_most
+    cdef int first_branch
+    cdef object try_next, timeout, silence, where, key, ringing
+    cdef str resource
+    cdef readonly GatewayResult result
+    cdef list targets
+    cdef bint is_awaited, may_wait_for_quota, is_replayed
+    cdef GatewaySet members
+    cdef FailoverTimeouts timeouts
+    cdef GatewaySelector selector
+    cdef Fork fork
+    cdef Outcome outcome
+    cdef Gateway gateway
+    cdef double started_at
+    cdef TrunkAuthentication login
+    cdef init_failover(
+        self, ProxyRequest request, long long at_most, object try_next, object timeout,
+        str resource)
+    @cython.locals(gateways=InstalledGateways, members=GatewaySet, name=str, resource=str)
+    cdef _select_set(self)
+    cdef _start_selection(self)
+    @cython.locals(request=ProxyRequest, tried=list, gateway=Gateway)
+    cdef Pending try_next_gateway(self)
+    @cython.locals(wall_ms="long long", table=GatewayTable, gateway=Gateway)
+    cdef Gateway _select_gateway(self)
+    @cython.locals(gateways=InstalledGateways)
+    cdef bint _acquire_channel(self, Gateway gateway, bint limited) except -1
+    @cython.locals(request=ProxyRequest, relay=Relay, target=Target, entry=list)
+    cdef Pending _start_attempt(self, Gateway gateway)
+    @cython.locals(request=ProxyRequest, outcome=Outcome, fork=Fork)
+    cdef Pending _send(self, Target target)
+    @cython.locals(outcome=Outcome, fork=Fork, gateway=Gateway, result=GatewayResult, target=Target,
+                   branch=Branch, is_rejected=bint, may_fail_over=bint)
+    cdef Pending on_awaited(self)
+    @cython.locals(accepting=Gateway, index=Py_ssize_t)
+    cdef _on_accepted(self, Fork fork, Gateway current)
+
+@cython.locals(failover=GatewayFailover)
+cpdef object relay_to(
+    ProxyRequest request, object where, object key, long long at_most, object try_next,
+    object timeout, object silence, str resource=*)
+cdef object _default_key(ProxyRequest request, GatewaySet members)
+@cython.locals(request_uri=bytes, uri=Uri, number=bytes, is_rewritten=bint)
+cdef Target _target_at_gateway(ProxyRequest request, Gateway gateway)
+@cython.locals(found=Branch, branch=Branch)
+cdef Branch _deciding_branch(Fork context, Target target)

@@ -1,0 +1,35 @@
+cimport cython
+
+from proxy.core.context cimport WorkerContext
+from proxy.core.hooks cimport Feature
+from proxy.core.proxy_request cimport ProxyRequest
+from proxy.features.gateways.affinity cimport Challengers
+from proxy.gateways.choice cimport GatewaySelector
+from proxy.gateways.gateway cimport Gateway, GatewaySet
+from proxy.gateways.sources cimport GatewaySources
+from proxy.shm.gateway_table cimport GatewayTable
+from proxy.sip.address cimport Address
+
+cdef int FREE
+
+@cython.final
+cdef class FailoverTimeouts:
+    cdef readonly double silence, ringing_within
+    cdef readonly bint next_after_183
+
+cdef class Gateways(Feature):
+    cdef public dict sets, timeouts, loads
+    cdef public GatewayTable table
+    cdef public object uniform, router, host_names
+    cdef public Challengers challengers
+    cdef public GatewaySources sources
+    cdef dict _by_name, _resource_sets
+    @cython.locals(found=GatewaySet)
+    cpdef GatewaySet get_gateway_set(self, str name)
+    @cython.locals(found=FailoverTimeouts)
+    cpdef FailoverTimeouts get_timeouts(self, str name)
+    cpdef GatewaySelector create_gateway_selector(
+        self, GatewaySet members, WorkerContext worker, object key, str resource)
+
+@cython.locals(gateways=Gateways, listener=Address)
+cpdef Gateway sending_gateway(ProxyRequest request)

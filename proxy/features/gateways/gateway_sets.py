@@ -1,0 +1,176 @@
+"""One worker's gateway sets, and finding the gateway that a request comes from."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from proxy.core.context import WorkerContext
+from proxy.core.hooks import Feature
+from proxy.core.proxy_request import ProxyRequest
+from proxy.core.registry import Features
+from proxy.features.gateways.affinity import Challengers
+from proxy.features.gateways.channels import active_call_count
+from proxy.features.gateways.trunk_auth import retry_with_trunk_auth
+from proxy.features.toll_fraud.protected import ProtectedAddresses, canonical_uri_host
+from proxy.gateways.choice import FREE, GatewaySelector
+from proxy.gateways.gateway import Gateway, GatewaySet
+from proxy.gateways.routes import DynamicRouter, Routes
+from proxy.gateways.sources import GatewaySources
+from proxy.shm.gateway_table import GatewayTable
+from proxy.sip.address import Address
+from proxy.sip.uri import Uri
+
+PREFIX_ROUTING_KEY = ""  # stands for the set name in prefix-based routing
+LOAD_RECOUNT_MS = 200  # interval between recounts of a gateway's calls for load balancing
+
+
+class GatewayLoad:
+    """A gateway's estimated call count: the last count plus the calls routed to it since."""
+
+    __slots__ = ("counted_at_ms", "estimated_calls")
+
+    def __init__(self, estimated_calls: int, counted_at_ms: int) -> None:
+        self.estimated_calls = estimated_calls
+        self.counted_at_ms = counted_at_ms
+
+
+class FailoverTimeouts:
+    """The timeouts after which a gateway set fails over to the next gateway."""
+
+    def __init__(
+        self, silence: float = 4.0, ringing_within: float = 0.0, next_after_183: bool = False
+    ) -> None:
+        self.silence = silence  # seconds until the first response
+        self.ringing_within = ringing_within  # seconds until ringing; 0: no limit
+        self.next_after_183 = next_after_183  # a 183 does not count as ringing
+
+
+class Gateways(Feature):
+    """One worker's gateway sets, with the shared table of gateway state."""
+
+    def __init__(
+        self,
+        sets: dict[str, GatewaySet],
+        table: GatewayTable,
+        uniform: Callable[[], float],
+        router: DynamicRouter | None = None,
+    ) -> None:
+        self.sets = sets
+        self.table = table
+        self.uniform = uniform
+        self.router = router
+        self.timeouts: dict[str, FailoverTimeouts] = {}  # by configured set name
+        self._by_name = {each.name: each for group in sets.values() for each in group.members}
+        self.sources = GatewaySources(each for group in sets.values() for each in group.members)
+        self.challengers = Challengers()
+        uris = {each.uri for group in sets.values() for each in group.members}
+        # as configured, before any DNS lookup
+        self.host_names = frozenset(map(canonical_uri_host, uris))
+        self.loads: dict[tuple[int, str], GatewayLoad] = {}
+        self._resource_sets: dict[tuple[int, str], GatewaySet] = {}
+
+    def attach_hooks(self, features: Features) -> None:
+        """Subscribe to the routing hooks, and register the gateways with toll fraud protection."""
+        Feature.attach_hooks(self, features)
+        features[ProtectedAddresses].gateways = self
+
+    def is_trusted(self, address: Address) -> bool:
+        """Return True if the address belongs to a gateway."""
+        return self.sources.find_gateway(address, b"") is not None
+
+    def local_name_for(self, source: Address, socket: bytes) -> bytes:
+        """Return the `our_name` setting of the gateway at an address; empty if there is none."""
+        gateway = self.sources.find_gateway(source, socket)
+        return b"" if gateway is None else gateway.our_name
+
+    def on_fork_failed(self, request: Any, fork: Any, now: float) -> bool:
+        """Send an in-dialog request again with credentials if a gateway has challenged it."""
+        return bool(fork.is_in_dialog) and retry_with_trunk_auth(self, request, fork, now)
+
+    def load_timeouts(self, sets: Mapping[str, Any]) -> None:
+        """Load each gateway set's failover timeouts from the configuration."""
+        for title, each in sets.items():
+            timeouts = FailoverTimeouts(each.silence, each.ringing_within, each.next_after_183)
+            self.timeouts[title] = timeouts
+            if each.table == "dr_gateways":
+                self.timeouts[PREFIX_ROUTING_KEY] = timeouts
+
+    def get_gateway_set(self, name: str) -> GatewaySet:
+        """Return the gateway set with this name; a group missing from its table is an empty set."""
+        found = self.sets.get(name)
+        if found is not None:
+            return found
+        title, _, group = name.partition(":")
+        if group and title in self.timeouts and title not in self.sets:
+            return GatewaySet([], 0)
+        raise ValueError(f"there is no [gateways.{name}]")
+
+    def get_timeouts(self, name: str) -> FailoverTimeouts:
+        """Return the failover timeouts of a set, or of the table that a group `set:1` is from."""
+        found = self.timeouts.get(name)
+        if found is None:
+            found = self.timeouts.get(name.partition(":")[0])
+        return FailoverTimeouts() if found is None else found
+
+    def filter_by_resource(self, members: GatewaySet, resource: str) -> GatewaySet:
+        """Return the gateways of a set that offer a load_balancer resource, such as transcoding.
+
+        Each gets that resource's call limit in place of its own.
+        """
+        found = self._resource_sets.get((id(members), resource))
+        if found is None:
+            made = [
+                Gateway(each.entry._replace(calls=calls[resource]), each.row, each.keeps_uri)
+                for each, calls in (
+                    (each, each.entry.call_limits_by_resource) for each in members.members
+                )
+                if resource in calls
+            ]
+            found = GatewaySet(made, members.order, members.first_ignores_priority)
+            self._resource_sets[id(members), resource] = found
+        return found
+
+    def create_gateway_selector(
+        self, members: GatewaySet, worker: WorkerContext, key: str | bytes | None, resource: str
+    ) -> GatewaySelector:
+        """Return the iterator that selects gateways from a set for one request."""
+        calls = partial(self.estimated_calls, worker, resource) if members.order == FREE else None
+        key = key.encode() if isinstance(key, str) else key
+        return GatewaySelector(members, self.table, self.uniform, calls, worker.wall_ms, key)
+
+    def estimated_calls(self, worker: WorkerContext, resource: str, gateway: Gateway) -> int:
+        """Return a gateway's approximate call count, for load balancing but not for limits."""
+        load = self.loads.get((gateway.row, resource))
+        if load is None or not 0 <= worker.wall_ms - load.counted_at_ms < LOAD_RECOUNT_MS:
+            load = GatewayLoad(active_call_count(worker, gateway, resource), worker.wall_ms)
+            self.loads[gateway.row, resource] = load
+        return load.estimated_calls
+
+    def gateway(self, name: str) -> Gateway | None:
+        """Return the gateway with this name, or None."""
+        return self._by_name.get(name)
+
+
+def sending_gateway(request: ProxyRequest) -> Gateway | None:
+    """Return the gateway that sent a request; None if none did, or if a user forwards it."""
+    gateways = request.worker.features.get(Gateways)
+    if gateways is None or request.forwarder is not None:
+        return None
+    listener: Address = request.worker.identity.listeners[request.listener]
+    return gateways.sources.find_gateway(request.source, listener.hostport)
+
+
+def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | None) -> Routes:
+    """Return the gateways for a number from the dynamic routing tables."""
+    gateways: Gateways | None = worker.features.get(Gateways)
+    if gateways is None or gateways.router is None:
+        raise RuntimeError(
+            'no [gateways] set has table = "dr_gateways", or the table is not loaded yet'
+        )
+    router = gateways.router
+    if group is None:
+        user, host = (part.decode("utf-8", "replace") for part in (caller.user, caller.host))
+        group = router.find_caller_group(user, host)
+    return router.select_gateways(number, group, gateways.uniform)

@@ -1,0 +1,99 @@
+"""Updates a gateway's health and call statistics from the result of each request."""
+
+from __future__ import annotations
+
+import cython
+
+from proxy.core.branch import Branch
+from proxy.core.context import WorkerContext
+from proxy.core.proxy_request import ProxyRequest
+from proxy.core.reject_reasons import CHALLENGES, is_ordinary_challenge
+from proxy.features.gateways.gateway_sets import Gateways
+from proxy.gateways.gateway import Gateway
+from proxy.gateways.health import (
+    parse_retry_after,
+    record_gateway_failure,
+    record_gateway_success,
+    suspend_gateway,
+)
+from proxy.shm.gateway_table import (
+    CALLS_ANSWERED,
+    CALLS_ATTEMPTED,
+    CALLS_RINGING,
+    DOWN,
+    POST_DIAL_DELAY_MS,
+    RESPONSE_TIMEOUTS,
+    GatewayTable,
+)
+
+NO_ANSWER = b"no answer"
+NO_ADDRESS = b"no address"
+UNREACHABLE = b"unreachable"
+UNAVAILABLE = 503
+
+
+def record_gateway_result(
+    request: ProxyRequest, gateways: Gateways, gateway: Gateway, branch: Branch, started: float
+) -> None:
+    """Update a gateway's health and statistics from the result of a branch."""
+    worker, table = request.worker, gateways.table
+    row, status, response = gateway.row, branch.status, branch.response
+    now_ms, wall_ms = cython.cast(cython.longlong, worker.now * 1_000), worker.wall_ms
+    will_be_retried = False
+    # With a `username`, a challenge means that the gateway has rejected our credentials.
+    if status >= 300 and status in CHALLENGES and not gateway.username:
+        gateways.challengers.remember(request.message.call_id, gateway)
+        will_be_retried = is_ordinary_challenge(request.relaying, branch)
+    if request.relaying.invite and not will_be_retried:
+        _count_gateway_call(table, row, branch, started, worker.now)
+    if (
+        200 <= status < 300
+        or (response is not None and status != UNAVAILABLE)
+        or branch.has_provisional
+    ):
+        turned = record_gateway_success(table, row, now_ms, wall_ms)
+    elif response is not None:
+        turned = record_gateway_failure(table, row, b"503 " + response.reason, wall_ms)
+    elif request.cancelled:
+        return  # the caller cancelled before the timeout
+    else:
+        table.increment_counter(row, RESPONSE_TIMEOUTS)
+        turned = record_gateway_failure(table, row, no_response_reason(branch), wall_ms)
+    if response is not None and status == UNAVAILABLE:
+        for value in response.named(b"Retry-After"):
+            suspend_gateway(table, row, parse_retry_after(value), wall_ms)
+    if turned:
+        log_gateway_state(worker, gateway)
+
+
+def _count_gateway_call(
+    table: GatewayTable, row: int, branch: Branch, started: float, now: float
+) -> None:
+    """Update a gateway's call counters from the result of an INVITE branch."""
+    answered = 200 <= branch.status < 300
+    table.increment_counter(row, CALLS_ATTEMPTED)
+    if answered:
+        table.increment_counter(row, CALLS_ANSWERED)
+    elif branch.response is not None:
+        table.count_failure(row, branch.status)
+    if branch.rang_at or answered:
+        table.increment_counter(row, CALLS_RINGING)
+        delay_ms = cython.cast(cython.longlong, ((branch.rang_at or now) - started) * 1_000)
+        table.increment_counter(row, POST_DIAL_DELAY_MS, delay_ms)
+
+
+def no_response_reason(branch: Branch) -> bytes:
+    """Return the failure reason for a branch that got no response from its gateway."""
+    if branch.status != UNAVAILABLE:
+        return NO_ANSWER
+    return UNREACHABLE if branch.address is not None or branch.addresses else NO_ADDRESS
+
+
+def log_gateway_state(worker: WorkerContext, gateway: Gateway) -> None:
+    """Log that a gateway has gone down or come back up."""
+    table: GatewayTable = worker.features[Gateways].table
+    if table.read_u32(gateway.row, DOWN):
+        reason = table.down_reason(gateway.row)
+        worker.log.warning("gateway is down", gateway=gateway.name, reason=reason)
+    else:
+        worker.log.warning("gateway is up again", gateway=gateway.name)

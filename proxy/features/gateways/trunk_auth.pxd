@@ -1,0 +1,21 @@
+cimport cython
+
+from proxy.core.branch cimport Branch
+from proxy.core.relay cimport Relay
+from proxy.gateways.gateway cimport Gateway
+from proxy.registrar.lookup cimport Target
+from proxy.sip.message cimport Message
+
+@cython.locals(has_credentials=bint)
+cpdef bint is_challenged(Gateway gateway, Branch branch) except -1
+
+@cython.final
+cdef class TrunkAuthentication:
+    cdef readonly object gateways, login
+    cdef readonly Relay relay
+    cdef readonly Gateway gateway
+    cdef readonly Target target
+    cdef bytes credentials
+    @cython.locals(relay=Relay, message=Message, response=Message)
+    cpdef bint prepare_retry(self, Branch branch) except -1
+    cpdef restore_cseq(self)

@@ -1,0 +1,12 @@
+cimport cython
+
+from proxy.gateways.gateway cimport Gateway
+from proxy.sip.address cimport Address
+
+cdef class GatewaySources:
+    cdef dict _by_host, _addresses
+    cdef object _networks
+    cdef bint _has_networks
+    cdef readonly object hosts
+    @cython.locals(places=dict, found=dict, gateway=Gateway)
+    cpdef Gateway find_gateway(self, Address source, bytes socket)
