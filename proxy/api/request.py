@@ -554,7 +554,7 @@ class Request(ProxyRequest, Server):
         timeout: float | None = None,
         silence: float | None = None,
         resource: Text = "",
-    ) -> Coroutine[Any, Any, GatewayResult]:
+    ) -> Awaitable[GatewayResult]:
         """Forward the request to a set of [gateways] with failover; await it for the result.
 
         Gateway order and capacity limits are applied. Requests with the same `key` go to the same

@@ -292,7 +292,7 @@ class UdpWorker:
             return 0
         waiting = StoredRequestRecovery(child, loop.core, self.stored_requests)
         waiting.resume_orphaned_requests()
-        loop.each_second.append(waiting.tick)
+        loop.timeout_checks.append(waiting.tick)
         while True:
             more = loop.run_iteration()
             if self.worker.now - looked >= IDLE_SECONDS:

@@ -534,7 +534,8 @@ async def authorize(
     if issued_ms == 0:
         auth.challenge(request, www, realm, False)
         return None
-    if not auth.nonces.is_fresh(issued_ms, worker.wall_ms):
+    # A resumed request has passed the nonce checks before, possibly on another node.
+    if not request.is_resumed and not auth.nonces.is_fresh(issued_ms, worker.wall_ms):
         worker.counters.add(AUTH_STALE, 1)
         auth.challenge(request, www, realm, True)
         return None
@@ -548,7 +549,7 @@ async def authorize(
             worker.counters.add(AUTH_WRONG, 1)
             auth.rechallenge(request, given, www, asked_in)
         return None
-    used = auth.record_nonce_use(request, given, issued_ms)
+    used = 1 if request.is_resumed else auth.record_nonce_use(request, given, issued_ms)
     if used < 0:
         _reply_auth_unavailable(request)
         return None
