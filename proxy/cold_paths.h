@@ -2,6 +2,8 @@
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
+#include "proxy/bytes_operators.h"
+
 /* What runs once, when a module is imported: optimising it would take longer. */
 #define CYTHON_SMALL_CODE __attribute__((cold, optimize("O0")))
 

@@ -100,7 +100,7 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
         for file in (
             *("setup.py", "workers/__init__.py"),
             *("workers/system/__init__.py", "workers/system/version.py"),
-            *("proxy/cold_paths.h", "proxy/shared_code.pyx"),
+            *("proxy/cold_paths.h", "proxy/bytes_operators.h", "proxy/shared_code.pyx"),
         ):
             shutil.copy(ROOT / file, folder / file)
         (folder / "proxy/__init__.py").touch()
