@@ -1,12 +1,13 @@
 cimport cython
 from proxy.core.local_names cimport ServerIdentity
+from proxy.sip.grammar cimport TOKEN, Bytes, equals_ignore_case, find_byte, header_id_at
 from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
 cdef frozenset PROTECTED_HEADERS
 cdef int CONTACT
-cdef Py_ssize_t DIALOG_CONTACT_BYTES
+cdef Py_ssize_t ADDED_HEADERS_BYTES, DIALOG_CONTACT_BYTES, MAX_ADDED_HEADERS, MAX_NAME_BYTES
 
 @cython.final
 cdef class HeaderChanges:
@@ -14,20 +15,31 @@ cdef class HeaderChanges:
     cdef readonly list lines
     cdef readonly tuple edits
     cpdef bytes added_lines(self)
-    @cython.locals(line=bytes)
+    @cython.locals(line=bytes, other=bytes, size=Py_ssize_t)
     cpdef add(self, bytes name, bytes value)
-    @cython.locals(kept=list, gone=set, removed=int)
+    @cython.locals(kept=list, removed=int)
     cpdef int remove(self, bytes name) except -1
     @cython.locals(found=list)
     cpdef replace(self, bytes name, bytes value)
+    @cython.locals(others=list)
     cpdef set_line_value(self, int index, bytes value)
     @cython.locals(made=HeaderChanges)
     cpdef HeaderChanges copy_without(self, tuple names)
 
-    @cython.locals(first=int, index=int, value=bytes, line=bytes, name=bytes)
+    @cython.locals(found=list, line=bytes)
+    cpdef list final_values(self, bytes name)
+    cpdef bint adds(self, int header) except -1
+    @cython.locals(first=int, index=int, value=bytes, line=bytes)
     cpdef bytes changed_value(self, int header)
 
 @cython.locals(value=bytes, uri=bytes, ours=bint)
 cpdef bytes contact_set_by_policy(HeaderChanges changes, ServerIdentity identity)
-cpdef _check_name(bytes name)
+cpdef object header_name_key(bytes name)
+cdef int _name_header_id(bytes name) except -1
+cdef int _line_header_id(bytes line) except -1
+@cython.locals(header=int, end=int)
+cdef bint _has_name(bytes line, bytes name) except -1
+@cython.locals(p=Bytes, end=Py_ssize_t)
+cdef _check_name(bytes name)
+@cython.locals(p=Bytes, at=Py_ssize_t)
 cpdef validate_header_value(bytes value)

@@ -7,7 +7,7 @@ them.
 
 from __future__ import annotations
 
-import re
+import cython
 
 from proxy.core.local_names import ServerIdentity
 from proxy.errors import BadMessage
@@ -31,11 +31,13 @@ from proxy.sip.header_ids import (
     ROUTE,
     TO,
     VIA,
-    header_id,
 )
 from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
+
+if not cython.compiled:
+    from proxy.sip.grammar import TOKEN, equals_ignore_case, find_byte, header_id_at
 
 PROTECTED_HEADERS = frozenset(
     {
@@ -51,8 +53,7 @@ PROTECTED_HEADERS = frozenset(
         VIA,
     }
 )
-_NAME = re.compile(rb"[A-Za-z0-9\-.!%*_+`'~]{1,128}")  # §25.1 token
-_FORBIDDEN = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]")  # a tab is white space
+MAX_NAME_BYTES = 128
 
 
 class HeaderChanges:
@@ -74,11 +75,11 @@ class HeaderChanges:
         """Add a header line above the existing lines of that header."""
         _check_name(name)
         validate_header_value(value)
-        line = name + b": " + value + b"\r\n"
-        if (
-            len(self.lines) >= MAX_ADDED_HEADERS
-            or len(self.added_lines()) + len(line) > ADDED_HEADERS_BYTES
-        ):
+        line = b"".join((name, b": ", value, b"\r\n"))
+        size = len(line)
+        for other in self.lines:
+            size += len(other)
+        if len(self.lines) >= MAX_ADDED_HEADERS or size > ADDED_HEADERS_BYTES:
             raise ValueError(
                 f"at most {MAX_ADDED_HEADERS} header lines and {ADDED_HEADERS_BYTES} bytes "
                 "may be added"
@@ -88,23 +89,22 @@ class HeaderChanges:
     def remove(self, name: bytes) -> int:
         """Remove all lines of a header, including added ones; return how many were removed."""
         _check_name(name)
-        wanted = header_name_key(name)
-        kept = [line for line in self.lines if header_name_key(line.partition(b":")[0]) != wanted]
-        removed = len(self.lines) - len(kept)
-        self.lines = kept
-        gone = {index for index, value in self.edits if value is None}
+        removed = 0
+        if self.lines:
+            kept = [line for line in self.lines if not _has_name(line, name)]
+            removed = len(self.lines) - len(kept)
+            self.lines = kept
         for index in self.message.header_indexes_by_name(name):
-            if index not in gone:
+            if (index, None) not in self.edits:
                 self.set_line_value(index, None)
                 removed += 1
         return removed
 
     def replace(self, name: bytes, value: bytes) -> None:
         """Replace all lines of a header with a single one, adding it if there is none."""
-        _check_name(name)
         validate_header_value(value)
-        found = self.message.header_indexes_by_name(name)
         self.remove(name)
+        found = self.message.header_indexes_by_name(name)
         if found:
             self.set_line_value(found[0], value)
         else:
@@ -112,8 +112,12 @@ class HeaderChanges:
 
     def set_line_value(self, index: int, value: bytes | None) -> None:
         """Set a new value for the header line at `index`; None removes the line."""
+        if not self.edits:
+            self.edits = ((index, value),)
+            return
         others = [edit for edit in self.edits if edit[0] != index]
-        self.edits = (*others, (index, value))
+        others.append((index, value))
+        self.edits = tuple(others)
 
     def copy_without(self, names: tuple[bytes, ...]) -> HeaderChanges:
         """Return a copy of these changes that also removes the headers in `names`."""
@@ -126,16 +130,22 @@ class HeaderChanges:
 
     def final_values(self, name: bytes) -> list[bytes]:
         """Return the values of a header's lines after all changes are applied."""
-        wanted = header_name_key(name)
-        edits = dict(self.edits)
-        found = [
-            edits.get(i, self.message.value(i)) for i in self.message.header_indexes_by_name(name)
-        ]
+        found = []
+        for index in self.message.header_indexes_by_name(name):
+            value = dict(self.edits).get(index, self.message.value(index))
+            if value is not None:
+                found.append(value)
         for line in self.lines:
-            own, _, value = line.partition(b":")
-            if header_name_key(own) == wanted:
-                found.append(value.strip())
-        return [value for value in found if value is not None]
+            if _has_name(line, name):
+                found.append(line.partition(b":")[2].strip())
+        return found
+
+    def adds(self, header: int) -> bool:
+        """Return True if a line with this header ID has been added."""
+        for line in self.lines:  # noqa: SIM110 - no closures in cpdef
+            if _line_header_id(line) == header:
+                return True
+        return False
 
     def changed_value(self, header: int) -> bytes:
         """Return the new value of a header's first line, or empty bytes if it is unchanged."""
@@ -144,9 +154,8 @@ class HeaderChanges:
             if index == first and value is not None:
                 return value
         for line in self.lines:
-            name, _, value = line.partition(b":")
-            if header_id(name) == header:
-                return value.strip()
+            if _line_header_id(line) == header:
+                return line.partition(b":")[2].strip()
         return b""
 
 
@@ -178,7 +187,9 @@ def contact_set_by_policy(changes: HeaderChanges | None, identity: ServerIdentit
     A URI that points to this server is ignored too, because only the policy can route it.
     """
     value = b"" if changes is None else changes.changed_value(CONTACT)
-    uri = contact_uri(value) if value else b""
+    if not value:
+        return b""
+    uri = contact_uri(value)
     try:
         ours = len(uri) > DIALOG_CONTACT_BYTES or identity.is_ours(parse_uri(uri))
     except BadMessage:
@@ -188,14 +199,37 @@ def contact_set_by_policy(changes: HeaderChanges | None, identity: ServerIdentit
 
 def header_name_key(name: bytes) -> object:
     """Return a key that is equal for a header's full and compact names, ignoring case."""
-    return header_id(name) or name.lower()
+    return _name_header_id(name) or name.lower()
+
+
+def _name_header_id(name: bytes) -> int:
+    """Return the ID of a full or compact header name; 0 if it has none."""
+    return header_id_at(name, 0, len(name), len(name)) if name else 0
+
+
+def _line_header_id(line: bytes) -> int:
+    """Return the header ID of an added line; 0 if its name has none."""
+    return header_id_at(line, 0, find_byte(line, 0, len(line), ord(":")), len(line))
+
+
+def _has_name(line: bytes, name: bytes) -> bool:
+    """Return True if an added line belongs to the header `name`, in any of its spellings."""
+    header = _name_header_id(name)
+    if header:
+        return _line_header_id(line) == header
+    end = find_byte(line, 0, len(line), ord(":"))
+    return end == len(name) and equals_ignore_case(line, 0, end, name.lower())
 
 
 def _check_name(name: bytes) -> None:
     """Raise ValueError if a header name is invalid or the header is protected."""
-    if not _NAME.fullmatch(name):
+    p = name
+    end = 0
+    while end < len(name) and TOKEN[p[end]]:
+        end += 1
+    if not 0 < end <= MAX_NAME_BYTES or end < len(name):
         raise ValueError(f"{name!r} is not a valid header name")
-    if header_id(name) in PROTECTED_HEADERS:
+    if _name_header_id(name) in PROTECTED_HEADERS:
         raise ValueError(
             f"{name.decode()} is a protected header that a policy cannot change directly"
         )
@@ -203,7 +237,9 @@ def _check_name(name: bytes) -> None:
 
 def validate_header_value(value: bytes) -> None:
     """Raise ValueError if a header value contains line breaks or control characters."""
-    if _FORBIDDEN.search(value):
-        raise ValueError(
-            f"a header value must not contain line breaks or control characters: {value!r}"
-        )
+    p = value
+    for at in range(len(value)):
+        if (p[at] < ord(" ") and p[at] != ord("\t")) or p[at] == 0x7F:
+            raise ValueError(
+                f"a header value must not contain line breaks or control characters: {value!r}"
+            )

@@ -11,7 +11,9 @@ cdef int REMOTE_PARTY_ID
 cdef tuple PRIVACY_VALUES, ANONYMOUS_USERS
 
 cpdef bint has_privacy_header(Message message) except *
+@cython.locals(is_added=bint)
 cpdef bint withholds_identity(Message message, HeaderChanges changes) except *
+@cython.locals(user=bytes, is_number=bint)
 cpdef bint is_anonymous_uri(Uri uri) except *
 @cython.locals(uri=Uri, value=bytes, said=bytes)
 cpdef Uri claimed_caller_uri(Message message)

@@ -45,7 +45,8 @@ def has_privacy_header(message: Message) -> bool:
 
 def withholds_identity(message: Message, changes: HeaderChanges | None) -> bool:
     """Return True if a message, with `changes` applied, asks for identity privacy."""
-    if not has_privacy_header(message) and (changes is None or not changes.lines):
+    is_added = changes is not None and (changes.adds(PRIVACY) or changes.adds(REMOTE_PARTY_ID))
+    if not is_added and not has_privacy_header(message):
         return False
     if changes is None:
         lines, parties = message.headers(PRIVACY), message.headers(REMOTE_PARTY_ID)
@@ -64,7 +65,9 @@ def strip_identity_headers(lines: bytes) -> bytes:
 
 def is_anonymous_uri(uri: Uri) -> bool:
     """Return True if a From URI denotes an anonymous caller."""
-    return uri.host.endswith(b".invalid") or uri.user.lower() in ANONYMOUS_USERS
+    user = uri.user
+    is_number = len(user) > 0 and user[0] <= ord("9")  # spares most callers the comparisons
+    return uri.host.endswith(b".invalid") or (not is_number and user.lower() in ANONYMOUS_USERS)
 
 
 def claimed_caller_uri(message: Message) -> Uri | None:

@@ -403,7 +403,8 @@ def split_commas(value: bytes) -> list[bytes]:
     start = i = 0
     in_brackets = False
     if find_byte(p, 0, end, ord(",")) < 0 and find_byte(p, 0, end, ord('"')) < 0:
-        i = end  # fast path: a single value
+        value = value.strip()  # fast path: a single value
+        return [value] if value else []
     while i < end:
         if p[i] == ord('"') and not in_brackets:
             i = skip_quoted(p, i, end)

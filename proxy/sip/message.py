@@ -20,7 +20,6 @@ from proxy.sip.header_ids import (
     SINGLETON_BITS,
     TO,
     VIA,
-    header_id,
 )
 from proxy.sip.headers import NameAddr, Via, parse_name_addr, parse_via, split_commas
 from proxy.sip.uri import Uri, parse_uri
@@ -172,15 +171,20 @@ class Message:
 
     def header_indexes_by_name(self, name: bytes) -> list[int]:
         """Return the index of each header line with this name, ignoring case."""
-        wanted = header_id(name)
+        wanted = header_id_at(name, 0, len(name), len(name)) if name else 0
         found = []
-        for index in range(self.header_count):
-            matches = self.header_id[index] == wanted
-            if matches and not wanted:  # unknown headers share ID 0, so compare the names
-                start, end = self.name_start[index], self.value_start[index]
-                own = slice_bytes(self.data, start, end).rstrip(b": \t\r\n")
-                matches = own.lower() == name.lower()
-            if matches:
+        index = self._first[wanted] - 1 if wanted else -1
+        while index >= 0:
+            found.append(index)
+            index = self._next[index] - 1
+        for index in range(0 if wanted else self.header_count):  # unknown headers share ID 0
+            start = self.name_start[index]
+            end = start + len(name)
+            if self.header_id[index] or end >= self.value_start[index] or TOKEN[self.data[end]]:
+                continue
+            if TOKEN[self.data[end - 1]] and equals_ignore_case(
+                self.data, start, end, name.lower()
+            ):
                 found.append(index)
         return found
 

@@ -191,7 +191,7 @@ def _read_userinfo(made: Uri, p: bytes, start: int, at: int) -> int:
     made.user = slice_bytes(made.raw, start, i)
     if i < at:
         made.password = slice_bytes(made.raw, i + 1, at)
-        if b":" in made.password:
+        if contains_text(made.password, b":"):
             raise BadUri("A URI with a colon in its password")
     return 0
 
@@ -300,17 +300,23 @@ def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None)
     """
     if not uri.is_sip:
         raise ValueError(f"only sip and sips URIs have parts to change, not {uri.raw!r}")
-    scheme, _, rest = uri.raw.partition(b":")
-    login, at, rest = rest.rpartition(b"@")
-    behind = min([i for i in (rest.find(b";"), rest.find(b"?")) if i >= 0] or [len(rest)])
-    if user is not None:
-        login, at = user, b"@" if user else b""
-    hostport = rest[:behind]
+    raw = uri.raw
+    user_at = len(uri.scheme) + 1
+    host_at = find_byte(raw, 0, len(raw), ord("@")) + 1 or user_at
+    draft = _draft
+    draft.reset()
+    draft.add_slice(raw, 0, host_at if user is None else user_at)
+    if user:
+        draft.add(user)
+        draft.add(b"@")
     if host is not None or port is not None:
         old = b"[" + uri.host + b"]" if uri.host_is_v6 else uri.host
         number = (0 if host is not None else uri.port) if port is None else port
-        hostport = (old if host is None else host) + (b":%d" % number if number else b"")
-    made = scheme + b":" + login + at + hostport + rest[behind:]
+        draft.add((old if host is None else host) + (b":%d" % number if number else b""))
+        while host_at < len(raw) and raw[host_at] != ord(";") and raw[host_at] != ord("?"):
+            host_at += 1
+    draft.add_slice(raw, host_at, len(raw))
+    made = draft.to_bytes()
     try:
         parsed = parse_uri(made)
     except BadMessage as error:
