@@ -51,6 +51,7 @@ class ScriptRecordCodec(RecordCodec):
         it.
         """
         record = decode(body)
-        if record.expires_at_ms == NEVER_EXPIRES and record.newest_version < before:
-            record = record._replace(invalidation_expires_at_ms=0)
-        return None if record.expires_at_ms + 1_000 * grace_s <= 1_000 * now_s else body
+        ends_ms = record.expires_at_ms
+        if ends_ms == NEVER_EXPIRES and record.newest_version < before:
+            ends_ms = record.latest_expiry_ms(0)
+        return None if ends_ms + 1_000 * grace_s <= 1_000 * now_s else body

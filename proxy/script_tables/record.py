@@ -18,34 +18,67 @@ Layout, by byte offset:
 from __future__ import annotations
 
 import re
-from struct import Struct
-from typing import Final, NamedTuple
+from typing import Final
+
+import cython
 
 from proxy.errors import CorruptRecord
 from proxy.limits.bounds import MAX_SCRIPT_NUMBER, MAX_SCRIPT_RECORD_PARTS, SCRIPT_VALUE_BYTES
+
+if not cython.compiled:
+    from proxy.shm.words import (
+        frozen_copy,
+        get_u16,
+        get_u32,
+        get_u64,
+        put_u16,
+        put_u32,
+        put_u64,
+        zeroed_buffer,
+    )
+    from proxy.sip.draft import put_bytes
+    from proxy.sip.grammar import slice_bytes
 
 Value = bytes | int
 NodeVersion = tuple[int, int]  # (version, node ID)
 
 NEVER_EXPIRES: Final = 0xFFFF_FFFF_FFFF_FFFF
-_HEAD: Final = Struct("<QHHQ")
-_PART: Final = Struct("<QHHIQ")
-_NUMBER: Final = Struct("<q")
+_HEAD_BYTES: Final = 20
+_PART_BYTES: Final = 24  # without the value
+_NUMBER_BYTES: Final = 8
+_SIGN: Final = 1 << 63
+_ALL_BITS: Final = (1 << 64) - 1
+_LOW_BITS: Final = 0xFFFF_FFFF
 _INTEGER_PATTERN: Final = re.compile(rb"-?[0-9]{1,18}")
 _IS_NUMBER: Final = 0xFFFF
 
 
-class RecordPart(NamedTuple):
+class RecordPart:
     """The part of a script table value that one node has written.
 
     A counter is the sum of its parts, so concurrent increments on different nodes are not lost. A
     text value is that of the newest part.
     """
 
-    created_version: NodeVersion
-    change_count: int
-    expires_at_ms: int
-    value: Value
+    def __init__(
+        self, created_version: NodeVersion, change_count: int, expires_at_ms: int, value: Value
+    ) -> None:
+        self.created_version = created_version
+        self.change_count = change_count
+        self.expires_at_ms = expires_at_ms
+        self.value = value
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, RecordPart) and self._fields() == other._fields()
+
+    def __hash__(self) -> int:
+        return hash(self._fields())
+
+    def __repr__(self) -> str:
+        return f"RecordPart{self._fields()}"
+
+    def _fields(self) -> tuple[NodeVersion, int, int, Value]:
+        return self.created_version, self.change_count, self.expires_at_ms, self.value
 
     @property
     def is_number(self) -> bool:
@@ -58,12 +91,30 @@ class RecordPart(NamedTuple):
         return self.change_count, self.expires_at_ms, self.is_number, self.value
 
 
-class ScriptRecord(NamedTuple):
+class ScriptRecord:
     """The replicated state of one key in a script table."""
 
-    invalid_up_to_version: NodeVersion = (0, 0)
-    invalidation_expires_at_ms: int = 0
-    parts: tuple[RecordPart, ...] = ()
+    def __init__(
+        self,
+        invalid_up_to_version: NodeVersion = (0, 0),
+        invalidation_expires_at_ms: int = 0,
+        parts: tuple[RecordPart, ...] = (),
+    ) -> None:
+        self.invalid_up_to_version = invalid_up_to_version
+        self.invalidation_expires_at_ms = invalidation_expires_at_ms
+        self.parts = parts
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ScriptRecord) and self._fields() == other._fields()
+
+    def __hash__(self) -> int:
+        return hash(self._fields())
+
+    def __repr__(self) -> str:
+        return f"ScriptRecord{self._fields()}"
+
+    def _fields(self) -> tuple[NodeVersion, int, tuple[RecordPart, ...]]:
+        return self.invalid_up_to_version, self.invalidation_expires_at_ms, self.parts
 
     @property
     def newest_version(self) -> int:
@@ -76,7 +127,13 @@ class ScriptRecord(NamedTuple):
 
         By then every value in it has expired, and so has the marker that invalidates older values.
         """
-        return max((self.invalidation_expires_at_ms, *(part.expires_at_ms for part in self.parts)))
+        return self.latest_expiry_ms(self.invalidation_expires_at_ms)
+
+    def latest_expiry_ms(self, at_least_ms: int) -> int:
+        """Return the time at which the last part expires, or `at_least_ms` if that is later."""
+        for part in self.parts:
+            at_least_ms = max(at_least_ms, part.expires_at_ms)
+        return at_least_ms
 
     def value(self, now_ms: int) -> Value | None:
         """Return the record's current value, or None if it was removed or has expired.
@@ -87,10 +144,13 @@ class ScriptRecord(NamedTuple):
         live = self.live_parts(now_ms)
         if not live:
             return None
-        last = live[-1].value
-        if isinstance(last, bytes):
-            return last
-        return sum(part.value for part in live if isinstance(part.value, int))
+        part = live[-1]
+        if isinstance(part.value, bytes):
+            return part.value
+        total = 0
+        for part in live:
+            total += _int_or_zero(part.value)
+        return total
 
     def live_parts(self, now_ms: int) -> list[RecordPart]:
         """Return the unexpired values that the individual nodes wrote to this record."""
@@ -104,7 +164,10 @@ class ScriptRecord(NamedTuple):
         `ends_ms` is the expiry time, and `mark` is the version and node ID of this write.
         """
         part = RecordPart(mark, 1, ends_ms, value)
-        return self.as_tombstone((mark[0], mark[1] - 1), now_ms)._replace(parts=(part,))
+        cleared = self.as_tombstone((mark[0], mark[1] - 1), now_ms)
+        return ScriptRecord(
+            cleared.invalid_up_to_version, cleared.invalidation_expires_at_ms, (part,)
+        )
 
     def as_tombstone(self, mark: NodeVersion, now_ms: int) -> ScriptRecord:
         """Return a deletion marker (tombstone) for this record.
@@ -112,46 +175,54 @@ class ScriptRecord(NamedTuple):
         When merged with another node's copy, it invalidates all values written up to `mark`, a pair
         of version and node ID.
         """
-        until_ms = max(
-            (
-                self.invalidation_expires_at_ms,
-                *(part.expires_at_ms for part in self.live_parts(now_ms)),
-            )
-        )
+        until_ms = self.invalidation_expires_at_ms
+        for part in self.live_parts(now_ms):
+            until_ms = max(until_ms, part.expires_at_ms)
         return ScriptRecord(mark, until_ms)
 
-    def incremented(self, by: int, ends_ms: int, mark: NodeVersion, now_ms: int) -> ScriptRecord:
-        """Return the record incremented by `by`; an existing number keeps its expiry time."""
+    def incremented(
+        self, by: int, ends_ms: int, mark: NodeVersion, now_ms: int, restarts: bool = False
+    ) -> ScriptRecord:
+        """Return the record incremented by `by`.
+
+        An existing number keeps its expiry time, unless `restarts` sets that of this node's part.
+        """
         live = self.live_parts(now_ms)
-        text = live[-1].value if live else 0
-        if isinstance(text, bytes):  # an external program may have stored a number as text
-            if not _INTEGER_PATTERN.fullmatch(text):
+        part = live[-1] if live else None
+        if part is not None and isinstance(part.value, bytes):
+            # an external program may have stored a number as text
+            if not _INTEGER_PATTERN.fullmatch(part.value):
                 raise ValueError("the stored value is a string, not a number")
-            return self.with_value(
-                _check_range(int(text) + by), live[-1].expires_at_ms, mark, now_ms
-            )
-        counting = [part for part in live if part.is_number]
-        own = next(
-            (part for part in reversed(counting) if part.created_version[1] == mark[1]), None
-        )
+            ends_ms = ends_ms if restarts else part.expires_at_ms
+            return self.with_value(_check_range(int(part.value) + by), ends_ms, mark, now_ms)
+        own, shared_ends_ms = None, 0
+        for part in live:
+            if isinstance(part.value, int):
+                shared_ends_ms = max(shared_ends_ms, part.expires_at_ms)
+                if part.created_version[1] == mark[1]:
+                    own = part
+        if shared_ends_ms and not restarts:
+            ends_ms = shared_ends_ms if own is None else own.expires_at_ms
         if own is None:
-            ends_ms = max((part.expires_at_ms for part in counting), default=ends_ms)
-            part = RecordPart(mark, 1, ends_ms, by)
-        else:
-            part = own._replace(
-                change_count=own.change_count + 1, value=_int_or_zero(own.value) + by
-            )
-        _check_range(_int_or_zero(part.value))
-        first = min(each.created_version for each in (*live, part))
-        # these have all expired
-        over = [each.created_version for each in self.parts if each.created_version < first]
-        parts = {each.created_version: each for each in self.parts if each.created_version >= first}
-        parts[part.created_version] = part
-        return ScriptRecord(
-            max((self.invalid_up_to_version, *over)),
-            self.invalidation_expires_at_ms,
-            _sorted_parts(parts),
+            return self._with_part(RecordPart(mark, 1, ends_ms, _check_range(by)), live)
+        total = _check_range(_int_or_zero(own.value) + by)
+        return self._with_part(
+            RecordPart(own.created_version, own.change_count + 1, ends_ms, total), live
         )
+
+    def _with_part(self, new: RecordPart, live: list[RecordPart]) -> ScriptRecord:
+        """Return the record with a new or changed part, without the expired parts before `live`."""
+        first, cut = new.created_version, self.invalid_up_to_version
+        for part in live:
+            first = min(first, part.created_version)
+        parts = {new.created_version: new}
+        for part in self.parts:
+            if part.created_version < first:
+                cut = max(cut, part.created_version)
+            elif part.created_version != new.created_version:
+                parts[part.created_version] = part
+        kept = _sorted_parts(parts) if len(parts) > 1 else (new,)
+        return ScriptRecord(cut, self.invalidation_expires_at_ms, kept)
 
     def merged_with(self, other: ScriptRecord) -> ScriptRecord:
         """Return the merge of this record with another node's copy."""
@@ -189,43 +260,57 @@ def _sorted_parts(parts: dict[NodeVersion, RecordPart]) -> tuple[RecordPart, ...
 
 def encode(record: ScriptRecord) -> bytes:
     """Serialize a record for storage and replication."""
-    pieces = [
-        _HEAD.pack(
-            *record.invalid_up_to_version, len(record.parts), record.invalidation_expires_at_ms
-        )
-    ]
+    size = _HEAD_BYTES
     for part in record.parts:
-        value = part.value
-        size = len(value) if isinstance(value, bytes) else _IS_NUMBER
-        pieces.append(
-            _PART.pack(
-                *part.created_version, size, part.change_count & 0xFFFF_FFFF, part.expires_at_ms
-            )
-        )
-        pieces.append(value if isinstance(value, bytes) else _NUMBER.pack(value))
-    return b"".join(pieces)
+        size += _PART_BYTES + (len(part.value) if isinstance(part.value, bytes) else _NUMBER_BYTES)
+    body = zeroed_buffer(size)
+    p = body
+    put_u64(p, 0, record.invalid_up_to_version[0])
+    put_u16(p, 8, record.invalid_up_to_version[1])
+    put_u16(p, 10, len(record.parts))
+    put_u64(p, 12, record.invalidation_expires_at_ms)
+    at = _HEAD_BYTES
+    for part in record.parts:
+        put_u64(p, at, part.created_version[0])
+        put_u16(p, at + 8, part.created_version[1])
+        put_u32(p, at + 12, part.change_count & _LOW_BITS)
+        put_u64(p, at + 16, part.expires_at_ms)
+        if isinstance(part.value, bytes):
+            text = part.value
+            put_u16(p, at + 10, len(text))
+            put_bytes(p, at + _PART_BYTES, text, 0, len(text))
+            at += _PART_BYTES + len(text)
+        else:
+            put_u16(p, at + 10, _IS_NUMBER)
+            put_u64(p, at + _PART_BYTES, part.value & _ALL_BITS)
+            at += _PART_BYTES + _NUMBER_BYTES
+    return frozen_copy(body)
 
 
 def decode(body: bytes) -> ScriptRecord:
     """Parse a serialized record; raise CorruptRecord if it is invalid."""
-    if len(body) < _HEAD.size:
+    if len(body) < _HEAD_BYTES:
         raise CorruptRecord("a table record is too short")
-    cut_version, cut_node, count, until_ms = _HEAD.unpack_from(body)
+    p = body
+    cut = before = (get_u64(p, 0), get_u16(p, 8))
     parts: list[RecordPart] = []
-    at, before = _HEAD.size, (cut_version, cut_node)
-    for _ in range(count):
-        if at + _PART.size > len(body):
+    at = _HEAD_BYTES
+    for _ in range(get_u16(p, 10)):
+        start = at + _PART_BYTES
+        if start > len(body):
             raise CorruptRecord("a table record is truncated")
-        version, node, size, changes, ends_ms = _PART.unpack_from(body, at)
-        at += _PART.size
-        length = _NUMBER.size if size == _IS_NUMBER else size
-        text = body[at : at + length]
-        at += length
-        if len(text) < length or (version, node) <= before or not node:
+        created, size = (get_u64(p, at), get_u16(p, at + 8)), get_u16(p, at + 10)
+        end = start + (_NUMBER_BYTES if size == _IS_NUMBER else size)
+        if end > len(body) or created <= before or not created[1]:
             raise CorruptRecord("a table record has an invalid part")
-        value: Value = text if size != _IS_NUMBER else _NUMBER.unpack(text)[0]
-        if len(text) > SCRIPT_VALUE_BYTES:
+        if end - start > SCRIPT_VALUE_BYTES:
             raise CorruptRecord("a table record has a string that is too long")
-        before = (version, node)
-        parts.append(RecordPart(before, changes, ends_ms, value))
-    return ScriptRecord((cut_version, cut_node), until_ms, tuple(parts))
+        value = _signed(get_u64(p, start)) if size == _IS_NUMBER else slice_bytes(body, start, end)
+        parts.append(RecordPart(created, get_u32(p, at + 12), get_u64(p, at + 16), value))
+        at, before = end, created
+    return ScriptRecord(cut, get_u64(p, 12), tuple(parts))
+
+
+def _signed(word: int) -> Value:
+    """Return the value of a 64-bit word in two's complement."""
+    return word if word < _SIGN else word - _ALL_BITS - 1

@@ -57,18 +57,19 @@ class ScriptTable:
         records: ScriptRecordStore,
         default_ttl_s: int,
         writer: ScriptTableContext,
-        before_write: Callable[[], object] | None = None,
     ) -> None:
         self.records = records
-        self._before_write = before_write  # called before a change
+        self._before_write: Callable[[], object] | None = None
         self._prefix = name.encode() + b"\0"
         self._default_ttl_s = default_ttl_s
         self._writer = writer
 
     def with_write_hook(self, before: Callable[[], object]) -> ScriptTable:
         """Return a view of this table that calls the function `before` ahead of each write."""
-        name = self._prefix[:-1].decode()
-        return ScriptTable(name, self.records, self._default_ttl_s, self._writer, before)
+        view = ScriptTable.__new__(ScriptTable)
+        view.records, view._prefix, view._writer = self.records, self._prefix, self._writer
+        view._default_ttl_s, view._before_write = self._default_ttl_s, before
+        return view
 
     def get(self, key: Text, default: Value | None = None) -> Value | None:
         """Return the bytes or integer stored under `key`, or `default` if there is none."""
@@ -112,12 +113,15 @@ class ScriptTable:
         found = self._update_record(key, keep).value(now_ms)
         return kept if found is None else found
 
-    def increment(self, key: Text, by: int = 1) -> int:
-        """Add `by` to a counter and return the result. An existing counter keeps its expiry."""
-        ends_ms, now_ms = self._expiry_ms(None), self._writer.now_ms()
+    def increment(self, key: Text, by: int = 1, seconds: float | None = None) -> int:
+        """Add `by` to a counter and return the result.
+
+        An existing counter keeps its expiry, unless `seconds` restarts it for this node's count.
+        """
+        by, restarts = _validate_number(by), seconds is not None
+        ends_ms, now_ms = self._expiry_ms(seconds), self._writer.now_ms()
         done = self._update_record(
-            key,
-            lambda record, mark: record.incremented(_validate_number(by), ends_ms, mark, now_ms),
+            key, lambda record, mark: record.incremented(by, ends_ms, mark, now_ms, restarts)
         )
         value = done.value(now_ms)
         return value if isinstance(value, int) else by
@@ -143,7 +147,7 @@ class ScriptTable:
 
     def _storage_key(self, key: Text) -> bytes:
         """Return the storage key: the table prefix plus `key`, shortened by a hash if too long."""
-        if not isinstance(key, str | bytes):
+        if not isinstance(key, (str, bytes)):
             raise TypeError(f"a table key must be str or bytes, not {key!r}")
         name = as_bytes(key)
         if len(name) > SCRIPT_KEY_BYTES:
@@ -188,7 +192,7 @@ def validate_value(value: Text | int) -> Value:
     """Return `value` as bytes or int for storage; raise TypeError or ValueError if invalid."""
     if isinstance(value, int):
         return _validate_number(value)
-    if not isinstance(value, str | bytes):
+    if not isinstance(value, (str, bytes)):
         raise TypeError(f"a table value must be str, bytes or int, not {value!r}")
     text = as_bytes(value)
     if len(text) > SCRIPT_VALUE_BYTES:
@@ -217,10 +221,10 @@ def commit_with_eviction(
     if body is None:
         return records.commit(name, stamp, None, 0, 0)
     record = decode(body)
-    due_ms = record.expires_at_ms
+    due_ms = record.latest_expiry_ms(record.invalidation_expires_at_ms)
     if due_ms == NEVER_EXPIRES:
         asked_ms = version_milliseconds(record.newest_version) + TOMBSTONE_CHECK_MS
-        due_ms = max((asked_ms, *(part.expires_at_ms for part in record.parts)))
+        due_ms = record.latest_expiry_ms(asked_ms)
     for _ in range(MAX_EVICTIONS):
         try:
             return records.commit(name, stamp, body, due_ms, int(len(record.parts) > 0))

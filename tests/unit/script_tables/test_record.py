@@ -21,6 +21,11 @@ def mark(at_ms: int, node: int) -> tuple[int, int]:
     return at_ms << 16, node
 
 
+def altered(part: RecordPart, **fields) -> RecordPart:
+    names = ("created_version", "change_count", "expires_at_ms", "value")
+    return RecordPart(**{name: getattr(part, name) for name in names} | fields)
+
+
 def counted(record: ScriptRecord, node: int, by: int = 1, at_ms: int = NOW) -> ScriptRecord:
     return record.incremented(by, at_ms + 1_000, mark(at_ms, node), at_ms)
 
@@ -107,7 +112,7 @@ def test_change_discards_expired_and_replaced_parts():
         live.created_version[0],
         now[0],
     ]
-    changed = record._replace(parts=(over, live._replace(change_count=2, expires_at_ms=NOW + 1)))
+    changed = ScriptRecord((5, 1), 50, (over, altered(live, change_count=2, expires_at_ms=NOW + 1)))
     assert changed.merged_with(record) == record.merged_with(changed) == changed
 
 
@@ -136,9 +141,9 @@ def test_latest_of_a_string_and_numbers_wins():
     record = ScriptRecord(parts=(text, early, late))
     assert record.value(NOW) == 6
     assert counted(record, 2).parts == (text, early, late, own)
-    assert counted(record, 1).parts == (text, early, late._replace(change_count=2, value=5))
+    assert counted(record, 1).parts == (text, early, altered(late, change_count=2, value=5))
     assert (
-        ScriptRecord(parts=(early, text._replace(created_version=own.created_version))).value(NOW)
+        ScriptRecord(parts=(early, altered(text, created_version=own.created_version))).value(NOW)
         == b"x"
     )
     assert (
@@ -241,8 +246,8 @@ def test_impossible_records_are_rejected():
     for parts in (
         (two, one),
         (one, one),
-        (one._replace(created_version=mark(NOW, 0)),),
-        (two._replace(value=b"x" * (SCRIPT_VALUE_BYTES + 1)),),
+        (altered(one, created_version=mark(NOW, 0)),),
+        (altered(two, value=b"x" * (SCRIPT_VALUE_BYTES + 1)),),
     ):
         with pytest.raises(CorruptRecord):
             decode(encode(ScriptRecord((0, 0), 9, parts)))
@@ -260,3 +265,14 @@ def test_random_bytes_are_either_valid_or_rejected(body):
     else:
         with pytest.raises(CorruptRecord):
             decode(body)
+
+
+def test_increment_can_restart_the_expiry_of_the_own_part():
+    shared = counted(ScriptRecord(), 1).merged_with(counted(ScriptRecord(), 2, by=40))
+    later = shared.incremented(1, NOW + 5_000, mark(NOW + 1, 1), NOW + 1, True)
+    assert [later.value(NOW + ms) for ms in (999, 1_000, 5_000)] == [42, 2, None]
+    assert shared.merged_with(later) == later
+    joined = shared.incremented(7, NOW + 5_000, mark(NOW + 1, 3), NOW + 1, True)
+    assert joined.value(NOW + 4_999) == 7
+    text = ScriptRecord().with_value(b"5", NOW + 9, mark(NOW, 1), NOW)
+    assert text.incremented(1, NOW + 5_000, mark(NOW + 1, 1), NOW, True).value(NOW + 4_999) == 6

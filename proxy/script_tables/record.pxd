@@ -1,0 +1,47 @@
+cimport cython
+from proxy.shm.packed cimport (
+    frozen_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64, zeroed_buffer,
+)
+from proxy.sip.draft cimport put_bytes
+from proxy.sip.grammar cimport slice_bytes
+
+cdef Py_ssize_t _HEAD_BYTES, _PART_BYTES, _NUMBER_BYTES, _IS_NUMBER, SCRIPT_VALUE_BYTES
+cdef unsigned long long _SIGN, _LOW_BITS
+
+@cython.final
+cdef class RecordPart:
+    cdef readonly tuple created_version
+    cdef readonly unsigned long long change_count, expires_at_ms
+    cdef readonly object value
+
+@cython.final
+cdef class ScriptRecord:
+    cdef readonly tuple invalid_up_to_version, parts
+    cdef readonly unsigned long long invalidation_expires_at_ms
+    @cython.locals(part=RecordPart)
+    cpdef unsigned long long latest_expiry_ms(self, unsigned long long at_least_ms) except? 0
+    @cython.locals(live=list, part=RecordPart, total=object)
+    cpdef object value(self, unsigned long long now_ms)
+    @cython.locals(part=RecordPart)
+    cpdef list live_parts(self, unsigned long long now_ms)
+    @cython.locals(cleared=ScriptRecord)
+    cpdef ScriptRecord with_value(
+        self, object value, unsigned long long ends_ms, tuple mark, unsigned long long now_ms)
+    @cython.locals(part=RecordPart, until_ms="unsigned long long")
+    cpdef ScriptRecord as_tombstone(self, tuple mark, unsigned long long now_ms)
+    @cython.locals(live=list, part=RecordPart, own=RecordPart, shared_ends_ms="unsigned long long")
+    cpdef ScriptRecord incremented(
+        self, object by, unsigned long long ends_ms, tuple mark, unsigned long long now_ms,
+        bint restarts=*)
+    @cython.locals(part=RecordPart, parts=dict)
+    cdef ScriptRecord _with_part(self, RecordPart new, list live)
+
+cdef object _check_range(object value)
+cdef object _int_or_zero(object value)
+@cython.locals(size=Py_ssize_t, part=RecordPart, body=bytearray, p="unsigned char *",
+               at=Py_ssize_t, text=bytes)
+cpdef bytes encode(ScriptRecord record)
+@cython.locals(p="const unsigned char *", cut=tuple, before=tuple, created=tuple, parts=list,
+               at=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t, size=Py_ssize_t)
+cpdef ScriptRecord decode(bytes body)
+cdef object _signed(unsigned long long word)

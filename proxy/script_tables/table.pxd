@@ -1,0 +1,27 @@
+cimport cython
+from proxy.script_tables.record cimport ScriptRecord, decode, encode
+from proxy.shm.table cimport SharedHashTable
+from proxy.versions.hlc cimport version_milliseconds
+
+cdef int MAX_COMMIT_ATTEMPTS
+cdef Py_ssize_t SCRIPT_KEY_BYTES
+
+@cython.final
+cdef class ScriptTable:
+    cdef readonly SharedHashTable records
+    cdef bytes _prefix
+    cdef object _before_write, _default_ttl_s, _writer
+    @cython.locals(view=ScriptTable)
+    cpdef ScriptTable with_write_hook(self, object before)
+    cdef object _expiry_ms(self, object seconds)
+    @cython.locals(name=bytes)
+    cdef bytes _storage_key(self, object key)
+    @cython.locals(name=bytes, before=ScriptRecord, after=ScriptRecord)
+    cdef ScriptRecord _update_record(self, object key, object change)
+
+cpdef ScriptRecord decode_or_empty(bytes body)
+cdef object _validate_number(object value)
+@cython.locals(record=ScriptRecord)
+cpdef bint commit_with_eviction(
+    SharedHashTable records, bytes name, unsigned long long stamp, bytes body, object counters
+) except -1
