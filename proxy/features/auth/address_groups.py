@@ -11,6 +11,7 @@ from fnmatch import fnmatchcase
 from ipaddress import IPv4Address, ip_address, ip_network
 from typing import NamedTuple
 
+from proxy.constants import TRANSPORT_NAMES
 from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
 from proxy.sip.address import Address
@@ -19,6 +20,8 @@ ANY_GROUP = 0
 ANY_PORT = 0
 ANY_PROTO = "any"
 _PROTOCOLS = frozenset({"any", "udp", "tcp", "tls", "sctp", "ws", "wss"})
+_TRANSPORTS = tuple(name.decode() for name in TRANSPORT_NAMES)
+IPV4_MAPPED = bytes(10) + b"\xff\xff"  # the prefix of RFC 4291 §2.5.5.2
 ROWS_PER_STEP = 200  # some milliseconds
 MAX_REPORTED_ROWS = 20  # at most this many invalid rows are reported individually
 
@@ -42,7 +45,6 @@ class AddressGroups(Feature):
 
     def __init__(self) -> None:
         self.entries: list[AddressRow] = []
-        self.revision = 0  # incremented whenever `entries` changes
         self.bad_rows = 0
         self.errors: list[str] = []  # error messages for the first invalid rows
         # (version, prefix length) -> network number -> entries; longest prefixes first
@@ -50,7 +52,7 @@ class AddressGroups(Feature):
 
     def is_trusted(self, address: Address) -> bool:
         """Return True if the address is in any group."""
-        return self.find_group_id(address.host.decode(), address.port) >= 0
+        return self.group_of(address) >= 0
 
     def replace_entries(self, rows: Iterable[Row]) -> None:
         """Replace all entries with `rows`, counting and skipping invalid rows.
@@ -80,7 +82,6 @@ class AddressGroups(Feature):
             networks = prefixes.setdefault((entry.mask, version), {})
             networks.setdefault(number, []).append(entry)
         self.entries[:], self.bad_rows, self.errors = entries, bad, mistakes
-        self.revision += 1
         self._prefixes = [
             (version, mask, networks)
             for (mask, version), networks in sorted(prefixes.items(), reverse=True)
@@ -90,35 +91,73 @@ class AddressGroups(Feature):
         self, group: int, ip: str, port: int = ANY_PORT, proto: str = ANY_PROTO, pattern: str = ""
     ) -> AddressRow | None:
         """Return the group's entry that matches an address, or None. Group or port 0 means any."""
-        for entry in self._matching_entries(ip):
-            if (
-                (group in (ANY_GROUP, entry.group) or entry.group == ANY_GROUP)
-                and (port == ANY_PORT or entry.port in (ANY_PORT, port))
-                and (proto == ANY_PROTO or entry.proto in (ANY_PROTO, proto))
-                and (not entry.pattern or not pattern or fnmatchcase(pattern, entry.pattern))
-            ):
-                return entry
-        return None
+        return _first_match(self._entries_for_text(ip), group, port, proto, pattern)
+
+    def find_source_entry(self, group: int, source: Address, pattern: str) -> AddressRow | None:
+        """Return the group's entry that matches a source's host, port and transport, or None."""
+        entries, proto = self.entries_for_host(source), _TRANSPORTS[source.transport]
+        return _first_match(entries, group, source.port, proto, pattern)
 
     def find_group_id(self, ip: str, port: int) -> int:
-        """Return the group of the longest-prefix entry that matches an address, or -1."""
-        for entry in self._matching_entries(ip):
-            if entry.port in (ANY_PORT, port):
-                return entry.group
-        return -1
+        """Return the group of the longest-prefix entry that matches an IP address, or -1."""
+        return _first_group(self._entries_for_text(ip), port)
 
-    def _matching_entries(self, ip: str) -> list[AddressRow]:
+    def group_of(self, address: Address) -> int:
+        """Return the group of the longest-prefix entry that matches host and port, or -1."""
+        return _first_group(self.entries_for_host(address), address.port)
+
+    def entries_for_host(self, address: Address) -> list[AddressRow]:
+        """Return the entries whose network contains an address's host, longest prefix first."""
+        if not self._prefixes:
+            return []
+        raw, at = address.sockaddr, 4
+        if address.is_v6:
+            if raw[8:20] != IPV4_MAPPED:
+                return self._entries_for_number(6, int.from_bytes(raw[8:24], "big"), 128)
+            at = 20
+        number = 0
+        for index in range(at, at + 4):
+            number = number << 8 | raw[index]
+        return self._entries_for_number(4, number, 32)
+
+    def _entries_for_text(self, ip: str) -> list[AddressRow]:
         if not self._prefixes:
             return []
         try:
             version, number, bits = _parse_ip(ip)
         except ValueError:
             return []
+        return self._entries_for_number(version, number, bits)
+
+    def _entries_for_number(self, version: int, number: int, bits: int) -> list[AddressRow]:
         found: list[AddressRow] = []
         for other, mask, networks in self._prefixes:
             if other == version:
                 found += networks.get(number >> (bits - mask), ())
         return found
+
+
+def _first_match(
+    entries: list[AddressRow], group: int, port: int, proto: str, pattern: str
+) -> AddressRow | None:
+    """Return the first entry that matches a group, port, transport and pattern, or None."""
+    for entry in entries:
+        if (
+            (group in (ANY_GROUP, entry.group) or entry.group == ANY_GROUP)
+            and (port == ANY_PORT or entry.port in (ANY_PORT, port))
+            and (proto == ANY_PROTO or entry.proto in (ANY_PROTO, proto))
+            and (not pattern or not entry.pattern or fnmatchcase(pattern, entry.pattern))
+        ):
+            return entry
+    return None
+
+
+def _first_group(entries: list[AddressRow], port: int) -> int:
+    """Return the group of the first entry that matches a port, or -1."""
+    for entry in entries:
+        if entry.port in (ANY_PORT, port):
+            return entry.group
+    return -1
 
 
 def _parse_ip(text: str) -> tuple[int, int, int]:
@@ -180,5 +219,5 @@ def source_group(request: ServerRequest) -> int:
     """
     if request.forwarder is not None:
         return -1
-    groups = request.worker.features[AddressGroups]
-    return groups.find_group_id(request.source.host.decode(), request.source.port)
+    groups: AddressGroups = request.worker.features[AddressGroups]
+    return groups.group_of(request.source)

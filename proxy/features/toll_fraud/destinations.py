@@ -13,13 +13,23 @@ from __future__ import annotations
 import re
 from typing import Final
 
+import cython
+
 from proxy.constants import SIP_PORT
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.locate import literal_address
 from proxy.core.relay import Relay
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.layout import CALLER_CERTIFIED, LEG_TAG
-from proxy.dialog.record import read_leg_string
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import (
+    AT_FLAGS,
+    CALLER_CERTIFIED,
+    CONTACT,
+    LEG_CONTACT,
+    LEG_DESTINATION,
+    SOURCE,
+)
+from proxy.dialog.record import read_dialog_string, read_leg_string
 from proxy.dialog.rejection_sources import FORBIDDEN_TARGET
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups
@@ -37,6 +47,10 @@ from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.uri import parse_uri, unescape_user
+
+if not cython.compiled:
+    from proxy.shm.words import get_u32
+    from proxy.sip.grammar import contains_text
 
 FORBIDDEN: Final = 403
 UNAVAILABLE: Final = 480
@@ -84,7 +98,8 @@ def denial_status(target: Target) -> int:
 
 def is_protected_address(worker: WorkerContext, address: Address) -> bool:
     """Return True if `address` is a gateway, a trusted address, this node or a cluster peer."""
-    return worker.features[ProtectedAddresses].contains(worker.identity, address)
+    protected: ProtectedAddresses = worker.features[ProtectedAddresses]
+    return protected.contains(worker.identity, address)
 
 
 def is_trusted_source(worker: WorkerContext, source: Address) -> bool:
@@ -221,20 +236,18 @@ def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
     """
     dialog, method = relay.dialog, relay.message.method
     if dialog is not None and dialog.callee_leg_offset >= 0:
-        record = dialog.record()
-        leg = (
-            record.find_callee(
-                read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG)
-            )
-            or Leg()
-        )
-        to_caller = not dialog.from_caller
-        if not record.source or to_caller or leg.destination:
-            is_party = _party_may_reach(relay.worker, record, leg, to_caller, address, method)
+        payload, leg = dialog.encoded_record, dialog.callee_leg_offset
+        seen_at = source = read_dialog_string(payload, SOURCE)  # OpenSIPS records no source
+        is_known = not source
+        if dialog.from_caller:
+            seen_at = read_leg_string(payload, leg, LEG_DESTINATION)
+        elif get_u32(payload, AT_FLAGS) & CALLER_CERTIFIED:
+            is_known = True
+        if is_known or seen_at:
+            is_party = is_known or _party_may_reach(relay.worker, seen_at, address, method)
             if not is_party and not _has_party_token(relay):  # a spiral's second pass has tokens
                 return False
-            party = record.caller if to_caller else leg
-            return method != "INVITE" or not _dials(target.uri, party.contact, record.sent_number)
+            return method != "INVITE" or not _redials(dialog, target.uri)
     if method not in CHARGEABLE:
         return True
     if (
@@ -247,6 +260,16 @@ def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
     return _has_party_token(relay)
 
 
+def _redials(dialog: Dialog, request_uri: bytes) -> bool:
+    """Return True if the Request-URI of a re-INVITE dials a number that is new to its dialog."""
+    payload = dialog.encoded_record
+    if dialog.from_caller:
+        contact = read_leg_string(payload, dialog.callee_leg_offset, LEG_CONTACT)
+    else:
+        contact = read_dialog_string(payload, CONTACT)
+    return _dials(request_uri, contact, dialog.extension(b"number"))
+
+
 def _has_party_token(relay: Relay) -> bool:
     """Return True if the Route proves that an in-dialog request's receiver is at a protected
     address.
@@ -257,7 +280,7 @@ def _has_party_token(relay: Relay) -> bool:
     name = TRUSTED_CALLEE if relay.from_caller else TRUSTED_CALLER
     message = relay.message
     caller_tag = message.from_tag if relay.from_caller else message.to_tag
-    return _party_token(relay, name, caller_tag) in relay.tokens
+    return contains_text(relay.tokens, _party_token(relay, name, caller_tag))
 
 
 def is_dialog_record_missing(relay: Relay) -> bool:
@@ -268,23 +291,15 @@ def is_dialog_record_missing(relay: Relay) -> bool:
     return relay.did not in (b"", TRACKED_ELSEWHERE)
 
 
-def _party_may_reach(
-    worker: WorkerContext,
-    record: DialogRecord,
-    leg: Leg,
-    to_caller: bool,
-    address: Address,
-    method: str,
-) -> bool:
+def _party_may_reach(worker: WorkerContext, seen_at: bytes, address: Address, method: str) -> bool:
     """Return True if a request for one party of a tracked call may go to a gateway or trusted host.
 
-    The party counts as being where the INVITE came from or was sent to, whatever its Contact says.
+    The party counts as being at `seen_at`, where the INVITE came from or was sent to, whatever its
+    Contact says.
     """
-    if not record.source:  # OpenSIPS records no source
+    if seen_at == address.uri_target:
         return True
-    if to_caller and record.flags & CALLER_CERTIFIED:
-        return True
-    seen = address_in_uri(b"sip:" + (record.source if to_caller else leg.destination))
+    seen = address_in_uri(b"sip:" + seen_at)
     if seen is None:
         return method not in CHARGEABLE
     host = canonical_address_host(seen)
@@ -329,8 +344,8 @@ def protected_party_tokens(relay: Relay, caller: bool, callee: bool) -> bytes:
     message = relay.message
     if message.to_tag:
         return b""
-    names = [TRUSTED_CALLER] * caller + [TRUSTED_CALLEE] * callee
-    return b"".join(_party_token(relay, name, message.from_tag) for name in names)
+    tokens = _party_token(relay, TRUSTED_CALLER, message.from_tag) if caller else b""
+    return tokens + _party_token(relay, TRUSTED_CALLEE, message.from_tag) if callee else tokens
 
 
 def _party_token(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
@@ -356,7 +371,10 @@ def own_request_may_reach(
     """Return True if the server's own in-dialog request may go to `address`; log a denial."""
     if not is_protected_address(worker, address):
         return True
-    allowed = _party_may_reach(worker, record, leg, to_caller, address, method)
+    if not record.source or (to_caller and record.flags & CALLER_CERTIFIED):
+        return True  # OpenSIPS records no source
+    seen_at = record.source if to_caller else leg.destination
+    allowed = _party_may_reach(worker, seen_at, address, method)
     return allowed or _deny_own_request(worker, method, address)
 
 

@@ -3,6 +3,7 @@ from proxy.core.hooks cimport Feature
 from proxy.core.local_names cimport ServerIdentity
 from proxy.core.relay cimport Relay
 from proxy.core.request cimport ServerRequest
+from proxy.features.toll_fraud.destinations cimport is_destination_allowed, protected_party_tokens
 from proxy.features.toll_fraud.protected cimport ProtectedAddresses
 from proxy.registrar.lookup cimport Target
 from proxy.sip.address cimport Address

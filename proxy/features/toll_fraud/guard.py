@@ -1,6 +1,6 @@
 """Attaches toll-fraud protection to the core.
 
-This module is compiled and decides the ordinary cases. Only a REFER, or a request for a protected
+This module decides the ordinary cases. Only a REFER, or a request for a protected
 address that the policy has not chosen, reaches the rules in refer.py and destinations.py.
 """
 

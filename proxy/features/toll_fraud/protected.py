@@ -18,7 +18,6 @@ from proxy.registrar.domains import normalize_domain
 from proxy.sip.address import Address, parse_address
 from proxy.sip.uri import parse_uri
 
-CACHED_HOSTS = 65_536
 # IPv6 prefixes whose last 32 bits are an IPv4 address: mapped (RFC 4291) and NAT64 (RFC 6052).
 IPV4_PREFIXES = (bytes(10) + b"\xff\xff", b"\x00\x64\xff\x9b" + bytes(8))
 
@@ -34,9 +33,6 @@ class ProtectedAddresses:
         self.table = table
         self.gateways: Any = None  # set by the gateways feature, which imports this one
         self.peers: frozenset[bytes] = frozenset()
-        self._entries = table.entries  # updated in place, so testing it needs no attribute lookup
-        self._revision = -1  # of `table`, for which `_groups` is valid
-        self._groups: dict[bytes, int] = {}
 
     def attach_hooks(self, features: Features) -> None:
         """Clear the reference to the gateways when the worker's features change.
@@ -56,19 +52,16 @@ class ProtectedAddresses:
             return True
         if address.port in identity.ports and (host, address.port) in identity.hosts:
             return True
-        return (len(self.peers) > 0 and host in self.peers) or self.address_group_id(host) >= 0
+        if len(self.peers) > 0 and host in self.peers:
+            return True
+        if host is not address.host:  # embedded in IPv6
+            return self.address_group_id(host) >= 0
+        return len(self.table.entries) > 0 and len(self.table.entries_for_host(address)) > 0
 
     def address_group_id(self, host: bytes) -> int:
         """Return the group of a host in the `address` table, on any port; -1 if it has none."""
-        if not self._entries:
-            return -1
-        if self.table.revision != self._revision or len(self._groups) >= CACHED_HOSTS:
-            self._revision, self._groups = self.table.revision, {}
-        group = self._groups.get(host)
-        if group is None:
-            row = self.table.find_matching_entry(ANY_GROUP, host.decode("ascii", "replace"))
-            group = self._groups[host] = -1 if row is None else row.group
-        return group
+        row = self.table.find_matching_entry(ANY_GROUP, host.decode("ascii", "replace"))
+        return -1 if row is None else row.group
 
     def is_trusted_source(self, source: Address) -> bool:
         """Return True if a request from `source` comes from a gateway or a trusted address.
@@ -81,9 +74,7 @@ class ProtectedAddresses:
                 return True
             if source.name and not gateways.host_names.isdisjoint(source.name.split(b",")):
                 return True
-        if self.address_group_id(source.host) < 0:
-            return False
-        return self.table.find_group_id(source.host.decode(), source.port) >= 0
+        return len(self.table.entries) > 0 and self.table.group_of(source) >= 0
 
 
 def canonical_address_host(address: Address) -> bytes:

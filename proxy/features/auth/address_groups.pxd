@@ -1,0 +1,23 @@
+cimport cython
+from proxy.core.hooks cimport Feature
+from proxy.core.request cimport ServerRequest
+from proxy.sip.address cimport Address
+
+cdef tuple _TRANSPORTS
+
+cdef class AddressGroups(Feature):
+    cdef readonly list entries, errors
+    cdef readonly long long bad_rows
+    cdef list _prefixes
+    cpdef bint is_trusted(self, Address address) except -1
+    cpdef object find_source_entry(self, object group, Address source, str pattern)
+    cpdef Py_ssize_t group_of(self, Address address) except -2
+    @cython.locals(raw=bytes, at=int, index=int, number="unsigned int")
+    cpdef list entries_for_host(self, Address address)
+    @cython.locals(found=list, networks=dict, other=int, mask=int)
+    cdef list _entries_for_number(self, int version, object number, int bits)
+
+cdef object _first_match(list entries, object group, object port, str proto, str pattern)
+cdef Py_ssize_t _first_group(list entries, object port) except -2
+@cython.locals(groups=AddressGroups)
+cpdef Py_ssize_t source_group(ServerRequest request) except -2

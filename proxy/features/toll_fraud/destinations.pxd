@@ -1,0 +1,30 @@
+cimport cython
+from proxy.core.context cimport WorkerContext
+from proxy.core.relay cimport Relay
+from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.record cimport read_dialog_string, read_leg_string
+from proxy.features.toll_fraud.protected cimport ProtectedAddresses, canonical_address_host
+from proxy.registrar.lookup cimport Target
+from proxy.shm.packed cimport get_u32
+from proxy.sip.address cimport Address
+from proxy.sip.grammar cimport contains_text
+from proxy.sip.message cimport Message
+from proxy.sip.uri cimport parse_uri
+
+cdef int AT_FLAGS, CALLER_CERTIFIED, CONTACT, LEG_CONTACT, LEG_DESTINATION, SOURCE
+cdef int BINDING_URI, DENIED, IN_DIALOG, REFERRED, UNROUTED
+
+cpdef bint is_destination_allowed(Relay relay, Target target, Address address) except -1
+@cython.locals(protected=ProtectedAddresses)
+cpdef bint is_protected_address(WorkerContext worker, Address address) except -1
+@cython.locals(dialog=Dialog, method=str, payload=bytes, leg=Py_ssize_t, seen_at=bytes,
+               source=bytes, is_known=bint, is_party=bint)
+cdef bint _dialog_may_reach(Relay relay, Target target, Address address) except -1
+cdef bint _redials(Dialog dialog, bytes request_uri) except -1
+@cython.locals(message=Message)
+cdef bint _has_party_token(Relay relay) except -1
+cdef bint _party_may_reach(
+    WorkerContext worker, bytes seen_at, Address address, str method) except -1
+@cython.locals(message=Message, tokens=bytes)
+cpdef bytes protected_party_tokens(Relay relay, bint caller, bint callee)
+cdef bytes _party_token(Relay relay, bytes name, bytes caller_tag)
