@@ -9,8 +9,13 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+import cython
+
 from proxy.sip.message import Message
 from proxy.sip.uri import Uri
+
+if not cython.compiled:
+    from proxy.sip.grammar import find_byte, skip_digits
 
 DEFAULT_EMERGENCY_NAMES = (b"112", b"911", b"urn:service:sos", b"esnet")  # default
 SOS = re.compile(rb"urn:service:sos(?![\w-])", re.IGNORECASE)  # RFC 5031
@@ -23,6 +28,7 @@ class EmergencyMatcher:
     def __init__(self, names: Sequence[bytes]) -> None:
         words = [name.lower() for name in names]
         self.numbers = [word for word in words if word.isdigit()]
+        self._longest_number = max(map(len, self.numbers), default=0)
         urns = [word for word in words if word.startswith(b"urn:")]
         spaces = [word for word in words if word not in self.numbers and word not in urns]
         called = [rb"(?:sips?|tel):\+?%b(?=[@;>\s]|$)" % number for number in self.numbers]
@@ -37,18 +43,28 @@ class EmergencyMatcher:
 
     def matches_request(self, request: Message) -> bool:
         """Return True if a request belongs to an emergency call."""
-        if self._uri_pattern.match(request.request_uri) or self._uri_pattern.match(request.to_uri):
+        if self.has_emergency_request_uri(request):
             return True
-        data = request.data  # cheap pre-check: this runs for every request about to be rejected
-        if data.find(b"esource-") < 0 and data.find(b"ESOURCE-") < 0:
-            return False
-        return any(
-            self._namespace_pattern.search(value) for value in request.named(b"Resource-Priority")
-        )
+        if self._matches_uri(request.data, request.to_at[2], request.to_at[3]):
+            return True
+        for value in request.named(b"Resource-Priority"):
+            if self._namespace_pattern.search(value):
+                return True
+        return False
 
     def has_emergency_request_uri(self, request: Message) -> bool:
         """Return True if the Request-URI, as it was received, is an emergency number or URN."""
-        return self._uri_pattern.match(request.request_uri) is not None
+        return self._matches_uri(request.request_uri, 0, len(request.request_uri))
+
+    def _matches_uri(self, data: bytes, start: int, end: int) -> bool:
+        """Return True if the URI in `data[start:end]` is an emergency number or service URN."""
+        if start < end and data[start] | 32 != ord("u"):  # the pattern is slow, so test the length
+            at = max(find_byte(data, start, end, ord(":")) + 1, start)
+            if at < end and data[at] == ord("+"):
+                at += 1
+            if not 0 < skip_digits(data, at, end) - at <= self._longest_number:
+                return False
+        return self._uri_pattern.match(data, start, end) is not None
 
     def dialled_number(self, uri: Uri) -> bytes:
         """Return the number by which an emergency call is routed.
@@ -61,7 +77,10 @@ class EmergencyMatcher:
 
     def is_emergency_number(self, user: bytes) -> bool:
         """Return True if a user part is an emergency number, which gateways never rewrite."""
-        return user.partition(b";")[0].removeprefix(b"+") in self.numbers
+        end = find_byte(user, 0, len(user), ord(";"))
+        if end < 0:
+            end = len(user)
+        return end <= self._longest_number + 1 and user[:end].removeprefix(b"+") in self.numbers
 
     def emergency_number_uris(self, domain: bytes) -> list[bytes]:
         """Return a SIP URI in `domain` for each emergency number."""

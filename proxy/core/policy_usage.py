@@ -15,6 +15,8 @@ from itertools import pairwise
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Final
 
+import cython
+
 from proxy.registrar import lookup
 from proxy.sip.grammar import as_bytes
 
@@ -35,7 +37,7 @@ class CheckedAwaitable:
     __slots__ = ("_awaitable", "_code", "_is_awaited", "_name")
 
     def __init__(self, name: str, awaitable: Pending | Coroutine[Any, Any, Any]) -> None:
-        frame = sys._getframe(1)
+        frame = sys._getframe(0)  # compiled functions have no frame
         while frame.f_back and str(frame.f_globals.get("__name__")).startswith("proxy."):
             frame = frame.f_back  # server frames exist only in uncompiled builds
         self._code = frame.f_code
@@ -90,10 +92,13 @@ warnings._warn_unawaited_coroutine = _record_unawaited_coroutine  # type: ignore
 def accepting_str(method: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a method that takes bytes arguments so that it also accepts str."""
 
+    @cython.binding(True)  # type: ignore[untyped-decorator]
     def called(self: Any, *texts: str | bytes) -> Any:
+        if len(texts) == 1:
+            return method(self, as_bytes(texts[0]))
         return method(self, *map(as_bytes, texts))
 
-    return called
+    return called  # type: ignore[no-any-return]
 
 
 def target_for(

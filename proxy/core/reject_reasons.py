@@ -24,6 +24,7 @@ from proxy.errors import BadMessage
 from proxy.limits.counters import BY_NAME
 from proxy.registrar.layout import DENIED
 from proxy.registrar.lookup import Target
+from proxy.sip.header_ids import REASON, WARNING
 from proxy.sip.uri import parse_uri
 
 # only these statuses are attributed to an empty lookup
@@ -55,14 +56,15 @@ def record_rejection(
     relay.worker.counters.add(COUNTERS[kind])
     if branch is not None and branch.status == status and (details := _failure_details(branch)):
         told[FAILURE_DETAILS] = details
-    return {**told, b"refuser": refuser[:MAX_FIELD_BYTES], b"phrase": phrase[:MAX_FIELD_BYTES]}
+    told[b"refuser"], told[b"phrase"] = _truncated(refuser), _truncated(phrase)
+    return told
 
 
 def record_branch_failure(relay: Relay, branch: Branch) -> CdrFields:
     """Count a branch failure that is forwarded upstream, and return its CDR fields."""
     phrase = b"" if branch.response is None else branch.response.reason
     if is_ordinary_challenge(relay, branch):  # no rejection, so it has no source and is not counted
-        return {**route_cdr_fields(relay, branch.target), b"phrase": phrase[:MAX_FIELD_BYTES]}
+        return {**route_cdr_fields(relay, branch.target), b"phrase": _truncated(phrase)}
     return record_rejection(relay, branch, _failure_source(relay, branch), branch.status, phrase)
 
 
@@ -80,14 +82,14 @@ def is_ordinary_challenge(relay: Relay, branch: Branch) -> bool:
 def _failure_details(branch: Branch) -> bytes:
     """Return the Reason (RFC 3326) and Warning headers of a branch's response, as one line."""
     response = branch.response
-    if response is None:
+    if response is None or not (response.has(REASON) or response.has(WARNING)):
         return b""
     lines = [
         b"%b: %b" % (name, b" ".join(value.split()))
         for name in (b"Reason", b"Warning")
         for value in response.named(name)
     ]
-    return b", ".join(lines)[:MAX_FIELD_BYTES]
+    return _truncated(b", ".join(lines))
 
 
 def _failure_source(relay: Relay, branch: Branch) -> bytes:
@@ -111,10 +113,18 @@ def route_cdr_fields(relay: Relay, target: Target) -> CdrFields:
     """
     told = {}
     if relay.gateways_tried is not None:
-        tried = sorted(relay.gateways_tried, key=lambda one: one[0] is target)
-        told[b"gateways"] = b" ".join(name for _, name in tried)
+        names = [name for other, name in relay.gateways_tried if other is not target]
+        names += [name for other, name in relay.gateways_tried if other is target]
+        told[b"gateways"] = b" ".join(names)
     try:
         number = b"" if target.methods else parse_uri(target.uri).user
     except BadMessage:
         number = b""
-    return {**told, b"number": number[:MAX_FIELD_BYTES]} if number else told
+    if number:
+        told[b"number"] = _truncated(number)
+    return told
+
+
+def _truncated(text: bytes) -> bytes:
+    """Return as much of a value from the network as a CDR field keeps."""
+    return text if len(text) <= MAX_FIELD_BYTES else text[:MAX_FIELD_BYTES]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from proxy.limits import algorithms, bounds
+from proxy.limits.algorithms import ALGORITHM_IDS
 from proxy.limits.counters import PIPE_REFUSALS, PIPES_FULL
 from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import Counters
@@ -50,7 +51,8 @@ class Ratelimit:
         if not 0 <= limit <= bounds.MAX_PIPE_LIMIT:
             raise ValueError(f"limit must be 0 to {bounds.MAX_PIPE_LIMIT}, not {limit}")
         if algorithm is not None:
-            chosen = algorithms.rate_limit_algorithm_id(algorithm)
+            known = ALGORITHM_IDS.get(algorithm)  # the usual spelling needs no call
+            chosen = algorithms.rate_limit_algorithm_id(algorithm) if known is None else known
         key = name.encode("utf-8", "surrogateescape")  # the name may come from non-UTF-8 bytes
         verdict = self.pipes.check_request(key, limit, chosen, int(now * 1000))
         if verdict == _ADMITTED:
