@@ -14,7 +14,7 @@ from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, credential
 from proxy.core.relay cimport Relay
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.features.auth.authentication cimport Authentication
-from proxy.features.auth.sender cimport needs_authentication
+from proxy.features.auth.sender cimport needs_authentication, record_account
 from proxy.features.dialog_tracking.profiles cimport track_call, add_to_profile, remove_from_profile
 from proxy.core.request cimport Outcome, ServerRequest
 from proxy.features.dialog_tracking.call_tracker cimport CallTracker
@@ -56,5 +56,6 @@ cdef class AuthorizeAwaitable:
 cdef AuthorizeAwaitable _make_authorize_awaitable(
     Request request, bytes realm, object www, bint own
 )
+@cython.locals(is_register=bint, user=User)
 cpdef User authenticated_at_once(Request request, bytes realm, object www, bint own)
 cpdef bint has_identity_headers(Message message) except -1

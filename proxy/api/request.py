@@ -37,7 +37,7 @@ from proxy.dialog.validation import Validity
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups, AddressRow, source_group
 from proxy.features.auth.authentication import Authentication
-from proxy.features.auth.sender import authenticate, needs_authentication
+from proxy.features.auth.sender import authenticate, needs_authentication, record_account
 from proxy.features.auth.user_lookup import UserLookup, resolve_alias
 from proxy.features.b2bua.parking import park, redirect_on_hang_up, retrieve_parked_call
 from proxy.features.b2bua.refer_handler import accept_refer
@@ -90,7 +90,7 @@ else:
         """Add or replace a method of a class."""
         setattr(owner, name, method)
 
-    def authenticate_fast(request: Request, auth: Any) -> User | None:
+    def authenticate_fast(request: Request, auth: Any, is_register: bool) -> User | None:
         """Return None: the digest fast path exists only in compiled builds."""
         return None
 
@@ -175,10 +175,8 @@ class Request(ProxyRequest, Server):
         """Return the `address` row in `group` (0: any) that matches the source, or None."""
         if self.forwarder is not None:
             return None
-        host, port, way = self.source.host.decode(), self.source.port, self.transport
-        return self.worker.features[AddressGroups].find_matching_entry(
-            group, host, port, way, as_text(pattern)
-        )
+        groups: AddressGroups = self.worker.features[AddressGroups]
+        return groups.find_source_entry(group, self.source, as_text(pattern))
 
     @property
     def source_group(self) -> int:
@@ -227,7 +225,7 @@ class Request(ProxyRequest, Server):
         part, for UAs that drop Contact URI parameters.
         """
         prefix = CALL_ID_PREFIX if call_id is True else as_bytes(call_id or b"")
-        if not IS_WORD(prefix):
+        if prefix and not IS_WORD(prefix):
             raise ValueError(f"{prefix!r} is not a valid Call-ID prefix")
         if not self.in_dialog and self.method != "REGISTER":  # a REGISTER must keep its Contact
             self.record_route()
@@ -629,13 +627,18 @@ def has_identity_headers(message: Message) -> bool:
 def authenticated_at_once(
     request: Request, realm: bytes | None, www: bool | None, own: bool
 ) -> User | None:
-    """Mark `authorize` as awaited; return the user if the digest fast path accepts a REGISTER."""
+    """Mark `authorize` as awaited; return the user if the digest fast path accepts the request."""
     request.auth_unawaited = False
     auth = request.worker.features.get(Authentication)
-    is_usual = own and realm is None and www is not False and request.forwarder is None
-    if is_usual and auth is not None and request.method == "REGISTER":
-        return authenticate_fast(request, auth)
-    return None
+    if auth is None or not own or realm is not None or request.forwarder is not None:
+        return None
+    is_register = request.method == "REGISTER"
+    if www is not None and bool(www) != is_register:
+        return None
+    user = authenticate_fast(request, auth, is_register)
+    if user is not None and not is_register:
+        record_account(request, user)
+    return user
 
 
 def _make_authorize_awaitable(

@@ -8,6 +8,7 @@ from proxy.sip.grammar cimport (
     Bytes,
     slice_bytes,
     equals_ignore_case,
+    find_byte,
     scan_param,
     skip_lws,
 )

@@ -13,7 +13,15 @@ from proxy.limits import bounds
 from proxy.sip.digest_algorithms import DIGEST_NAMES, RESPONSE_HEX_LENGTHS
 
 if not cython.compiled:
-    from proxy.sip.grammar import HEX, LWS, equals_ignore_case, scan_param, skip_lws, slice_bytes
+    from proxy.sip.grammar import (
+        HEX,
+        LWS,
+        equals_ignore_case,
+        find_byte,
+        scan_param,
+        skip_lws,
+        slice_bytes,
+    )
 
 _USERNAME_BYTES = bounds.AOR_BYTES
 _REALM_BYTES = bounds.AOR_BYTES
@@ -126,7 +134,7 @@ def _unquote_value(value: bytes, p: bytes, start: int, end: int) -> bytes:
     """Return a parameter value without quotes. Reject quoted-pairs, which parsers disagree on."""
     if p[start] == ord('"'):
         text = slice_bytes(value, start + 1, end - 1)
-        if text.find(b"\\") >= 0:
+        if find_byte(p, start + 1, end - 1, ord("\\")) >= 0:
             raise BadMessage("Credentials with a backslash")
         return text
     return slice_bytes(value, start, end)

@@ -3,15 +3,17 @@
 cimport cython
 
 from proxy.sip.credentials cimport Credentials
+from proxy.sip.draft cimport BytesBuilder
 
 cdef int _MAX_CACHED_TEXT_BYTES, _AUTH_INT, _HA2_CACHE_SIZE
 cdef tuple _HASH_OF
 cdef tuple _HASH
 cdef object _IS_SESS
+cdef BytesBuilder _draft
 
 cpdef bytes compute_ha1(int kind, bytes username, bytes realm, bytes password)
 cpdef tuple compute_all_ha1s(bytes username, bytes realm, bytes password)
-@cython.locals(value=bytes)
+@cython.locals(draft=BytesBuilder)
 cpdef bytes build_challenge(bytes realm, bytes nonce, int algorithm, bytes qop, bint stale)
 
 

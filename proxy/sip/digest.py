@@ -16,6 +16,7 @@ from proxy.sip.digest_algorithms import (
     SHA_256_SESS,
     SHA_512_256_SESS,
 )
+from proxy.sip.draft import BytesBuilder
 
 _MAX_CACHED_TEXT_BYTES = bounds.MAX_CACHED_TEXT_BYTES
 _AUTH_INT = 2
@@ -27,6 +28,7 @@ _HASH = (
     hashlib.sha256,
     partial(hashlib.new, HASH_NAMES[2]),
 )
+_draft = BytesBuilder()
 DUMMY_HA1S = (b"0" * 32, b"0" * 64, b"0" * 64)  # placeholder HA1s for an unknown user
 
 
@@ -51,11 +53,20 @@ def build_challenge(realm: bytes, nonce: bytes, algorithm: int, qop: bytes, stal
     `opaque` is omitted: the nonce carries all necessary state, and a challenge must not be much
     larger than the request. Without `qop`, the result has the RFC 2069 form.
     """
-    value = b'Digest realm="%b", nonce="%b"' % (realm, nonce)
+    draft = _draft
+    draft.reset()
+    draft.add(b'Digest realm="')
+    draft.add(realm)
+    draft.add(b'", nonce="')
+    draft.add(nonce)
     if qop:
-        value += b', qop="%b"' % qop
-    value += b", algorithm=%b" % DIGEST_NAMES[algorithm]
-    return value + b", stale=true" if stale else value
+        draft.add(b'", qop="')
+        draft.add(qop)
+    draft.add(b'", algorithm=')
+    draft.add(DIGEST_NAMES[algorithm])
+    if stale:
+        draft.add(b", stale=true")
+    return draft.to_bytes()
 
 
 class DigestVerifier:

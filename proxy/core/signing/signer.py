@@ -48,7 +48,8 @@ _hash = SipHash()
 
 def hex_digits(value: int, width: int) -> bytes:
     """Return the lowest `width` hex digits of a number; `width` is at most 16."""
-    return _hex16(value)[16 - width :]
+    text = _hex16(value)
+    return text if width == 16 else text[16 - width :]
 
 
 class Signer:

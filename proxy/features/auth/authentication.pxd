@@ -21,7 +21,7 @@ cdef int AUTH_ACCEPTED, AUTH_CHALLENGES, AUTH_NO_HASH, AUTH_NOT_OWNER, AUTH_REPL
 cdef int AUTH_OTHER_URI
 cdef int AUTH_UNAVAILABLE, AUTH_WRONG, LOCK_TIMEOUTS, NONCES_EVICTED
 cdef int AUTHORIZATION, PROXY_AUTHORIZATION, ACCEPTED, ACCEPTED_WITH_EVICTION, FOUND
-cdef int MAX_AUTH_HEADERS
+cdef int MAX_AUTH_HEADERS, USER_AGENT
 cdef tuple HASH_BY_ALGORITHM
 
 
@@ -57,7 +57,7 @@ cdef class Authentication(Feature):
     @cython.locals(message=Message, best=Credentials, given=Credentials, rank=Py_ssize_t,
                    place=Py_ssize_t, index=int, count=int, algorithms=tuple)
     cpdef Credentials _credentials_for_realm(self, ServerRequest request, int header, bytes realm)
-    @cython.locals(lines=bytes, name=bytes, nonce=bytes, worker=WorkerContext)
+    @cython.locals(lines=bytes, name=bytes, nonce=bytes, offered=tuple, algorithm=int)
     cpdef challenge(self, ServerRequest request, bint www, bytes realm, bint stale, int below=*)
     @cython.locals(asked=bytes)
     cpdef bint is_acceptable_digest(self, ServerRequest request, Credentials given) except *
@@ -75,6 +75,10 @@ cdef class Authentication(Feature):
     cpdef bint _is_in_user_realm(self, ServerRequest request, User user, Uri uri) except *
     cpdef bint is_uri_of_user(self, ServerRequest request, User user, Uri uri) except *
 
+@cython.locals(agent=bytes)
+cdef bint _supports_only_md5(Message message) except -1
+cdef _challenge_or_reject(
+    ServerRequest request, Authentication auth, bint www, bytes realm, Uri uri, bint local_only)
 @cython.locals(message=Message)
 cpdef Uri _claimed_uri(ServerRequest request, bint www)
 cpdef _reply_auth_unavailable(ServerRequest request)

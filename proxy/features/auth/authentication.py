@@ -43,7 +43,7 @@ from proxy.sip.address import Address
 from proxy.sip.credentials import Credentials, parse_credentials
 from proxy.sip.digest import DigestVerifier, build_challenge
 from proxy.sip.digest_algorithms import HASH_BY_ALGORITHM, MD5, STRONGEST_FIRST
-from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION
+from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION, USER_AGENT
 from proxy.sip.message import Message
 from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user, uri_equal
 
@@ -200,7 +200,7 @@ class Authentication(Feature):
         name = b"WWW-Authenticate: " if www else b"Proxy-Authenticate: "
         lines = b""
         offered = self.offered_algorithms
-        if MD5 in offered and _supports_only_md5(request.message):
+        if len(offered) > 1 and MD5 in offered and _supports_only_md5(request.message):
             offered = (MD5,)
         for algorithm in offered:
             if below and HASH_BY_ALGORITHM[algorithm] >= HASH_BY_ALGORITHM[below]:
@@ -208,9 +208,8 @@ class Authentication(Feature):
             nonce = self.nonces.generate(
                 request.worker.wall_ms, realm, algorithm, request.source.host
             )
-            lines += (
-                name + build_challenge(realm, nonce, algorithm, self.rules.qop, stale) + b"\r\n"
-            )
+            value = build_challenge(realm, nonce, algorithm, self.rules.qop, stale)
+            lines = b"".join((lines, name, value, b"\r\n"))
         request.worker.counters.add(AUTH_CHALLENGES, 1)
         request.reject(401 if www else 407, lines)
 
@@ -471,8 +470,8 @@ class Authentication(Feature):
 
 def _supports_only_md5(message: Message) -> bool:
     """Return True if the User-Agent is known to fail when offered any algorithm besides MD5."""
-    agents = message.named(b"User-Agent")
-    return len(agents) > 0 and MD5_ONLY_USER_AGENTS.match(agents[0]) is not None
+    agent = message.header(USER_AGENT) or b""
+    return agent.startswith((b"baresip", b"PJSUA")) and bool(MD5_ONLY_USER_AGENTS.match(agent))
 
 
 def _user_part_equals(user: bytes, name: bytes) -> bool:
@@ -487,7 +486,7 @@ def _claimed_uri(request: ServerRequest, www: bool) -> Uri:
     """Return the URI that the user must own: To for a registrar, the caller's for a proxy."""
     message = request.message
     if www:
-        return parse_uri(message.to_addr.uri)
+        return parse_uri(message.to_uri)
     return claimed_caller_uri(message) or parse_uri(message.from_uri)
 
 

@@ -7,7 +7,6 @@ from proxy.core.user cimport User
 from proxy.features.auth.authentication cimport Authentication
 from proxy.core.request cimport ServerRequest
 from proxy.core.context cimport WorkerContext
-from proxy.sip.grammar cimport Bytes
 from proxy.sip.message cimport Message
 
 cdef enum:
@@ -30,20 +29,22 @@ cdef struct Parameters:
 cdef class DigestFastPath:
     cdef frozenset served  # the served domains at the time `home` was found among them
     cdef bytes home
-    cdef bytes uri  # digest URI of the last REGISTER; its HA2 is cached in `target`
+    cdef bytes uri  # digest URI of the last request; its HA2 is cached in `target`
+    cdef str method
     cdef int hashed_by
     cdef unsigned char target[64]
     cdef bint applies
     cdef bint offers[4]  # indexed by algorithm number
 
-    cdef User authenticate(self, ServerRequest request, Authentication auth)
+    cdef User authenticate(self, ServerRequest request, Authentication auth, bint is_register)
     cdef int accepted_algorithm(self, Message message, Parameters *found) except -1
-    cdef bint is_own_aor(self, WorkerContext worker, Message message, Parameters *found) except -1
+    cdef bint is_own_aor(
+        self, WorkerContext worker, Message message, int *party, Parameters *found) except -1
     cdef User verify_credentials(
         self, ServerRequest request, Authentication auth, Parameters *found, int algorithm)
     cdef bint verify_response(
-        self, UserCache answers, long long now, Bytes p, Parameters *found, int algorithm
+        self, UserCache answers, long long now, Message message, Parameters *found, int algorithm
     ) except -1
 
 
-cpdef User authenticate_fast(ServerRequest request, Authentication auth)
+cpdef User authenticate_fast(ServerRequest request, Authentication auth, bint is_register)

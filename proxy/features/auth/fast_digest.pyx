@@ -1,9 +1,10 @@
-"""Fast path that verifies the credentials of a typical REGISTER in place in the datagram.
+"""Fast path that verifies the credentials of a typical request in place in the datagram.
 
-Nearly all phones respond to a challenge alike: one Authorization header with `qop=auth`, MD5 or
-SHA-256, the Request-URI as `uri`, and the user's own address in To. `authenticate_fast` handles
-exactly that case and copies only the cache key. In any other case it stops without side effects,
-and `authorize` starts over. An unknown user takes as long as a wrong password.
+Nearly all phones respond to a challenge alike: one set of credentials with `qop=auth`, MD5 or
+SHA-256, the Request-URI as `uri`, and the user's own address in the To of a REGISTER or the From of
+any other request. `authenticate_fast` handles exactly that case and copies only the cache key. In
+any other case it stops without side effects, and `authorize` starts over. An unknown user takes as
+long as a wrong password.
 """
 
 cimport cython
@@ -15,12 +16,14 @@ from proxy.core.user cimport User
 from proxy.features.auth.authentication cimport Authentication
 from proxy.features.auth.nonce cimport DigestNonceIssuer
 from proxy.core.signing.signer cimport matches_hex16
+from proxy.core.privacy cimport is_anonymous_uri
 from proxy.core.request cimport ServerRequest
 from proxy.core.signing.siphash cimport siphash
 from proxy.core.context cimport WorkerContext
 from proxy.shm.packed cimport get_u32
 from proxy.sip.grammar cimport TOKEN, Bytes, find_byte, word_at
 from proxy.sip.message cimport Message
+from proxy.sip.uri cimport parse_uri
 from proxy.sip.fast_address cimport is_port_transport_suffix
 
 from proxy.errors import BadMessage, LockTimeout, ShmError
@@ -34,6 +37,7 @@ cdef extern from "proxy/sip/hashes.h":
     int hash_hex(bint sha256, Bytes p, int size, unsigned char *out) noexcept
 
 cdef int AUTHORIZATION = header_ids.AUTHORIZATION
+cdef int PROXY_AUTHORIZATION = header_ids.PROXY_AUTHORIZATION
 cdef int AUTH_ACCEPTED = counters.AUTH_ACCEPTED
 cdef int NONCES_EVICTED = counters.NONCES_EVICTED
 cdef int ACCEPTED = nonce_table.ACCEPTED
@@ -189,15 +193,16 @@ cdef bint read_cached_ha1(
     return True
 
 
-cpdef User authenticate_fast(ServerRequest request, Authentication auth):
-    """Authenticate a typical REGISTER by the fast path, and return its user.
+cpdef User authenticate_fast(ServerRequest request, Authentication auth, bint is_register):
+    """Authenticate a typical request by the fast path, and return its user.
 
-    Return None, without side effects, if the general path in `authorize` must decide.
+    The credentials are removed from any request but a REGISTER (RFC 3261 §22.3). Return None,
+    without side effects, if the general path in `authorize` must decide.
     """
     cdef DigestFastPath usual = auth.fast_path
     if usual is None:
         usual = auth.fast_path = DigestFastPath(auth)
-    return usual.authenticate(request, auth)
+    return usual.authenticate(request, auth, is_register)
 
 
 @cython.final
@@ -214,13 +219,17 @@ cdef class DigestFastPath:
             and not auth.nonces.binds_source
         )
 
-    cdef User authenticate(self, ServerRequest request, Authentication auth):
+    cdef User authenticate(self, ServerRequest request, Authentication auth, bint is_register):
         """Return the authenticated user, or None if the fast path does not apply."""
         cdef Message message = request.message
         cdef Parameters found
-        cdef int index = message._first[AUTHORIZATION] - 1
+        cdef int index = message._first[AUTHORIZATION if is_register else PROXY_AUTHORIZATION] - 1
+        cdef int *party = &message.to_at[0] if is_register else &message.from_at[0]
         cdef int algorithm
+        cdef User user
         if not self.applies or index < 0 or message._next[index] != 0:
+            return None
+        if not is_register and message.has(AUTHORIZATION):  # may have to be removed too
             return None
         try:
             if not read_parameters(
@@ -228,11 +237,16 @@ cdef class DigestFastPath:
             ):
                 return None
             algorithm = self.accepted_algorithm(message, &found)
-            if algorithm == 0 or not self.is_own_aor(request.worker, message, &found):
+            if algorithm == 0 or not self.is_own_aor(request.worker, message, party, &found):
                 return None
-            return self.verify_credentials(request, auth, &found, algorithm)
+            if not is_register and is_anonymous_uri(parse_uri(message.from_uri)):
+                return None  # an identity header may name the user instead
+            user = self.verify_credentials(request, auth, &found, algorithm)
         except (BadMessage, ShmError):
             return None  # the general path reports the error
+        if user is not None and not is_register:
+            request.relaying.header_changes().set_line_value(index, None)
+        return user
 
     cdef int accepted_algorithm(self, Message message, Parameters *found) except -1:
         """Return the ID of the digest algorithm if the fast path can verify these credentials, else
@@ -261,13 +275,15 @@ cdef class DigestFastPath:
             return 0
         return algorithm
 
-    cdef bint is_own_aor(self, WorkerContext worker, Message message, Parameters *found) except -1:
-        """Return True if To is `sip:username@realm` and the realm is a local domain.
+    cdef bint is_own_aor(
+        self, WorkerContext worker, Message message, int *party, Parameters *found
+    ) except -1:
+        """Return True if `party`, From or To, is `sip:username@realm` and the realm is local.
 
         A username with a colon is rejected: in a URI it would denote another user plus a password.
         """
         cdef Bytes p = message.data
-        cdef int at = message.to_at[2]
+        cdef int at = party[2]
         cdef int name = found.size[USERNAME]
         cdef int realm = found.size[REALM]
         cdef frozenset served = worker.identity.domains.served
@@ -275,12 +291,12 @@ cdef class DigestFastPath:
         if (
             name == 0
             or realm == 0
-            or message.to_at[3] - at < 5 + name + realm
+            or party[3] - at < 5 + name + realm
             or memcmp(p + at, b"sip:", 4) != 0
             or memcmp(p + at + 4, p + found.at[USERNAME], name) != 0
             or p[at + 4 + name] != c"@"
             or memcmp(p + at + 5 + name, p + found.at[REALM], realm) != 0
-            or not is_port_transport_suffix(p, at + 5 + name + realm, message.to_at[3])
+            or not is_port_transport_suffix(p, at + 5 + name + realm, party[3])
             or find_byte(p, at + 4, at + 4 + name, c":") >= 0
         ):
             return False
@@ -319,7 +335,9 @@ cdef class DigestFastPath:
             not matches_hex16(given, 28, siphash(nonces.key1, nonces.key0, algorithm, bound))
             or nc < 1
             or not nonces.is_fresh(issued_ms, worker.wall_ms)
-            or not self.verify_response(auth.user_lookup.cache, worker.wall, p, found, algorithm)
+            or not self.verify_response(
+                auth.user_lookup.cache, worker.wall, request.message, found, algorithm
+            )
         ):
             return None
         serial = parse_hex8(given + 12) << 32 | parse_hex8(given + 20)
@@ -343,9 +361,10 @@ cdef class DigestFastPath:
         return user
 
     cdef bint verify_response(
-        self, UserCache answers, long long now, Bytes p, Parameters *found, int algorithm
+        self, UserCache answers, long long now, Message message, Parameters *found, int algorithm
     ) except -1:
         """Return True if the response matches the cached HA1. Unknown users take the same time."""
+        cdef Bytes p = message.data
         cdef bint sha256 = algorithm == SHA_256
         cdef unsigned char room[1200]
         cdef unsigned char expected[64]
@@ -353,14 +372,15 @@ cdef class DigestFastPath:
         cdef unsigned long long differs = 0
         cdef int at, i, digits
         cdef bint known = read_cached_ha1(answers, now, p, found, sha256, secret)
-        if algorithm != self.hashed_by or not is_text(
+        if algorithm != self.hashed_by or message.method != self.method or not is_text(
             p, found.at[URI], found.size[URI], PyBytes_AS_STRING(self.uri), <int>len(self.uri)
         ):
-            at = append_field(room, 0, b"REGISTER", 8)
+            at = append_field(room, 0, p + message.start, <int>len(message.method))
             at = append_field(room, at, p + found.at[URI], found.size[URI])
             hash_hex(sha256, room, at - 1, self.target)
             self.uri = p[found.at[URI] : found.at[URI] + found.size[URI]]
             self.hashed_by = algorithm
+            self.method = message.method
         digits = 64 if sha256 else 32
         put_hex(secret, digits // 2, room)
         room[digits] = c":"

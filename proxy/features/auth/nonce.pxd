@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.core.signing.signer cimport hex_digits
+from proxy.core.signing.signer cimport hex_digits, matches_hex16
 from proxy.core.signing.siphash cimport SipHash, siphash
 from proxy.sip.grammar cimport slice_bytes, word_at
 
@@ -29,7 +29,7 @@ cdef class DigestNonceIssuer:
     cdef readonly unsigned long long node
     cdef unsigned long long _count
 
-    @cython.locals(name=bytes, head=bytes, serial="unsigned long long")
+    @cython.locals(head=bytes, serial="unsigned long long")
     cpdef bytes generate(self, unsigned long long now_ms, bytes realm, int algorithm, bytes source)
     @cython.locals(head=bytes)
     cpdef long long verified_issue_time_ms(

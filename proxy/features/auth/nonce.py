@@ -24,6 +24,7 @@ _MAX_CLOCK_SKEW_MS = MAX_CLOCK_SKEW_MS
 _hash = SipHash()
 
 if not cython.compiled:
+    from proxy.core.signing.signer import matches_hex16
     from proxy.sip.grammar import slice_bytes, word_at
 
     def folded(a: int, b: int) -> int:
@@ -56,11 +57,14 @@ class DigestNonceIssuer:
     def generate(self, now_ms: int, realm: bytes, algorithm: int, source: bytes) -> bytes:
         """Return a new nonce for a realm and algorithm."""
         self._count += 1
-        name = b"%d %d" % (self.origin, self._count)
-        serial = siphash(self.key0, self.key1, now_ms, name)
+        _hash.reset_with_key(self.key0, self.key1, False)
+        _hash.add_number(now_ms)
+        _hash.add_number(self.origin)
+        _hash.add_number(self._count)
+        serial = _hash.finalize()
         if self.node:
             serial = self.node << 48 | serial >> 16
-        head = hex_digits(now_ms, 12) + hex_digits(serial, 16)
+        head = slice_bytes(hex_digits(now_ms, 16), 4, 16) + hex_digits(serial, 16)
         return head + hex_digits(self._mac(head, realm, algorithm, source), 16)
 
     def verified_issue_time_ms(
@@ -72,8 +76,8 @@ class DigestNonceIssuer:
         """
         if len(nonce) != _NONCE_BYTES:
             return 0
-        head = nonce[:28]
-        if nonce[28:] != hex_digits(self._mac(head, realm, algorithm, source), 16):
+        head = slice_bytes(nonce, 0, 28)
+        if not matches_hex16(nonce, 28, self._mac(head, realm, algorithm, source)):
             return 0
         return int(head[:12], 16)
 

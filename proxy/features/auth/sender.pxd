@@ -1,4 +1,9 @@
+cimport cython
 from proxy.core.proxy_request cimport ProxyRequest
+from proxy.core.relay cimport Relay
+from proxy.core.user cimport User
 from proxy.features.auth.authentication cimport Authentication
 
 cpdef bint needs_authentication(ProxyRequest request) except -1
+@cython.locals(relay=Relay)
+cpdef record_account(ProxyRequest request, User user)

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.user import User
-from proxy.dialog.decoded import DialogRecord
 from proxy.features.auth.authentication import Authentication, authorize
 
 
@@ -36,20 +33,15 @@ async def authenticate(
         return request.forwarder
     as_registrar = request.method == "REGISTER" if www is None else www
     user = await authorize(request, auth, realm, as_registrar, own, password)
-    if user is not None and request.relaying.invite:
-        _store_account(request, user.aor)
-    elif user is not None and request.method in ("REFER", "MESSAGE"):
-        request.relaying.account = user.aor
+    if user is not None:
+        record_account(request, user)
     return user
 
 
-def _store_account(request: ProxyRequest, account: bytes) -> None:
-    request.relaying.account = account
-    dialog = request.relaying.dialog
-    if dialog is not None and not request.in_dialog:
-        dialog.edit_record(partial(_set_account, account=account))
-
-
-def _set_account(record: DialogRecord, account: bytes) -> bool:
-    record.caller_account = account
-    return True
+def record_account(request: ProxyRequest, user: User) -> None:
+    """Record the authenticated sender of an INVITE, REFER or MESSAGE as the account to bill."""
+    relay = request.relaying
+    if relay.invite or request.method in ("REFER", "MESSAGE"):
+        relay.account = user.aor
+    if relay.invite and relay.dialog is not None and not request.in_dialog:
+        relay.dialog.set_extension(b"account", relay.account)

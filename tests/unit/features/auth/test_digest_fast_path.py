@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from proxy.limits import counters
 from proxy.routing.request import Request
+from proxy.sip.message import Message
 from tests.support.features.digest_auth import AuthWorld, Phone, challenges
 
 pytestmark = pytest.mark.compiled
@@ -186,3 +187,68 @@ def test_fast_path_respects_realm_and_www_arguments(tmp_path, wish, status):
     for world in twins.worlds:
         world.core.policy = particular
     assert twins.same(twins.phone.answering(twins.offers[1])) == status
+
+
+CALLEE = b"sip:100@198.51.100.20"
+
+
+async def usual_call(request: Request) -> None:
+    if await request.authorize() is not None:
+        request.add_header("X-Account", request.relaying.account)
+        request.relay()
+
+
+async def general_call(request: Request) -> None:
+    if await request.authorize(realm=b"example.com") is not None:
+        request.add_header("X-Account", request.relaying.account)
+        request.relay()
+
+
+class CallTwins(Twins):
+    """Twins whose policies authenticate and forward INVITEs, with the password in the cache."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        assert self.same(self.phone.answering(self.offers[1])) == 200
+        for world, policy in zip(self.worlds, (usual_call, general_call), strict=True):
+            world.core.policy = policy
+        self.offers = challenges(self.invite(b""))
+
+    def invite(self, headers: bytes, method: bytes = b"INVITE", **options: bytes) -> Message:
+        """Send a request to both nodes, assert that they send the same, and return that."""
+        self.phone.cseq += 1
+        text = self.phone.text(method, headers, uri=CALLEE, to=CALLEE, **options)
+        one, other = (world.deliver(text, self.phone.source)[-1].message for world in self.worlds)
+        assert one.data == other.data
+        return one
+
+    def proof(self, offer: int = 1, method: bytes = b"INVITE", nc: int = 1) -> bytes:
+        return self.phone.answering(self.offers[offer], method, nc=nc, target=CALLEE)
+
+
+@pytest.mark.parametrize("offer", [0, 1])
+def test_call_is_verified_in_place_and_loses_its_credentials(tmp_path, offer):
+    twins = CallTwins(tmp_path)
+    before = twins.worlds[0].auth.verifier.secret_hash_count
+    for nc, method in enumerate((b"INVITE", b"MESSAGE", b"INVITE"), 1):
+        sent = twins.invite(twins.proof(offer, method, nc), method)
+        assert sent.is_request
+        assert sent.named(b"Proxy-Authorization") == []
+        assert sent.named(b"X-Account") == [b"alice@example.com"]
+    assert twins.worlds[0].auth.verifier.secret_hash_count == before, "the fast path decided"
+    assert twins.invite(twins.proof(offer, nc=3)).status == 407, "a replay"
+    assert twins.invite(twins.proof(offer, b"MESSAGE", 4)).status == 407, "another method's digest"
+
+
+def test_call_with_unusual_identity_is_decided_like_the_general_path(tmp_path):
+    twins = CallTwins(tmp_path)
+    assert twins.invite(twins.proof(), sender=b"sip:bob@example.com").status == 403
+    as_registrar = twins.proof(nc=2).removeprefix(b"Proxy-")
+    assert twins.invite(as_registrar).status == 407
+    assert twins.invite(as_registrar + twins.proof(nc=2)).named(b"Authorization") == []
+    for world in twins.worlds:
+        world.database.users[b"anonymous"] = b"mine"
+    twins.phone.user, twins.phone.password = b"anonymous", b"mine"
+    assert twins.invite(twins.proof(nc=3)).is_request  # caches the password
+    as_bob = b"P-Preferred-Identity: <sip:bob@example.com>\r\n"
+    assert twins.invite(twins.proof(nc=4) + as_bob).status == 403
