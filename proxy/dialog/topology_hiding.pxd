@@ -1,13 +1,16 @@
 cimport cython
 
+from proxy.dialog.fields cimport read_extension
 from proxy.dialog.record cimport read_leg_string, read_dialog_string
 from proxy.shm.named_values cimport encode_pairs, decode_pairs, find_pair_value
 from proxy.shm.packed cimport get_u32
-from proxy.sip.grammar cimport PARAM, slice_bytes, find_text, contains_text, span_param
+from proxy.sip.grammar cimport (
+    PARAM, contains_text, find_text, slice_bytes, slice_equals, span_param,
+)
 from proxy.sip.headers cimport split_commas
 from proxy.sip.uri cimport parse_uri
 
-cdef int EXTENSIONS, LEG_CALLER_GENERATED, LEG_ROUTES, LEG_TAG, ROUTES
+cdef int LEG_CALLER_GENERATED, LEG_ROUTES, LEG_TAG, ROUTES
 
 
 @cython.final
@@ -23,15 +26,16 @@ cdef class TopologyHidingState:
 @cython.locals(notes=bytes)
 cpdef TopologyHidingState read_hiding_state(bytes payload, Py_ssize_t leg)
 cpdef bytes _read_hiding_field(bytes payload)
-@cython.locals(ours=bytes, flags=bytes, prefix=bytes, used=bytes)
+@cython.locals(ours=bytes, flags=bytes, prefix=bytes, used=bytes, common=bytes, space=int)
 cdef TopologyHidingState _parse_hiding_state(
     bytes notes, bytes tag, bytes to_caller, bytes to_callee
 )
-@cython.locals(notes=bytes, known=dict)
+cpdef bint stores_own_routes(bytes payload, bytes tag, TopologyHidingState hidden) except -1
+@cython.locals(known=dict, fields=dict)
 cpdef dict hiding_state_extension_fields(
-    bytes payload, bytes tag, TopologyHidingState hidden, bytes call_id
+    bytes tag, TopologyHidingState hidden, bytes call_id, bytes payload
 )
-@cython.locals(route=bytes, place=bytes, user=bytes, named=bytes)
+@cython.locals(route=bytes, place=bytes, user=bytes, named=bytes, end=int)
 cpdef bytes build_hiding_contact(
     TopologyHidingState hidden, bytes side, bytes contact, bytes info=*
 )

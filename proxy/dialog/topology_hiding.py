@@ -13,8 +13,8 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.fields import read_extension
 from proxy.dialog.layout import (
-    EXTENSIONS,
     LEG_CALLER_GENERATED,
     LEG_ROUTES,
     LEG_TAG,
@@ -28,7 +28,14 @@ from proxy.sip.uri import parse_uri
 
 if not cython.compiled:
     from proxy.shm.words import get_u32
-    from proxy.sip.grammar import PARAM, contains_text, find_text, slice_bytes, span_param
+    from proxy.sip.grammar import (
+        PARAM,
+        contains_text,
+        find_text,
+        slice_bytes,
+        slice_equals,
+        span_param,
+    )
 
 FLAG_TRACKED = b"t"  # flag: the call has a dialog record
 FLAG_KEEP_USER = b"u"  # flag: Contacts keep their user part
@@ -126,7 +133,7 @@ def _read_hiding_field(payload: bytes) -> bytes:
 
     It is a list keyed by callee tag; the entry with an empty key applies to all callees.
     """
-    return find_pair_value(read_dialog_string(payload, EXTENSIONS), b"hidden") or b""
+    return read_extension(payload, b"hidden")
 
 
 def _parse_hiding_state(
@@ -135,7 +142,9 @@ def _parse_hiding_state(
     ours = find_pair_value(notes, tag)
     if ours is None:
         return None
-    flags, _, prefix = (find_pair_value(notes, b"") or b"").partition(b" ")
+    common = find_pair_value(notes, b"") or b" "
+    space = find_text(common, b" ")
+    flags, prefix = (common, b"") if space < 0 else (common[:space], common[space + 1 :])
     used = find_pair_value(notes, tag + CSEQ_OFFSET_SUFFIX) or b""
     return TopologyHidingState(flags + used, prefix, ours, to_caller, to_callee)
 
@@ -150,25 +159,32 @@ def hiding_state_for_bridge(hidden: TopologyHidingState) -> TopologyHidingState:
     )
 
 
+def stores_own_routes(payload: bytes, tag: bytes, hidden: TopologyHidingState) -> bool:
+    """Return True if an encoded record already has this hiding state for the callee `tag`."""
+    return find_pair_value(_read_hiding_field(payload), tag) == hidden.own_routes
+
+
 def hiding_state_extension_fields(
-    payload: bytes, tag: bytes, hidden: TopologyHidingState, call_id: bytes
+    tag: bytes, hidden: TopologyHidingState, call_id: bytes, payload: bytes
 ) -> dict[bytes, bytes]:
     """Return the dialog record fields that store the topology hiding state for one callee.
 
     They include the Call-ID that the callee sees. The dict is empty if the record already contains
     them.
     """
-    notes = _read_hiding_field(payload)
-    if find_pair_value(notes, tag) == hidden.own_routes:
+    if stores_own_routes(payload, tag, hidden):
         return {}
-    known = dict(decode_pairs(notes))
+    known = {name: value for name, value in decode_pairs(_read_hiding_field(payload))}  # noqa: C416
     # drop untracked early dialogs so that they cannot fill the record
     if len(known) > 2 * MAX_DIALOG_LEGS:
         for name in list(known):
             if find_leg_offset(payload, name.removesuffix(CSEQ_OFFSET_SUFFIX)) < 0:
                 del known[name]
-    known |= {b"": hidden.flags + b" " + hidden.call_id_prefix, tag: hidden.own_routes}
-    return {b"hidden": encode_pairs([*known.items()])} | ({b"call_id": call_id} if call_id else {})
+    known[b""], known[tag] = hidden.flags + b" " + hidden.call_id_prefix, hidden.own_routes
+    fields = {b"hidden": encode_pairs([*known.items()])}
+    if call_id:
+        fields[b"call_id"] = call_id
+    return fields
 
 
 def cseq_offset_extension_fields(payload: bytes, leg: int, number: int) -> dict[bytes, bytes]:
@@ -198,7 +214,12 @@ def build_hiding_contact(
     route = hidden.own_routes
     if contains_text(route, b","):  # use the address that the recipient knows us by
         route = split_commas(route)[0 if side == TO_CALLER else -1]
-    place = route[len(b"<sip:") : route.index(b";lr")].removesuffix(b":5060")
+    end = find_text(route, b";lr")
+    if end < 0:
+        raise ValueError("a Route of this server without lr")
+    if end > 5 and slice_equals(route, end - 5, end, b":5060"):
+        end -= 5
+    place = route[len(b"<sip:") : end]
     user = (
         parse_uri(contact).user if contact and contains_text(hidden.flags, FLAG_KEEP_USER) else b""
     )

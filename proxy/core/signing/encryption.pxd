@@ -1,12 +1,12 @@
 cimport cython
 
 from proxy.core.signing.signer cimport Signer
-from proxy.shm.packed cimport mutable_copy, frozen_copy
+from proxy.shm.packed cimport frozen_copy, mutable_copy, zeroed_buffer
 from proxy.sip.draft cimport BytesBuilder
 from proxy.sip.grammar cimport slice_equals
 
 cdef int TOKEN_CACHE_SIZE, MAC_BYTES
-cdef bytes UNCOMPRESSED_MARKER, FROM_URL, MAC_PLACEHOLDER, TO_URL
+cdef bytes UNCOMPRESSED_MARKER, FROM_URL, MAC_PLACEHOLDER, BASE64_DIGITS, WORD_INITIALS
 cdef tuple COMPRESSION_WORDS
 cdef BytesBuilder _draft
 
@@ -15,12 +15,16 @@ cpdef bytes encrypt_token(Signer signer, bytes bound, list texts, bint packs=*)
 @cython.locals(known=tuple, whole=bytearray, found=bytes, mac="unsigned long long", texts=list)
 cpdef list decrypt_token(Signer signer, bytes bound, bytes text, bint packs=*)
 cpdef int put_in_bounded_cache(dict known, bytes name, object meaning) except -1
+@cython.locals(size=Py_ssize_t, text=bytearray, p="const unsigned char *", q="unsigned char *",
+               digits="const unsigned char *", at=Py_ssize_t, i=Py_ssize_t, group="unsigned int")
+cdef bytes _encode_base64(bytearray raw)
 @cython.locals(at=Py_ssize_t)
 cdef int _apply_keystream(Signer signer, unsigned long long mac, bytearray whole) except -1
 @cython.locals(p="unsigned char *", i=Py_ssize_t)
 cdef int _xor_word(bytearray whole, Py_ssize_t at, unsigned long long word) except -1
 @cython.locals(p="const unsigned char *", draft=BytesBuilder, start=Py_ssize_t, at=Py_ssize_t,
-               end=Py_ssize_t, stop=Py_ssize_t, word=bytes, byte=bytes)
+               end=Py_ssize_t, stop=Py_ssize_t, word=bytes, byte=bytes,
+               begins_word="const unsigned char *")
 cdef bytes _compress_headers(bytes text)
 @cython.locals(word=bytes, byte=bytes)
 cdef bytes _decompress_headers(bytes text)

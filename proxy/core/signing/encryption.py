@@ -6,7 +6,7 @@ selects the keystream.
 
 from __future__ import annotations
 
-from binascii import a2b_base64, b2a_base64
+from binascii import a2b_base64
 from typing import Any
 
 import cython
@@ -15,13 +15,14 @@ from proxy.core.signing.signer import Signer
 from proxy.sip.draft import BytesBuilder
 
 if not cython.compiled:
-    from proxy.shm.words import frozen_copy, mutable_copy
+    from proxy.shm.words import frozen_copy, mutable_copy, zeroed_buffer
     from proxy.sip.grammar import slice_equals
 
 MAC_BYTES = 8
 MAC_PLACEHOLDER = bytes(MAC_BYTES)
 TOKEN_CACHE_SIZE = 16_384  # cached tokens; ringing calls get theirs back in responses
-TO_URL = bytes.maketrans(b"+/", b"-_")  # characters allowed in a URI parameter
+# RFC 4648 §5: characters that are allowed in a URI parameter
+BASE64_DIGITS = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 FROM_URL = bytes.maketrans(b"-_", b"+/")
 # Compression dictionary for Via and Route. Other nodes decode with it, so it must not change.
 COMPRESSION_WORDS = (
@@ -35,6 +36,7 @@ COMPRESSION_WORDS = (
     (b";lr;did=", b"\x87"),
     (b";k=", b"\x88"),
 )
+WORD_INITIALS = bytes(any(word[0] == byte for word, _ in COMPRESSION_WORDS) for byte in range(256))
 UNCOMPRESSED_MARKER = b"\xff"  # prefix of uncompressed text that has non-ASCII bytes
 _draft = BytesBuilder()
 
@@ -53,7 +55,7 @@ def encrypt_token(signer: Signer, bound: bytes, texts: list[bytes], packs: bool 
     whole = mutable_copy(MAC_PLACEHOLDER + text)
     _xor_word(whole, 0, mac)
     _apply_keystream(signer, mac, whole)
-    made: bytes = b2a_base64(whole, newline=False).translate(TO_URL).rstrip(b"=")
+    made = _encode_base64(whole)
     put_in_bounded_cache(signer.token_cache, made, (bound, texts))
     return made
 
@@ -90,6 +92,22 @@ def put_in_bounded_cache(known: dict[bytes, Any], name: bytes, meaning: Any) -> 
     return 0
 
 
+def _encode_base64(raw: bytearray) -> bytes:
+    """Return URL-safe base64 without padding; binascii would need three passes for it."""
+    size = len(raw)
+    text = zeroed_buffer((size + 2) // 3 * 4)
+    p, q, digits = raw, text, BASE64_DIGITS
+    at = 0
+    for i in range(0, size, 3):
+        group = p[i] << 16
+        if i + 1 < size:
+            group |= p[i + 1] << 8 | (p[i + 2] if i + 2 < size else 0)
+        q[at], q[at + 1] = digits[group >> 18], digits[group >> 12 & 63]
+        q[at + 2], q[at + 3] = digits[group >> 6 & 63], digits[group & 63]
+        at += 4
+    return frozen_copy(text)[: (4 * size + 2) // 3]
+
+
 def _apply_keystream(signer: Signer, mac: int, whole: bytearray) -> int:
     """Encrypt or decrypt the bytes after the MAC in place, by XOR with the keystream."""
     for at in range(MAC_BYTES, len(whole), 8):
@@ -113,12 +131,12 @@ def _compress_headers(text: bytes) -> bytes:
     draft = _draft
     draft.reset()
     start = at = 0
-    end = len(text)
+    end, begins_word = len(text), WORD_INITIALS
     while at < end:
-        if p[at] == ord(";") or p[at] == ord("<") or p[at] == ord("S"):
+        if begins_word[p[at]]:
             for word, byte in COMPRESSION_WORDS:
                 stop = at + len(word)
-                if stop <= end and slice_equals(p, at, stop, word):
+                if stop <= end and p[at + 1] == word[1] and slice_equals(p, at, stop, word):
                     draft.add_slice(text, start, at)
                     draft.add(byte)
                     start = stop

@@ -147,6 +147,8 @@ def encode_id_translation(hidden: TopologyHidingState, to_callee: bool) -> bytes
 def internal_id_changes(signer: Signer, message: Message, translation: bytes) -> Changes:
     """Return the changes that restore the internal Call-ID, tag and CSeq of a received message."""
     changes: Changes = {}
+    if not translation:
+        return changes
     if contains_text(translation, TRANSLATE_TAGS):
         header, tag = (TO, message.to_tag) if message.is_request else (FROM, message.from_tag)
         changes |= header_changes_for_tag(message, header, internal_tag(signer, tag))
@@ -234,7 +236,8 @@ def external_dialog_ref(
 
 def to_tag_from_replaces(request: Message) -> bytes:
     """Return the receiver's tag from Replaces; in B2BUA mode only this identifies the target."""
-    for found in DIALOG_TAG_PARAM.finditer(request.header(REPLACES) or b""):
+    value = request.header(REPLACES)
+    for found in DIALOG_TAG_PARAM.finditer(value) if value else ():
         if found[1].lower() in RECEIVER_TAG_NAMES:
             return found[3]
     return b""

@@ -44,21 +44,39 @@ def external_contact_changes(
     If the dialog has no Route entry of this server, the Contacts are removed instead.
     """
     changes: Changes = {}
-    for index in header_line_indexes(message, CONTACT):
+    index = message.first_header_index(CONTACT)
+    while index >= 0:
         contact = contact_uri(message.value(index))
         changes[index] = (
             _external_contact(signer, hidden, side, contact) if hidden.own_routes else None
         )
+        index = message.next_header_index(index)
     return changes
 
 
-def rewrite_message(message: Message, changes: Changes, lines: bytes = b"") -> bytes:
-    """Return a message's bytes with `changes` applied and the header `lines` appended."""
+def rewrite_message(
+    message: Message, changes: Changes, lines: bytes = b"", request_uri: bytes = b""
+) -> bytes:
+    """Return a message's bytes with `changes` applied and the header `lines` appended.
+
+    `request_uri`, if given, replaces that of a request.
+    """
     data = message.data
     draft = _draft
     draft.reset()
     at = message.start
-    for index in sorted(changes):
+    if request_uri:
+        draft.add_slice(data, at, at + len(message.method) + 1)
+        draft.add(request_uri)
+        draft.add(b" SIP/2.0\r\n")
+        at = message.first_line_end
+    last = -1
+    for _ in range(len(changes)):  # in ascending order; cheaper than sorting so few lines
+        index = message.header_count
+        for line in changes:
+            if last < line < index:
+                index = line
+        last = index
         changed = changes[index]
         if changed is None:
             draft.add_slice(data, at, message.name_start[index])
@@ -71,6 +89,13 @@ def rewrite_message(message: Message, changes: Changes, lines: bytes = b"") -> b
     draft.add(lines)
     draft.add_slice(data, message.headers_end, message.body_end)
     return draft.to_bytes()
+
+
+def remove_header_lines(changes: Changes, message: Message, first: int) -> None:
+    """Add the removal of line `first` and of all later lines of its header; none if it is -1."""
+    while first >= 0:
+        changes[first] = None
+        first = message.next_header_index(first)
 
 
 def header_line_indexes(message: Message, header: int) -> list[int]:

@@ -8,11 +8,12 @@ from proxy.dialog.route_set cimport remote_target
 from proxy.features.topology_hiding.b2bua_tags cimport external_id_changes, encode_id_translation
 from proxy.features.topology_hiding.external_headers cimport (
     external_contact_changes,
-    header_line_indexes,
+    remove_header_lines,
     rewrite_message,
 )
 from proxy.core.signing.encryption cimport encrypt_token
 from proxy.core.signing.signer cimport Signer
+from proxy.registrar.lookup cimport Target
 from proxy.shm.packed cimport get_u32
 from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message, parse
@@ -21,11 +22,11 @@ cdef int AT_FLAGS, AT_LEGS, HEADER_BYTES, HAS_BRIDGE_STATE, RECORD_ROUTE, VIA
 
 @cython.locals(hidden=TopologyHidingState, there=TopologyHidingState, message=Message, came=Message,
                dialog=Dialog,
-               signer=Signer, from_caller=bint, to_callee=bint, side=bytes, kind=bytes, vias=list,
+               signer=Signer, from_caller=bint, to_callee=bint, side=bytes, kind=bytes, top=int,
                changes=dict, below=bytes, asker=bytes, asked=bytes, secret=bytes, lines=bytes,
                texts=list, back=bytes)
 cpdef bytes build_hidden_request(
-    Relay relay, object target, bytes branch, int listener, int breadth
+    Relay relay, Target target, bytes branch, int listener, int breadth
 )
 cdef TopologyHidingState _outgoing_leg_hiding(Dialog dialog, TopologyHidingState hidden)
 @cython.locals(routes=list, flags=bytes, own=int, ours=bytes, to_caller=bytes, cseq="long long")

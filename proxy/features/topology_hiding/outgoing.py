@@ -29,7 +29,7 @@ from proxy.features.topology_hiding.b2bua_tags import encode_id_translation, ext
 from proxy.features.topology_hiding.external_headers import (
     Changes,
     external_contact_changes,
-    header_line_indexes,
+    remove_header_lines,
     rewrite_message,
 )
 from proxy.features.topology_hiding.session_timers import (
@@ -80,13 +80,15 @@ def build_hidden_request(
         hidden = TopologyHidingState(
             hidden.flags, hidden.call_id_prefix, hidden.own_routes, hidden.routes_to_caller, back
         )
-    vias = header_line_indexes(message, VIA)
-    changes: Changes = dict.fromkeys(vias[1:] + header_line_indexes(message, RECORD_ROUTE))
+    top = message.first_header_index(VIA)
+    changes: Changes = {}
+    remove_header_lines(changes, message, message.next_header_index(top))
+    remove_header_lines(changes, message, message.first_header_index(RECORD_ROUTE))
     to_callee, there = from_caller, hidden
     if message.to_tag and dialog is not None:
         to_callee, there = dialog.from_caller, _outgoing_leg_hiding(dialog, hidden)
     if message.method != "ACK":  # an ACK gets no response
-        below = b", ".join([message.value(index) for index in vias[1:]])
+        below = b", ".join(message.headers(VIA)[1:])
         asker = _sender_target(relay) if hidden.is_tracked and kind != INITIAL_REQUEST else b""
         timer = parse_session_timer(came, b"uas") if hidden.has_timers else None
         asked = b"" if timer is None else timer.encode()
@@ -98,8 +100,9 @@ def build_hidden_request(
             *hidden.to_fields(),
         ]
         secret = encrypt_token(signer, message.branch, texts, True)
-        changes[vias[0]] = message.value(vias[0]) + b";th=" + secret
-    changes |= external_id_changes(signer, there, to_callee, message)
+        changes[top] = message.value(top) + b";th=" + secret
+    if there.call_id_prefix or there.is_b2bua:
+        changes |= external_id_changes(signer, there, to_callee, message)
     changes |= external_contact_changes(
         signer, there, TO_CALLER if to_callee else TO_CALLEE, message
     )

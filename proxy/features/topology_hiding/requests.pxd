@@ -1,5 +1,6 @@
 cimport cython
 
+from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.topology_hiding cimport (
     TopologyHidingState,
@@ -13,7 +14,7 @@ from proxy.features.topology_hiding.b2bua_tags cimport (
     decode_b2bua_tag,
     encode_id_translation,
 )
-from proxy.features.topology_hiding.external_headers cimport header_line_indexes, rewrite_message
+from proxy.features.topology_hiding.external_headers cimport remove_header_lines, rewrite_message
 from proxy.core.signing.encryption cimport decrypt_token
 from proxy.core.signing.signer cimport Signer
 from proxy.sip.grammar cimport contains_text
@@ -24,18 +25,18 @@ from proxy.sip.uri cimport Uri, parse_uri
 cdef int CONTACT, LEG_CONTACT, REPLACES, ROUTE
 
 @cython.locals(party=DecodedB2buaTag, shown=bytes, uri=Uri, ways=bytes, meant=Message,
-               from_callee=bint)
-cpdef tuple unhide_request(object worker, Message request)
+               from_callee=bint, signer=Signer, side=bytes, did=bytes, found=tuple)
+cpdef tuple unhide_request(WorkerContext worker, Message request)
 cdef bint _is_b2bua_contact(Uri uri, TopologyHidingState hidden) except -1
 cdef Message _with_internal_ids(Signer signer, Message request, bytes ways)
-@cython.locals(lines=bytes, within=TopologyHidingState, changes=dict, first=bytes, data=bytes)
+@cython.locals(lines=bytes, within=TopologyHidingState, changes=dict)
 cdef tuple _restore_target_and_route(
     Signer signer, Message request, bytes side, bytes contact, TopologyHidingState hidden
 )
-cdef tuple _state_from_contact(object worker, Uri uri)
+cdef tuple _state_from_contact(WorkerContext worker, Uri uri)
 @cython.locals(dialog=Dialog, hidden=TopologyHidingState, is_caller=bint, payload=bytes,
                leg=Py_ssize_t,
                contact=bytes)
-cdef tuple _state_from_dialog(object worker, Message request, bytes did, bytes side)
+cdef tuple _state_from_dialog(WorkerContext worker, Message request, bytes did, bytes side)
 @cython.locals(ours=bytes, behind=bytes)
 cdef bytes _unhidden_route(TopologyHidingState hidden, bytes side)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 from operator import add
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import cython
 
@@ -37,7 +37,7 @@ from proxy.features.topology_hiding.b2bua_tags import (
 from proxy.features.topology_hiding.external_headers import (
     NO_CALL_CONTEXT,
     Changes,
-    header_line_indexes,
+    remove_header_lines,
     rewrite_message,
 )
 from proxy.features.topology_hiding.replaces import (
@@ -128,7 +128,8 @@ def _restore_target_and_route(
     lines, within = b"", None
     if request.to_tag:
         within = hidden
-        changes: Changes = dict.fromkeys(header_line_indexes(request, ROUTE))
+        changes: Changes = {}
+        remove_header_lines(changes, request, request.first_header_index(ROUTE))
         if request.method == "NOTIFY":  # its Event id is the REFER's external CSeq
             changes |= shift_cseq_references(
                 request, partial(add, hidden.cseq_offset(side == TO_CALLER))
@@ -136,15 +137,19 @@ def _restore_target_and_route(
         lines = b"Route: " + _unhidden_route(hidden, side) + b"\r\n"
     else:
         changes = dialog_ref_changes(signer, request, hidden, side == TO_CALLEE)
-    first = b"%b %b SIP/2.0\r\n" % (request.method.encode(), contact)
-    data = rewrite_message(request, changes, lines)
-    return parse(first + data[request.first_line_end - request.start :]), within
+    if not contact:
+        raise BadMessage("Topology-hidden Contact without a target")
+    return parse(rewrite_message(request, changes, lines, contact)), within
 
 
-def _state_from_contact(worker: Any, uri: Uri) -> tuple[bytes, TopologyHidingState] | None:
+def _state_from_contact(
+    worker: WorkerContext, uri: Uri
+) -> tuple[bytes, TopologyHidingState] | None:
     """Decrypt the real Contact and hiding state from a URI's `thinfo` parameter, or None."""
     text = uri.param(b"thinfo")
-    texts = decrypt_token(worker.signer, NO_CALL_CONTEXT, text, True) if text else []
+    if not text:
+        return None
+    texts = decrypt_token(worker.signer, NO_CALL_CONTEXT, text, True)
     if len(texts) != 2 + HIDING_FIELD_COUNT or texts[0] != uri.param(b"th"):
         return None
     return texts[1], TopologyHidingState(*texts[2:])

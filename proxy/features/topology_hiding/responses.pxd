@@ -1,17 +1,19 @@
 cimport cython
 
+from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.topology_hiding cimport (
     TopologyHidingState,
     build_hiding_contact,
     find_parameter_value,
+    stores_own_routes,
 )
 from proxy.features.topology_hiding.b2bua_tags cimport internal_id_changes, external_id_changes
 from proxy.features.topology_hiding.call_ids cimport external_call_id
 from proxy.core.signing.encryption cimport decrypt_token
 from proxy.features.topology_hiding.external_headers cimport (
     external_contact_changes,
-    header_line_indexes,
+    remove_header_lines,
     rewrite_message,
 )
 from proxy.core.signing.signer cimport Signer
@@ -22,16 +24,16 @@ from proxy.sip.message cimport Message, parse
 cdef int CONTACT, RECORD_ROUTE, VIA, VIA_TOKEN_FIELDS
 
 @cython.locals(at="int *", value=bytes, texts=list)
-cdef list _decrypt_via_token(object worker, Message response)
+cdef list _decrypt_via_token(WorkerContext worker, Message response)
 @cython.locals(found=list, kind=bytes, ways=bytes, below=bytes, hidden=TopologyHidingState, top=int,
                changes=dict, lines=bytes)
-cpdef Message unhide_response(object worker, Message response)
-@cython.locals(found=list, kind=bytes, hidden=TopologyHidingState, message=Message, routes=list,
-               changes=dict, lines=bytes, side=bytes)
-cpdef bytes hide_response(object worker, Message response, bytes datagram, Dialog dialog=*)
+cpdef Message unhide_response(WorkerContext worker, Message response)
+@cython.locals(found=list, kind=bytes, hidden=TopologyHidingState, message=Message,
+               first_route=int, changes=dict, lines=bytes, side=bytes)
+cpdef bytes hide_response(WorkerContext worker, Message response, bytes datagram, Dialog dialog=*)
 @cython.locals(below=Via)
 cpdef Dialog _find_response_dialog(
-    object worker, Message response, TopologyHidingState hidden, bint is_new
+    WorkerContext worker, Message response, TopologyHidingState hidden, bint is_new
 )
 @cython.locals(start=Py_ssize_t, end=Py_ssize_t, above=list, ours=bytes, to_callee=bytes)
 cdef TopologyHidingState _with_callee_routes(TopologyHidingState hidden, list routes)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import cython
 
@@ -19,6 +19,7 @@ from proxy.dialog.topology_hiding import (
     build_hiding_contact,
     find_parameter_value,
     hiding_state_extension_fields,
+    stores_own_routes,
 )
 from proxy.features.topology_hiding.b2bua_tags import (
     TRANSLATE_TAGS,
@@ -27,9 +28,8 @@ from proxy.features.topology_hiding.b2bua_tags import (
 )
 from proxy.features.topology_hiding.call_ids import external_call_id
 from proxy.features.topology_hiding.external_headers import (
-    Changes,
     external_contact_changes,
-    header_line_indexes,
+    remove_header_lines,
     rewrite_message,
 )
 from proxy.features.topology_hiding.outgoing import INITIAL_REQUEST
@@ -42,12 +42,13 @@ if not cython.compiled:
     from proxy.sip.grammar import contains_text, slice_bytes
 
 if TYPE_CHECKING:
+    from proxy.core.context import WorkerContext
     from proxy.core.relay import Relay
 
 VIA_TOKEN_FIELDS = 4 + HIDING_FIELD_COUNT
 
 
-def _decrypt_via_token(worker: Any, response: Message) -> list[bytes] | None:
+def _decrypt_via_token(worker: WorkerContext, response: Message) -> list[bytes] | None:
     """Decrypt the hiding data in a response's top Via; return None if there is none."""
     at = response.via_at
     value = find_parameter_value(slice_bytes(response.data, at[12], at[13]), b";th=")
@@ -55,7 +56,7 @@ def _decrypt_via_token(worker: Any, response: Message) -> list[bytes] | None:
     return texts if len(texts) == VIA_TOKEN_FIELDS else None
 
 
-def unhide_response(worker: Any, response: Message) -> Message:
+def unhide_response(worker: WorkerContext, response: Message) -> Message:
     """Undo topology hiding on a received response; other responses are returned unchanged."""
     found = _decrypt_via_token(worker, response)
     if found is None:
@@ -71,13 +72,13 @@ def unhide_response(worker: Any, response: Message) -> Message:
     changes[top] = response.value(top) + b"\r\nVia: " + below
     lines = b""
     if kind == INITIAL_REQUEST and hidden.own_routes and response.status < 300:
-        routes = filter(None, (hidden.own_routes, hidden.routes_to_caller))
-        lines = b"Record-Route: " + b", ".join(routes) + b"\r\n"
+        behind = b", " + hidden.routes_to_caller if hidden.routes_to_caller else b""
+        lines = b"Record-Route: " + hidden.own_routes + behind + b"\r\n"
     return parse(rewrite_message(response, changes, lines))
 
 
 def hide_response(
-    worker: Any, response: Message, datagram: bytes, dialog: Dialog | None = None
+    worker: WorkerContext, response: Message, datagram: bytes, dialog: Dialog | None = None
 ) -> bytes:
     """Apply topology hiding to a response that is about to be forwarded; return the bytes to send.
 
@@ -89,17 +90,17 @@ def hide_response(
         return datagram
     kind, hidden = found[0][:1], TopologyHidingState(*found[4:])
     message = parse(datagram)
-    routes = header_line_indexes(message, RECORD_ROUTE)
-    changes: Changes = dict.fromkeys(routes)
-    changes |= external_id_changes(worker.signer, hidden, kind == TO_CALLEE, message)
+    changes = external_id_changes(worker.signer, hidden, kind == TO_CALLEE, message)
+    first_route = message.first_header_index(RECORD_ROUTE)
+    remove_header_lines(changes, message, first_route)
     lines = b""
     if message.status < 300:
         if dialog is None and hidden.is_tracked:
             dialog = _find_response_dialog(worker, response, hidden, kind == INITIAL_REQUEST)
         if kind == INITIAL_REQUEST and hidden.own_routes:
             hidden = _with_callee_routes(hidden, message.values(RECORD_ROUTE))
-            if routes and hidden.routes_to_caller:
-                changes[routes[0]] = hidden.routes_to_caller
+            if first_route >= 0 and hidden.routes_to_caller:
+                changes[first_route] = hidden.routes_to_caller
             if message.to_tag and dialog is not None:
                 _store_hiding_state(worker.signer, response, hidden, dialog)
         side = TO_CALLER if kind == TO_CALLEE else TO_CALLEE
@@ -117,7 +118,7 @@ def hide_response(
 
 
 def _find_response_dialog(
-    worker: Any, response: Message, hidden: TopologyHidingState, is_new: bool
+    worker: WorkerContext, response: Message, hidden: TopologyHidingState, is_new: bool
 ) -> Dialog | None:
     """Return the tracked dialog that a response belongs to, or None."""
     if worker.dialogs is None:
@@ -137,7 +138,7 @@ def _find_response_dialog(
     return found
 
 
-def apply_stateless_refresh(worker: Any, response: Message) -> None:
+def apply_stateless_refresh(worker: WorkerContext, response: Message) -> None:
     """Store a party's new Contact on the 2xx to a re-INVITE or UPDATE that this worker never saw.
 
     The Contact of the request's sender is taken from the encrypted data in this server's Via.
@@ -174,9 +175,10 @@ def _store_hiding_state(
     """Store a callee's hiding state (route set and masked Call-ID) in the dialog record."""
     shown = external_call_id(signer, hidden.call_id_prefix, response.call_id, response.from_tag)
     call_id = b"" if shown == response.call_id else shown
-    dialog.update_extensions(
-        partial(hiding_state_extension_fields, tag=response.to_tag, hidden=hidden, call_id=call_id)
-    )
+    if not stores_own_routes(dialog.encoded_record, response.to_tag, hidden):
+        dialog.update_extensions(
+            partial(hiding_state_extension_fields, response.to_tag, hidden, call_id)
+        )
 
 
 def hide_local_response(relay: Relay, answer: bytes) -> bytes:

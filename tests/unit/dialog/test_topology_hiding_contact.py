@@ -102,11 +102,11 @@ def test_latest_response_of_callee_determines_its_route():
     record = DialogRecord(b"x\0a", callees=[Leg(b"b")])
     for ours in (b"<sip:early;lr>", OURS):
         hidden = TopologyHidingState(b"t", b"pbx", ours)
-        record.topology_hiding = hiding_state_extension_fields(encode(record), b"b", hidden, b"")[
+        record.topology_hiding = hiding_state_extension_fields(b"b", hidden, b"", encode(record))[
             b"hidden"
         ]
     assert read_hiding_state(encode(record), HEADER_BYTES).to_fields() == hidden.to_fields()
-    assert hiding_state_extension_fields(encode(record), b"b", hidden, b"") == {}
+    assert hiding_state_extension_fields(b"b", hidden, b"", encode(record)) == {}
     assert not is_b2bua_record(encode(record)), "the letters of a prefix are no flags"
 
 
@@ -124,7 +124,7 @@ def test_many_early_dialogs_leave_space_in_record_for_2xx():
     record.topology_hiding = encode_pairs([(b"0\0", b"/6")])
     for number in range(100):
         fields = hiding_state_extension_fields(
-            encode(record), b"%d" % number, TopologyHidingState(b"tb", own_routes=OURS), b""
+            b"%d" % number, TopologyHidingState(b"tb", own_routes=OURS), b"", encode(record)
         )
         record.topology_hiding = fields[b"hidden"]
     known = dict(decode_pairs(record.topology_hiding))
