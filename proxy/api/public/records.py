@@ -176,13 +176,15 @@ class Table:
         """
         return _decode_value(self._table.setdefault(encode_text(key), value, seconds))
 
-    def increment(self, key: str, by: int = 1) -> int:
-        """Add to a counter atomically and return its new value. Its expiry does not change.
+    def increment(self, key: str, by: int = 1, seconds: float | None = None) -> int:
+        """Add to a counter atomically and return its new value.
+
+        Its expiry does not change, unless `seconds` restarts it for what this node has counted.
 
         Example:
             calls = request.table("calls_today").increment(user.aor)
         """
-        return self._table.increment(encode_text(key), by)
+        return self._table.increment(encode_text(key), by, seconds)
 
     def remove(self, key: str) -> bool:
         """Remove a key; return True if it had a value.
