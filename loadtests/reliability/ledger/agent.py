@@ -1,0 +1,407 @@
+"""An RFC 3261 user agent without I/O, which notes what happens to each of its call legs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from typing import Final
+
+from loadtests.phones.credentials import Credentials
+from loadtests.phones.wire import SDP, T1, T2, TRANSACTION_TIMEOUT_S, Packet
+from loadtests.reliability.ledger.scheduler import Scheduler
+
+DOMAIN: Final = "example.com"
+PASSWORD: Final = "ledger"
+TIMED_OUT: Final = 1  # pseudo status: no final response arrived
+MAX_CHALLENGES: Final = 3
+# Without REFER, the server carries out transfers itself.
+ALLOW: Final = "Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, NOTIFY, UPDATE\r\n"
+CHALLENGE: Final = 'Proxy-Authenticate: Digest realm="carrier", nonce="4e6f6e6365", qop="auth"\r\n'
+
+Address = tuple[str, int]
+ResponseHandler = Callable[[int, Packet | None], object]
+
+
+@dataclass(eq=False)
+class Leg:
+    """One user agent's side of an INVITE dialog. A time is 0 until the event has happened."""
+
+    agent: Agent
+    call_id: str
+    local: str  # the From header of this side's requests
+    remote: str
+    target: str
+    began_at: float
+    route: list[str] = field(default_factory=list)
+    local_cseq: int = 0
+    remote_cseq: int = 0
+    status: int = 0  # of the initial INVITE
+    final_at: float = 0.0
+    acked_at: float = 0.0
+    ended_at: float = 0.0
+    ended_by: str = ""  # "own BYE", "BYE", "CANCEL", "rejection" or "no ACK"
+    bye_status: int = 0  # the response to its own BYE
+    bye_done_at: float = 0.0
+    reinvites: int = 0  # received
+    is_reinviting: bool = False
+    invite: Transaction | None = None
+    on_event: Callable[[str], object] = lambda _: None
+
+    @property
+    def is_up(self) -> bool:
+        """True from the 2xx until the dialog ends."""
+        return self.status == 200 and not self.ended_at
+
+    def end(self, cause: str) -> None:
+        """Note the end of the leg, unless it has already ended."""
+        if not self.ended_at:
+            self.ended_at, self.ended_by = self.agent.scheduler.now, cause
+            self.on_event("ended")
+
+
+@dataclass(eq=False)
+class Transaction:
+    """A client or server transaction, with the message that it retransmits."""
+
+    request: Packet
+    leg: Leg | None = None
+    message: bytes = b""
+    status: int = 0  # of the latest response
+    is_retransmitting: bool = False
+    on_response: ResponseHandler = lambda *_: None
+    acks: dict[str, bytes] = field(default_factory=dict)  # by the response's To tag
+
+
+class Agent:
+    """A phone, a carrier or a voicemail server that sends everything to one proxy."""
+
+    def __init__(
+        self,
+        role: str,
+        user: str,
+        address: Address,
+        scheduler: Scheduler,
+        send: Callable[[Agent, bytes], object],
+    ) -> None:
+        self.role, self.user, self.address, self.scheduler = role, user, address, scheduler
+        self.challenges_calls = False
+        self.is_dead = False
+        self.on_call: Callable[[Leg, Packet], object] = lambda leg, _: self.finish(leg, 404)
+        self._send = send
+        self._hostport = "{}:{}".format(*address)
+        self._contact = f"Contact: <sip:{user}@{self._hostport}>\r\n"
+        self._numbers = count(1)
+        self._clients: dict[tuple[str, str], Transaction] = {}  # by branch and method
+        self._servers: dict[tuple[str, str], Transaction] = {}
+        self._legs: dict[tuple[str, str], Leg] = {}  # by Call-ID and local tag
+        # by Call-ID, From tag and CSeq number, to match ACKs and merged requests
+        self._invites: dict[tuple[str, str, str], Transaction] = {}
+
+    def receive(self, data: bytes) -> None:
+        """Process one datagram."""
+        if self.is_dead:
+            return
+        message = Packet(data)
+        if message.status:
+            self._on_response(message)
+        elif message.method == "ACK":
+            self._on_ack(message)
+        elif known := self._servers.get((message.branch, message.method)):
+            self._transmit(known.message)
+        else:
+            server = self._servers[message.branch, message.method] = Transaction(message)
+            self._on_request(server)
+
+    # -- Requests that this agent sends ------------------------------------------------------------
+
+    def register(self, on_response: ResponseHandler) -> None:
+        """Register this agent's contact for an hour."""
+        leg = self._new_leg(f"<sip:{self.user}@{DOMAIN}>", f"sip:{DOMAIN}")
+        self.request(leg, "REGISTER", on_response, "Expires: 3600\r\n")
+
+    def dial(self, number: str, host: str, headers: str = "") -> Leg:
+        """Send an INVITE and return the caller's leg."""
+        leg = self._new_leg(f"<sip:{number}@{host}>", f"sip:{number}@{host}")
+        self._legs[leg.call_id, leg.local.rpartition("=")[2]] = leg
+        self.request(leg, "INVITE", partial(self._on_call_response, leg), headers)
+        return leg
+
+    def cancel(self, leg: Leg) -> None:
+        """Cancel a call that has had a provisional response."""
+        assert leg.invite is not None
+        self._start_client(Transaction(Packet(_hop_by_hop("CANCEL", leg.invite.request))))
+
+    def hang_up(self, leg: Leg) -> None:
+        """Send a BYE if the leg is up."""
+
+        def on_response(status: int, _: Packet | None) -> None:
+            if status >= 200 or status == TIMED_OUT:
+                leg.bye_status, leg.bye_done_at = status, self.scheduler.now
+
+        if leg.is_up:
+            self.request(leg, "BYE", on_response)
+            leg.end("own BYE")
+
+    def reinvite(self, leg: Leg, on_final: Callable[[int], object]) -> None:
+        """Send a re-INVITE, and pass its final status to `on_final`."""
+
+        def on_response(status: int, _: Packet | None) -> None:
+            if status >= 200 or status == TIMED_OUT:
+                leg.is_reinviting = False
+                on_final(status)
+
+        leg.is_reinviting = True
+        self.request(leg, "INVITE", on_response)
+
+    def request(
+        self,
+        leg: Leg,
+        method: str,
+        on_response: ResponseHandler,
+        headers: str = "",
+        authorization: str = "",
+        challenges: int = 0,
+    ) -> None:
+        """Send a request, and repeat it with credentials if it is challenged."""
+
+        def on_any_response(status: int, response: Packet | None) -> None:
+            login = Credentials(self.user, PASSWORD)
+            if response and challenges < MAX_CHALLENGES and login.store_challenge(response):
+                proof = login.authorization_header(method, leg.target, self._new_token())
+                self.request(leg, method, on_response, headers, proof, challenges + 1)
+            else:
+                on_response(status, response)
+
+        leg.local_cseq += 1
+        data = self._build_request(leg, method, leg.local_cseq, headers + authorization)
+        client = Transaction(Packet(data), leg, on_response=on_any_response)
+        if method == "INVITE" and not leg.status:
+            leg.invite = client
+        self._start_client(client)
+
+    def _new_token(self) -> str:
+        return f"{self.user.lstrip('+')}-{next(self._numbers)}"
+
+    def _new_leg(self, remote: str, target: str) -> Leg:
+        host = DOMAIN if self.role == "phone" else self.address[0]
+        local = f"<sip:{self.user}@{host}>;tag={self._new_token()}"
+        return Leg(self, f"id-{self._new_token()}", local, remote, target, self.scheduler.now)
+
+    def _build_request(self, leg: Leg, method: str, cseq: int, headers: str = "") -> bytes:
+        route = "".join(f"Route: {each}\r\n" for each in leg.route)
+        contact = "" if method in ("ACK", "BYE") else self._contact
+        return (
+            f"{method} {leg.target} SIP/2.0\r\n"
+            f"Via: SIP/2.0/UDP {self._hostport};branch=z9hG4bK{self._new_token()};rport\r\n"
+            f"Max-Forwards: 70\r\n{route}From: {leg.local}\r\nTo: {leg.remote}\r\n"
+            f"Call-ID: {leg.call_id}\r\nCSeq: {cseq} {method}\r\n"
+            f"{contact}{headers}{_body(has_sdp=method == 'INVITE')}"
+        ).encode()
+
+    def _start_client(self, client: Transaction) -> None:
+        request = client.request
+        self._clients[request.branch, request.method] = client
+        longest = TRANSACTION_TIMEOUT_S if request.method == "INVITE" else T2
+        self._send_reliably(client, request.data, longest, client.on_response, TIMED_OUT, None)
+
+    def _send_reliably(
+        self,
+        transaction: Transaction,
+        data: bytes,
+        longest_s: float,
+        on_timeout: Callable[..., object],
+        *arguments: object,
+    ) -> None:
+        """Send a message, and retransmit it until that is stopped or times out (RFC 3261 §17)."""
+        deadline = self.scheduler.now + TRANSACTION_TIMEOUT_S
+
+        def transmit(interval_s: float) -> None:
+            if not transaction.is_retransmitting:
+                return
+            if self.scheduler.now >= deadline:
+                transaction.is_retransmitting = False
+                on_timeout(*arguments)
+                return
+            self._transmit(data)
+            next_at = min(self.scheduler.now + interval_s, deadline)
+            self.scheduler.call_at(next_at, transmit, min(2 * interval_s, longest_s))
+
+        transaction.message, transaction.is_retransmitting = data, True
+        transmit(T1)
+
+    def _transmit(self, data: bytes) -> None:
+        if data and not self.is_dead:
+            self._send(self, data)
+
+    def _on_response(self, response: Packet) -> None:
+        client = self._clients.get((response.branch, response.method))
+        if client is None:
+            return
+        status, is_invite = response.status, response.method == "INVITE"
+        if is_invite or status >= 200:
+            client.is_retransmitting = False
+        if is_invite and status >= 200:
+            self._acknowledge(client, response)
+        if client.status < 200:
+            client.status = status
+            client.on_response(status, response)
+
+    def _acknowledge(self, client: Transaction, response: Packet) -> None:
+        """Send the ACK, and a BYE for a 2xx that is no longer wanted (RFC 3261 §13.2.2.4)."""
+        leg, tag = client.leg, response.tag("to")
+        assert leg is not None
+        if response.status >= 300:
+            self._transmit(_hop_by_hop("ACK", client.request, response.get("to")))
+            return
+        if tag in client.acks:
+            self._transmit(client.acks[tag])
+            return
+        is_unwanted = False
+        if not client.request.tag("to"):
+            if is_unwanted := bool(leg.status):
+                leg = Leg(self, leg.call_id, leg.local, "", "", leg.began_at, status=200)
+                leg.local_cseq = int(_cseq(response))
+            leg.remote, leg.route = response.get("to"), response.route[::-1]
+        leg.target = response.target or leg.target
+        client.acks[tag] = self._build_request(leg, "ACK", int(_cseq(response)))
+        self._transmit(client.acks[tag])
+        if is_unwanted:
+            self.hang_up(leg)
+
+    def _on_call_response(self, leg: Leg, status: int, _: Packet | None) -> None:
+        if 100 <= status < 200:
+            leg.on_event("ringing" if status > 100 else "trying")
+        elif not leg.status:
+            leg.status, leg.final_at = status, self.scheduler.now
+            if status == 200:
+                leg.acked_at = leg.final_at
+                leg.on_event("answered")
+            else:
+                leg.end("rejection")
+
+    # -- Requests that this agent receives ---------------------------------------------------------
+
+    def ring(self, leg: Leg) -> None:
+        """Send 180 for an incoming call that has no final response yet."""
+        if leg.invite is not None and not leg.status:
+            self._respond(leg.invite, 180)
+
+    def finish(self, leg: Leg, status: int) -> None:
+        """Answer or reject an incoming call that has no final response yet."""
+        if leg.invite is not None and not leg.status:
+            leg.status, leg.final_at = status, self.scheduler.now
+            self._respond(leg.invite, status)
+            if status != 200:
+                leg.end("CANCEL" if status == 487 else "rejection")
+
+    def _on_request(self, server: Transaction) -> None:
+        request = server.request
+        if request.method == "CANCEL":
+            invite = self._servers.get((request.branch, "INVITE"))
+            self._respond(server, 481 if invite is None else 200)
+            if invite is not None and invite.leg is not None:
+                self.finish(invite.leg, 487)
+        elif request.tag("to"):
+            self._on_in_dialog_request(server)
+        elif request.method == "INVITE":
+            self._on_invite(server)
+        else:  # a gateway's health check or registration
+            granted = f"Contact: {request.get('contact')}\r\nExpires: 600\r\n"
+            self._respond(server, 200, granted * (request.method == "REGISTER"))
+
+    def _on_invite(self, server: Transaction) -> None:
+        request = server.request
+        first = self._invites.setdefault(_invite_key(request), server)
+        if first is not server and first.status < 300:
+            self._respond(server, 482)  # a merged request (RFC 3261 §8.2.2.2)
+            return
+        self._invites[_invite_key(request)] = server
+        if self.challenges_calls and not request.get("proxy-authorization"):
+            self._respond(server, 407, CHALLENGE)
+            return
+        tag = self._new_token()
+        local, remote = f"{request.get('to')};tag={tag}", request.get("from")
+        leg = Leg(self, request.get("call-id"), local, remote, request.target, self.scheduler.now)
+        leg.route, leg.remote_cseq, leg.invite = request.route, int(_cseq(request)), server
+        server.leg = self._legs[leg.call_id, tag] = leg
+        self._respond(server, 100)
+        self.on_call(leg, request)
+
+    def _on_in_dialog_request(self, server: Transaction) -> None:
+        request, cseq = server.request, int(_cseq(server.request))
+        leg = self._legs.get((request.get("call-id"), request.tag("to")))
+        if leg is None or (leg.ended_at and (leg.bye_done_at or leg.ended_by != "own BYE")):
+            self._respond(server, 481)
+        elif cseq < leg.remote_cseq:  # RFC 3261 §12.2.2
+            self._respond(server, 500)
+        elif request.method == "INVITE" and leg.is_reinviting:
+            self._respond(server, 491)
+        else:
+            leg.remote_cseq, server.leg = cseq, leg
+            if request.method == "INVITE":
+                self._invites[_invite_key(request)] = server
+                leg.target, leg.reinvites = request.target or leg.target, leg.reinvites + 1
+            self._respond(server, 200)
+            if request.method == "BYE":
+                leg.end("BYE")
+            elif request.method == "NOTIFY" and request.body.startswith("SIP/2.0 200"):
+                leg.on_event("transferred")
+
+    def _on_ack(self, ack: Packet) -> None:
+        server = self._servers.get((ack.branch, "INVITE")) or self._invites.get(_invite_key(ack))
+        if server is None or server.status < 200:
+            return
+        server.is_retransmitting = False
+        if (leg := server.leg) is not None and leg.is_up and not leg.acked_at:
+            leg.acked_at = self.scheduler.now
+            leg.on_event("acked")
+
+    def _respond(self, server: Transaction, status: int, headers: str = "") -> None:
+        request, leg = server.request, server.leg
+        is_invite = request.method == "INVITE"
+        to = request.get("to")
+        if status > 100 and not request.tag("to"):
+            to = f"{to};tag={self._new_token()}" if leg is None else leg.local
+        copied = ("via", "record-route", "from", "call-id", "cseq")
+        lines = "".join(f"{name}: {value}\r\n" for name, value in request.headers if name in copied)
+        contact = self._contact if is_invite and 100 < status < 300 else ""
+        body = _body(has_sdp=is_invite and status == 200)
+        data = f"SIP/2.0 {status} Status\r\n{lines}To: {to}\r\n{contact}{headers}{body}".encode()
+        server.status, server.message = status, data
+        if is_invite and status >= 200:
+            self._send_reliably(server, data, T2, self._on_missing_ack, server)
+        else:
+            self._transmit(data)
+
+    def _on_missing_ack(self, server: Transaction) -> None:
+        """End a dialog whose 2xx was never acknowledged (RFC 3261 §13.3.1.4)."""
+        if server.status == 200 and server.leg is not None and server.leg.is_up:
+            self.request(server.leg, "BYE", lambda *_: None)
+            server.leg.end("no ACK")
+
+
+def _cseq(message: Packet) -> str:
+    return message.get("cseq").partition(" ")[0]
+
+
+def _invite_key(request: Packet) -> tuple[str, str, str]:
+    return request.get("call-id"), request.tag("from"), _cseq(request)
+
+
+def _body(has_sdp: bool) -> str:
+    if not has_sdp:
+        return "Content-Length: 0\r\n\r\n"
+    return f"{ALLOW}Content-Type: application/sdp\r\nContent-Length: {len(SDP)}\r\n\r\n{SDP}"
+
+
+def _hop_by_hop(method: str, invite: Packet, to: str = "") -> bytes:
+    """Build the CANCEL for an INVITE, or the ACK for its failure response."""
+    route = "".join(f"Route: {each}\r\n" for each in invite.all("route"))
+    return (
+        f"{method} {invite.uri} SIP/2.0\r\nVia: {invite.get('via')}\r\nMax-Forwards: 70\r\n{route}"
+        f"From: {invite.get('from')}\r\nTo: {to or invite.get('to')}\r\n"
+        f"Call-ID: {invite.get('call-id')}\r\nCSeq: {_cseq(invite)} {method}\r\n"
+        f"{_body(has_sdp=False)}"
+    ).encode()

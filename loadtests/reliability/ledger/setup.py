@@ -1,0 +1,60 @@
+"""The configuration and the policy of docs/provider.md, as the ledger test runs them."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+from loadtests.nodes.servers import ROOT
+from loadtests.reliability.ledger.traffic import HIDE_HEADER, VIRTUAL_IP
+
+NODE_IPS: Final = {1: "192.0.2.10", 2: "192.0.2.11"}
+PING_INTERVAL_S: Final = 8  # short, so that most calls are pinged
+CDR_FILE: Final = "cdr.jsonl"
+_ROUTE: Final = "    if number.startswith(OURS):\n"
+_HIDING: Final = f'    if "{HIDE_HEADER}" in request.headers:\n        request.hide_topology()\n'
+
+
+def _read_tutorial(language: str) -> list[str]:
+    return re.findall(rf"(?s)```{language}\n(.*?)```", (ROOT / "docs/provider.md").read_text())
+
+
+def _replace(text: str, *changes: tuple[str, str]) -> str:
+    for pattern, replacement in changes:
+        text, found = re.subn(pattern, replacement, text)
+        assert found, f"docs/provider.md no longer has {pattern!r}"
+    return text
+
+
+def build_policy() -> str:
+    """Return the tutorial's policy, which also hides the topology of calls that ask for it."""
+    return _replace(_read_tutorial("python")[0], (re.escape(_ROUTE), _HIDING + _ROUTE))
+
+
+def build_config(node: int, folder: Path, peer_key: str = "", is_anycast: bool = False) -> str:
+    """Return a node's configuration, without TLS.
+
+    Its `runtime_dir` is `var` in `folder`, and its CDR file is in `folder` itself. Without the
+    peer's public key, the cluster link is not encrypted and users are not replicated.
+    """
+    server, cluster = _read_tutorial("toml")
+    dialog = f'cdr_file = "{folder / CDR_FILE}"\noptions_ping_interval = {PING_INTERVAL_S}\n'
+    dialog += "" if is_anycast else 'sharing_tag = "vip"\n'
+    peer = 3 - node
+    secure = [("peer_keys = .*", f'peer_keys = {{ {peer} = "{peer_key}" }}')]
+    insecure = [("peer_keys = .*\nkey_file = .*", "insecure = true"), ("provisioned = .*", "")]
+    return _replace(
+        server,
+        ("id = 1", f"id = {node}"),
+        (r"tls = .*\n\n\[tls\]\n.*\n.*\n", ""),
+        (NODE_IPS[1], VIRTUAL_IP),
+        ("/var/lib/sipherd", str(folder / "var")),
+        (r"\[dialog\]\n", f"[dialog]\n{dialog}"),
+    ) + _replace(
+        cluster,
+        ("bind = .*", f'bind = "tcp://{NODE_IPS[node]}:5555"'),
+        ("peers = .*", f'peers = {{ {peer} = "tcp://{NODE_IPS[peer]}:5555" }}'),
+        *(secure if peer_key else insecure),
+        ("tags = .*", "anycast = true" if is_anycast else r"\g<0>"),
+    )

@@ -1,0 +1,270 @@
+"""The calls of the ledger test: their kinds, and what each party does.
+
+The numbers and addresses are those of docs/provider.md. Every call has its own phones and dials its
+own number, which identifies it in the CDRs and at the carriers.
+"""
+
+from __future__ import annotations
+
+import random
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, NamedTuple
+
+from loadtests.phones.wire import Packet
+from loadtests.reliability.ledger.agent import DOMAIN, TIMED_OUT, Address, Agent, Leg
+from loadtests.reliability.ledger.scheduler import Scheduler
+
+VIRTUAL_IP: Final = "192.0.2.100"
+PHONES_IP: Final = "198.51.100.1"
+GATEWAYS: Final = {"north": "203.0.113.1", "south": "203.0.113.2", "box": "192.0.2.20"}
+OUR_PREFIX, FIXED_PREFIX, MOBILE_PREFIX = "+4930555", "+4940777", "+4917777"
+FIRST_PORT: Final = 10_000
+NEVER: Final = 0  # as a final status: the callee lets it ring
+PATIENCE_S: Final = 70.0  # after which a caller cancels a call that should have been answered
+HIDE_HEADER: Final = "X-Hide"  # asks the policy for topology hiding
+_NUMBER: Final = re.compile(r"sip:(\+\d+)@")
+
+
+class CallKind(NamedTuple):
+    """A kind of call, with the outcome that it must have."""
+
+    weight: int
+    prefix: str  # of the dialled number
+    callee_status: int  # how the phone or the carrier responds
+    answered_by: tuple[str, ...]  # the roles that may answer; empty if the call fails
+    is_incoming: bool = False  # the caller is a carrier
+
+
+CARRIERS: Final = ("north", "south")
+KINDS: Final = {
+    "local": CallKind(4, OUR_PREFIX, 200, ("phone",)),
+    "incoming": CallKind(3, OUR_PREFIX, 200, ("phone",), is_incoming=True),
+    "outgoing": CallKind(5, FIXED_PREFIX, 200, CARRIERS),
+    "mobile": CallKind(1, MOBILE_PREFIX, 200, ("south",)),
+    "overflow": CallKind(2, FIXED_PREFIX, 200, ("south",)),  # north responds 503
+    "outgoing busy": CallKind(1, FIXED_PREFIX, 486, ()),
+    "busy": CallKind(1, OUR_PREFIX, 486, ("box",)),
+    "unanswered": CallKind(2, OUR_PREFIX, NEVER, ("box",)),
+    "cancelled": CallKind(2, OUR_PREFIX, NEVER, ()),
+    "outgoing cancelled": CallKind(2, FIXED_PREFIX, NEVER, ()),
+    "transferred": CallKind(3, OUR_PREFIX, 200, ("phone",), is_incoming=True),
+    "dead": CallKind(1, OUR_PREFIX, 200, ("phone",)),  # the callee loses power during the call
+    "transfer to phone": CallKind(0, OUR_PREFIX, 200, ("phone",)),
+    "transfer to carrier": CallKind(0, FIXED_PREFIX, 200, CARRIERS),
+}
+
+
+@dataclass(eq=False)
+class Call:
+    """One line of the ledger: the plan for a call, and what its parties saw."""
+
+    kind: str
+    number: str
+    is_hidden: bool
+    ring_s: float
+    talk_s: float
+    began_at: float
+    payer: str = ""  # the user to whom it must be billed; empty for a carrier's call
+    caller: Leg | None = None  # None until it is dialled, and for a transfer's new call
+    callees: list[Leg] = field(default_factory=list)
+    transfer: Call | None = None  # the call to the transfer target
+    original: Call | None = None  # the reverse
+    cancelled_at: float = 0.0
+    hung_up_at: float = 0.0  # when a party ended the call on purpose, or lost power
+    complaints: list[str] = field(default_factory=list)
+
+    @property
+    def answered_legs(self) -> list[Leg]:
+        """The callees' legs that sent a 2xx."""
+        return [leg for leg in self.callees if leg.status == 200]
+
+    @property
+    def is_over(self) -> bool:
+        """True once no party has anything left to do."""
+        legs = [*self.callees, *filter(None, [self.caller])]
+        has_begun = self.caller is not None or self.original is not None or bool(self.complaints)
+        return has_begun and all(
+            leg.ended_at and (leg.bye_done_at or leg.ended_by != "own BYE") for leg in legs
+        )
+
+
+class Traffic:
+    """The phones, the two carriers and the voicemail server, and the ledger of their calls."""
+
+    def __init__(
+        self, scheduler: Scheduler, send: Callable[[Agent, bytes], object], seed: int
+    ) -> None:
+        self.scheduler, self._send = scheduler, send
+        self._random = random.Random(seed)
+        self.calls: dict[str, Call] = {}  # by dialled number
+        self.agents: dict[Address, Agent] = {}
+        self.call_of_phone: dict[Agent, Call] = {}
+        self.on_new_agent: Callable[[Agent], object] = lambda _: None
+        self._serial = 0
+        self.gateways = {
+            role: self._add_agent(role, f"+498900{at}", (host, 5060))
+            for at, (role, host) in enumerate(GATEWAYS.items())
+        }
+        self.gateways["north"].challenges_calls = True
+
+    def find_call(self, uri: str) -> Call | None:
+        """Return the call to the number in a URI, if there is one."""
+        found = _NUMBER.search(uri)
+        return self.calls.get(found[1]) if found else None
+
+    def start_call(self, kinds: list[str] | None = None, hidden_share: float = 0.25) -> Call:
+        """Register the phones of a new call of one of the given kinds, and then dial."""
+        names = kinds or [*KINDS]
+        kind = self._random.choices(names, [KINDS[each].weight for each in names])[0]
+        call = self._plan_call(kind, self._random.random() < hidden_share)
+        if kind == "transferred":
+            target = self._random.choice(("transfer to phone", "transfer to carrier"))
+            call.transfer = self._plan_call(target, is_hidden=False)
+            call.transfer.original, call.transfer.payer = call, call.number
+        if KINDS[kind].is_incoming:
+            caller = self.gateways[self._random.choice(CARRIERS)]
+        else:
+            caller = self._add_phone(call, self._new_number(OUR_PREFIX))
+            call.payer = caller.user
+        phones = [
+            self._add_phone(call, each.number)
+            for each in (call, call.transfer)
+            if each is not None and each.number.startswith(OUR_PREFIX)
+        ]
+        self._register_then_dial(call, caller, phones)
+        return call
+
+    def _new_number(self, prefix: str) -> str:
+        self._serial += 1
+        return f"{prefix}{self._serial:05}"
+
+    def _plan_call(self, kind: str, is_hidden: bool) -> Call:
+        number, between = self._new_number(KINDS[kind].prefix), self._random.uniform
+        call = Call(kind, number, is_hidden, between(0.3, 6), between(1, 14), self.scheduler.now)
+        self.calls[number] = call
+        return call
+
+    def _add_agent(self, role: str, user: str, address: Address) -> Agent:
+        agent = self.agents[address] = Agent(role, user, address, self.scheduler, self._send)
+        agent.on_call = self._on_incoming_call
+        self.on_new_agent(agent)
+        return agent
+
+    def _add_phone(self, call: Call, user: str) -> Agent:
+        phone = self._add_agent("phone", user, (PHONES_IP, FIRST_PORT + len(self.agents)))
+        self.call_of_phone[phone] = call
+        return phone
+
+    def _register_then_dial(self, call: Call, caller: Agent, phones: list[Agent]) -> None:
+        def on_response(status: int, _: Packet | None) -> None:
+            if status == 200:
+                self._register_then_dial(call, caller, phones[1:])
+            elif status >= 300 or status == TIMED_OUT:
+                call.complaints.append(f"REGISTER got {status}")
+
+        if phones:
+            phones[0].register(on_response)
+        else:
+            self.scheduler.call_later(0.3, self._dial, call, caller)
+
+    # -- The caller --------------------------------------------------------------------------------
+
+    def _dial(self, call: Call, caller: Agent) -> None:
+        host = DOMAIN if caller.role == "phone" else VIRTUAL_IP
+        call.caller = caller.dial(call.number, host, f"{HIDE_HEADER}: yes\r\n" * call.is_hidden)
+        call.caller.on_event = partial(self._on_caller_event, call, call.caller)
+        self.scheduler.call_later(PATIENCE_S, self._give_up, call, call.caller)
+
+    def _on_caller_event(self, call: Call, leg: Leg, event: str) -> None:
+        if event == "ringing" and "cancelled" in call.kind:
+            self.scheduler.call_later(call.ring_s, self._cancel, call, leg)
+        elif event == "answered" and call.cancelled_at:
+            self._hang_up(call, leg)
+        elif event == "answered":
+            self.scheduler.call_later(call.talk_s / 2, self._act_in_call, call, leg)
+
+    def _cancel(self, call: Call, leg: Leg) -> None:
+        if not leg.status and not call.cancelled_at:
+            call.cancelled_at = self.scheduler.now
+            leg.agent.cancel(leg)
+
+    def _give_up(self, call: Call, leg: Leg) -> None:
+        if not leg.status:
+            call.complaints.append("the caller got no final response")
+            self._cancel(call, leg)
+            self.scheduler.call_later(5.0, leg.end, "CANCEL")
+
+    def _act_in_call(self, call: Call, caller: Leg) -> None:
+        """Do what is planned for the middle of the call, and schedule its end."""
+        callee = next((leg for leg in call.answered_legs if leg.is_up), None)
+        if not caller.is_up or callee is None:
+            self._hang_up(call, caller)
+        elif not callee.acked_at:  # a callee may send no request before the ACK
+            self.scheduler.call_later(1.0, self._act_in_call, call, caller)
+        elif call.kind == "dead":
+            call.hung_up_at, callee.agent.is_dead = self.scheduler.now, True
+            callee.end("power failure")
+        elif call.transfer is not None:
+            self._transfer(call, caller, callee)
+        else:
+            leg = self._random.choice((caller, callee))
+            end = partial(self.scheduler.call_later, call.talk_s / 2, self._hang_up, call, leg)
+            if self._random.random() < 0.3:
+                self._hold(call, self._random.choice((caller, callee)), end)
+            else:
+                end()
+
+    def _hold(self, call: Call, leg: Leg, then: Callable[[], object]) -> None:
+        def on_final(status: int) -> None:
+            if status != 200:
+                call.complaints.append(f"a re-INVITE got {status}")
+            then()
+
+        leg.agent.reinvite(leg, on_final)
+
+    def _transfer(self, call: Call, transferee: Leg, transferor: Leg) -> None:
+        def on_response(status: int, _: Packet | None) -> None:
+            if status >= 300 or status == TIMED_OUT:
+                call.complaints.append(f"REFER got {status}")
+                self._hang_up(call, transferee)
+
+        def on_event(event: str) -> None:
+            if event in ("transferred", "ended"):
+                self.scheduler.call_later(call.talk_s / 2, self._end_transferred, call, transferee)
+
+        assert call.transfer is not None
+        transferor.on_event = on_event
+        refer_to = f"Refer-To: <sip:{call.transfer.number}@{DOMAIN}>\r\n"
+        transferor.agent.request(transferor, "REFER", on_response, refer_to)
+        self.scheduler.call_later(PATIENCE_S, self._hang_up, call, transferee)
+
+    def _end_transferred(self, call: Call, transferee: Leg) -> None:
+        assert call.transfer is not None
+        targets = [leg for leg in call.transfer.answered_legs if leg.acked_at]
+        self._hang_up(call, self._random.choice([transferee, *targets]))
+
+    def _hang_up(self, call: Call, leg: Leg) -> None:
+        if leg.is_up and not call.hung_up_at:
+            call.hung_up_at = self.scheduler.now
+            leg.agent.hang_up(leg)
+
+    # -- The callee --------------------------------------------------------------------------------
+
+    def _on_incoming_call(self, leg: Leg, invite: Packet) -> None:
+        agent, later = leg.agent, self.scheduler.call_later
+        call = self.find_call(invite.get("to"))
+        if call is None:
+            agent.finish(leg, 404)
+            return
+        call.callees.append(leg)
+        if agent.role == "box":
+            later(0.2, agent.finish, leg, 200)
+        elif agent.role == "north" and call.kind == "overflow":
+            later(call.ring_s / 4, agent.finish, leg, 503)
+        else:
+            later(0.05 if agent.role == "phone" else call.ring_s / 5, agent.ring, leg)
+            if status := KINDS[call.kind].callee_status:
+                later(call.ring_s, agent.finish, leg, status)

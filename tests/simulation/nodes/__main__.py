@@ -1,0 +1,89 @@
+"""Run seeds of the whole-node simulation, and print the violations of the ledger.
+
+python -m tests.simulation.nodes 0-199
+python -m tests.simulation.nodes 17 --trace
+python -m tests.simulation.nodes 0-49 --faults kill,move --layout vip --kinds outgoing
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import os
+import sys
+import tempfile
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+
+from loadtests.reliability.ledger.traffic import KINDS
+from tests.simulation.nodes.faults import FAULTS
+from tests.simulation.nodes.machine import Machine
+from tests.simulation.nodes.simulation import Scenario, Simulation, Violation
+
+MEMORY = Path("/dev/shm")  # creating and deleting the shared files on a disk takes longer
+
+
+def parse_arguments() -> argparse.Namespace:
+    def names(text: str) -> tuple[str, ...]:
+        return tuple(filter(None, text.split(",")))
+
+    def seeds(text: str) -> range:
+        first, _, last = text.partition("-")
+        return range(int(first), int(last or first) + 1)
+
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("seeds", type=seeds, nargs="+", help="a number or FIRST-LAST")
+    parser.add_argument("--faults", type=names, default=tuple(FAULTS), help=", ".join(FAULTS))
+    parser.add_argument("--kinds", type=names, default=tuple(KINDS), help=", ".join(KINDS))
+    parser.add_argument("--layout", choices=("vip", "anycast"))
+    parser.add_argument("--hidden", type=float, default=0.25, help="share with topology hiding")
+    parser.add_argument("--trace", action="store_true", help="print the failed calls' messages")
+    parser.add_argument("--full", action="store_true", help="with --trace: whole messages")
+    return parser.parse_args()
+
+
+def print_trace(simulation: Simulation, violations: list[Violation], is_full: bool) -> None:
+    """Print the faults, the log and the messages of the calls that have violations, or of all."""
+    calls = {each.call.original or each.call for each in violations if each.call is not None}
+    for call, line, data in simulation.network.lines or ():
+        is_general = call is None and not data
+        if is_general or (call is not None and (not calls or (call.original or call) in calls)):
+            print(line + ("\n" + data.decode() if is_full and data else ""))
+
+
+def main() -> int:
+    asked, machine = parse_arguments(), Machine()
+    totals: Counter[str] = Counter()
+    gc.freeze()
+    with (
+        tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None) as folder,
+        machine.installed(),
+    ):
+        for seed in (seed for seeds in asked.seeds for seed in seeds):
+            scenario = Scenario.from_seed(seed, asked.faults)
+            scenario = replace(scenario, kinds=asked.kinds, hidden_share=asked.hidden)
+            if asked.layout:
+                scenario = replace(scenario, is_anycast=asked.layout == "anycast")
+            simulation = Simulation(scenario, machine, Path(folder), asked.trace)
+            violations = simulation.run()
+            if asked.trace:
+                print_trace(simulation, violations, asked.full)
+            for each in violations:
+                print(f"{scenario}: {each}", flush=True)
+            totals.update(
+                seeds=1,
+                failed_seeds=int(bool(violations)),
+                calls=len(simulation.calls),
+                excused_calls=simulation.excused_calls,
+            )
+    print(", ".join(f"{name.replace('_', ' ')}: {count}" for name, count in totals.items()))
+    return 1 if totals["failed_seeds"] else 0
+
+
+if __name__ == "__main__":
+    if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets must be the same in every run
+        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+    sys.exit(main())

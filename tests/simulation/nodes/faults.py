@@ -1,0 +1,224 @@
+"""The faults of the simulation. Each is a generator that yields the seconds until its next step.
+
+A fault begins and ends with both nodes running, connected and synchronised.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from tests.simulation.nodes.network import Network
+from tests.simulation.nodes.node import CLUSTERER, TIMEKEEPER, SimulatedNode
+
+SYNC_S: Final = 3.0  # what a node gets to catch up before the next fault
+Steps = Iterator[float]
+
+
+class Faults:
+    """Injects faults, and acts as keepalived or the anycast router."""
+
+    def __init__(self, network: Network, is_anycast: bool) -> None:
+        self._network, self._is_anycast = network, is_anycast
+        self._between = network.random.uniform
+        self.active, self.standby = network.random.sample(network.nodes, 2)
+        self._snapshots: dict[int, dict[str, bytes]] = {}
+        # when a node's latest changes may not have reached its peer, as (time, node)
+        self.replication_cuts: list[tuple[float, int]] = []
+        self.split_brains: list[tuple[float, float]] = []  # when both nodes served, unconnected
+        self._route_normally()
+
+    def take_snapshots(self) -> None:
+        """Save both nodes' files for `restore`."""
+        self._snapshots = {node.number: node.take_snapshot() for node in self._network.nodes}
+
+    def _route_normally(self) -> None:
+        if self._is_anycast:
+            self._network.routes = [*self._network.nodes]
+        else:
+            self._route_to(self.active)
+
+    def _route_to(self, node: SimulatedNode) -> None:
+        self._network.trace(f"* traffic goes to node {node.number}")
+        self._network.routes = [node]
+        if not self._is_anycast:
+            for each in self._network.nodes:
+                each.set_address(each is node)
+
+    def _fail_over(self) -> None:
+        self.active, self.standby = self.standby, self.active
+        self._route_to(self.active)
+
+    def _cut_replication(self, *nodes: SimulatedNode) -> None:
+        self.replication_cuts += [(self._network.scheduler.now, node.number) for node in nodes]
+
+    def _power_off(self, node: SimulatedNode) -> None:
+        self._network.trace(f"* node {node.number} is killed")
+        self._cut_replication(node)
+        node.kill()
+
+    def _restart(self, node: SimulatedNode) -> Steps:
+        self._network.trace(f"* node {node.number} starts")
+        node.start()
+        yield SYNC_S
+        self._route_normally()
+
+    def _power_off_standby(self) -> Steps:
+        self._power_off(self.standby)
+        yield self._between(0.5, 3)
+        self._route_to(self.active)
+        yield self._between(0, 6)
+
+    # -- Processes ---------------------------------------------------------------------------------
+
+    def worker(self) -> Steps:
+        """A worker of the active node crashes, between two messages or just before it sends one."""
+        node, later = self.active, self._network.scheduler.call_later
+
+        def on_crash(role: str) -> None:
+            self._network.trace(f"* {role} of node {node.number} has crashed")
+            later(self._between(0.05, 0.5), node.start_process, role)
+
+        node.on_crash, node.crash_after_sends = on_crash, self._network.random.randrange(6)
+        yield self._between(0, 2)
+        if node.crash_after_sends >= 0:
+            node.crash_after_sends = -1
+            role = self._network.random.choice(node.workers)
+            node.kill_process(role)
+            on_crash(role)
+        yield 1.0
+
+    def helper(self) -> Steps:
+        """A timekeeper or a clusterer crashes."""
+        node = self._network.random.choice(self._network.nodes)
+        role = self._network.random.choice((TIMEKEEPER, CLUSTERER))
+        self._network.trace(f"* {role} of node {node.number} has crashed")
+        node.kill_process(role)
+        yield self._between(0.05, 0.3)
+        node.start_process(role)
+        yield SYNC_S
+
+    def crash(self) -> Steps:
+        """The active server is killed, and is restarted before the virtual IP moves."""
+        self._power_off(self.active)
+        yield self._between(0.2, 1.5)
+        yield from self._restart(self.active)
+
+    # -- Nodes -------------------------------------------------------------------------------------
+
+    def move(self) -> Steps:
+        """The virtual IP moves to the standby."""
+        self._fail_over()
+        yield 1.0
+        self._route_normally()
+
+    def bounce(self) -> Steps:
+        """The virtual IP moves to the standby and back."""
+        self._fail_over()
+        yield self._between(0.3, 6)
+        yield from self.move()
+
+    def kill(self) -> Steps:
+        """The active node loses power, and boots again after the failover."""
+        self._power_off(self.active)
+        yield self._between(0.5, 1.5)
+        self._fail_over()
+        yield self._between(1, 12)
+        yield from self._restart(self.standby)
+
+    def drain(self) -> Steps:
+        """The active node gives up the virtual IP, shuts down cleanly and is started again."""
+        self._fail_over()
+        yield self._between(0.05, 1)
+        self.standby.stop()
+        yield self._between(0.5, 8)
+        yield from self._restart(self.standby)
+
+    def reboot(self) -> Steps:
+        """The standby loses power and boots again."""
+        yield from self._power_off_standby()
+        yield from self._restart(self.standby)
+
+    def wipe(self) -> Steps:
+        """The standby comes back with an empty `runtime_dir`."""
+        yield from self._power_off_standby()
+        self.standby.erase_disk()
+        yield from self._restart(self.standby)
+
+    def restore(self) -> Steps:
+        """The standby is restored from an earlier snapshot of its `runtime_dir`."""
+        yield self._between(2, 12)
+        yield from self._power_off_standby()
+        self.standby.restore_snapshot(self._snapshots[self.standby.number])
+        yield from self._restart(self.standby)
+
+    def clock(self) -> Steps:
+        """One node's wall clock steps by up to half a minute, and is corrected later."""
+        node = self._network.random.choice(self._network.nodes)
+        for offset_s in (self._between(5, 30) * self._network.random.choice((-1, 1)), 0.0):
+            self._network.trace(f"* the clock of node {node.number} is off by {offset_s:.1f} s")
+            node.clock_offset_s = offset_s
+            yield self._between(SYNC_S, 10)
+
+    # -- The network -------------------------------------------------------------------------------
+
+    def link(self) -> Steps:
+        """The cluster link fails, while all traffic goes to one node."""
+        self._route_to(self.active)
+        yield 0.1
+        self._network.is_link_up = False
+        yield self._between(1, 35)
+        yield from self._heal()
+
+    def isolate(self) -> Steps:
+        """The standby is cut off from everything, so it takes the virtual IP too."""
+        self._route_to(self.active)
+        yield 0.1
+        self.standby.is_connected = False
+        yield 0.8
+        self.standby.set_address(True)
+        yield self._between(1, 45)
+        yield from self._heal()
+
+    def unplug(self) -> Steps:
+        """The active node is cut off from everything and keeps the virtual IP."""
+        self._cut_replication(self.active)
+        self.active, self.standby = self.standby, self.active
+        self.standby.is_connected = False
+        yield self._between(0.5, 1.5)
+        self.active.set_address(True)
+        self._network.routes = [self.active]
+        yield self._between(1, 40)
+        yield from self._heal()
+
+    def split(self) -> Steps:
+        """Split brain: both nodes have the virtual IP, and the router alternates between them."""
+        began_at = self._network.scheduler.now
+        self._cut_replication(*self._network.nodes)
+        self._network.is_link_up = False
+        yield 0.8
+        self.standby.set_address(True)
+        for turn in range(1, self._network.random.randint(2, 5)):
+            self._network.routes = [(self.active, self.standby)[turn % 2]]
+            self._network.trace(f"* traffic goes to node {self._network.routes[0].number}")
+            yield self._between(1, 7)
+        self.split_brains.append((began_at, self._network.scheduler.now + SYNC_S))
+        yield from self._heal()
+
+    def _heal(self) -> Steps:
+        self._network.trace("* the network is repaired")
+        self._network.is_link_up = self.standby.is_connected = True
+        yield 0.3
+        self._route_to(self.active)
+        yield SYNC_S
+        self._route_normally()
+
+
+FAULTS: Final[dict[str, Callable[[Faults], Steps]]] = {
+    each.__name__: each
+    for each in (
+        *(Faults.worker, Faults.helper, Faults.crash, Faults.move, Faults.bounce, Faults.kill),
+        *(Faults.drain, Faults.reboot, Faults.wipe, Faults.restore, Faults.clock),
+        *(Faults.link, Faults.isolate, Faults.unplug, Faults.split),
+    )
+}

@@ -1,0 +1,137 @@
+"""The operating system as the simulated processes see it: clocks, PIDs, randomness and sockets."""
+
+from __future__ import annotations
+
+import errno
+import importlib.util
+import os
+import random
+import secrets
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final
+from unittest import mock
+
+from loadtests.reliability.ledger.scheduler import Scheduler
+from workers.clusterer import process as clusterer
+from workers.clusterer import tag_watch
+from workers.timekeeper import process as timekeeper
+from workers.udp import process as udp
+
+EPOCH_S: Final = 1_800_000_000  # the wall time at which a simulation starts
+UPTIME_S: Final = 1_000  # the monotonic time at which a simulation starts
+
+
+class Crash(BaseException):
+    """Ends a simulated process in the middle of its work, like SIGKILL."""
+
+
+class Machine:
+    """The state of the process that is running now, which the patched system calls consult."""
+
+    def __init__(self) -> None:
+        self.scheduler = Scheduler()
+        self.node: Any = None  # the `SimulatedNode` of that process
+        self.pid = 0
+        self.random = random.Random(0)
+
+    def reset(self, seed: int) -> None:
+        """Begin a new simulation."""
+        self.scheduler = Scheduler()
+        self.random.seed(seed)
+        random.seed(seed)
+
+    def monotonic(self) -> float:
+        return self.scheduler.now + UPTIME_S
+
+    def monotonic_ns(self) -> int:
+        return int(self.scheduler.now * 1e9) + UPTIME_S * 10**9
+
+    def time(self) -> float:
+        return self.scheduler.now + EPOCH_S + float(self.node.clock_offset_s)
+
+    def time_ns(self) -> int:
+        return int((self.scheduler.now + self.node.clock_offset_s) * 1e9) + EPOCH_S * 10**9
+
+    def probe_process(self, pid: int, signal: int) -> None:
+        """Do what `os.kill(pid, 0)` does."""
+        assert signal == 0
+        if pid not in self.node.pids.values():
+            raise ProcessLookupError
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Replace the system calls. Nothing else may run in this interpreter meanwhile."""
+        idle = SimpleNamespace(tick=lambda _now: None, is_needed=False)
+        replacements: dict[Any, dict[str, Any]] = {
+            time: {
+                name: getattr(self, name)
+                for name in ("monotonic", "monotonic_ns", "time", "time_ns")
+            }
+            | {"thread_time": float, "thread_time_ns": int, "sleep": _do_nothing},
+            os: {
+                "getpid": lambda: self.pid,
+                "kill": self.probe_process,
+                "urandom": self.random.randbytes,
+                **dict.fromkeys(("fsync", "fdatasync", "sched_yield"), _do_nothing),
+            },
+            secrets: {"randbits": self.random.getrandbits, "token_bytes": self.random.randbytes},
+            udp: {
+                "DatagramSocket": lambda fd, listener: SimulatedSocket(self.node, fd, listener),
+                "MemoryTrimmer": lambda: SimpleNamespace(record_transaction_count=_do_nothing),
+                "LoadSheddingSocketFilter": lambda *_: SimpleNamespace(update_filters=_do_nothing),
+            },
+            clusterer: {"ClusterBus": lambda *_: self.node.open_bus(), "REPORT_MS": 1_000},
+            tag_watch: {"NetlinkAddressWatcher": lambda: self.node.address_watcher},
+            timekeeper: {
+                "run_periodic_loop": lambda _child, turn: turn,
+                **dict.fromkeys(("SystemLoadSampler", "ProcessCpuSampler"), lambda _child: idle),
+            },
+        }
+        with ExitStack() as stack:
+            for module, values in replacements.items():
+                stack.enter_context(mock.patch.multiple(module, **values))
+            yield
+
+
+def _do_nothing(*_: object) -> None:
+    pass
+
+
+def _load_python_socket() -> Any:
+    """Return the class in datagrams.py, which the compiled module of the same name hides."""
+    path = Path(udp.__file__).with_name("datagrams.py")
+    spec = importlib.util.spec_from_file_location("simulated_datagrams", path)
+    assert spec is not None
+    assert spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module.DatagramSocket
+
+
+class SimulatedSocket(_load_python_socket()):  # type: ignore[misc]
+    """A worker's UDP socket. Its queue belongs to the node, so it outlives the worker."""
+
+    def __init__(self, node: Any, fd: int, listener: int) -> None:
+        self.fd, self.listener = fd, listener
+        self.guard = self.siblings = None
+        self.waited_ns = self.refusal = self._full_batches = 0
+        self._queue: deque[tuple[bytes, bytes]] = node.queues[fd]
+        self._transmit: Callable[[bytes, Any], bool] = node.send_datagram
+
+    def __del__(self) -> None:
+        pass
+
+    def _take(self, limit: int, now_ns: int) -> list[tuple[int, bytes, bytes]]:
+        return [(now_ns, *self._queue.popleft()) for _ in range(min(limit, len(self._queue)))]
+
+    def _send(self, data: bytes, name: Any) -> None:
+        if not self._transmit(data, name):  # Linux sends from no address that it does not have
+            raise OSError(errno.ENETUNREACH, "no such source address")
+
+    def kernel_drop_count(self) -> int:
+        return 0

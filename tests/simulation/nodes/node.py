@@ -1,0 +1,386 @@
+"""One simulated node: its files and processes, in the place of the supervisor."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections import Counter, deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import fields
+from functools import cache
+from hashlib import md5
+from itertools import count
+from math import inf
+from pathlib import Path
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final
+
+import orjson
+
+from loadtests.reliability.ledger import setup
+from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
+from loadtests.reliability.ledger.traffic import VIRTUAL_IP
+from proxy.shm.changes import MAX_READERS
+from proxy.shm.worker_table import WorkerCommand
+from proxy.sip.address import Address
+from proxy.storage import queries
+from tests.simulation.nodes.machine import Crash, Machine
+from workers.clusterer.process import ClustererProcess
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.internal_messages import InternalMessage, send_internal_message
+from workers.runtime.log_levels import FIRST_WORKER_ROW, SharedLogLevels
+from workers.runtime.logs import Log, LogStyle
+from workers.runtime.mailbox import Mailbox
+from workers.runtime.revision import ConfigRevisionBoard
+from workers.settings.file import load_config
+from workers.settings.policy_script import compile_script
+from workers.settings.sections import Config
+from workers.tables.shared_files import SharedTables, open_shared_tables
+from workers.timekeeper import process as timekeeper
+from workers.udp.process import UdpWorker
+
+if TYPE_CHECKING:
+    from tests.simulation.nodes.network import Network
+
+TIMEKEEPER, CLUSTERER = "timekeeper", "clusterer"
+WORKERS: Final = ("udp worker 1", "udp worker 2")
+ROWS: Final = {TIMEKEEPER: 1, CLUSTERER: 2, **dict(zip(WORKERS, count(FIRST_WORKER_ROW)))}
+IDLE_S: Final = 1.0  # real processes wake up more often, but only for work that can wait
+CLUSTERER_TIMER_S: Final = 0.3  # its timers fire this coarsely, which saves most of the CPU time
+WAKE_UP_S: Final = 0.000_2
+MAX_REPLICATION_DELAY_S: Final = 0.02  # the clusterer's sleep under load
+SMALL_TABLES: Final = """
+[location]
+capacity = 128
+[ratelimit]
+capacity = 16
+[workers]
+udp = {workers}
+inbox_bytes = 262_144
+"""
+STORAGE_STATUS: Final = orjson.dumps(
+    {"loaded": True, "lists": True, "away": False, "tables": [], "databases": [{"state": "up"}]}
+)
+
+
+@cache
+def _load_settings(folder: Path, node: int, is_anycast: bool, workers: int) -> tuple[Config, bytes]:
+    """Return a node's configuration and its compiled policy."""
+    text = setup.build_config(node, folder, is_anycast=is_anycast)
+    text = text.replace("[dialog]\n", "[dialog]\ncapacity = 128\n")
+    text = text.replace("[auth]\n", "[auth]\ncache = 128\nnonces = 1_024\n")
+    text = text.replace("[storage]\n", "[storage]\nlist_bytes = 4_096\n")
+    (folder / "sipherd.toml").write_text(text + SMALL_TABLES.format(workers=workers))
+    (folder / "routing.py").write_text(setup.build_policy())
+    return load_config(folder / "sipherd.toml"), compile_script(folder / "routing.py")
+
+
+@cache
+def _shared_resources() -> tuple[SharedLogLevels, ConfigRevisionBoard, list[int]]:
+    """Return the objects that all simulations use. The descriptors are never waited for."""
+    fds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(7)]
+    return SharedLogLevels("notice"), ConfigRevisionBoard(), fds
+
+
+class _Started(BaseException):
+    """Leaves `UdpWorker.serve` when its start-up is complete."""
+
+
+class SimulatedNode:
+    """A machine that runs sipherd. Each process runs one loop iteration at a time."""
+
+    def __init__(
+        self, number: int, folder: Path, network: Network, is_anycast: bool, workers: int
+    ) -> None:
+        self.number, self.folder, self._network = number, folder, network
+        self._machine: Machine = network.machine
+        folder.mkdir(exist_ok=True)
+        self.config, self._policy = _load_settings(folder, number, is_anycast, workers)
+        self.workers = WORKERS[:workers]
+        self.clock_offset_s = 0.0
+        self.has_address = is_anycast
+        self.is_connected = True
+        self.tables: SharedTables | None = None  # None while the server is not running
+        self.pids: dict[str, int] = {}  # of the running processes, by role
+        self.crash_after_sends = -1  # a worker crashes instead of sending a later datagram
+        self.on_crash: Callable[[str], object] = lambda _role: None
+        self.errors: list[str] = []
+        self.queues: dict[int, deque[tuple[bytes, bytes]]] = {}  # by socket
+        self.frames: list[bytes] = []
+        self.address_watcher = SimpleNamespace(
+            fd=_shared_resources()[2][4],
+            read_pending_messages=lambda: None,
+            table=SimpleNamespace(is_complete=True, has_address=lambda _: self.has_address),
+        )
+        self._next_pid = count(number * 100_000)
+        self._processes: dict[str, Any] = {}
+        self._wake_at: dict[str, float] = {}
+        self._clusterer_events: set[int] = set()
+        self._ring_position = 0
+        self.erase_disk()
+        (folder / setup.CDR_FILE).unlink(missing_ok=True)
+
+    # -- The server --------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Open the shared files and start all processes."""
+        self._machine.node, self._machine.pid = self, next(self._next_pid)
+        self.tables = open_shared_tables(self.config, self._create_log("supervisor"))
+        self.tables.storage.write(STORAGE_STATUS)
+        self._mailbox = Mailbox.open(1 << 18)
+        self._sockets = _shared_resources()[2][5 : 5 + len(self.workers)]
+        self.queues = {fd: deque() for fd in self._sockets}
+        for role in (*self.workers, TIMEKEEPER, CLUSTERER):
+            self.start_process(role)
+
+    def kill(self, is_clean: bool = False) -> None:
+        """End all processes at once."""
+        if self.tables is None:
+            return
+        for role in list(self.pids):
+            self.kill_process(role)
+        tables, self.tables, self.queues = self.tables, None, {}
+        tables.close(clean=is_clean)
+        files = [getattr(tables, each.name) for each in fields(tables)]
+        for each in (*files, *tables.inboxes, *tables.kept, self._mailbox.inbox):
+            if hasattr(each, "arena"):
+                each.arena.close()
+        os.close(self._mailbox.eventfd)
+
+    def stop(self) -> None:
+        """Shut down cleanly, which takes a moment."""
+        assert self.tables is not None
+        self.tables.places.set_stopping()
+        for role in self.workers:
+            self.kill_process(role)
+        self._machine.scheduler.call_later(0.2, self._say_goodbye)
+
+    def _say_goodbye(self) -> None:
+        if (clusterer := self._processes.get(CLUSTERER)) is not None:
+            self._machine.node = self
+            for cluster in clusterer.clusters.values():
+                cluster.announce_shutdown(idle=True)
+            clusterer.send_frames()
+        self.kill(is_clean=True)
+
+    def erase_disk(self) -> None:
+        """Empty `runtime_dir`."""
+        shutil.rmtree(self.config.node.runtime_dir, ignore_errors=True)
+        self.config.node.runtime_dir.mkdir()
+
+    def take_snapshot(self) -> dict[str, bytes]:
+        """Return the contents of the files that the next start would read."""
+        names = ("location.table", "dialogs.table", "waking.table", "destinations.table")
+        paths = [self.config.node.runtime_dir / name for name in (*names, "cluster.json")]
+        return {path.name: path.read_bytes() for path in paths}
+
+    def restore_snapshot(self, snapshot: dict[str, bytes]) -> None:
+        """Replace `runtime_dir` with a snapshot."""
+        self.erase_disk()
+        for name, data in snapshot.items():
+            (self.config.node.runtime_dir / name).write_bytes(data)
+
+    def set_address(self, has_address: bool) -> None:
+        """Add or remove the virtual IP."""
+        self.has_address = has_address
+        self._clusterer_events.add(self.address_watcher.fd)
+        self._wake(CLUSTERER, self._network.random.uniform(WAKE_UP_S, 0.005))
+        for role in self.workers:  # an idle worker does not sleep as long as it does here
+            self._machine.scheduler.call_later(0.1, self._wake, role, 0.0)
+
+    # -- Processes ---------------------------------------------------------------------------------
+
+    def start_process(self, role: str) -> None:
+        """Start a process, unless it is running or the server is not."""
+        if self.tables is None or role in self.pids or self.tables.places.is_stopping:
+            return
+        self._machine.node = self
+        self._machine.pid = self.pids[role] = next(self._next_pid)
+        self.tables.slots.claim_row(ROWS[role], self.pids[role], role, int(self._machine.time()))
+        child = self._create_context(role)
+        if role == TIMEKEEPER:
+            self._processes[role] = child, timekeeper.run(child)
+        elif role == CLUSTERER:
+            self.frames.clear()
+            self._processes[role] = ClustererProcess(child)
+        else:
+            self._processes[role] = self._start_worker(child)
+        self._wake(role, WAKE_UP_S)
+
+    def kill_process(self, role: str) -> None:
+        """End one process without any clean-up."""
+        self._wake_at.pop(role, None)
+        self._processes.pop(role, None)
+        if self.pids.pop(role, None) and self.tables is not None:
+            self.tables.slots.release_row(ROWS[role])
+            if role in self.workers:
+                self.tables.places.reset_phase(WORKERS.index(role))
+
+    def _create_log(self, role: str) -> Log:
+        def write(line: bytes) -> bool:
+            text = line.decode().partition(" ")[2].strip()
+            self._network.trace(f"node {self.number} logs {text}")
+            if text.startswith("error"):
+                self.errors.append(text)
+            return True
+
+        return Log(LogStyle(role, 0, is_json=False), _shared_resources()[0], write)
+
+    def _create_context(self, role: str) -> ChildProcessContext:
+        assert self.tables is not None
+        levels, board, (stop_fd, parent_fd, wakeup_fd, bell, *_) = _shared_resources()
+        index = WORKERS.index(role) if role in WORKERS else 0
+        return ChildProcessContext(
+            lambda: None,
+            config=self.config,
+            role=role,
+            index=index,
+            first=index == 0,
+            slot=ROWS[role],
+            sockets=[[self._sockets[index]]],
+            neighbours=[[]],
+            listeners=[Address.parse(VIRTUAL_IP.encode(), 5060)],
+            predecessors={},
+            inbox_eventfds=[bell] * len(self.tables.inboxes),
+            reader_eventfds=[bell] * MAX_READERS,
+            lookups_mailbox=None,
+            clusterer_mailbox=self._mailbox,
+            stream_tables=None,
+            wakeup_fd=wakeup_fd,
+            previous_heartbeat_at=self._machine.monotonic(),  # skips the slow check of the policy
+            tables=self.tables,
+            stop_fd=stop_fd,
+            parent_fd=parent_fd,
+            secret=b"the secret of both simulated nodes",
+            log=self._create_log(role),
+            log_levels=levels,
+            revision_board=board,
+            policy_bytecode=self._policy,
+        )
+
+    def _start_worker(self, child: ChildProcessContext) -> UdpWorker:
+        def on_wait(*_: object) -> bool:
+            self._answer_queries(child)
+            return True
+
+        def on_sleep() -> float:
+            raise _Started
+
+        assert child.tables.places.get_command(child.index) is WorkerCommand.SERVE
+        worker: Any = UdpWorker(child)
+        worker.lifecycle.wait_for_supervisor, worker.max_sleep_s = on_wait, on_sleep
+        with suppress(_Started):
+            worker.serve()
+        worker.poller.close()
+        return worker  # type: ignore[no-any-return]
+
+    def _answer_queries(self, child: ChildProcessContext) -> None:
+        """Act as the storage process of a database in which every user exists."""
+        for *_, message in child.tables.questions.pop_batch(100):
+            query, rows = queries.decode_storage_query(message), []
+            if query.kind == queries.QueryKind.SUBSCRIBER:
+                user = query.fields[0] or b""
+                ha1 = md5(b"%b:%b:%b" % (user, DOMAIN.encode(), PASSWORD.encode())).hexdigest()
+                rows = [[user, DOMAIN.encode(), b"", ha1.encode(), b"", b"", None]]
+            elif query.kind == queries.QueryKind.HASHES:
+                rows = [[b"0", b"0"]]  # only MD5
+            part = queries.encode_result_part(
+                queries.QueryResultPart(query.query_id, 0, False, rows)
+            )
+            send_internal_message(child, query.sender_worker, InternalMessage.STORAGE_RESULT, part)
+
+    def _wake(self, role: str, delay_s: float) -> None:
+        time = self._machine.scheduler.now + delay_s
+        if role in self._processes and time < self._wake_at.get(role, inf):
+            self._wake_at[role] = time
+            self._machine.scheduler.call_at(time, self._run_process, role, time)
+
+    def _run_process(self, role: str, time: float) -> None:
+        if self._wake_at.get(role) != time:
+            return
+        del self._wake_at[role]
+        self._machine.node, self._machine.pid = self, self.pids[role]
+        process = self._processes[role]
+        if role == CLUSTERER:
+            events, self._clusterer_events = self._clusterer_events, set()
+            process.run_iteration(events)
+            sleep_s = process.prepare_poll_timeout_ms() / 1_000
+            sleep_s = sleep_s if sleep_s < 0.005 else max(sleep_s, CLUSTERER_TIMER_S)
+        elif role == TIMEKEEPER:
+            process[1](self._machine.monotonic(), self._machine.time_ns() // 1_000_000)
+            sleep_s = IDLE_S + WAKE_UP_S
+        else:
+            sleep_s = self._run_worker(role, process)
+        self._wake(role, max(sleep_s, WAKE_UP_S))
+        self._wake_readers(role)
+
+    def _run_worker(self, role: str, worker: UdpWorker) -> float:
+        """Run one iteration of a worker, and return how long it may sleep."""
+        try:
+            has_more = worker.loop.run_iteration()
+        except Crash:
+            self.kill_process(role)
+            self.on_crash(role)
+            return inf
+        if not worker.child.tables.questions.is_empty:
+            self._answer_queries(worker.child)
+        if has_more or worker.layer.outbox:
+            return 0.0
+        deadline = worker.layer.timers.next_deadline() or inf
+        return min(IDLE_S + WAKE_UP_S, max(deadline - self._machine.monotonic(), 0.01))
+
+    def _wake_readers(self, writer: str) -> None:
+        """Wake the processes for which another one has left work in shared memory."""
+        assert self.tables is not None
+        for index, role in enumerate(self.workers):
+            if not self.tables.inbox(index).is_empty:
+                self._wake(role, WAKE_UP_S)
+        if not self._mailbox.inbox.is_empty:
+            self._wake(CLUSTERER, WAKE_UP_S)
+        position, self._ring_position = self._ring_position, self.tables.changes.head_position
+        if position != self._ring_position and writer != CLUSTERER:
+            self._clusterer_events.add(_shared_resources()[2][3])
+            self._wake(CLUSTERER, self._network.random.uniform(0, MAX_REPLICATION_DELAY_S))
+
+    # -- The network -------------------------------------------------------------------------------
+
+    def receive_datagram(self, sockaddr: bytes, data: bytes) -> None:
+        """Queue a datagram at the socket of any worker, which passes it on if necessary."""
+        index = self._network.random.randrange(len(self.workers))
+        self.queues[self._sockets[index]].append((sockaddr, data))
+        self._wake(self.workers[index], WAKE_UP_S)
+
+    def send_datagram(self, data: bytes, address: tuple[str, int]) -> bool:
+        """Send a worker's datagram; return False if this node does not have the virtual IP."""
+        self.crash_after_sends -= 1
+        if self.crash_after_sends == -1:
+            raise Crash
+        self._network.send_from_node(self, data, address)
+        return self.has_address
+
+    def receive_frame(self, frame: bytes) -> None:
+        """Pass a cluster frame to the clusterer."""
+        if CLUSTERER in self.pids:
+            self.frames.append(frame)
+            self._wake(CLUSTERER, WAKE_UP_S)
+
+    def open_bus(self) -> SimpleNamespace:
+        """Return the replacement for the clusterer's `ClusterBus`."""
+
+        def receive(_limit: int, _ready: object) -> list[bytes]:
+            frames, self.frames = self.frames, []
+            return frames
+
+        def ignore(*_: object) -> tuple[()]:
+            return ()
+
+        unused = ("set_peers", "authenticate_peers", "reopen_failed_connections")
+        return SimpleNamespace(
+            **dict.fromkeys((*unused, "drain_rejected_addresses", "drain_rejecting_peers"), ignore),
+            poller=SimpleNamespace(register=ignore),
+            counters=Counter(),
+            has_failed_send=False,
+            receive=receive,
+            send=lambda _peer, _channel, frame: self._network.send_frame(self, frame),
+        )

@@ -1,0 +1,186 @@
+"""One run of the simulation: a seed determines the calls, the faults and the timing."""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from loadtests.reliability.ledger import audit, setup
+from loadtests.reliability.ledger.traffic import GATEWAYS, KINDS, Call
+from proxy.dialog.profiles import GATEWAY
+from tests.simulation.nodes.faults import FAULTS, Faults
+from tests.simulation.nodes.machine import Machine
+from tests.simulation.nodes.network import Network
+from tests.simulation.nodes.node import MAX_REPLICATION_DELAY_S, SimulatedNode
+
+BOOT_S: Final = 2.0
+CALLS_PER_FAULT: Final = 4
+CALL_LEAD_S: Final = 8.0  # calls begin up to this long before a fault, so that it hits every phase
+SETTLE_S: Final = 8.0  # the nodes must have no calls for so long, so that every CDR is written
+LATE_CDR_S: Final = 45.0  # a CDR waits while the server's BYE has no response
+MAX_WAIT_S: Final = 150.0  # after the last fault
+UNREPLICATED_S: Final = 2 * MAX_REPLICATION_DELAY_S
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """What a run consists of."""
+
+    seed: int
+    faults: tuple[str, ...]
+    is_anycast: bool
+    workers: int
+    kinds: tuple[str, ...] = tuple(KINDS)
+    hidden_share: float = 0.25
+
+    @classmethod
+    def from_seed(cls, seed: int, faults: tuple[str, ...] = tuple(FAULTS)) -> Scenario:
+        """Choose a scenario with one or two of the given faults."""
+        draw = random.Random(seed)
+        is_anycast, workers = draw.random() < 0.2, draw.choice((1, 1, 2))
+        chosen = draw.choices(faults, k=draw.choice((1, 1, 2))) if faults else ()
+        return cls(seed, tuple(chosen), is_anycast, workers)
+
+    def __str__(self) -> str:
+        return f"seed {self.seed} ({'anycast: ' * self.is_anycast}{'+'.join(self.faults)})"
+
+
+class Violation(NamedTuple):
+    """A disagreement between the ledger and the nodes."""
+
+    text: str
+    call: Call | None = None
+
+    def __str__(self) -> str:
+        if self.call is None:
+            return self.text
+        return f"{self.call.number} {'hidden ' * self.call.is_hidden}{self.call.kind}: {self.text}"
+
+
+class Simulation:
+    """Two nodes and their users, from the boot until the last CDR."""
+
+    def __init__(
+        self, scenario: Scenario, machine: Machine, folder: Path, is_tracing: bool = False
+    ) -> None:
+        machine.reset(scenario.seed)
+        self.scenario, self._machine = scenario, machine
+        self.network = network = Network(machine, scenario.seed, is_tracing)
+        network.nodes = [
+            SimulatedNode(each, folder / str(each), network, scenario.is_anycast, scenario.workers)
+            for each in setup.NODE_IPS
+        ]
+        self.faults = Faults(network, scenario.is_anycast)
+        self.calls = network.traffic.calls
+        self.excused_calls = 0
+
+    def run(self) -> list[Violation]:
+        """Run the scenario and return its violations."""
+        try:
+            for node in self.network.nodes:
+                node.start()
+            self._wait(BOOT_S)
+            for name in self.scenario.faults or ("",):
+                self._run_fault(name)
+            self._wait_until_idle()
+            if any(each.text == "CDR missing" for each in self._audit_calls()):
+                self._wait(LATE_CDR_S)
+            return [*self._audit_calls(), *self._audit_nodes()]
+        finally:
+            for node in self.network.nodes:
+                node.kill()
+
+    def _wait(self, seconds: float) -> None:
+        self.network.scheduler.run_until(self.network.scheduler.now + seconds)
+
+    def _start_call_within(self, seconds: float) -> None:
+        self.network.scheduler.call_later(
+            self.network.random.uniform(0, seconds),
+            self.network.traffic.start_call,
+            [*self.scenario.kinds],
+            self.scenario.hidden_share,
+        )
+
+    def _run_fault(self, name: str) -> None:
+        for _ in range(CALLS_PER_FAULT):
+            self._start_call_within(CALL_LEAD_S)
+        self._wait(CALL_LEAD_S)
+        if name == "restore":
+            self.faults.take_snapshots()
+        self.network.trace(f"* fault: {name}")
+        for seconds in FAULTS[name](self.faults) if name else ():
+            if self.network.random.random() < seconds / 4:
+                self._start_call_within(seconds)
+            self._wait(seconds)
+
+    def _wait_until_idle(self) -> None:
+        scheduler = self.network.scheduler
+        busy_at, deadline = scheduler.now, scheduler.now + MAX_WAIT_S
+        while scheduler.now < min(busy_at + SETTLE_S, deadline):
+            self._wait(1.0)
+            has_calls = any(_count_dialogs(node) for node in self.network.nodes)
+            if has_calls or not all(call.is_over for call in self.calls.values()):
+                busy_at = scheduler.now
+
+    # -- The verdict -------------------------------------------------------------------------------
+
+    def _audit_calls(self) -> Iterator[Violation]:
+        cdrs, self.excused_calls = defaultdict(list), 0
+        for cdr in audit.read_merged_cdrs(
+            node.folder / setup.CDR_FILE for node in self.network.nodes
+        ):
+            self.network.trace(f"CDR {cdr}", call := self.network.traffic.find_call(cdr["callee"]))
+            cdrs[call].append(cdr)
+        for call in self.calls.values():
+            first = call.original or call
+            related = filter(None, (first, first.transfer))
+            has_failed = any(any(audit.find_call_faults(each)) for each in related)
+            found = [*audit.find_call_faults(call)]
+            cdr_faults = [*audit.find_cdr_faults(call, cdrs[call], has_failed)]
+            is_unreplicated = self._had_unreplicated_changes(first)
+            if is_unreplicated or self._alternated_in_split_brain(first):
+                self.excused_calls += bool(found or (is_unreplicated and cdr_faults))
+                found = []
+            if not is_unreplicated:
+                found += cdr_faults
+            yield from (Violation(text, call) for text in found)
+
+    def _had_unreplicated_changes(self, call: Call) -> bool:
+        """Return True if a node handled the call in the last moment before it lost its peer."""
+        return any(
+            node == cut_node and cut_at - UNREPLICATED_S <= time <= cut_at
+            for cut_at, cut_node in self.faults.replication_cuts
+            for time, node in self.network.visits[call]
+        )
+
+    def _alternated_in_split_brain(self, call: Call) -> bool:
+        """Return True if both nodes handled the call while they could not reach each other."""
+        return any(
+            len({node for time, node in self.network.visits[call] if start <= time <= end}) > 1
+            for start, end in self.faults.split_brains
+        )
+
+    def _audit_nodes(self) -> Iterator[Violation]:
+        payers = {f"{call.payer}@example.com".encode() for call in self.calls.values()}
+        keys = [b"caller\0" + each for each in sorted(payers)]
+        keys += [GATEWAY + b"\0" + name.encode() for name in GATEWAYS]
+        for node in self.network.nodes:
+            assert node.tables is not None
+            assert node.tables.profiles is not None
+            self._machine.node = node
+            if stuck := _count_dialogs(node):
+                yield Violation(f"stuck dialogs: {stuck} on node {node.number}")
+            for key in keys:
+                if calls := node.tables.profiles.member_count(key, int(self._machine.time())):
+                    yield Violation(f"stuck count: {calls} for {key!r} on node {node.number}")
+            yield from (Violation(f"error logged: node {node.number}: {x}") for x in node.errors)
+
+
+def _count_dialogs(node: SimulatedNode) -> int:
+    assert node.tables is not None
+    assert node.tables.dialogs is not None
+    return sum(node.tables.dialogs.count_early_and_active())
