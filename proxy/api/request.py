@@ -500,6 +500,8 @@ class Request(ProxyRequest, Server):
         """Store a REGISTER's bindings and send the response (RFC 3261 §10.3)."""
         if self.auth_unawaited or UNAWAITED_CALLS:
             raise self.missing_await_error()
+        if self.answered >= 300:  # the policy has challenged or rejected it, but did not return
+            return
         worker = self.worker
         for feature in worker.features.save_registration:
             if feature.save_registration(self):

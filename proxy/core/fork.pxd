@@ -37,6 +37,7 @@ cdef class ForkOwner(TransactionUser):
     cpdef on_peer_takeover(self)
 
 cdef class Fork(BranchOwner):
+    cdef public int discarded_branch_count
     cdef readonly Transaction server
     cdef public list branches
     cdef public bytes cancel_reason

@@ -113,6 +113,7 @@ class Fork(BranchOwner):
         self.breadth_divisor = 1  # number of serial groups that share Max-Breadth
         self.open_branches = 0
         self.ignored_ring_status = 0
+        self.discarded_branch_count = 0  # the failures of this many first branches do not count
         self.continues_after_6xx = False  # if True, a 6xx does not cancel the other branches
         self.hides_topology = relay.hiding is not None  # topology hiding is on
         self.response_timeout = 0.0  # per-address response timeout in seconds, set by the policy
@@ -564,7 +565,8 @@ class Fork(BranchOwner):
             # a downstream 503 must not be forwarded (§16.7 step 6)
             self._send_local_failure(self._local_status(chosen.status), now)
             return
-        others = [one.response for one in self.branches if one.response is not None]
+        counted = self.branches[self.discarded_branch_count :]
+        others = [one.response for one in counted if one.response is not None]
         challenges = merge_challenge_headers(message, others) if len(others) > 1 else b""
         if not challenges:
             self._forward_response(message.status, message, chosen, now)
@@ -594,6 +596,7 @@ class Fork(BranchOwner):
         Only branches from index `first` on are considered, if there are any: those of a later
         `relay()` call.
         """
+        first = max(first, self.discarded_branch_count)
         branches = self.branches[first:] if 0 < first < len(self.branches) else self.branches
         if len(branches) == 1:
             return branches[0]

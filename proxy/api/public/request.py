@@ -390,6 +390,21 @@ class Request(RequestEditor):
         )
         return Converted(relaying, self._wrap_result)
 
+    def discard_failures(self) -> None:
+        """Ignore the failures so far when the best one is chosen for the caller.
+
+        The caller then gets the failure of the next relay, as in Kamailio and OpenSIPS. Without a
+        further relay, this has no effect.
+
+        Example:
+            if not (await request.relay(request.lookup())).ok:
+                request.discard_failures()
+                await request.relay_to("voicemail")
+        """
+        fork = self._request.context
+        if fork is not None and not fork.open_branches:
+            fork.discarded_branch_count = len(fork.branches)
+
     def follow_redirect(
         self, result: RelayResult, *, max_redirects: int = 5
     ) -> Awaitable[RelayResult]:

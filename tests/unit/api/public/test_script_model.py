@@ -241,3 +241,29 @@ def test_timeout_tells_whether_the_next_hop_responded_at_all(tmp_path, is_trying
         kit.answer(invite, 100)
     kit.advance(6)
     assert logged(kit) == [{"status": 408, "alive": is_trying}]
+
+
+@pytest.mark.parametrize(
+    ("statement", "status"), [("pass", "404"), ("request.discard_failures()", "500")]
+)
+def test_caller_gets_the_last_failure_once_earlier_ones_are_discarded(tmp_path, statement, status):
+    body = (
+        f'await request.relay("sip:192.0.2.7")\n{statement}\nawait request.relay("sip:192.0.2.8")'
+    )
+    kit = kit_for(tmp_path, invite_handler(body))
+    second = kit.answer(kit.request("INVITE", BOB)[-1], 404)[-1]
+    assert kit.answer(second, 500)[-1].line.startswith(status)
+
+
+def test_register_that_was_challenged_is_not_saved(tmp_path):
+    source = """
+        @sipherd.on_request("REGISTER")
+        async def register(request):
+            request.challenge()
+            request.log("seen", saved=request.save(), contacts=len(request.lookup(request.to_uri)))
+    """
+    kit = kit_for(tmp_path, source, users={"carol": "pw"})
+    headers = {"Contact": "<sip:carol@192.0.2.9>"}
+    carol = "sip:carol@example.com"
+    kit.request("REGISTER", "sip:example.com", caller=carol, to=carol, headers=headers)
+    assert logged(kit)[-1] == {"saved": False, "contacts": 0}
