@@ -95,7 +95,7 @@ def decode_storage_query(data: bytes) -> StorageQuery:
 def encode_result_part(part: QueryResultPart) -> bytes:
     """Serialize one part of a query result."""
     head = _RESULT_HEADER.pack(part.query_id, part.status, part.has_more)
-    return head + b"".join(map(_encode_fields, part.rows))
+    return head + b"".join([_encode_fields(row) for row in part.rows])
 
 
 def decode_result_part(data: bytes) -> QueryResultPart:

@@ -11,11 +11,12 @@ import pytest
 from sqlalchemy import text
 
 from proxy.features.lookups.sql_query import decode_sql_query, encode_sql_query
+from proxy.features.lookups.typed_columns import typed_field_to_column
 from proxy.storage.queries import QueryStatus
 from workers.runtime.logs import Log
 from workers.storage import policy_sql
 from workers.storage.database import Database, SqlStatementRejected, StatementTimeout
-from workers.storage.policy_sql import PolicySqlSession
+from workers.storage.policy_sql import PolicySqlSession, StatusAndRows
 from workers.storage.setup import check_database, create_tables
 from workers.testing.fake_worker import RecordingLog
 
@@ -27,17 +28,27 @@ def open_session() -> Iterator[object]:
     databases: list[Database] = []
 
     def open_one(url: str, reading: bool = True) -> PolicySqlSession:
-        databases.append(Database(url, LOG, reading=reading, runs_policy_sql=True))
-        return PolicySqlSession(databases[-1])
+        session = PolicySqlSession(url, LOG, reading)
+        databases.append(session.database)
+        return session
 
     yield open_one
     for each in databases:
         each.close()
 
 
+def run_query(
+    session: PolicySqlSession, statement: str, values: dict, seconds: float, is_typed: bool = False
+) -> StatusAndRows:
+    results: list[StatusAndRows] = []
+    session.query(statement, [values], seconds, is_typed, results)
+    (result,) = results
+    return result
+
+
 def first_value(session: PolicySqlSession, statement: str, **values) -> bytes | None:
     seconds, statement, decoded = decode_sql_query(encode_sql_query(statement, values, 3.0))
-    return session.query(statement, decoded, seconds)[1][1][0]
+    return run_query(session, statement, decoded, seconds)[1][1][0]
 
 
 def test_postgresql_values_are_in_its_text_format(postgresql, open_session):
@@ -60,11 +71,11 @@ def test_postgresql_values_are_in_its_text_format(postgresql, open_session):
     assert first_value(session, "SELECT 7 % 4 = :n", n="3") == b"1"
     assert first_value(session, "SELECT CONCAT(:a, :b)", a="49", b="%") == b"49%"
     assert first_value(session, "SELECT :a IS NULL OR 1 = :a", a="1") == b"1"
-    assert session.query("SELECT 1 WHERE false", {}, 3.0) == (QueryStatus.ANSWERED, [[]])
+    assert run_query(session, "SELECT 1 WHERE false", {}, 3.0) == (QueryStatus.ANSWERED, [[]])
     with pytest.raises(StatementTimeout):
-        session.query("SELECT pg_sleep(9)", {}, 0.05)
-    seen: list[object] = []
-    session.query("SELECT true, 1, 0.50, 0.5::float8, 1::text", {}, 3.0, seen.append)
+        run_query(session, "SELECT pg_sleep(9)", {}, 0.05)
+    _, rows = run_query(session, "SELECT true, 1, 0.50, 0.5::float8, 1::text", {}, 3.0, True)
+    seen = map(typed_field_to_column, rows[1])
     assert list(map(repr, seen)) == list(map(repr, (True, 1, Decimal("0.50"), 0.5, "1")))
 
 
@@ -81,10 +92,10 @@ def test_oversized_result_is_not_buffered(sql_server, open_session):
     if "postgres" in sql_server.scheme:
         many_rows, source = f"SELECT {source}", "generate_series(1, 300)"
     large_rows = f"SELECT repeat(:letter, 100000) FROM {source} LIMIT 300"
-    assert session.query(many_rows, {}, 9.0) == (QueryStatus.TOO_LARGE, [])
+    assert run_query(session, many_rows, {}, 9.0) == (QueryStatus.TOO_LARGE, [])
     tracemalloc.start()
     try:
-        assert session.query(large_rows, {"letter": "x"}, 9.0) == (QueryStatus.TOO_LARGE, [])
+        assert run_query(session, large_rows, {"letter": "x"}, 9.0) == (QueryStatus.TOO_LARGE, [])
         assert tracemalloc.get_traced_memory()[1] < 3_000_000, "the whole result has 30 MB"
     finally:
         tracemalloc.stop()
@@ -111,7 +122,7 @@ def test_sql_ascii_database_is_read_as_utf_8(postgresql, open_session):
 def test_any_driver_exception_fails_only_the_statement(open_session, monkeypatch):
     session = open_session("sqlite://")
     with monkeypatch.context() as patched:
-        patched.setattr(policy_sql, "text", lambda _: int("not a number"))
+        patched.setattr(policy_sql, "query_sqlite", lambda *_: int("not a number"))
         with pytest.raises(SqlStatementRejected, match="ValueError"):
-            session.query("SELECT 1", {}, 3.0)
+            run_query(session, "SELECT 1", {}, 3.0)
     assert first_value(session, "SELECT 1") == b"1"

@@ -112,6 +112,7 @@ class StorageClient:
     def __init__(self, child: ChildProcessContext, worker: WorkerContext, first: int = 0) -> None:
         self.child = child
         self.worker = worker
+        self.mailbox = storage_mailbox(child)
         self.wait_s = child.config.storage.wait_seconds
         self.is_enabled = child.config.needs_storage_process
         self.number = first & QUERY_NUMBER_MASK
@@ -142,7 +143,7 @@ class StorageClient:
 
     def enqueue_query(self, message: bytes, pending: Pending) -> None:
         """Put a query into the storage mailbox; retry shortly if it is full or locked."""
-        if not storage_mailbox(self.child).put(message):
+        if not self.mailbox.put(message):
             again = StorageQueryRetryTimer(self, message, pending)
             self.worker.layer.timers.start(self.worker.now, RETRY_DELAY_S, again, 0)
 

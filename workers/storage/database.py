@@ -106,6 +106,8 @@ class Database(MonitoredDatabase):
         self.runs_policy_sql = reading or runs_policy_sql
         self.engine = make_engine(self.url, reading)
         self._reading = reading
+        self.autocommits = False  # True: `run_in_transaction` saves the BEGIN and the COMMIT
+        self._session_limits = ""  # the last SET statement on the current MySQL connection
         self._next_role_check_at = inf if self.engine.dialect.name == "sqlite" else 0.0
         if heartbeat is not None:
             for moment in ("before_cursor_execute", "commit"):
@@ -246,7 +248,11 @@ class Database(MonitoredDatabase):
         limit = f"max_execution_time = {milliseconds}"
         if getattr(connection.dialect, "is_mariadb", False):
             limit = f"max_statement_time = {milliseconds / 1_000}"
-        connection.exec_driver_sql(f"SET SESSION sql_select_limit = {rows}, SESSION {limit}")
+        limits = f"SET SESSION sql_select_limit = {rows}, SESSION {limit}"
+        if limits != self._session_limits:
+            self._session_limits = ""  # unknown if the statement fails
+            connection.exec_driver_sql(limits)
+            self._session_limits = limits
 
     def close(self) -> None:
         """Close the connection and dispose of the engine."""
@@ -276,7 +282,8 @@ class Database(MonitoredDatabase):
     def _attempt(self, work: Callable[[Connection], Result]) -> Result:
         """Run `work` and commit, reconnecting if the connection was closed while idle."""
         began = time.monotonic()
-        if self._connection is not None and began < self._used_at + MAX_IDLE_S:
+        is_open = self._connection is not None and not self._connection.invalidated
+        if self._connection is not None and is_open and began < self._used_at + MAX_IDLE_S:
             try:
                 return self._run_and_commit(self._connection, work)
             except SQLAlchemyError as error:
@@ -288,13 +295,19 @@ class Database(MonitoredDatabase):
                 ):
                     raise
         self.drop_connection()
-        self._connection = self.engine.connect()
+        self._connection, self._session_limits = self.engine.connect(), ""
+        if self.autocommits:
+            self._connection.execution_options(isolation_level="AUTOCOMMIT")
         return self._run_and_commit(self._connection, work)
 
     def _run_and_commit(
         self, connection: Connection, work: Callable[[Connection], Result]
     ) -> Result:
         self._at_commit = False
+        if self.autocommits:
+            result = work(connection)
+            self._used_at = time.monotonic()
+            return result
         # reset what inspect() leaves set
         connection.execution_options(skip_user_error_events=False)
         with connection.begin():

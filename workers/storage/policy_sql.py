@@ -2,45 +2,56 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+import time
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from typing import Any, Final, TypeVar
 
 from sqlalchemy import Connection, text
 
-from proxy.features.lookups.sql_query import Value
+from proxy.features.lookups.typed_columns import column_to_typed_field
 from proxy.limits.bounds import MAX_SQL_ROWS, SQL_RESULT_BYTES
 from proxy.storage.queries import Fields, QueryStatus, column_to_field
+from workers.runtime.logs import Log
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
+from workers.storage.driver_statements import (
+    ResultSets,
+    Values,
+    query_mysql,
+    query_sqlite,
+    translating_driver_errors,
+)
 
 FIELD_OVERHEAD_BYTES: Final = 4  # the length prefix of each value in a result message
 
 Result = TypeVar("Result")
-Values = dict[str, Value]
-Rows = Generator[Sequence[Any], None, None]
-ColumnEncoder = Callable[[object], bytes | None]
+StatusAndRows = tuple[int, list[Fields]]  # a `QueryStatus`; the column names, then the rows
 
 
 class PolicySqlSession:
-    """One thread's connection for the statements of policies.
+    """One thread's connection for the queries of policies or, unless `reading`, for their writes.
 
-    The methods raise only Unavailable or BadStatement, whatever the driver raises.
+    The methods raise only `DatabaseUnavailable` or `SqlStatementRejected`, whatever the driver
+    raises.
     """
 
-    def __init__(self, database: Database) -> None:
-        self._database = database
+    def __init__(self, url: str, log: Log, reading: bool) -> None:
+        self.database = Database(url, log, reading, runs_policy_sql=True)
+        self._backend = self.database.url.get_backend_name()
         self._postgresql = None
-        if database.url.get_backend_name() == "postgresql":
+        if self._backend == "postgresql":
             from workers.storage.postgresql_statements import PostgresqlStatements  # needs psycopg
 
             self._postgresql = PostgresqlStatements()
+        else:  # PostgreSQL needs the transaction for its time limit, because of pgbouncer
+            self.database.autocommits = reading
 
     def write(self, statement: str, values: Values, seconds: float) -> int:
         """Execute a write within `seconds` and return the number of affected rows."""
 
         def work(connection: Connection) -> int:
-            self._database.set_query_limits(connection, seconds, 1)
+            self.database.set_query_limits(connection, seconds, 1)
             if self._postgresql is not None:
                 return self._postgresql.execute(connection, statement, values)
             return connection.execute(text(statement), values).rowcount
@@ -48,55 +59,73 @@ class PolicySqlSession:
         return max(self._run(work), 0)
 
     def query(
-        self, statement: str, values: Values, seconds: float, typed: ColumnEncoder | None = None
-    ) -> tuple[int, list[Fields]]:
-        """Run a query within `seconds`. Return the status and the rows, column names first.
+        self,
+        statement: str,
+        parameters: Sequence[Values],
+        seconds: float,
+        is_typed: bool,
+        results: list[StatusAndRows],
+    ) -> None:
+        """Run a query for the next sets of values in `parameters` that have no entry in `results`.
 
-        Values are encoded as text, unless `typed` is given. That function receives each value as
-        a Python object: bool, int, float, Decimal, bytes, str, None, or a date or time of MySQL.
+        At least one result is appended, unless an exception is raised. The exception concerns the
+        first set of values that is still without a result. Columns are encoded as text, or with
+        their type if `is_typed`.
         """
+        encode = column_to_typed_field if is_typed else column_to_field
+        until = time.monotonic() + seconds
 
-        def work(connection: Connection) -> tuple[int, list[Fields]]:
-            self._database.set_query_limits(connection, seconds, MAX_SQL_ROWS + 1)
-            if self._postgresql is None:
-                rows = _stream_rows(connection, statement, values)
-            else:
-                rows = self._postgresql.stream_rows(connection, statement, values, bool(typed))
-            with closing(rows):
-                return _encode_rows(rows, typed or column_to_field)
+        def work(connection: Connection) -> None:
+            self.database.set_query_limits(connection, seconds, MAX_SQL_ROWS + 1)
+            remaining = parameters[len(results) :]
+            result_sets = self._execute(connection, statement, remaining, is_typed)
+            with translating_driver_errors(connection), closing(result_sets):
+                for names, rows in result_sets:
+                    results.append(_encode_rows(names, rows, encode))
+                    # Advancing to the next result would buffer the rest of one that is too large.
+                    if results[-1][0] != QueryStatus.ANSWERED or time.monotonic() > until:
+                        return
 
-        return self._run(work)
+        self._run(work)
+
+    def _execute(
+        self, connection: Connection, statement: str, parameters: Sequence[Values], is_typed: bool
+    ) -> ResultSets:
+        if self._postgresql is not None:
+            return self._postgresql.query(connection, statement, parameters, is_typed)
+        run = query_sqlite if self._backend == "sqlite" else query_mysql
+        return run(connection, statement, parameters)
 
     def _run(self, work: Callable[[Connection], Result]) -> Result:
         while True:
             try:
-                return self._database.run_in_transaction(work, read_only=True)
+                return self.database.run_in_transaction(work, read_only=True)
             except SqlStatementRejected:
                 if self._postgresql is None or not self._postgresql.should_retry():
                     raise
             except DatabaseUnavailable:
                 raise
             except Exception as error:  # noqa: BLE001 - drivers also raise ValueError and others
-                self._database.drop_connection()
+                self.database.drop_connection()
                 raise SqlStatementRejected(f"{type(error).__name__}: {error}"[:300]) from None
 
 
-def _stream_rows(connection: Connection, statement: str, values: Values) -> Rows:
-    """Run a query on SQLite or MySQL. Yield its column names, then each row as it arrives."""
-    # A LIMIT in the statement overrides `sql_select_limit`, so the driver must not buffer rows.
-    options = {"stream_results": True, "max_row_buffer": 1}
-    with connection.execute(text(statement), values, execution_options=options) as result:
-        yield list(result.keys())
-        yield from result
-
-
-def _encode_rows(rows: Rows, encode: ColumnEncoder) -> tuple[int, list[Fields]]:
+def _encode_rows(
+    names: Sequence[str], rows: Iterable[Sequence[Any]], encode: Callable[[object], bytes | None]
+) -> StatusAndRows:
     """Encode the column names and rows of a result, stopping as soon as it is too large."""
-    encoded: list[Fields] = []
-    size = 0
+    encoded: list[Fields] = [[column_to_field(name) for name in names]]
+    size = _encoded_size(encoded[0])
     for row in rows:
-        encoded.append(list(map(encode if encoded else column_to_field, row)))
-        size += sum(len(each or b"") + FIELD_OVERHEAD_BYTES for each in encoded[-1])
+        encoded.append([encode(value) for value in row])
+        size += _encoded_size(encoded[-1])
         if len(encoded) > MAX_SQL_ROWS + 1 or size > SQL_RESULT_BYTES:
             return QueryStatus.TOO_LARGE, []
     return QueryStatus.ANSWERED, encoded
+
+
+def _encoded_size(fields: Fields) -> int:
+    size = 0
+    for field in fields:
+        size += FIELD_OVERHEAD_BYTES + (len(field) if field else 0)
+    return size

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from decimal import Decimal
 from itertools import chain
 from typing import Any, Final
@@ -20,11 +20,11 @@ from psycopg.postgres import types
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
-from proxy.features.lookups.sql_query import Value
+from proxy.features.lookups.sql_query import PLACEHOLDER, Value
 from proxy.limits.bounds import MAX_SQL_ROWS
+from workers.storage.driver_statements import ResultSets
 
 MAX_CACHED_STATEMENTS: Final = 1_000
-_PLACEHOLDER: Final = re.compile(r"(?<![:\w]):([A-Za-z_]\w*)")
 _PARAMETER_NUMBER: Final = re.compile(r"\$(\d+)")
 _UNKNOWN_TYPE_STATES: Final = ("42P08", "42P18")  # ambiguous parameter, indeterminate type
 # OID 0 stands for every type that psycopg does not know.
@@ -78,7 +78,19 @@ class PostgresqlStatements:
             sql, parameters = self._bind(statement, values)
             return cursor.execute(sql.encode(_encoding_of(cursor)), parameters).rowcount
 
-    def stream_rows(
+    def query(
+        self,
+        connection: Connection,
+        statement: str,
+        parameters: Sequence[dict[str, Value]],
+        is_typed: bool,
+    ) -> ResultSets:
+        """Run a query once per set of values, and yield each result."""
+        for values in parameters:
+            with closing(self._stream_rows(connection, statement, values, is_typed)) as rows:
+                yield next(rows), rows
+
+    def _stream_rows(
         self, connection: Connection, statement: str, values: dict[str, Value], is_typed: bool
     ) -> Generator[Sequence[Any], None, None]:
         """Run a query. Yield its column names ([] if it has no rows), then each row as it arrives.
@@ -116,7 +128,7 @@ class PostgresqlStatements:
     def _disable_loaders(self, driver: Any) -> None:
         """Turn off psycopg's type conversion on a connection, so that every value arrives as bytes.
 
-        The connection must then be used only by `stream_rows`.
+        The connection must then be used only by `query`.
         """
         if driver is not self._prepared_driver:
             self._prepared_driver = driver
@@ -132,7 +144,7 @@ class PostgresqlStatements:
             parameters.append(values[found[1]])
             return f"${len(parameters)}" + ("::text" if len(parameters) in as_text else "")
 
-        return _PLACEHOLDER.sub(number, statement), parameters
+        return PLACEHOLDER.sub(number, statement), parameters
 
     @contextmanager
     def _open_cursor(

@@ -8,19 +8,15 @@ from __future__ import annotations
 
 import ipaddress
 import os
-import queue
 import select
-import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 import orjson
 
-from proxy.features.lookups.sql_query import Value, decode_sql_query
-from proxy.features.lookups.typed_columns import column_to_typed_field
 from proxy.limits import counters as ids
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.continuity import mark_table_complete
@@ -28,9 +24,7 @@ from proxy.shm.table import SharedHashTable
 from proxy.shm.table_ids import DIALOGS, LOCATION, READER_STORAGE
 from proxy.storage.modes import DELAYED, MIRRORED_MODES, SHUTDOWN, SQL_ONLY, SYNCHRONOUS_MODES
 from proxy.storage.queries import (
-    Fields,
     QueryKind,
-    QueryStatus,
     StorageQuery,
     decode_storage_query,
 )
@@ -42,19 +36,14 @@ from workers.runtime.internal_messages import InternalMessage, broadcast_to_work
 from workers.settings import contents
 from workers.settings.sections import Config
 from workers.storage.cdr_tables import CdrTableWriter
-from workers.storage.circuit_breaker import DatabaseUnavailable, ReadOnlyDatabase
 from workers.storage.database import (
-    Database,
-    SqlStatementRejected,
-    StatementTimeout,
-    UnsupportedCharacters,
     install_statement_counters,
 )
 from workers.storage.database_set import DatabaseSet
 from workers.storage.gateway_tables import GatewayTableLoader, configured_gateway_tables
 from workers.storage.location_mirror import LocationSqlMirror
 from workers.storage.mirror import SqlMirror
-from workers.storage.policy_sql import PolicySqlSession
+from workers.storage.policy_sql_pool import PolicySqlPool
 from workers.storage.provisioning import ProvisioningReplicator
 from workers.storage.query_handlers import BUILTIN_QUERIES, USER_FIELDS, StorageQueryHandler
 from workers.storage.row_caches import RowCacheInvalidator
@@ -63,7 +52,6 @@ from workers.storage.sql_only import SqlOnlyRegistrar
 from workers.storage.subscriber_preload import SubscriberPreloader
 from workers.storage.table_check import RequiredTableCheck
 from workers.system.kernel_addresses import Address, NetlinkAddressWatcher
-from workers.system.wakeups import signal_eventfd
 
 MAX_CHANGES_PER_TICK: Final = 5_000  # changes per transaction
 MAX_QUERIES_PER_TICK: Final = 50  # queries served between two transactions
@@ -125,181 +113,6 @@ class AddressTakeoverWatcher:
             for each in store.mirrors:
                 if isinstance(each, LocationSqlMirror) and each.is_in_sync:
                     each.start_rescan()
-
-
-MAX_QUERY_THREADS: Final = 4
-MAX_QUEUED_QUERIES: Final = 1_000
-
-
-class PolicySqlJob(NamedTuple):
-    """A policy's SQL statement that is waiting for a thread.
-
-    A few threads run these on their own connections, and the database aborts those that take too
-    long. Results are passed back to the main loop, which alone communicates with workers.
-    """
-
-    query: StorageQuery
-    statement: str
-    parameters: dict[str, Value]
-    deadline: float
-
-
-class PolicySqlPool:
-    """A thread pool for the SQL statements of policies.
-
-    `PolicySqlPool.submit` queues a statement, and `PolicySqlPool.deliver_results` sends the results
-    to the workers.
-    """
-
-    def __init__(
-        self,
-        child: ChildProcessContext,
-        databases: Sequence[Database],
-        query_handler: StorageQueryHandler,
-    ) -> None:
-        self.child = child
-        # owned by the main loop; used only to check whether they are allowed
-        self.databases = databases
-        self.query_handler = query_handler
-        self.jobs: queue.SimpleQueue[PolicySqlJob] = queue.SimpleQueue()
-        self.done: queue.SimpleQueue[tuple[StorageQuery, int, list[Fields]]] = queue.SimpleQueue()
-        self.threads: list[threading.Thread] = []
-        self.wake_fd = -1
-
-    def submit(self, question: StorageQuery) -> None:
-        """Queue a policy's statement, or fail it at once if it is malformed or the queue is
-        full.
-        """
-        try:
-            seconds, statement, values = decode_sql_query(question.fields)
-        except ValueError:
-            self.query_handler.send_result(question, QueryStatus.FAILED, [])
-            return
-        if self.jobs.qsize() >= MAX_QUEUED_QUERIES:
-            self.query_handler.send_result(question, QueryStatus.TOO_MANY, [])
-            return
-        self.jobs.put(PolicySqlJob(question, statement, values, time.monotonic() + seconds))
-        if len(self.threads) < MAX_QUERY_THREADS:
-            thread = threading.Thread(target=self.run_thread, daemon=True)
-            self.threads.append(thread)
-            thread.start()
-
-    def deliver_results(self) -> None:
-        """Send the completed results to the workers."""
-        while not self.done.empty():
-            self.query_handler.send_result(*self.done.get())
-
-    def run_thread(self) -> None:
-        """Run queued statements forever, on this thread's own connections."""
-        log = self.child.log
-        urls = [each.url.render_as_string(hide_password=False) for each in self.databases]
-        readers = [PolicySqlReader(url, log) for url in urls]
-        writers = [PolicySqlWriter(url, log) for url in urls]
-        mine = [each.database for each in readers] + [each.database for each in writers]
-        databases = list(zip(mine, 2 * list(self.databases), strict=True))
-        while True:
-            job = self.wait_for_next_job(databases)
-            left = job.deadline - time.monotonic()
-            if left > 0:  # otherwise the worker has already timed out
-                changes = job.query.kind == QueryKind.CHANGE
-                answer = self.run_write(writers, job, left) if changes else None
-                self.done.put((job.query, *(answer or self.run_query(readers, job, left))))
-                signal_eventfd(self.wake_fd)
-
-    def wait_for_next_job(self, databases: list[tuple[Database, Database]]) -> PolicySqlJob:
-        """Wait for the next policy SQL statement and return it, meanwhile probing failed databases.
-
-        Without the probes, the first query after an outage would fail, even if it came much later.
-        `databases` pairs each of this thread's database objects with the main loop's object for the
-        same database.
-        """
-        while True:
-            away = [(each, own) for each, own in databases if each.breaker.failures]
-            for each, own in away:
-                if own.breaker.allowed:
-                    each.is_available()
-            with suppress(queue.Empty):
-                return self.jobs.get(timeout=RETRY_S if away else None)
-
-    def run_query(
-        self, readers: list[PolicySqlReader], job: PolicySqlJob, seconds: float
-    ) -> tuple[int, list[Fields]]:
-        """Run a query on the first database that responds, and return (status, rows).
-
-        A read-only server comes last, because it may not have the policy's latest writes yet.
-        """
-        pairs = zip(readers, self.databases, strict=True)
-        for reader, own in sorted(pairs, key=lambda pair: pair[1].is_read_only):
-            if not own.breaker.allowed:
-                continue
-            try:
-                is_typed = job.query.kind == QueryKind.TYPED_QUERY
-                return reader.execute_query(job.statement, job.parameters, seconds, is_typed)
-            except DatabaseUnavailable:
-                continue
-            except UnsupportedCharacters:  # no row can contain these characters
-                return QueryStatus.ANSWERED, []
-            except SqlStatementRejected as error:
-                self.child.log.error("query refused", kind="policy", error=error)
-                return QueryStatus.TOO_LATE if isinstance(
-                    error, StatementTimeout
-                ) else QueryStatus.FAILED, []
-        return QueryStatus.UNAVAILABLE, []
-
-    def run_write(
-        self, writers: list[PolicySqlWriter], job: PolicySqlJob, seconds: float
-    ) -> tuple[int, list[Fields]]:
-        """Run a write on the first writable database, and return its status and row count.
-
-        A write whose outcome is unknown is not repeated on another database.
-        """
-        pairs = zip(writers, self.databases, strict=True)
-        for writer, own in sorted(pairs, key=lambda pair: pair[0].database.is_read_only):
-            if not own.breaker.allowed or not writer.database.is_writable():
-                continue
-            try:
-                return writer.execute_write(job.statement, job.parameters, seconds)
-            except ReadOnlyDatabase:
-                continue
-            except DatabaseUnavailable:
-                return QueryStatus.UNAVAILABLE, []
-            except SqlStatementRejected as error:
-                self.child.log.error("query refused", kind="policy", error=error)
-                return QueryStatus.TOO_LATE if isinstance(
-                    error, StatementTimeout
-                ) else QueryStatus.FAILED, []
-        return QueryStatus.UNAVAILABLE, []
-
-
-class PolicySqlWriter:
-    """One thread's writable database connection for the statements of policies."""
-
-    def __init__(self, url: str, log: Any) -> None:
-        self.database = Database(url, log, runs_policy_sql=True)
-        self._session = PolicySqlSession(self.database)
-
-    def execute_write(
-        self, statement: str, values: dict[str, Value], seconds: float
-    ) -> tuple[int, list[Fields]]:
-        """Execute a write within `seconds` and return the number of affected rows as a result."""
-
-        count = self._session.write(statement, values, seconds)
-        return QueryStatus.ANSWERED, [[b"count"], [b"%d" % count]]
-
-
-class PolicySqlReader:
-    """One thread's read-only database connection for the queries of policies."""
-
-    def __init__(self, url: str, log: Any) -> None:
-        self.database = Database(url, log, reading=True)
-        self._session = PolicySqlSession(self.database)
-
-    def execute_query(
-        self, statement: str, values: dict[str, Value], seconds: float, is_typed: bool = False
-    ) -> tuple[int, list[Fields]]:
-        """Run a query within `seconds`. Return the status and rows, column names first."""
-        typed = column_to_typed_field if is_typed else None
-        return self._session.query(statement, values, seconds, typed)
 
 
 class StorageProcess:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, Final
 
 from proxy.core.pending import TIMED_OUT, Pending
@@ -26,6 +27,8 @@ from proxy.storage.queries import Fields, QueryKind, QueryStatus
 Value = str | bytes | int | float | None
 SendToStorage = Callable[[int, Fields, Pending, float], None]
 
+QUERY: Final = int(QueryKind.QUERY)
+TYPED_QUERY: Final = int(QueryKind.TYPED_QUERY)
 FAILURES: Final = {
     QueryStatus.ANSWERED: "",
     QueryStatus.UNAVAILABLE: "no database can be asked",
@@ -40,7 +43,7 @@ _FORBIDDEN_IN_QUERY: Final = re.compile(
 )
 _WRITE_VERBS: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|REPLACE)\b", re.IGNORECASE)
 _FORBIDDEN_IN_WRITE: Final = re.compile(r"['\"\\;#]|--|/\*|\b(OUT|DUMP)FILE\b", re.IGNORECASE)
-_PLACEHOLDER: Final = re.compile(r"(?<![:\w]):([A-Za-z_]\w*)")
+PLACEHOLDER: Final = re.compile(r"(?<![:\w]):([A-Za-z_]\w*)")
 _CAST: Final = re.compile(r"::(\w+)")
 
 
@@ -82,14 +85,14 @@ class PendingSqlChange(Pending):
     """A pending SQL write, which is executed whether or not it is awaited."""
 
     def __init__(self, counters: Counters) -> None:
-        super().__init__()
+        self.init_state()
         self.counters = counters
 
     def finish(self, result: Any) -> None:
         """Complete with the storage process's result or a timeout, counting a failure."""
         if not self.done and to_sql_result(result).failure:
             self.counters.add(SQL_QUERY_FAILURES, 1)
-        super().finish(result)
+        Pending.finish(self, result)
 
     def outcome(self) -> SqlChange:
         """Return the write's result as an `SqlChange`."""
@@ -101,7 +104,7 @@ class PendingSqlQuery(Pending):
     """A pending SQL query that a policy awaits."""
 
     def __init__(self, counters: Counters) -> None:
-        super().__init__()
+        self.init_state()
         self.counters = counters
 
     def outcome(self) -> SqlResult:
@@ -128,8 +131,7 @@ class PolicySqlClient:
         fields = encode_sql_query(statement, values, seconds)
         self.counters.add(SQL_QUERIES, 1)
         asked = PendingSqlQuery(self.counters)
-        kind = QueryKind.TYPED_QUERY if is_typed else QueryKind.QUERY
-        self.send_request(int(kind), fields, asked, seconds)
+        self.send_request(TYPED_QUERY if is_typed else QUERY, fields, asked, seconds)
         return asked
 
     def start_write(
@@ -156,11 +158,11 @@ def to_sql_result(result: Any) -> SqlResult:
 
 def encode_sql_write(statement: str, values: dict[str, Value], seconds: float) -> Fields:
     """Validate and encode an INSERT, UPDATE, DELETE or REPLACE statement and its values."""
-    return encode_sql_query(statement, values, seconds, _WRITE_VERBS)
+    return encode_sql_query(statement, values, seconds, False)
 
 
 def encode_sql_query(
-    statement: str, values: dict[str, Value], seconds: float, verbs: re.Pattern[str] = _READ_VERBS
+    statement: str, values: dict[str, Value], seconds: float, is_query: bool = True
 ) -> Fields:
     """Validate and encode a statement for the storage process; raise ValueError if invalid."""
     if not 0 < seconds <= SQL_TIMEOUT_SECONDS:
@@ -171,32 +173,40 @@ def encode_sql_query(
         raise ValueError(
             f"a query is limited to {SQL_STATEMENT_BYTES} characters and {MAX_SQL_PARAMS} values"
         )
-    if not verbs.match(statement):
-        if verbs is _READ_VERBS:
-            raise ValueError("a query must begin with SELECT or WITH")
-        raise ValueError("a write statement must begin with INSERT, UPDATE, DELETE or REPLACE")
-    refused = (_FORBIDDEN_IN_QUERY if verbs is _READ_VERBS else _FORBIDDEN_IN_WRITE).search(
-        statement
-    )
-    if refused:
-        raise ValueError(f"a query must not contain {refused[0]}: write :name and pass name=value")
-    named = set(_PLACEHOLDER.findall(statement))
-    # Released policies had to pass a dummy value for the type name of each cast.
-    named |= values.keys() & _CAST.findall(statement)
-    if named != set(values):
-        odd = ", ".join(sorted(named ^ set(values)))
-        raise ValueError(f"the query's placeholders and the given values do not match: {odd}")
+    placeholders = _validate_statement(statement, is_query)
+    if values.keys() != placeholders:
+        # Released policies had to pass a dummy value for the type name of each cast.
+        named = placeholders | (values.keys() & _CAST.findall(statement))
+        if named != set(values):
+            odd = ", ".join(sorted(named ^ set(values)))
+            raise ValueError(f"the query's placeholders and the given values do not match: {odd}")
     fields: Fields = [b"%d" % round(seconds * 1_000), statement.encode()]
     for name, value in values.items():
-        fields += [name.encode(), _encode_value(value)]
+        fields.append(name.encode())
+        fields.append(_encode_value(value))
     return fields
+
+
+@lru_cache(maxsize=256)
+def _validate_statement(statement: str, is_query: bool) -> frozenset[str]:
+    """Return the names of a statement's placeholders; raise ValueError if it is not allowed."""
+    if is_query and not _READ_VERBS.match(statement):
+        raise ValueError("a query must begin with SELECT or WITH")
+    if not is_query and not _WRITE_VERBS.match(statement):
+        raise ValueError("a write statement must begin with INSERT, UPDATE, DELETE or REPLACE")
+    forbidden = (_FORBIDDEN_IN_QUERY if is_query else _FORBIDDEN_IN_WRITE).search(statement)
+    if forbidden:
+        raise ValueError(
+            f"a query must not contain {forbidden[0]}: write :name and pass name=value"
+        )
+    return frozenset(PLACEHOLDER.findall(statement))
 
 
 def _encode_value(value: Value) -> bytes | None:
     """Encode a query parameter with a one-letter type prefix; None stays None."""
     if value is None:
         return None
-    if isinstance(value, bool) or not isinstance(value, str | bytes | int | float):
+    if isinstance(value, bool) or not isinstance(value, (str, bytes, int, float)):
         raise TypeError(f"a query value must be str, bytes, a number or None, not {value!r}")
     if isinstance(value, bytes):
         text, kind = value, b"s"
@@ -215,9 +225,9 @@ def decode_sql_query(fields: Fields) -> tuple[float, str, dict[str, Value]]:
     """Decode a query into (timeout in seconds, statement, values), or raise ValueError."""
     if len(fields) < 2 or len(fields) % 2 or fields[0] is None or fields[1] is None:
         raise ValueError("truncated query")
-    names, values = fields[2::2], fields[3::2]
-    pairs = zip(names, values, strict=True)
-    found = {(name or b"").decode(): _decode_value(value) for name, value in pairs}
+    found = {}
+    for at in range(2, len(fields), 2):
+        found[(fields[at] or b"").decode()] = _decode_value(fields[at + 1])
     return int(fields[0]) / 1_000, fields[1].decode(), found
 
 

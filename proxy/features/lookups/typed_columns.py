@@ -23,7 +23,7 @@ def column_to_typed_field(value: object) -> bytes | None:
     """
     if value is None:
         return None
-    if isinstance(value, bytes | memoryview):
+    if isinstance(value, (bytes, memoryview)):
         return b"b" + bytes(value)
     return _PREFIXES.get(type(value), b"s") + str(value).encode("utf-8", "replace")
 

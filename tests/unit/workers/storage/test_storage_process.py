@@ -69,20 +69,26 @@ from workers.settings.phones import RegistrarSettings
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.settings.sections import Config
 from workers.storage import cdr_tables as call_records
-from workers.storage import database_set, dialog_mirror, process, row_writer, subscriber_preload
+from workers.storage import (
+    database_set,
+    dialog_mirror,
+    policy_sql_pool,
+    process,
+    row_writer,
+    subscriber_preload,
+)
 from workers.storage.cdr_tables import CdrTableWriter
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database
 from workers.storage.database_set import IN_FLIGHT_MARGIN_S
 from workers.storage.location_mirror import LocationSqlMirror
 from workers.storage.mirror import record_version_for_time
+from workers.storage.policy_sql import PolicySqlSession
+from workers.storage.policy_sql_pool import PolicySqlJob
 from workers.storage.process import (
     IDLE_S,
     REDELIVERY_S,
     RETRY_S,
-    PolicySqlJob,
-    PolicySqlReader,
-    PolicySqlWriter,
     StorageProcess,
 )
 from workers.storage.setup import create_tables
@@ -530,14 +536,14 @@ def test_policy_query_result_is_limited(storage, most, size, seconds, status):
     statement = ROWS if size else ROWS.replace("zeroblob(:size)", "count(*)")
     values = {"most": most, **({"size": size} if size else {})}
     job = PolicySqlJob(StorageQuery(QueryKind.QUERY, 0, 0, []), statement, values, 0.0)
-    readers = [PolicySqlReader(url, storage.child.log) for url in urls]
-    assert queries.run_query(readers, job, seconds)[0] == status
+    readers = [PolicySqlSession(url, storage.child.log, reading=True) for url in urls]
+    assert queries.run_queries(readers, [job], seconds)[0][0] == status
     for each in readers:
         each.database.close()
 
 
 def test_expired_policy_change_is_not_executed(storage, monkeypatch):
-    monkeypatch.setattr(process, "MAX_QUERY_THREADS", 1)  # run the jobs in sequence
+    monkeypatch.setattr(policy_sql_pool, "MAX_QUERY_THREADS", 1)  # run the jobs in sequence
     storage.play()
     storage.register("a"), storage.play(1)
     bell = storage.process.policy_sql.wake_fd = os.eventfd(0)
@@ -556,17 +562,17 @@ def test_query_thread_connects_with_database_password(storage, monkeypatch):
         raise SystemExit
 
     queries.databases = [Database("mysql+mysqldb://us:secret@127.0.0.1/x", storage.child.log)]
-    monkeypatch.setattr(queries, "wait_for_next_job", no_job)
+    monkeypatch.setattr(queries, "wait_for_next_batch", no_job)
     with pytest.raises(SystemExit):
         queries.run_thread()
     assert known == ["secret", "secret"]
 
 
 def test_queued_query_expires_with_policy_timeout(storage, monkeypatch):
-    monkeypatch.setattr(process, "MAX_QUERY_THREADS", 0)
+    monkeypatch.setattr(policy_sql_pool, "MAX_QUERY_THREADS", 0)
     began = time.monotonic()
     storage.ask(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
-    assert began + 3 <= storage.process.policy_sql.jobs.get().deadline <= time.monotonic() + 3
+    assert began + 3 <= storage.process.policy_sql.batches.get()[0].deadline <= time.monotonic() + 3
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -662,7 +668,8 @@ def test_threads_wake_loop_which_delivers_all_results(storage):
     queries, rows = storage.process.policy_sql, [[b"%d" % number] for number in range(201)]
     assert queries.wake_fd == storage.process.provisioning._wake_fd == bell
     for some in (rows, rows[:1]):
-        queries.done.put((StorageQuery(QueryKind.QUERY, 0, 0, []), QueryStatus.ANSWERED, some))
+        job = PolicySqlJob(StorageQuery(QueryKind.QUERY, 0, 0, []), "", {}, 0.0)
+        queries.done.put(([job], [(QueryStatus.ANSWERED, some)]))
     assert storage.ask(QueryKind.FLUSH) == rows + rows[:1]
 
 
@@ -773,7 +780,7 @@ def query(
     storage: Storage, monkeypatch
 ) -> Iterator[Callable[[QueryKind, Fields], QueryResultPart]]:
     """Yield a function that runs a query on a single thread and returns its result part."""
-    monkeypatch.setattr(process, "MAX_QUERY_THREADS", 1)
+    monkeypatch.setattr(policy_sql_pool, "MAX_QUERY_THREADS", 1)
     bell = storage.process.policy_sql.wake_fd = os.eventfd(0)
 
     def ask(kind: QueryKind, fields: Fields) -> QueryResultPart:
@@ -811,7 +818,7 @@ def test_policy_reads_its_changes_and_queries_cannot_write(storage, query, monke
     assert [rows for _, rows in bounds] == [1, MAX_SQL_ROWS + 1, MAX_SQL_ROWS + 1], (
         "one more is too many"
     )
-    assert all(60 < seconds < 600 for seconds, _ in bounds), "what is left of its time"
+    assert all(60 < seconds <= 600 for seconds, _ in bounds), "what is left of its time"
 
 
 @pytest.mark.parametrize("settings", [{"mode": "single-instance-no-db", "auth": True}])
@@ -1407,7 +1414,7 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     storage.play()
     storage.register("a"), storage.register("b"), storage.play(1)
     urls, queries = storage.child.config.storage.urls, storage.process.policy_sql
-    writers = [PolicySqlWriter(url, storage.child.log) for url in urls]
+    writers = [PolicySqlSession(url, storage.child.log, reading=False) for url in urls]
 
     def change(statement: str, seconds: float = 60.0) -> tuple[int, list[Fields]]:
         job = PolicySqlJob(StorageQuery(QueryKind.CHANGE, 0, 0, []), statement, {}, 0.0)
@@ -1427,20 +1434,20 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     assert change("DELETE FROM location") == (QueryStatus.ANSWERED, [[b"count"], [b"2"]])
     storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)  # the other database now receives all bindings
     assert change("DELETE FROM location WHERE username = 'a'")[1] == [[b"count"], [b"1"]]
-    readers = [PolicySqlReader(url, storage.child.log) for url in urls]
+    readers = [PolicySqlSession(url, storage.child.log, reading=True) for url in urls]
     job = PolicySqlJob(
         StorageQuery(QueryKind.QUERY, 0, 0, []), "SELECT username FROM location", {}, 0.0
     )
-    assert queries.run_query(readers, job, 60.0)[1][1:] == [[b"b"]]
+    assert queries.run_queries(readers, [job], 60.0)[0][1][1:] == [[b"b"]]
     queries.databases[0].breaker.allowed = True
     readers[0].database.breaker.record_failure(inf)
-    assert queries.run_query(readers, job, 60.0)[1][1:] == [[b"b"]], "the first one is away"
-    assert queries.run_query(readers, job._replace(statement="SELECT x"), 60.0) == (
+    assert queries.run_queries(readers, [job], 60.0)[0][1][1:] == [[b"b"]], "the first one is away"
+    assert queries.run_queries(readers, [job._replace(statement="SELECT x")], 60.0)[0] == (
         QueryStatus.FAILED,
         [],
     )
     unknown = job._replace(statement="SELECT :name", parameters={"name": "\ud800"})
-    assert queries.run_query(readers, unknown, 60.0) == (QueryStatus.ANSWERED, []), (
+    assert queries.run_queries(readers, [unknown], 60.0)[0] == (QueryStatus.ANSWERED, []), (
         "no row has such letters"
     )
     assert sum('query refused kind=policy error="no such' in line for line in lines) == 2
@@ -1457,7 +1464,7 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     assert storage.parts(QueryKind.QUERY, b"no query")[0].status == QueryStatus.FAILED
     assert storage.parts(QueryKind.SUBSCRIBER, b"half a question")[0].status == QueryStatus.FAILED
     assert storage.parts(QueryKind.LOOKUP, b"for another mode") == []
-    monkeypatch.setattr(process, "MAX_QUEUED_QUERIES", 0)
+    monkeypatch.setattr(policy_sql_pool, "MAX_QUEUED_QUERIES", 0)
     (part,) = storage.parts(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
     assert (part.status, queries.threads) == (QueryStatus.TOO_MANY, [])
     for each in (*writers, *readers):

@@ -1,0 +1,23 @@
+cimport cython
+from proxy.core.pending cimport Pending
+
+cdef class PendingSqlChange(Pending):
+    cdef object counters
+    cpdef finish(self, object result)
+    cpdef object outcome(self)
+
+cdef class PendingSqlQuery(Pending):
+    cdef object counters
+    cpdef object outcome(self)
+
+@cython.final
+cdef class PolicySqlClient:
+    cdef public object send_request, counters
+
+cpdef object to_sql_result(object result)
+@cython.locals(fields=list)
+cpdef list encode_sql_query(object statement, dict values, object seconds, bint is_query=*)
+cdef bytes _encode_value(object value)
+@cython.locals(found=dict, at=Py_ssize_t)
+cpdef tuple decode_sql_query(list fields)
+cdef object _decode_value(bytes field_)

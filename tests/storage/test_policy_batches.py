@@ -1,0 +1,116 @@
+"""Executions of one policy query that wait together run as a batch, each with its own result."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from proxy.features.lookups.sql_query import encode_sql_query, encode_sql_write
+from proxy.limits.bounds import SQL_RESULT_BYTES
+from proxy.storage.queries import QueryKind, QueryStatus, StorageQuery
+from workers.storage import driver_statements, policy_sql_pool
+from workers.storage.policy_sql import PolicySqlSession
+from workers.storage.policy_sql_pool import MAX_BATCH, SLOW_BATCH_S, PolicySqlJob, PolicySqlPool
+from workers.testing.fake_worker import RecordingLog
+
+FAILED = QueryStatus.FAILED
+
+
+def make_pool(readers: list[PolicySqlSession]) -> PolicySqlPool:
+    child: Any = SimpleNamespace(log=RecordingLog())
+    handler: Any = None
+    return PolicySqlPool(child, [each.database for each in readers], handler)
+
+
+@pytest.fixture
+def run_batch() -> Iterator[Any]:
+    """Yield a function that runs a batch, and returns each job's first value or else its status."""
+    sessions: dict[str, PolicySqlSession] = {}
+    log: Any = RecordingLog()
+
+    def run(urls: list[str], statement: str, values: list[Any], seconds: float = 30.0) -> list[Any]:
+        readers = [sessions.setdefault(url, PolicySqlSession(url, log, True)) for url in urls]
+        query = StorageQuery(QueryKind.QUERY, 0, 0, [])
+        jobs = [PolicySqlJob(query, statement, {"v": value}, 0.0) for value in values]
+        results = make_pool(readers).run_queries(readers, jobs, seconds)
+        return [rows[1][0] if len(rows) > 1 else status for status, rows in results]
+
+    yield run
+    for each in sessions.values():
+        each.database.close()
+
+
+@pytest.fixture
+def url(sql_server) -> str:
+    return sql_server.url("batches")
+
+
+def test_values_cannot_end_a_statement_of_the_batch(url, run_batch):
+    texts = ["a", "'; SELECT 'b", "\\'; SELECT 1; -- ", "%s %(v)s :v", "zoë"]
+    for database in (url, "sqlite://"):
+        assert run_batch([database], "SELECT :v AS v WHERE 7 % 4 = 3", texts) == [
+            each.encode() for each in texts
+        ]
+
+
+def test_a_failing_execution_does_not_fail_the_others(url, run_batch):
+    several_rows = "SELECT (SELECT 1 UNION SELECT :v) AS v"
+    assert run_batch([url], several_rows, [1, 2, 1, 3, 1]) == [b"1", FAILED, b"1", FAILED, b"1"]
+    assert run_batch(["sqlite://"], "SELECT :v", [1, 1 << 70, 3]) == [b"1", FAILED, b"3"]
+
+
+def test_a_result_that_is_too_large_does_not_reach_the_next_execution(url, run_batch):
+    sizes = [1, SQL_RESULT_BYTES + 1, 2, 3, SQL_RESULT_BYTES + 1]
+    large = QueryStatus.TOO_LARGE
+    for _ in range(2):
+        found = run_batch([url], "SELECT repeat(chr(120), :v) AS v", sizes)
+        assert found == [b"x", large, b"xx", b"xxx", large]
+
+
+def test_a_value_that_the_driver_rejects_fails_only_its_execution(mariadb, run_batch):
+    found = run_batch([mariadb.url("batches")], "SELECT :v", [1, float("nan"), 3])
+    assert found == [b"1", FAILED, b"3"]
+
+
+def test_a_long_batch_is_sent_in_several_parts(mariadb, run_batch, monkeypatch):
+    monkeypatch.setattr(driver_statements, "MAX_PIPELINED_CHARACTERS", 20)
+    assert run_batch([mariadb.url("batches")], "SELECT :v", [1, 2, 3, 4, 5]) == [
+        b"%d" % each for each in range(1, 6)
+    ]
+
+
+def test_a_batch_ends_at_its_time_limit_and_the_connection_recovers(mariadb, run_batch):
+    urls = [mariadb.url("batches")]
+    found = run_batch(urls, "SELECT sleep(:v)", [0.15] * MAX_BATCH, 0.2)
+    assert found[2:] == [QueryStatus.TOO_LATE] * (MAX_BATCH - 2)
+    assert run_batch(urls, "SELECT :v", [7, 8]) == [b"7", b"8"]
+
+
+def test_a_batch_fails_over_to_the_next_database(url, run_batch):
+    unreachable = "mysql://sipherd@127.0.0.1:1/batches"
+    assert run_batch([unreachable, url], "SELECT :v + 1 AS v", [1, 2]) == [b"2", b"3"]
+    assert run_batch([unreachable], "SELECT :v", [1, 2]) == [QueryStatus.UNAVAILABLE] * 2
+
+
+def test_only_queries_that_are_known_to_be_fast_are_batched(monkeypatch):
+    monkeypatch.setattr(policy_sql_pool, "MAX_QUERY_THREADS", 0)
+    pool, select, delete = make_pool([]), "SELECT 1", "DELETE FROM t"
+
+    def batch_sizes(kind: int, fields: Any, count: int) -> list[int]:
+        for _ in range(count):
+            pool.submit(StorageQuery(kind, 0, 0, fields))
+        return [len(pool.wait_for_next_batch([])) for _ in range(pool.batches.qsize())]
+
+    query = (QueryKind.QUERY, encode_sql_query(select, {}, 1.0))
+    assert batch_sizes(*query, 2) == [1, 1]
+    for statement in (select, delete):
+        pool._record_duration(statement, time.monotonic() + 60)
+    assert batch_sizes(*query, MAX_BATCH + 2) == [MAX_BATCH, 2]
+    assert batch_sizes(*query, 1) == [1], "a batch that a thread has taken is closed"
+    assert batch_sizes(QueryKind.CHANGE, encode_sql_write(delete, {}, 1.0), 2) == [1, 1]
+    pool._record_duration(select, time.monotonic() - 2 * SLOW_BATCH_S)
+    assert batch_sizes(*query, 2) == [1, 1]

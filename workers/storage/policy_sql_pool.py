@@ -1,0 +1,234 @@
+"""The threads of the storage process that run the SQL statements of policies.
+
+Each thread has its own connections, and the database aborts statements that take too long. Results
+are passed back to the main loop, which alone communicates with workers.
+
+Under load, waiting executions of the same query are run as a batch, which saves round trips and
+context switches. A query is batched only while it is known to be fast, because the members of a
+batch wait for each other.
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from math import ceil, inf
+from typing import Final, NamedTuple
+
+from proxy.features.lookups.sql_query import Value, decode_sql_query
+from proxy.storage.queries import QueryKind, QueryStatus, StorageQuery
+from workers.runtime.child import ChildProcessContext
+from workers.storage.circuit_breaker import DatabaseUnavailable, ReadOnlyDatabase
+from workers.storage.database import (
+    Database,
+    SqlStatementRejected,
+    StatementTimeout,
+    UnsupportedCharacters,
+)
+from workers.storage.policy_sql import PolicySqlSession, StatusAndRows
+from workers.storage.query_handlers import StorageQueryHandler
+from workers.system.priority import use_batch_scheduling
+from workers.system.wakeups import signal_eventfd
+
+MAX_QUERY_THREADS: Final = 4
+MAX_QUEUED_QUERIES: Final = 1_000
+MAX_BATCH: Final = 32
+SLOW_BATCH_S: Final = 0.1  # a query that takes longer, alone or as a batch, is not batched
+UNBATCHED_S: Final = 10.0  # for this long
+MAX_KNOWN_STATEMENTS: Final = 1_000
+PROBE_INTERVAL_S: Final = 0.25
+# The time limit is rounded up to this, so that it seldom has to be sent to the database again.
+LIMIT_STEP_S: Final = 0.1
+
+
+class PolicySqlJob(NamedTuple):
+    """A policy's SQL statement that is waiting for a thread."""
+
+    query: StorageQuery
+    statement: str
+    parameters: dict[str, Value]
+    deadline: float
+
+
+Batch = list[PolicySqlJob]  # executions of one statement with one time limit
+
+
+class PolicySqlPool:
+    """A thread pool for the SQL statements of policies.
+
+    `PolicySqlPool.submit` queues a statement, and `PolicySqlPool.deliver_results` sends the results
+    to the workers.
+    """
+
+    def __init__(
+        self,
+        child: ChildProcessContext,
+        databases: Sequence[Database],
+        query_handler: StorageQueryHandler,
+    ) -> None:
+        self.child = child
+        # owned by the main loop; used only to check whether they are allowed
+        self.databases = databases
+        self.query_handler = query_handler
+        self.batches: queue.SimpleQueue[Batch] = queue.SimpleQueue()
+        self.done: queue.SimpleQueue[tuple[Batch, list[StatusAndRows]]] = queue.SimpleQueue()
+        self.threads: list[threading.Thread] = []
+        self.wake_fd = -1
+        self._lock = threading.Lock()  # for the next two attributes
+        self._queued_count = 0
+        # Queued batches that can take more jobs, by kind, time limit and statement.
+        self._open_batches: dict[tuple[int, float, str], Batch] = {}
+        self._batched_from: dict[str, float] = {}  # by statement; absent until it has run once
+
+    def submit(self, query: StorageQuery) -> None:
+        """Queue a policy's statement; fail it at once if it is malformed or the queue is full."""
+        try:
+            seconds, statement, values = decode_sql_query(query.fields)
+        except ValueError:
+            self.query_handler.send_result(query, QueryStatus.FAILED, [])
+            return
+        if self._queued_count >= MAX_QUEUED_QUERIES:
+            self.query_handler.send_result(query, QueryStatus.TOO_MANY, [])
+            return
+        now = time.monotonic()
+        job = PolicySqlJob(query, statement, values, now + seconds)
+        key = (query.kind, seconds, statement)
+        with self._lock:
+            self._queued_count += 1
+            batch = self._open_batches.get(key)
+            if batch is not None and len(batch) < MAX_BATCH:
+                batch.append(job)
+                return
+            batch = [job]
+            if query.kind != QueryKind.CHANGE and now >= self._batched_from.get(statement, inf):
+                self._open_batches[key] = batch
+        self.batches.put(batch)
+        if len(self.threads) < MAX_QUERY_THREADS:
+            thread = threading.Thread(target=self.run_thread, daemon=True)
+            self.threads.append(thread)
+            thread.start()
+
+    def deliver_results(self) -> None:
+        """Send the completed results to the workers."""
+        while not self.done.empty():
+            jobs, results = self.done.get()
+            for job, (status, rows) in zip(jobs, results, strict=True):
+                self.query_handler.send_result(job.query, status, rows)
+
+    def run_thread(self) -> None:
+        """Run queued statements forever, on this thread's own connections."""
+        use_batch_scheduling()  # or else each result of a batch would preempt the database
+        log = self.child.log
+        urls = [each.url.render_as_string(hide_password=False) for each in self.databases]
+        readers = [PolicySqlSession(url, log, reading=True) for url in urls]
+        writers = [PolicySqlSession(url, log, reading=False) for url in urls]
+        mine = [each.database for each in readers + writers]
+        databases = list(zip(mine, 2 * list(self.databases), strict=True))
+        while True:
+            batch = self.wait_for_next_batch(databases)
+            began = time.monotonic()
+            jobs = [job for job in batch if job.deadline > began]  # the others have timed out
+            if not jobs:
+                continue
+            seconds = ceil((jobs[-1].deadline - began) / LIMIT_STEP_S) * LIMIT_STEP_S
+            if jobs[0].query.kind == QueryKind.CHANGE:
+                results = [self.run_write(writers, jobs[0], jobs[0].deadline - began)]
+            else:
+                results = self.run_queries(readers, jobs, seconds)
+                self._record_duration(jobs[0].statement, began)
+            self.done.put((jobs, results))
+            signal_eventfd(self.wake_fd)
+
+    def wait_for_next_batch(self, databases: list[tuple[Database, Database]]) -> Batch:
+        """Wait for the next batch and return it, meanwhile probing failed databases.
+
+        Without the probes, the first query after an outage would fail, even if it came much later.
+        `databases` pairs each of this thread's database objects with the main loop's object for the
+        same database.
+        """
+        while True:
+            failed = [(each, own) for each, own in databases if each.breaker.failures]
+            for each, own in failed:
+                if own.breaker.allowed:
+                    each.is_available()
+            with suppress(queue.Empty):
+                batch = self.batches.get(timeout=PROBE_INTERVAL_S if failed else None)
+                break
+        with self._lock:
+            self._queued_count -= len(batch)
+            self._open_batches = {
+                key: each for key, each in self._open_batches.items() if each is not batch
+            }
+        return batch
+
+    def _record_duration(self, statement: str, began: float) -> None:
+        """Allow or suspend the batching of a query that has just run."""
+        now = time.monotonic()
+        if len(self._batched_from) >= MAX_KNOWN_STATEMENTS:
+            self._batched_from.clear()
+        if now - began > SLOW_BATCH_S:
+            self._batched_from[statement] = now + UNBATCHED_S
+        else:
+            self._batched_from.setdefault(statement, now)
+
+    def run_queries(
+        self, readers: list[PolicySqlSession], jobs: Batch, seconds: float
+    ) -> list[StatusAndRows]:
+        """Run a batch on the first database that responds, and return each job's result.
+
+        A read-only server comes last, because it may not have the policy's latest writes yet.
+        """
+        statement, is_typed = jobs[0].statement, jobs[0].query.kind == QueryKind.TYPED_QUERY
+        parameters = [job.parameters for job in jobs]
+        results: list[StatusAndRows] = []
+        until = time.monotonic() + seconds
+        pairs = zip(readers, self.databases, strict=True)
+        for reader, own in sorted(pairs, key=lambda pair: pair[1].is_read_only):
+            while own.breaker.allowed and len(results) < len(jobs):
+                try:
+                    reader.query(statement, parameters, seconds, is_typed, results)
+                except DatabaseUnavailable:
+                    break
+                except UnsupportedCharacters:  # no row can contain these characters
+                    results.append((QueryStatus.ANSWERED, []))
+                except SqlStatementRejected as error:
+                    results.append(self._log_rejection(error))
+                if time.monotonic() > until:
+                    return _padded(results, len(jobs), QueryStatus.TOO_LATE)
+        return _padded(results, len(jobs), QueryStatus.UNAVAILABLE)
+
+    def run_write(
+        self, writers: list[PolicySqlSession], job: PolicySqlJob, seconds: float
+    ) -> StatusAndRows:
+        """Run a write on the first writable database, and return its status and row count.
+
+        A write whose outcome is unknown is not repeated on another database.
+        """
+        pairs = zip(writers, self.databases, strict=True)
+        for writer, own in sorted(pairs, key=lambda pair: pair[0].database.is_read_only):
+            if not own.breaker.allowed or not writer.database.is_writable():
+                continue
+            try:
+                count = writer.write(job.statement, job.parameters, seconds)
+            except ReadOnlyDatabase:
+                continue
+            except DatabaseUnavailable:
+                break
+            except SqlStatementRejected as error:
+                return self._log_rejection(error)
+            return QueryStatus.ANSWERED, [[b"count"], [b"%d" % count]]
+        return QueryStatus.UNAVAILABLE, []
+
+    def _log_rejection(self, error: SqlStatementRejected) -> StatusAndRows:
+        """Log that the database rejected or aborted a statement, and return the result."""
+        self.child.log.error("query refused", kind="policy", error=error)
+        is_late = isinstance(error, StatementTimeout)
+        return QueryStatus.TOO_LATE if is_late else QueryStatus.FAILED, []
+
+
+def _padded(results: list[StatusAndRows], count: int, status: int) -> list[StatusAndRows]:
+    """Return exactly `count` results, with `status` for the jobs that have none."""
+    return results[:count] + [(status, [])] * (count - len(results))
