@@ -17,12 +17,20 @@ from typing import Any, Final
 from unittest import mock
 
 from loadtests.reliability.ledger.scheduler import Scheduler
+from proxy.shm import attach
+from proxy.shm.changes import ChangeRing
+from proxy.shm.gateway_table import GatewayTable
+from proxy.shm.inbox import Inbox
 from workers.clusterer import process as clusterer
 from workers.clusterer import tag_watch
+from workers.tables import dialogs as dialog_files
+from workers.tables import persistent, shared_files
+from workers.tables.opening import declare_transient_file
 from workers.timekeeper import process as timekeeper
 from workers.udp import process as udp
 
 EPOCH_S: Final = 1_800_000_000  # the wall time at which a simulation starts
+TABLE_CAPACITY: Final = 128
 UPTIME_S: Final = 1_000  # the monotonic time at which a simulation starts
 
 
@@ -38,6 +46,8 @@ class Machine:
         self.node: Any = None  # the `SimulatedNode` of that process
         self.pid = 0
         self.random = random.Random(0)
+        self._open, self._close = os.open, os.close
+        self._openers: dict[int, int] = {}  # the PID that opened each descriptor
 
     def reset(self, seed: int) -> None:
         """Begin a new simulation."""
@@ -63,6 +73,21 @@ class Machine:
         if pid not in self.node.pids.values():
             raise ProcessLookupError
 
+    def open_file(self, *arguments: Any, **options: Any) -> int:
+        fd = self._open(*arguments, **options)
+        if arguments[1] & os.O_APPEND:  # such a file, like the CDR file, is kept open
+            self._openers[fd] = self.pid
+        return fd
+
+    def close_file(self, fd: int) -> None:
+        self._openers.pop(fd, None)
+        self._close(fd)
+
+    def close_files(self, pid: int) -> None:
+        """Close the files of a process that has ended."""
+        for fd in [fd for fd, opener in self._openers.items() if opener == pid]:
+            self.close_file(fd)
+
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Replace the system calls. Nothing else may run in this interpreter meanwhile."""
@@ -75,6 +100,8 @@ class Machine:
             | {"thread_time": float, "thread_time_ns": int, "sleep": _do_nothing},
             os: {
                 "getpid": lambda: self.pid,
+                "open": self.open_file,
+                "close": self.close_file,
                 "kill": self.probe_process,
                 "urandom": self.random.randbytes,
                 **dict.fromkeys(("fsync", "fdatasync", "sched_yield"), _do_nothing),
@@ -93,9 +120,31 @@ class Machine:
             },
         }
         with ExitStack() as stack:
-            for module, values in replacements.items():
+            for module, values in (replacements | _shrink_shared_files()).items():
                 stack.enter_context(mock.patch.multiple(module, **values))
             yield
+
+
+def _shrink_shared_files() -> dict[Any, dict[str, Any]]:
+    """Return replacements that make the files of fixed size small, and so quick to create."""
+    small = [
+        declare_transient_file("changes", "changes.ring", ChangeRing, 4_096),
+        declare_transient_file("questions", "questions.ring", Inbox, 1 << 18),
+        declare_transient_file("traced", "traced.ring", Inbox, 1 << 18),
+        declare_transient_file("gateways", "gateways.table", GatewayTable, 16),
+    ]
+    files = {each.field: each for each in (*shared_files.FILES, *small)}
+    open_table = persistent.open_and_resize_table
+    return {
+        attach: {"_MIN_TABLE_BYTES": 0},
+        dialog_files: {"MAX_GATEWAYS": 16},
+        shared_files: {"FILES": tuple(files.values())},
+        persistent: {
+            "open_and_resize_table": lambda opening, name, kind, _capacity, units: open_table(
+                opening, name, kind, TABLE_CAPACITY, units
+            )
+        },
+    }
 
 
 def _do_nothing(*_: object) -> None:

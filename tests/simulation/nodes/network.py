@@ -8,7 +8,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 from loadtests.reliability.ledger.agent import Address, Agent
-from loadtests.reliability.ledger.traffic import Call, Traffic
+from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, Traffic
 from proxy.sip.address import parse_address
 from tests.simulation.nodes.machine import Machine
 
@@ -70,11 +70,14 @@ class Network:
         arrives = node.is_connected and node.has_address and node.tables is not None
         self._note(node, agent, data, "<-" if arrives else "x-")
         if arrives:
-            host, port = agent.address
-            node.receive_datagram(parse_address(host.encode(), port).sockaddr, data)
+            node.receive_datagram(_sockaddr(agent.address), data)
 
     def send_from_node(self, node: SimulatedNode, data: bytes, address: Address) -> None:
         """Deliver a node's datagram, if the node is connected and has the virtual IP."""
+        if address == (VIRTUAL_IP, 5060):
+            if node.has_address:
+                self.scheduler.call_later(0.0, node.receive_datagram, _sockaddr(address), data)
+            return
         agent = self.traffic.agents.get(address)
         if agent is None:
             node.errors.append(f"sent to the unknown address {address}: {data[:60]!r}")
@@ -89,3 +92,7 @@ class Network:
         if self.can_replicate:
             peer = self.nodes[2 - sender.number]
             self.scheduler.call_later(CLUSTER_LATENCY_S, peer.receive_frame, frame)
+
+
+def _sockaddr(address: Address) -> bytes:
+    return parse_address(address[0].encode(), address[1]).sockaddr

@@ -47,7 +47,7 @@ TIMEKEEPER, CLUSTERER = "timekeeper", "clusterer"
 WORKERS: Final = ("udp worker 1", "udp worker 2")
 ROWS: Final = {TIMEKEEPER: 1, CLUSTERER: 2, **dict(zip(WORKERS, count(FIRST_WORKER_ROW)))}
 IDLE_S: Final = 1.0  # real processes wake up more often, but only for work that can wait
-CLUSTERER_TIMER_S: Final = 0.3  # its timers fire this coarsely, which saves most of the CPU time
+CLUSTERER_TIMER_S: Final = 0.5  # its timers fire this coarsely, which saves most of the CPU time
 WAKE_UP_S: Final = 0.000_2
 MAX_REPLICATION_DELAY_S: Final = 0.02  # the clusterer's sleep under load
 SMALL_TABLES: Final = """
@@ -55,6 +55,8 @@ SMALL_TABLES: Final = """
 capacity = 128
 [ratelimit]
 capacity = 16
+[control]
+history_hours = 0
 [workers]
 udp = {workers}
 inbox_bytes = 262_144
@@ -212,7 +214,8 @@ class SimulatedNode:
         """End one process without any clean-up."""
         self._wake_at.pop(role, None)
         self._processes.pop(role, None)
-        if self.pids.pop(role, None) and self.tables is not None:
+        if (pid := self.pids.pop(role, None)) and self.tables is not None:
+            self._machine.close_files(pid)
             self.tables.slots.release_row(ROWS[role])
             if role in self.workers:
                 self.tables.places.reset_phase(WORKERS.index(role))
@@ -347,6 +350,8 @@ class SimulatedNode:
 
     def receive_datagram(self, sockaddr: bytes, data: bytes) -> None:
         """Queue a datagram at the socket of any worker, which passes it on if necessary."""
+        if self.tables is None:
+            return
         index = self._network.random.randrange(len(self.workers))
         self.queues[self._sockets[index]].append((sockaddr, data))
         self._wake(self.workers[index], WAKE_UP_S)
