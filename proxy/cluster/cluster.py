@@ -33,8 +33,8 @@ from proxy.versions.hlc import HybridClock
 
 Handler = Callable[[PeerLink, Frame, int, int], None]
 SWEEP_MS = 1_000
-# heartbeat fields from this index on describe the node's state
-HEARTBEAT_STATE_INDEX = ClusterHeartbeat._fields.index("has_baseline")
+# the heartbeat fields that describe the node's state
+HEARTBEAT_STATE = slice(*map(ClusterHeartbeat._fields.index, ("has_baseline", "steady_ms")))
 LINK_CHECK_INTERVAL_MS = 50  # interval for checking links and snapshots while there is activity
 # The most common frames, which trigger no link check. The heartbeat handler schedules one if
 # needed.
@@ -75,6 +75,7 @@ class Cluster:
         self.quotas = QuotaCoordinator(settings, self.wire, self.links, places)
         self.replication.supports_quotas = places is not None
         self.enabled = True
+        self.steady_clock_base_ms = 0  # see proxy/dialog/clock_steps.py; 0 without dialogs
         self.is_idle = False  # at the last check, only heartbeats were due
         self._heartbeat_sequence = 0
         self._counts_sequence = 0
@@ -284,13 +285,14 @@ class Cluster:
             self.enabled,
             self.membership.list_live_peers(now),
             tuple(self.tags.heartbeat_entries()),
+            self.steady_clock_base_ms and self.steady_clock_base_ms + now,
         )
         self.wire.send_heartbeat(tuple(self.links), self._heartbeat_sequence, beat.encode())
 
     def _on_heartbeat(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         beat = ClusterHeartbeat.decode(frame.body)
         before = self.membership.peers[link.peer].last_heartbeat
-        if before is None or beat[HEARTBEAT_STATE_INDEX:] != before[HEARTBEAT_STATE_INDEX:]:
+        if before is None or beat[HEARTBEAT_STATE] != before[HEARTBEAT_STATE]:
             self._link_check_at = -1
         if not self.membership.is_peer_alive(link.peer, now):
             # the peer may not have noticed the outage, so its state can be unchanged

@@ -78,6 +78,7 @@ once when a peer comes back. The sequence counts heartbeats.
     u8   enabled (0 if an operator has disabled the node)
     u16  number of neighbours; each: u16 node, u8 the link is two-way
     u16  number of sharing tags; each: u64 epoch, u16 holder, u8 name length, name
+    u64  steady clock in milliseconds (proxy/dialog/clock_steps.py); 0 or absent if there is none
 
 A node is down after 1500 ms without a heartbeat. A direct route needs two-way connectivity;
 otherwise the next hop is the reachable node with the lowest ID that reaches the destination.
@@ -129,6 +130,7 @@ _ACK = Struct("<QHBB")
 _SYNC_ASK = Struct("<QH")
 _SNAPSHOT_END = Struct("<QQQ")
 _SYNC_ACK = Struct("<QB")
+MAX_STEADY_MS = 1 << 48
 _BEAT = Struct("<QQQQBBHBH")
 _BEAT_NEIGHBOUR = Struct("<HB")
 _BEAT_TAG = Struct("<QHB")
@@ -341,6 +343,7 @@ class ClusterHeartbeat(NamedTuple):
     is_node_enabled: bool
     live_peers: tuple[tuple[int, bool], ...]  # live peers, and whether each link is two-way
     sharing_tags: tuple[tuple[str, int, int], ...]  # name, epoch, holder
+    steady_ms: int = 0
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
@@ -362,6 +365,7 @@ class ClusterHeartbeat(NamedTuple):
         for name, epoch, holder in self.sharing_tags:
             text = name.encode()
             pieces += [_BEAT_TAG.pack(epoch, holder, len(text)), text]
+        pieces.append(self.steady_ms.to_bytes(8, "little"))
         return b"".join(pieces)
 
     @classmethod
@@ -376,7 +380,8 @@ class ClusterHeartbeat(NamedTuple):
             node, mutual = unpack(_BEAT_NEIGHBOUR, body, at)
             neighbours.append((node, bool(mutual)))
             at += _BEAT_NEIGHBOUR.size
-        tags = cls._decode_tags(body, at)
+        tags, at = cls._decode_tags(body, at)
+        steady = int.from_bytes(body[at : at + 8], "little") if len(body) >= at + 8 else 0
         return cls(
             wall,
             stable,
@@ -388,10 +393,12 @@ class ClusterHeartbeat(NamedTuple):
             bool(enabled),
             tuple(neighbours),
             tags,
+            steady if steady < MAX_STEADY_MS else 0,
         )
 
     @classmethod
-    def _decode_tags(cls, body: bytes, at: int) -> tuple[tuple[str, int, int], ...]:
+    def _decode_tags(cls, body: bytes, at: int) -> tuple[tuple[tuple[str, int, int], ...], int]:
+        """Return the sharing tags at offset `at`, and the offset after them."""
         count = int.from_bytes(read_bytes(body, at, 2), "little")
         if count > bounds.MAX_SHARING_TAGS:
             raise BadFrame(f"a node with {count} sharing tags")
@@ -402,7 +409,7 @@ class ClusterHeartbeat(NamedTuple):
             at += _BEAT_TAG.size
             found.append((_decode_tag_name(read_bytes(body, at, length)), epoch, holder))
             at += length
-        return tuple(found)
+        return tuple(found), at
 
 
 class CountsReport(NamedTuple):

@@ -11,8 +11,10 @@ from contextlib import suppress
 import orjson
 
 from proxy.dialog.bridge import Bridge
+from proxy.dialog.clock_steps import decode_step
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.ended_call import caller_account
+from proxy.dialog.layout import ANSWER_INFERRED, END_INFERRED
 from proxy.dialog.rejection_sources import REMOTE_SOURCES
 from proxy.dialog.states import EndReason
 
@@ -25,12 +27,18 @@ ENDING_PARTY_BY_REASON = {
     EndReason.FAILED: "callee",
 }
 SUCCESS = 200
+INFERENCE_FLAGS = {"answer": ANSWER_INFERRED, "end": END_INFERRED}
 
 
 def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CdrDict:
     """Return the CDR of a call; `variables` names the dialog variables to include."""
     leg = _answering_leg(record)
     answered_ms, ended_ms = record.answered_ms, record.ended_ms
+    start = record.created_ms - decode_step(record.start_step)
+    answer, end = (
+        answered_ms - decode_step(record.answer_step),
+        ended_ms - decode_step(record.end_step),
+    )
     detail: CdrDict = {
         "did": record.unique_did,
         "node": record.node,
@@ -49,8 +57,8 @@ def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CdrDict:
         "start": ms_to_seconds(record.created_ms),
         "answer": ms_to_seconds(answered_ms) if answered_ms else None,
         "end": ms_to_seconds(ended_ms),
-        "setup_time": _elapsed_seconds(record.created_ms, answered_ms or ended_ms),
-        "duration": _elapsed_seconds(answered_ms, ended_ms) if answered_ms else 0.0,
+        "setup_time": _elapsed_seconds(start, answer if answered_ms else end),
+        "duration": _elapsed_seconds(answer, end) if answered_ms else 0.0,
         "code": SUCCESS if answered_ms else record.end_code,
         "reason": record.end_reason_text,
         "hung_up": _ending_party(record),
@@ -77,6 +85,8 @@ def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CdrDict:
         detail["attest"] = decode_for_json(record.attest)
         detail["origid"] = decode_for_json(record.origid)
         detail["verstat"] = decode_for_json(record.verstat)
+    if inferred := [name for name, flag in INFERENCE_FLAGS.items() if record.flags & flag]:
+        detail["inferred"] = inferred
     return detail
 
 

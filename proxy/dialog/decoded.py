@@ -156,6 +156,10 @@ class DialogRecord:
     sdp_origins: bytes = extension_field(b"origins")
     # the branches of a call in setup, from which another worker or node continues it
     branch_state: bytes = extension_field(b"branches")
+    # the clock step at the creation, the answer and the end (clock_steps.py)
+    start_step: bytes = extension_field(b"start_step")
+    answer_step: bytes = extension_field(b"answer_step")
+    end_step: bytes = extension_field(b"end_step")
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
     unknown: NameValuePairs = field(default_factory=list)  # extension fields of later versions

@@ -1,28 +1,30 @@
 cimport cython
 
+from proxy.dialog.fields cimport (
+    copy_with_extension, copy_with_extensions, has_profile, list_profile_keys,
+    mutable_copy_with_profile, read_extension,
+)
 from proxy.dialog.record cimport (
-    read_dialog_id, format_dialog_id, find_leg_offset, dialog_key, read_leg_string,
-    read_dialog_string, copy_with_dialog_string,
+    read_dialog_id, format_dialog_id, find_leg_offset, read_leg_string, read_dialog_string,
+    copy_with_dialog_string,
 )
 from proxy.dialog.transitions cimport (
-    CalleeResponse, record_after_bye_response, record_after_1xx, record_after_2xx,
-    copy_with_implied_answer,
-    copy_with_rewritten_uris, mark_dialog_ended, is_setup_deadline_fresh,
-    copy_with_remote_target, schedule_early_check,
+    CalleeResponse, record_after_bye_response, record_after_1xx, record_after_2xx, record_after_ack,
+    copy_with_implied_answer, copy_with_rewritten_uris, mark_dialog_ended, is_bye_successful,
+    is_setup_deadline_fresh, copy_with_remote_target,
 )
 from proxy.dialog.store cimport DialogStore, dialog_record_version
-from proxy.shm.packed cimport mutable_copy, get_u32, put_u16, put_u32
+from proxy.shm.packed cimport frozen_copy, mutable_copy, get_u32, get_u64, put_u16, put_u32
 from proxy.sip.message cimport Message
-from proxy.shm.named_values cimport encode_pairs, decode_pairs
+from proxy.shm.named_values cimport encode_pairs, decode_pairs, find_pair_value
 
 cdef bytes TABLE
-cdef int EVENT_COUNT, EARLY, CONFIRMED, DELETED, ACK, FAILURE, TIMEOUT, FAILED, BY_CANCEL
+cdef int EVENT_COUNT, EARLY, DELETED, ACK, BYE, FAILURE, TIMEOUT, FAILED, BY_CANCEL
 cdef int MAX_COMMIT_ATTEMPTS
-cdef int AT_DUE, AT_END_CODE, AT_FLAGS, AT_PROFILES, AT_STATE, AT_TIMEOUT
-cdef int EXTENSIONS, LEG_CALLER_CSEQ, LEG_CSEQ, LEG_STATE, LEG_TAG, PROFILES, VARIABLES
+cdef int AT_DUE, AT_END_CODE, AT_FLAGS, AT_PROFILES, AT_STATE
+cdef int LEG_ANSWERED, LEG_CALLER_CSEQ, LEG_CSEQ, LEG_STATE, LEG_TAG, PROFILES, VARIABLES
 cdef bytes NOTHING
 cdef unsigned long long UNREPLICATED, WRITE_FAILED
-cdef long long REPLICATION_WAIT_MS
 cdef int MAX_DIALOG_PROFILES, MAX_VARIABLES_BYTES
 cdef int EXPIRED_DIALOGS, FAILED_DIALOGS, PROFILE_REFUSALS, PROFILES_FULL
 
@@ -37,13 +39,22 @@ cdef class Dialog:
     cdef public unsigned long long request_received_ms
     cdef public dict pending_extensions
 
+    cpdef bytes extension(self, bytes name)
+    cpdef bytes variable(self, bytes name)
+    cpdef list profiles(self)
+    @cython.locals(payload=bytes, _=int)
+    cpdef set_extension(self, bytes name, bytes value)
+    cpdef stage_extension(self, bytes name, bytes value)
+    @cython.locals(store=DialogStore, key=bytes, payload=bytes, is_full=bint, is_final=bint,
+                   is_member=bint, _=int)
+    cpdef bint join_profile(self, bytes name, bytes value, unsigned int limit) except -1
     @cython.locals(draft=bytearray, _=int, callee=CalleeResponse)
     cpdef on_provisional(self, Message response, bytes socket, bytes destination,
                       bytes contact=*, bytes reached=*, int flags=*)
     @cython.locals(draft=bytearray, _=int, revived=bint, callee=CalleeResponse)
     cpdef on_answer(self, Message response, bytes socket, bytes destination,
                    bytes contact=*, bytes reached=*, int flags=*)
-    @cython.locals(draft=bytearray, _=int, leg=Py_ssize_t, p="const unsigned char *", payload=bytes)
+    @cython.locals(draft=bytearray, _=int, leg=Py_ssize_t, payload=bytes, has_missed_2xx=bint)
     cpdef on_ack(self, bint to_success=*)
     @cython.locals(draft=bytearray, _=int, was_live=bint, ended=bint)
     cpdef bint on_bye_response(self, unsigned int cseq, int status) except *
@@ -59,14 +70,19 @@ cdef class Dialog:
     cpdef bint on_failure(self, int status) except *
     @cython.locals(draft=bytearray, _=int, p="const unsigned char *")
     cpdef extend_setup_deadline(self)
-    @cython.locals(draft=bytearray, _=int, state=int, p="const unsigned char *")
+    @cython.locals(draft=bytearray, _=int, state=int, p="const unsigned char *",
+                   inferred="unsigned int")
     cpdef bint end(self, int event, int reason, int code, unsigned int flags=*) except *
-    @cython.locals(store=DialogStore, payload=bytes, stamp="unsigned long long", found=bytes,
-                   leg=Py_ssize_t, is_awaited=bint, tag=bytes, key=bytes, caller=bytes,
-                   call_id=bytes)
+    @cython.locals(store=DialogStore, payload=bytes, stamp="unsigned long long")
     cdef bint _commit(self, bytearray draft) except *
-    cdef _retry_later(self, object change)
-    cdef bytearray _with_pending_extensions(self, bytearray draft)
+    @cython.locals(stamp="unsigned long long", found=bytes, leg=Py_ssize_t, tag=bytes)
+    cdef bint _reload(self) except -1
+    @cython.locals(leg=Py_ssize_t)
+    cdef bint _lacks_answer(self) except -1
+    @cython.locals(source=bytes, rang_ms="long long")
+    cdef unsigned int _inference_flags(self, int reason) except? 1
+    @cython.locals(payload=bytes, before=bytes, at=int)
+    cdef bytearray _with_clock_step(self, bytearray draft)
     cdef _count_end(self, int event, int state)
     @cython.locals(store=DialogStore, did=bytes, hash32="unsigned int")
     cdef bint _add_profile_member(self, bytes key, unsigned int limit) except *

@@ -12,23 +12,30 @@ from functools import partial
 
 import cython
 
+from proxy.dialog.clock_steps import ANSWER_STEP, END_STEP, encode_step
 from proxy.dialog.decoded import DialogRecord, decode, encode
-from proxy.dialog.fields import copy_with_extension, copy_with_extensions, read_extension
+from proxy.dialog.fields import (
+    copy_with_extension,
+    copy_with_extensions,
+    has_profile,
+    list_profile_keys,
+    mutable_copy_with_profile,
+    read_extension,
+)
 from proxy.dialog.layout import (
+    AT_ANSWERED,
+    AT_CREATED,
     AT_DUE,
     AT_END_CODE,
+    AT_ENDED,
     AT_FLAGS,
-    AT_INVITE_CSEQ,
-    AT_LEGS,
     AT_PROFILES,
     AT_STATE,
-    AT_TIMEOUT,
-    HEADER_BYTES,
-    LEG_BYTES,
+    END_INFERENCE_FLAGS,
+    END_INFERRED,
+    LEG_ANSWERED,
     LEG_CALLER_CSEQ,
     LEG_CSEQ,
-    LEG_FLAGS,
-    LEG_HAS_BYE,
     LEG_STATE,
     LEG_TAG,
     PROFILES,
@@ -36,15 +43,14 @@ from proxy.dialog.layout import (
     WRITE_FAILED,
 )
 from proxy.dialog.record import (
-    copy_with_added_leg,
     copy_with_dialog_string,
-    dialog_key,
     find_leg_offset,
     format_dialog_id,
     read_dialog_id,
     read_dialog_string,
     read_leg_string,
 )
+from proxy.dialog.rejection_sources import REMOTE_SOURCES
 from proxy.dialog.states import (
     EVENT_COUNT,
     DialogEvent,
@@ -58,12 +64,13 @@ from proxy.dialog.transitions import (
     copy_with_implied_answer,
     copy_with_remote_target,
     copy_with_rewritten_uris,
+    is_bye_successful,
     is_setup_deadline_fresh,
     mark_dialog_ended,
     record_after_1xx,
     record_after_2xx,
+    record_after_ack,
     record_after_bye_response,
-    schedule_early_check,
 )
 from proxy.errors import ShmError, TableFull
 from proxy.limits.bounds import (
@@ -77,17 +84,18 @@ from proxy.limits.counters import (
     PROFILE_REFUSALS,
     PROFILES_FULL,
 )
-from proxy.shm.named_values import decode_pairs, encode_pairs
+from proxy.shm.cluster_page import PEERS_CUT_OFF
+from proxy.shm.named_values import decode_pairs, encode_pairs, find_pair_value
 from proxy.sip.message import Message
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32, mutable_copy, put_u16, put_u32
+    from proxy.shm.words import frozen_copy, get_u32, get_u64, mutable_copy, put_u16, put_u32
 
 TABLE = flatten_transitions()
 EARLY = int(DialogState.EARLY)
-CONFIRMED = int(DialogState.CONFIRMED)
 DELETED = int(DialogState.DELETED)
 ACK = int(DialogEvent.ACK)
+BYE = int(DialogEvent.BYE)
 FAILURE = int(DialogEvent.FAILURE)
 TIMEOUT = int(DialogEvent.TIMEOUT)
 FAILED = int(EndReason.FAILED)
@@ -97,7 +105,15 @@ MAX_COMMIT_ATTEMPTS = 8  # maximum consecutive commits lost to other processes
 # special stamp: the record has not yet been replicated from another node
 UNREPLICATED_STAMP = 0xFFFFFFFFFFFFFFFF
 UNREPLICATED = UNREPLICATED_STAMP  # C constant for compiled code
-REPLICATION_WAIT_MS = 30_000  # long enough to cover a brief outage of the cluster link
+TIMEOUT_REASONS = frozenset(
+    {
+        EndReason.LIFETIME_TIMEOUT,
+        EndReason.PING_TIMEOUT,
+        EndReason.REINVITE_PING_TIMEOUT,
+        EndReason.SETUP_TIMEOUT,
+    }
+)
+MIN_TIMEOUT_MS = 1_000  # a call that this server rejects sooner has not waited for a response
 
 
 @cython.freelist(64)
@@ -149,7 +165,7 @@ class Dialog:
 
     def variable(self, name: bytes) -> bytes | None:
         """Return the value of a dialog variable, or None if it is not set."""
-        return dict(decode_pairs(read_dialog_string(self.encoded_record, VARIABLES))).get(name)
+        return find_pair_value(read_dialog_string(self.encoded_record, VARIABLES), name)
 
     def profiles(self) -> list[tuple[bytes, bytes]]:
         """Return the (name, value) pairs of the profiles that the dialog belongs to."""
@@ -214,33 +230,26 @@ class Dialog:
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             leg = self.callee_leg_offset
-            payload = self.encoded_record
-            if to_success and leg >= 0 and payload[leg + LEG_STATE] == EARLY:
-                payload = copy_with_implied_answer(payload, self.store, leg, self.store.wall_ms)
-            p = payload
-            if leg < 0 or not TABLE[p[leg + LEG_STATE] * EVENT_COUNT + ACK]:
+            if leg < 0:
                 return
-            if payload is not self.encoded_record and payload[leg + LEG_FLAGS] & LEG_HAS_BYE:
-                # the BYE arrived first, through another node
-                now_ms = self.store.wall_ms
-                over = record_after_bye_response(
-                    payload, self.store, leg, True, 0, 200, now_ms, self.cancelled
+            payload = self.encoded_record
+            has_missed_2xx = to_success and not get_u64(payload, leg + LEG_ANSWERED)
+            if has_missed_2xx and self._lacks_answer():
+                self.store.on_unplaced_message(self, ACK, 0, 0)
+                self._reload()
+                return
+            if has_missed_2xx and payload[leg + LEG_STATE] == EARLY:
+                payload = copy_with_implied_answer(
+                    payload, self.store, leg, self.store.wall_ms, False
                 )
-                if over is None:
-                    return
-                draft = over
-            else:
-                draft = mutable_copy(payload)
-                draft[leg + LEG_STATE] = CONFIRMED
-                if TABLE[p[AT_STATE] * EVENT_COUNT + ACK]:
-                    draft[AT_STATE] = CONFIRMED
-                    put_u32(draft, AT_DUE, get_u32(draft, AT_TIMEOUT))
-                    schedule_early_check(draft, self.store)
+            draft = record_after_ack(payload, self.store, leg, has_missed_2xx, self.cancelled)
+            if draft is None:
+                return
             if self._commit(draft):
                 if self.encoded_record[AT_STATE] == DELETED:
                     self._leave_all_profiles()
                 if self.commit_failed:
-                    self._retry_later(partial(self.on_ack, to_success))
+                    self.store.queue_retry(partial(self.on_ack, to_success))
                 return
 
     def on_bye_response(self, cseq: int, status: int) -> bool:
@@ -249,6 +258,10 @@ class Dialog:
         Return True if it ended the last dialog of the call.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
+            if self._lacks_answer() and is_bye_successful(status):
+                ended = self.store.on_unplaced_message(self, BYE, cseq, status)
+                self._reload()
+                return ended
             was_live = self.encoded_record[AT_STATE] != DELETED
             draft = record_after_bye_response(
                 self.encoded_record,
@@ -264,7 +277,7 @@ class Dialog:
                 return False
             if self._commit(draft):
                 if self.commit_failed:
-                    self._retry_later(partial(self.on_bye_response, cseq, status))
+                    self.store.queue_retry(partial(self.on_bye_response, cseq, status))
                 ended = was_live and self.encoded_record[AT_STATE] == DELETED
                 if ended:
                     self._leave_all_profiles()
@@ -311,7 +324,7 @@ class Dialog:
         """Store the Contact, From and To URIs of the forwarded INVITE; empty means unchanged."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
             payload = copy_with_rewritten_uris(self.encoded_record, contact, from_uri, to_uri)
-            if payload is self.encoded_record or self._commit(bytearray(payload)):
+            if payload is self.encoded_record or self._commit(mutable_copy(payload)):
                 return
 
     def on_failure(self, status: int) -> bool:
@@ -350,7 +363,8 @@ class Dialog:
             draft = mutable_copy(self.encoded_record)
             if code:
                 put_u16(draft, AT_END_CODE, code)
-            put_u32(draft, AT_FLAGS, get_u32(p, AT_FLAGS) | flags)
+            inferred = self._inference_flags(reason) if self.store.rules.replicated else 0
+            put_u32(draft, AT_FLAGS, get_u32(p, AT_FLAGS) | flags | inferred)
             mark_dialog_ended(draft, self.store, reason, self.store.wall_ms, self.cancelled)
             if self._commit(draft):
                 if self.commit_failed:
@@ -409,7 +423,12 @@ class Dialog:
             edited = edit(self.encoded_record)
             if edited is None or edited is self.encoded_record:
                 return False
+            was_live = self.encoded_record[AT_STATE] != DELETED
             if self._commit(bytearray(edited)):
+                if was_live and self.encoded_record[AT_STATE] == DELETED:
+                    self._leave_all_profiles()
+                elif not was_live and self.encoded_record[AT_STATE] != DELETED:
+                    self._rejoin_profiles()
                 return True
         return False
 
@@ -446,29 +465,23 @@ class Dialog:
         """
         store = self.store
         key = store.profiles.make_table_key(name, value)
-        mine = self.profiles()
-        if (name, value) in mine:
+        if has_profile(self.encoded_record, name, value):
             return True
-        if len(mine) >= MAX_DIALOG_PROFILES or not self._add_profile_member(key, limit):
+        is_full = self.encoded_record[AT_PROFILES] >= MAX_DIALOG_PROFILES
+        if is_full or not self._add_profile_member(key, limit):
             return False
         for _ in range(MAX_COMMIT_ATTEMPTS):
             payload = self.encoded_record
-            if payload[AT_STATE] != DELETED:
-                blob = read_dialog_string(payload, PROFILES) + encode_pairs([(name, value)])
-                draft = bytearray(copy_with_dialog_string(payload, PROFILES, blob))
-                draft[AT_PROFILES] += 1
-                if not self._commit(draft):
-                    mine = self.profiles()
-                    if (name, value) not in mine and len(mine) < MAX_DIALOG_PROFILES:
-                        continue
-                    # another process has added the membership or used the last entry
-                    self._remove_profile_member(key)
-                    return (name, value) in mine
-                if (name, value) in self.profiles():
-                    return True
-            break
+            if payload[AT_STATE] == DELETED or payload[AT_PROFILES] >= MAX_DIALOG_PROFILES:
+                break
+            is_final = self._commit(mutable_copy_with_profile(payload, name, value))
+            is_member = has_profile(self.encoded_record, name, value)
+            if is_final and is_member:
+                return True
+            if is_final or is_member:  # it has failed, or another process has added the membership
+                break
         self._remove_profile_member(key)
-        return False
+        return has_profile(self.encoded_record, name, value)
 
     def leave_profile(self, name: bytes, value: bytes) -> bool:
         """Remove the dialog from a profile; return False if it was not a member."""
@@ -496,68 +509,73 @@ class Dialog:
         now: the record is gone, or the write failed and `commit_failed` is set.
         """
         store = self.store
-        is_awaited = self.stamp == UNREPLICATED
-        # A failed change is retried, in this case until the record should have been replicated.
-        self.commit_failed = (
-            is_awaited and store.wall_ms - self.request_received_ms < REPLICATION_WAIT_MS
-        )
-        if not is_awaited:
-            if self.pending_extensions is not None:
-                draft = self._with_pending_extensions(draft)
-            payload = store.with_new_version(draft, dialog_record_version(self.encoded_record))
-            stamp = store.commit_record(self.key, self.stamp, payload)
-            if stamp > WRITE_FAILED:
-                if (
-                    store.on_state_change is not None
-                    and payload[AT_STATE] != self.encoded_record[AT_STATE]
-                ):
-                    store.on_state_change(self.key, self.encoded_record[AT_STATE], payload)
-                self.encoded_record = payload
-                self.stamp = stamp
-                self.pending_extensions = None
-                return True
-            if stamp:
-                self.commit_failed = True
-                return True
-        tag = (
-            read_leg_string(self.encoded_record, self.callee_leg_offset, LEG_TAG)
-            if self.callee_leg_offset >= 0
-            else NOTHING
-        )
-        found, stamp = store.read_record(self.key)
-        if found is None and not self.did:
-            # The lookup was for a response, which does not show which party created the dialog.
-            call_id, caller = self.key.split(b"\0")
-            key = dialog_key(call_id, tag)
-            found, stamp = store.read_record(key)
-            if found is not None:
-                self.key, tag, self.from_caller = key, caller, not self.from_caller
-        if found is None or (self.did and format_dialog_id(found) != self.did):
-            return True
         self.commit_failed = False
+        if self.stamp == UNREPLICATED:
+            return True
+        if self.pending_extensions is not None:
+            draft = mutable_copy(copy_with_extensions(frozen_copy(draft), self.pending_extensions))
+        if store.clock_step_ms():
+            draft = self._with_clock_step(draft)
+        payload = store.with_new_version(draft, dialog_record_version(self.encoded_record))
+        stamp = store.commit_record(self.key, self.stamp, payload)
+        if stamp > WRITE_FAILED:
+            if (
+                store.on_state_change is not None
+                and payload[AT_STATE] != self.encoded_record[AT_STATE]
+            ):
+                store.on_state_change(self.key, self.encoded_record[AT_STATE], payload)
+            self.encoded_record = payload
+            self.stamp = stamp
+            self.pending_extensions = None
+            return True
+        if stamp:
+            self.commit_failed = True
+            return True
+        return not self._reload()
+
+    def _reload(self) -> bool:
+        """Read the record again; return False, keeping the old copy, if the call or leg is gone."""
+        found, stamp = self.store.read_record(self.key)
+        if found is None or format_dialog_id(found) != self.did:
+            return False
         # the leg may have moved, or be gone if the record is a tombstone
         if self.callee_leg_offset >= 0:
+            tag = read_leg_string(self.encoded_record, self.callee_leg_offset, LEG_TAG)
             leg = find_leg_offset(found, tag)
-            if leg < 0 and is_awaited and found[AT_STATE] != DELETED:
-                # no other node has seen a response from this callee either
-                leg = HEADER_BYTES + found[AT_LEGS] * LEG_BYTES
-                cseq = get_u32(found, AT_INVITE_CSEQ)
-                found = copy_with_added_leg(found, EARLY, cseq, 0, tag, b"", b"", b"", b"", b"")
             if leg < 0:
-                return True
+                return False
             self.callee_leg_offset = leg
         self.encoded_record = found
         self.stamp = stamp
-        return False
+        return True
 
-    def _retry_later(self, change: Callable[[], object]) -> None:
-        if self.stamp == UNREPLICATED:
-            self.store.retry_until_replicated(change)
-        else:
-            self.store.queue_retry(change)
+    def _lacks_answer(self) -> bool:
+        """Return True if this handle's callee leg is unanswered here, but may not be on a peer."""
+        leg = self.callee_leg_offset
+        if leg < 0 or get_u64(self.encoded_record, leg + LEG_ANSWERED):
+            return False
+        return self.store.rules.replicated or self.stamp == UNREPLICATED
 
-    def _with_pending_extensions(self, draft: bytearray) -> bytearray:
-        return mutable_copy(copy_with_extensions(bytes(draft), self.pending_extensions or {}))
+    def _inference_flags(self, reason: int) -> int:
+        """Return the flags for an end that no party has caused, or 0 for one that a party has."""
+        if reason == FAILED:
+            source = (self.pending_extensions or {}).get(b"refuser", NOTHING)
+            rang_ms = self.store.wall_ms - get_u64(self.encoded_record, AT_CREATED)
+            if not source or source.startswith(REMOTE_SOURCES) or rang_ms < MIN_TIMEOUT_MS:
+                return 0
+        elif reason not in TIMEOUT_REASONS:
+            return 0
+        return END_INFERENCE_FLAGS if self.store.peer_state() == PEERS_CUT_OFF else END_INFERRED
+
+    def _with_clock_step(self, draft: bytearray) -> bytearray:
+        """Store the clock step beside each time that `draft` sets, unless it brings its own."""
+        payload, before = frozen_copy(draft), self.encoded_record
+        for name, at in ((ANSWER_STEP, AT_ANSWERED), (END_STEP, AT_ENDED)):
+            is_set = get_u64(payload, at) != get_u64(before, at)
+            if is_set and read_extension(payload, name) == read_extension(before, name):
+                step = encode_step(self.store.clock_step_ms())
+                payload = copy_with_extension(payload, name, step)
+        return mutable_copy(payload)
 
     def _count_end(self, event: int, state: int) -> None:
         if event == TIMEOUT:
@@ -589,16 +607,16 @@ class Dialog:
 
     def _leave_all_profiles(self) -> None:
         if self.encoded_record[AT_PROFILES]:
-            for name, value in self.profiles():
-                self._remove_profile_member(name + b"\0" + value)
+            for key in list_profile_keys(self.encoded_record):
+                self._remove_profile_member(key)
 
     def _rejoin_profiles(self) -> None:
         """Count the dialog in its profiles again, because a late 2xx has revived it after it ended.
 
         The limits of the profiles are ignored.
         """
-        for name, value in self.profiles():
-            self._add_profile_member(name + b"\0" + value, 0)
+        for key in list_profile_keys(self.encoded_record):
+            self._add_profile_member(key, 0)
 
 
 def make_dialog(store: DialogStore, key: bytes, payload: bytes, stamp: int) -> Dialog:

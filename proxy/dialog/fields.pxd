@@ -5,17 +5,29 @@ from proxy.sip.draft cimport put_bytes
 from proxy.sip.grammar cimport slice_equals
 
 cdef int AT_LEGS, AT_LENGTH, AT_LENGTHS, EXTENSIONS, HEADER_BYTES, LEG_AT_STRINGS, LEG_BYTES
+cdef int AT_PROFILES, PROFILES
 cdef Py_ssize_t PAIR_OVERHEAD, MAX_NAME_BYTES, MAX_LIST_BYTES
 cdef bytes NOTHING
 
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, at=Py_ssize_t)
 cpdef bytes read_extension(bytes payload, bytes name)
-@cython.locals(p="const unsigned char *", q="unsigned char *", draft=bytearray, start=Py_ssize_t,
-               end=Py_ssize_t, at=Py_ssize_t, old_end=Py_ssize_t, old_value_at=Py_ssize_t,
-               new_end=Py_ssize_t, growth=Py_ssize_t, size=Py_ssize_t, leg=Py_ssize_t)
+@cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, at=Py_ssize_t,
+               old_end=Py_ssize_t, old_value_at=Py_ssize_t)
 cpdef bytes copy_with_extension(bytes payload, bytes name, bytes value)
 @cython.locals(name=bytes, value=bytes)
 cpdef bytes copy_with_extensions(bytes payload, dict values)
+@cython.locals(p="const unsigned char *", at=Py_ssize_t, end=Py_ssize_t, following=Py_ssize_t)
+cpdef bint has_profile(bytes payload, bytes name, bytes value) except -1
+@cython.locals(end=Py_ssize_t, draft=bytearray)
+cpdef bytearray mutable_copy_with_profile(bytes payload, bytes name, bytes value)
+@cython.locals(p="const unsigned char *", at=Py_ssize_t, end=Py_ssize_t, following=Py_ssize_t,
+               value_at=Py_ssize_t, key=bytearray, keys=list)
+cpdef list list_profile_keys(bytes payload)
+@cython.locals(p="const unsigned char *", q="unsigned char *", draft=bytearray, new_end=Py_ssize_t,
+               growth=Py_ssize_t, size=Py_ssize_t, length=Py_ssize_t, leg=Py_ssize_t)
+cdef bytearray _splice(
+    bytes payload, int field, Py_ssize_t at, Py_ssize_t old_end, bytes name, bytes value, bint is_set
+)
 @cython.locals(start=Py_ssize_t, before=int)
 cdef Py_ssize_t string_offset(const unsigned char *p, int field) noexcept
 @cython.locals(following=Py_ssize_t)

@@ -1,4 +1,4 @@
-"""Read and write the extension fields of an encoded dialog record without decoding the record.
+"""Read and write the extension fields and profiles of a dialog record without decoding it.
 
 `extension_field` in decoded.py declares the names. An absent field and an empty one are the same.
 For fields with a fixed position, use record.py and the offsets in layout.py.
@@ -12,10 +12,12 @@ from proxy.dialog.layout import (
     AT_LEGS,
     AT_LENGTH,
     AT_LENGTHS,
+    AT_PROFILES,
     EXTENSIONS,
     HEADER_BYTES,
     LEG_AT_STRINGS,
     LEG_BYTES,
+    PROFILES,
 )
 from proxy.errors import CorruptRecord
 
@@ -55,27 +57,7 @@ def copy_with_extension(payload: bytes, name: bytes, value: bytes) -> bytes:
     old_value_at = at if at == end else at + p[at] + PAIR_OVERHEAD
     if slice_equals(p, old_value_at, old_end, value):
         return payload
-    new_end = at + PAIR_OVERHEAD + len(name) + len(value) if len(value) else at
-    growth = new_end - old_end
-    if len(name) > MAX_NAME_BYTES or end - start + growth > MAX_LIST_BYTES:
-        raise CorruptRecord("the extension fields of a dialog are longer than 65535 bytes")
-    size = len(payload)
-    draft = zeroed_buffer(size + growth)
-    q = draft
-    put_bytes(q, 0, payload, 0, at)
-    if len(value):
-        q[at] = len(name)
-        put_bytes(q, at + 1, name, 0, len(name))
-        put_u16(q, at + 1 + len(name), len(value))
-        put_bytes(q, new_end - len(value), value, 0, len(value))
-    put_bytes(q, new_end, payload, old_end, size - old_end)
-    put_u16(q, AT_LENGTHS + 2 * EXTENSIONS, end - start + growth)
-    put_u32(q, AT_LENGTH, size + growth)
-    leg = HEADER_BYTES
-    while leg < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
-        put_u32(q, leg + LEG_AT_STRINGS, get_u32(p, leg + LEG_AT_STRINGS) + growth)
-        leg += LEG_BYTES
-    return frozen_copy(draft)
+    return frozen_copy(_splice(payload, EXTENSIONS, at, old_end, name, value, len(value) > 0))
 
 
 def copy_with_extensions(payload: bytes, values: dict[bytes, bytes]) -> bytes:
@@ -83,6 +65,74 @@ def copy_with_extensions(payload: bytes, values: dict[bytes, bytes]) -> bytes:
     for name, value in values.items():
         payload = copy_with_extension(payload, name, value)
     return payload
+
+
+def has_profile(payload: bytes, name: bytes, value: bytes) -> bool:
+    """Return True if a record lists the dialog profile `name` with this value."""
+    p = payload
+    at = string_offset(p, PROFILES)
+    end = at + get_u16(p, AT_LENGTHS + 2 * PROFILES)
+    at = find_pair(p, at, end, name)
+    while at < end:
+        following = _pair_end(p, at, end)
+        if slice_equals(p, at + p[at] + PAIR_OVERHEAD, following, value):
+            return True
+        at = find_pair(p, following, end, name)
+    return False
+
+
+def mutable_copy_with_profile(payload: bytes, name: bytes, value: bytes) -> bytearray:
+    """Return a mutable copy of a record with one more dialog profile."""
+    end = string_offset(payload, PROFILES + 1)
+    draft = _splice(payload, PROFILES, end, end, name, value, True)
+    draft[AT_PROFILES] += 1
+    return draft
+
+
+def list_profile_keys(payload: bytes) -> list[bytes]:
+    """Return the profile table key (name, a zero byte, value) of each profile of a record."""
+    p = payload
+    at = string_offset(p, PROFILES)
+    end = at + get_u16(p, AT_LENGTHS + 2 * PROFILES)
+    keys = []
+    while at < end:
+        following = _pair_end(p, at, end)
+        value_at = at + p[at] + PAIR_OVERHEAD
+        key = zeroed_buffer(p[at] + 1 + following - value_at)
+        put_bytes(key, 0, payload, at + 1, p[at])
+        put_bytes(key, p[at] + 1, payload, value_at, following - value_at)
+        keys.append(frozen_copy(key))
+        at = following
+    return keys
+
+
+def _splice(
+    payload: bytes, field: int, at: int, old_end: int, name: bytes, value: bytes, is_set: bool
+) -> bytearray:
+    """Return a record in which `payload[at:old_end]` of the list `field` is a pair, or nothing."""
+    p = payload
+    new_end = at + PAIR_OVERHEAD + len(name) + len(value) if is_set else at
+    growth = new_end - old_end
+    size = len(payload)
+    length = get_u16(p, AT_LENGTHS + 2 * field) if size > HEADER_BYTES else 0
+    if len(name) > MAX_NAME_BYTES or length + growth > MAX_LIST_BYTES:
+        raise CorruptRecord("a list in a dialog record is longer than 65535 bytes")
+    draft = zeroed_buffer(size + growth)
+    q = draft
+    put_bytes(q, 0, payload, 0, at)
+    if is_set:
+        q[at] = len(name)
+        put_bytes(q, at + 1, name, 0, len(name))
+        put_u16(q, at + 1 + len(name), len(value))
+        put_bytes(q, new_end - len(value), value, 0, len(value))
+    put_bytes(q, new_end, payload, old_end, size - old_end)
+    put_u16(q, AT_LENGTHS + 2 * field, length + growth)
+    put_u32(q, AT_LENGTH, size + growth)
+    leg = HEADER_BYTES
+    while leg < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
+        put_u32(q, leg + LEG_AT_STRINGS, get_u32(p, leg + LEG_AT_STRINGS) + growth)
+        leg += LEG_BYTES
+    return draft
 
 
 def string_offset(p: bytes, field: int) -> int:

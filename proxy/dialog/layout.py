@@ -144,6 +144,12 @@ HAS_BRIDGE_STATE: Final = 1 << 19  # the record has bridge, transfer or parking 
 HAS_SESSION_TIMER: Final = 1 << 20  # a leg has a session timer with this server
 STORE_CALLER_SDP: Final = 1 << 21  # the caller's SDP is stored, starting with the INVITE
 CALLER_CERTIFIED: Final = 1 << 22  # the caller is a gateway, known by its TLS certificate
+ANSWER_INFERRED: Final = 1 << 23  # no 2xx or ACK was seen; the answer has the time of the BYE
+END_INFERRED: Final = 1 << 24  # a timeout ended the call, and no party has confirmed that
+ENDED_CUT_OFF: Final = 1 << 25  # that node received nothing from peers or user agents then
+RESTARTED: Final = 1 << 26  # the INVITE had failed, and its retransmission was routed again
+OBSERVATION: Final = 1 << 27  # not a call, but a message of one (observations.py)
+END_INFERENCE_FLAGS: Final = END_INFERRED | ENDED_CUT_OFF
 CLEANUP_PENDING: Final = BYES_PENDING | MEDIA  # cleanup that an ended call must wait for
 
 # Leg flags.

@@ -35,6 +35,8 @@ from proxy.dialog.layout import (
     LEG_CALLER_CSEQ,
     LEG_END_REASON,
     LEG_ENDED,
+    LEG_FLAGS,
+    LEG_HAS_BYE,
     LEG_LENGTHS,
     LEG_STATE,
     LEG_STRING_COUNT,
@@ -372,8 +374,9 @@ def end_all_legs(draft: bytearray, reason: int, ended_ms: int) -> None:
     while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
         if p[at + LEG_STATE] != DELETED:
             draft[at + LEG_STATE] = DELETED
-            put_u64(p, at + LEG_ENDED, ended_ms)
-            put_u16(p, at + LEG_END_REASON, reason)
+            if not p[at + LEG_FLAGS] & LEG_HAS_BYE:  # a peer with the 2xx needs the BYE's time
+                put_u64(p, at + LEG_ENDED, ended_ms)
+                put_u16(p, at + LEG_END_REASON, reason)
         at += LEG_BYTES
     draft[AT_STATE] = DELETED
     put_u64(p, AT_ENDED, ended_ms)

@@ -1,6 +1,7 @@
 cimport cython
 
 from proxy.versions.record_codec cimport RecordCodec
+from proxy.dialog.outcome cimport compare_outcomes
 from proxy.dialog.record cimport (
     read_dialog_id,
     end_all_legs,
@@ -19,22 +20,35 @@ cdef int AT_NODE, AT_OWNER, AT_PROFILES, AT_STATE, AT_VERSION, HEADER_BYTES, STR
 cdef int MAX_DIALOG_LEGS, LEG_BYTES, LEG_ANSWERED, LEG_CALLER_CSEQ, LEG_CONTACT, LEG_DESTINATION
 cdef int LEG_END_REASON, LEG_ENDED, LEG_FLAGS, LEG_HAS_BYE, LEG_REAL_ADDRESS, LEG_ROUTES, LEG_SOCKET
 cdef int LEG_STATE, LEG_TAG, UNCONFIRMED, EARLY, CONFIRMED_NA, CONFIRMED, DELETED
-cdef int MERGED_END_LINGER_S
+cdef int AT_BRANCH, AT_INVITE_CSEQ, LEG_CSEQ, LEG_CALLER_GENERATED, MERGED_END_LINGER_S
+cdef unsigned int END_INFERRED, ENDED_CUT_OFF
 cdef unsigned int CDR_STARTED, CDR_WRITTEN, TOMBSTONE_FLAGS, NO_DUE
 
 @cython.locals(draft=bytearray, p="unsigned char *", field=int)
 cpdef bytearray make_dialog_tombstone(bytes payload)
 @cython.locals(p="const unsigned char *")
 cpdef bint is_dialog_tombstone(bytes payload) noexcept
-@cython.locals(left="unsigned long long", right="unsigned long long", did=bytes, our_did=bytes)
+@cython.locals(left="unsigned long long", right="unsigned long long", did=bytes, our_did=bytes,
+               better=int)
 cpdef bint is_peer_record_newer(bytes theirs, bytes ours) except -1
 @cython.locals(number="unsigned long long")
 cpdef bint _is_same_call(bytes theirs, bytes ours) except -1
-@cython.locals(flags="unsigned int", known=int)
+@cython.locals(p="const unsigned char *", q="const unsigned char *")
+cdef bint _is_answer_of_same_invite(bytes answered, bytes other) except -1
+@cython.locals(flags="unsigned int")
 cpdef int progress_rank(bytes payload) except -1
 @cython.locals(w="const unsigned char *", p="const unsigned char *", draft=bytearray,
-               at=Py_ssize_t, leg=Py_ssize_t)
+               at=Py_ssize_t, leg=Py_ssize_t, is_further=bint)
 cpdef bytes _merge_leg_progress(bytes winner, bytes loser)
+@cython.locals(field=int)
+cdef bint _has_higher_cseq(
+    const unsigned char *w, Py_ssize_t leg, const unsigned char *p, Py_ssize_t at
+) except -1
+@cython.locals(last=int, generated=int, base=int, previous=int, field=int, ours="long long",
+               theirs="long long")
+cdef int _copy_higher_cseqs(
+    bytearray draft, Py_ssize_t leg, const unsigned char *p, Py_ssize_t at
+) except -1
 @cython.locals(p="const unsigned char *", at=Py_ssize_t, tag=bytes)
 cdef bytes _add_hung_up_legs(bytes winner, bytes loser)
 @cython.locals(state=int, answered="unsigned long long")

@@ -13,16 +13,16 @@ Of two records with the same key, the later INVITE wins: the higher creation tim
 dialog ID as bytes. A new INVITE that replaces an old record is given a higher creation time; for
 one dialog ID the time never changes.
 
-For the same INVITE, the record whose CDR is written wins, then the one whose CDR is being written,
-then the answered one. After that, version, owner and bytes decide as in other tables. None of these
-facts is ever undone, so the order is as consistent as that of versions
-(`tests/unit/dialog/test_replica.py`). A node that was partitioned while a call rang, and gave it
-up, cannot undo the answer that another node has seen.
+For the same INVITE, what a node has observed wins over what a node has inferred (outcome.py), even
+if the CDR of the inference has been written; a second CDR then supersedes it. Among equals, the
+record whose CDR is written wins, then the one whose CDR is being written. After that, version,
+owner and bytes decide as in other tables. A node that was partitioned while a call rang, and gave
+it up, cannot undo the answer that another node has seen.
 
 With anycast, two nodes may both have handled one INVITE. Their dialog IDs then have the same number
 and count as one call, and a ringing record wins over one without any response. If only the losing
 record knows of a callee's ACK or BYE, the result has the winner's version and the loser's state for
-that leg.
+that leg. Each leg also gets the higher CSeq numbers of the two records.
 """
 
 from __future__ import annotations
@@ -31,12 +31,16 @@ from zlib import crc32
 
 import cython
 
+from proxy.dialog.clock_steps import END_STEP
+from proxy.dialog.fields import copy_with_extension, read_extension
 from proxy.dialog.layout import (
     AT_ANSWERED,
+    AT_BRANCH,
     AT_CREATED,
     AT_DID,
     AT_DUE,
     AT_FLAGS,
+    AT_INVITE_CSEQ,
     AT_LEGS,
     AT_LENGTH,
     AT_LENGTHS,
@@ -47,24 +51,34 @@ from proxy.dialog.layout import (
     AT_VERSION,
     CDR_STARTED,
     CDR_WRITTEN,
+    END_INFERRED,
+    ENDED_CUT_OFF,
     HEADER_BYTES,
     LEG_ANSWERED,
     LEG_BYTES,
     LEG_CALLER_CSEQ,
+    LEG_CALLER_GENERATED,
+    LEG_CALLER_PREV_SHIFT,
+    LEG_CALLER_SHIFT_BASE,
     LEG_CONTACT,
+    LEG_CSEQ,
     LEG_DESTINATION,
     LEG_END_REASON,
     LEG_ENDED,
     LEG_FLAGS,
+    LEG_GENERATED,
     LEG_HAS_BYE,
+    LEG_PREV_SHIFT,
     LEG_REAL_ADDRESS,
     LEG_ROUTES,
+    LEG_SHIFT_BASE,
     LEG_SOCKET,
     LEG_STATE,
     LEG_TAG,
     NEVER,
     STRING_COUNT,
 )
+from proxy.dialog.outcome import compare_outcomes
 from proxy.dialog.record import (
     copy_with_added_leg,
     end_all_legs,
@@ -97,6 +111,12 @@ CONFIRMED = int(DialogState.CONFIRMED)
 DELETED = int(DialogState.DELETED)
 MERGED_END_LINGER_S = 5  # how long a call that ends through a merge is kept, for late messages
 NO_DUE = NEVER
+RETRANSMISSION_WINDOW_MS = 32_000  # 64*T1
+# for each direction: the party's last CSeq, and the three fields of the shift (cseq_shift.py)
+CSEQ_FIELDS = (
+    (LEG_CALLER_CSEQ, LEG_GENERATED, LEG_SHIFT_BASE, LEG_PREV_SHIFT),
+    (LEG_CSEQ, LEG_CALLER_GENERATED, LEG_CALLER_SHIFT_BASE, LEG_CALLER_PREV_SHIFT),
+)
 TOMBSTONE_FLAGS = CDR_STARTED | CDR_WRITTEN
 
 
@@ -128,11 +148,16 @@ def is_peer_record_newer(theirs: bytes, ours: bytes) -> bool:
         left = get_u64(theirs, AT_CREATED)
         right = get_u64(ours, AT_CREATED)
         if left != right:
+            if _is_answer_of_same_invite(theirs, ours) or _is_answer_of_same_invite(ours, theirs):
+                return get_u64(theirs, AT_ANSWERED) > 0
             return left > right
         if did != our_did:
             return did > our_did
     elif theirs[AT_STATE] + ours[AT_STATE] == UNCONFIRMED + EARLY:
         return theirs[AT_STATE] == EARLY
+    better = compare_outcomes(theirs, ours)
+    if better:
+        return better > 0
     left = progress_rank(theirs)
     right = progress_rank(ours)
     if left != right:
@@ -156,17 +181,23 @@ def _is_same_call(theirs: bytes, ours: bytes) -> bool:
     return theirs[AT_DID + 7] & 0x80 != 0 or read_dialog_id(theirs) == read_dialog_id(ours)
 
 
-def progress_rank(payload: bytes) -> int:
-    """Return a number that says how far a call has progressed, for merging replicated records.
+def _is_answer_of_same_invite(answered: bytes, other: bytes) -> bool:
+    """Return True if two nodes have each routed a copy of one INVITE, and one saw it answered."""
+    p, q = answered, other
+    if not get_u64(p, AT_ANSWERED) or get_u64(q, AT_ANSWERED) or not get_u32(p, AT_BRANCH):
+        return False
+    return (
+        get_u16(p, AT_NODE) != get_u16(q, AT_NODE)
+        and get_u32(p, AT_BRANCH) == get_u32(q, AT_BRANCH)
+        and get_u32(p, AT_INVITE_CSEQ) == get_u32(q, AT_INVITE_CSEQ)
+        and get_u64(q, AT_CREATED) < get_u64(p, AT_CREATED) + RETRANSMISSION_WINDOW_MS
+    )
 
-    A written CDR ranks highest, then a CDR that is being written, then an answer. None of these
-    steps is ever undone.
-    """
+
+def progress_rank(payload: bytes) -> int:
+    """Return 2 if a call's CDR is written, 1 if it is being written, and otherwise 0."""
     flags = get_u32(payload, AT_FLAGS)
-    known = 4 if flags & CDR_WRITTEN else 0
-    if flags & CDR_STARTED:
-        known += 2
-    return known + (get_u64(payload, AT_ANSWERED) > 0)
+    return 2 if flags & CDR_WRITTEN else 1 if flags & CDR_STARTED else 0
 
 
 def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
@@ -179,22 +210,58 @@ def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
     p = loser
     if winner[AT_STATE] == DELETED or p[AT_LEGS] == 0 or not _is_same_call(winner, loser):
         return winner
+    if get_u32(p, AT_FLAGS) & ENDED_CUT_OFF:
+        return winner
     winner = _add_hung_up_legs(winner, loser)
     w = winner
     draft = None
     at = HEADER_BYTES
     while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
-        if p[at + LEG_STATE] >= CONFIRMED or p[at + LEG_FLAGS] & LEG_HAS_BYE:
-            leg = find_leg_offset(winner, read_leg_string(loser, at, LEG_TAG))
-            if leg >= 0 and _is_leg_further(w, leg, p, at):
+        leg = find_leg_offset(winner, read_leg_string(loser, at, LEG_TAG))
+        if leg >= 0:
+            is_further = (
+                p[at + LEG_STATE] >= CONFIRMED or p[at + LEG_FLAGS] & LEG_HAS_BYE != 0
+            ) and _is_leg_further(w, leg, p, at)
+            if is_further or _has_higher_cseq(w, leg, p, at):
                 if draft is None:
                     draft = mutable_copy(winner)
-                _copy_leg_progress(draft, leg, p, at)
+                _copy_higher_cseqs(draft, leg, p, at)
+                if is_further:
+                    _copy_leg_progress(draft, leg, p, at)
         at += LEG_BYTES
-    if draft is None:
+    if draft is None or frozen_copy(draft) == winner:
         return winner
     _derive_state_from_legs(draft)
-    return frozen_copy(draft)
+    if draft[AT_STATE] != DELETED:
+        return frozen_copy(draft)
+    if get_u64(p, AT_ANSWERED):
+        put_u32(draft, AT_FLAGS, get_u32(w, AT_FLAGS) | get_u32(p, AT_FLAGS) & END_INFERRED)
+    return copy_with_extension(frozen_copy(draft), END_STEP, read_extension(loser, END_STEP))
+
+
+def _has_higher_cseq(w: bytes, leg: int, p: bytes, at: int) -> bool:
+    """Return True if the leg at `at` in `p` has seen a higher CSeq than that at `leg` in `w`."""
+    field = LEG_CSEQ
+    while field <= LEG_CALLER_GENERATED:
+        if get_u32(p, at + field) > get_u32(w, leg + field):
+            return True
+        field += 4
+    return False
+
+
+def _copy_higher_cseqs(draft: bytearray, leg: int, p: bytes, at: int) -> int:
+    """Raise a leg's CSeq numbers to those of another copy, so that no number is used twice.
+
+    During a split both nodes ping, and only one of them sees each request of the parties.
+    """
+    for last, generated, base, previous in CSEQ_FIELDS:
+        put_u32(draft, leg + last, max(get_u32(draft, leg + last), get_u32(p, at + last)))
+        ours, theirs = get_u32(draft, leg + generated), get_u32(p, at + generated)
+        shifts = ours - get_u32(draft, leg + base), theirs - get_u32(p, at + base)
+        if (shifts[1], theirs) > (shifts[0], ours):
+            for field in (generated, base, previous):
+                put_u32(draft, leg + field, get_u32(p, at + field))
+    return 0
 
 
 def _add_hung_up_legs(winner: bytes, loser: bytes) -> bytes:
@@ -324,9 +391,9 @@ class DialogCodec(RecordCodec):
     def merge(self, ours: bytes, theirs: bytes) -> bytes:
         """Merge the local dialog record `ours` with a peer's record `theirs` of the same key.
 
-        The record of the later INVITE wins. For the same INVITE, the one that has progressed
-        further wins (CDR written, CDR started, answered), and then the higher version. If only the
-        losing record has seen an ACK or BYE, that leg state is copied into the result.
+        The record of the later INVITE wins. For the same INVITE, the better known outcome
+        wins, then the progress of the CDR, and then the higher version. If only the losing record
+        has seen an ACK or BYE, that leg state is copied into the result.
         """
         if is_peer_record_newer(theirs, ours):
             return _merge_leg_progress(theirs, ours)

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from proxy.dialog import layout as at
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
+from proxy.dialog.fields import copy_with_extension
 from proxy.dialog.opensips_fields import (
     OPENSIPS_DATA_VARIABLE,
     OPENSIPS_VARIABLES,
@@ -336,7 +337,8 @@ def _encode_vars(record: DialogRecord) -> bytes:
     variables = encode_opensips_list(
         contact_variables(kept) + pairs, integer_variable_names(kept) if kept else ()
     )
-    payload = encode(record)
+    # Only a peer can continue a call in setup, and its branch state holds the whole INVITE.
+    payload = copy_with_extension(encode(record), b"branches", b"")
     room = (VARS_BYTES - len(mark) - len(variables) - len(RECORD_VARIABLE) - 16) // 4 * 3 - len(
         record.key
     )

@@ -3,7 +3,6 @@ cimport cython
 from proxy.versions.hlc cimport HybridClock
 from proxy.dialog.profiles cimport DialogProfiles
 from proxy.dialog.record cimport is_record_well_formed, read_dialog_string, dialog_gauge_weight
-from proxy.dialog.replica cimport make_dialog_tombstone
 from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.shm.cluster_page cimport SharedClusterState
 from proxy.shm.dialog_table cimport DialogTable
@@ -15,7 +14,8 @@ from proxy.shm.packed cimport (
 cdef int AT_DUE, AT_FLAGS, AT_NODE, AT_OWNER, AT_STATE, AT_TIMEOUT, AT_VERSION, SHARING_TAG
 cdef int CLEANUP_PENDING, END_REQUESTED, CDR_STARTED
 cdef int CONFIRMED_NA, CONFIRMED, DELETED
-cdef long long ABANDONED_AFTER_S, ANYCAST_TAKEOVER_S
+cdef size_t STEADY_BASE_AT
+cdef long long ABANDONED_AFTER_S, ANYCAST_TAKEOVER_S, MIN_STEP_MS
 cdef int CORRUPT_RECORDS, DIALOG_COMMITS_REFUSED, LOCK_TIMEOUTS
 cdef unsigned long long BLOCK, WRITE_FAILED
 
@@ -28,13 +28,16 @@ cdef class DialogStore:
     cdef readonly HybridClock clock
     cdef readonly Counters counters
     cdef readonly SharedClusterState cluster
-    cdef public object on_state_change
+    cdef public object on_state_change, on_unplaced_message
+    cdef double monotonic
     cdef readonly long long wall, wall_ms
     cdef unsigned long long next_id, ids_end
     cdef readonly object retry_queue, replication_waiters
     cdef public double next_retry_at
 
-    cpdef set_time(self, long long wall_ms)
+    cpdef set_time(self, long long wall_ms, double monotonic=*)
+    @cython.locals(base="long long", monotonic_ms="long long", step="long long")
+    cpdef Py_ssize_t clock_step_ms(self) except? -1
     @cython.locals(made=bytearray, p="unsigned char *")
     cpdef bytes new_dialog_id(self)
     @cython.locals(payload=bytes)

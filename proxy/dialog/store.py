@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import Any
 
 import cython
 
+from proxy.dialog.clock_steps import MIN_STEP_MS, STEADY_BASE_AT
 from proxy.dialog.deadlines import ADOPTION_S, ANYCAST_TAKEOVER_S
 from proxy.dialog.layout import (
     AT_DUE,
@@ -22,6 +24,7 @@ from proxy.dialog.layout import (
     SHARING_TAG,
     WRITE_FAILED,
 )
+from proxy.dialog.peer_sync import PeerSyncMarks
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import dialog_gauge_weight, is_record_well_formed, read_dialog_string
 from proxy.dialog.replica import make_dialog_tombstone
@@ -33,7 +36,7 @@ from proxy.limits.counters import (
     DIALOG_COMMITS_REFUSED,
     LOCK_TIMEOUTS,
 )
-from proxy.shm.cluster_page import SharedClusterState
+from proxy.shm.cluster_page import PEERS_IN_SYNC, SharedClusterState
 from proxy.shm.dialog_table import ID_BLOCK, DialogTable
 from proxy.shm.process_table import Counters
 from proxy.versions.hlc import HybridClock
@@ -84,6 +87,9 @@ class DialogStore:
         self.cluster = cluster  # sharing tag state; None if this node is active for everything
         # Called on each state change with the key, the old state and the new record.
         self.on_state_change: Callable[[bytes, int, bytes], None] | None = None
+        # Called for an ACK or BYE that matches no answered leg; see `on_unplaced_message`.
+        self.on_unplaced_message: Any = None
+        self.monotonic = 0.0
         self.wall = 0
         self.wall_ms = 0
         self.next_id = 0
@@ -92,10 +98,20 @@ class DialogStore:
         self.replication_waiters: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_RETRIES)
         self.next_retry_at = 0.0
 
-    def set_time(self, wall_ms: int) -> None:
-        """Set the wall clock time for the current loop iteration."""
+    def set_time(self, wall_ms: int, monotonic: float = 0.0) -> None:
+        """Set the time for the current loop iteration; `monotonic` is needed to end a call."""
         self.wall_ms = wall_ms
         self.wall = wall_ms // 1000
+        self.monotonic = monotonic
+
+    def clock_step_ms(self) -> int:
+        """Return by how much the wall clock is ahead of the steady clock (clock_steps.py)."""
+        base = self.table.arena.u64(STEADY_BASE_AT)
+        if base == 0 or self.monotonic == 0.0:
+            return 0
+        monotonic_ms = int(self.monotonic * 1000)
+        step = self.wall_ms - monotonic_ms - base
+        return 0 if -MIN_STEP_MS < step < MIN_STEP_MS else step
 
     def new_dialog_id(self) -> bytes:
         """Return a new unique dialog ID, as the 16 bytes stored in a record."""
@@ -151,18 +167,14 @@ class DialogStore:
             else self.cluster.tag_epoch(read_dialog_string(payload, SHARING_TAG))
         )
 
-    def has_lost_ownership(self, payload: bytes, epoch: int) -> bool:
-        """Return True if this node must stop acting on a call that it began to handle at `epoch`.
+    def peer_state(self) -> int:
+        """Return `PEERS_IN_SYNC`, or else why a peer may know more about a call than this node."""
+        return PEERS_IN_SYNC if self.cluster is None else self.cluster.peer_state()
 
-        `epoch` is what `sharing_tag_epoch` returned then. The call is lost if its sharing tag has
-        changed state since and is not active here. A call that reached a backup node directly
-        stays with that node until the tag changes. With anycast, every node receives messages
-        whatever the tag's state, so no call is lost.
-        """
-        if self.cluster is None or self.rules.anycast:
-            return False
-        tag = read_dialog_string(payload, SHARING_TAG)
-        return self.cluster.tag_epoch(tag) != epoch and not self.cluster.is_active_for_tag(tag)
+    def is_split(self) -> bool:
+        """Return True while an unreachable peer shows signs of handling calls too."""
+        is_waiting = self.peer_state() != PEERS_IN_SYNC
+        return is_waiting and PeerSyncMarks(self.table).is_split(self.wall_ms)
 
     def with_new_version(self, draft: bytearray, floor: int) -> bytes:
         """Return the final bytes of a modified dialog record, marked as this node's change.

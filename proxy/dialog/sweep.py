@@ -9,7 +9,21 @@ from functools import partial
 
 from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import AT_FLAGS, END_REQUESTED, HAS_BRIDGE_STATE
+from proxy.dialog.layout import (
+    AT_FLAGS,
+    CDR_STARTED,
+    CLEANUP_PENDING,
+    END_REQUESTED,
+    HAS_BRIDGE_STATE,
+)
+from proxy.dialog.observations import (
+    MAX_TABLE_SHARE,
+    apply_observation,
+    is_observation,
+    read_observation,
+)
+from proxy.dialog.outcome import is_outcome_inferred
+from proxy.dialog.peer_sync import PeerSyncMarks
 from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
@@ -17,6 +31,7 @@ from proxy.dialog.store import dialog_record_version
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import LockTimeout
 from proxy.limits.counters import DIALOGS_FORGOTTEN, LOCK_TIMEOUTS, PROFILE_MEMBERS_SWEPT
+from proxy.shm.cluster_page import PEERS_IN_SYNC
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.words import get_u32
 
@@ -29,6 +44,8 @@ MIN_TOMBSTONE_AGE_S = 1  # minimum tombstone age, to give reachable nodes time t
 VERSIONS_PER_SECOND = 1000 << 16
 NEW_MEMBER_GRACE_S = 5  # newer members are skipped, because their dialog may not be stored yet
 REQUEST_TIMEOUT = 408
+# After a wait for peers, two sweeps apply their ACKs and BYEs in any order. The third concludes.
+SETTLING_SWEEPS = 3
 
 
 class DialogSweep:
@@ -44,6 +61,10 @@ class DialogSweep:
         self.member_cursor = 0
         self.tombstone_cursor = 0
         self.group_cursor = 0
+        self._marks = PeerSyncMarks(tracker.store.table)
+        self._sweeps_in_sync = SETTLING_SWEEPS  # sweeps begun since this node waited for a peer
+        self._has_seen_split = False
+        self._unplaced: set[bytes] = set()  # observations that the last sweep could not apply
 
     def is_responsible_for(self, dialog: Dialog) -> bool:
         """Return True if this cluster node handles the dialog's pings, timeout, CDR and removal."""
@@ -62,6 +83,9 @@ class DialogSweep:
         """
         self.tracker.store.release_ended_dialog(dialog.key, dialog.stamp, dialog.encoded_record)
 
+    def on_cleanup_due(self, dialog: Dialog) -> None:
+        """Handle an ended call that may need BYEs or a media release; does nothing by default."""
+
     def on_batch_done(self) -> None:
         """Hook called after each batch of dialogs; does nothing by default."""
 
@@ -69,6 +93,10 @@ class DialogSweep:
         """Handle every dialog whose next-check time has passed, and return how many there were."""
         store = self.tracker.store
         seen = 0
+        is_in_sync = store.peer_state() == PEERS_IN_SYNC
+        self._sweeps_in_sync = self._sweeps_in_sync + 1 if is_in_sync else 0
+        if not is_in_sync or self._sweeps_in_sync >= SETTLING_SWEEPS:
+            self._has_seen_split = store.is_split()
         for keys in iter_batches(partial(store.table.scan_expired, store.wall), KEY_BATCH_SIZE):
             for key in keys:
                 self.process_due_dialog(key)
@@ -85,14 +113,53 @@ class DialogSweep:
         dialog = self.tracker.get_dialog(key)
         if dialog is None:
             self.tracker.delete_record_if_corrupt(key)
+        elif is_observation(dialog.encoded_record):
+            self._apply_observation(dialog)
         elif not self.is_responsible_for(dialog):
             return  # the responsible node advances its deadline
         elif dialog.state <= DialogState.EARLY and not _needs_worker(dialog):
-            dialog.end(DialogEvent.GONE, EndReason.SETUP_TIMEOUT, REQUEST_TIMEOUT)
+            if not self.is_waiting_for_peers:
+                dialog.end(DialogEvent.GONE, EndReason.SETUP_TIMEOUT, REQUEST_TIMEOUT)
         elif dialog.is_live:
             self.on_live_dialog_due(dialog)
-        else:
+        elif not self.is_end_disputable(dialog.encoded_record):
             self.on_ended_dialog_due(dialog)
+        elif get_u32(dialog.encoded_record, AT_FLAGS) & CLEANUP_PENDING:
+            self.on_cleanup_due(dialog)
+
+    def _apply_observation(self, stored: Dialog) -> None:
+        """Apply a stored observation. It stays due until it is applied or no node can need it."""
+        store, key = self.tracker.store, stored.key
+        seen = read_observation(key, stored.encoded_record)
+        is_settled, ended = (True, None) if seen is None else apply_observation(store, seen)
+        if ended is not None:
+            self.on_cleanup_due(ended)
+        if not is_settled and (self._sweeps_in_sync < SETTLING_SWEEPS or key not in self._unplaced):
+            self._unplaced.add(key)
+            return
+        self._unplaced.discard(key)
+        store.commit_record(key, stored.stamp, stored.encoded_record)
+
+    @property
+    def is_waiting_for_peers(self) -> bool:
+        """True while a peer may know more about calls, or its observations are still being applied.
+
+        The wait ends early if the table is nearly full.
+        """
+        is_settled = self._sweeps_in_sync >= SETTLING_SWEEPS
+        if is_settled and self.tracker.store.peer_state() == PEERS_IN_SYNC:
+            return False
+        return not self.is_table_nearly_full
+
+    def is_end_disputable(self, payload: bytes) -> bool:
+        """Return True if an ended call's CDR must wait, because a peer may contradict it.
+
+        That applies to an inferred answer or end, and to all calls if the peer is known to be
+        handling calls too.
+        """
+        if get_u32(payload, AT_FLAGS) & CDR_STARTED or not self.is_waiting_for_peers:
+            return False
+        return self._has_seen_split or is_outcome_inferred(payload)
 
     @property
     def is_table_nearly_full(self) -> bool:
@@ -100,30 +167,36 @@ class DialogSweep:
         table = self.tracker.store.table
         return MIN_FREE_DIVISOR * table.count > (MIN_FREE_DIVISOR - 1) * table.capacity
 
-    def sweep_tombstones(self, before: int) -> int:
+    def sweep_tombstones(self, before: int, replicated: int = 0) -> int:
         """Delete a batch of dialog tombstones with versions below `before`; return the count.
 
-        If the table is nearly full, newer tombstones are deleted too. A node that was unreachable
-        then treats such a call as live until its lifetime expires.
+        If the table is nearly full, newer tombstones are deleted too. But a tombstone stays while
+        a peer that knows the call lacks it, unless the table has hardly any room left. All peers
+        have the versions below `replicated`.
         """
         store = self.tracker.store
         table = store.table
-        settled = before
+        early = before
         if self.is_table_nearly_full:
-            before = max(before, (store.wall - MIN_TOMBSTONE_AGE_S) * VERSIONS_PER_SECOND)
+            early = max(before, (store.wall - MIN_TOMBSTONE_AGE_S) * VERSIONS_PER_SECOND)
+        has_room = table.count < MAX_TABLE_SHARE * table.capacity
         rows, self.tombstone_cursor = table.scan(self.tombstone_cursor, TOMBSTONE_BATCH_SIZE)
         removed = 0
         for key, seen in rows:
-            if (
-                is_record_well_formed(seen)
-                and is_dialog_tombstone(seen)
-                and dialog_record_version(seen) < before
-            ):
-                payload, stamp = store.read_record(key)
-                if payload == seen and store.remove_record(key, stamp):
-                    removed += 1
-                    if dialog_record_version(seen) >= settled:
-                        store.counters.add(DIALOGS_FORGOTTEN, 1)
+            if not is_record_well_formed(seen) or not is_dialog_tombstone(seen):
+                continue
+            version = dialog_record_version(seen)
+            if version >= early:
+                continue
+            is_needed = version >= replicated and (
+                is_observation(seen) or self._marks.is_known_to_peers(seen)
+            )
+            payload, stamp = store.read_record(key)
+            if not (is_needed and has_room) and payload == seen and store.remove_record(key, stamp):
+                removed += 1
+                self._unplaced.discard(key)
+                if version >= before:
+                    store.counters.add(DIALOGS_FORGOTTEN, 1)
         return removed
 
     def remove_stale_profile_members(self) -> int:

@@ -15,6 +15,7 @@ from typing import Any
 
 import cython
 
+from proxy.dialog.clock_steps import START_STEP, encode_step
 from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.layout import (
     AT_ANSWERED,
@@ -28,9 +29,11 @@ from proxy.dialog.layout import (
     CDR_STARTED,
     CDR_WRITTEN,
     HAS_BRIDGE_STATE,
+    RESTARTED,
     STORE_CALLER_SDP,
     WRITE_FAILED,
 )
+from proxy.dialog.observations import Observation, apply_or_keep, on_unplaced_message
 from proxy.dialog.record import (
     dialog_key,
     find_leg_offset,
@@ -40,14 +43,16 @@ from proxy.dialog.record import (
     read_dialog_id,
 )
 from proxy.dialog.route_set import remote_target, routes_to_caller
-from proxy.dialog.states import DialogState
+from proxy.dialog.states import DialogEvent, DialogState
 from proxy.dialog.store import DialogStore, dialog_record_version
 from proxy.dialog.transitions import storable_sdp
 from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.errors import PolicyAborted
 from proxy.limits.bounds import DIALOG_URI_BYTES
 from proxy.limits.counters import DIALOGS_UNTRACKED, PROCESSED_DIALOGS
+from proxy.shm.cluster_page import PEERS_IN_SYNC
 from proxy.shm.mixing import fnv1a, mix64
+from proxy.shm.named_values import encode_pairs
 from proxy.shm.opensips_hash import shared_dialog_id
 from proxy.sip.message import Message
 
@@ -71,6 +76,7 @@ class DialogTracker:
 
     def __init__(self, store: DialogStore) -> None:
         self.store = store
+        store.on_unplaced_message = on_unplaced_message
         self.subscriptions: Any = None  # dialog event subscriptions (proxy/subscriptions)
 
     def create(
@@ -112,6 +118,7 @@ class DialogTracker:
                     if payload[AT_STATE] != DELETED:
                         return make_dialog(store, key, payload, stamp)
                     did = read_dialog_id(payload)
+                    flags |= RESTARTED
                 elif payload[AT_STATE] != DELETED:
                     beside = True  # a live call must never be overwritten
                     stamp = 0
@@ -164,6 +171,18 @@ class DialogTracker:
         if not did and get_u32(payload, AT_BRANCH) != self._branch_hash(branch, NOTHING):
             return None
         return make_dialog(self.store, key, payload, stamp)
+
+    def on_unknown_failure(self, response: Message, branch: bytes) -> None:
+        """Record a failure response to an INVITE that only an unreachable peer may know.
+
+        `branch` is that of the caller's Via.
+        """
+        store = self.store
+        if store.peer_state() != PEERS_IN_SYNC and self.match_dialog(response) is None:
+            parties = response.call_id, response.from_tag, NOTHING, False, NOTHING
+            time = store.wall_ms, store.clock_step_ms()
+            invite = response.cseq, response.status, self._branch_hash(branch, NOTHING)
+            apply_or_keep(store, Observation(DialogEvent.FAILURE, *parties, *time, *invite))
 
     def _branch_hash(self, branch: bytes, request_uri: bytes) -> int:
         """Return the hash that distinguishes INVITEs with the same Call-ID and tag.
@@ -224,6 +243,8 @@ class DialogTracker:
                 created = get_u64(before, AT_CREATED)
             elif get_u64(before, AT_CREATED) >= created:
                 created = get_u64(before, AT_CREATED) + 1
+        if store.clock_step_ms():
+            later += encode_pairs([(START_STEP, encode_step(store.clock_step_ms()))])
         return new_dialog_record(
             did,
             store.clock.next_version(store.wall_ms, floor),

@@ -14,13 +14,15 @@ from proxy.sip.message cimport Message
 
 cdef bytes TABLE
 cdef int EVENT_COUNT, EARLY, CONFIRMED_NA, CONFIRMED, DELETED
-cdef int PROVISIONAL, SUCCESS, SUCCESS_AFTER_BYE, BYE, UPSTREAM_BYE, DOWNSTREAM_BYE
+cdef int PROVISIONAL, SUCCESS, SUCCESS_AFTER_BYE, ACK, BYE, UPSTREAM_BYE, DOWNSTREAM_BYE
 cdef int AT_ANSWERED, AT_DUE, AT_END_CODE, AT_END_REASON, AT_ENDED, AT_FLAGS, AT_INVITE_CSEQ
 cdef int AT_LEGS, AT_LIFETIME, AT_OWNER, AT_STATE, AT_TIMEOUT, CONTACT, HEADER_BYTES, LEG_BYTES
 cdef int LEG_ANSWERED, LEG_CALLER_CSEQ, LEG_CONTACT, LEG_CSEQ, LEG_END_REASON, LEG_ENDED
 cdef int LEG_FLAGS, LEG_HAS_BYE, LEG_ROUTES, LEG_STATE
 cdef int LEG_REAL_ADDRESS, REAL_ADDRESS, LEG_DESTINATION, LEG_SOCKET, LEG_TAG
 cdef unsigned int RACE, CANCELLED, CLEANUP_PENDING, END_REQUESTED, CDR_STARTED, NEEDS_CHECK_FLAGS
+cdef unsigned int ANSWER_INFERRED, END_INFERENCE_FLAGS, END_INFERRED, OPTIONS_PING
+cdef int REQUEST_TIMEOUT
 cdef int MANGLED_FROM, MANGLED_TO, DIALOG_URI_BYTES
 cdef bytes NOTHING
 cdef int SDP_FIRST_BYTE, DIALOG_SDP_BYTES, LEG_STORE_SDP, LEG_SDP
@@ -49,7 +51,7 @@ cpdef bytearray record_after_2xx(bytes payload, DialogStore store, bytes did, Ca
 cdef bytes _leg_contact(bytes payload, Py_ssize_t leg)
 @cython.locals(p="const unsigned char *", at=Py_ssize_t)
 cdef Py_ssize_t _find_reusable_leg(bytes payload) except -2
-@cython.locals(p="unsigned char *", until="long long")
+@cython.locals(p="unsigned char *", until="long long", flags="unsigned int")
 cdef _mark_answered(bytearray draft, DialogStore store, int status, bint cancelled)
 @cython.locals(p="const unsigned char *", q="unsigned char *", at=Py_ssize_t, ends=bint,
                draft=bytearray, reason=int, rises=bint, over=bint, ended_ms="unsigned long long")
@@ -57,6 +59,13 @@ cpdef bytearray record_after_bye_response(bytes payload, DialogStore store, Py_s
     bint from_caller,
                           unsigned int cseq, int status, unsigned long long bye_received_ms,
                           bint cancelled)
+@cython.locals(p="const unsigned char *", draft=bytearray, bye_ms="unsigned long long")
+cpdef bytearray record_after_ack(
+    bytes payload, DialogStore store, Py_ssize_t leg, bint has_missed_2xx, bint cancelled
+)
+cpdef bint is_bye_successful(int status) except -1
+@cython.locals(p="unsigned char *", flags="unsigned int", due="long long", answered="long long",
+               interval="long long")
 cpdef schedule_early_check(bytearray draft, DialogStore store)
 @cython.locals(p="const unsigned char *")
 cdef bint _has_missed_answer(
@@ -64,7 +73,7 @@ cdef bint _has_missed_answer(
 ) except *
 @cython.locals(p="const unsigned char *", draft=bytearray)
 cpdef bytes copy_with_implied_answer(bytes payload, DialogStore store, Py_ssize_t leg,
-                             unsigned long long wall_ms)
+                             unsigned long long wall_ms, bint is_inferred)
 @cython.locals(p="unsigned char *", unanswered="unsigned int")
 cpdef mark_dialog_ended(bytearray draft, DialogStore store, int reason, unsigned long long ended_ms,
             bint cancelled)

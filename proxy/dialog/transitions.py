@@ -7,9 +7,17 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.deadlines import ACK_TIMEOUT_S, BYE_RECHECK_S, NEEDS_CHECK_FLAGS, next_check_time
+from proxy.dialog.clock_steps import ANSWER_STEP, read_step
+from proxy.dialog.deadlines import (
+    ACK_TIMEOUT_S,
+    BYE_RECHECK_S,
+    NEEDS_CHECK_FLAGS,
+    OPTIONS_PING,
+    next_check_time,
+)
 from proxy.dialog.decoded import decode
 from proxy.dialog.layout import (
+    ANSWER_INFERRED,
     AT_ANSWERED,
     AT_DUE,
     AT_END_CODE,
@@ -26,6 +34,8 @@ from proxy.dialog.layout import (
     CDR_STARTED,
     CLEANUP_PENDING,
     CONTACT,
+    END_INFERENCE_FLAGS,
+    END_INFERRED,
     END_REQUESTED,
     HEADER_BYTES,
     LEG_ANSWERED,
@@ -93,6 +103,7 @@ DELETED = int(DialogState.DELETED)
 PROVISIONAL = int(DialogEvent.PROVISIONAL)
 SUCCESS = int(DialogEvent.SUCCESS)
 SUCCESS_AFTER_BYE = int(DialogEvent.SUCCESS_AFTER_BYE)
+ACK = int(DialogEvent.ACK)
 BYE = int(DialogEvent.BYE)
 UPSTREAM_BYE = int(EndReason.UPSTREAM_BYE)
 DOWNSTREAM_BYE = int(EndReason.DOWNSTREAM_BYE)
@@ -102,6 +113,7 @@ DIALOG_ENDING_STATUSES = frozenset(
     {403, 404, 405, 408, 410, 416, 480, 481, 482, 483, 484, 485, 501, 502, 604}
 )
 OK = 200
+REQUEST_TIMEOUT = 408
 SDP_FIRST_BYTE = ord("v")  # every SDP starts with the v= line (RFC 4566 §5.1)
 NOTHING = b""
 # minimum interval between writes that only keep an early dialog alive
@@ -283,8 +295,8 @@ def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled:
     if not get_u32(p, AT_FLAGS) & END_REQUESTED:
         put_u16(p, AT_END_REASON, 0)
     put_u16(p, AT_END_CODE, status)
-    if cancelled:
-        put_u32(p, AT_FLAGS, get_u32(p, AT_FLAGS) | RACE | CANCELLED)
+    flags = get_u32(p, AT_FLAGS) & ~(END_INFERENCE_FLAGS | ANSWER_INFERRED)
+    put_u32(p, AT_FLAGS, flags | RACE | CANCELLED if cancelled else flags)
     schedule_early_check(draft, store)
 
 
@@ -294,9 +306,46 @@ def schedule_early_check(draft: bytearray, store: DialogStore) -> None:
     This applies to a dialog that needs keepalive pings, must be ended if a CANCEL crosses its 2xx,
     or has another timer before its lifetime expires.
     """
-    if get_u32(draft, AT_FLAGS) & NEEDS_CHECK_FLAGS:
-        record = decode(b"", bytes(draft))
-        put_u32(draft, AT_DUE, next_check_time(record, store.wall, store.rules.intervals))
+    p = draft
+    flags = get_u32(p, AT_FLAGS) & NEEDS_CHECK_FLAGS
+    if not flags:
+        return
+    intervals = store.rules.intervals
+    if flags & ~OPTIONS_PING:
+        due = next_check_time(decode(b"", bytes(draft)), store.wall, intervals)
+    else:
+        answered, interval = get_u64(p, AT_ANSWERED) // 1000, intervals.options_ping_interval_s
+        due = answered + ((store.wall - answered) // interval + 1) * interval
+        if 0 < get_u32(p, AT_DUE) < due:
+            return
+    put_u32(p, AT_DUE, due)
+
+
+def record_after_ack(
+    payload: bytes, store: DialogStore, leg: int, has_missed_2xx: bool, cancelled: bool
+) -> bytearray | None:
+    """Return the record updated for the ACK of a 2xx, or None if nothing changes.
+
+    `has_missed_2xx` is True if the leg counts as answered only because of this ACK.
+    """
+    p = payload
+    if not TABLE[p[leg + LEG_STATE] * EVENT_COUNT + ACK]:
+        return None
+    if has_missed_2xx and p[leg + LEG_FLAGS] & LEG_HAS_BYE:  # the BYE was applied first
+        bye_ms = get_u64(p, leg + LEG_ENDED) or store.wall_ms
+        return record_after_bye_response(payload, store, leg, True, 0, OK, bye_ms, cancelled)
+    draft = mutable_copy(payload)
+    draft[leg + LEG_STATE] = CONFIRMED
+    if TABLE[p[AT_STATE] * EVENT_COUNT + ACK]:
+        draft[AT_STATE] = CONFIRMED
+        put_u32(draft, AT_DUE, get_u32(p, AT_TIMEOUT))
+        schedule_early_check(draft, store)
+    return draft
+
+
+def is_bye_successful(status: int) -> bool:
+    """Return True if a BYE's final response ends its dialog."""
+    return status < 300 or status in DIALOG_ENDING_STATUSES
 
 
 def record_after_bye_response(
@@ -318,9 +367,9 @@ def record_after_bye_response(
     """
     if leg < 0:
         return None
-    over = status < 300 or status in DIALOG_ENDING_STATUSES
+    over = is_bye_successful(status)
     if over and _has_missed_answer(payload, store, leg, from_caller):
-        payload = copy_with_implied_answer(payload, store, leg, bye_received_ms)
+        payload = copy_with_implied_answer(payload, store, leg, bye_received_ms, True)
     p = payload
     at = leg + (LEG_CALLER_CSEQ if from_caller else LEG_CSEQ)
     rises = cseq > get_u32(p, at)
@@ -340,11 +389,15 @@ def record_after_bye_response(
     if ends:
         reason = DOWNSTREAM_BYE if from_caller else UPSTREAM_BYE
         ended_ms = max(bye_received_ms, get_u64(p, leg + LEG_ANSWERED))
+        if ended_ms > bye_received_ms and store.clock_step_ms() != read_step(payload, ANSWER_STEP):
+            ended_ms = bye_received_ms  # the clock was set back, which the duration allows for
         draft[leg + LEG_STATE] = DELETED
         put_u64(q, leg + LEG_ENDED, ended_ms)
         put_u16(q, leg + LEG_END_REASON, reason)
         if not _count_confirmed_legs(draft):
             mark_dialog_ended(draft, store, reason, ended_ms, cancelled)
+            if status == REQUEST_TIMEOUT and store.rules.replicated:  # a peer may have the response
+                put_u32(q, AT_FLAGS, get_u32(q, AT_FLAGS) | END_INFERRED)
         elif get_u32(q, AT_DUE) > store.wall + ACK_TIMEOUT_S:  # the remaining leg may lack its ACK
             put_u32(q, AT_DUE, store.wall + ACK_TIMEOUT_S)
     return draft
@@ -363,10 +416,13 @@ def _has_missed_answer(payload: bytes, store: DialogStore, leg: int, from_caller
     return not from_caller or get_u16(p, AT_OWNER) != store.rules.node
 
 
-def copy_with_implied_answer(payload: bytes, store: DialogStore, leg: int, wall_ms: int) -> bytes:
+def copy_with_implied_answer(
+    payload: bytes, store: DialogStore, leg: int, wall_ms: int, is_inferred: bool
+) -> bytes:
     """Return a copy of a dialog record with one callee leg marked as answered at `wall_ms`.
 
-    This is for a leg whose 2xx passed through another node, so that this node never saw it.
+    This is for a leg whose 2xx passed through another node, so that this node never saw it. The
+    ACK follows the 2xx at once. A time that is taken from the BYE instead `is_inferred`.
     """
     p = payload
     draft = mutable_copy(payload)
@@ -375,6 +431,8 @@ def copy_with_implied_answer(payload: bytes, store: DialogStore, leg: int, wall_
     if TABLE[p[AT_STATE] * EVENT_COUNT + SUCCESS]:
         _mark_answered(draft, store, OK, False)
         put_u64(draft, AT_ANSWERED, wall_ms)
+        if is_inferred:
+            put_u32(draft, AT_FLAGS, get_u32(draft, AT_FLAGS) | ANSWER_INFERRED)
     return frozen_copy(draft)
 
 

@@ -20,7 +20,7 @@ def placeholder_dialog(
 ) -> Dialog:
     """Return a stand-in `Dialog` for a call whose record has not yet been replicated to this node.
 
-    Changes made through it are retried until the record arrives, for at most `REPLICATION_WAIT_MS`.
+    An ACK or BYE that is reported to it becomes an observation, and other changes are ignored.
     Without a dialog ID, the caller's and the callee's tags may be given in either order.
     """
     key = dialog_key(call_id, caller)

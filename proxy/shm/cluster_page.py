@@ -9,6 +9,7 @@ Layout, by byte offset:
 
 - 4096: five u64: the clusterer's incarnation, the version below which tombstones can be dropped,
   the version below which all nodes have everything, grace seconds, tag change count
+- 4136: u64: what the peers may know about calls, such as `PEERS_AWAITED`
 - 4160: 8 clusters, u64 each: cluster ID, with bit 32 set if synced
 - 4224: 64 tags, u64 each: epoch, with bit 63 set if this node is active
 
@@ -36,6 +37,7 @@ _TOMBSTONE_HORIZON = layout.HEADER_BYTES + 8
 _SETTLED = layout.HEADER_BYTES + 16
 _GRACE = layout.HEADER_BYTES + 24
 _CHANGES = layout.HEADER_BYTES + 32
+_PEER_STATE = layout.HEADER_BYTES + 40  # not in `LAYOUT`, because earlier versions share the file
 _CLUSTERS_AT = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
 _TAGS_AT = _CLUSTERS_AT + layout.CACHE_LINE_BYTES
 _SIZE = _TAGS_AT + 8 * MAX_SHARING_TAGS
@@ -44,6 +46,10 @@ _TAGS = MAX_SHARING_TAGS
 _SYNCED = 1 << 32  # Cython would compile a literal over 31 bits to a Python int
 _ACTIVE = 1 << 63
 _EPOCH = _ACTIVE - 1
+
+PEERS_IN_SYNC = 0  # this node knows what its peers know about calls, or has given up waiting
+PEERS_AWAITED = 1  # a peer is unreachable or has just returned, and may know more
+PEERS_CUT_OFF = 2  # a peer is unreachable, and no SIP message has arrived since
 
 
 class SharedClusterState:
@@ -198,6 +204,15 @@ class SharedClusterState:
         if synced:
             word |= _SYNCED
         self.arena.put_u64(at, word)
+
+    def peer_state(self) -> int:
+        """Return `PEERS_IN_SYNC`, `PEERS_AWAITED` or `PEERS_CUT_OFF`."""
+        state: int = self.arena.u64(_PEER_STATE)
+        return state
+
+    def set_peer_state(self, state: int) -> None:
+        """Publish what the peers may know about calls. Only the clusterer may call this."""
+        self.arena.put_u64(_PEER_STATE, state)
 
     def clusterer_start_epoch(self) -> int:
         """Return the number (epoch) that identifies the latest run of the clusterer process.

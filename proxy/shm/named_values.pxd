@@ -7,7 +7,8 @@ from proxy.sip.grammar cimport slice_equals
 cdef bytes ALL_BYTE_VALUES
 cdef BytesBuilder _draft
 
-@cython.locals(i=Py_ssize_t, name_end=Py_ssize_t, value_at=Py_ssize_t, end=Py_ssize_t)
+@cython.locals(p="const unsigned char *", i=Py_ssize_t, name_end=Py_ssize_t, value_at=Py_ssize_t,
+               end=Py_ssize_t)
 cpdef list decode_pairs(bytes blob)
 @cython.locals(p="const unsigned char *", at=Py_ssize_t, end=Py_ssize_t, value_at=Py_ssize_t,
                stop=Py_ssize_t)

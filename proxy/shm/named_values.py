@@ -23,16 +23,17 @@ _draft = BytesBuilder()
 def decode_pairs(blob: bytes) -> NameValuePairs:
     """Decode a name-value list; raise CorruptRecord if it is truncated."""
     found: NameValuePairs = []
+    p = blob
     i = 0
     while i < len(blob):
-        name_end = i + 1 + blob[i]
+        name_end = i + 1 + p[i]
         value_at = name_end + 2
         if value_at > len(blob):
             raise CorruptRecord("a list in a record is cut off")
-        end = value_at + get_u16(blob, name_end)
+        end = value_at + get_u16(p, name_end)
         if end > len(blob):
             raise CorruptRecord("a list in a record is cut off")
-        found.append((blob[i + 1 : name_end], blob[value_at:end]))
+        found.append((p[i + 1 : name_end], p[value_at:end]))
         i = end
     return found
 

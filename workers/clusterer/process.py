@@ -18,6 +18,7 @@ from workers.clusterer.bus import ClusterBus
 from workers.clusterer.counts import ClusterCountExchange
 from workers.clusterer.credential_sync import CredentialCacheInvalidator
 from workers.clusterer.database_nodes import NodeListLoader
+from workers.clusterer.dialog_peers import DialogPeerPublisher
 from workers.clusterer.messengers import HistoryEventRelay, ProvisioningSyncRelay
 from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import ClusterCommandExecutor
@@ -111,6 +112,7 @@ class ClustererProcess:
         self.rows = ProvisioningSyncRelay(self.topology)
         self.events = HistoryEventRelay(self.topology)
         self.credentials = CredentialCacheInvalidator(self.topology)
+        self.dialog_peers = DialogPeerPublisher(self.topology)
         self.clusters, self.stores = self.topology.clusters, self.topology.stores
         self.commands = ClusterCommandExecutor(self.topology, self.activate_tag, self._report_soon)
         self.database_nodes = NodeListLoader(self.topology, self.commands)
@@ -249,6 +251,7 @@ class ClustererProcess:
             self.reported_at, self.report_at = now, now + IDLE_CHECK_MS
             self.reported_record_count = self.record_count
             self.database_nodes.tick(now)
+            self.dialog_peers.tick(now, wall_ms())
             self.events.tick()
             self.credentials.retransmit_unacknowledged(now)
             self.bus.reopen_failed_connections(now)
@@ -327,6 +330,7 @@ class ClustererProcess:
 
     def _check_tags(self, now: int) -> None:
         """Update the sharing tags from the virtual IP addresses, before any other work."""
+        self.dialog_peers.tick(now, wall_ms())
         if self.tags.tick(now, wall_ms()):
             self.next_tick_at = 0
         self.are_tags_settled = self.tags.are_tags_settled

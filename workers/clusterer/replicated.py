@@ -8,7 +8,18 @@ from typing import Final
 
 from proxy.cluster.destinations import commit_state_record
 from proxy.cluster.merge import WholeRecordCodec
-from proxy.dialog.layout import AT_DUE, AT_PROFILES, AT_STATE, PROFILES
+from proxy.dialog.layout import (
+    AT_CREATED,
+    AT_DUE,
+    AT_OWNER,
+    AT_PROFILES,
+    AT_STATE,
+    AT_VERSION,
+    NEVER,
+    PROFILES,
+)
+from proxy.dialog.observations import is_observation
+from proxy.dialog.peer_sync import is_forgotten_call, make_forgotten_call_tombstone
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import (
     dialog_gauge_weight,
@@ -34,16 +45,19 @@ from proxy.shm.named_values import decode_pairs
 from proxy.shm.process_table import Counters
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import DESTINATIONS, DIALOGS, LOCATION
-from proxy.shm.words import get_u32
+from proxy.shm.words import get_u32, get_u64, put_u16, put_u64
+from proxy.versions.hlc import HybridClock
 from workers.clusterer.adapter import ReplicationAdapter
 from workers.clusterer.contact_limit import MergedContactLimit
 from workers.clusterer.store import ReplicatedTableStore
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster_rules import gateway_quota_cluster_id
 from workers.settings.contents import CONTENTS
+from workers.system.clocks import wall_ms
 
 # above any table's bucket count, so that a cursor can also encode the table
 CURSOR_TABLE_STRIDE: Final = 1 << 32
+NEW_CALL_MS: Final = 1_000  # a younger call cannot have ended and been forgotten
 
 
 class LocationAdapter(ReplicationAdapter):
@@ -102,8 +116,13 @@ class DialogAdapter(ReplicationAdapter):
     already exist, and leave when their end is replicated.
     """
 
-    def __init__(self, table: DialogTable, profiles: DialogProfiles, counters: Counters) -> None:
+    def __init__(
+        self, table: DialogTable, profiles: DialogProfiles, counters: Counters, node: int = 1
+    ) -> None:
         super().__init__(DIALOGS, table, DialogCodec())
+        # returns the creation time before which a call that is missing here has ended
+        self.complete_before_ms: Callable[[], int] = int
+        self._node = node
         self._profiles = profiles
         self._counters = counters
 
@@ -124,16 +143,34 @@ class DialogAdapter(ReplicationAdapter):
         crash in between thus leaves an extra member, which the sweep removes, and never a missing
         one.
         """
+        due = get_u32(body, AT_DUE)
+        if payload is None and is_observation(body):
+            due = 0  # the timekeeper applies it
+        elif payload is None and self._is_stale(key, body):
+            self._end_stale_call(key, body)
+            return False  # the tombstone counts as a local change, and is sent to the peer
         before, after = self._memberships(payload), self._memberships(body)
         hash32 = self.table.hash_key(key)
         now = int(time.time())
         for each in after - before:
             self._join(each, hash32, now)
         units = dialog_gauge_weight(body[AT_STATE])
-        done = self.table.commit(key, stamp, body, get_u32(body, AT_DUE), units)
+        done = self.table.commit(key, stamp, body, due, units)
         for each in before - after if done else after - before:
             self._leave(each, now)
         return done
+
+    def _is_stale(self, key: bytes, body: bytes) -> bool:
+        """Return True if a peer's record, which is missing here, is of a call that has ended."""
+        is_new = get_u64(body, AT_CREATED) > wall_ms() - NEW_CALL_MS
+        return not is_new and is_forgotten_call(key, body, self.complete_before_ms())
+
+    def _end_stale_call(self, key: bytes, body: bytes) -> None:
+        tombstone = make_forgotten_call_tombstone(body)
+        put_u16(tombstone, AT_OWNER, self._node)
+        version = HybridClock().next_version(wall_ms(), self.codec.highest_version(body))
+        put_u64(tombstone, AT_VERSION, version)
+        self.table.commit(key, 0, bytes(tombstone), NEVER, 0)
 
     def _memberships(self, payload: bytes | None) -> set[ProfileMembership]:
         """Return (dialog ID, profile key) for each dialog profile that a stored dialog belongs to.
@@ -230,7 +267,9 @@ def create_dialog_adapter(child: ChildProcessContext) -> DialogAdapter | None:
     settings = child.config.dialog
     divided = gateway_quota_cluster_id(child.config) > 0
     profiles = DialogProfiles(members, settings.profiles, settings.profiles_no_value, divided)
-    return DialogAdapter(table, profiles, child.tables.slots.counters(child.slot))
+    return DialogAdapter(
+        table, profiles, child.tables.slots.counters(child.slot), child.config.node.id
+    )
 
 
 ADAPTERS: Final[dict[int, Callable[[ChildProcessContext], ReplicationAdapter | None]]] = {

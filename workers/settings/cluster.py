@@ -288,6 +288,12 @@ class ClusterSettings(ClusterMembershipSettings):
     is corrected; they are dropped if it was ahead by an hour or more.
     """
 
+    peer_wait_seconds: Annotated[WholeSeconds, Field(ge=0, le=86_400)] = 300
+    """How long a node waits for an unreachable peer before it relies on its own timeouts. Meanwhile
+    it ends no call for an unanswered ping, and delays the CDRs that the peer could contradict; see
+    docs/billing.md#cdrs-in-a-cluster. 0 disables the wait.
+    """
+
     anycast: StrictBool = False
     """Anycast: all nodes listen on the same address, and any node may receive any datagram. Use the
     same value on all nodes; see docs/ha-anycast.md#high-availability-activeactive-with-anycast.

@@ -9,6 +9,7 @@ import secrets
 import time
 from typing import Final
 
+from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.layout import AT_STATE
@@ -23,6 +24,7 @@ from proxy.shm.in_parts import iter_batches
 from proxy.shm.profile_table import ProfileTable
 from workers.settings.cluster_rules import clusters_sharing_profile_counts, gateway_quota_cluster_id
 from workers.settings.storage import DialogSettings
+from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.opening import (
     SharedFileOpenContext,
     SharedFileSpec,
@@ -55,6 +57,7 @@ def _open_dialogs(opening: SharedFileOpenContext) -> DialogTable | None:
     )
     table.begin_id_epoch(int(time.time()))
     table.set_hash_size(opensips_hash_size(settings))
+    SteadyClock(table).start(wall_ms(), monotonic_ms())
     return table
 
 

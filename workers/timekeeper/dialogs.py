@@ -17,10 +17,13 @@ import orjson
 
 from proxy.dialog import layout as at
 from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.deadlines import is_dialog_removable
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.observations import is_observation
 from proxy.dialog.store import dialog_record_version
+from proxy.dialog.supersession import CdrFields, cdr_certainty, parse_cdr_line
 from proxy.dialog.sweep import TOMBSTONE_BATCH_SIZE, DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits import counters
@@ -61,11 +64,11 @@ class CdrFile:
         self.path = path
         self.failure = ""  # why the last line could not be written
         self._fd = -1
-        self._written: dict[str, None] = {}  # recently written dialog IDs, oldest first
+        self._written: dict[str, int] = {}  # certainty of recent CDRs by dialog ID, oldest first
 
-    def has_recent_cdr(self, did: str) -> bool:
-        """Return True if the CDR of this dialog ID was written recently."""
-        return did in self._written
+    def has_recent_cdr(self, did: str, certainty: int = 0) -> bool:
+        """Return True if a CDR of this call with at least this certainty was written recently."""
+        return self._written.get(did, -1) >= certainty
 
     def open(self) -> bool:
         """Open the CDR file, or reopen it if it has been rotated.
@@ -105,7 +108,7 @@ class CdrFile:
             self.close()
             return False
         self.failure = ""
-        self._remember(str(detail["did"]) for detail in details)
+        self._remember(details)
         return True
 
     def close(self) -> None:
@@ -129,24 +132,25 @@ class CdrFile:
         Their dialog IDs are read from the end of the CDR file and of its rotated copies.
         """
         for path in list_recent_rotated_files(self.path):
-            self._remember(read_last_cdr_dialog_ids(path))
+            self._remember(read_last_cdrs(path))
 
-    def _remember(self, dids: Iterable[str]) -> None:
-        self._written.update(dict.fromkeys(dids))
+    def _remember(self, details: Iterable[CdrFields]) -> None:
+        self._written.update({str(each["did"]): cdr_certainty(each) for each in details})
         while len(self._written) > MAX_REMEMBERED_IDS:
             del self._written[next(iter(self._written))]
 
 
-def read_last_cdr_dialog_ids(path: Path) -> list[str]:
-    """Return the dialog IDs in the last lines of a CDR file, skipping invalid lines."""
+def read_last_cdrs(path: Path) -> list[CdrFields]:
+    """Return the CDRs in the last lines of a CDR file, skipping invalid lines."""
     with path.open("rb") as file:
         file.seek(max(0, os.fstat(file.fileno()).st_size - TAIL_BYTES))
         lines = file.read(TAIL_BYTES).split(b"\n")
-    found: list[str] = []
-    for line in lines:
-        with contextlib.suppress(orjson.JSONDecodeError, KeyError, TypeError):
-            found.append(str(orjson.loads(line)["did"]))
-    return found
+    return [cdr for line in lines if (cdr := parse_cdr_line(line))]
+
+
+def read_last_cdr_dialog_ids(path: Path) -> list[str]:
+    """Return the dialog IDs in the last lines of a CDR file."""
+    return [str(cdr["did"]) for cdr in read_last_cdrs(path)]
 
 
 def _truncate_partial_line(fd: int) -> None:
@@ -197,6 +201,10 @@ class DialogExpirySweep(DialogSweep):
         A live dialog is passed to its worker. An ended one is queued for CDR writing, or removed at
         once if no CDR file, webhook or debug log needs it.
         """
+        payload = self._store.read_record(key)[0]
+        if payload is None or is_observation(payload) or self.is_end_disputable(payload):
+            super().process_due_dialog(key)
+            return
         if self._history is not None:
             self._history.record_ended_call(self._store, key)
         is_told = (
@@ -215,6 +223,10 @@ class DialogExpirySweep(DialogSweep):
     def on_live_dialog_due(self, dialog: Dialog) -> None:
         """Notify the worker that owns the Call-ID that a timer is due in a live dialog."""
         send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
+
+    def on_cleanup_due(self, dialog: Dialog) -> None:
+        """Have the call's worker send pending BYEs, release its media and end a bridged call."""
+        self.on_live_dialog_due(dialog)
 
     def on_ended_dialog_due(self, dialog: Dialog) -> None:
         """Queue an ended dialog for removal, or notify its worker if a BYE is still pending."""
@@ -238,7 +250,9 @@ class DialogExpirySweep(DialogSweep):
         Return False, leaving them in the table, if the CDR file or the webhook cannot take their
         CDRs now.
         """
-        sealed = [(dialog, record) for dialog, record in ended if self._seal(dialog)]
+        sealed = [
+            each for each in ended if self.is_responsible_for(each[0]) and self._seal(each[0])
+        ]
         if self._file is not None and not self._write(self._file, [each for _, each in sealed]):
             return False
         if self._history is not None and self._webhook_needs_calls():
@@ -255,10 +269,11 @@ class DialogExpirySweep(DialogSweep):
 
     def _write(self, file: CdrFile, records: list[DialogRecord]) -> bool:
         file.open()  # loads the recently written dialog IDs
+        details = [build_cdr(record, self._variables) for record in records]
         details = [
-            build_cdr(record, self._variables)
-            for record in records
-            if not file.has_recent_cdr(record.unique_did)
+            each
+            for each in details
+            if not file.has_recent_cdr(str(each["did"]), cdr_certainty(each))
         ]
         if not details:
             return True
@@ -355,7 +370,8 @@ class DialogMaintenance:
         if self._tracker is None or self._lifetimes is None:
             return
         store = self._tracker.store
-        store.set_time(wall_ms)
+        store.set_time(wall_ms, now)
+        SteadyClock(store.table).tick(wall_ms, int(now * 1_000))
         recovered = reclaim_leaked_slots(store.table, SCAVENGE_SLOTS)
         self._child.heartbeat_and_yield()
         if recovered:
@@ -368,16 +384,15 @@ class DialogMaintenance:
             self._next_at = now + period_s
             self._lifetimes.process_due_dialogs()
         if self._cluster is not None and store.rules.replicated and store.table.count:
-            before = max(
-                self._cluster.fully_replicated_version(), self._cluster.expiry_cutoffs()[2]
-            )
+            replicated = self._cluster.fully_replicated_version()
+            before = max(replicated, self._cluster.expiry_cutoffs()[2])
             if self._child.config.dialog.db_mode in {REALTIME, DELAYED}:
                 before = min(
                     before, persisted_removal_version(self._child.tables.storage.read(), DIALOGS)
                 )
             at_once = RECORDS_PER_SECOND // TOMBSTONE_BATCH_SIZE
             for _ in range(at_once if self._lifetimes.is_table_nearly_full else stretches):
-                self._lifetimes.sweep_tombstones(before)
+                self._lifetimes.sweep_tombstones(before, replicated)
                 self._child.heartbeat_and_yield()
                 if self._lifetimes.tombstone_cursor == 0:
                     break

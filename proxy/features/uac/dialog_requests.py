@@ -37,6 +37,7 @@ from proxy.dialog.deadlines import (
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.fields import read_extension
 from proxy.dialog.local_requests import (
     HEADER_LINES,
     DialogRouting,
@@ -60,6 +61,8 @@ from proxy.features.topology_hiding.b2bua_tags import (
 )
 from proxy.features.topology_hiding.external_headers import rewrite_message
 from proxy.limits.counters import DIALOG_BYES, DIALOG_PINGS
+from proxy.shm.cluster_page import PEERS_IN_SYNC
+from proxy.shm.words import get_u16, get_u32
 from proxy.sip.address import Address
 from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 from proxy.sip.message import Message, parse
@@ -108,15 +111,10 @@ class InDialogSender:
         dialog = self._open(key)
         if dialog is None:
             return
-        record = dialog.record()
-        if record.state == DialogState.DELETED:
-            if record.flags & at.BYES_PENDING:
-                self._send_byes(record)
-            if record.flags & at.MEDIA and MediaAnchor in self.worker.features:
-                self.worker.features[MediaAnchor].release_relay_sessions(dialog)
-            if record.bridge_state:
-                self.bridges.on_call_ended(dialog, EndReason(record.end_reason))
+        if not dialog.is_live:
+            self._clean_up(dialog)
             return
+        record = dialog.record()
         if record.owner_node != self.tracker.store.rules.node:
             confirm_without_ack(record)
         reason = due_end_reason(record, self.worker.wall, self.intervals)
@@ -129,6 +127,17 @@ class InDialogSender:
             self.bridges.run_due_actions(dialog)
         elif record.next_check_at <= self.worker.wall:
             self._ping(dialog, pings_due(record, self.worker.wall, self.intervals))
+
+    def _clean_up(self, dialog: Dialog) -> None:
+        """Send an ended call's pending BYEs, release its media and notify its bridged call."""
+        payload = dialog.encoded_record
+        flags = get_u32(payload, at.AT_FLAGS)
+        if flags & at.BYES_PENDING:
+            self._send_byes(dialog.record())
+        if flags & at.MEDIA and MediaAnchor in self.worker.features:
+            self.worker.features[MediaAnchor].release_relay_sessions(dialog)
+        if read_extension(payload, b"joined"):
+            self.bridges.on_call_ended(dialog, EndReason(get_u16(payload, at.AT_END_REASON)))
 
     def _open(self, key: bytes) -> Dialog | None:
         """Return the dialog stored under `key`; None if it is gone or another node is
@@ -186,7 +195,9 @@ class InDialogSender:
         if dialog is not None and not dialog.is_live:
             now, intervals = self.worker.wall, self.intervals
             dialog.edit_record(
-                partial(mark_bye_done, tag=tag, bit=bit, now=now, intervals=intervals)
+                partial(
+                    mark_bye_done, tag=tag, bit=bit, now=now, intervals=intervals, status=status
+                )
             )
 
     # -- pings --------------------------------------------------------------------------------
@@ -299,13 +310,17 @@ class InDialogSender:
         """Handle the result of an in-dialog keepalive ping: end the call on 408 or 481.
 
         The result is ignored if another node held the virtual IP meanwhile, because the response
-        went there; `since` is the sharing tag's epoch when the ping was sent. If the failed party
-        is a transferor, the call continues without it.
+        went there; `since` is the sharing tag's epoch when the ping was sent. A timeout is also
+        ignored while this node waits for a peer, which may have received the response. If the
+        failed party is a transferor, the call continues without it.
         """
         dialog = self._open(key) if status in DIALOG_GONE_STATUSES else None
         if dialog is None or not dialog.is_live or not is_party_present(dialog.record(), to_caller):
             return
-        if self.tracker.store.sharing_tag_epoch(dialog.encoded_record) != since:
+        store = self.tracker.store
+        if store.sharing_tag_epoch(dialog.encoded_record) != since:
+            return
+        if status != NO_SUCH_DIALOG and store.peer_state() != PEERS_IN_SYNC:
             return
         plan = read_transfer_state(dialog.encoded_record)
         if (
@@ -605,13 +620,20 @@ def mark_byes_pending(record: DialogRecord, reason: EndReason, now: int) -> bool
 
 
 def mark_bye_done(
-    record: DialogRecord, tag: bytes, bit: int, now: int, intervals: DialogTimerSettings
+    record: DialogRecord,
+    tag: bytes,
+    bit: int,
+    now: int,
+    intervals: DialogTimerSettings,
+    status: int = 0,
 ) -> bool:
     """Clear one pending BYE in the dialog record; return False if it was not pending."""
     leg = record.find_callee(tag)
     if leg is None or not leg.flags & bit:
         return False
     leg.flags &= ~bit
+    if status == SUCCESS:  # the call lasted until this BYE
+        record.flags &= ~at.END_INFERENCE_FLAGS
     if not any(each.flags & (at.BYE_TO_CALLEE | at.BYE_TO_CALLER) for each in record.callees):
         record.flags &= ~at.BYES_PENDING
         record.next_check_at = next_check_time(record, now, intervals)

@@ -187,6 +187,9 @@ def test_truncated_message_is_rejected(message):
             1,
         ):
             continue  # a valid HELLO of an earlier version
+        if isinstance(message, ClusterHeartbeat) and len(body) - end <= 8:
+            assert ClusterHeartbeat.decode(body[:end]) == message._replace(steady_ms=0)
+            continue  # an earlier version sends no steady clock
         with pytest.raises(BadFrame):
             type(message).decode(body[:end])
 

@@ -13,9 +13,7 @@ from proxy.dialog.decoded import DIALOG_LAYOUT, decode, encode
 from proxy.dialog.fields import copy_with_extension, copy_with_extensions, read_extension
 from proxy.dialog.record import copy_with_dialog_string
 from proxy.dialog.replica import make_dialog_tombstone
-from proxy.dialog.store import DialogStore
 from proxy.errors import CorruptRecord
-from proxy.shm.cluster_page import SharedClusterState
 from tests.support.calls.call_messages import response
 from tests.unit.dialog.test_dialog import TrackerPair
 from tests.unit.dialog.test_record import KEY, full
@@ -70,16 +68,3 @@ def test_dialog_keeps_fields_that_another_process_has_written(tmp_path):
         b"1",
         b"",
     )
-
-
-def test_call_is_lost_once_its_sharing_tag_has_moved_away(tmp_path):
-    one = TrackerPair(tmp_path).one.store
-    page = SharedClusterState.create(None, 1, ["vip"])
-    store = DialogStore(one.table, one.profiles, one.rules, one.clock, one.counters, page)
-    payload = encode(full())
-    epoch = store.sharing_tag_epoch(payload)
-    assert not store.has_lost_ownership(payload, epoch), "it reached a backup node directly"
-    page.set_sharing_tag_state(b"vip", 5, True)
-    assert not store.has_lost_ownership(payload, epoch)
-    page.set_sharing_tag_state(b"vip", 6, False)
-    assert store.has_lost_ownership(payload, epoch)

@@ -171,7 +171,7 @@ def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
         **dict.fromkeys(("tombstone_cursor", "member_cursor"), 1),
         is_table_nearly_full=is_crowded,
         process_due_dialogs=int,
-        sweep_tombstones=lambda before: done.update(["graves"]),
+        sweep_tombstones=lambda *_: done.update(["graves"]),
         remove_stale_profile_members=lambda: done.update(["members"]) or 0,
     )
     for second, wanted in enumerate(zip(graves, (10, 1), strict=True), 1):

@@ -1,0 +1,124 @@
+"""Decides whether a peer may know more about calls than this node, and aligns the steady clocks.
+
+A node cannot tell a dead peer from one behind a broken link. So it waits for a missing peer before
+it draws conclusions from silence. The wait starts with the first SIP message, because a node that
+receives none may be the one that is cut off.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+from zlib import crc32
+
+from proxy.cluster.cluster import Cluster
+from proxy.cluster.link import LinkState, PeerLink
+from proxy.cluster.membership import NEVER
+from proxy.cluster.messages import MAX_STEADY_MS
+from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_CUT_OFF, PEERS_IN_SYNC
+
+# A peer confirms that its changes have reached every node. With another node down it cannot, and
+# its backlog is assumed to have arrived after this time.
+MAX_CATCH_UP_MS: Final = 10_000
+CLOCK_SAMPLES: Final = 3  # consecutive heartbeats that must show the same difference
+CLOCK_JITTER_MS: Final = 50
+MIN_CLOCK_DIFFERENCE_MS: Final = 250
+
+
+class PeerWatch:
+    """The state of the peers of one cluster that replicates dialogs."""
+
+    def __init__(self, cluster: Cluster, wait_ms: int) -> None:
+        self.cluster = cluster
+        self.wait_ms = wait_ms
+        self._caught_up: dict[int, int] = {}  # by peer: the epoch of which we have all changes
+        self._returned: dict[int, tuple[int, int]] = {}  # by peer: when, by our clock and by its
+        self._awaited: tuple[list[int], list[int]] = [], []  # unreachable and returning peers
+        self._wait_ends_at = 0
+        self._messages_at_loss: int | None = None  # while no SIP message has arrived since
+        self._clock_samples: deque[tuple[int, int]] = deque(maxlen=CLOCK_SAMPLES)
+
+    @property
+    def peers_hash(self) -> int:
+        """A number that changes with the set of peers."""
+        return crc32(repr(sorted(self.cluster.links)).encode())
+
+    @property
+    def has_everything(self) -> bool:
+        """True if this node has all changes of all peers, as `update` has last confirmed."""
+        links = self.cluster.links.values()
+        return len(links) > 0 and all(map(self._is_caught_up, links))
+
+    def update(self, now: int, sip_messages: int) -> int:
+        """Return `PEERS_IN_SYNC`, `PEERS_AWAITED` or `PEERS_CUT_OFF`; call this every second.
+
+        `sip_messages` is the number of SIP messages that this node has received.
+        """
+        links = self.cluster.links.values()
+        for link in links:
+            self._check_progress(link, now)
+        missing = [link.peer for link in links if not link.next_hop and not self._has_left(link)]
+        returning = [link.peer for link in links if link.next_hop and not self._is_caught_up(link)]
+        if (missing, returning) != self._awaited:
+            is_alone = not any(link.next_hop for link in links)
+            self._awaited = missing, returning
+            self._wait_ends_at = now + self.wait_ms
+            self._messages_at_loss = sip_messages if is_alone and missing else None
+        if not (missing or returning) or not self.wait_ms:
+            return PEERS_IN_SYNC
+        if self._messages_at_loss == sip_messages:
+            self._wait_ends_at = now + self.wait_ms
+            return PEERS_CUT_OFF
+        self._messages_at_loss = None
+        return PEERS_AWAITED if now < self._wait_ends_at else PEERS_IN_SYNC
+
+    def _is_caught_up(self, link: PeerLink) -> bool:
+        is_following = link.receiver.state == LinkState.FOLLOWING
+        return is_following and self._caught_up.get(link.peer) == link.receiver.epoch
+
+    def _has_left(self, link: PeerLink) -> bool:
+        """Return True if a peer has shut down cleanly, after sending all its changes."""
+        peer = self.cluster.membership.peers[link.peer]
+        return peer.last_heartbeat is not None and peer.last_seen_at == NEVER
+
+    def _check_progress(self, link: PeerLink, now: int) -> None:
+        """Note when everything that a returning peer has changed meanwhile has arrived."""
+        if self._is_caught_up(link):
+            return
+        self._caught_up.pop(link.peer, None)
+        if link.receiver.state != LinkState.FOLLOWING:
+            self._returned.pop(link.peer, None)
+            return
+        beat = self.cluster.membership.peers[link.peer].last_heartbeat
+        since, peer_since = self._returned.setdefault(link.peer, (now, beat.wall_ms if beat else 0))
+        is_direct = beat is not None and link.next_hop == link.peer
+        is_confirmed = is_direct and beat is not None and beat.replicated_until_ms >= peer_since
+        if is_confirmed or now - since >= MAX_CATCH_UP_MS:
+            self._caught_up[link.peer] = link.receiver.epoch
+            del self._returned[link.peer]
+
+    def steady_clock_lag_ms(self, tag: str, now: int) -> int:
+        """Return how far this node must advance its steady clock, or 0; call this every second.
+
+        It follows the node that is active for the sharing tag `tag` or, without a tag, the running
+        node with the lowest ID.
+        """
+        cluster, membership = self.cluster, self.cluster.membership
+        running = [node for node, _ in membership.list_live_peers(now)]
+        leader = min([cluster.settings.node, *running])
+        if tag in cluster.tags.names:
+            leader = cluster.tags.get(tag).active_node
+        peer = membership.peers[leader] if leader in running else None
+        if peer is None or peer.last_heartbeat is None or not cluster.steady_clock_base_ms:
+            self._clock_samples.clear()
+            return 0
+        theirs = peer.last_heartbeat.steady_ms or min(peer.last_heartbeat.wall_ms, MAX_STEADY_MS)
+        sample = peer.last_seen_at, theirs - peer.last_seen_at - cluster.steady_clock_base_ms
+        if sample not in self._clock_samples:
+            self._clock_samples.append(sample)
+        lags = [lag for _, lag in self._clock_samples]
+        is_stable = len(lags) == CLOCK_SAMPLES and max(lags) - min(lags) <= CLOCK_JITTER_MS
+        if not is_stable or abs(max(lags)) < MIN_CLOCK_DIFFERENCE_MS:
+            return 0
+        self._clock_samples.clear()
+        return max(lags)  # of the heartbeat with the shortest delay

@@ -1,0 +1,85 @@
+"""Call durations that a step of the wall clock does not change.
+
+The *steady clock* is the monotonic clock plus a base that is stored in the dialog table. It starts
+equal to the wall clock, and the nodes of a cluster keep their steady clocks aligned. The *clock
+step* is the wall clock minus the steady clock, which is 0 until the wall clock is set.
+
+A dialog record holds wall clock times. Beside each of them it stores the clock step of that
+moment, unless that is 0. Durations are differences of steady times.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from proxy.dialog.fields import read_extension
+from proxy.shm import layout
+from proxy.shm.dialog_table import DialogTable
+
+# extension fields
+START_STEP: Final = b"start_step"
+ANSWER_STEP: Final = b"answer_step"
+END_STEP: Final = b"end_step"
+
+# Header words of the dialog table: the base, or 0 if it is not set; the last clock step.
+STEADY_BASE_AT: Final = layout.KIND_WORDS_AT + 128
+_LAST_STEP_AT: Final = layout.KIND_WORDS_AT + 136
+MIN_STEP_MS: Final = 100  # a smaller difference may come from reading the clocks one by one
+_WORD: Final = 1 << 64
+
+
+def encode_step(step_ms: int) -> bytes:
+    """Return a clock step as the value of an extension field."""
+    return step_ms.to_bytes(8, "little", signed=True)
+
+
+def decode_step(value: bytes) -> int:
+    """Return the clock step in the value of an extension field, or 0 if that is empty."""
+    return int.from_bytes(value[:8], "little", signed=True)
+
+
+def read_step(payload: bytes, name: bytes) -> int:
+    """Return one of the clock steps in an encoded dialog record."""
+    return decode_step(read_extension(payload, name))
+
+
+class SteadyClock:
+    """The base of this node's steady clock. Times are in ms."""
+
+    def __init__(self, table: DialogTable) -> None:
+        self._arena = table.arena
+
+    @property
+    def base_ms(self) -> int:
+        """The steady clock minus the monotonic clock, or 0 if the steady clock has not started."""
+        return self._read(STEADY_BASE_AT)
+
+    def start(self, wall: int, monotonic: int) -> None:
+        """Continue the steady clock at a server start, possibly after a reboot."""
+        self._write(STEADY_BASE_AT, max(1, wall - monotonic - self._read(_LAST_STEP_AT)))
+
+    def tick(self, wall: int, monotonic: int) -> None:
+        """Save the clock step for the next start; start the clock after an in-place upgrade."""
+        if self._read(STEADY_BASE_AT):
+            self._write(_LAST_STEP_AT, self.step(wall, monotonic))
+        else:
+            self.start(wall, monotonic)
+
+    def step(self, wall: int, monotonic: int) -> int:
+        """Return by how much the wall clock is ahead of the steady clock."""
+        base = self._read(STEADY_BASE_AT)
+        step = wall - monotonic - base
+        return step if base and abs(step) >= MIN_STEP_MS else 0
+
+    def advance(self, difference: int) -> None:
+        """Move the steady clock, to align it with that of a peer."""
+        if base := self._read(STEADY_BASE_AT):
+            self._write(STEADY_BASE_AT, max(1, base + difference))
+
+    def _read(self, at: int) -> int:
+        word: int = self._arena.u64(at)
+        return word - _WORD if word >= _WORD // 2 else word
+
+    def _write(self, at: int, value: int) -> None:
+        if value != self._read(at):  # an idle server does not dirty the page
+            self._arena.put_u64(at, value % _WORD)

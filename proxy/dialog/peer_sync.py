@@ -1,0 +1,81 @@
+"""What the dialog table has had in common with the peers' tables, kept across restarts.
+
+A node that once had every call created before some time knows that such a call has ended if it
+now has no record of it. That is how it recognizes the stale calls of a peer that was restored from
+a snapshot, long after their tombstones were dropped.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from proxy.dialog import layout as at
+from proxy.dialog.replica import is_dialog_tombstone, make_dialog_tombstone
+from proxy.dialog.states import DialogState
+from proxy.shm import layout
+from proxy.shm.continuity import complete_since_ms
+from proxy.shm.dialog_table import DialogTable
+from proxy.shm.words import get_u32, get_u64, put_u32
+
+# Header words of the dialog table.
+_SYNCED_AT: Final = layout.KIND_WORDS_AT + 144
+_COMPLETE_BEFORE: Final = layout.KIND_WORDS_AT + 152
+_PEERS: Final = layout.KIND_WORDS_AT + 160
+_FOREIGN_SETUP_AT: Final = layout.KIND_WORDS_AT + 168
+SPLIT_EVIDENCE_MS: Final = 30_000  # a dead peer leaves a few such calls, but no new ones
+OUTAGE_DETECTION_MS: Final = 5_000  # replication may have gone on this long after the last check
+
+
+class PeerSyncMarks:
+    """The times in the dialog table's header that describe its replication, in wall clock ms."""
+
+    def __init__(self, table: DialogTable) -> None:
+        self._table = table
+        self._arena = table.arena
+
+    def on_synced(self, wall: int, complete_before: int, peers: int) -> None:
+        """Record that the table has received every call that was created before a time.
+
+        `peers` is a hash of the set of peers for which that is true.
+        """
+        self._arena.put_u64(_COMPLETE_BEFORE, complete_before)
+        self._arena.put_u64(_PEERS, peers)
+        self._arena.put_u64(_SYNCED_AT, wall)
+
+    def complete_before_ms(self, peers: int) -> int:
+        """Return the creation time before which a missing call is known to have ended, or 0."""
+        has_lost_records = self._arena.u64(_SYNCED_AT) <= complete_since_ms(self._table)
+        if has_lost_records or peers != self._arena.u64(_PEERS):
+            return 0
+        before: int = self._arena.u64(_COMPLETE_BEFORE)
+        return before
+
+    def is_known_to_peers(self, payload: bytes) -> bool:
+        """Return True if a call began before the nodes lost contact, so that peers have a copy."""
+        synced_at: int = self._arena.u64(_SYNCED_AT)
+        return get_u64(payload, at.AT_CREATED) < synced_at + OUTAGE_DETECTION_MS
+
+    def on_foreign_setup(self, wall: int) -> None:
+        """Record that a call which only an unreachable peer knows was answered or has failed."""
+        self._arena.put_u64(_FOREIGN_SETUP_AT, wall)
+
+    def is_split(self, wall: int) -> bool:
+        """Return True if an unreachable peer seems to be setting up calls too (split brain)."""
+        at_ms: int = self._arena.u64(_FOREIGN_SETUP_AT)
+        return at_ms > max(self._arena.u64(_SYNCED_AT), wall - SPLIT_EVIDENCE_MS)
+
+
+def is_forgotten_call(key: bytes, payload: bytes, complete_before_ms: int) -> bool:
+    """Return True if a peer's record, which this node lacks, is of a call that has ended."""
+    if get_u64(payload, at.AT_CREATED) >= complete_before_ms or is_dialog_tombstone(payload):
+        return False
+    # An ended call moves to a new key when its INVITE is sent again.
+    return payload[at.AT_STATE] != DialogState.DELETED or key.count(b"\0") == 1
+
+
+def make_forgotten_call_tombstone(payload: bytes) -> bytearray:
+    """Return a tombstone, still without its version, that wins over a peer's stale record."""
+    draft = make_dialog_tombstone(payload)
+    draft[at.AT_STATE] = DialogState.DELETED
+    put_u32(draft, at.AT_FLAGS, get_u32(draft, at.AT_FLAGS) & ~at.END_INFERENCE_FLAGS)
+    return draft

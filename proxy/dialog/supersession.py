@@ -1,0 +1,58 @@
+"""The rule by which one CDR of a call supersedes another (docs/billing.md#cdrs-in-a-cluster).
+
+It depends only on the two CDRs, so every reader picks the same one, in whatever order it gets them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import orjson
+
+CdrFields = Mapping[str, Any]
+
+MAX_END_MS: Final = (1 << 48) - 1
+
+
+def parse_cdr_line(line: bytes) -> CdrFields:
+    """Parse one line of a CDR file. Return {} if it is not a sipherd CDR."""
+    try:
+        cdr = orjson.loads(line)
+    except orjson.JSONDecodeError:
+        return {}
+    return cdr if is_cdr(cdr) else {}
+
+
+def is_cdr(value: object) -> bool:
+    """Return True if a JSON value has a dialog ID, and valid values in the fields that rank it."""
+    if not isinstance(value, dict) or "did" not in value:
+        return False
+    end = value.get("end") or 0
+    is_time = isinstance(end, int | float) and 0 <= end < MAX_END_MS / 1_000
+    return is_time and isinstance(value.get("inferred") or [], list)
+
+
+def cdr_identity(cdr: CdrFields) -> str:
+    """Return a text that is equal for all CDRs of one call, and for no others.
+
+    Anycast nodes that have both routed an INVITE agree only in the last part of the `did`.
+    """
+    number = str(cdr["did"]).rpartition(".")[2]
+    return f"{number} {cdr.get('caller_tag', '')} {cdr.get('call_id', cdr['did'])}"
+
+
+def cdr_certainty(cdr: CdrFields) -> int:
+    """Return a number from 0 to 7 that is higher for a CDR whose outcome is better known."""
+    inferred = cdr.get("inferred") or ()
+    is_answered = cdr.get("answer") is not None
+    # Earlier versions have no `inferred` field. They give a missed answer the time of the BYE.
+    has_answer_time = is_answered and "answer" not in inferred and cdr["answer"] != cdr.get("end")
+    is_timeout = "end" in inferred or cdr.get("code") == 408
+    return is_answered << 2 | has_answer_time << 1 | (not is_timeout)
+
+
+def cdr_rank(cdr: CdrFields) -> int:
+    """Return a number that is higher for the superseding CDR: by certainty, then earlier end."""
+    end_ms = round(float(cdr.get("end") or 0) * 1_000)
+    return cdr_certainty(cdr) << 48 | MAX_END_MS - end_ms

@@ -1,0 +1,96 @@
+"""Tests for how long a node waits for a peer that may know more about its calls."""
+
+from __future__ import annotations
+
+import pytest
+
+from proxy.cluster.messages import FrameKind
+from proxy.cluster.peer_watch import PeerWatch
+from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_CUT_OFF, PEERS_IN_SYNC
+from tests.support.cluster.manual_cluster import WALL, ManualCluster, deliver_all
+
+WAIT_S = 20
+
+
+class WatchedPair(ManualCluster):
+    """A synced pair, as node 2 sees it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.watch = PeerWatch(self.clusters[2], WAIT_S * 1_000)
+        self.messages = 0
+        assert self.after(9) == PEERS_IN_SYNC
+
+    def after(self, seconds: int, messages: int = 0) -> int:
+        """Return the state after some time, in each second of which SIP messages may arrive."""
+        for _ in range(seconds):
+            self.run(1_000, 50)
+            self.messages += messages
+            state = self.watch.update(self.now, self.messages)
+        return state
+
+    def cut(self) -> None:
+        self.keep = lambda *_: False
+
+
+@pytest.fixture
+def pair() -> WatchedPair:
+    return WatchedPair()
+
+
+def test_node_with_traffic_gives_up_waiting(pair):
+    pair.cut()
+    assert [pair.after(seconds, 1) for seconds in (3, WAIT_S - 3, 3)] == [
+        PEERS_AWAITED,
+        PEERS_AWAITED,
+        PEERS_IN_SYNC,
+    ]
+    assert not pair.watch.has_everything
+
+
+def test_node_without_traffic_waits_until_some_arrives(pair):
+    pair.cut()
+    assert pair.after(2 * WAIT_S) == PEERS_CUT_OFF
+    assert [pair.after(1, 1), pair.after(WAIT_S - 2), pair.after(2)] == [
+        PEERS_AWAITED,
+        PEERS_AWAITED,
+        PEERS_IN_SYNC,
+    ]
+
+
+def test_returning_peer_is_awaited_until_its_changes_have_arrived(pair):
+    pair.cut()
+    pair.put(1, b"missed")
+    assert pair.after(WAIT_S + 3, 1) == PEERS_IN_SYNC
+    pair.keep = lambda _source, _target, frame: frame.kind != FrameKind.DATA
+    assert (pair.after(4), pair.holds(2, b"missed")) == (PEERS_AWAITED, False)
+    pair.keep = deliver_all
+    assert (pair.after(4), pair.holds(2, b"missed")) == (PEERS_IN_SYNC, True)
+    assert pair.watch.has_everything
+
+
+def test_peer_that_has_shut_down_is_not_awaited(pair):
+    pair.leave(1)
+    assert (pair.after(3), pair.watch.has_everything) == (PEERS_IN_SYNC, False)
+
+
+def test_quick_restart_of_a_peer_is_noticed_between_two_updates(pair):
+    pair.boot(1, keep_tables=True)
+    pair.run(600)
+    assert not pair.watch.has_everything
+
+
+@pytest.mark.parametrize(
+    ("active", "base", "lag"),
+    [(1, WALL + 30_000, 30_000), (1, WALL + 99, 0), (2, 1, 0), (1, 0, 700)],
+)
+def test_steady_clock_follows_the_active_node(pair, active, base, lag):
+    """An earlier version has no steady clock, and its wall clock counts."""
+    pair.skew_ms[1] = 700
+    pair.clusters[1].steady_clock_base_ms, pair.clusters[2].steady_clock_base_ms = base, WALL
+    pair.clusters[active].activate_tag("vip", pair.now, pair.wall(active))
+    lags = []
+    for _ in range(3):
+        pair.after(1)
+        lags.append(pair.watch.steady_clock_lag_ms("vip", pair.now))
+    assert lags == [0, 0, lag]

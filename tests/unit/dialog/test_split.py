@@ -1,0 +1,319 @@
+"""Calls whose messages reach different nodes of a split pair get one CDR with their true times."""
+
+from __future__ import annotations
+
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from proxy.dialog import layout as at
+from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.clock_steps import SteadyClock
+from proxy.dialog.cseq_shift import allocate_cseq
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.peer_sync import PeerSyncMarks
+from proxy.dialog.replica import is_dialog_tombstone
+from proxy.dialog.rules import DialogTrackingSettings
+from proxy.dialog.states import DialogEvent, EndReason
+from proxy.dialog.store import DialogStore
+from proxy.dialog.supersession import cdr_rank
+from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.tracker import DialogTracker
+from proxy.dialog.unreplicated import placeholder_dialog
+from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_CUT_OFF, PEERS_IN_SYNC, SharedClusterState
+from proxy.shm.continuity import mark_table_complete
+from proxy.versions.hlc import HybridClock
+from tests.support.calls.call_messages import in_dialog_request, invite, response
+from tests.support.cluster.dialog_node import KEY, WALL_MS, Node
+
+BOOT_S = 1_000.0  # the monotonic clock at `WALL_MS`
+
+
+class BillingSweep(DialogSweep):
+    """A sweep that collects the CDRs."""
+
+    cdrs: list[Any]
+
+    def on_live_dialog_due(self, dialog: Dialog) -> None:
+        """Do nothing, because the tests end their calls."""
+
+    def on_ended_dialog_due(self, dialog: Dialog) -> None:
+        self.cdrs.append(build_cdr(dialog.record()))
+        super().on_ended_dialog_due(dialog)
+
+
+class TaggedNode(Node):
+    """A node with a sharing tag, a steady clock and a sweep."""
+
+    def __init__(self, folder: Path, number: int, cdrs: list[Any]) -> None:
+        super().__init__(folder, number)
+        self.page = SharedClusterState.create(None, number, ["vip"])
+        rules = DialogTrackingSettings(node=number, replicated=True, tag=b"vip")
+        parts = self.store.profiles, rules, HybridClock(), self.store.counters, self.page
+        self.store = DialogStore(self.table, *parts)
+        self.tracker = DialogTracker(self.store)
+        self.sweep = BillingSweep(self.tracker)
+        self.sweep.cdrs = cdrs
+        self.step_ms = 0
+        SteadyClock(self.table).start(WALL_MS, int(BOOT_S * 1_000))
+
+    def set_time(self, seconds: int) -> None:
+        self.store.set_time(WALL_MS + 1_000 * seconds + self.step_ms, BOOT_S + seconds)
+
+    def in_dialog(self, did: bytes, tag: bytes = b"b", by_caller: bool = True) -> Dialog:
+        """Return the handle to which the call tracker reports an ACK or BYE."""
+        tags = (b"a", tag) if by_caller else (tag, b"a")
+        found = self.tracker.match_dialog(in_dialog_request(b"BYE", 2, *tags), did)
+        return found or placeholder_dialog(self.store, b"call-1", b"a", tag, by_caller, did)
+
+
+class Pair:
+    """Two nodes with one call. Node 1 is active, and during a split both are."""
+
+    def __init__(self, folder: Path) -> None:
+        self.cdrs: list[Any] = []
+        self.nodes = self.one, self.two = [TaggedNode(folder, n, self.cdrs) for n in (1, 2)]
+        self.seconds = 0
+        self.did = b""
+        self.heal()
+
+    def split(self, *states: int) -> None:
+        self.is_split = True
+        for node, state in zip(self.nodes, states or (PEERS_AWAITED,) * 2, strict=True):
+            node.page.set_sharing_tag_state(b"vip", 1, True)
+            node.page.set_peer_state(state)
+
+    def heal(self, active: int = 1, seconds: int = 0) -> None:
+        self.is_split = False
+        for node in self.nodes:
+            node.page.set_sharing_tag_state(b"vip", 2, node.number == active)
+            node.page.set_peer_state(PEERS_IN_SYNC)
+            node.set_time(self.seconds)
+        self.wait(seconds)
+
+    def wait(self, seconds: int) -> None:
+        for _ in range(seconds):
+            self.seconds += 1
+            for node, other in (self.nodes, self.nodes[::-1]):
+                node.set_time(self.seconds)
+                if not self.is_split:
+                    node.hears_all_of(other)
+                node.store.retry_failed_commits(self.seconds)
+                node.sweep.process_due_dialogs()
+
+    def ring(self) -> None:
+        call = self.one.tracker.create(invite(), b"s:1")
+        assert call is not None
+        assert call.join_profile(b"all", b"", 0)
+        call.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
+        self.did = call.did
+        self.wait(2)
+
+    def answer(self, node: TaggedNode, tag: bytes = b"b") -> None:
+        call = node.tracker.get_dialog(KEY)
+        if call is not None:
+            call.on_answer(response(200, tag), b"s:2", b"192.0.2.2:5060")
+        node.in_dialog(self.did, tag).on_ack(True)
+
+    def hang_up(self, node: TaggedNode, by_caller: bool = True, tag: bytes = b"b") -> None:
+        node.in_dialog(self.did, tag, by_caller).on_bye_response(2, 200)
+
+    def time_out(self, node: TaggedNode) -> None:
+        call = node.dialog()
+        call.stage_extension(b"refuser", b"no answer")
+        call.on_failure(480)
+
+    def billed(self) -> list[tuple[int, float]]:
+        """Return the code and duration of each CDR, once nothing is left of the call."""
+        for node in self.nodes:
+            assert (node.size(), node.table.count_early_and_active()) == (0, (0, 0))
+            assert node.table.scan_expired(node.store.wall + 10**6, 0, 64) == ([], 0)
+        return [(cdr["code"], cdr["duration"]) for cdr in self.cdrs]
+
+
+@pytest.fixture
+def pair(tmp_path: Path) -> Pair:
+    return Pair(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("is_known", "answers", "ends", "by_caller", "active"),
+    list(product((True, False), (0, 1), (0, 1), (True, False), (1, 2))),
+)
+def test_call_is_billed_once_whichever_node_sees_each_message(
+    pair, is_known, answers, ends, by_caller, active
+):
+    """A node that has missed the answer times the call out meanwhile."""
+    if not is_known:
+        pair.split()
+    pair.ring()
+    pair.split()
+    pair.answer(pair.nodes[answers])
+    pair.wait(12)
+    pair.hang_up(pair.nodes[ends], by_caller)
+    pair.wait(11)
+    if answers or is_known:
+        pair.time_out(pair.nodes[1 - answers])
+    pair.wait(40)
+    pair.heal(active, 12)
+    assert pair.billed() == [(200, 12.0)]
+    assert "inferred" not in pair.cdrs[0]
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_timeout_on_a_node_that_is_cut_off_ends_no_call(pair, is_answered):
+    pair.ring()
+    if is_answered:
+        pair.answer(pair.one)
+        pair.wait(1)
+    pair.split(PEERS_AWAITED, PEERS_CUT_OFF)
+    pair.wait(25)
+    assert pair.two.dialog().end(DialogEvent.TERMINATE, EndReason.PING_TIMEOUT, 0)
+    pair.wait(10)
+    pair.heal(2, 12)
+    assert [(node.dialog().is_live, node.size()) for node in pair.nodes] == [(True, 1)] * 2
+    assert pair.cdrs == []
+
+
+def test_setup_timeout_waits_for_the_peer(pair):
+    pair.ring()
+    pair.split()
+    pair.seconds += 400
+    pair.wait(1)
+    assert pair.two.dialog().is_live
+    pair.heal(2, 12)
+    assert pair.billed() == [(408, 0.0)]
+
+
+def test_observed_outcome_is_billed_while_the_peer_is_missing(pair):
+    pair.ring()
+    pair.split()
+    pair.answer(pair.two)
+    pair.wait(3)
+    pair.hang_up(pair.two)
+    pair.wait(5)
+    assert [cdr["duration"] for cdr in pair.cdrs] == [3.0]
+
+
+@pytest.mark.parametrize(
+    ("cseq", "branch", "code"),
+    [(1, b"z9hG4bKx", 486), (2, b"z9hG4bKx", 480), (1, b"z9hG4bKy", 480)],
+)
+def test_failure_forwarded_by_the_other_node_replaces_a_timeout(pair, cseq, branch, code):
+    pair.split()
+    pair.ring()
+    pair.two.tracker.on_unknown_failure(response(486, cseq=cseq), branch)
+    assert (pair.one.store.is_split(), pair.two.store.is_split()) == (False, True)
+    pair.wait(23)
+    pair.time_out(pair.one)
+    pair.wait(9)
+    pair.heal(1, 12)
+    assert pair.billed() == [(code, 0.0)]
+
+
+def test_call_that_also_reached_voicemail_keeps_its_first_answer(pair):
+    pair.split()
+    pair.ring()
+    pair.answer(pair.two)
+    pair.wait(12)
+    pair.hang_up(pair.two)
+    pair.one.tracker.on_unknown_failure(response(486, number=2), b"z9hG4bKx")  # a sign of the split
+    pair.wait(11)
+    pair.answer(pair.one, b"box")
+    pair.hang_up(pair.one, tag=b"box")
+    pair.wait(8)
+    pair.heal(1, 12)
+    assert pair.billed() == [(200, 12.0)]
+    assert [fork["callee_tag"] for fork in pair.cdrs[0]["forks"]] == ["box"]
+
+
+@pytest.mark.parametrize("guess", ["answer", "end"])
+def test_cdr_written_after_the_wait_is_superseded(pair, guess):
+    pair.ring()
+    pair.split(PEERS_AWAITED, PEERS_AWAITED)
+    pair.answer(pair.one)
+    pair.wait(12)
+    pair.hang_up(pair.two, False) if guess == "answer" else pair.time_out(pair.two)
+    pair.two.page.set_peer_state(PEERS_IN_SYNC)  # it gives up waiting
+    pair.wait(8)
+    pair.heal(1, 3)
+    if guess == "end":
+        pair.hang_up(pair.one)
+    pair.wait(12)
+    assert pair.billed() == (
+        [(200, 0.0), (200, 12.0)] if guess == "answer" else [(480, 0.0), (200, 23.0)]
+    )
+    first, second = pair.cdrs
+    assert (first["did"], first["inferred"]) == (second["did"], [guess])
+    assert cdr_rank(second) > cdr_rank(first)
+
+
+def test_merge_keeps_the_cseq_numbers_that_either_node_has_used(pair):
+    pair.ring()
+    pair.answer(pair.one)
+    pair.wait(1)
+    pair.split()
+    for node, pings in ((pair.one, 2), (pair.two, 1)):
+        pair.wait(1)
+        for _ in range(pings):
+            node.dialog().edit_record(lambda record: allocate_cseq(record.callees[0], False) > 0)
+    pair.one.in_dialog(pair.did).on_in_dialog_request(in_dialog_request(b"INFO", 7))
+    pair.wait(1)
+    assert pair.two.dialog().set_variable(b"later", b"change")
+    pair.heal(1, 2)
+    assert pair.one.body() == pair.two.body()
+    assert allocate_cseq(pair.one.dialog().record().callees[0], False) == 7 + 2 + 1
+
+
+@pytest.mark.parametrize(("step_ms", "ends"), list(product((-3_600_000, -5_000, 30_000), (0, 1))))
+def test_clock_step_changes_no_duration(pair, step_ms, ends):
+    pair.ring()
+    pair.answer(pair.one)
+    pair.wait(1)
+    pair.nodes[ends].step_ms = step_ms
+    pair.heal(ends + 1, 9)
+    pair.hang_up(pair.nodes[ends])
+    pair.wait(6)
+    assert [(cdr["setup_time"], cdr["duration"]) for cdr in pair.cdrs] == [(2.0, 10.0)]
+
+
+def test_steady_clock_continues_after_a_reboot(pair):
+    clock = SteadyClock(pair.one.table)
+    clock.tick(WALL_MS + 31_000, 1_001_000)
+    clock.start(WALL_MS + 90_000, 7_000)
+    assert clock.step(WALL_MS + 91_000, 8_000) == 30_000
+
+
+@pytest.mark.parametrize("has_lost_records", [False, True])
+def test_restored_node_does_not_bring_an_ended_call_back(pair, has_lost_records):
+    pair.ring()
+    pair.answer(pair.one)
+    snapshot = pair.one.body()
+    pair.hang_up(pair.one)
+    pair.wait(7)
+    assert [node.sweep.sweep_tombstones(1 << 63, 1 << 63) for node in pair.nodes] == [1, 1]
+    marks = PeerSyncMarks(pair.one.table)
+    marks.on_synced(WALL_MS + 90_000, WALL_MS + 30_000, 2)
+    mark_table_complete(pair.one.table, WALL_MS / 1_000 + (100 if has_lost_records else -100))
+    assert marks.complete_before_ms(3) == 0, "a new peer brings calls of its own"
+    pair.one.adapter.complete_before_ms = lambda: marks.complete_before_ms(2)
+    assert pair.two.take(KEY, snapshot)
+    pair.heal(2, 2)
+    assert [node.size() for node in pair.nodes] == [has_lost_records] * 2
+    assert is_dialog_tombstone(pair.two.body()) != has_lost_records
+    assert len(pair.cdrs) == 1
+
+
+def test_full_table_keeps_the_ends_that_an_absent_peer_needs(pair):
+    pair.ring()
+    PeerSyncMarks(pair.one.table).on_synced(pair.one.store.wall_ms, 0, 0)
+    pair.split()
+    pair.one.dialog().on_failure(486)
+    pair.wait(6)
+    for number in range(2, 52):
+        pair.one.tracker.create(invite(number), b"s:1").on_failure(486)
+    pair.wait(8)
+    assert pair.one.sweep.sweep_tombstones(0) == 50
+    assert len(pair.one.body()) == at.HEADER_BYTES

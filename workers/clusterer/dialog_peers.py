@@ -1,0 +1,84 @@
+"""Tells the other processes what the peers may know about calls (proxy/cluster/peer_watch.py)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from proxy.cluster.cluster import Cluster
+from proxy.cluster.peer_watch import PeerWatch
+from proxy.dialog.clock_steps import SteadyClock
+from proxy.dialog.peer_sync import PeerSyncMarks
+from proxy.limits.counters import RCV_REPLIES, RCV_REQUESTS
+from proxy.shm.cluster_page import PEERS_IN_SYNC
+from proxy.shm.table_ids import DIALOGS
+from proxy.versions.hlc import version_milliseconds
+from workers.clusterer.replicated import DialogAdapter
+from workers.clusterer.store import ReplicatedTableStore
+from workers.clusterer.topology import ClusterTopology
+
+UPDATE_INTERVAL_MS: Final = 500
+
+
+class DialogPeerPublisher:
+    """Watches the peers that replicate dialogs, and publishes their state in shared memory."""
+
+    def __init__(self, topology: ClusterTopology) -> None:
+        self._child = topology.child
+        self._watches: list[PeerWatch] = []
+        self._update_at = 0
+        topology.listeners.append(self._watch_cluster)
+
+    def _watch_cluster(self, cluster: Cluster) -> None:
+        store = cluster.replication.store
+        adapter = store.adapters.get(DIALOGS) if isinstance(store, ReplicatedTableStore) else None
+        if isinstance(adapter, DialogAdapter):
+            wait_ms = self._child.config.cluster.peer_wait_seconds * 1_000
+            self._watches.append(PeerWatch(cluster, wait_ms))
+            adapter.complete_before_ms = self._complete_before_ms
+            self._update_at = 0
+
+    def tick(self, now: int, wall: int) -> None:
+        """Publish the peers' state and align the steady clock, at most twice a second."""
+        tables = self._child.tables
+        if now < self._update_at or not self._watches:
+            return
+        assert tables.cluster is not None
+        assert tables.dialogs is not None
+        self._update_at = now + UPDATE_INTERVAL_MS
+        messages = sum(map(tables.slots.counter_total, (RCV_REQUESTS, RCV_REPLIES)))
+        state = max(watch.update(now, messages) for watch in self._watches)
+        if (state == PEERS_IN_SYNC) != (tables.cluster.peer_state() == PEERS_IN_SYNC):
+            is_over = state == PEERS_IN_SYNC
+            self._child.log.info("wait for peers over" if is_over else "waiting for peers")
+        tables.cluster.set_peer_state(state)
+        if all(watch.has_everything for watch in self._watches):
+            before = min(self._replicated_until_ms(watch.cluster, wall) for watch in self._watches)
+            PeerSyncMarks(tables.dialogs).on_synced(wall, before, self._peers_hash)
+        clock = SteadyClock(tables.dialogs)
+        clock.advance(
+            self._watches[0].steady_clock_lag_ms(self._child.config.dialog.sharing_tag, now)
+        )
+        for watch in self._watches:
+            watch.cluster.steady_clock_base_ms = clock.base_ms
+
+    @property
+    def _peers_hash(self) -> int:
+        return sum(watch.peers_hash for watch in self._watches)
+
+    @staticmethod
+    def _replicated_until_ms(cluster: Cluster, wall: int) -> int:
+        """Return the time before which all calls have reached all nodes, less the clock margin."""
+        settled = version_milliseconds(cluster.replication.fully_replicated_version())
+        return max(0, min(settled, wall - cluster.settings.max_lead_ms))
+
+    def _complete_before_ms(self) -> int:
+        """Return the creation time before which a peer's unknown call is stale, or 0.
+
+        Only a returning peer brings stale calls. At other times no call is rejected, so that a
+        clock that is set back cannot make new calls look old.
+        """
+        table = self._child.tables.dialogs
+        if table is None or all(watch.has_everything for watch in self._watches):
+            return 0
+        offset = max(watch.cluster.membership.worst_clock_offset_ms(0) for watch in self._watches)
+        return max(0, PeerSyncMarks(table).complete_before_ms(self._peers_hash) - offset)
