@@ -394,6 +394,15 @@ accounted = _table(
     _text_column("first", 64, None),
     _number_column("position", None, UNSIGNED_BIG),
 )
+# Not in OpenSIPS: the recent calls in `acc` and `missed_calls`, so that nodes add each once.
+cdr_index = _table(
+    "sipherd_cdr_index",
+    Column("id", UNSIGNED_BIG, primary_key=True, autoincrement=False),
+    _number_column("cdr_rank", None, UNSIGNED_BIG),
+    Column("row_key", Text, nullable=False),
+    _number_column("ended_at", None),
+    Index("ended_at_idx", "ended_at"),
+)
 
 acc = _accounting_table("acc", _number_column("duration", 0), _number_column("ms_duration", 0))
 missed_calls = _accounting_table("missed_calls")

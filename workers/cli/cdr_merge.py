@@ -1,0 +1,104 @@
+"""`sipherd cdr merge`: combines the CDR files of several nodes into one CDR per call.
+
+The CDRs are sorted in a temporary SQLite file, so memory use does not depend on their number.
+"""
+
+from __future__ import annotations
+
+import codecs
+import os
+import sqlite3
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+from typing import BinaryIO, Final, TextIO
+
+import orjson
+
+from proxy.dialog.supersession import cdr_identity, cdr_rank
+from proxy.errors import SipherdError
+from workers.cli.cdr_reader import DAMAGE, FOREIGN_TEXT, CdrReader, Problem
+from workers.system.terminal_json import terminal_safe_json
+
+MAX_PROBLEMS_SHOWN: Final = 20  # per file
+STANDARD_INPUT: Final = "-"
+# Of equal ranks the longer line wins, because it has more fields filled in.
+BEST_CDRS: Final = """
+    SELECT line, versions FROM (
+        SELECT line, ended, call, count(*) OVER (PARTITION BY call) AS versions, row_number()
+            OVER (PARTITION BY call ORDER BY rank DESC, length(line) DESC, line) AS place
+        FROM (SELECT DISTINCT * FROM cdrs)
+    ) WHERE place = 1 ORDER BY ended, call
+"""
+
+
+class CdrMerger:
+    """Collects CDRs from files and writes the best one of each call."""
+
+    def __init__(self, encoding: str | None, messages: TextIO) -> None:
+        self._encoding = encoding
+        self._messages = messages
+        self._read = 0
+        self._problems = 0  # in the current file
+        self._has_foreign_text = False
+        self.is_complete = True  # False if a CDR may have been skipped
+
+    def merge(self, files: list[str], output: BinaryIO) -> None:
+        """Write one line per call to `output`, ordered by the time at which the calls ended."""
+        with closing(sqlite3.connect("")) as database:
+            database.execute("PRAGMA journal_mode = OFF")
+            database.execute("CREATE TABLE cdrs (call, rank, ended, line)")
+            for name in files:
+                database.executemany("INSERT INTO cdrs VALUES (?, ?, ?, ?)", self._read_rows(name))
+            calls = superseded = 0
+            for line, versions in database.execute(BEST_CDRS):
+                output.write(line + b"\n")
+                calls += 1
+                superseded += versions - 1
+        output.flush()
+        duplicates = self._read - calls - superseded
+        counts = f"{calls} calls, {duplicates} duplicate and {superseded} superseded CDRs"
+        print(f"{self._read} CDRs read: {counts}.", file=self._messages)
+
+    def _read_rows(self, name: str) -> Iterator[tuple[str, int, float, bytes]]:
+        self._problems, self._has_foreign_text, before = 0, False, self._read
+        report = partial(self._report, name)
+        try:
+            with open(os.dup(0) if name == STANDARD_INPUT else name, "rb") as file:
+                for cdr in CdrReader(file, self._encoding, report):
+                    try:
+                        line = terminal_safe_json(orjson.dumps(cdr))
+                    except orjson.JSONEncodeError as error:
+                        report(Problem(0, f"invalid CDR {cdr['did']!a}: {error}", DAMAGE))
+                        continue
+                    self._read += 1
+                    yield cdr_identity(cdr), cdr_rank(cdr), float(cdr.get("end") or 0), line
+        except OSError as error:
+            raise SipherdError(f"{name}: {error.strerror}") from None
+        if self._read == before and self._has_foreign_text:
+            report(Problem(0, "no CDR found; each CDR must be a JSON object", DAMAGE))
+
+    def _report(self, name: str, problem: Problem) -> None:
+        self.is_complete &= problem.kind != DAMAGE
+        self._has_foreign_text |= problem.kind == FOREIGN_TEXT
+        self._problems += 1
+        where = f"{name}:{problem.line}" if problem.line else name
+        if self._problems <= MAX_PROBLEMS_SHOWN:
+            print(f"{where}: {problem.text}.", file=self._messages)
+        elif self._problems == MAX_PROBLEMS_SHOWN + 1:
+            print(f"{name}: further problems are not shown.", file=self._messages)
+
+
+def merge_files(files: list[str], encoding: str | None) -> int:
+    """Merge CDR files to standard output; return 1 if a part of them could not be read."""
+    try:
+        codecs.lookup(encoding or "utf-8")
+    except LookupError:
+        raise SipherdError(f"unknown encoding {encoding}") from None
+    merger = CdrMerger(encoding, sys.stderr)
+    try:
+        merger.merge(files, sys.stdout.buffer)
+    except sqlite3.Error as error:
+        raise SipherdError(f"cannot sort the CDRs in a temporary file: {error}") from None
+    return 0 if merger.is_complete else 1

@@ -1,0 +1,143 @@
+"""Reads CDR files as they reach a billing system: compressed, cut off, joined or reformatted."""
+
+from __future__ import annotations
+
+import bz2
+import codecs
+import gzip
+import io
+import json
+import lzma
+import re
+import zlib
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+
+from proxy.dialog.supersession import CdrFields, is_cdr
+
+MAX_CDR_CHARS: Final = 1 << 20
+DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
+    b"\x1f\x8b": gzip.open,
+    b"BZh": bz2.open,
+    b"\xfd7zXZ\0": lzma.open,
+}
+OTHER_FORMATS: Final = {b"\x28\xb5\x2f\xfd": "zstd", b"PK\3\4": "ZIP", b"\4\x22\x4d\x18": "LZ4"}
+TAR_MAGIC_AT: Final = 257
+# between CDRs: white space, the punctuation of a JSON array, BOMs of joined files, the zeros that a
+# power failure leaves, and the end-of-file character of DOS
+_SEPARATORS: Final = re.compile("[\\s,\\[\\]\ufeff\0\x1a]*")
+_UNDECODABLE: Final = re.compile("[\udc80-\udcff]")
+_DECODER: Final = json.JSONDecoder()
+
+
+# kinds of problem
+DAMAGE: Final = 0  # may hide a CDR
+TORN_LINE: Final = 1
+FOREIGN_TEXT: Final = 2
+
+
+class Problem(NamedTuple):
+    """A part of a file that was skipped."""
+
+    line: int
+    text: str
+    kind: int
+
+
+class CdrReader:
+    """Yields the CDRs of one file, and reports whatever else it contains."""
+
+    def __init__(
+        self, file: io.BufferedReader, encoding: str | None, report: Callable[[Problem], None]
+    ) -> None:
+        self._chunks = self._read_text(file, encoding)
+        self._report = report
+        self._text = ""
+        self._at = 0
+        self._line = 1  # of the start of `_text`
+        self._is_at_end = False
+
+    def __iter__(self) -> Iterator[CdrFields]:
+        skipped, skipped_line = "", 0
+        while self._skip_separators():
+            start, cdr = self._at, self._decode_object()
+            if cdr is None:
+                skipped_line = skipped_line if skipped else self._line_at(start)
+                following = self._text.find("{", start + 1)
+                self._at = len(self._text) if following < 0 else following
+                skipped = (skipped + self._text[start : self._at])[:MAX_CDR_CHARS]
+                continue
+            if skipped:
+                self._on_skipped(skipped_line, skipped, False)
+                skipped = ""
+            if self._text.isascii() or not _UNDECODABLE.search(self._text, start, self._at):
+                yield cdr
+            else:
+                self._report(Problem(self._line_at(start), "not UTF-8; use --encoding", DAMAGE))
+        if skipped:
+            self._on_skipped(skipped_line, skipped, True)
+
+    def _on_skipped(self, line: int, text: str, is_last: bool) -> None:
+        shown = ascii(text.splitlines()[0][:40])
+        if is_last and text.startswith("{") and "\n" not in text and not text.endswith("}"):
+            # The server writes that CDR again, and removes the line unless the file was rotated.
+            self._report(Problem(line, "incomplete last line skipped", TORN_LINE))
+        elif '"' in text or "{" in text:
+            self._report(Problem(line, f"not a CDR: {shown}", DAMAGE))
+        else:
+            self._report(Problem(line, f"text skipped: {shown}", FOREIGN_TEXT))
+
+    def _decode_object(self) -> CdrFields | None:
+        """Return the CDR at the read position and advance past it; None if there is none."""
+        try:
+            value, end = _DECODER.raw_decode(self._text, self._at)
+        except (ValueError, RecursionError):
+            return None
+        if not is_cdr(value):
+            return None
+        self._at = end
+        return dict(value)
+
+    def _skip_separators(self) -> bool:
+        """Advance to the next text, with a whole CDR buffered; return False at the end."""
+        while True:
+            while not self._is_at_end and len(self._text) - self._at < MAX_CDR_CHARS:
+                chunk = next(self._chunks, None)
+                self._line = self._line_at(self._at)
+                self._text, self._at = self._text[self._at :] + (chunk or ""), 0
+                self._is_at_end = chunk is None
+            found = _SEPARATORS.match(self._text, self._at)
+            if found is None or found.end() == self._at:
+                return self._at < len(self._text)
+            self._at = found.end()
+
+    def _line_at(self, position: int) -> int:
+        return self._line + self._text.count("\n", 0, position)
+
+    def _read_text(self, file: io.BufferedReader, encoding: str | None) -> Iterator[str]:
+        """Yield the file's text in chunks, decompressed and with normalized line ends."""
+        decoder = None
+        try:
+            stream = self._decompress(file)
+            while stream is not None and (data := stream.read1(MAX_CDR_CHARS)):
+                if decoder is None:
+                    make = codecs.getincrementaldecoder(encoding or json.detect_encoding(data))
+                    decoder = io.IncrementalNewlineDecoder(make("surrogateescape"), True)
+                yield decoder.decode(data)
+        except (OSError, EOFError, UnicodeError, zlib.error, lzma.LZMAError) as error:
+            reason = getattr(error, "strerror", None) or error
+            self._report(
+                Problem(self._line_at(len(self._text)), f"unreadable from here: {reason}", DAMAGE)
+            )
+
+    def _decompress(self, file: io.BufferedReader) -> io.BufferedReader | None:
+        """Return the uncompressed stream, or None if the file has a format that is not read."""
+        head = file.peek(8)
+        opener = next((how for magic, how in DECOMPRESSORS.items() if head.startswith(magic)), None)
+        stream: io.BufferedReader = file if opener is None else opener(file)
+        head = stream.peek(TAR_MAGIC_AT + 5)
+        name = next((name for magic, name in OTHER_FORMATS.items() if head.startswith(magic)), "")
+        if name or head.startswith(b"ustar", TAR_MAGIC_AT):
+            self._report(Problem(1, f"a {name or 'tar'} file; unpack it first", DAMAGE))
+            return None
+        return stream

@@ -1,0 +1,82 @@
+"""Keeps one row per call in `acc` and `missed_calls`, although several nodes may write its CDR.
+
+Those tables have no column for the dialog ID. So `sipherd_cdr_index` lists, for each recent call,
+the rank of its CDR (proxy/dialog/supersession.py) and how to find its row. If two nodes insert a
+call at the same moment, the primary key fails one transaction, which is then repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from hashlib import blake2b
+from typing import Any, Final, NamedTuple
+
+import orjson
+from sqlalchemy import Connection, Table, delete, insert, select
+
+from proxy.dialog.supersession import CdrFields, cdr_identity, cdr_rank
+from proxy.storage import schema
+
+RETENTION_S: Final = 7 * 86_400
+ROW_KEY_COLUMNS: Final = ("callid", "from_tag", "to_tag", "sip_code", "time")
+_index: Final = schema.cdr_index
+
+
+class CdrRow(NamedTuple):
+    """A CDR, and the row that it becomes in `acc` or `missed_calls`."""
+
+    cdr: CdrFields
+    table_name: str
+    values: dict[str, Any]
+
+
+def select_new_rows(
+    connection: Connection, tables: Mapping[str, Table], rows: list[CdrRow]
+) -> list[CdrRow]:
+    """Return the rows that must be inserted, and delete the stored rows that they supersede."""
+    best: dict[int, CdrRow] = {}
+    for row in rows:
+        call = _call_number(row.cdr)
+        if call not in best or cdr_rank(row.cdr) > cdr_rank(best[call].cdr):
+            best[call] = row
+    _index.create(connection, checkfirst=True)
+    for stored in connection.execute(select(_index).where(_index.c.id.in_(best))).all():
+        if cdr_rank(best[stored.id].cdr) <= stored.cdr_rank:
+            del best[stored.id]
+        else:
+            table_name, values = orjson.loads(stored.row_key)
+            _delete_one_row(connection, tables[table_name], values)
+            connection.execute(delete(_index).where(_index.c.id == stored.id))
+    if best:
+        entries = [_index_entry(call, row) for call, row in best.items()]
+        connection.execute(insert(_index), entries)
+        # by the oldest of the batch, because one node's clock may have been far ahead
+        cutoff = min(entry["ended_at"] for entry in entries) - RETENTION_S
+        connection.execute(delete(_index).where(_index.c.ended_at < max(cutoff, 0)))
+    return list(best.values())
+
+
+def _call_number(cdr: CdrFields) -> int:
+    digest = blake2b(cdr_identity(cdr).encode(), digest_size=8).digest()
+    return int.from_bytes(digest, "big") >> 1
+
+
+def _index_entry(call: int, row: CdrRow) -> dict[str, Any]:
+    key = {name: row.values[name] for name in ROW_KEY_COLUMNS if name in row.values}
+    return {
+        "id": call,
+        "cdr_rank": cdr_rank(row.cdr),
+        "row_key": orjson.dumps([row.table_name, key]).decode(),
+        "ended_at": int(row.cdr["end"]),
+    }
+
+
+def _delete_one_row(connection: Connection, table: Table, values: Mapping[str, Any]) -> None:
+    """Delete a row with these values. A caller's second attempt may have an identical one."""
+    if "callid" not in values or not all(name in table.c for name in values):
+        return
+    matches = [table.c[name] == value for name, value in values.items()]
+    if "id" in table.c:
+        first = connection.execute(select(table.c.id).where(*matches).limit(1)).scalar()
+        matches = [table.c.id == first]
+    connection.execute(delete(table).where(*matches))
