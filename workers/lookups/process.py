@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import replace
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
@@ -29,6 +29,7 @@ from proxy.features.lookups.http_lookup import (
     encode_http_result,
 )
 from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP, CertificateResult
+from workers.lookups.http_client import HttpClient
 from workers.lookups.unknown_tokens import NOT_SENT, TOKEN_UNKNOWN, is_device_token_unknown
 from workers.lookups.webhook import WebhookSender
 from workers.runtime.child import ChildProcessContext
@@ -37,16 +38,12 @@ from workers.runtime.mailbox import Mailbox
 from workers.system.descriptors import raise_open_file_limit
 
 if TYPE_CHECKING:
-    from aiohttp import ClientSession
-
     from workers.lookups.certificate_service import CertificateService
     from workers.lookups.push_services import PushServiceClient
 
 BATCH: Final = 64
 HEARTBEAT_INTERVAL_S: Final = 0.2  # heartbeat interval; also catches queries whose wake-up was lost
-IDLE_S: Final = 1.5  # idle connection lifetime: some web servers close theirs after 2 s
 DELIVERY_RETRY_S: Final = 0.005  # retry interval for delivering a result to a busy worker
-AGENT: Final = "sipherd"
 WARNING_INTERVAL_S: Final = 60.0  # minimum interval between warnings about one push service
 TOKEN_ERROR_STATUSES: Final = (TOKEN_UNKNOWN, NOT_SENT)
 
@@ -71,19 +68,17 @@ class HttpLookupService:
         self.settings = child.config.lookups
         self.deliveries = RetryingInboxSender(child)
         self.is_retry_scheduled = False
-        self.tasks: set[asyncio.Task[None]] = set()
+        self.client = HttpClient(self.settings.answer_bytes)
+        self.open_lookups = 0
         self.pushes: set[asyncio.Task[None]] = set()
         # direct APNs and FCM client, if keys are configured
         self.services: PushServiceClient | None = None
         self.silent_until: dict[str, float] = {}  # by service
         self.stop_event = asyncio.Event()
-        self.session: ClientSession | None = None
         self.certificates: CertificateService | None = None
 
     async def serve(self) -> int:
         """Run the main loop: process the mailbox and send heartbeats until stopped."""
-        import aiohttp
-
         if self.child.config.push.apple_key or self.child.config.push.google_account:
             from workers.lookups.push_services import PushServiceClient
 
@@ -98,35 +93,24 @@ class HttpLookupService:
         for fd in (self.child.stop_fd, self.child.parent_fd):
             loop.add_reader(fd, self.stop_event.set)
         loop.add_reader(self.mailbox.eventfd, self.drain_mailbox)
-        connector = aiohttp.TCPConnector(
-            limit=self.settings.at_once + self.child.config.push.at_once, keepalive_timeout=IDLE_S
-        )
-        headers = {"User-Agent": AGENT, "Accept-Encoding": "identity"}
-        async with aiohttp.ClientSession(
-            connector=connector,
-            headers=headers,
-            auto_decompress=False,
-            cookie_jar=aiohttp.DummyCookieJar(),  # do not leak cookies from one call to another
-        ) as session:
-            self.session = session
-            while not self.stop_event.is_set():
-                self.child.heartbeat()
-                self.drain_mailbox()
-                for task in webhook:
-                    if task.done():
-                        task.result()  # the webhook task only ends with an exception; raise it
-                try:
-                    await asyncio.wait_for(self.stop_event.wait(), HEARTBEAT_INTERVAL_S)
-                except TimeoutError:
-                    continue
-            under_way = self.tasks | self.pushes | webhook
-            for task in under_way:
-                task.cancel()
-            await asyncio.gather(*under_way, return_exceptions=True)
-            if self.services is not None:
-                await self.services.client.aclose()
-            if self.certificates is not None:
-                await self.certificates.close()
+        while not self.stop_event.is_set():
+            self.child.heartbeat()
+            self.drain_mailbox()
+            self.client.close_idle_connections()
+            for task in webhook:
+                if task.done():
+                    task.result()  # the webhook task only ends with an exception; raise it
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self.stop_event.wait(), HEARTBEAT_INTERVAL_S)
+        under_way = self.pushes | webhook
+        for task in under_way:
+            task.cancel()
+        await asyncio.gather(*under_way, return_exceptions=True)
+        self.client.close_idle_connections(0.0)
+        if self.services is not None:
+            await self.services.client.aclose()
+        if self.certificates is not None:
+            await self.certificates.close()
         return 0
 
     def drain_mailbox(self) -> None:
@@ -164,85 +148,85 @@ class HttpLookupService:
             self.certificate_service().get(url, partial(self.send_certificate, question))
 
     def start_query(self, question: HttpLookupRequest) -> None:
-        """Start the HTTP request that a worker has asked for, as a background task.
+        """Start the HTTP request that a worker has asked for.
 
         If the limit on concurrent requests is reached, send the worker the failure `TOO_MANY`
-        instead.
+        instead. The time limit covers everything from DNS to the last byte.
         """
         if question.url.startswith(CERTIFICATE_LOOKUP):
             self.start_certificate_lookup(question)
-            return
-        push, tasks, most = self.child.config.push, self.tasks, self.settings.at_once
-        if question.url == PUSH_URL:
-            tasks, most = self.pushes, push.at_once
-        if self.session is None or len(tasks) >= most:
-            self.send_result(question, 0, TOO_MANY)
-            return
-        task = asyncio.create_task(self.run_query(question, self.session))
-        tasks.add(task)
-        task.add_done_callback(tasks.discard)
-
-    async def run_query(self, question: HttpLookupRequest, session: ClientSession) -> None:
-        """Run one HTTP query and send the result; the timeout covers DNS to the last byte."""
-        from aiohttp import ClientError
-
-        try:
-            async with asyncio.timeout(question.timeout_ms / 1_000):
-                status, body = await self.perform_http_request(question, session)
-        except TimeoutError:
-            self.send_result(question, 0, TOO_LATE)
-        except (ClientError, OSError, ValueError) as error:
-            self.send_result(question, 0, UNREACHABLE)
-            self.child.log.debug(
-                "HTTP lookup failed", host=_host_of(question.url), error=type(error).__name__
+        elif question.url == PUSH_URL and len(self.pushes) < self.child.config.push.at_once:
+            task = asyncio.create_task(self.run_push(question))
+            self.pushes.add(task)
+            task.add_done_callback(self.pushes.discard)
+        elif question.url != PUSH_URL and self.open_lookups < self.settings.at_once:
+            self.open_lookups += 1
+            self.client.request(
+                question.url,
+                question.body,
+                question.content_type,
+                question.timeout_ms / 1_000,
+                partial(self.on_lookup_response, question),
+                may_repeat=question.body is None,
             )
         else:
-            if len(body) > self.settings.answer_bytes:
-                self.send_result(question, 0, TOO_LARGE)
-                self.child.log.warning(
-                    "HTTP response exceeds [lookups] answer_bytes",
-                    host=_host_of(question.url),
-                    limit=self.settings.answer_bytes,
-                )
-            else:
-                self.send_result(question, status, ANSWERED, body)
+            self.send_result(question, 0, TOO_MANY)
 
-    async def perform_http_request(
-        self, question: HttpLookupRequest, session: ClientSession
-    ) -> tuple[int, bytes]:
-        """Perform the HTTP request, without following redirects, and return (status, body).
+    def on_lookup_response(
+        self, question: HttpLookupRequest, status: int, body: bytes, error: Exception | None
+    ) -> None:
+        """Send the outcome of a policy's HTTP request to its worker."""
+        self.open_lookups -= 1
+        if error is not None:
+            self.send_failure(question, error)
+        elif len(body) > self.settings.answer_bytes:
+            self.send_result(question, 0, TOO_LARGE)
+            self.child.log.warning(
+                "HTTP response exceeds [lookups] answer_bytes",
+                host=_host_of(question.url),
+                limit=self.settings.answer_bytes,
+            )
+        else:
+            self.send_result(question, status, ANSWERED, body)
 
-        An oversized body is cut off one byte past the limit, so that the caller can detect it.
-        """
-        if question.url == PUSH_URL:
-            return await self.send_push(question, session), b""
-        method = "GET" if question.body is None else "POST"
-        headers = {"Content-Type": question.content_type} if question.body is not None else {}
-        limit = self.settings.answer_bytes + 1
-        async with session.request(
-            method, question.url, data=question.body, headers=headers, allow_redirects=False
-        ) as response:
-            body = bytearray()
-            while len(body) < limit:
-                piece = await response.content.read(limit - len(body))
-                if not piece:
-                    break
-                body += piece
-            return response.status, bytes(body)
+    async def run_push(self, question: HttpLookupRequest) -> None:
+        """Send a push notification, and its outcome to the worker."""
+        try:
+            async with asyncio.timeout(question.timeout_ms / 1_000):
+                status = await self.send_push(question)
+        except (OSError, ValueError) as error:
+            self.send_failure(question, error)
+        else:
+            self.send_result(question, status, ANSWERED)
 
-    async def send_push(self, question: HttpLookupRequest, session: ClientSession) -> int:
+    async def send_push(self, question: HttpLookupRequest) -> int:
         """Send a push notification; return the HTTP status, 410 if the device token is unknown."""
-        from aiohttp import ClientConnectionError
-
         push = orjson.loads(question.body or b"")
         if self.services is not None and self.services.supports_provider(push["provider"]):
             return await self.services.send(push)
-        question = replace(question, url=self.child.config.push.url)
-        try:
-            status, body = await self.perform_http_request(question, session)
-        except ClientConnectionError:  # the server has just closed an idle connection
-            status, body = await self.perform_http_request(question, session)
+        responses: asyncio.Queue[tuple[int, bytes, Exception | None]] = asyncio.Queue()
+        self.client.request(
+            self.child.config.push.url,
+            question.body,
+            question.content_type,
+            question.timeout_ms / 1_000,
+            lambda *response: responses.put_nowait(response),
+            may_repeat=True,
+        )
+        status, body, error = await responses.get()
+        if error is not None:
+            raise error
         return TOKEN_UNKNOWN if is_device_token_unknown(status, body) else status
+
+    def send_failure(self, question: HttpLookupRequest, error: Exception) -> None:
+        """Tell the worker that its request has timed out or that the server is unreachable."""
+        if isinstance(error, TimeoutError):
+            self.send_result(question, 0, TOO_LATE)
+            return
+        self.send_result(question, 0, UNREACHABLE)
+        self.child.log.debug(
+            "HTTP lookup failed", host=_host_of(question.url), error=type(error).__name__
+        )
 
     def send_result(
         self, question: HttpLookupRequest, status: int, failure: int, body: bytes = b""

@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from struct import Struct
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import orjson
 
@@ -60,8 +60,7 @@ class HttpResult:
             return default
 
 
-@dataclass(frozen=True, slots=True)
-class HttpLookupRequest:
+class HttpLookupRequest(NamedTuple):
     """An HTTP request for the `lookups` process: GET without a body, else POST."""
 
     lookup_id: int
@@ -99,7 +98,7 @@ class HttpLookup(Pending):
     """A pending HTTP lookup that a policy awaits."""
 
     def __init__(self, lookups: HttpLookupClient | None = None, number: int = 0) -> None:
-        super().__init__()
+        self.init_state()
         self.lookups = lookups
         self.number = number
 
@@ -112,7 +111,7 @@ class HttpLookup(Pending):
         """Fail the lookup because its deadline has passed."""
         if self.lookups is not None and not self.done:
             self.lookups.on_timeout(self.number)
-        super().on_timer(timer, now)
+        Pending.on_timer(self, timer, now)
 
 
 class HttpLookupClient:

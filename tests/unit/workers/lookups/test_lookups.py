@@ -13,7 +13,7 @@ from struct import unpack_from
 from typing import Any
 
 import pytest
-from aiohttp import ClientSession, web
+from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from proxy.features.lookups.http_lookup import (
@@ -35,6 +35,11 @@ from workers.settings.webhook import WebhookSettings
 PUSH = json.dumps({"provider": "fcm"}).encode()
 Ask = Callable[[HttpLookupService, str], Awaitable[None]]
 Play = Callable[[Ask], list[tuple[int, int, int]]]
+
+
+async def finish_queries(service: HttpLookupService) -> None:
+    while service.open_lookups or service.pushes:
+        await asyncio.sleep(0.001)
 
 
 @pytest.fixture
@@ -78,7 +83,7 @@ def play(child: Any) -> Play:
     async def run(ask: Ask) -> None:
         app = web.Application()
         app.router.add_route("*", "/{path}", serve)
-        async with TestServer(app) as server, ClientSession() as session:
+        async with TestServer(app) as server:
             url = str(server.make_url("/"))
             settings = {
                 "lookups": HttpLookupSettings(enabled=True, at_once=2, answer_bytes=300),
@@ -86,8 +91,8 @@ def play(child: Any) -> Play:
             }
             child.config = child.config.model_copy(update=settings)
             asker = HttpLookupService(child, Mailbox.open(4_096))
-            asker.session = session
             await ask(asker, url)
+            asker.client.close_idle_connections(0.0)
 
     def played(ask: Ask) -> list[tuple[int, int, int]]:
         asyncio.run(run(ask))
@@ -102,9 +107,8 @@ def test_pushes_and_lookups_have_separate_concurrency_limits(play):
         for number in range(1, 5):
             asker.start_query(HttpLookupRequest(number, 1, 40, f"{url}0"))
             asker.start_query(HttpLookupRequest(10 + number, 1, 40, PUSH_URL, "", PUSH))
-        assert (len(asker.tasks), len(asker.pushes)) == (2, 3)
-        await asyncio.gather(*asker.tasks, *asker.pushes)
-        assert not asker.tasks | asker.pushes, "there is room again"
+        assert (asker.open_lookups, len(asker.pushes)) == (2, 3)
+        await finish_queries(asker)
         assert time.monotonic() - began > 0.039, "each has had its time"
 
     told = play(ask)
@@ -131,7 +135,7 @@ def test_process_sleeps_until_worker_sends_request(play):
         for is_woken in (True, False):
             assert bool(select([asker.mailbox.eventfd], [], [], 0)[0]) == is_woken
             asker.drain_mailbox()
-        await asyncio.gather(*asker.tasks)
+        await finish_queries(asker)
 
     assert play(ask) == [(1, 200, ANSWERED)]
 
@@ -146,20 +150,16 @@ def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monke
         asker.child.stop_fd = asker.child.parent_fd = stop = os.eventfd(0)
         asker.mailbox.put(HttpLookupRequest(1, 1, 30_000, f"{url}plain").encode())
         serving = asyncio.create_task(asker.serve())
-        while len(beats) < 2 or asker.tasks:
+        while len(beats) < 2 or asker.open_lookups:
             await asyncio.sleep(0)
-        assert asker.session.connector.limit == 2 + 3, "no look-up waits for a push"
         assert (
             asyncio.get_running_loop().get_exception_handler()
             == asker.child.log.on_asyncio_exception
         )
-        asker.session.cookie_jar.update_cookies({"session": "of another call"})
-        assert not len(asker.session.cookie_jar)
         assert asyncio.get_running_loop().remove_reader(asker.mailbox.eventfd), "workers wake it"
-        asker.tasks.add(endless := asyncio.create_task(asyncio.Event().wait()))
         asker.pushes.add(push := asyncio.create_task(asyncio.Event().wait()))
         os.eventfd_write(stop, 1)
-        assert (await serving, endless.cancelled(), push.cancelled()) == (0, True, True)
+        assert (await serving, push.cancelled()) == (0, True)
         os.close(stop)
 
     assert play(ask) == [(1, 200, ANSWERED)]
@@ -199,11 +199,12 @@ def test_worker_receives_status_and_failure_of_each_lookup(play, lines):
         for number, (path, body) in enumerate(questions):
             where = "http://[" if path == "[" else f"{url}{path}"
             question = HttpLookupRequest(number, 1, 30_000, where, "text/x", body)
-            await asker.run_query(question, asker.session)
+            asker.start_query(question)
+            await finish_queries(asker)
         odd = HttpLookupRequest(
             9, 1, 30_000, f"{url}posted?password=secret", "text/x\r\nA: b", b"x"
         )
-        await asker.run_query(odd, asker.session)
+        asker.start_query(odd)
 
     assert [said[1:] for said in play(ask)] == [*questions.values(), (0, UNREACHABLE)]
     assert sum("HTTP lookup failed" in line for line in lines) == 2
@@ -219,9 +220,7 @@ def test_push_response_status_is_mapped_for_worker(play):
         for path in answers:
             push = {"push": PushSettings(url=f"{url}{path}")}
             asker.child.config = asker.child.config.model_copy(update=push)
-            await asker.run_query(
-                HttpLookupRequest(1, 1, 30_000, PUSH_URL, "", PUSH), asker.session
-            )
+            await asker.run_push(HttpLookupRequest(1, 1, 30_000, PUSH_URL, "", PUSH))
 
     assert [status for _, status, _ in play(ask)] == list(answers.values())
 

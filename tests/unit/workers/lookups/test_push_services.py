@@ -149,10 +149,7 @@ def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(child, pl
             json.dumps({**APPLE, "event": "message"}),
         )
         asker.services = services
-        assert (
-            await asker.send_push(HttpLookupRequest(1, 1, 9, PUSH_URL, "", text.encode()), None)
-            == 405
-        )
+        assert await asker.send_push(HttpLookupRequest(1, 1, 9, PUSH_URL, "", text.encode())) == 405
         assert fake.asked == []
         unknown = {**APPLE, "param": "TEAM123456.org.example.myvoip", "caller": "", "name": ""}
         assert await services.send(unknown) == 200

@@ -7,7 +7,6 @@ import json
 from collections.abc import Callable
 
 import pytest
-from aiohttp import ClientSession
 
 from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookupRequest
 from workers.lookups.process import HttpLookupService
@@ -53,8 +52,9 @@ def push(child, tmp_path) -> Callable[[Pusher, int], list[int]]:
         # serves other providers only
         asker.services = PushServiceClient(PushSettings(google_account=account))
         question = HttpLookupRequest(1, 0, 5_000, PUSH_URL, "application/json", PUSH)
-        async with ClientSession() as session:
-            said = [(await asker.perform_http_request(question, session))[0] for _ in range(times)]
+        said = [await asker.send_push(question) for _ in range(times)]
+        asker.client.close_idle_connections(0.0)
+        await asyncio.sleep(0.01)  # for both ends to close their sockets
         server.close()
         await asker.services.client.aclose()
         return said

@@ -1,0 +1,20 @@
+cimport cython
+from proxy.core.pending cimport Pending, PendingOperations
+
+cdef class HttpLookup(Pending):
+    cdef HttpLookupClient lookups
+    cdef object number
+    cpdef object outcome(self)
+    cpdef on_timer(self, int timer, double now)
+
+cdef class HttpLookupClient:
+    cdef public object worker, last_id, send, counters
+    cdef PendingOperations pendings
+    cdef readonly dict pending
+    @cython.locals(lookup=HttpLookup)
+    cpdef HttpLookup start_lookup(
+        self, object url, object body, object content_type, double seconds, double now)
+    @cython.locals(lookup=HttpLookup)
+    cpdef on_result(self, bytes data)
+    cdef _complete_lookup(self, HttpLookup lookup, object answer)
+    cdef on_timeout(self, object number)

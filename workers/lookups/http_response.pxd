@@ -1,0 +1,19 @@
+cimport cython
+
+@cython.final
+cdef class HttpResponseParser:
+    cdef readonly Py_ssize_t max_body
+    cdef readonly int status
+    cdef readonly bytes body
+    cdef readonly bint is_reusable
+    cdef object _expected, _remaining
+    cdef bytes _unparsed
+    cpdef bint feed(self, bytes data) except -1
+    cdef bint _parse_next_part(self) except -1
+    @cython.locals(taken=bytes)
+    cdef bytes _take(self, Py_ssize_t count)
+    @cython.locals(values=dict, name=bytes, value=bytes, connection=bytes)
+    cdef _parse_head(self, bytes head)
+    @cython.locals(piece=bytes)
+    cdef bint _parse_body_bytes(self) except -1
+    cdef _parse_chunk_line(self, bytes line)

@@ -1,0 +1,126 @@
+"""Incremental parser for HTTP/1.1 responses (RFC 9112), which keeps only status and body."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+MAX_HEAD_BYTES: Final = 65_536  # also the limit of a chunk's size line and of the trailer section
+_END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
+_STATUS_LINE: Final = re.compile(rb"HTTP/1\.([01]) ([1-9]\d\d)[ \r\n]")
+_FRAMING_HEADER: Final = re.compile(rb"\n(content-length|transfer-encoding|connection):([^\n]*)")
+_CHUNK_SIZE: Final = re.compile(rb"([0-9a-fA-F]{1,8})[ \t]*(?:;.*)?\r?")
+_STATUSES_WITHOUT_BODY: Final = (204, 304)
+# What the parser expects next.
+HEAD, BODY, BODY_UNTIL_CLOSE, CHUNK_SIZE, CHUNK, CHUNK_END, TRAILERS, NOTHING = range(8)
+
+
+class HttpResponseParser:
+    """The response to one GET or POST.
+
+    A body of more than `max_body` bytes ends the response early. It is cut off one byte after the
+    limit, so that the caller can tell.
+    """
+
+    def __init__(self, max_body: int) -> None:
+        self.max_body = max_body
+        self.status = 0
+        self.body = b""
+        self.is_reusable = False  # whether the connection can carry another request afterwards
+        self._expected = HEAD
+        self._unparsed = b""
+        self._remaining = 0  # bytes of the body, of the chunk, or allowed for trailers
+
+    def feed(self, data: bytes) -> bool:
+        """Parse received bytes. Return True if the response is complete.
+
+        Raise ValueError if it is malformed.
+        """
+        self._unparsed += data
+        while self._expected != NOTHING:
+            if not self._parse_next_part():
+                if len(self._unparsed) > MAX_HEAD_BYTES:
+                    raise ValueError("the response has too long a head or line")
+                return False
+        if self._unparsed:  # it would be taken for the response to the next request
+            self.is_reusable = False
+        return True
+
+    @property
+    def ends_with_connection(self) -> bool:
+        """True if the response is complete when the server closes the connection now."""
+        return self._expected == BODY_UNTIL_CLOSE
+
+    def _parse_next_part(self) -> bool:
+        """Parse what is expected next; return False if more bytes are needed."""
+        if self._expected == HEAD:
+            end = _END_OF_HEAD.search(self._unparsed)
+            if end is not None:
+                self._parse_head(self._take(end.end()))
+            return end is not None
+        if self._expected in (BODY, BODY_UNTIL_CLOSE, CHUNK):
+            return self._parse_body_bytes()
+        line_end = self._unparsed.find(b"\n")
+        if line_end >= 0:
+            self._parse_chunk_line(self._take(line_end + 1)[:-1])
+        return line_end >= 0
+
+    def _take(self, count: int) -> bytes:
+        taken, self._unparsed = self._unparsed[:count], self._unparsed[count:]
+        return taken
+
+    def _parse_head(self, head: bytes) -> None:
+        """Read the status, and find out how the body ends (RFC 9112 §6.3)."""
+        status_line = _STATUS_LINE.match(head)
+        if status_line is None:
+            raise ValueError("the response has no status line")
+        self.status = int(status_line[2])
+        if self.status < 200:
+            return  # an interim response
+        values: dict[bytes, bytes] = {}
+        for name, value in _FRAMING_HEADER.findall(head.lower()):
+            values[name] = values[name] + b"," + value.strip() if name in values else value.strip()
+        connection = values.get(b"connection", b"")
+        is_persistent = status_line[1] == b"1" or b"keep-alive" in connection
+        self.is_reusable = is_persistent and b"close" not in connection
+        length, coding = values.get(b"content-length"), values.get(b"transfer-encoding")
+        if self.status in _STATUSES_WITHOUT_BODY:
+            self._expected = NOTHING
+        elif coding is not None:
+            if coding != b"chunked" or length is not None:
+                raise ValueError("the response has an unsupported Transfer-Encoding")
+            self._expected = CHUNK_SIZE
+        elif length is not None:
+            if not length.isdigit():
+                raise ValueError("the response has an invalid Content-Length")
+            self._remaining = int(length)
+            self._expected = BODY if self._remaining else NOTHING
+        else:
+            self._expected, self.is_reusable = BODY_UNTIL_CLOSE, False
+            self._remaining = self.max_body + 1
+
+    def _parse_body_bytes(self) -> bool:
+        piece = self._take(min(self._remaining, self.max_body + 1 - len(self.body)))
+        self.body += piece
+        self._remaining -= len(piece)
+        if len(self.body) > self.max_body:
+            self._expected, self.is_reusable = NOTHING, False
+        elif not self._remaining:
+            self._expected = CHUNK_END if self._expected == CHUNK else NOTHING
+        return len(piece) > 0
+
+    def _parse_chunk_line(self, line: bytes) -> None:
+        """Parse a line of the chunked coding (RFC 9112 §7.1)."""
+        is_empty = line in (b"", b"\r")
+        if self._expected == TRAILERS:
+            self._remaining -= len(line)
+            if self._remaining < 0:
+                raise ValueError("the response has too many trailers")
+            self._expected = NOTHING if is_empty else TRAILERS
+        elif self._expected == CHUNK_END and is_empty:
+            self._expected = CHUNK_SIZE
+        elif self._expected == CHUNK_SIZE and (found := _CHUNK_SIZE.fullmatch(line)):
+            size = int(found[1], 16)
+            self._expected, self._remaining = (CHUNK, size) if size else (TRAILERS, MAX_HEAD_BYTES)
+        else:
+            raise ValueError("the response has an invalid chunk")
