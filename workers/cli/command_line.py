@@ -27,7 +27,11 @@ Work = TypeVar("Work", bound=Callable[..., int | None])
 EXIT_USAGE: Final = 2  # same exit status as argparse
 MAX_SINGLE_DROPS: Final = 20  # an import of more users clears the whole credential cache
 COLUMNS: Final = 78  # help width; querying the terminal needs a module that is slow to import
-GROUPS: Final = {"table": "Inspect shared table files.", "db": "Manage databases and users."}
+GROUPS: Final = {
+    "table": "Inspect shared table files.",
+    "db": "Manage databases and users.",
+    "cdr": "Process CDR files.",
+}
 
 
 class SubcommandArgument(NamedTuple):
@@ -562,6 +566,25 @@ def _run_on_each_database(config: Path, work: Callable[[str], list[str]]) -> int
             print(f"database {number}: {sentence}.")
         said += len(sentences)
     return said
+
+
+@command(
+    "cdr merge",
+    declare_argument(
+        "files", nargs="+", metavar="FILE", help="a CDR file, also compressed; - is standard input"
+    ),
+    declare_argument(
+        "--encoding", metavar="NAME", help="the files' encoding, if not UTF-8 or UTF-16"
+    ),
+)
+def cdr_merge(files: list[str], encoding: str | None) -> int:
+    """Print one CDR per call from the CDR files of all nodes.
+
+    Duplicate and superseded CDRs are left out. Exit status 1 if a part of a file is unreadable.
+    """
+    from workers.cli.cdr_merge import merge_files
+
+    return merge_files(files, encoding)
 
 
 @command(

@@ -7,7 +7,7 @@ after a crash, and a database that was down catches up.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from functools import partial
 from itertools import groupby
 from pathlib import Path
@@ -17,8 +17,10 @@ import orjson
 from sqlalchemy import Column, Connection, Engine, MetaData, Table, delete, insert, inspect, select
 
 from proxy.constants import reason_phrase
+from proxy.dialog.supersession import CdrFields, parse_cdr_line
 from proxy.storage import schema
 from workers.runtime.child import ChildProcessContext
+from workers.storage.cdr_index import CdrRow, select_new_rows
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
@@ -31,8 +33,6 @@ REJECTED_RETRY_S: Final = 30.0  # delay before retrying a database that rejected
 # added to the node id for the row that stores `first_call_end_ms`
 SECOND_ROW_ID_OFFSET: Final = 1 << 30
 _progress_columns: Final = schema.accounted.c
-
-CdrFields = Mapping[str, Any]
 
 
 class CdrFilePosition(NamedTuple):
@@ -63,7 +63,7 @@ def read_next_cdrs(
             lines = opened.read(BLOCK_BYTES).split(b"\n")[:-1][:CDRS_PER_TRANSACTION]
         if lines:
             place = top._replace(position=position + sum(map(len, lines)) + len(lines))
-            return [detail for line in lines if (detail := _parse_cdr_line(line))], place
+            return [detail for line in lines if (detail := parse_cdr_line(line))], place
     return [], place
 
 
@@ -77,20 +77,11 @@ def _list_cdr_files(path: Path) -> list[tuple[CdrFilePosition, Path]]:
     for file in list_recent_rotated_files(path):
         if file.is_file():
             with file.open("rb") as opened:
-                first = _parse_cdr_line(opened.readline())
+                first = parse_cdr_line(opened.readline())
             if first:
                 top = CdrFilePosition(str(first["did"]), 0, round(first.get("end", 0) * 1_000))
                 found.setdefault(top, []).append(file)
     return [(top, file) for top, alike in found.items() for file in alike]
-
-
-def _parse_cdr_line(line: bytes) -> CdrFields:
-    """Parse one line of the CDR file. Return {} if it is not a sipherd CDR."""
-    try:
-        detail = orjson.loads(line)
-    except orjson.JSONDecodeError:
-        return {}
-    return detail if isinstance(detail, dict) and "did" in detail else {}
 
 
 def _cdr_to_row(
@@ -223,10 +214,15 @@ class CdrTableWriter:
     ) -> Iterator[tuple[Table, list[dict[str, Any]]]]:
         clock = DatabaseClock(connection.dialect)
         clock.query_time(connection)
-        for name, answered in (("acc", True), ("missed_calls", False)):
-            table = self._reflect_table(connection, name)
-            some = [each for each in details if (each["answer"] is not None) == answered]
-            yield table, [_cdr_to_row(each, table, clock, plainly) for each in some]
+        tables = {name: self._reflect_table(connection, name) for name in ("acc", "missed_calls")}
+        rows = []
+        for each in details:
+            name = "missed_calls" if each["answer"] is None else "acc"
+            rows.append(CdrRow(each, name, _cdr_to_row(each, tables[name], clock, plainly)))
+        if self._child.config.is_content_replicated("dialogs"):
+            rows = select_new_rows(connection, tables, rows)
+        for name, table in tables.items():
+            yield table, [row.values for row in rows if row.table_name == name]
 
     def _reflect_table(self, connection: Connection, name: str) -> Table:
         """Return a table with its current columns, reusing the object while they are unchanged.
