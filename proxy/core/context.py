@@ -126,4 +126,4 @@ class WorkerContext:
         self.wall_ms = wall_ms
         self.wall = wall_ms // 1000
         if self.dialogs is not None:
-            self.dialogs.store.set_time(wall_ms)
+            self.dialogs.store.set_time(wall_ms, monotonic)
