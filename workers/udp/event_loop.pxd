@@ -15,7 +15,7 @@ cdef int HANDED_IN, INBOX_WAKEUPS, NEIGHBOUR_DATAGRAMS, RECEIVED_DATAGRAMS
 cdef int SEND_ERRORS, SENT_DATAGRAMS, STALE_DATAGRAMS, TURNS
 cdef int BATCH, EVENTS, TRANSPORT_ERROR
 cdef double TIMER_SLACK_S, PONG_BATCH_SLEEP_S, TIMEOUT_CHECK_S, SECOND, STALE_SECONDS
-cdef double LONG_ITERATION_S
+cdef double BUSY_POLL_INTERVAL_S, LONG_ITERATION_S, _IDLE_SECONDS
 cdef Py_ssize_t MIN_BATCH
 
 @cython.final
@@ -50,13 +50,16 @@ cdef class WorkerEventLoop:
     cdef public StreamSender streams
     cdef public object draining_publisher
     cdef Py_ssize_t pongs
-    cdef bint may_nap
+    cdef bint may_nap, has_backlog
+    cdef double next_busy_poll_at
     cdef readonly Py_ssize_t batch_size
     cdef double cpu_time_at_full_batch
     cdef public dict neighbours
     cdef public list ready_neighbour_sockets
+    @cython.locals(ready=list, now=double, is_due=bint)
+    cpdef list run_until_event(self, object poll, double checked_at)
     @cython.locals(batch=list, count=Py_ssize_t, more=bint, handed_in=list, stood_still=double,
-                   received_ns="long long", handed_ns="long long")
+                   received_ns="long long", handed_ns="long long", finished_at=double)
     cpdef bint run_iteration(self) except *
     @cython.locals(pongs=Py_ssize_t)
     cdef _gather_pongs(self, Py_ssize_t count, bint more)
@@ -68,7 +71,8 @@ cdef class WorkerEventLoop:
     cdef _adapt_batch_size(self, bint is_full)
     @cython.locals(shedder=LoadShedder, waited=double, standing=double)
     cdef _report_queue_delay(self, long long now_ns)
-    cdef object _update_clocks(self)
+    @cython.locals(wall_ns="long long")
+    cdef long long _update_clocks(self) except? 0
     @cython.locals(count=Py_ssize_t)
     cdef Py_ssize_t _read_neighbour_sockets(
         self, long long now_ns, long long most_ns, list batch
@@ -82,6 +86,6 @@ cdef class WorkerEventLoop:
     cpdef on_send_failures(self, list failed)
     @cython.locals(ready=list, others=list, event=tuple)
     cpdef list wait_for_events(self, object poll)
-    @cython.locals(wait=double)
+    @cython.locals(wait=double, now=double, due_at=double)
     cpdef double poll_timeout_s(self) except *
 

@@ -40,16 +40,19 @@ if TYPE_CHECKING:
 
 Event = tuple[int, int]  # a descriptor and its epoll event mask
 
+Poll = Callable[[float, int], list[Event]]  # epoll.poll
 BATCH = 64
 EVENTS = 16  # per epoll call; the default allocates room for a thousand each time
 MIN_BATCH = 8  # minimum batch size, however slow each message is
 LONG_ITERATION_S = 0.002  # seconds of work after which responses should be sent
 IDLE_SECONDS = 0.1  # maximum sleep between heartbeats while the worker is busy
+_IDLE_SECONDS = IDLE_SECONDS  # a C constant for compiled code
 STALE_SECONDS = 2.0  # after a stall this long, queued datagrams are considered stale
 SECOND = 1.0
 PONG_BATCH_SLEEP_S = 0.002  # seconds to let NAT keepalive responses accumulate, saving wake-ups
 TIMEOUT_CHECK_S = 0.05  # seconds between timeout checks
 TIMER_SLACK_S = 0.01  # seconds that timers may be delayed to share a wake-up
+BUSY_POLL_INTERVAL_S = 0.005  # poll interval for DNS and media relay sockets under constant load
 LOGGED_MESSAGE_BYTES = 80  # bytes of a message shown in the log
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
@@ -102,14 +105,36 @@ class WorkerEventLoop:
         self.last_received_at = 0.0  # time of the last received message
         self.timers_run_at = 0.0  # time when timers were last run
         # maximum duration of the next sleep; reset after each sleep
-        self.max_sleep_s = IDLE_SECONDS
+        self.max_sleep_s = _IDLE_SECONDS
         self.streams: StreamSender | None = None  # None if only UDP is configured
         self.pongs = 0  # NAT keepalive responses not yet processed by the pinger
         self.may_nap = False  # only NAT keepalive responses arrived, and more will follow
         # set while draining: publishes calls before sending
         self.draining_publisher: DrainingCallPublisher | None = None
+        self.has_backlog = False  # the last iteration left datagrams in a socket
+        self.next_busy_poll_at = 0.0
         self.batch_size = BATCH  # current batch size
         self.cpu_time_at_full_batch = 0.0  # CPU time after the last full batch
+
+    def run_until_event(self, poll: Poll, checked_at: float) -> list[Event]:
+        """Sleep and run iterations until the process has something else to do.
+
+        Return the events that this loop does not handle; the caller must run an iteration after
+        handling them. Return no events once IDLE_SECONDS have passed since `checked_at`.
+        """
+        while True:
+            ready = [] if self.has_backlog else self.wait_for_events(poll)
+            now = self.worker.now
+            is_due = now >= self.next_busy_poll_at and not ready
+            if is_due and (self.has_backlog or not self.inbox.is_empty):
+                # Under overload the queues never empty, so epoll would never be polled.
+                self.next_busy_poll_at = now + BUSY_POLL_INTERVAL_S
+                ready = poll(0, EVENTS)
+            if ready:
+                return ready
+            self.run_iteration()
+            if self.worker.now - checked_at >= _IDLE_SECONDS:
+                return ready
 
     def run_iteration(self) -> bool:
         """Run one iteration: receive, route, fire timers, send. Return True if a batch was full."""
@@ -124,7 +149,7 @@ class WorkerEventLoop:
         self.last_iteration_at = self.worker.now
         batch: list[Incoming] = []
         count = self.receive_batch(received_ns, batch)
-        more = self.backlog_ns > 0
+        more = self.has_backlog = self.backlog_ns > 0
         handed_in = self.inbox.pop_batch(self.batch_size)
         if handed_in:
             self.counters.add(HANDED_IN, len(handed_in))
@@ -157,9 +182,8 @@ class WorkerEventLoop:
             self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
             self.counters.add(TURNS, 1)
-            self.traffic.record_latency(
-                self.waited_ns, int((time.monotonic() - self.worker.now) * 1e9)
-            )
+            finished_at = time.monotonic()
+            self.traffic.record_latency(self.waited_ns, int((finished_at - self.worker.now) * 1e9))
         self._adapt_batch_size(self.backlog_ns > 0)
         return more
 
@@ -339,7 +363,7 @@ class WorkerEventLoop:
         sock = self.senders.get(listener, self.sockets[0])
         return os.strerror(sock.refusal)
 
-    def wait_for_events(self, poll: Callable[[float, int], list[Event]]) -> list[Event]:
+    def wait_for_events(self, poll: Poll) -> list[Event]:
         """Sleep in `poll` until an event arrives; return the events this loop does not handle."""
         if self.may_nap:
             self.may_nap = False
@@ -347,14 +371,15 @@ class WorkerEventLoop:
         if not self.inbox.request_wakeup():
             return []
         ready = poll(self.poll_timeout_s(), EVENTS)
-        self.max_sleep_s = IDLE_SECONDS
+        self.max_sleep_s = _IDLE_SECONDS
         self.inbox.cancel_wakeup_request()
         self.ready_sockets = []
         others: list[Event] = []
         for event in ready:
             fd = event[0]
-            if fd in self.by_descriptor:
-                self.ready_sockets.append(self.by_descriptor[fd])
+            sock = self.by_descriptor.get(fd)
+            if sock is not None:
+                self.ready_sockets.append(sock)
             elif fd == self.wake_fd:
                 self.counters.add(INBOX_WAKEUPS, 1)
             elif fd in self.neighbours:
@@ -368,10 +393,12 @@ class WorkerEventLoop:
         if self.layer.outbox:  # messages caused by a failed send
             return 0.0
         wait = self.max_sleep_s
-        if wait > IDLE_SECONDS:
-            wait = min(wait, self.second_at - time.monotonic())
+        now = time.monotonic()
+        if wait > _IDLE_SECONDS:
+            wait = min(wait, self.second_at - now)
         deadline = self.layer.timers.next_deadline()
         # delay timers slightly: a message will probably wake the worker anyway
         if deadline is not None:
-            wait = min(wait, max(deadline - time.monotonic(), TIMER_SLACK_S))
+            due_at = deadline
+            wait = min(wait, max(due_at - now, TIMER_SLACK_S))
         return max(wait, 0.0)
