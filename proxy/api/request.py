@@ -18,6 +18,7 @@ import cython
 from proxy.api.server import Server
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.header_changes import change_body, validate_header_value
+from proxy.core.pending import Pending
 from proxy.core.policy_usage import UNAWAITED_CALLS, CheckedAwaitable, accepting_str
 from proxy.core.privacy import IDENTITY_HEADERS, is_anonymous_uri
 from proxy.core.proxy_request import ProxyRequest, make_billed_request
@@ -531,7 +532,7 @@ class Request(ProxyRequest, Server):
         Await it to get the new outcome, or `outcome` itself if that is not a 3xx. Loops are
         prevented, and at most `at_most` redirects are followed per call.
         """
-        return CheckedAwaitable("follow", follow_redirect(self, outcome, at_most))
+        return CheckedAwaitable("follow", follow_if_redirected(self, outcome, at_most))
 
     def routes(self, number: str | bytes = "", *, group: int | None = None) -> Routes:
         """Return the dr_rules gateways for the called number, to pass to `relay_to`.
@@ -563,8 +564,7 @@ class Request(ProxyRequest, Server):
         else. With a load_balancer `resource`, only that resource's limits count.
         """
         where = as_text(gateways) if isinstance(gateways, bytes) else gateways
-        options = (key, at_most, try_next, timeout, silence, as_text(resource))
-        return relay_to(self, where, *options)
+        return relay_to(self, where, key, at_most, try_next, timeout, silence, as_text(resource))
 
     def _change_name_addr(
         self,
@@ -615,6 +615,17 @@ class AuthorizeAwaitable:
         if user is not None:
             return known(user)
         return authenticate(request, self.realm, self.www, self.own).__await__()
+
+
+def follow_if_redirected(
+    request: Request, outcome: Outcome | GatewayResult, at_most: int
+) -> Pending | Coroutine[Any, Any, Outcome | GatewayResult]:
+    """Return an awaitable that follows a 3xx; after a 2xx it is complete, to spare a coroutine."""
+    if not 200 <= outcome.status < 300:
+        return follow_redirect(request, outcome, at_most)
+    answered = Pending()
+    answered.finish(outcome)
+    return answered
 
 
 def has_identity_headers(message: Message) -> bool:

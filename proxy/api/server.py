@@ -153,11 +153,11 @@ class Server(_Runner):
 
     def pipe(self, name: Text, limit: int | None = None, algorithm: str | None = None) -> bool:
         """Check a rate limit; return True and count the use if it is within the limit."""
-        if Ratelimit not in self.worker.features:
+        worker = self.worker
+        pipes = worker.features.get(Ratelimit)
+        if pipes is None:
             raise RuntimeError("this node has no pipes")
-        return self.worker.features[Ratelimit].admit_request(
-            as_text(name), limit, algorithm, self.worker.now
-        )
+        return pipes.admit_request(as_text(name), limit, algorithm, worker.now)
 
     def table(self, name: Text) -> ScriptTable:
         """Return the key-value table [tables.NAME], which all workers and nodes share."""

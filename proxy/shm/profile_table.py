@@ -485,9 +485,11 @@ class ProfileTable:
         Expired reports are ignored.
         """
         total = 0
-        for at in range(group_at + _REMOTES, group_at + _GROUP, _REMOTE):
+        at = group_at + _REMOTES
+        while at < group_at + _GROUP:  # a range with a variable step would not be compiled
             if self.arena.u32(at + 12) > now:
                 total += self.arena.u32(at + 8)
+            at += _REMOTE
         return total
 
     def _find_peer_slot(self, group_at: int, node: int, now: int) -> int:

@@ -324,7 +324,9 @@ def skip_scheme(p: bytes, start: int, end: int) -> int:
 
 def as_bytes(text: str | bytes) -> bytes:
     """Encode a str as UTF-8 and leave bytes unchanged, because policies may pass either."""
-    return text.encode("utf-8", "surrogateescape") if isinstance(text, str) else text
+    if isinstance(text, str):
+        return cython.cast(str, text).encode("utf-8", "surrogateescape")
+    return text
 
 
 def as_text(text: str | bytes) -> str:
@@ -332,4 +334,6 @@ def as_text(text: str | bytes) -> str:
 
     Invalid bytes are preserved as surrogates, so that `as_bytes` restores them exactly.
     """
-    return text.decode("utf-8", "surrogateescape") if isinstance(text, bytes) else text
+    if isinstance(text, bytes):
+        return cython.cast(bytes, text).decode("utf-8", "surrogateescape")
+    return text
