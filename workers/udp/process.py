@@ -75,7 +75,6 @@ QUIET_AFTER_S = 1.0  # idle time after which the worker sleeps longer
 QUIET_SLEEP_S = 0.5
 INITIAL_LOAD_TIMEOUT_S = 20.0  # database wait at start-up; less than the supervisor's boot deadline
 RESTART_LOAD_TIMEOUT_S = 1.0  # the same wait for a restarted worker, whose calls are waiting
-BUSY_POLL_INTERVAL_S = 0.005  # poll interval for DNS and media relay sockets under constant load
 STARTUP_POLL_MS = 5
 MAX_DEFERRED_DATAGRAMS = 1_000  # datagrams from other workers buffered during start-up
 
@@ -286,15 +285,15 @@ class UdpWorker:
         for fd in (child.stop_fd, child.parent_fd):
             self.poller.register(fd, select.EPOLLIN)
         self.tallies.publish_counts()
-        looked, glance_at = -IDLE_SECONDS, 0.0
+        looked = -IDLE_SECONDS
         self.wait_for_initial_data()
         if not lifecycle.wait_until_started():
             return 0
         waiting = StoredRequestRecovery(child, loop.core, self.stored_requests)
         waiting.resume_orphaned_requests()
         loop.timeout_checks.append(waiting.tick)
+        loop.run_iteration()
         while True:
-            more = loop.run_iteration()
             if self.worker.now - looked >= IDLE_SECONDS:
                 looked = self.worker.now
                 child.heartbeat()
@@ -303,11 +302,7 @@ class UdpWorker:
                 if not stays:
                     return self.finish_and_exit()
                 loop.max_sleep_s = self.max_sleep_s()
-            ready = [] if more else loop.wait_for_events(self.poller.poll)
-            if self.worker.now >= glance_at and not ready and (more or not loop.inbox.is_empty):
-                # Under overload the queues never empty, so epoll would never be polled.
-                glance_at = self.worker.now + BUSY_POLL_INTERVAL_S
-                ready = self.poller.poll(0)
+            ready = loop.run_until_event(self.poller.poll, looked)
             for fd, events in ready:
                 if fd == child.parent_fd:
                     return 0
@@ -316,6 +311,8 @@ class UdpWorker:
                     looked = -IDLE_SECONDS
                 elif fd in self.watched_fds:
                     self.on_socket_event(fd, events)
+            if ready:
+                loop.run_iteration()
 
     def max_sleep_s(self) -> float:
         """Return the maximum idle sleep in seconds; it is longer when no timeouts are pending."""

@@ -32,7 +32,7 @@ from proxy.api.public.values import (
     wrap_user,
 )
 from proxy.api.request import Request as InternalRequest
-from proxy.api.request import authenticated_at_once
+from proxy.api.request import authenticated_at_once, follow_if_redirected
 from proxy.core.policy_usage import CheckedAwaitable
 from proxy.core.request import Outcome
 from proxy.dialog.rejection_sources import NO_PHONE
@@ -42,7 +42,6 @@ from proxy.features.auth.sender import authenticate
 from proxy.features.b2bua.parking import retrieve_parked_call
 from proxy.features.blf.subscribe import handle_blf_subscribe
 from proxy.features.gateways.failover import TRY_NEXT
-from proxy.features.redirect.call_forwarding import follow_redirect
 from proxy.gateways.routes import Routes
 from proxy.registrar.lookup import Target as InternalTarget
 
@@ -423,7 +422,7 @@ class Request(RequestEditor):
         Example:
             result = await request.follow_redirect(await request.relay(request.lookup()))
         """
-        following = follow_redirect(self._request, unwrap_result(result), max_redirects)
+        following = follow_if_redirected(self._request, unwrap_result(result), max_redirects)
         return Converted(CheckedAwaitable("follow_redirect", following), self._wrap_result)
 
     # -- dialogs ----------------------------------------------------------------------------------
