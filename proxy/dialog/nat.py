@@ -32,15 +32,16 @@ def real_address_for_contact(contact: bytes, known_private_uri: bytes, source: A
     """
     if source.flow:
         return source.uri_target
-    if contact[:5].lower() == b"sips:":
+    if not contact:
         return b""
     try:
-        here = parse_uri(contact)
+        here = before = parse_uri(contact)
         port = here.port or SIP_PORT
-        if not contact or (here.host, port) == (source.host, source.port):
+        if here.scheme == b"sips" or (port == source.port and here.host == source.host):
             return b""
         if known_private_uri:
-            before = parse_uri(known_private_uri)
+            if known_private_uri != contact:
+                before = parse_uri(known_private_uri)
             same_port = port == (before.port or SIP_PORT)
             if here.host == before.host and (here.host != source.host or same_port):
                 return source.uri_target
@@ -73,11 +74,18 @@ def sender_real_address(contact: bytes, request: Message, seen: Address) -> byte
         return b""
     if seen.flow:
         return real_address_for_contact(contact, b"", seen)
-    via = request.via
     port = request.sent_by_port() or SIP_PORT
-    elsewhere = via.host != seen.host or (request.wants_rport() and port != seen.port)
-    told = b"sip:%b:%d" % (b"[%b]" % via.host if b":" in via.host else via.host, port)
-    return real_address_for_contact(contact, told if elsewhere else b"", seen)
+    elsewhere = request.wants_rport() and port != seen.port
+    told = request.data[request.via_at[2] : request.via_at[3]]
+    if not elsewhere and told != seen.host:
+        elsewhere = True
+        if b":" in told:  # an IPv6 reference, whose spelling the parser normalises
+            via = request.via
+            elsewhere = via.host != seen.host
+    if not elsewhere:
+        return real_address_for_contact(contact, b"", seen)
+    told += b":%d" % port if port != SIP_PORT else b""
+    return real_address_for_contact(contact, b"sip:" + told, seen)
 
 
 def is_private_address(host: bytes) -> bool:

@@ -12,7 +12,7 @@ from proxy.sip.message import Message
 if not cython.compiled:
     from proxy.sip.grammar import URI, find_byte, slice_bytes, slice_equals, span_uri
 
-# length between the dialog ID and the end of our Record-Route URI
+# length of the last parameter of our Record-Route URI
 COOKIE_BYTES = len(";k=0123456789abcdef")
 DID_PARAMETER = b";did="
 
@@ -83,12 +83,8 @@ def _is_own_record_route(response: Message, first: int, did: bytes) -> bool:
     data = response.data
     start = response.value_start[first]
     end = find_byte(data, start, response.value_end[first], ord(">")) - COOKIE_BYTES
-    at = end - len(did)
-    return (
-        at > start + 5
-        and slice_equals(data, at, end, did)
-        and slice_equals(data, at - 5, at, DID_PARAMETER)
-    )
+    at = start + 1  # flow tokens may stand between the dialog ID and the cookie
+    return at < end and data[start] == ord("<") and DID_PARAMETER + did in data[at:end]
 
 
 def _join_route_values(values: list[bytes]) -> bytes:

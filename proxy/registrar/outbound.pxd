@@ -1,1 +1,9 @@
+cimport cython
+from proxy.sip.headers cimport parse_contacts, split_commas
 from proxy.sip.message cimport Message
+
+cdef int CONTACT, PATH, REQUIRE, SUPPORTED
+
+cpdef bytes require_outbound_line(Message request, bint accepts_path)
+@cython.locals(line=bytes, options=bytes)
+cdef bint _lists_outbound(Message request, int header) except -1

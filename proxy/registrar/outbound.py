@@ -7,7 +7,7 @@ from typing import Final
 from proxy.errors import BadMessage
 from proxy.registrar.registration import contact_reg_id
 from proxy.sip.header_ids import CONTACT, PATH, REQUIRE, SUPPORTED
-from proxy.sip.headers import parse_contacts, parse_routes
+from proxy.sip.headers import parse_contacts, parse_routes, split_commas
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
@@ -20,14 +20,23 @@ def require_outbound_line(request: Message, accepts_path: bool) -> bytes:
     It applies if the phone supports it and registers a flow, and the first hop keeps that flow:
     either this server, or an edge proxy whose Path has the `ob` parameter.
     """
-    options = [each.lower() for each in (*request.values(SUPPORTED), *request.values(REQUIRE))]
-    if b"outbound" not in options:
+    if not _lists_outbound(request, SUPPORTED) and not _lists_outbound(request, REQUIRE):
         return b""
-    if not any(contact_reg_id(each) for each in parse_contacts(request.headers(CONTACT))):
+    if request.via_count > 1 and not (accepts_path and _has_outbound_edge(request)):
         return b""
-    if request.via_count == 1 or (accepts_path and _has_outbound_edge(request)):
-        return REQUIRE_OUTBOUND
+    for contact in parse_contacts(request.headers(CONTACT)):
+        if contact_reg_id(contact):
+            return REQUIRE_OUTBOUND
     return b""
+
+
+def _lists_outbound(request: Message, header: int) -> bool:
+    """Return True if a Supported or Require header has the option tag `outbound`."""
+    for line in request.headers(header):
+        options = line.lower()
+        if b"outbound" in options and b"outbound" in split_commas(options):
+            return True
+    return False
 
 
 def _has_outbound_edge(request: Message) -> bool:

@@ -276,7 +276,7 @@ def _may_use_outbound(request: Message, contact_headers: bytes) -> bool:
     """Return False if SIP Outbound cannot apply; this quick check runs for every REGISTER."""
     if not request.has(SUPPORTED) and not request.has(REQUIRE):
         return False
-    return contact_headers.find(REG_ID_PARAM) >= 0  # `in` costs 2,000 instructions on bytes
+    return REG_ID_PARAM in contact_headers
 
 
 def _highest_version(stored: list[Binding]) -> int:
