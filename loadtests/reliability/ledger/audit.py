@@ -3,19 +3,79 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
-from loadtests.reliability.ledger.traffic import KINDS, Call
+from loadtests.reliability.ledger.traffic import KINDS, Call, Traffic
 
 RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
 # The longest that a failover may delay a message: the outage and the next retransmission.
 DELAY_S: Final = 10.0
 DURATION_TOLERANCE_S: Final = 1.0
+CDR_MISSING: Final = "CDR missing"
 
 Cdr = Mapping[str, Any]
+
+
+class Violation(NamedTuple):
+    """A disagreement between the ledger and the nodes."""
+
+    text: str
+    call: Call | None = None
+
+    def __str__(self) -> str:
+        if self.call is None:
+            return self.text
+        return f"{self.call.number} {'hidden ' * self.call.is_hidden}{self.call.kind}: {self.text}"
+
+
+class Verdict(NamedTuple):
+    """The result of an audit."""
+
+    violations: list[Violation]
+    excused_calls: int  # calls that went wrong in a way that the manual allows
+
+    @property
+    def lacks_cdrs(self) -> bool:
+        """True if a call has no CDR, perhaps because it has not been written yet."""
+        return any(each.text == CDR_MISSING for each in self.violations)
+
+
+def judge(
+    traffic: Traffic,
+    cdr_files: Iterable[Path],
+    was_unreplicated: Callable[[Call], bool],
+    was_in_split_brain: Callable[[Call], bool],
+) -> Verdict:
+    """Compare every call with its plan and with the CDRs of all nodes.
+
+    Args:
+        traffic: The ledger.
+        cdr_files: The CDR files of all nodes.
+        was_unreplicated: Tells whether a call changed just before its node was cut off. Nothing is
+            promised for such a call.
+        was_in_split_brain: Tells whether both nodes handled a call while they were disconnected.
+            Such a call may fail, but it must have one CDR.
+    """
+    cdrs = defaultdict(list)
+    for cdr in read_merged_cdrs(cdr_files):
+        cdrs[traffic.find_call(cdr["callee"])].append(cdr)
+    violations, excused = [], 0
+    for call in traffic.calls.values():
+        first = call.original or call
+        has_failed = any(any(find_call_faults(x)) for x in (first, first.transfer) if x is not None)
+        call_faults = [*find_call_faults(call)]
+        cdr_faults = [*find_cdr_faults(call, cdrs[call], has_failed)]
+        found = call_faults + cdr_faults
+        if found and was_unreplicated(first):
+            found, excused = [], excused + 1
+        elif call_faults and was_in_split_brain(first):
+            found, excused = cdr_faults, excused + 1
+        violations += [Violation(text, call) for text in found]
+    return Verdict(violations, excused)
 
 
 def find_call_faults(call: Call) -> Iterator[str]:
@@ -75,7 +135,7 @@ def find_cdr_faults(call: Call, cdrs: Sequence[Cdr], has_failed: bool) -> Iterat
     if len(cdrs) > 1:
         yield f"CDRs conflict: {[_summarize(each) for each in cdrs]}"
     elif not cdrs and call.callees:
-        yield "CDR missing"
+        yield CDR_MISSING
     elif cdrs and not has_failed:
         cdr, answered = cdrs[0], call.answered_legs
         status = 200 if call.caller is None else call.caller.status

@@ -101,7 +101,7 @@ class Traffic:
         self._random = random.Random(seed)
         self.calls: dict[str, Call] = {}  # by dialled number
         self.agents: dict[Address, Agent] = {}
-        self.call_of_phone: dict[Agent, Call] = {}
+        self._call_of_phone: dict[Agent, Call] = {}
         self.on_new_agent: Callable[[Agent], object] = lambda _: None
         self._serial = 0
         self.gateways = {
@@ -114,6 +114,15 @@ class Traffic:
         """Return the call to the number in a URI, if there is one."""
         found = _NUMBER.search(uri)
         return self.calls.get(found[1]) if found else None
+
+    def find_call_of_message(self, agent: Agent, data: bytes) -> Call | None:
+        """Return the call to which an agent's message belongs; for a transfer, the original."""
+        if agent in self._call_of_phone:
+            return self._call_of_phone[agent]
+        for number in _NUMBER.findall(data.decode()):
+            if call := self.calls.get(number):
+                return call.original or call
+        return None
 
     def start_call(self, kinds: list[str] | None = None, hidden_share: float = 0.25) -> Call:
         """Register the phones of a new call of one of the given kinds, and then dial."""
@@ -155,7 +164,7 @@ class Traffic:
 
     def _add_phone(self, call: Call, user: str) -> Agent:
         phone = self._add_agent("phone", user, (PHONES_IP, FIRST_PORT + len(self.agents)))
-        self.call_of_phone[phone] = call
+        self._call_of_phone[phone] = call
         return phone
 
     def _register_then_dial(self, call: Call, caller: Agent, phones: list[Agent]) -> None:

@@ -16,10 +16,11 @@ from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
+from loadtests.reliability.ledger.audit import Violation
 from loadtests.reliability.ledger.traffic import KINDS
 from tests.simulation.nodes.faults import FAULTS
 from tests.simulation.nodes.machine import Machine
-from tests.simulation.nodes.simulation import Scenario, Simulation, Violation
+from tests.simulation.nodes.simulation import Scenario, Simulation
 
 MEMORY = Path("/dev/shm")  # creating and deleting the shared files on a disk takes longer
 

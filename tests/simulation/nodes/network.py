@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
 LATENCY_S: Final = 0.004
 CLUSTER_LATENCY_S: Final = 0.000_3
-_NUMBER: Final = re.compile(rb"sip:(\+49(?:30555|40777|17777)\d{5})@")
 
 
 class Network:
@@ -43,17 +42,8 @@ class Network:
         if self.lines is not None:
             self.lines.append((call, f"{self.scheduler.now:8.3f} {text}", data))
 
-    def _find_call(self, agent: Agent, data: bytes) -> Call | None:
-        """Return the call to which a message belongs; for a transfer, the original call."""
-        if agent in self.traffic.call_of_phone:
-            return self.traffic.call_of_phone[agent]
-        for number in _NUMBER.findall(data):
-            if call := self.traffic.calls.get(number.decode()):
-                return call.original or call
-        return None
-
     def _note(self, node: SimulatedNode, agent: Agent, data: bytes, arrow: str) -> None:
-        call = self._find_call(agent, data)
+        call = self.traffic.find_call_of_message(agent, data)
         if call is not None and "x" not in arrow:
             self.visits[call].append((self.scheduler.now, node.number))
         if self.lines is not None:

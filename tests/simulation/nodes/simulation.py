@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import random
-from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from loadtests.reliability.ledger import audit, setup
+from loadtests.reliability.ledger.audit import Violation
 from loadtests.reliability.ledger.traffic import GATEWAYS, KINDS, Call
 from proxy.dialog.profiles import GATEWAY
 from tests.simulation.nodes.faults import FAULTS, Faults
@@ -49,18 +49,6 @@ class Scenario:
         return f"seed {self.seed} ({'anycast: ' * self.is_anycast}{'+'.join(self.faults)})"
 
 
-class Violation(NamedTuple):
-    """A disagreement between the ledger and the nodes."""
-
-    text: str
-    call: Call | None = None
-
-    def __str__(self) -> str:
-        if self.call is None:
-            return self.text
-        return f"{self.call.number} {'hidden ' * self.call.is_hidden}{self.call.kind}: {self.text}"
-
-
 class Simulation:
     """Two nodes and their users, from the boot until the last CDR."""
 
@@ -87,9 +75,11 @@ class Simulation:
             for name in self.scenario.faults or ("",):
                 self._run_fault(name)
             self._wait_until_idle()
-            if any(each.text == "CDR missing" for each in self._audit_calls()):
+            if self._audit_calls().lacks_cdrs:
                 self._wait(LATE_CDR_S)
-            return [*self._audit_calls(), *self._audit_nodes()]
+            self._trace_cdrs()
+            violations, self.excused_calls = self._audit_calls()
+            return [*violations, *self._audit_nodes()]
         finally:
             for node in self.network.nodes:
                 node.kill()
@@ -128,26 +118,18 @@ class Simulation:
 
     # -- The verdict -------------------------------------------------------------------------------
 
-    def _audit_calls(self) -> Iterator[Violation]:
-        cdrs, self.excused_calls = defaultdict(list), 0
-        for cdr in audit.read_merged_cdrs(
-            node.folder / setup.CDR_FILE for node in self.network.nodes
-        ):
-            self.network.trace(f"CDR {cdr}", call := self.network.traffic.find_call(cdr["callee"]))
-            cdrs[call].append(cdr)
-        for call in self.calls.values():
-            first = call.original or call
-            related = filter(None, (first, first.transfer))
-            has_failed = any(any(audit.find_call_faults(each)) for each in related)
-            found = [*audit.find_call_faults(call)]
-            cdr_faults = [*audit.find_cdr_faults(call, cdrs[call], has_failed)]
-            is_unreplicated = self._had_unreplicated_changes(first)
-            if is_unreplicated or self._alternated_in_split_brain(first):
-                self.excused_calls += bool(found or (is_unreplicated and cdr_faults))
-                found = []
-            if not is_unreplicated:
-                found += cdr_faults
-            yield from (Violation(text, call) for text in found)
+    def _audit_calls(self) -> audit.Verdict:
+        files = [node.folder / setup.CDR_FILE for node in self.network.nodes]
+        traffic = self.network.traffic
+        return audit.judge(
+            traffic, files, self._had_unreplicated_changes, self._alternated_in_split_brain
+        )
+
+    def _trace_cdrs(self) -> None:
+        for node in self.network.nodes:
+            for cdr in audit.read_merged_cdrs([node.folder / setup.CDR_FILE]):
+                call = self.network.traffic.find_call(cdr["callee"])
+                self.network.trace(f"node {node.number} has the CDR {cdr}", call)
 
     def _had_unreplicated_changes(self, call: Call) -> bool:
         """Return True if a node handled the call in the last moment before it lost its peer."""

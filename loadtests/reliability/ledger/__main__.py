@@ -1,0 +1,205 @@
+"""Ledger test: mixed calls through the tutorial's two nodes while faults are injected.
+
+    python -m loadtests.reliability.ledger [--faults move,kill] [--seconds 8] [--keepalived]
+
+Two real servers run the set-up of docs/provider.md in network namespaces (requires root). Phones
+and carriers place local, incoming, outgoing, cancelled, unanswered, topology-hidden and transferred
+calls. At the end, what they saw is compared with both nodes' CDRs, dialogs and call counts.
+
+Faults: calm, move, kill, workers, drain, wipe, isolate, split and spool; see pair.py. A call may
+fail only in a split brain, or if it changed in the last moment before its node was cut off. The
+report counts those calls as excused.
+
+Exit status: 1 if a check fails, 77 if namespaces are not permitted.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import selectors
+import socket
+import sys
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final
+
+from loadtests.machine.namespaces import PHONES, NamespaceNetwork
+from loadtests.reliability.ledger import audit, setup
+from loadtests.reliability.ledger.agent import Agent
+from loadtests.reliability.ledger.pair import ProviderPair
+from loadtests.reliability.ledger.scheduler import Scheduler
+from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, Traffic
+from loadtests.results.command import Report, build_option_parser, run_and_report
+
+DEFAULT_FAULTS: Final = "calm,move,workers,kill,isolate,drain,spool,wipe,split"
+UNREPLICATED_S: Final = 0.2  # on a busy machine, replication can lag this much
+SOCKET_LIFETIME_S: Final = 240.0  # of a phone; longer than any call
+MAX_WAIT_S: Final = 120.0  # after the last fault
+NUMBERS_PER_CALL: Final = 3
+MAX_FAULT_S: Final = 30.0  # beyond its planned duration, to estimate the number of users
+
+
+class Switchboard:
+    """Connects the ledger's user agents to real sockets and to the real clock."""
+
+    def __init__(self, seed: int) -> None:
+        self.scheduler = Scheduler()
+        self.scheduler.now = time.monotonic()
+        self._selector = selectors.DefaultSelector()
+        self._sockets: dict[Agent, socket.socket] = {}
+        self.traffic = Traffic(self.scheduler, self._send, seed)
+        self.message_times: dict[Call | None, list[float]] = defaultdict(list)
+        for agent in self.traffic.agents.values():
+            self._open_socket(agent)
+        self.traffic.on_new_agent = self._open_socket
+
+    def run_until(self, is_done: Callable[[], bool]) -> None:
+        """Exchange messages until a condition holds, which is checked twice a second."""
+        while not is_done():
+            until = time.monotonic() + 0.5
+            while (now := time.monotonic()) < until:
+                ready = self._selector.select(min(self.scheduler.next_time, until) - now)
+                self.scheduler.run_until(time.monotonic())
+                for key, _ in ready:
+                    self._receive(key.data)
+
+    def close(self) -> None:
+        """Close all sockets."""
+        for agent in list(self._sockets):
+            self._close_socket(agent)
+        self._selector.close()
+
+    def _open_socket(self, agent: Agent) -> None:
+        sock = self._sockets[agent] = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        sock.bind(agent.address)
+        self._selector.register(sock, selectors.EVENT_READ, agent)
+        if agent.role == "phone":
+            self.scheduler.call_later(SOCKET_LIFETIME_S, self._close_socket, agent)
+
+    def _close_socket(self, agent: Agent) -> None:
+        with self._sockets.pop(agent) as sock:
+            self._selector.unregister(sock)
+
+    def _send(self, agent: Agent, data: bytes) -> None:
+        self.message_times[self.traffic.find_call_of_message(agent, data)].append(
+            self.scheduler.now
+        )
+        with suppress(OSError, KeyError):  # no node has the address, or the phone is gone
+            self._sockets[agent].sendto(data, (VIRTUAL_IP, 5060))
+
+    def _receive(self, agent: Agent) -> None:
+        with suppress(BlockingIOError, KeyError):
+            agent.receive(self._sockets[agent].recv(65_535))
+
+
+def find_leftovers(pair: ProviderPair) -> Iterator[str]:
+    """Yield the dialogs and call counts that the nodes still have."""
+    for node in pair.nodes:
+        for dialog in node.ctl("dlg_list")["Dialogs"]:
+            if dialog["state"] < 5:
+                yield f"stuck dialog: {dialog['callid']} on node {node.number}"
+        counts = {each["name"]: each["calls"] for each in node.ctl("gateway_list")["Gateways"]}
+        for each in node.ctl("profile_get_values", profile="caller"):
+            counts[each["value"]] = each["count"]
+        for name, calls in counts.items():
+            if calls:
+                yield f"stuck count: {calls} for {name} on node {node.number}"
+
+
+def audit_calls(board: Switchboard, pair: ProviderPair) -> audit.Verdict:
+    """Compare the ledger with the CDR files of both nodes."""
+
+    def was_unreplicated(call: Call) -> bool:
+        times = board.message_times[call]
+        return any(abs(at - cut) <= UNREPLICATED_S for cut in pair.replication_cuts for at in times)
+
+    def was_in_split_brain(call: Call) -> bool:
+        last_at = max(board.message_times[call], default=call.began_at)
+        return any(call.began_at <= end and start <= last_at for start, end in pair.split_brains)
+
+    files = [path for node in pair.nodes for path in node.directory.glob(f"{setup.CDR_FILE}*")]
+    return audit.judge(board.traffic, files, was_unreplicated, was_in_split_brain)
+
+
+def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
+    """Inject the faults one after another, and let the nodes recover in between."""
+    for name in names:
+        print(f"{time.monotonic():.1f} {name}", file=sys.stderr, flush=True)
+        getattr(pair, f"inject_{name}")(seconds)
+        pair.settle()
+
+
+def place_calls(board: Switchboard, pair: ProviderPair, args: argparse.Namespace) -> None:
+    """Place calls for as long as the faults last, and wait until they are over and billed."""
+    pauses = random.Random(args.seed)
+
+    def place_call() -> None:
+        if not faults.done():
+            board.traffic.start_call()
+            board.scheduler.call_later(pauses.expovariate(args.rate), place_call)
+
+    def is_finished() -> bool:
+        if not all(call.is_over for call in board.traffic.calls.values()):
+            return False
+        return not audit_calls(board, pair).lacks_cdrs and not any(find_leftovers(pair))
+
+    with ThreadPoolExecutor(1) as thread:
+        faults = thread.submit(inject_faults, pair, args.faults.split(","), args.seconds)
+        place_call()
+        board.run_until(faults.done)
+    faults.result()
+    deadline = time.monotonic() + MAX_WAIT_S
+    board.run_until(lambda: time.monotonic() > deadline or is_finished())
+
+
+def measure(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+    longest_s = (args.faults.count(",") + 1) * (args.seconds + MAX_FAULT_S)
+    with (
+        NamespaceNetwork() as network,
+        closing(ProviderPair(network, folder, args.keepalived)) as pair,
+        network.in_namespace(PHONES),
+        closing(Switchboard(args.seed)) as board,
+    ):
+        with ThreadPoolExecutor(1) as thread:  # the carriers must respond to health checks
+            users = int(NUMBERS_PER_CALL * args.rate * longest_s)
+            started = thread.submit(pair.start, users)
+            board.run_until(started.done)
+        started.result()
+        place_calls(board, pair, args)
+        verdict = audit_calls(board, pair)
+        problems = [*map(str, verdict.violations), *find_leftovers(pair)]
+        problems += [
+            f"bug: see the log of node {x.number}" for x in pair.nodes if x.count_tracebacks()
+        ]
+    for each in verdict.violations:
+        print(f"{each.call.began_at if each.call else 0:.1f} {each}", file=sys.stderr)
+    calls = board.traffic.calls.values()
+    report = {
+        "calls": len(calls),
+        "answered": sum(bool(call.answered_legs) for call in calls),
+        "excused": verdict.excused_calls,
+        "violations": Counter(each.text.partition(":")[0] for each in verdict.violations),
+        "problems": problems[:20],
+    }
+    return report, not problems
+
+
+def main() -> int:
+    parser = build_option_parser(
+        __doc__,
+        faults=(DEFAULT_FAULTS, "in this order"),
+        seconds=(8.0, "the duration of each fault"),
+        rate=(3.0, "calls per second"),
+        seed=1,
+    )
+    parser.add_argument("--keepalived", action="store_true", help="let keepalived move the address")
+    return run_and_report(measure, parser.parse_args())
+
+
+if __name__ == "__main__":
+    sys.exit(main())

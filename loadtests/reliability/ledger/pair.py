@@ -1,0 +1,284 @@
+"""The two servers of docs/provider.md in network namespaces, with or without keepalived."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Final
+
+from loadtests.machine import processes
+from loadtests.machine.namespaces import PHONES, NamespaceNetwork
+from loadtests.nodes import keepalived
+from loadtests.nodes.servers import NO_LOAD_SHEDDING, ServerFailed, Sipherd, wait_until
+from loadtests.reliability.ledger import setup
+from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
+from loadtests.reliability.ledger.traffic import GATEWAYS, OUR_PREFIX, PHONES_IP, VIRTUAL_IP
+from workers.clusterer.keys import generate_key_pair
+from workers.control.health import HealthStatus, check_health
+from workers.storage.setup import create_tables, run_in_db_transaction
+from workers.storage.subscribers import with_password, write_users
+
+ROUTER_IP: Final = "192.0.2.1"
+PATIENCE_S: Final = 60.0
+
+
+class ProviderNode(Sipherd):
+    """One of the two servers, with the programs that manage its virtual IP."""
+
+    def __init__(self, network: NamespaceNetwork, folder: Path, number: int) -> None:
+        folder.mkdir()
+        super().__init__(folder, port=5060)
+        self.network, self.number = network, number
+        self.public_key = generate_key_pair(folder / "cluster.key")
+        self.cdr_file = folder / setup.CDR_FILE
+        self.database_url = f"sqlite:///{self.runtime_dir}/sipherd.db"
+        self._helpers: list[subprocess.Popen[bytes]] = []
+        network.run_ip_command(number, "addr", "add", f"{setup.NODE_IPS[number]}/24", "dev", "eth0")
+        network.run_ip_command(number, "route", "add", "default", "via", ROUTER_IP)
+
+    def configure(self, peer: ProviderNode) -> None:
+        """Write the configuration and the policy, and create the database."""
+        text = setup.build_config(self.number, self.directory, peer.public_key)
+        self.config_path.write_text(f"{text}[workers]\nudp = 2\n{NO_LOAD_SHEDDING}")
+        (self.directory / "routing.py").write_text(setup.build_policy())
+        create_tables(self.database_url)
+
+    def add_users(self, count: int) -> None:
+        """Add the users with the first `count` numbers of the ledger."""
+        names = [f"{OUR_PREFIX}{serial:05}" for serial in range(1, count + 1)]
+        users = [with_password(name, DOMAIN, DOMAIN, PASSWORD, False) for name in names]
+        run_in_db_transaction(
+            self.database_url, lambda db: [each.value for each in write_users(db, users, False)]
+        )
+
+    def erase_disk(self) -> None:
+        """Empty `runtime_dir`, and create the database again as the manual says."""
+        shutil.rmtree(self.runtime_dir)
+        self.runtime_dir.mkdir()
+        create_tables(self.database_url)
+
+    def command(self) -> list[str]:
+        return self.network.command_in_namespace(self.number, super().command())
+
+    def wait_until_healthy(self) -> None:
+        """Wait until the node serves and is synchronised."""
+        if not wait_until(lambda: self._health() is HealthStatus.SERVING, PATIENCE_S, 0.2):
+            raise ServerFailed(f"node {self.number}: {check_health(self.runtime_dir).reason}")
+
+    def _health(self) -> HealthStatus:
+        return check_health(self.runtime_dir).status
+
+    # -- The virtual IP ----------------------------------------------------------------------------
+
+    @property
+    def has_address(self) -> bool:
+        """True if the virtual IP is on this node's interface."""
+        words = self.network.command_in_namespace(self.number, ["ip", "-o", "address"])
+        return f" {VIRTUAL_IP}/".encode() in subprocess.check_output(words)
+
+    def set_address(self, is_present: bool) -> None:
+        """Add or remove the virtual IP."""
+        if is_present != self.has_address:
+            action = "add" if is_present else "del"
+            self.network.run_ip_command(
+                self.number, "addr", action, f"{VIRTUAL_IP}/24", "dev", "eth0"
+            )
+
+    def announce_address(self) -> None:
+        """Make the router send the virtual IP's traffic here, as a gratuitous ARP does."""
+        words = ["cat", "/sys/class/net/eth0/address"]
+        mac = subprocess.check_output(self.network.command_in_namespace(self.number, words))
+        self.network.run_ip_command(
+            PHONES, "neigh", "replace", VIRTUAL_IP, "lladdr", mac.decode().strip(), "dev", "br0"
+        )
+
+    def set_switch_port(self, *options: str) -> None:
+        """Change the node's port on the bridge, with options of `ip link set`."""
+        self.network.run_ip_command(PHONES, "link", "set", f"node{self.number}", *options)
+
+    def start_keepalived(self) -> None:
+        """Start keepalived and `tell-keepalived` from the shipped files."""
+        folder = self.directory
+        texts = {
+            "keepalived.conf": keepalived.build_keepalived_config(VIRTUAL_IP),
+            "tell-keepalived": keepalived.SHIPPED.with_name("tell-keepalived").read_text(),
+        }
+        for name, text in texts.items():
+            local = text.replace("/run/sipherd-health", f"{folder}/health")
+            program = f"{sys.executable} -m workers"
+            (folder / name).write_text(local.replace("/opt/sipherd/bin/sipherd", program))
+        for stale in (*folder.glob("*.pid"), folder / "health"):
+            stale.unlink(missing_ok=True)
+        commands = (
+            ["sh", f"{folder}/tell-keepalived", "-c", str(self.config_path)],
+            [
+                *("keepalived", "--vrrp", "--dont-fork", "--log-console", "--no-syslog"),
+                *(f"--use-file={folder}/keepalived.conf", f"--pid={folder}/keepalived.pid"),
+                f"--vrrp_pid={folder}/vrrp.pid",
+            ],
+        )
+        with (folder / "keepalived.log").open("ab") as log:
+            for words in commands:
+                command = self.network.command_in_namespace(self.number, words)
+                self._helpers.append(
+                    subprocess.Popen(command, cwd=self.root, stdout=log, stderr=log)
+                )
+
+    def stop_keepalived(self, is_clean: bool) -> None:
+        """Stop keepalived. Only after a clean stop has it released the virtual IP."""
+        if is_clean and self._helpers:
+            self._helpers[-1].terminate()
+            self._helpers[-1].wait(PATIENCE_S)
+        while self._helpers:
+            helper = self._helpers.pop()
+            if helper.poll() is None:
+                processes.kill_tree(helper.pid)
+                helper.wait()
+
+
+class ProviderPair:
+    """Both servers, and the faults that the ledger test injects into them."""
+
+    def __init__(self, network: NamespaceNetwork, folder: Path, uses_keepalived: bool) -> None:
+        for address in (f"{ROUTER_IP}/24", PHONES_IP, *GATEWAYS.values()):
+            network.run_ip_command(PHONES, "addr", "add", address, "dev", "br0")
+        self.nodes = [ProviderNode(network, folder / str(each), each) for each in setup.NODE_IPS]
+        self.active, self.standby = self.nodes
+        self._uses_keepalived = uses_keepalived
+        # in monotonic time: when replication was cut, and when both nodes received traffic
+        self.replication_cuts: list[float] = []
+        self.split_brains: list[tuple[float, float]] = []
+
+    def start(self, users: int) -> None:
+        """Start both servers, and wait until the standby has the users."""
+        self.active.configure(self.standby)
+        self.standby.configure(self.active)
+        self.active.add_users(users)
+        for node in self.nodes:
+            self._boot(node)
+        if not self._uses_keepalived:
+            self._give_address_to(self.active)
+        self.settle()
+
+    def close(self) -> None:
+        """Kill every process of both nodes."""
+        for node in self.nodes:
+            node.stop_keepalived(is_clean=False)
+            node.kill_everything()
+
+    def settle(self) -> None:
+        """Wait until both nodes are healthy and exactly one has the virtual IP."""
+        for _ in range(2):  # the second pass notices users that are still being copied
+            time.sleep(1.0)
+            for node in self.nodes:
+                node.wait_until_healthy()
+        if not wait_until(lambda: sum(x.has_address for x in self.nodes) == 1, PATIENCE_S, 0.2):
+            raise ServerFailed("the virtual IP is not on exactly one node")
+        self.active, self.standby = sorted(self.nodes, key=lambda node: not node.has_address)
+
+    def _boot(self, node: ProviderNode) -> None:
+        node.set_switch_port("master", "br0")
+        node.spawn()
+        if self._uses_keepalived:
+            node.start_keepalived()
+
+    def _give_address_to(self, node: ProviderNode) -> None:
+        for each in sorted(self.nodes, key=lambda each: each is node):
+            each.set_address(each is node)
+        node.announce_address()
+
+    def _act_as_keepalived(self, holder: ProviderNode, delay_s: float = 0.0) -> None:
+        if not self._uses_keepalived:
+            time.sleep(delay_s)
+            self._give_address_to(holder)
+
+    def _power_off(self, node: ProviderNode) -> None:
+        self.replication_cuts.append(time.monotonic())
+        node.set_switch_port("nomaster")
+        node.stop_keepalived(is_clean=False)
+        node.kill_everything()
+        node.set_address(False)
+
+    # -- Faults; each lasts about `seconds` --------------------------------------------------------
+
+    def inject_calm(self, seconds: float) -> None:
+        """Do nothing."""
+        time.sleep(seconds)
+
+    def inject_move(self, seconds: float) -> None:
+        """Move the virtual IP, while both servers keep running."""
+        self.active.stop_keepalived(is_clean=True)
+        self._act_as_keepalived(self.standby)
+        time.sleep(seconds)
+        if self._uses_keepalived:
+            self.active.start_keepalived()
+
+    def inject_kill(self, seconds: float) -> None:
+        """Cut the power of the active node."""
+        self._power_off(self.active)
+        self._act_as_keepalived(self.standby, 0.8)
+        time.sleep(seconds)
+        self._boot(self.active)
+
+    def inject_workers(self, seconds: float) -> None:
+        """Kill each worker of the active node."""
+        for pid in self.active.worker_pids():
+            processes.kill_tree(pid)
+            time.sleep(seconds / 2)
+
+    def inject_drain(self, seconds: float) -> None:
+        """Stop the active server cleanly."""
+        self._act_as_keepalived(self.standby)
+        self.active.stop(PATIENCE_S)
+        time.sleep(seconds)
+        self.active.spawn()
+
+    def inject_wipe(self, seconds: float) -> None:
+        """Replace the disk of the standby."""
+        self._power_off(self.standby)
+        self.standby.erase_disk()
+        time.sleep(seconds)
+        self._boot(self.standby)
+
+    def inject_isolate(self, seconds: float) -> None:
+        """Unplug the standby, which then takes the virtual IP as well."""
+        self.standby.set_switch_port("nomaster")
+        time.sleep(0.8)
+        if not self._uses_keepalived:
+            self.standby.set_address(True)
+        time.sleep(seconds)
+        self.standby.set_switch_port("master", "br0")
+        self._act_as_keepalived(self.active, 0.3)
+
+    def inject_split(self, seconds: float) -> None:
+        """Cut the link between the nodes. The router alternates between them."""
+        began_at = time.monotonic()
+        self.replication_cuts.append(began_at)
+        for node in self.nodes:
+            node.set_switch_port("type", "bridge_slave", "isolated", "on")
+        for node in (self.standby, self.active, self.standby):
+            if not self._uses_keepalived:
+                node.set_address(True)
+                node.announce_address()
+            time.sleep(seconds / 3)
+        for node in self.nodes:
+            node.set_switch_port("type", "bridge_slave", "isolated", "off")
+        self._act_as_keepalived(self.active, 0.3)
+        self.settle()
+        self.split_brains.append((began_at, time.monotonic()))
+
+    def inject_spool(self, seconds: float) -> None:
+        """Make the active node's CDR file unwritable. keepalived must move the virtual IP."""
+        file = self.active.cdr_file
+        file.touch()
+        file.rename(f"{file}.{time.monotonic_ns()}")
+        file.mkdir()
+        if self._uses_keepalived and not wait_until(
+            lambda: self.standby.has_address, PATIENCE_S, 0.2
+        ):
+            raise ServerFailed("the virtual IP stays with a node that cannot write CDRs")
+        time.sleep(seconds)
+        file.rmdir()
