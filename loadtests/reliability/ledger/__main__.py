@@ -183,6 +183,7 @@ def measure(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
         "calls": len(calls),
         "answered": sum(bool(call.answered_legs) for call in calls),
         "excused": verdict.excused_calls,
+        "superseded_cdrs": verdict.superseded_cdrs,
         "violations": Counter(each.text.partition(":")[0] for each in verdict.violations),
         "problems": problems[:20],
     }

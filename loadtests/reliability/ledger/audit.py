@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
 from loadtests.reliability.ledger.traffic import KINDS, Call, Traffic
+from proxy.dialog.supersession import cdr_identity, cdr_rank
 
 RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
 # The longest that a failover may delay a message: the outage and the next retransmission.
@@ -37,6 +38,7 @@ class Verdict(NamedTuple):
 
     violations: list[Violation]
     excused_calls: int  # calls that went wrong in a way that the manual allows
+    superseded_cdrs: int  # that `sipherd cdr merge` drops in favour of a different one
 
     @property
     def lacks_cdrs(self) -> bool:
@@ -60,8 +62,9 @@ def judge(
         was_in_split_brain: Tells whether both nodes handled a call while they were disconnected.
             Such a call may fail, but it must have one CDR.
     """
-    cdrs = defaultdict(list)
-    for cdr in read_merged_cdrs(cdr_files):
+    written, cdrs = read_cdrs(cdr_files), defaultdict(list)
+    merged = {cdr_identity(cdr): cdr for cdr in sorted(written, key=cdr_rank)}
+    for cdr in merged.values():
         cdrs[traffic.find_call(cdr["callee"])].append(cdr)
     violations, excused = [], 0
     for call in traffic.calls.values():
@@ -75,7 +78,7 @@ def judge(
         elif call_faults and was_in_split_brain(first):
             found, excused = cdr_faults, excused + 1
         violations += [Violation(text, call) for text in found]
-    return Verdict(violations, excused)
+    return Verdict(violations, excused, len(written) - len(merged))
 
 
 def find_call_faults(call: Call) -> Iterator[str]:
@@ -166,7 +169,7 @@ def _summarize(cdr: Cdr) -> str:
     return " ".join(str(cdr[name]) for name in ("did", "code", "duration", "reason", "gateways"))
 
 
-def read_merged_cdrs(paths: Iterable[Path]) -> list[Cdr]:
-    """Read the CDR files of all nodes, and merge them as the manual says."""
-    lines = {line for path in paths if path.exists() for line in path.read_text().splitlines()}
+def read_cdrs(paths: Iterable[Path]) -> list[Cdr]:
+    """Read CDR files. A line that several nodes have written alike is returned once."""
+    lines = {line for path in paths if path.is_file() for line in path.read_text().splitlines()}
     return [json.loads(line) for line in sorted(lines)]

@@ -43,6 +43,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--hidden", type=float, default=0.25, help="share with topology hiding")
     parser.add_argument("--trace", action="store_true", help="print the failed calls' messages")
     parser.add_argument("--full", action="store_true", help="with --trace: whole messages")
+    parser.add_argument("--verbose", action="store_true", help="also list what is tolerated")
     return parser.parse_args()
 
 
@@ -69,16 +70,19 @@ def main() -> int:
             if asked.layout:
                 scenario = replace(scenario, is_anycast=asked.layout == "anycast")
             simulation = Simulation(scenario, machine, Path(folder), asked.trace)
-            violations = simulation.run()
+            violations, excused, superseded = simulation.run()
             if asked.trace:
                 print_trace(simulation, violations, asked.full)
             for each in violations:
                 print(f"{scenario}: {each}", flush=True)
+            if asked.verbose and (excused or superseded):
+                print(f"{scenario}: {excused} calls excused, {superseded} CDRs superseded")
             totals.update(
                 seeds=1,
                 failed_seeds=int(bool(violations)),
                 calls=len(simulation.calls),
-                excused_calls=simulation.excused_calls,
+                excused_calls=excused,
+                superseded_cdrs=superseded,
             )
     print(", ".join(f"{name.replace('_', ' ')}: {count}" for name, count in totals.items()))
     return 1 if totals["failed_seeds"] else 0

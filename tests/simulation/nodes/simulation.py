@@ -64,10 +64,9 @@ class Simulation:
         ]
         self.faults = Faults(network, scenario.is_anycast)
         self.calls = network.traffic.calls
-        self.excused_calls = 0
 
-    def run(self) -> list[Violation]:
-        """Run the scenario and return its violations."""
+    def run(self) -> audit.Verdict:
+        """Run the scenario, and audit the calls and the nodes."""
         try:
             for node in self.network.nodes:
                 node.start()
@@ -78,8 +77,9 @@ class Simulation:
             if self._audit_calls().lacks_cdrs:
                 self._wait(LATE_CDR_S)
             self._trace_cdrs()
-            violations, self.excused_calls = self._audit_calls()
-            return [*violations, *self._audit_nodes()]
+            verdict = self._audit_calls()
+            verdict.violations.extend(self._audit_nodes())
+            return verdict
         finally:
             for node in self.network.nodes:
                 node.kill()
@@ -127,7 +127,7 @@ class Simulation:
 
     def _trace_cdrs(self) -> None:
         for node in self.network.nodes:
-            for cdr in audit.read_merged_cdrs([node.folder / setup.CDR_FILE]):
+            for cdr in audit.read_cdrs([node.folder / setup.CDR_FILE]):
                 call = self.network.traffic.find_call(cdr["callee"])
                 self.network.trace(f"node {node.number} has the CDR {cdr}", call)
 
