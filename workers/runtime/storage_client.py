@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import select
 import time
+from functools import cached_property
 from typing import Final, NamedTuple
 
 import orjson
@@ -112,12 +113,16 @@ class StorageClient:
     def __init__(self, child: ChildProcessContext, worker: WorkerContext, first: int = 0) -> None:
         self.child = child
         self.worker = worker
-        self.mailbox = storage_mailbox(child)
         self.wait_s = child.config.storage.wait_seconds
         self.is_enabled = child.config.needs_storage_process
         self.number = first & QUERY_NUMBER_MASK
         self.open_queries: dict[int, InFlightStorageQuery] = {}
         worker.internal_messages[int(InternalMessage.STORAGE_RESULT)] = self.on_result_part
+
+    @cached_property
+    def mailbox(self) -> Mailbox:
+        """The mailbox of the storage process."""
+        return storage_mailbox(self.child)
 
     def query(self, kind: int, fields: Fields, pending: Pending, seconds: float = 0.0) -> None:
         """Send a query; `pending` finishes with a `StorageResult`, or as `TIMED_OUT` after
