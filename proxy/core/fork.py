@@ -452,6 +452,9 @@ class Fork(BranchOwner):
                 self.cancel_reason = REASON_REJECTED % (status, reason_phrase(status))
                 self._cancel_open_branches(now)
         if self.open_branches == 0 and not self.final_status:
+            if self.calls is not None and self.calls.is_finished_elsewhere(self):
+                self.drop_silently()
+                return
             if self._unresponsive_branches():
                 # before `_yield_to_peer`, which stops dialog updates
                 self._report_branch_ended(branch, message)

@@ -239,6 +239,14 @@ class DialogObserver:
         """Return True if another worker or node now handles the call of an unfinished fork."""
         return False
 
+    def is_finished_elsewhere(self, fork: Any) -> bool:
+        """Return True if a fork's call has got its final response through another node."""
+        return False
+
+    def may_miss_calls(self) -> bool:
+        """Return True while a peer node may have calls that have not been replicated here."""
+        return False
+
     def resume_call(self, message: Message, data: bytes, source: Address, listener: int) -> bool:
         """Take over the call in setup that a response or CANCEL without a transaction belongs to.
 

@@ -246,7 +246,7 @@ def _forward_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
 
 
 def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> bool:
-    """Forward an ACK or CANCEL statelessly; return False if it has no destination."""
+    """Forward an ACK or CANCEL statelessly; return False if it belongs to no call."""
     calls = request.worker.features.dialogs
     if (
         calls is not None
@@ -275,7 +275,8 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
     breadth = request.relaying.max_breadth() // len(targets) if targets else 0
     if breadth < 1 or not request.passes_loop_checks():
         request.worker.counters.add(DROP_REQUESTS, 1)
-        return False
+        # Without a 481, the caller retransmits its CANCEL until the call's record may be here.
+        return request.method == "CANCEL" and calls is not None and calls.may_miss_calls()
     for target in targets:
         _send_to_target(request, target, breadth)
     return True

@@ -56,6 +56,8 @@ class StoredRequestRecovery:
         """Drop or take over requests after a failover, and delete expired stored requests."""
         if self.watcher is not None:
             self.watcher.poll()
+            if self.takeover is not None:
+                self.takeover.tick()
         if self.core.worker.now >= self.swept_at + SWEEP_S:
             self.swept_at = self.core.worker.now
             if self.kept.table.count:

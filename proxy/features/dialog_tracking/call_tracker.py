@@ -28,6 +28,7 @@ from proxy.dialog.ended_call import user_at_host
 from proxy.dialog.layout import (
     ANONYMOUS_FROM,
     AT_ANSWERED,
+    AT_END_REASON,
     AT_FLAGS,
     AT_INVITE_CSEQ,
     AT_LEGS,
@@ -73,6 +74,7 @@ from proxy.features.dialog_tracking.unreplicated import recover_unreplicated_dia
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.features.topology_hiding.glare import reply_locally_if_needed
 from proxy.registrar.lookup import Target
+from proxy.shm.cluster_page import PEERS_IN_SYNC
 from proxy.shm.named_values import encode_pairs
 from proxy.sip.address import Address
 from proxy.sip.header_ids import (
@@ -97,6 +99,7 @@ UNCONFIRMED = int(DialogState.UNCONFIRMED)
 DELETED = int(DialogState.DELETED)
 NOTHING = b""
 FAILED = int(EndReason.FAILED)
+BY_CANCEL = int(EndReason.CANCELLED)
 SUBSCRIPTION_METHODS = ("NOTIFY", "SUBSCRIBE", "REFER")
 # result of `BridgeManager.on_in_dialog_request` for a request that is forwarded normally
 FORWARD_NORMALLY = 1
@@ -263,6 +266,20 @@ class CallTracker(DialogObserver):
     def is_taken_over(self, fork: BranchOwner) -> bool:
         """Return True if another worker or node now handles a fork's unanswered call."""
         return self.takeover is not None and self.takeover.is_taken_over(fork)
+
+    def is_finished_elsewhere(self, fork: Any) -> bool:
+        """Return True if a fork's call has got its final response through another node."""
+        dialog, store = fork.relay.dialog, self.tracker.store
+        if not store.rules.replicated or store.rules.anycast or fork.is_in_dialog or dialog is None:
+            return False
+        record = store.read_record(dialog.key)[0]
+        if record is None or format_dialog_id(record) != dialog.did or get_u64(record, AT_ANSWERED):
+            return True
+        return record[AT_STATE] == DELETED and get_u16(record, AT_END_REASON) in (FAILED, BY_CANCEL)
+
+    def may_miss_calls(self) -> bool:
+        """Return True while a peer node may have calls that have not been replicated here."""
+        return self.tracker.store.peer_state() != PEERS_IN_SYNC
 
     def resume_call(self, message: Message, data: bytes, source: Address, listener: int) -> bool:
         """Take over the call in setup that a message belongs to; return False if there is none."""
@@ -501,6 +518,8 @@ class CallTracker(DialogObserver):
             return
         dialog = self._find_initial_dialog(response) if method == "INVITE" else None
         if dialog is None:
+            if method == "INVITE" and status >= 300:
+                self.tracker.on_unknown_failure(response, parse_via(response.values(VIA)[1]).branch)
             self._track_in_dialog_response(response, source)
             return
         ours: Address = self.worker.identity.listeners[listener]

@@ -32,6 +32,7 @@ from proxy.transaction.timers import TimerOwner
 
 CHECK_INTERVAL_S: Final = 0.1
 MAX_REPLAY_S: Final = 4.0  # for the policy's lookups; then the call continues without the policy
+MIN_TIMEOUT_S: Final = 1.5  # time for a response to the retransmitted INVITE, which may be a 2xx
 MAX_HELD_MESSAGES: Final = 16  # further ones are dropped, and their senders retransmit them
 
 
@@ -144,7 +145,7 @@ class CallReplay(TimerOwner):
         outcome = request.outcome
         if fork.open_branches and deadline_ms and outcome is not None:
             # Whole seconds keep the number of timer queues small.
-            left_s = max(round((deadline_ms - worker.wall_ms) / 1_000), CHECK_INTERVAL_S)
+            left_s = max(round((deadline_ms - worker.wall_ms) / 1_000), MIN_TIMEOUT_S)
             outcome.set_timeout(fork, left_s, worker.now)
         fork.deadline_ms = deadline_ms
         if not (request.replay or self.cancel_reason is None or self._waits_for_media()):

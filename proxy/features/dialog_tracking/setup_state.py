@@ -5,8 +5,8 @@ or cancel the call. It is a sequence of blocks, one for the call and one for eac
 are little-endian, and a string is a u16 length and its bytes. Later versions may append to a block.
 
     call    0 u16 block length   2 u16 owning node    4 u32 PID of the owning worker
-            8 u16 listener      10 u8 cancelled
-           11 strings: source address, the INVITE as received, the Reason headers of the CANCEL
+            8 u16 listener      10 u8 cancelled      11 u8 takeovers since the last change
+           12 strings: source address, the INVITE as received, the Reason headers of the CANCEL
     branch  0 u16 block length   2 u16 number of its `relay()`   4 u16 failure status, 0 if open
             6 u16 listener       8 u16 Max-Breadth   10 u32 CSeq, 0 if unchanged
            14 u32 methods of the contact             18 u64 sent at ms   26 u64 deadline ms
@@ -36,7 +36,7 @@ if not cython.compiled:
 
 FIELD = b"branches"  # the name of the dialog record's extension field
 MAX_SETUP_BYTES = 16_384  # a call with a larger state is not resumed
-CALL_HEADER_BYTES = 11
+CALL_HEADER_BYTES = 12
 BRANCH_HEADER_BYTES = 34
 NOTHING = b""
 _buffer = bytearray(MAX_SETUP_BYTES + BRANCH_HEADER_BYTES)
@@ -70,6 +70,7 @@ class SetupState:
         self.owner: tuple[int, int] = (get_u16(call, 2), get_u32(call, 4))  # node and PID
         self.listener: int = get_u16(call, 8)
         self.cancelled = call[10] > 0
+        self.takeovers = call[11]
         self.source: Address = address_from_sockaddr(source)
         self.branches = [StoredBranch(block) for block in branches]
 
@@ -98,6 +99,7 @@ def claim_setup_state(dialog: Dialog, node: int, process: int) -> None:
             return {}
         put_u16(draft, 2, node)
         put_u32(draft, 4, process)
+        draft[11] = min(draft[11] + 1, 0xFF)
         return {FIELD: bytes(draft)}
 
     dialog.update_extensions(with_new_owner)
@@ -146,7 +148,7 @@ def _encode(request: ServerRequest, fork: Any, process: int) -> bytes:
     put_u16(p, 2, request.worker.dialogs.store.rules.node)  # type: ignore[union-attr]
     put_u32(p, 4, process)
     put_u16(p, 8, fork.server.listener)  # `LOCAL_LISTENER` for the INVITE of a transfer
-    p[10] = fork.cancelled
+    p[10], p[11] = fork.cancelled, 0
     at = _put_string(p, CALL_HEADER_BYTES, request.source.sockaddr)
     at = _put_string(p, at, request.datagram)
     at = call_end = _put_string(p, at, fork.cancel_reason if fork.cancelled else NOTHING)

@@ -4,11 +4,15 @@ A call's setup state names its owner. A worker takes a call over when it starts,
 becomes active for the call's sharing tag, or when it receives a message of the call and has no
 transaction for it. The former owner drops its fork silently when its node loses the virtual IP, or
 at the latest when a timer makes it read the record.
+
+A node that may be cut off from the network draws no conclusion from a timeout. It drops the fork
+and replays it once, which retransmits the INVITE as a probe. If no SIP message arrives even then,
+the call waits until one does.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Final
 
@@ -35,25 +39,28 @@ from proxy.features.dialog_tracking.setup_state import (
     claim_setup_state,
     load_setup_state,
 )
-from proxy.shm.cluster_page import SharedClusterState
+from proxy.shm.cluster_page import PEERS_CUT_OFF, PEERS_IN_SYNC, SharedClusterState
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.words import get_u16, get_u32, get_u64
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.sip.scanner import hash_call_id
 from proxy.transaction.states import TransactionState
+from proxy.transaction.timers import NEVER
 
 SCAN_BATCH_ROWS: Final = 500
 EARLY: Final = int(DialogState.EARLY)
 MAX_OVERDUE_MS: Final = 32_000  # this long after its ring timeout, a caller has given up
-FINAL_RESPONSE_REASONS: Final = (EndReason.FAILED, EndReason.CANCELLED)
+MAX_TAKEOVERS: Final = 8  # of a call that makes no progress; its replay may be what crashes workers
+RESCAN_AFTER_S: Final = 1.0  # the former owner's last records may arrive after the tag has moved
 
 
 class VirtualIpWatcher:
     """Drops one worker's unanswered INVITEs when the virtual IP that they came to has moved.
 
-    `addresses` has the virtual IP of each sharing tag that follows one. `on_change` is called
-    after any change of a tag, to resume the calls for which this node is now responsible.
+    Its running transfers are stopped too. `addresses` has the virtual IP of each sharing tag that
+    follows one. `on_change` is called after any change of a tag, to resume the calls for which this
+    node is now responsible.
     """
 
     def __init__(
@@ -85,6 +92,7 @@ class VirtualIpWatcher:
         moved = {tag for tag, epoch in before.items() if self.active_epochs.get(tag) != epoch}
         if moved:
             self._drop_invites({self.addresses[tag] for tag in moved})
+            self._stop_transfers(moved)
         self.on_change()
 
     def _drop_invites(self, hosts: set[bytes]) -> None:
@@ -100,12 +108,21 @@ class VirtualIpWatcher:
             ):
                 drop_request(request)
 
+    def _stop_transfers(self, tags: set[bytes]) -> None:
+        calls = self.worker.features.get(CallTracker)
+        for key, transfer in [*calls.bridges.transfers.items()] if calls and calls.bridges else ():
+            dialog = transfer.bridges.load_dialog(key)
+            if dialog is None or read_dialog_string(dialog.encoded_record, SHARING_TAG) in tags:
+                if transfer.target_request is not None:
+                    drop_request(transfer.target_request)
+                transfer.stop_running_on_worker()
+
 
 def drop_request(request: ServerRequest) -> None:
     """Stop an unanswered INVITE's policy and transactions without any effect on the call."""
     if request.context is not None:
         request.context.drop_silently()
-    elif request.server is not None:
+    elif request.server is not None and not request.answered:
         request.worker.layer.abandon_transaction(request.server)
         request.on_peer_takeover()
 
@@ -146,6 +163,10 @@ class CallTakeover:
         self.handles_call = handles_call
         self.watcher: VirtualIpWatcher | None = None
         self.replays: dict[bytes, CallReplay] = {}  # those in progress, by dialog key
+        self.dropped_keys: set[bytes] = set()  # calls that this node may have to resume again
+        self.probed_keys: set[bytes] = set()  # calls that were resumed again while cut off
+        self.peer_state = PEERS_IN_SYNC
+        self.rescan_at = NEVER
         self.calls.takeover, self.calls.process = self, process
 
     # -- losing calls -----------------------------------------------------------------------------
@@ -157,28 +178,45 @@ class CallTakeover:
             return False  # anycast nodes share a call by who receives its responses
         if self.watcher is not None:
             self.watcher.poll()
-        if fork.final_status:
+        if fork.final_status or self.calls.is_finished_elsewhere(fork):
             return True
-        record = self.store.read_record(dialog.key)[0]
-        if record is None or format_dialog_id(record) != dialog.did:
-            return rules.replicated
-        state = load_setup_state(record)
-        if state is not None and record[AT_STATE] <= EARLY:
-            return state.owner != self.owner
-        if get_u64(record, AT_ANSWERED):
-            return rules.replicated
-        return rules.replicated and get_u16(record, AT_END_REASON) in FINAL_RESPONSE_REASONS
+        state = load_setup_state(self.store.read_record(dialog.key)[0] or dialog.encoded_record)
+        if state is None:
+            return False
+        is_dropped = state.owner != self.owner
+        if not is_dropped and self._resumable_state(dialog) is not None:
+            is_dropped = self.store.peer_state() == PEERS_CUT_OFF
+        if is_dropped and (state.owner == self.owner or state.owner[0] != rules.node):
+            self.dropped_keys.add(dialog.key)
+        return is_dropped
 
     # -- taking calls over ------------------------------------------------------------------------
 
+    def tick(self) -> None:
+        """Resume the calls that could not be resumed before; call this several times a second."""
+        before, self.peer_state = self.peer_state, self.store.peer_state()
+        has_caught_up = self.peer_state == PEERS_IN_SYNC and before != PEERS_IN_SYNC
+        if has_caught_up or self.worker.now >= self.rescan_at:
+            self.rescan_at = NEVER
+            self._resume_calls(self._keys_of_unanswered_calls())
+        if self.peer_state != PEERS_CUT_OFF:
+            self.probed_keys.clear()
+        if self.dropped_keys and (keys := self.dropped_keys - self.probed_keys):
+            self.dropped_keys -= keys
+            self.probed_keys |= keys
+            self._resume_calls(keys)
+
     def resume_orphaned_calls(self) -> None:
         """Take over the calls in setup that this node is responsible for and no worker has."""
-        keys = [
-            key
-            for rows in iter_batches(self.store.table.scan, SCAN_BATCH_ROWS)
-            for key, record in rows
-            if record[AT_STATE] <= EARLY
-        ]
+        if self.store.rules.replicated:
+            self.rescan_at = self.worker.now + RESCAN_AFTER_S
+        self._resume_calls(self._keys_of_unanswered_calls())
+
+    def _keys_of_unanswered_calls(self) -> list[bytes]:
+        batches = iter_batches(self.store.table.scan, SCAN_BATCH_ROWS)
+        return [key for rows in batches for key, record in rows if record[AT_STATE] <= EARLY]
+
+    def _resume_calls(self, keys: Iterable[bytes]) -> None:
         for key in keys:
             try:
                 dialog = self.calls.tracker.get_dialog(key)
@@ -242,7 +280,8 @@ class CallTakeover:
         state = load_setup_state(record) if record[AT_STATE] <= EARLY else None
         if state is None or not state.branches or get_u32(record, AT_DUE) <= worker.wall:
             return None
-        if 0 < state.branches[-1].deadline_ms < worker.wall_ms - MAX_OVERDUE_MS:
+        is_overdue = 0 < state.branches[-1].deadline_ms < worker.wall_ms - MAX_OVERDUE_MS
+        if is_overdue or state.takeovers >= MAX_TAKEOVERS:
             return None
         listener_count = len(worker.identity.listeners)
         return state if all(each.listener < listener_count for each in state.branches) else None

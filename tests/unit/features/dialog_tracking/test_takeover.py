@@ -1,0 +1,355 @@
+"""Tests for continuing a call in setup on another worker, and for dropping it on the former one."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.record import dialog_key
+from proxy.features.auth.authentication import Authentication
+from proxy.features.dialog_tracking.setup_state import (
+    FIELD,
+    SetupState,
+    claim_setup_state,
+    load_setup_state,
+)
+from proxy.features.dialog_tracking.takeover import MAX_TAKEOVERS, CallTakeover, VirtualIpWatcher
+from proxy.features.gateways.failover import Gateways
+from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_CUT_OFF, PEERS_IN_SYNC, SharedClusterState
+from tests.support.features.gateway_calls import TRUNK, calls_on, challenge, requests, responses
+from workers.testing.fake_worker import Sent
+from workers.testing.policy_kit import PolicyKit
+
+POLICY = """
+import sipherd
+
+@sipherd.on_request("INVITE")
+async def call(request):
+    if "X-Auth" in request.headers and not await request.authorize():
+        return
+    if "X-Hide" in request.headers:
+        request.hide_topology(call_id=True)
+    if request.uri.user.startswith("+"):
+        if not (await request.relay_to("trunk")).ok:
+            await request.relay_to("voicemail")
+    elif request.uri.user == "strict" and not request.lookup():
+        request.reply(404)
+    elif not (await request.follow_redirect(await request.relay(request.lookup(), timeout=20))).ok:
+        await request.relay_to("voicemail")
+"""
+NORTH, SOUTH, VOICEMAIL, BOB = "192.0.2.50", "192.0.2.51", "192.0.2.60", "192.0.2.2"
+VIRTUAL_IP = b"192.0.2.100"
+
+
+class Node(PolicyKit):
+    """A simulated proxy whose worker can be replaced, and whose virtual IP can move."""
+
+    def __init__(self, folder: Path) -> None:
+        (folder / "routing.py").write_text(POLICY)
+        voicemail = {"members": {"box": {"uri": f"sip:{VOICEMAIL}"}}}
+        super().__init__(
+            folder / "routing.py",
+            domains=["example.com"],
+            listeners=["192.0.2.100:5060"],
+            users={"alice": "secret"},
+            gateways={**TRUNK, "voicemail": voicemail},
+        )
+        self.register("sip:bob@example.com", f"sip:bob@{BOB}")
+        self.cluster = SharedClusterState.create(None, 1, ["vip"])
+        self.cluster.set_sharing_tag_state(b"vip", 1, True)
+        self._install(process=100)
+
+    def _install(self, process: int) -> None:
+        core = self.world.core
+        self.takeover = CallTakeover(core, process)
+        store = self.takeover.store
+        store.cluster, store.rules.tag, store.rules.replicated = self.cluster, b"vip", True
+        self.watcher = self.takeover.watcher = VirtualIpWatcher(
+            core, self.cluster, {b"vip": VIRTUAL_IP}, self.takeover.resume_orphaned_calls
+        )
+
+    def crash(self, resumes: bool = True) -> list[Sent]:
+        """Replace the worker, and return what the new one sends at its start."""
+        old = self.world.worker.features
+        self.world.start_worker()
+        for kind in (Gateways, Authentication):
+            self.world.worker.features[kind] = old[kind]
+        self._install(self.takeover.owner[1] + 1)
+        if resumes:
+            self.takeover.resume_orphaned_calls()
+        return self.advance(0)
+
+    def set_active(self, *states: bool) -> list[Sent]:
+        """Move the virtual IP once per state before the worker notices; return what it sends."""
+        for active in states:
+            self.cluster.set_sharing_tag_state(b"vip", self.cluster.tag_epoch(b"vip") + 1, active)
+        self.watcher.poll()
+        return self.advance(0)
+
+    def tick(self) -> list[Sent]:
+        self.takeover.tick()
+        return self.advance(0)
+
+    def dial(self, user: str, **headers: str) -> Sent:
+        names = {"X-" + name: value for name, value in headers.items()}
+        sent = self.request("INVITE", f"sip:{user}@example.com", headers=names, password="secret")
+        invite = self._invites[-1][0]
+        self.key = dialog_key(invite.call_id, invite.from_tag)
+        return requests(sent)[0]
+
+    def ring(self, user: str, **headers: str) -> Sent:
+        invite = self.dial(user, **headers)
+        self.answer(invite, 180)
+        return invite
+
+    @property
+    def dialog(self):
+        return self.takeover.calls.tracker.get_dialog(self.key)
+
+    @property
+    def record(self) -> DialogRecord:
+        return self.dialog.record()
+
+
+def summary(sent: list[Sent]) -> list[str]:
+    """Return "METHOD host" for each request and the status of each response other than 100."""
+    return [
+        f"{each.message.method} {each.to.host.decode()}"
+        if each.message.is_request
+        else str(each.message.status)
+        for each in sent
+        if each.message.status != 100
+    ]
+
+
+@pytest.fixture
+def node(tmp_path: Path):
+    made = Node(tmp_path)
+    yield made
+    assert made.count("sipherd:internal_errors") == made.count("sipherd:policy_errors") == 0
+
+
+# -- Store before sending -------------------------------------------------------------------------
+
+
+def test_branch_is_stored_until_the_final_response(node: Node) -> None:
+    invite = node.dial("+4930")
+    (branch,) = load_setup_state(node.dialog.encoded_record).branches
+    assert (branch.via_branch, branch.gateway) == (invite.message.branch, b"north")
+    assert (branch.destination, branch.target.uri) == (invite.to, invite.message.request_uri)
+    node.answer(invite, 200)
+    assert not node.dialog.extension(FIELD)
+
+
+def test_truncated_state_is_rejected(node: Node) -> None:
+    node.dial("+4930")
+    encoded = node.dialog.extension(FIELD)
+    first_block = int.from_bytes(encoded[:2], "little")
+    for size in set(range(len(encoded))) - {first_block}:
+        with pytest.raises(ValueError, match=r"cut off|not enough values"):
+            SetupState(encoded[:size])
+
+
+@pytest.mark.parametrize("headers", [{}, {"Auth": "1"}, {"Hide": "1"}])
+@pytest.mark.parametrize("resumes", [True, False])
+def test_cancel_reaches_authenticating_carrier(node: Node, headers: dict, resumes: bool) -> None:
+    (invite,) = requests(node.answer(node.dial("+4930", **headers), 407, headers=challenge()))
+    node.answer(invite, 180)
+    node.crash(resumes)
+    sent = node.hang_up() + node.advance(0)
+    (cancel,) = requests(sent, "CANCEL")
+    for field in ("request_uri", "branch", "cseq", "call_id", "from_tag"):
+        assert getattr(cancel.message, field) == getattr(invite.message, field)
+    assert (cancel.to, summary(responses(sent))) == (invite.to, ["200"])
+    assert summary(node.answer(invite, 487)) == [f"ACK {NORTH}", "487"]
+    assert (node.record.end_code, calls_on(node, "north")) == (487, 0)
+
+
+@pytest.mark.parametrize("mode", ["at start", "on response", "stateless"])
+def test_answer_of_authenticating_carrier_reaches_caller_and_cdr(node: Node, mode: str) -> None:
+    first = node.dial("+4930")
+    (invite,) = requests(node.answer(first, 407, headers=challenge()))
+    node.crash(mode == "at start")
+    node.takeover.store.rules.anycast = mode == "stateless"
+    answer = responses(node.answer(invite, 200) + node.advance(0))[-1]
+    assert (answer.message.status, answer.message.cseq) == (200, first.message.cseq)
+    assert [node.dialog.extension(name) for name in (b"gateways", b"number")] == [
+        b"north",
+        b"+4930",
+    ]
+    (ack,) = node.follow_up(answer, "ACK")
+    assert ack.message.cseq == invite.message.cseq
+
+
+@pytest.mark.parametrize("resumes", [True, False])
+def test_failover_to_next_gateway_and_voicemail_continues(node: Node, resumes: bool) -> None:
+    north = node.dial("+4930", Auth="1")
+    node.crash(resumes)
+    south = requests(node.answer(north, 503) + node.advance(0))[-1]
+    assert summary(node.crash()) == [f"INVITE {SOUTH}"]
+    (voicemail,) = requests(node.answer(south, 486))
+    assert summary(node.crash()) == [f"INVITE {VOICEMAIL}"]
+    assert summary(node.answer(voicemail, 200)) == ["200"]
+    assert node.dialog.extension(b"gateways") == b"north south box"
+    assert [calls_on(node, name) for name in ("north", "south", "box")] == [0, 0, 1]
+
+
+def test_gateway_that_has_rung_does_not_fail_over_in_the_replay(node: Node) -> None:
+    node.answer(node.ring("+4930"), 503)
+    assert summary(node.crash()) == [f"INVITE {VOICEMAIL}"]
+
+
+def test_stored_gateway_is_kept_although_it_is_now_disabled(node: Node) -> None:
+    invite = node.ring("+4930")
+    node.gateway("north", enabled=False)
+    assert [each.data for each in requests(node.crash())] == [invite.data]
+
+
+def test_ring_timeout_keeps_its_deadline(node: Node) -> None:
+    node.ring("bob", Auth="1")
+    for _ in range(2):
+        node.advance(7)
+        assert summary(node.crash()) == [f"INVITE {BOB}"]
+    assert not node.advance(5.9)
+    assert summary(node.advance(0.2)) == [f"CANCEL {BOB}", f"INVITE {VOICEMAIL}"]
+
+
+def test_phone_that_has_declined_does_not_ring_again(node: Node) -> None:
+    node.register("sip:bob@example.com", "sip:bob@192.0.2.3")
+    node.register("sip:bob@example.com", "sip:bob@192.0.2.4", q="0.1")
+    busy, ringing = requests(node.request("INVITE", "sip:bob@example.com"))
+    node.answer(busy, 486)
+    assert [each.to for each in requests(node.crash())] == [ringing.to]
+    assert summary(requests(node.answer(ringing, 480))) == ["INVITE 192.0.2.4"]
+
+
+def test_forwarded_call_continues_at_its_new_destination(node: Node) -> None:
+    contact = {"Contact": "<sip:+4940@example.com>"}
+    (invite,) = requests(node.answer(node.dial("bob"), 302, headers=contact))
+    assert [each.data for each in requests(node.crash())] == [invite.data]
+    assert summary(requests(node.answer(invite, 503))) == [f"INVITE {SOUTH}"]
+
+
+def test_cancelled_call_does_not_go_to_voicemail(node: Node) -> None:
+    invite = node.ring("bob")
+    node.hang_up()
+    assert summary(node.crash()) == [f"CANCEL {BOB}"]
+    assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", "487"]
+
+
+@pytest.mark.parametrize(
+    ("user", "after_busy"), [("strict", "486"), ("lenient", f"INVITE {VOICEMAIL}")]
+)
+def test_call_survives_a_different_decision_of_the_policy(node: Node, user, after_busy) -> None:
+    """The phone's registration expires while it rings."""
+    node.register(f"sip:{user}@example.com", f"sip:phone@{BOB}")
+    node.advance(3_595)
+    invite = node.ring(user)
+    node.advance(10)
+    assert set(summary(node.crash())) <= {f"INVITE {BOB}"}
+    assert summary(node.answer(invite, 486)) == [f"ACK {BOB}", after_busy]
+
+
+def test_retransmitted_invite_is_replayed_without_a_challenge(node: Node) -> None:
+    invite = node.dial("+4930", Auth="1")
+    received = node._invites[-1][0].data
+    node.crash(resumes=False)
+    assert [each.data for each in requests(node.receive(received))] == [invite.data]
+
+
+def test_changed_invite_cannot_reuse_the_credentials_of_a_stored_one(node: Node) -> None:
+    node.dial("+4930", Auth="1")
+    received = node._invites[-1][0].data
+    node.crash(resumes=False)
+    assert summary(node.receive(received.replace(b"X-Auth: 1", b"X-Auth: 2"))) == ["407"]
+    assert summary(node.receive(received, source="192.0.2.77:5060")) == ["407"]
+
+
+def test_old_branch_is_not_sent_again(node: Node) -> None:
+    invite = node.ring("+4930")
+    node.advance(40)
+    assert not node.crash()
+    assert summary(node.answer(invite, 200)) == ["200"]
+
+
+def test_call_whose_replay_keeps_crashing_is_given_up(node: Node) -> None:
+    node.ring("bob")
+    resent = [len(node.crash()) for _ in range(MAX_TAKEOVERS + 1)]
+    assert resent == [1] * MAX_TAKEOVERS + [0]
+
+
+# -- One owner ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("user", ["bob", "+4930"])
+def test_node_that_loses_the_address_has_no_further_effect(node: Node, user: str) -> None:
+    node.dial(user)
+    before = node.dialog.encoded_record, calls_on(node, "north")
+    assert node.set_active(False) + node.advance(250) == []
+    assert (node.dialog.encoded_record, calls_on(node, "north")) == before
+    assert not node.world.layer.all_transactions()
+
+
+def test_timer_that_fires_before_the_next_poll_has_no_effect(node: Node) -> None:
+    node.ring("bob")
+    node.cluster.set_sharing_tag_state(b"vip", 2, False)
+    assert not node.advance(25)
+
+
+def test_call_is_resumed_when_the_address_returns(node: Node) -> None:
+    node.ring("bob")
+    node.advance(10)
+    assert summary(node.set_active(False, True)) == [f"INVITE {BOB}"]
+    assert summary(node.advance(10.1)) == [f"CANCEL {BOB}", f"INVITE {VOICEMAIL}"]
+
+
+def test_restarted_standby_leaves_the_call_alone(node: Node) -> None:
+    node.ring("bob")
+    node.set_active(False)
+    assert node.crash() + node.advance(25) == []
+
+
+def test_fork_yields_to_the_worker_that_claimed_the_call(node: Node) -> None:
+    node.ring("bob")
+    claim_setup_state(node.dialog, node.takeover.owner[0], 999)
+    assert node.advance(25) + node.tick() == []
+
+
+def test_active_node_takes_back_a_call_that_the_standby_claimed(node: Node) -> None:
+    node.ring("bob")
+    claim_setup_state(node.dialog, 2, 999)
+    assert summary(node.advance(21) + node.tick()) == [f"INVITE {BOB}"]
+    assert summary(node.advance(1.6)) == [f"CANCEL {BOB}", f"INVITE {VOICEMAIL}"]
+
+
+@pytest.mark.parametrize("status", [0, 486])
+def test_call_answered_through_the_peer_does_not_go_to_voicemail(node: Node, status: int) -> None:
+    invite = node.ring("bob")
+    dialog = node.dialog
+    dialog.callee_leg_offset = node.takeover.calls.tracker.match_dialog(
+        responses(node.answer(invite, 183))[0].message
+    ).callee_leg_offset
+    dialog.on_ack(True)
+    sent = node.answer(invite, status) if status else node.advance(25)
+    assert (requests(sent), requests(sent, "CANCEL"), responses(sent)) == ([], [], [])
+    assert node.dialog.is_live
+
+
+def test_cut_off_node_probes_once_and_then_waits(node: Node) -> None:
+    node.ring("bob")
+    node.cluster.set_peer_state(PEERS_CUT_OFF)
+    assert summary(node.advance(21) + node.tick()) == [f"INVITE {BOB}"]
+    assert node.advance(5) + node.tick() + node.advance(2) == []
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    assert summary(node.tick() + node.advance(1.6))[-1] == f"INVITE {VOICEMAIL}"
+
+
+@pytest.mark.parametrize(("state", "expected"), [(PEERS_AWAITED, []), (PEERS_IN_SYNC, ["481"])])
+def test_unknown_cancel_gets_no_481_while_a_peer_may_know_it(node: Node, state, expected) -> None:
+    node.ring("+4930")
+    node.crash(resumes=False)
+    node.takeover.store.remove_record(node.key, node.dialog.stamp)
+    node.cluster.set_peer_state(state)
+    assert summary(node.hang_up()) == expected
