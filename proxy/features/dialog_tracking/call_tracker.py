@@ -20,7 +20,6 @@ from proxy.core.loop_detection import first_pass_branch
 from proxy.core.privacy import has_privacy_header, is_anonymous_uri, withholds_identity
 from proxy.core.reject_reasons import MAX_FIELD_BYTES, record_branch_failure, route_cdr_fields
 from proxy.core.relay import Relay
-from proxy.dialog.cseq_shift import set_initial_cseq_shift
 from proxy.dialog.deadlines import NEEDS_SDP_FLAGS
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.dialog import Dialog
@@ -58,6 +57,7 @@ from proxy.dialog.validation import (
 )
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.cseq import (
+    record_initial_cseq_shift,
     restore_refer_event_id,
     restore_response_cseq,
     shift_request_cseq,
@@ -359,7 +359,9 @@ class CallTracker(DialogObserver):
                     store_callee_privacy(dialog, message)
             # resent with credentials and a higher CSeq
             if branch.outgoing_cseq > fork.original_cseq:
-                _shift_leg_cseq(dialog, message.to_tag, fork.original_cseq, branch.outgoing_cseq)
+                record_initial_cseq_shift(
+                    dialog, message.to_tag, fork.original_cseq, branch.outgoing_cseq
+                )
         if message.status < 200 or relay is None:
             return
         if dialog.callee_leg_offset >= 0:
@@ -539,7 +541,7 @@ class CallTracker(DialogObserver):
             discard_setup_state(dialog)
             dialog.on_answer(response, socket, destination, NOTHING, reached, flags)
         if stored is not None and stored.cseq > response.cseq:
-            _shift_leg_cseq(dialog, response.to_tag, response.cseq, stored.cseq)
+            record_initial_cseq_shift(dialog, response.to_tag, response.cseq, stored.cseq)
 
     def _record_route(self, dialog: Dialog, branch: StoredBranch, source: Address) -> int:
         """Store the CDR fields of a branch that another worker sent; return its leg's flags."""
@@ -606,11 +608,6 @@ def _merge_dialog_options(record: DialogRecord, flags: int, lifetime: int, tag: 
     wanted = record.flags | flags, lifetime or record.lifetime_s, tag or record.sharing_tag
     record.flags, record.lifetime_s, record.sharing_tag = wanted
     return wanted != before
-
-
-def _shift_leg_cseq(dialog: Dialog, tag: bytes, received: int, sent: int) -> None:
-    """Record that a callee got the INVITE with a higher CSeq, after trunk authentication."""
-    dialog.edit_record(partial(set_initial_cseq_shift, tag=tag, number=received, sent=sent))
 
 
 def _from_identity_flags(relay: Relay) -> int:

@@ -2,6 +2,8 @@ cimport cython
 
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.cseq_shift cimport original_cseq, forwarded_cseq
+from proxy.dialog.record cimport find_leg_offset
+from proxy.shm.packed cimport get_u32, put_u32
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.cseq cimport response_with_cseq
@@ -15,3 +17,6 @@ cpdef shift_request_cseq(Relay relay, Dialog dialog)
 cpdef restore_refer_event_id(Relay relay, Dialog dialog)
 @cython.locals(dialog=Dialog, number="unsigned int")
 cpdef Message restore_response_cseq(DialogTracker tracker, Message response)
+@cython.locals(leg=Py_ssize_t, draft=bytearray)
+cpdef bytearray _with_initial_cseq_shift(
+    bytes tag, unsigned int received, unsigned int sent, bytes record)

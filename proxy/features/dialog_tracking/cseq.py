@@ -8,14 +8,21 @@ from __future__ import annotations
 
 from functools import partial
 
+import cython
+
 from proxy.core.cseq import response_with_cseq
 from proxy.core.relay import Relay
 from proxy.dialog.cseq_shift import forwarded_cseq, original_cseq
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import LEG_GENERATED, LEG_PREV_SHIFT, LEG_SHIFT_BASE
+from proxy.dialog.record import find_leg_offset
 from proxy.dialog.tracker import DialogTracker
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message
 from proxy.sip.references import SAME_DIRECTION_METHODS, shift_cseq_references
+
+if not cython.compiled:
+    from proxy.shm.words import get_u32, put_u32
 
 
 def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
@@ -37,6 +44,28 @@ def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
         )
         for index, value in shift_cseq_references(message, as_sent).items():
             changes.set_line_value(index, value)
+
+
+def record_initial_cseq_shift(dialog: Dialog, tag: bytes, received: int, sent: int) -> None:
+    """Record that the callee with this tag got the INVITE with a higher CSeq than the caller's.
+
+    That happens after trunk authentication. Later requests get the same shift.
+    """
+    dialog.edit_encoded(partial(_with_initial_cseq_shift, tag, received, sent))
+
+
+def _with_initial_cseq_shift(
+    tag: bytes, received: int, sent: int, record: bytes
+) -> bytearray | None:
+    """Return a record with the shift set; None if the leg is unknown or already shifted."""
+    leg = find_leg_offset(record, tag)
+    if leg < 0 or get_u32(record, leg + LEG_GENERATED):
+        return None
+    draft = bytearray(record)
+    put_u32(draft, leg + LEG_GENERATED, sent)
+    put_u32(draft, leg + LEG_SHIFT_BASE, received)
+    put_u32(draft, leg + LEG_PREV_SHIFT, sent - received)
+    return draft
 
 
 def restore_refer_event_id(relay: Relay, dialog: Dialog) -> None:

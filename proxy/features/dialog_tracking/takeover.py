@@ -23,15 +23,13 @@ from proxy.core.proxy_request import make_request
 from proxy.core.request import ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
-    AT_ANSWERED,
     AT_DUE,
-    AT_END_REASON,
     AT_STATE,
     SHARING_TAG,
     SOCKET,
 )
-from proxy.dialog.record import dialog_key, format_dialog_id, read_dialog_string
-from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.record import dialog_key, read_dialog_string
+from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.replay import CallReplay
 from proxy.features.dialog_tracking.setup_state import (
@@ -41,7 +39,7 @@ from proxy.features.dialog_tracking.setup_state import (
 )
 from proxy.shm.cluster_page import PEERS_CUT_OFF, PEERS_IN_SYNC, SharedClusterState
 from proxy.shm.in_parts import iter_batches
-from proxy.shm.words import get_u16, get_u32, get_u64
+from proxy.shm.words import get_u32
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.sip.scanner import hash_call_id
