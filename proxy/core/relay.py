@@ -328,15 +328,10 @@ class Relay:
         if target.path:
             insert.add(b"Route: " + target.path + b"\r\n")
         elif len(self.get_remaining_routes()) > 0 or self.drop_last:
-            routes = list(self.get_remaining_routes())
+            routes = self.get_remaining_routes()
             strict = len(routes) > 0 and not _is_loose(routes[0])
             if strict or self.drop_last:
-                if strict:
-                    # §16.6 step 6: a strict router expects its own URI as the Request-URI
-                    routes.append(b"<" + request_uri + b">")
-                    request_uri = parse_name_addr(routes.pop(0)).uri
-                if routes:
-                    insert.add(b"Route: " + b", ".join(routes) + b"\r\n")
+                request_uri = _add_route_header(insert, routes, request_uri, strict)
                 drop = len(message.values(ROUTE))
         if breadth and (breadth < DEFAULT_BREADTH or self.invite or message.has(MAX_BREADTH)):
             edits = self._limit_breadth(edits, insert, breadth)
@@ -519,6 +514,17 @@ class Relay:
         insert.add(b";k=")
         insert.add(cookie)
         insert.add(b">")
+
+
+def _add_route_header(
+    insert: BytesBuilder, routes: list[bytes], request_uri: bytes, is_strict: bool
+) -> bytes:
+    """Write a new Route header for `routes`, and return the Request-URI to go with it."""
+    if is_strict:  # §16.6 step 6: a strict router expects its own URI as the Request-URI
+        request_uri, routes = parse_name_addr(routes[0]).uri, [*routes[1:], b"<%b>" % request_uri]
+    if routes:
+        insert.add(b"Route: " + b", ".join(routes) + b"\r\n")
+    return request_uri
 
 
 def _is_loose(route: bytes) -> bool:
