@@ -134,7 +134,7 @@ class Outcome(Pending):
         """
         worker, relay = context.worker, context.relay
         if self.waiter is not None:
-            until = worker.wall + int(self.timeout)
+            until = (context.deadline_ms + 999) // 1_000
             for feature in worker.features.on_long_wait:
                 self.stored_key = feature.on_long_wait(relay, until) or self.stored_key
 

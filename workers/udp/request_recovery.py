@@ -15,7 +15,11 @@ from proxy.features.dialog_tracking.takeover import (
     VirtualIpWatcher,
     resume_stored_request,
 )
-from proxy.features.stored_requests.request_store import RequestStore, StoredRequest
+from proxy.features.stored_requests.request_store import (
+    RequestStore,
+    StoredRequest,
+    stored_request_key,
+)
 from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
 from proxy.sip.address import address_from_sockaddr, parse_address
 from proxy.sip.message import parse
@@ -77,8 +81,9 @@ class StoredRequestRecovery:
         for row in self.kept.list_stored_requests() if self.kept.table.count else ():
             if self._is_orphaned(row) and self._handles_call(datagram_call_id_hash(row.data)):
                 try:
-                    source = address_from_sockaddr(row.sockaddr)
-                    resume_stored_request(self.core, parse(row.data), source, row.listener)
+                    request, source = parse(row.data), address_from_sockaddr(row.sockaddr)
+                    until = self.kept.stored_until(stored_request_key(request))
+                    resume_stored_request(self.core, request, source, row.listener, until)
                 except Exception as error:  # noqa: BLE001 - one request must not cost the others
                     self.core.log_internal_error(error)
 

@@ -31,7 +31,7 @@ from proxy.dialog.layout import (
 from proxy.dialog.record import dialog_key, read_dialog_string
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.replay import CallReplay
+from proxy.features.dialog_tracking.replay import MIN_TIMEOUT_S, CallReplay
 from proxy.features.dialog_tracking.setup_state import (
     SetupState,
     claim_setup_state,
@@ -126,9 +126,12 @@ def drop_request(request: ServerRequest) -> None:
 
 
 def resume_stored_request(
-    core: ProxyCore, message: Message, source: Address, listener: int
+    core: ProxyCore, message: Message, source: Address, listener: int, rings_until: int
 ) -> None:
-    """Run the policy for a request from the `RequestStore`, unless this worker has it already."""
+    """Run the policy for a request from the `RequestStore`, unless this worker has it already.
+
+    `rings_until` is the wall-clock second at which its ring timeout expires, or 0 if unknown.
+    """
     worker = core.worker
     if worker.layer.get_server_transaction(message) is not None:
         return
@@ -141,6 +144,9 @@ def resume_stored_request(
     request = make_request(worker, message, source, listener)
     request.is_resumed = True
     request.run(core.policy)
+    outcome, left_s = request.outcome, max(rings_until - worker.wall, MIN_TIMEOUT_S)
+    if rings_until and outcome and outcome.context and left_s < outcome.timeout:
+        outcome.set_timeout(outcome.context, left_s, worker.now)
 
 
 class CallTakeover:

@@ -6,6 +6,7 @@ import os
 
 import pytest
 
+from proxy.features.dialog_tracking.takeover import resume_stored_request
 from proxy.features.stored_requests.request_store import (
     SCAN_BATCH_ROWS,
     RequestStore,
@@ -15,6 +16,7 @@ from proxy.features.stored_requests.request_store import (
 from proxy.registrar.binding import decode
 from proxy.registrar.expire import standalone_expiry_cutoffs
 from proxy.shm.location_table import LocationTable
+from proxy.sip.address import address_from_sockaddr
 from proxy.sip.message import parse
 from tests.support.calls.bench import relay_of, request
 from workers.testing.policy_kit import PolicyKit
@@ -47,6 +49,18 @@ def kit(tmp_path):
     return kit
 
 
+def test_resumed_call_keeps_the_deadline_of_its_ring_timeout(kit):
+    kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], 180)
+    kit.advance(12)
+    (row,) = kit.world.worker.features[RequestStore].list_stored_requests()
+    kit.world.start_worker()
+    source = address_from_sockaddr(row.sockaddr)
+    resume_stored_request(kit.world.core, parse(row.data), source, row.listener, row.expires_at)
+    kit.answer(kit.advance(0)[-1], 180)
+    assert not kit.advance(7.9)
+    assert kit.advance(0.2)[0].message.method == "CANCEL"
+
+
 @pytest.mark.parametrize("status", [200, 404])
 def test_call_is_stored_after_one_second_until_final_response(kit, status):
     _, invite = kit.request("INVITE", "sip:bob@example.com", listener=1)
@@ -55,7 +69,7 @@ def test_call_is_stored_after_one_second_until_final_response(kit, status):
     kit.advance(1.1)
     (row,) = kit.world.worker.features[RequestStore].list_stored_requests()
     assert row.data.startswith(b"INVITE sip:bob@example.com ")
-    assert (row.expires_at, row.listener) == (kit.world.worker.wall + 20, 1)
+    assert (row.expires_at, row.listener) == (kit.world.worker.wall + 19, 1)
     kit.answer(invite, status)
     assert not kit.world.worker.features[RequestStore].list_stored_requests()
 
