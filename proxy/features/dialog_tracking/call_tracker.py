@@ -36,6 +36,7 @@ from proxy.dialog.layout import (
     AUTHENTICATED_FROM,
     CALLER_CERTIFIED,
     HAS_BRIDGE_STATE,
+    LEG_HAS_BYE,
     LEG_LOST,
     LEG_NOT_REGISTERED,
     LEG_REAL_ADDRESS,
@@ -384,6 +385,8 @@ class CallTracker(DialogObserver):
         # Billing needs the number also if the caller named the gateway in the Request-URI.
         if flags or (not target.methods and self.protected.contains(self.worker.identity, seen)):
             dialog.pending_extensions = route_cdr_fields(relay, target)
+            if target.methods:  # an earlier branch may have stored one
+                dialog.stage_extension(b"number", NOTHING)
         if target.aor and not _is_named_by_to(relay, target.aor):
             known = dialog.pending_extensions or {}
             dialog.pending_extensions = {**known, b"answered_by": target.aor}
@@ -436,7 +439,10 @@ class CallTracker(DialogObserver):
         if dialog.callee_leg_offset < 0:
             if dialog.pending_extensions is None and chosen is not None and not fork.cancelled:
                 dialog.pending_extensions = record_branch_failure(relay, chosen)
-            discard_setup_state(dialog)
+            # If this worker crashes before it sends the failure, the callee retransmits that with
+            # its own CSeq, which only the setup state can translate.
+            if not fork.original_cseq:
+                discard_setup_state(dialog)
             dialog.on_failure(fork.final_status)
         elif relay.message.method == "BYE" and chosen is not None:
             status = 408 if chosen.response is None else chosen.status
@@ -531,7 +537,6 @@ class CallTracker(DialogObserver):
         if status >= 300:
             dialog.cancelled = status == 487  # the worker that saw the CANCEL has crashed
             dialog.stage_extension(b"phrase", response.reason[:MAX_FIELD_BYTES])
-            discard_setup_state(dialog)
             dialog.on_failure(status)
             return
         socket, destination = ours.uri_target, source.uri_target
@@ -703,7 +708,9 @@ def end_early_legs(
         if leg.tag == tag or (normalize_contact(leg.contact), leg.destination) == phone
     ]
     for leg in over:
-        leg.state, leg.ended_at_ms, leg.end_reason = DialogState.DELETED, now_ms, FAILED
+        leg.state = DialogState.DELETED
+        if not leg.flags & LEG_HAS_BYE:  # otherwise it was answered through another node
+            leg.ended_at_ms, leg.end_reason = now_ms, FAILED
     return len(over) > 0
 
 

@@ -2,6 +2,7 @@ cimport cython
 
 from proxy.core.branch cimport Branch
 from proxy.core.fork cimport Fork
+from proxy.core.reject_reasons cimport route_cdr_fields
 from proxy.core.relay cimport Relay
 from proxy.core.request cimport ServerRequest
 from proxy.dialog.dialog cimport Dialog
@@ -15,7 +16,7 @@ cdef bytes FIELD, NOTHING
 cdef Py_ssize_t MAX_SETUP_BYTES, CALL_HEADER_BYTES, BRANCH_HEADER_BYTES
 cdef bytearray _buffer
 
-@cython.locals(request=ServerRequest, encoded=bytes)
+@cython.locals(request=ServerRequest, encoded=bytes, latest=Branch)
 cpdef store_setup_state(Dialog dialog, Fork fork, unsigned int process)
 cpdef discard_setup_state(Dialog dialog)
 cpdef copy_route(Target target, Target stored)

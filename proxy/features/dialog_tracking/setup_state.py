@@ -22,6 +22,7 @@ import cython
 
 from proxy.core.branch import Branch
 from proxy.core.context import WorkerContext
+from proxy.core.reject_reasons import route_cdr_fields
 from proxy.core.relay import Relay
 from proxy.core.request import ServerRequest
 from proxy.dialog.dialog import Dialog
@@ -76,13 +77,25 @@ class SetupState:
 
 
 def store_setup_state(dialog: Dialog, fork: Any, process: int) -> None:
-    """Write the state of an INVITE's fork into its dialog record, if it has changed."""
+    """Write the state of an INVITE's fork into its dialog record, if it has changed.
+
+    The CDR fields of the latest gateway go with it, because the node that learns of the answer may
+    do so only from the ACK.
+    """
     request = fork.user
     if request is None or request.replay is not None:  # a replay has only some of the branches
         return
     encoded = _encode(request, fork, process)
-    if encoded != read_extension(dialog.encoded_record, FIELD):
-        dialog.set_extension(FIELD, encoded)
+    if encoded == read_extension(dialog.encoded_record, FIELD):
+        return
+    if fork.relay.gateways_tried is not None and dialog.pending_extensions is None:
+        latest = fork.branches[-1]
+        dialog.pending_extensions = route_cdr_fields(fork.relay, latest.target)
+        dialog.pending_extensions.setdefault(b"number", NOTHING)
+    dialog.set_extension(FIELD, encoded)
+    if dialog.commit_failed:  # the table is full, and an outdated state is worse than none
+        dialog.pending_extensions = None
+        dialog.set_extension(FIELD, NOTHING)
 
 
 def discard_setup_state(dialog: Dialog) -> None:

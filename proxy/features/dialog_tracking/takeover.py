@@ -5,15 +5,17 @@ becomes active for the call's sharing tag, or when it receives a message of the 
 transaction for it. The former owner drops its fork silently when its node loses the virtual IP, or
 at the latest when a timer makes it read the record.
 
-A node that may be cut off from the network draws no conclusion from a timeout. It drops the fork
-and replays it once, which retransmits the INVITE as a probe. If no SIP message arrives even then,
-the call waits until one does.
+A node that may be cut off, or that shares the traffic with its peer in a split brain, draws no
+conclusion from a timeout. It drops the fork and replays it once, which retransmits the INVITE as a
+probe. Unless the callee then says that it still rings, the call waits for its next message or for
+the end of that condition.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from math import inf
 from typing import Final
 
 from proxy.constants import LOCAL_LISTENER
@@ -44,7 +46,6 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.sip.scanner import hash_call_id
 from proxy.transaction.states import TransactionState
-from proxy.transaction.timers import NEVER
 
 SCAN_BATCH_ROWS: Final = 500
 EARLY: Final = int(DialogState.EARLY)
@@ -168,9 +169,9 @@ class CallTakeover:
         self.watcher: VirtualIpWatcher | None = None
         self.replays: dict[bytes, CallReplay] = {}  # those in progress, by dialog key
         self.dropped_keys: set[bytes] = set()  # calls that this node may have to resume again
-        self.probed_keys: set[bytes] = set()  # calls that were resumed again while cut off
+        self.probed_keys: set[bytes] = set()  # calls that were resumed again as a probe
         self.peer_state = PEERS_IN_SYNC
-        self.rescan_at = NEVER
+        self.rescan_at = inf
         self.calls.takeover, self.calls.process = self, process
 
     # -- losing calls -----------------------------------------------------------------------------
@@ -188,11 +189,16 @@ class CallTakeover:
         if state is None:
             return False
         is_dropped = state.owner != self.owner
-        if not is_dropped and self._resumable_state(dialog) is not None:
-            is_dropped = self.store.peer_state() == PEERS_CUT_OFF
+        if not is_dropped and self._may_miss_responses() and self._resumable_state(dialog):
+            is_ringing = fork.server.datagram.startswith(b"SIP/2.0 18")
+            is_dropped = not (is_ringing and dialog.key in self.probed_keys)
         if is_dropped and (state.owner == self.owner or state.owner[0] != rules.node):
             self.dropped_keys.add(dialog.key)
         return is_dropped
+
+    def _may_miss_responses(self) -> bool:
+        """Return True if responses may be getting lost, or reaching a peer that is unreachable."""
+        return self.store.peer_state() == PEERS_CUT_OFF or self.store.is_split()
 
     # -- taking calls over ------------------------------------------------------------------------
 
@@ -201,9 +207,9 @@ class CallTakeover:
         before, self.peer_state = self.peer_state, self.store.peer_state()
         has_caught_up = self.peer_state == PEERS_IN_SYNC and before != PEERS_IN_SYNC
         if has_caught_up or self.worker.now >= self.rescan_at:
-            self.rescan_at = NEVER
+            self.rescan_at = inf
             self._resume_calls(self._keys_of_unanswered_calls())
-        if self.peer_state != PEERS_CUT_OFF:
+        if self.probed_keys and not self._may_miss_responses():
             self.probed_keys.clear()
         if self.dropped_keys and (keys := self.dropped_keys - self.probed_keys):
             self.dropped_keys -= keys

@@ -14,6 +14,8 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState
 from proxy.dialog.unreplicated import placeholder_dialog
+from proxy.features.dialog_tracking.cseq import record_initial_cseq_shift
+from proxy.features.dialog_tracking.setup_state import load_setup_state
 from proxy.limits.bounds import MAX_DIALOG_LEGS
 
 if TYPE_CHECKING:
@@ -39,8 +41,18 @@ def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog 
             if call is not None and call.did == did and call.is_live:
                 seen = _callee_leg_from_request(relay, callee, caller == message.from_tag)
                 call.edit_record(partial(_add_callee_leg, seen=seen))
+                _restore_cseq_shift(call, callee)
                 return tracker.match_dialog(message, did)
     return _placeholder_for_relay(tracker, relay) if tracker.store.rules.replicated else None
+
+
+def _restore_cseq_shift(dialog: Dialog, tag: bytes) -> None:
+    """Give a new leg the CSeq shift of the call's only open branch, if that has one."""
+    state = load_setup_state(dialog.encoded_record)
+    sent = [each.cseq for each in state.branches if not each.failure_status] if state else []
+    received = dialog.record().invite_cseq
+    if len(sent) == 1 and sent[0] > received:
+        record_initial_cseq_shift(dialog, tag, received, sent[0])
 
 
 def _placeholder_for_relay(tracker: DialogTracker, relay: Relay) -> Dialog:

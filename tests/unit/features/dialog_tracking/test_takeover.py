@@ -8,9 +8,9 @@ import pytest
 
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.record import dialog_key
+from proxy.dialog.rules import DialogTrackingSettings
 from proxy.features.auth.authentication import Authentication
 from proxy.features.dialog_tracking.setup_state import (
-    FIELD,
     SetupState,
     claim_setup_state,
     load_setup_state,
@@ -59,24 +59,24 @@ class Node(PolicyKit):
         self.register("sip:bob@example.com", f"sip:bob@{BOB}")
         self.cluster = SharedClusterState.create(None, 1, ["vip"])
         self.cluster.set_sharing_tag_state(b"vip", 1, True)
-        self._install(process=100)
+        self.world.cluster = self.cluster
+        self._replace_worker(process=100)
 
-    def _install(self, process: int) -> None:
+    def _replace_worker(self, process: int) -> None:
+        old = self.world.worker.features
+        self.world.start_worker()
+        for kind in (Gateways, Authentication):
+            self.world.worker.features[kind] = old[kind]
         core = self.world.core
         self.takeover = CallTakeover(core, process)
-        store = self.takeover.store
-        store.cluster, store.rules.tag, store.rules.replicated = self.cluster, b"vip", True
+        self.takeover.store.rules = DialogTrackingSettings(tag=b"vip", replicated=True)
         self.watcher = self.takeover.watcher = VirtualIpWatcher(
             core, self.cluster, {b"vip": VIRTUAL_IP}, self.takeover.resume_orphaned_calls
         )
 
     def crash(self, resumes: bool = True) -> list[Sent]:
         """Replace the worker, and return what the new one sends at its start."""
-        old = self.world.worker.features
-        self.world.start_worker()
-        for kind in (Gateways, Authentication):
-            self.world.worker.features[kind] = old[kind]
-        self._install(self.takeover.owner[1] + 1)
+        self._replace_worker(self.takeover.owner[1] + 1)
         if resumes:
             self.takeover.resume_orphaned_calls()
         return self.advance(0)
@@ -140,15 +140,39 @@ def test_branch_is_stored_until_the_final_response(node: Node) -> None:
     assert (branch.via_branch, branch.gateway) == (invite.message.branch, b"north")
     assert (branch.destination, branch.target.uri) == (invite.to, invite.message.request_uri)
     node.answer(invite, 200)
-    assert not node.dialog.extension(FIELD)
+    assert not node.dialog.extension(b"branches")
+
+
+def test_ack_alone_gives_the_cdr_its_gateway_and_the_carrier_its_cseq(node: Node) -> None:
+    """The 200 has passed another node, whose record is not here yet."""
+    (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
+    unanswered = node.dialog.encoded_record
+    (answer,) = responses(node.answer(invite, 200))
+    node.takeover.store.commit_record(node.key, node.dialog.stamp, unanswered)
+    (ack,) = node.follow_up(answer, "ACK")
+    assert ack.message.cseq == invite.message.cseq
+    assert [node.dialog.extension(name) for name in (b"gateways", b"number")] == [
+        b"north",
+        b"+4930",
+    ]
+
+
+def test_failure_that_a_crashed_worker_did_not_send_is_forwarded(node: Node) -> None:
+    first = node.dial("+4930")
+    (invite,) = requests(node.answer(first, 407, headers=challenge()))
+    node.hang_up()
+    node.answer(invite, 487)
+    node.crash()
+    failure = responses(node.answer(invite, 487))[0].message
+    assert (failure.status, failure.cseq) == (487, first.message.cseq)
 
 
 def test_truncated_state_is_rejected(node: Node) -> None:
     node.dial("+4930")
-    encoded = node.dialog.extension(FIELD)
+    encoded = node.dialog.extension(b"branches")
     first_block = int.from_bytes(encoded[:2], "little")
-    for size in set(range(len(encoded))) - {first_block}:
-        with pytest.raises(ValueError, match=r"cut off|not enough values"):
+    for size in set(range(1, len(encoded))) - {first_block}:
+        with pytest.raises(ValueError, match="cut off"):
             SetupState(encoded[:size])
 
 
@@ -172,7 +196,7 @@ def test_answer_of_authenticating_carrier_reaches_caller_and_cdr(node: Node, mod
     first = node.dial("+4930")
     (invite,) = requests(node.answer(first, 407, headers=challenge()))
     node.crash(mode == "at start")
-    node.takeover.store.rules.anycast = mode == "stateless"
+    node.takeover.store.rules = DialogTrackingSettings(replicated=True, anycast=mode == "stateless")
     answer = responses(node.answer(invite, 200) + node.advance(0))[-1]
     assert (answer.message.status, answer.message.cseq) == (200, first.message.cseq)
     assert [node.dialog.extension(name) for name in (b"gateways", b"number")] == [
@@ -344,6 +368,15 @@ def test_cut_off_node_probes_once_and_then_waits(node: Node) -> None:
     assert node.advance(5) + node.tick() + node.advance(2) == []
     node.cluster.set_peer_state(PEERS_AWAITED)
     assert summary(node.tick() + node.advance(1.6))[-1] == f"INVITE {VOICEMAIL}"
+
+
+def test_ring_timeout_takes_effect_if_the_phone_responds_to_the_probe(node: Node) -> None:
+    invite = node.ring("bob")
+    node.cluster.set_peer_state(PEERS_CUT_OFF)
+    node.advance(21)
+    node.tick()
+    node.answer(invite, 180)
+    assert summary(node.advance(1.6)) == [f"CANCEL {BOB}", f"INVITE {VOICEMAIL}"]
 
 
 @pytest.mark.parametrize(("state", "expected"), [(PEERS_AWAITED, []), (PEERS_IN_SYNC, ["481"])])
