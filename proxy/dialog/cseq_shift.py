@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.decoded import Leg
 from proxy.dialog.layout import (
     LEG_CALLER_GENERATED,
     LEG_CALLER_PREV_SHIFT,
@@ -85,18 +85,6 @@ def allocate_cseq(leg: Leg, to_caller: bool, number: int = 0) -> int:
     else:
         leg.generated_cseq, leg.offset_base_cseq, leg.previous_cseq_offset = taken
     return taken[0]
-
-
-def set_initial_cseq_shift(record: DialogRecord, tag: bytes, number: int, sent: int) -> bool:
-    """Record that the INVITE with CSeq `number` reached a callee with CSeq `sent`.
-
-    Later requests get the same shift. Return False if the leg is unknown or already shifted.
-    """
-    leg = record.find_callee(tag)
-    if leg is None or leg.generated_cseq:
-        return False
-    leg.generated_cseq, leg.offset_base_cseq, leg.previous_cseq_offset = sent, number, sent - number
-    return True
 
 
 def _next_shift_state(last: int, generated: int, since: int, before: int) -> tuple[int, int, int]:

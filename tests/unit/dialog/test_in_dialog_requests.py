@@ -19,7 +19,6 @@ from proxy.dialog.cseq_shift import (
     allocate_cseq,
     forwarded_cseq,
     original_cseq,
-    set_initial_cseq_shift,
 )
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.local_requests import (
@@ -31,6 +30,7 @@ from proxy.dialog.local_requests import (
 from proxy.dialog.record import dialog_key
 from proxy.dialog.record_checks import is_valid_dialog_record
 from proxy.errors import BadMessage
+from proxy.features.dialog_tracking.cseq import _with_initial_cseq_shift
 from proxy.shm.named_values import encode_pairs
 from proxy.sip.header_ids import CONTACT, ROUTE
 from proxy.sip.headers import parse_name_addr
@@ -266,11 +266,10 @@ def test_response_to_resent_request_gets_original_cseq(to_caller):
 
 def test_cseq_offset_continues_from_renumbered_invite():
     record = call()
-    assert set_initial_cseq_shift(record, b"b-tag", 5, 9)
-    assert not set_initial_cseq_shift(record, b"b-tag", 6, 20), "that is known"
-    assert not set_initial_cseq_shift(record, b"nobody", 5, 9)
-    assert last_sent_cseq(record.callees[0], False) == 9
-    payload = encode(record)
+    payload = bytes(_with_initial_cseq_shift(b"b-tag", 5, 9, encode(record)))
+    assert _with_initial_cseq_shift(b"b-tag", 6, 20, payload) is None, "that is known"
+    assert _with_initial_cseq_shift(b"nobody", 5, 9, payload) is None
+    assert last_sent_cseq(decode(record.key, payload).callees[0], False) == 9
     for number, sent in ((5, 9), (6, 10), (8, 12)):
         assert forwarded_cseq(payload, LEG_AT, False, number) == sent
         assert original_cseq(payload, LEG_AT, False, sent) == number
