@@ -8,7 +8,7 @@ also identifies its connection, and two connections from the same port are diffe
 from __future__ import annotations
 
 import struct
-from ipaddress import AddressValueError, IPv4Address, IPv6Address
+from ipaddress import AddressValueError, IPv6Address
 
 import cython
 
@@ -17,6 +17,13 @@ from proxy.constants import TRANSPORT_NAMES, UDP
 _FAMILY_V4 = 2  # Linux AF_INET, AF_INET6
 _FAMILY_V6 = 10
 _TAIL = struct.Struct("<BQ")
+_SOCKADDR_IN = struct.Struct("=H6B8x")
+_GROUPS = struct.Struct("!8H")
+# With more peers than the caches hold, most addresses are converted anew, and ipaddress is slow.
+_OCTET_TEXTS = tuple(b"%d" % number for number in range(256))
+_OCTETS = {text: number for number, text in enumerate(_OCTET_TEXTS)}
+_ZERO_RUNS = tuple(b":0" * length + b":" for length in range(8, 1, -1))
+_IPV4_MAPPED = bytes(10) + b"\xff\xff"
 _MAX_CACHED = 65_536  # cache size; it is cleared when full, so a flood cannot grow it
 
 _by_text: dict[tuple[bytes, int], Address] = {}
@@ -96,9 +103,11 @@ def parse_address(host: bytes, port: int) -> Address:
     # A zone ID is meaningless outside the host that wrote it (RFC 4007 §6).
     if b"%" in text or len(text) > 45:
         raise ValueError(f"{host!r} is not an IP address")
-    text = text.replace(b":::", b"::")  # RFC 5118 §4.10
     try:
-        raw = _sockaddr(text.decode("ascii"), port)
+        if b":" in text:
+            raw = _sockaddr(text.replace(b":::", b"::").decode("ascii"), port)  # RFC 5118 §4.10
+        else:
+            raw = _ipv4_sockaddr(text, port)
     except (AddressValueError, UnicodeDecodeError) as error:
         raise ValueError(f"{host!r} is not an IP address") from error
     found = address_from_sockaddr(raw)
@@ -165,26 +174,46 @@ def address_from_uri_target(reach: bytes) -> Address | None:
 
 
 def _sockaddr(text: str, port: int) -> bytes:
-    if ":" in text:
-        return struct.pack("=H", _FAMILY_V6) + struct.pack(
-            "!HI16sI", port, 0, IPv6Address(text).packed, 0
-        )
-    return struct.pack("=H", _FAMILY_V4) + struct.pack("!H4s8x", port, IPv4Address(text).packed)
+    """Return the sockaddr_in6 of an IPv6 address."""
+    return struct.pack("=H", _FAMILY_V6) + struct.pack(
+        "!HI16sI", port, 0, IPv6Address(text).packed, 0
+    )
+
+
+def _ipv4_sockaddr(text: bytes, port: int) -> bytes:
+    """Return the sockaddr_in of four decimal octets without leading zeros."""
+    octets = [_OCTETS.get(part) for part in text.split(b".")]
+    if len(octets) != 4 or None in octets:
+        raise AddressValueError("not four octets")
+    return _SOCKADDR_IN.pack(_FAMILY_V4, port >> 8, port & 0xFF, *octets)
+
+
+def _format_ipv6(packed: bytes) -> bytes:
+    """Return the canonical text of an IPv6 address (RFC 5952 §4)."""
+    if packed.startswith(_IPV4_MAPPED):  # its form depends on the Python version, as in URIs
+        return IPv6Address(packed).compressed.encode("ascii")
+    text = b":%x:%x:%x:%x:%x:%x:%x:%x:" % _GROUPS.unpack(packed)
+    for zeros in _ZERO_RUNS:
+        if zeros in text:
+            before, _, after = text.partition(zeros)
+            return before[1:] + b"::" + after[:-1]
+    return text[1:-1]
 
 
 def _build_address(raw: bytes) -> Address:
-    family = struct.unpack_from("=H", raw)[0] if len(raw) >= 2 else 0
+    family = raw[0] | raw[1] << 8 if len(raw) >= 2 else 0  # in host order, little-endian
     made = Address.__new__(Address)
     if family == _FAMILY_V4 and len(raw) >= 16:
         made.is_v6 = False
-        made.host = b"%d.%d.%d.%d" % (raw[4], raw[5], raw[6], raw[7])
-        made.sockaddr = raw[:8] + bytes(8)
+        texts = _OCTET_TEXTS
+        made.host = b".".join((texts[raw[4]], texts[raw[5]], texts[raw[6]], texts[raw[7]]))
+        made.sockaddr = raw[:8] + b"\0\0\0\0\0\0\0\0"
         tail = raw[16:]
         made.is_unicast = 0 < raw[4] < 224 or (raw[4] >= 240 and raw[4:8] != b"\xff\xff\xff\xff")
         bracketed = made.host
     elif family == _FAMILY_V6 and len(raw) >= 28:
         made.is_v6 = True
-        made.host = IPv6Address(raw[8:24]).compressed.encode("ascii")
+        made.host = _format_ipv6(raw[8:24])
         # The flow label is not part of the address's identity, but a link-local scope is.
         made.sockaddr = raw[:4] + bytes(4) + raw[8:28]
         tail = raw[28:]
@@ -193,9 +222,10 @@ def _build_address(raw: bytes) -> Address:
     else:
         raise ValueError("not a sockaddr_in or sockaddr_in6")
     made.port = raw[2] << 8 | raw[3]
-    made.hostport = b"%b:%d" % (bracketed, made.port)
+    port = b"%d" % made.port
+    made.hostport = bracketed + b":" + port
     # The text that completes `;rport` in a Via (RFC 3581 §4; no brackets, RFC 5118 §4.5).
-    made.via_rport_received_params = b"=%d;received=%b" % (made.port, made.host)
+    made.via_rport_received_params = b"=" + port + b";received=" + made.host
     made.uri_target = made.hostport
     made.transport = UDP
     made.flow = 0

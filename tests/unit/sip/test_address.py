@@ -1,7 +1,10 @@
 import copy
 import struct
+from ipaddress import IPv4Address, IPv6Address
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from proxy.constants import TCP, TLS, WS
 from proxy.sip.address import (
@@ -30,6 +33,24 @@ def test_ipv6(text):
     assert len(found.sockaddr) == 28
     assert found.is_v6
     assert found is Address.parse(b"2001:db8::1", 5060)
+
+
+@given(st.lists(st.sampled_from([0, 0, 0, 1, 0x10, 0xA0B, 0xFFFF]), min_size=8, max_size=8))
+def test_ipv6_text_is_that_of_the_standard_library(groups):
+    expected = IPv6Address(struct.pack("!8H", *groups))
+    assert Address.parse(expected.exploded.encode(), 1).host == expected.compressed.encode()
+
+
+@given(st.lists(st.sampled_from(["0", "7", "07", "255", "256", "", " 1", "+1"]), max_size=5))
+def test_ipv4_text_is_accepted_as_by_the_standard_library(octets):
+    text = ".".join(octets)
+    try:
+        expected = IPv4Address(text)
+    except ValueError:
+        with pytest.raises(ValueError, match="not an IP address"):
+            Address.parse(text.encode(), 1)
+    else:
+        assert Address.parse(text.encode(), 1).sockaddr[4:8] == expected.packed
 
 
 def test_equality_is_that_of_the_sockaddr():
