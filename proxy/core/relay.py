@@ -245,11 +245,18 @@ class Relay:
     def _address_cache_key(self, target: Target) -> bytes:
         """Return the key under which the address of a target is cached.
 
-        It is the target's URI, plus the outgoing listener if that is not UDP.
+        It is the target's URI, plus the outgoing listener if that is not UDP. All numbers at one
+        host share a key. Any other user part stays in it, so that the parser validates that URI.
         """
+        key = target.uri
+        if len(key) <= MAX_CACHED_TEXT_BYTES and key.startswith(b"sip:"):
+            for at in range(len(b"sip:"), len(key)):
+                if not ord("0") <= key[at] <= ord("9") and key[at] != ord("+"):
+                    key = b"sip:" + key[at:] if key[at] == ord("@") else key
+                    break
         if self.outgoing_listener < FIRST_STREAM_LISTENER:
-            return target.uri
-        return b"%d %b" % (self.outgoing_listener, target.uri)
+            return key
+        return b"%d %b" % (self.outgoing_listener, key)
 
     def next_hop(self, target: Target) -> Uri:
         """Return the next-hop URI of a branch (§16.6 step 7).

@@ -97,6 +97,16 @@ def test_address_literal_cache_is_limited(tmp_path):
         assert len(known) == size
 
 
+def test_numbers_at_one_host_share_a_cached_address(tmp_path):
+    relay = relay_of(world(tmp_path), request())
+    for number in (b"+4930123", b"089", b"7"):
+        assert relay.resolve_target(target_for(b"sip:%b@192.0.2.2:70" % number), None).port == 70
+    assert len(relay.worker.address_cache) == 1
+    for uri in (b"sip:1 2@192.0.2.2:70", b"sip:1%@192.0.2.2:70", b"@192.0.2.2:70"):
+        with pytest.raises(BadMessage):
+            relay.resolve_target(target_for(uri), None)
+
+
 def test_max_forwards_is_added_if_absent(tmp_path):
     relay = relay_of(world(tmp_path), request(max_forwards=""))
     assert parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == 70
