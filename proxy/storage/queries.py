@@ -13,13 +13,20 @@ import enum
 import struct
 from typing import Final, NamedTuple
 
+import cython
+
+from proxy.sip.draft import BytesBuilder
+
+if not cython.compiled:
+    from proxy.shm.words import get_u16, get_u32
+
 Fields = list[bytes | None]
 
 _QUERY_HEADER: Final = struct.Struct("<BHI")
 _RESULT_HEADER: Final = struct.Struct("<IBB")
-_COUNT: Final = struct.Struct("<H")
-_LENGTH: Final = struct.Struct("<I")
 _NULL: Final = 0xFFFF_FFFF
+_MAX_FIELDS: Final = 0xFFFF
+_ALL_BYTE_VALUES: Final = bytes(range(256))
 
 
 class QueryKind(enum.IntEnum):
@@ -79,7 +86,7 @@ class QueryResultPart(NamedTuple):
 def encode_storage_query(question: StorageQuery) -> bytes:
     """Serialize a storage query."""
     kind, asker, number, fields = question
-    return _QUERY_HEADER.pack(kind, asker, number) + _encode_fields(fields)
+    return _encode_rows(_QUERY_HEADER.pack(kind, asker, number), [fields])
 
 
 def decode_storage_query(data: bytes) -> StorageQuery:
@@ -94,8 +101,8 @@ def decode_storage_query(data: bytes) -> StorageQuery:
 
 def encode_result_part(part: QueryResultPart) -> bytes:
     """Serialize one part of a query result."""
-    head = _RESULT_HEADER.pack(part.query_id, part.status, part.has_more)
-    return head + b"".join([_encode_fields(row) for row in part.rows])
+    number, status, has_more, rows = part
+    return _encode_rows(_RESULT_HEADER.pack(number, status, has_more), rows)
 
 
 def decode_result_part(data: bytes) -> QueryResultPart:
@@ -112,30 +119,47 @@ def decode_result_part(data: bytes) -> QueryResultPart:
     return QueryResultPart(number, status, bool(more), rows)
 
 
-def _encode_fields(fields: Fields) -> bytes:
-    """Serialize a result row or the fields of a query."""
-    pieces = [_COUNT.pack(len(fields))]
-    for field in fields:
-        if field is None:
-            pieces.append(_LENGTH.pack(_NULL))
-        else:
-            pieces += (_LENGTH.pack(len(field)), field)
-    return b"".join(pieces)
+def _encode_rows(header: bytes, rows: list[Fields]) -> bytes:
+    """Serialize the rows of a result, or the fields of a query as one row, after `header`."""
+    draft = BytesBuilder()  # not shared, because several threads send queries
+    draft.add(header)
+    for fields in rows:
+        if len(fields) > _MAX_FIELDS:
+            raise ValueError("too many fields")
+        _add_integer(draft, len(fields), 2)
+        for field in fields:
+            _add_integer(draft, _NULL if field is None else len(field), 4)
+            if field is not None:
+                draft.add(field)
+    return draft.to_bytes()
+
+
+def _add_integer(draft: BytesBuilder, value: int, size: int) -> None:
+    """Append a little-endian integer of `size` bytes."""
+    for index in range(size):
+        byte = value >> 8 * index & 0xFF
+        draft.add_slice(_ALL_BYTE_VALUES, byte, byte + 1)
 
 
 def _decode_fields(data: bytes, at: int) -> tuple[Fields, int]:
-    (count,) = _COUNT.unpack_from(data, at)
-    at += _COUNT.size
+    """Return the fields that begin at offset `at`, and the offset after them."""
+    p, end = data, len(data)
+    if at + 2 > end:
+        raise ValueError("truncated fields")
+    count = get_u16(p, at)
+    at += 2
     fields: Fields = []
     for _ in range(count):
-        (length,) = _LENGTH.unpack_from(data, at)
-        at += _LENGTH.size
+        if at + 4 > end:
+            raise ValueError("truncated field")
+        length = get_u32(p, at)
+        at += 4
         if length == _NULL:
             fields.append(None)
             continue
-        if at + length > len(data):
+        if at + length > end:
             raise ValueError("truncated field")
-        fields.append(data[at : at + length])
+        fields.append(p[at : at + length])
         at += length
     return fields, at
 

@@ -27,6 +27,7 @@ from proxy.storage.queries import Fields, QueryKind, QueryStatus
 Value = str | bytes | int | float | None
 SendToStorage = Callable[[int, Fields, Pending, float], None]
 
+ANSWERED: Final = int(QueryStatus.ANSWERED)
 QUERY: Final = int(QueryKind.QUERY)
 TYPED_QUERY: Final = int(QueryKind.TYPED_QUERY)
 FAILURES: Final = {
@@ -149,11 +150,11 @@ def to_sql_result(result: Any) -> SqlResult:
     """Convert a query result from the storage process, or `TIMED_OUT`, to an `SqlResult`."""
     if result is TIMED_OUT:
         return SqlResult(failure=FAILURES[QueryStatus.TOO_LATE])
-    if result.status != QueryStatus.ANSWERED or not result.rows:
+    if result.status != ANSWERED or not result.rows:
         return SqlResult(failure=FAILURES[result.status])
     columns = [(name or b"").decode() for name in result.rows[0]]
-    rows = [dict(zip(columns, row, strict=True)) for row in result.rows[1:]]
-    return SqlResult(rows)
+    rows = [{columns[at]: row[at] for at in range(len(columns))} for row in result.rows[1:]]
+    return SqlResult(rows, "")
 
 
 def encode_sql_write(statement: str, values: dict[str, Value], seconds: float) -> Fields:
