@@ -16,8 +16,9 @@ from loadtests.comparison.rows import E164_PREFIX, ROWS
 from loadtests.nodes.servers import Sipherd, wait_for
 
 TRIAL_ROUNDS: Final = 4  # a trial lasts as long as this many rounds, to include deferred work
-BISECTIONS: Final = 4
-SEARCH_RANGE: Final = (0.4, 1.2)  # relative to the rate with 64 calls in flight
+MAX_TRIALS: Final = 7
+STEP: Final = 1.25  # between trials, until one rate has been sustained and one has not
+RESOLUTION: Final = 1.07  # the search ends when those two rates are this close
 MAX_RETRANSMITTED: Final = 0.001  # share of calls
 CALL_S: Final = 0.1  # from ACK to BYE
 MAX_HISTORY_FILL_S: Final = 600
@@ -27,14 +28,12 @@ FULL_TABLES_GOAL: Final = 1.1  # the cost must not grow; rounds differ by about 
 def find_sustained_rate(deployment: Deployment, seconds: float) -> int:
     """Return the highest rate of calls at which none fails and hardly any is retransmitted.
 
-    Return 0 if the lowest rate that is tried is already too high.
+    The search starts at the rate with 64 calls in flight. Return 0 if no rate is sustained.
     """
     busy = deployment.run_load(seconds)
     require_success(deployment, busy)
-    low, high = (share * busy["per_second"] for share in SEARCH_RANGE)
-    best = 0
-    for _ in range(BISECTIONS):
-        rate = round((low + high) / 2)
+    rate, sustained, too_high = round(busy["per_second"]), 0, 0
+    for _ in range(MAX_TRIALS):
         run = deployment.run_load(TRIAL_ROUNDS * seconds, "-r", rate, "-H", CALL_S)
         is_sustained = not count_failures(run) and run["resent"] <= MAX_RETRANSMITTED * run["done"]
         print(
@@ -43,11 +42,14 @@ def find_sustained_rate(deployment: Deployment, seconds: float) -> int:
             file=sys.stderr,
             flush=True,
         )
-        if is_sustained:
-            low = best = rate
+        sustained, too_high = (rate, too_high) if is_sustained else (sustained, rate)
+        if not sustained or not too_high:
+            rate = round(rate * STEP if is_sustained else rate / STEP)
+        elif too_high > RESOLUTION * sustained:
+            rate = (sustained + too_high) // 2
         else:
-            high = rate
-    return best
+            break
+    return sustained
 
 
 def measure_latency(

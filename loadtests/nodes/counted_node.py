@@ -1,7 +1,7 @@
 """A configured worker and timekeeper for instruction counts of whole calls (instructions.py).
 
 A call is counted from its first INVITE until its CDR and history entry are written. The test
-itself takes the place of the storage process and of rtpengine.
+itself takes the place of the storage and lookups processes, and of rtpengine.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from loadtests.nodes import counted_worker
 from loadtests.nodes.counted_worker import SDP, ValgrindCounter, WorkerBenchmark
 from loadtests.nodes.setups import settings
 from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_PREFIX
+from proxy.features.lookups.http_lookup import HttpLookupRequest, encode_http_result
+from proxy.features.lookups.typed_columns import column_to_typed_field
 from proxy.features.media.bencode import bencode_dumps, bencode_loads
 from proxy.shm.changes import MAX_READERS
 from proxy.sip.address import Address
@@ -27,6 +29,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log, LogStyle
+from workers.runtime.mailbox import Mailbox
 from workers.runtime.revision import ConfigRevisionBoard
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script
@@ -47,7 +50,7 @@ class CallKind(NamedTuple):
     """What distinguishes one counted call from the others."""
 
     dialled_prefix: str
-    is_provider: bool = True  # the tutorial's set-up with digest; otherwise the trunk set-up
+    setup: str = "provider"  # or "trunk", or a source of lookup.py: "sql" or "http"
     statement: str = ""  # added to the tutorial's policy
 
 
@@ -56,7 +59,9 @@ NODE_CALLS: Final = {
     "provider-carrier": CallKind("+4989123"),
     "provider-hidden": CallKind("+4989123", statement="request.hide_topology()"),
     "media": CallKind("+4989123", statement="request.anchor_media()"),
-    "trunk": CallKind("089123", is_provider=False),
+    "trunk": CallKind("089123", "trunk"),
+    "sql": CallKind("089123", "sql"),
+    "http": CallKind("089123", "http"),
 }
 
 
@@ -68,6 +73,7 @@ class NodeBenchmark(WorkerBenchmark):
     def create_loop(self, folder: Path, operation: str) -> event_loop.WorkerEventLoop:
         """Create the worker and the timekeeper from a configuration file."""
         self.kind, self.relay = NODE_CALLS[operation], counted_worker.open_socket("127.0.0.1")
+        self.lookups = Mailbox.open(1 << 16)
         self.cdr_file = folder / "cdr.jsonl"
         config = load_config(self._write_config(folder, has_media=operation == "media"))
         prepare_runtime_dir(config.node.runtime_dir)
@@ -76,7 +82,8 @@ class NodeBenchmark(WorkerBenchmark):
         tables = open_shared_tables(config, log)
         bell = os.eventfd(0, os.EFD_NONBLOCK)
         shared = {
-            **dict.fromkeys(("stream_tables", "clusterer_mailbox", "lookups_mailbox")),
+            **dict.fromkeys(("stream_tables", "clusterer_mailbox")),
+            "lookups_mailbox": self.lookups,
             **dict.fromkeys(("stop_fd", "parent_fd", "wakeup_fd"), bell),
             "config": config,
             "tables": tables,
@@ -104,14 +111,16 @@ class NodeBenchmark(WorkerBenchmark):
         return self.udp.loop
 
     def _write_config(self, folder: Path, has_media: bool) -> Path:
-        if self.kind.is_provider:
+        if self.kind.setup == "provider":
             policy = settings.provider_policy(self.kind.statement)
             carrier = (
                 UNUSED_CARRIER if self.kind.dialled_prefix == SUBSCRIBER_PREFIX else self.other
             )
             sections = settings.provider_settings(carrier, DIALOGS, AUTH_SETTINGS)
-        else:
+        elif self.kind.setup == "trunk":
             policy, sections = settings.trunk_policy(), settings.trunk_settings(self.other, DIALOGS)
+        else:
+            policy, sections = settings.lookup_policy(self.kind.setup, "127.0.0.1", self.other), ""
         if has_media:
             sections += '[media]\nrtpengine = ["{}:{}"]\n'.format(*self.relay.getsockname())
         (folder / "routing.py").write_text(policy)
@@ -158,7 +167,7 @@ class NodeBenchmark(WorkerBenchmark):
         """Send a wave of INVITEs, answer any challenges, and return what the callee receives."""
         invites = [self._invite(f"{turn}.{i}", 1) for i in range(self.wave)]
         challenges, arrived = self.exchange_datagrams(invites, self.phone)
-        if not self.kind.is_provider:
+        if self.kind.setup != "provider":
             return arrived
         again = []
         for challenge in challenges:
@@ -190,7 +199,7 @@ class NodeBenchmark(WorkerBenchmark):
     def run_counted_iteration(self) -> None:
         """Run the worker until the database and the media relay have nothing left to answer."""
         super().run_counted_iteration()
-        while self._answer_queries():
+        while self._answer_queries() or self._answer_http_requests():
             super().run_counted_iteration()
         while self._answer_relay_commands():
             self.counter.send_client_request(ValgrindCounter.TOGGLE)
@@ -204,9 +213,17 @@ class NodeBenchmark(WorkerBenchmark):
         messages = self.child.tables.questions.pop_batch(1_000)
         for message in messages:
             query = queries.decode_storage_query(message[3])
-            result = queries.QueryResultPart(query.query_id, 0, False, _rows_for(query))
+            result = queries.QueryResultPart(query.query_id, 0, False, _rows_for(query, self.other))
             encoded = queries.encode_result_part(result)
             send_internal_message(self.child, 0, InternalMessage.STORAGE_RESULT, encoded)
+        return bool(messages)
+
+    def _answer_http_requests(self) -> bool:
+        """Answer the worker's HTTP lookups with the gateway; return True if there were any."""
+        messages = self.lookups.pop_messages(1_000)
+        for request in map(HttpLookupRequest.decode, messages):
+            result = encode_http_result(request.lookup_id, 200, 0, self.other.encode())
+            send_internal_message(self.child, 0, InternalMessage.HTTP_RESULT, result)
         return bool(messages)
 
     def _answer_relay_commands(self) -> bool:
@@ -229,6 +246,8 @@ class NodeBenchmark(WorkerBenchmark):
     def expire_calls(self) -> None:
         """Let the transactions expire, and the timekeeper write the CDRs and the history."""
         super().expire_calls()
+        if not self.child.config.dialog.enabled:
+            return
         before = self._count_cdrs()
         self._run_timekeeper()
         if not self.loop.inbox.is_empty:  # the worker is asked to delete the media sessions first
@@ -254,12 +273,14 @@ class NodeBenchmark(WorkerBenchmark):
         return self.cdr_file.read_bytes().count(b"\n") if self.cdr_file.exists() else 0
 
 
-def _rows_for(query: queries.StorageQuery) -> list[queries.Fields]:
+def _rows_for(query: queries.StorageQuery, gateway: str) -> list[queries.Fields]:
     """Return the rows with which the storage process would answer a query."""
     if query.kind == queries.QueryKind.SUBSCRIBER:
         user = query.fields[0] or b""
         ha1 = md5(b"%b:example.com:%b" % (user, PASSWORD.encode())).hexdigest().encode()
         return [[user, b"example.com", b"", ha1, b"", b"", None]]
+    if query.kind == queries.QueryKind.TYPED_QUERY:
+        return [[b"gateway"], [column_to_typed_field(gateway)]]
     if query.kind == queries.QueryKind.ADDRESSES:
         return [
             [b"1", address.encode(), b"32", b"0", b"any", None, b"pbx%d" % number]

@@ -28,6 +28,7 @@ import argparse
 import json
 import os
 import platform
+import signal
 import sys
 import tempfile
 import time
@@ -197,6 +198,7 @@ def main() -> int:
     if not enter_private_network():
         print("this test needs permission to create a network namespace", file=sys.stderr)
         return NOT_PERMITTED
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))  # so that the servers are stopped
     with (
         tempfile.TemporaryDirectory(prefix="side-by-side-") as folder,
         ThreadPoolExecutor(3 * len(args.rows)) as waiting,
