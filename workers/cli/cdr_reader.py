@@ -44,6 +44,14 @@ class Problem(NamedTuple):
     kind: int
 
 
+def _is_json(text: str) -> bool:
+    try:
+        json.loads(text)
+    except (ValueError, RecursionError):
+        return False
+    return True
+
+
 class CdrReader:
     """Yields the CDRs of one file, and reports whatever else it contains."""
 
@@ -79,7 +87,7 @@ class CdrReader:
 
     def _on_skipped(self, line: int, text: str, is_last: bool) -> None:
         shown = ascii(text.splitlines()[0][:40])
-        if is_last and text.startswith("{") and "\n" not in text and not text.endswith("}"):
+        if is_last and text.startswith("{") and "\n" not in text and not _is_json(text):
             # The server writes that CDR again, and removes the line unless the file was rotated.
             self._report(Problem(line, "incomplete last line skipped", TORN_LINE))
         elif '"' in text or "{" in text:
