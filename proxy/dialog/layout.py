@@ -159,6 +159,7 @@ BYE_TO_CALLER: Final = 4
 LEG_NOT_REGISTERED: Final = 8  # the callee is not a registered phone (voicemail, gateway)
 LEG_STORE_SDP: Final = 16  # the callee's SDP is stored, starting with its answer
 LEG_LOST: Final = 32  # the leg was ringing when its worker or node died
+LEG_WITHOUT_2XX: Final = 128  # an ACK or BYE has shown the answer, but no 2xx is recorded
 
 # A record's weight in the table's gauge: early dialogs in the low half, active ones in the high
 # half.

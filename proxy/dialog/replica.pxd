@@ -8,6 +8,7 @@ from proxy.dialog.record cimport (
     find_leg_offset,
     read_leg_string,
     copy_with_added_leg,
+    copy_with_leg_string,
 )
 from proxy.dialog.record_checks cimport is_valid_dialog_key, is_valid_dialog_record
 from proxy.shm.mixing cimport mix64
@@ -21,6 +22,7 @@ cdef int MAX_DIALOG_LEGS, LEG_BYTES, LEG_ANSWERED, LEG_CALLER_CSEQ, LEG_CONTACT,
 cdef int LEG_END_REASON, LEG_ENDED, LEG_FLAGS, LEG_HAS_BYE, LEG_REAL_ADDRESS, LEG_ROUTES, LEG_SOCKET
 cdef int LEG_STATE, LEG_TAG, UNCONFIRMED, EARLY, CONFIRMED_NA, CONFIRMED, DELETED
 cdef int AT_BRANCH, AT_INVITE_CSEQ, LEG_CSEQ, LEG_CALLER_GENERATED, MERGED_END_LINGER_S
+cdef int LEG_WITHOUT_2XX
 cdef unsigned int END_INFERRED, ENDED_CUT_OFF
 cdef unsigned int CDR_STARTED, CDR_WRITTEN, TOMBSTONE_FLAGS, NO_DUE
 
@@ -37,6 +39,10 @@ cpdef bint _is_same_call(bytes theirs, bytes ours) except -1
 cdef bint _is_answer_of_same_invite(bytes answered, bytes other) except -1
 @cython.locals(flags="unsigned int")
 cpdef int progress_rank(bytes payload) except -1
+@cython.locals(w="const unsigned char *", p="const unsigned char *", at=Py_ssize_t, leg=Py_ssize_t)
+cdef bytes _add_answer_details(bytes winner, bytes loser)
+@cython.locals(field=int, draft=bytearray)
+cdef bytes _copy_answer_details(bytes winner, Py_ssize_t leg, bytes loser, Py_ssize_t at)
 @cython.locals(w="const unsigned char *", p="const unsigned char *", draft=bytearray,
                at=Py_ssize_t, leg=Py_ssize_t, is_further=bint)
 cpdef bytes _merge_leg_progress(bytes winner, bytes loser)

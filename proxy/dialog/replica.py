@@ -68,19 +68,24 @@ from proxy.dialog.layout import (
     LEG_FLAGS,
     LEG_GENERATED,
     LEG_HAS_BYE,
+    LEG_NOT_REGISTERED,
     LEG_PREV_SHIFT,
     LEG_REAL_ADDRESS,
     LEG_ROUTES,
+    LEG_SDP,
     LEG_SHIFT_BASE,
     LEG_SOCKET,
     LEG_STATE,
+    LEG_STORE_SDP,
     LEG_TAG,
+    LEG_WITHOUT_2XX,
     NEVER,
     STRING_COUNT,
 )
 from proxy.dialog.outcome import compare_outcomes
 from proxy.dialog.record import (
     copy_with_added_leg,
+    copy_with_leg_string,
     end_all_legs,
     find_leg_offset,
     read_dialog_id,
@@ -117,6 +122,7 @@ CSEQ_FIELDS = (
     (LEG_CALLER_CSEQ, LEG_GENERATED, LEG_SHIFT_BASE, LEG_PREV_SHIFT),
     (LEG_CSEQ, LEG_CALLER_GENERATED, LEG_CALLER_SHIFT_BASE, LEG_CALLER_PREV_SHIFT),
 )
+ANSWER_FIELDS = (b"gateways", b"number", b"answered_by", b"branches")  # written with the 2xx
 TOMBSTONE_FLAGS = CDR_STARTED | CDR_WRITTEN
 
 
@@ -198,6 +204,39 @@ def progress_rank(payload: bytes) -> int:
     """Return 2 if a call's CDR is written, 1 if it is being written, and otherwise 0."""
     flags = get_u32(payload, AT_FLAGS)
     return 2 if flags & CDR_WRITTEN else 1 if flags & CDR_STARTED else 0
+
+
+def _add_answer_details(winner: bytes, loser: bytes) -> bytes:
+    """Add to a record what only the node that saw the 2xx has stored with it.
+
+    The other node may have taken the answer from the ACK, and have the higher version.
+    """
+    w, p = winner, loser
+    if not (get_u64(w, AT_ANSWERED) and get_u64(p, AT_ANSWERED) and w[AT_LEGS] and p[AT_LEGS]):
+        return winner
+    if get_u32(w, AT_FLAGS) & CDR_STARTED or not _is_same_call(winner, loser):
+        return winner
+    at = HEADER_BYTES
+    while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
+        if get_u64(p, at + LEG_ANSWERED):
+            leg = find_leg_offset(winner, read_leg_string(loser, at, LEG_TAG))
+            if leg >= 0 and winner[leg + LEG_FLAGS] & ~p[at + LEG_FLAGS] & LEG_WITHOUT_2XX:
+                winner = _copy_answer_details(winner, leg, loser, at)
+        at += LEG_BYTES
+    return winner
+
+
+def _copy_answer_details(winner: bytes, leg: int, loser: bytes, at: int) -> bytes:
+    """Return `winner` with the details of the 2xx that answered the leg at `at` in `loser`."""
+    for field in (LEG_CONTACT, LEG_ROUTES, LEG_SOCKET, LEG_DESTINATION, LEG_REAL_ADDRESS, LEG_SDP):
+        if field == LEG_ROUTES or not read_leg_string(winner, leg, field):
+            winner = copy_with_leg_string(winner, leg, field, read_leg_string(loser, at, field))
+    for name in ANSWER_FIELDS:
+        winner = copy_with_extension(winner, name, read_extension(loser, name))
+    draft = mutable_copy(winner)
+    draft[leg + LEG_FLAGS] &= ~LEG_WITHOUT_2XX
+    draft[leg + LEG_FLAGS] |= loser[at + LEG_FLAGS] & (LEG_NOT_REGISTERED | LEG_STORE_SDP)
+    return frozen_copy(draft)
 
 
 def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
@@ -396,8 +435,8 @@ class DialogCodec(RecordCodec):
         has seen an ACK or BYE, that leg state is copied into the result.
         """
         if is_peer_record_newer(theirs, ours):
-            return _merge_leg_progress(theirs, ours)
-        return _merge_leg_progress(ours, theirs)
+            return _merge_leg_progress(_add_answer_details(theirs, ours), ours)
+        return _merge_leg_progress(_add_answer_details(ours, theirs), theirs)
 
     def remove_expired_parts(
         self, body: bytes, me: int, now_s: int, grace_s: int, before: int

@@ -55,6 +55,7 @@ from proxy.dialog.layout import (
     LEG_STATE,
     LEG_STORE_SDP,
     LEG_TAG,
+    LEG_WITHOUT_2XX,
     MANGLED_FROM,
     MANGLED_TO,
     RACE,
@@ -427,6 +428,8 @@ def copy_with_implied_answer(
     p = payload
     draft = mutable_copy(payload)
     draft[leg + LEG_STATE] = CONFIRMED_NA
+    if store.rules.replicated:
+        draft[leg + LEG_FLAGS] |= LEG_WITHOUT_2XX
     put_u64(draft, leg + LEG_ANSWERED, wall_ms)
     if TABLE[p[AT_STATE] * EVENT_COUNT + SUCCESS]:
         _mark_answered(draft, store, OK, False)

@@ -250,6 +250,24 @@ def test_cdr_written_after_the_wait_is_superseded(pair, guess):
     assert cdr_rank(second) > cdr_rank(first)
 
 
+@pytest.mark.parametrize("is_ended", [False, True])
+def test_ack_on_the_other_node_keeps_what_was_stored_with_the_2xx(pair, is_ended):
+    pair.ring()
+    call = pair.one.dialog()
+    call.stage_extension(b"gateways", b"north")
+    call.on_answer(response(200, b"c"), b"s:2", b"192.0.2.3:5060")
+    pair.two.set_time(pair.seconds + 1)
+    pair.two.in_dialog(pair.did, b"c").on_ack(True)
+    if not is_ended:
+        pair.wait(3)
+        assert pair.one.body() == pair.two.body()
+    pair.hang_up(pair.two, tag=b"c")
+    pair.wait(8)
+    assert [(cdr["gateways"], cdr["destination"]) for cdr in pair.cdrs] == [
+        ("north", "192.0.2.3:5060")
+    ]
+
+
 def test_merge_keeps_the_cseq_numbers_that_either_node_has_used(pair):
     pair.ring()
     pair.answer(pair.one)
