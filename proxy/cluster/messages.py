@@ -103,6 +103,9 @@ ROWS (20): messages between storage processes about provisioned rows; see
 
 EVENT (21): a registration or call event, encoded by `proxy/shm/history.py`.
 
+EVENTS (26): several such events, each after its `u16` length. It goes only to nodes whose
+heartbeat has a steady clock, because earlier versions do not know it.
+
 STRAY (22): a datagram for a transaction in progress on the receiving node; see
 `workers/runtime/anycast_messages.py`.
 
@@ -160,6 +163,7 @@ class FrameKind(IntEnum):
     COPY = 23
     AUTH_DROP = 24
     AUTH_DROP_ACK = 25
+    EVENTS = 26
     HEALTH = 30
 
 

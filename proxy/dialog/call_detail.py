@@ -1,4 +1,4 @@
-"""Call detail records (CDRs): builds one line of the CDR file from a dialog record.
+"""Call detail records (CDRs): formats one line of the CDR file from an encoded dialog record.
 
 The fields are described in docs/billing.md.
 """
@@ -6,128 +6,291 @@ The fields are described in docs/billing.md.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
+from typing import Any
 
+import cython
 import orjson
 
 from proxy.dialog.bridge import Bridge
-from proxy.dialog.clock_steps import decode_step
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.ended_call import caller_account
-from proxy.dialog.layout import ANSWER_INFERRED, END_INFERRED
+from proxy.dialog.clock_steps import ANSWER_STEP, END_STEP, START_STEP
+from proxy.dialog.decoded import DialogRecord, encode
+from proxy.dialog.ended_call import read_caller_account, steady_time
+from proxy.dialog.fields import read_extension
+from proxy.dialog.layout import (
+    ANSWER_INFERRED,
+    AT_ANSWERED,
+    AT_CREATED,
+    AT_DID,
+    AT_END_CODE,
+    AT_END_REASON,
+    AT_ENDED,
+    AT_EPOCH,
+    AT_FLAGS,
+    AT_LEGS,
+    AT_NODE,
+    END_INFERRED,
+    FROM_URI,
+    HEADER_BYTES,
+    LEG_ANSWERED,
+    LEG_BYTES,
+    LEG_DESTINATION,
+    LEG_ENDED,
+    LEG_TAG,
+    PROFILES,
+    SOURCE,
+    TO_URI,
+    VARIABLES,
+)
+from proxy.dialog.record import read_dialog_string, read_leg_string
 from proxy.dialog.rejection_sources import REMOTE_SOURCES
-from proxy.dialog.states import EndReason
+from proxy.dialog.states import END_REASON_TEXTS, EndReason
+from proxy.shm.named_values import decode_pairs, find_pair_value
+from proxy.sip.draft import BytesBuilder
 
-CdrDict = dict[str, object]
+if not cython.compiled:
+    from proxy.shm.words import get_u16, get_u32, get_u64
+    from proxy.sip.grammar import find_byte
+
+CdrDict = dict[str, Any]
 
 ENDING_PARTY_BY_REASON = {
-    EndReason.DOWNSTREAM_BYE: "caller",  # OpenSIPS names the direction in which the BYE travels
-    EndReason.UPSTREAM_BYE: "callee",
-    EndReason.CANCELLED: "caller",
-    EndReason.FAILED: "callee",
+    EndReason.DOWNSTREAM_BYE: b"caller",  # OpenSIPS names the direction in which the BYE travels
+    EndReason.UPSTREAM_BYE: b"callee",
+    EndReason.CANCELLED: b"caller",
+    EndReason.FAILED: b"callee",
 }
+REASON_TEXTS = tuple(END_REASON_TEXTS[reason].encode() for reason in EndReason)
+ENDING_PARTIES = tuple(ENDING_PARTY_BY_REASON.get(reason, b"proxy") for reason in EndReason)
+FAILED = int(EndReason.FAILED)
 SUCCESS = 200
-INFERENCE_FLAGS = {"answer": ANSWER_INFERRED, "end": END_INFERRED}
+NOTHING = b""
+HEX = b"0123456789abcdef"
+# 1 for each byte that stands for itself in a JSON string
+PLAIN = bytes(0x20 <= byte < 0x7F and byte not in b'"\\' for byte in range(256))
+COLON = ord(":")
+SEMICOLON = ord(";")
+BRACKET = ord("[")
+_line = BytesBuilder()
 
 
 def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CdrDict:
     """Return the CDR of a call; `variables` names the dialog variables to include."""
-    leg = _answering_leg(record)
-    answered_ms, ended_ms = record.answered_ms, record.ended_ms
-    start = record.created_ms - decode_step(record.start_step)
-    answer, end = (
-        answered_ms - decode_step(record.answer_step),
-        ended_ms - decode_step(record.end_step),
+    cdr: CdrDict = orjson.loads(format_cdr(record.key, encode(record), tuple(variables)))
+    return cdr
+
+
+def format_cdr(key: bytes, payload: bytes, variables: tuple[bytes, ...]) -> bytes:
+    """Return the CDR of a call as one line of JSON, with its line feed."""
+    line = _line
+    line.reset()
+    leg = _answering_leg(payload)
+    _add_parties(key, payload, leg)
+    _add_times(payload)
+    _add_outcome(payload)
+    _add_lists(payload, variables)
+    _add_optional_fields(payload, leg)
+    line.add(b"}\n")
+    return line.to_bytes()
+
+
+def _add_parties(key: bytes, payload: bytes, leg: int) -> int:
+    """Add the fields that identify the call, its parties and its payer."""
+    p, k, line = payload, key, _line
+    line.add(b'{"did":"')
+    _add_hex(get_u16(p, AT_NODE))
+    line.add(b".")
+    _add_hex(get_u32(p, AT_EPOCH))
+    line.add(b".")
+    _add_hex(get_u64(p, AT_DID))
+    line.add(b'","node":')
+    line.add_number(get_u16(p, AT_NODE))
+    tag_at = find_byte(k, 0, len(key), 0) + 1
+    tag_end = find_byte(k, tag_at, len(key), 0)
+    _add_text(b',"call_id":', k[: tag_at - 1] if tag_at else key)
+    _add_text(
+        b',"caller_tag":', k[tag_at : tag_end if tag_end >= 0 else len(key)] if tag_at else NOTHING
     )
-    detail: CdrDict = {
-        "did": record.unique_did,
-        "node": record.node,
-        "call_id": decode_for_json(record.call_id),
-        "caller_tag": decode_for_json(record.caller.tag),
-        "callee_tag": decode_for_json(leg.tag),
-        "caller": decode_for_json(record.from_uri),
-        "callee": decode_for_json(record.to_uri),
-        "account": decode_for_json(caller_account(record)),
-        "forwarded_by": decode_for_json(record.forwarded_by),
-        "transferred_by": decode_for_json(record.transferred_by),
-        "billed_to": decode_for_json(billed_to(record)),
-        "joined": decode_for_json(Bridge.decode(record.bridge_state).partner_unique_did),
-        "source": decode_for_json(record.source),
-        "destination": decode_for_json(leg.destination),
-        "start": ms_to_seconds(record.created_ms),
-        "answer": ms_to_seconds(answered_ms) if answered_ms else None,
-        "end": ms_to_seconds(ended_ms),
-        "setup_time": _elapsed_seconds(start, answer if answered_ms else end),
-        "duration": _elapsed_seconds(answer, end) if answered_ms else 0.0,
-        "code": SUCCESS if answered_ms else record.end_code,
-        "reason": record.end_reason_text,
-        "hung_up": _ending_party(record),
-        "refused_by": "" if answered_ms else decode_for_json(record.rejected_by),
-        "phrase": "" if answered_ms else decode_for_json(record.rejection_phrase),
-        "gateways": decode_for_json(record.gateways_tried),
-        "number": decode_for_json(record.sent_number),
-        "profiles": [
-            [decode_for_json(name), decode_for_json(value)] for name, value in record.profiles
-        ],
-        "variables": {
-            decode_for_json(name): decode_for_json(record.variables[name])
-            for name in variables
-            if name in record.variables
-        },
-    }
-    if record.media_stats:
-        with suppress(orjson.JSONDecodeError):  # a record from another node may hold invalid JSON
-            detail["media"] = orjson.loads(record.media_stats)
-    others = [other for other in record.callees if other.answered_at_ms and other is not leg]
-    if others:
-        detail["forks"] = [_fork_entry(other) for other in others]
-    if record.attest or record.verstat:
-        detail["attest"] = decode_for_json(record.attest)
-        detail["origid"] = decode_for_json(record.origid)
-        detail["verstat"] = decode_for_json(record.verstat)
-    if inferred := [name for name, flag in INFERENCE_FLAGS.items() if record.flags & flag]:
-        detail["inferred"] = inferred
-    return detail
+    _add_text(b',"callee_tag":', read_leg_string(payload, leg, LEG_TAG) if leg else NOTHING)
+    _add_text(b',"caller":', read_dialog_string(payload, FROM_URI))
+    _add_text(b',"callee":', read_dialog_string(payload, TO_URI))
+    account, forwarder = read_caller_account(payload), read_extension(payload, b"forwarded_by")
+    source, bridge = read_dialog_string(payload, SOURCE), read_extension(payload, b"joined")
+    _add_text(b',"account":', account)
+    _add_text(b',"forwarded_by":', forwarder)
+    _add_text(b',"transferred_by":', read_extension(payload, b"transferred_by"))
+    _add_text(b',"billed_to":', forwarder or account or _host_of(source))
+    _add_text(b',"joined":', Bridge.decode(bridge).partner_unique_did if bridge else NOTHING)
+    _add_text(b',"source":', source)
+    destination = read_leg_string(payload, leg, LEG_DESTINATION) if leg else NOTHING
+    return _add_text(b',"destination":', destination)
 
 
-def billed_to(record: DialogRecord) -> bytes:
-    """Return who pays for a call: a user as user@domain, or else the IP address it came from."""
-    host = record.source.partition(b";")[0].rpartition(b":")[0].strip(b"[]")
-    return record.forwarded_by or caller_account(record) or host
+def _add_times(payload: bytes) -> int:
+    """Add the wall clock times, and the durations by the steady clock."""
+    p = payload
+    answered = get_u64(p, AT_ANSWERED)
+    _add_seconds(b',"start":', get_u64(p, AT_CREATED))
+    _add_time_or_null(b',"answer":', answered)
+    _add_seconds(b',"end":', get_u64(p, AT_ENDED))
+    start, end = (
+        steady_time(payload, AT_CREATED, START_STEP),
+        steady_time(payload, AT_ENDED, END_STEP),
+    )
+    answer = steady_time(payload, AT_ANSWERED, ANSWER_STEP) if answered else end
+    _add_seconds(b',"setup_time":', answer - start if answer > start else 0)
+    return _add_seconds(b',"duration":', end - answer if end > answer else 0)
 
 
-def _ending_party(record: DialogRecord) -> str:
-    """Return which party ended or rejected the call: "caller", "callee" or "proxy"."""
-    reason = EndReason(record.end_reason)
-    if (
-        reason is EndReason.FAILED
-        and record.rejected_by
-        and not record.rejected_by.startswith(REMOTE_SOURCES)
-    ):
-        return "proxy"
-    return ENDING_PARTY_BY_REASON.get(reason, "proxy")
+def _add_outcome(payload: bytes) -> int:
+    """Add the fields that say how the call ended and where it was routed."""
+    p = payload
+    is_answered, reason = get_u64(p, AT_ANSWERED) > 0, get_u16(p, AT_END_REASON)
+    refuser = read_extension(payload, b"refuser")
+    is_local = reason == FAILED and len(refuser) > 0 and not refuser.startswith(REMOTE_SOURCES)
+    _line.add(b',"code":')
+    _line.add_number(SUCCESS if is_answered else get_u16(p, AT_END_CODE))
+    _add_text(b',"reason":', REASON_TEXTS[reason])
+    _add_text(b',"hung_up":', b"proxy" if is_local else ENDING_PARTIES[reason])
+    _add_text(b',"refused_by":', NOTHING if is_answered else refuser)
+    _add_text(b',"phrase":', NOTHING if is_answered else read_extension(payload, b"phrase"))
+    _add_text(b',"gateways":', read_extension(payload, b"gateways"))
+    return _add_text(b',"number":', read_extension(payload, b"number"))
 
 
-def _answering_leg(record: DialogRecord) -> Leg:
-    """Return the callee leg for the CDR: the first that answered, else the last one added."""
-    answered = [leg for leg in record.callees if leg.answered_at_ms]
-    if answered:
-        return min(answered, key=lambda leg: leg.answered_at_ms)
-    return record.callees[-1] if record.callees else Leg()
+def _add_lists(payload: bytes, variables: tuple[bytes, ...]) -> int:
+    """Add the call's profiles, and those of its variables that `variables` names."""
+    line = _line
+    line.add(b',"profiles":[')
+    separator = b"["
+    for name, value in decode_pairs(read_dialog_string(payload, PROFILES)):
+        _add_text(separator, name)
+        _add_text(b",", value)
+        line.add(b"]")
+        separator = b",["
+    line.add(b'],"variables":{')
+    separator = NOTHING
+    for index in range(len(variables)):
+        name = variables[index]
+        found = find_pair_value(read_dialog_string(payload, VARIABLES), name)
+        if found is not None and variables.index(name) == index:
+            _add_text(separator, name)
+            _add_text(b":", found)
+            separator = b","
+    return line.add(b"}")
 
 
-def _fork_entry(leg: Leg) -> CdrDict:
-    """Return the CDR entry for an additional forked callee that also answered."""
-    return {
-        "callee_tag": decode_for_json(leg.tag),
-        "destination": decode_for_json(leg.destination),
-        "answer": ms_to_seconds(leg.answered_at_ms),
-        "end": ms_to_seconds(leg.ended_at_ms) if leg.ended_at_ms else None,
-    }
+def _add_optional_fields(payload: bytes, leg: int) -> int:
+    """Add the fields that are present only if they apply."""
+    p, line = payload, _line
+    statistics = read_extension(payload, b"heard")
+    if statistics:
+        line.add(_media_field(statistics))
+    _add_forks(payload, leg)
+    attest, verstat = read_extension(payload, b"attest"), read_extension(payload, b"verstat")
+    if attest or verstat:
+        _add_text(b',"attest":', attest)
+        _add_text(b',"origid":', read_extension(payload, b"origid"))
+        _add_text(b',"verstat":', verstat)
+    flags = get_u32(p, AT_FLAGS)
+    if flags & ANSWER_INFERRED:
+        line.add(
+            b',"inferred":["answer","end"]' if flags & END_INFERRED else b',"inferred":["answer"]'
+        )
+    elif flags & END_INFERRED:
+        line.add(b',"inferred":["end"]')
+    return 0
 
 
-def _elapsed_seconds(first_ms: int, last_ms: int) -> float:
-    return max(0, last_ms - first_ms) / 1000
+def _media_field(statistics: bytes) -> bytes:
+    """Return the `media` field, or nothing if another node has sent invalid JSON for it."""
+    try:
+        return b',"media":' + orjson.dumps(orjson.loads(statistics))
+    except (orjson.JSONDecodeError, orjson.JSONEncodeError):
+        return NOTHING
+
+
+def _add_forks(payload: bytes, first: int) -> int:
+    """Add the callees that have answered besides the one whose leg is at offset `first`."""
+    p, line = payload, _line
+    has_forks = False
+    leg = HEADER_BYTES
+    while leg < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
+        if leg != first and get_u64(p, leg + LEG_ANSWERED):
+            line.add(b"," if has_forks else b',"forks":[')
+            has_forks = True
+            _add_text(b'{"callee_tag":', read_leg_string(payload, leg, LEG_TAG))
+            _add_text(b',"destination":', read_leg_string(payload, leg, LEG_DESTINATION))
+            _add_seconds(b',"answer":', get_u64(p, leg + LEG_ANSWERED))
+            _add_time_or_null(b',"end":', get_u64(p, leg + LEG_ENDED))
+            line.add(b"}")
+        leg += LEG_BYTES
+    return line.add(b"]") if has_forks else 0
+
+
+def _answering_leg(payload: bytes) -> int:
+    """Return the offset of the callee leg that answered first, else of the last one, else 0."""
+    p = payload
+    found = last = 0
+    leg = HEADER_BYTES
+    while leg < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
+        answered = get_u64(p, leg + LEG_ANSWERED)
+        if answered and (not found or answered < get_u64(p, found + LEG_ANSWERED)):
+            found = leg
+        last = leg
+        leg += LEG_BYTES
+    return found or last
+
+
+def _host_of(source: bytes) -> bytes:
+    """Return the IP address in `host:port;parameters`, without the brackets of IPv6."""
+    p = source
+    end = find_byte(p, 0, len(source), SEMICOLON)
+    end = (len(source) if end < 0 else end) - 1
+    while end > 0 and p[end] != COLON:
+        end -= 1
+    if end <= 0:
+        return NOTHING
+    return p[1 : end - 1] if p[0] == BRACKET and end > 1 else p[:end]
+
+
+def _add_text(prefix: bytes, text: bytes) -> int:
+    """Add `prefix`, and then `text` as a JSON string."""
+    p, plain, line = text, PLAIN, _line
+    line.add(prefix)
+    for index in range(len(text)):
+        if not plain[p[index]]:
+            return line.add(orjson.dumps(decode_for_json(text)))
+    line.add(b'"')
+    line.add(text)
+    return line.add(b'"')
+
+
+def _add_seconds(prefix: bytes, milliseconds: int) -> int:
+    """Add `prefix`, and then a number of seconds with one to three decimals."""
+    line = _line
+    line.add(prefix)
+    line.add_number(milliseconds // 1000)
+    line.add(b".")
+    rest, unit = milliseconds % 1000, 100
+    while True:
+        line.add_slice(HEX, rest // unit, rest // unit + 1)
+        rest %= unit
+        if rest == 0:
+            return 0
+        unit //= 10
+
+
+def _add_time_or_null(prefix: bytes, milliseconds: int) -> int:
+    if milliseconds:
+        return _add_seconds(prefix, milliseconds)
+    _line.add(prefix)
+    return _line.add(b"null")
+
+
+def _add_hex(number: int) -> int:
+    if number > 15:
+        _add_hex(number >> 4)
+    return _line.add_slice(HEX, number & 15, (number & 15) + 1)
 
 
 def ms_to_seconds(milliseconds: int) -> float:

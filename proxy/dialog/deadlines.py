@@ -192,17 +192,3 @@ def next_check_time(record: DialogRecord, now: int, intervals: DialogTimerSettin
         if record.flags & bits:
             moments.append(answered + ((now - answered) // interval + 1) * interval)
     return min(moments, default=record.next_check_at)
-
-
-def is_dialog_removable(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> bool:
-    """Return True if an ended dialog has been kept long enough to be deleted."""
-    if record.state != DialogState.DELETED:
-        return False
-    ended = record.ended_ms // 1000
-    if record.flags & at.BYES_PENDING and now < ended + BYE_TIMEOUT_S:
-        return False
-    if record.flags & at.MEDIA and now < ended + MEDIA_RELEASE_TIMEOUT_S:
-        return False
-    if record.flags & at.HAS_BRIDGE_STATE and now < ended + BRIDGE_NOTIFY_TIMEOUT_S:
-        return False
-    return now >= ended + intervals.delete_delay

@@ -259,7 +259,7 @@ class Dialog:
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             if self._lacks_answer() and is_bye_successful(status):
-                ended = self.store.on_unplaced_message(self, BYE, cseq, status)
+                ended = bool(self.store.on_unplaced_message(self, BYE, cseq, status))
                 self._reload()
                 return ended
             was_live = self.encoded_record[AT_STATE] != DELETED

@@ -4,34 +4,27 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.clock_steps import ANSWER_STEP, END_STEP, decode_step
+from proxy.dialog.decoded import DialogRecord, encode
+from proxy.dialog.fields import read_extension
 from proxy.dialog.layout import (
     ANONYMOUS_FROM,
     AT_ANSWERED,
     AT_CREATED,
+    AT_END_CODE,
     AT_ENDED,
-    AT_LENGTHS,
+    AT_FLAGS,
     AUTHENTICATED_FROM,
-    EXTENSIONS,
     FROM_URI,
     SOURCE,
     TO_URI,
 )
 from proxy.dialog.record import read_dialog_string
-from proxy.shm.event_ring import EventRing, bucket_for_name_slice
 from proxy.shm.history import MAX_TEXT_BYTES, EventKind, HistoryEvent
+from proxy.shm.history_codec import encode_event
 
 if not cython.compiled:
-    from proxy.shm.words import (
-        frozen_copy,
-        get_u16,
-        get_u64,
-        put_u16,
-        put_u32,
-        put_u64,
-        zeroed_buffer,
-    )
-    from proxy.sip.draft import put_bytes
+    from proxy.shm.words import get_u16, get_u32, get_u64
 
 CALL = int(EventKind.CALL)
 MAX_EVENT_TEXT_BYTES = MAX_TEXT_BYTES
@@ -42,71 +35,69 @@ NOTHING = b""
 COLON = ord(":")
 SEMICOLON = ord(";")
 QUESTION_MARK = ord("?")
-BRACKET = ord("[")
-MAX_DURATION_MS = 0xFFFFFFFF
-EVENT_HEADER_BYTES = 36  # size of the fixed header, as in `HistoryEvent.encode`
-AT_SIZES = 28
+MAX_STEP_MS = 0xFFFF_FFFF_FFFF  # a peer may send any value
 
 
-def add_answered_call_to_history(ring: EventRing, key: bytes, payload: bytes, node: int) -> bytes:
-    """Append an ordinary answered call to the history ring and return the encoded event.
-
-    This is the fast path for calls answered by a registered phone: it does the work of
-    `call_history_event` and `History.add` without creating an object. It returns empty bytes for
-    any other call.
-    """
-    p = payload
-    answered = get_u64(p, AT_ANSWERED)
-    if (
-        answered == 0
-        or get_u16(p, AT_LENGTHS + 2 * EXTENSIONS)
-        or not get_u16(p, AT_LENGTHS + 2 * SOURCE)
-    ):
-        return NOTHING
-    caller, callee = read_dialog_string(payload, FROM_URI), read_dialog_string(payload, TO_URI)
-    source = read_dialog_string(payload, SOURCE)
-    who, other = _address_at(caller, len(caller)), _address_at(callee, len(callee))
-    who_size = _clamp_text_length(_end_of_address(caller, who, len(caller)) - who)
-    other_size = _clamp_text_length(_end_of_address(callee, other, len(callee)) - other)
-    source_size, call_size = (
-        _clamp_text_length(len(source)),
-        _clamp_text_length(_index_of(key, 0, len(key), 0)),
+def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
+    """Return the encoded history event of a call. An anonymous caller is listed by account."""
+    p, k = payload, key
+    is_answered, is_anonymous = get_u64(p, AT_ANSWERED) > 0, get_u32(p, AT_FLAGS) & ANONYMOUS_FROM
+    account = read_extension(payload, b"account")
+    texts = (
+        account if is_anonymous else user_at_host(read_dialog_string(payload, FROM_URI)),
+        user_at_host(read_dialog_string(payload, TO_URI)),
+        read_dialog_string(payload, SOURCE),
+        k[: _index_of(k, 0, len(key), 0)],
+        NOTHING if is_answered else read_extension(payload, b"refuser"),
+        NOTHING if is_answered else read_extension(payload, b"phrase"),
+        read_extension(payload, b"gateways"),
+        read_extension(payload, b"number"),
+        NOTHING if is_anonymous else account,
+        read_extension(payload, b"transferred_by"),
+        NOTHING if is_answered else read_extension(payload, FAILURE_DETAILS),
     )
-    made = zeroed_buffer(EVENT_HEADER_BYTES + who_size + other_size + source_size + call_size)
-    q = made
-    q[0] = CALL
-    put_u16(q, 2, SUCCESS)
-    put_u16(q, 4, node)
-    put_u64(q, 8, get_u64(p, AT_CREATED))
-    talked = max(get_u64(p, AT_ENDED), answered) - answered  # node clocks can differ or be set back
-    put_u32(q, 16, talked if talked < MAX_DURATION_MS else MAX_DURATION_MS)
-    put_u32(q, 20, 1)
-    q[AT_SIZES] = who_size
-    q[AT_SIZES + 1] = other_size
-    q[AT_SIZES + 2] = source_size
-    q[AT_SIZES + 3] = call_size
-    put_bytes(q, EVENT_HEADER_BYTES, caller, who, who_size)
-    put_bytes(q, EVENT_HEADER_BYTES + who_size, callee, other, other_size)
-    put_bytes(q, EVENT_HEADER_BYTES + who_size + other_size, source, 0, source_size)
-    put_bytes(q, len(made) - call_size, key, 0, call_size)
-    body = frozen_copy(made)
-    call = bucket_for_name_slice(key, 0, call_size)
-    newest = ring.newest_in_bucket(call)
-    if ring.has_event(newest) and ring.read_body(newest).startswith(body):
-        return body  # already added by a process that died before removing the call
-    callers = bucket_for_name_slice(caller, who, who + who_size)
-    callees = bucket_for_name_slice(callee, other, other + other_size)
-    ring.append(body, callers, callees, _bucket_of_host(source, source_size), call)
-    return body
+    talked = steady_time(payload, AT_ENDED, END_STEP) - steady_time(
+        payload, AT_ANSWERED, ANSWER_STEP
+    )
+    duration_ms = talked if is_answered and talked > 0 else 0
+    code = SUCCESS if is_answered else get_u16(p, AT_END_CODE)
+    return encode_event(CALL, get_u64(p, AT_CREATED), texts, code, duration_ms, 1, 0, node)
 
 
-def _bucket_of_host(p: bytes, end: int) -> int:
-    """Return the history index bucket for a source address, ignoring its port."""
-    while end > 0 and p[end - 1] != COLON:
-        end -= 1
-    if p[0] == BRACKET:
-        return bucket_for_name_slice(p, 1, end - 2)
-    return bucket_for_name_slice(p, 0, end - 1)
+def call_history_event(record: DialogRecord) -> HistoryEvent:
+    """Return the history event of a call."""
+    return HistoryEvent.decode(encode_call_event(record.key, encode(record), 0))
+
+
+def steady_time(payload: bytes, at: int, step_name: bytes) -> int:
+    """Return the time at offset `at` of a record by the steady clock (clock_steps.py)."""
+    step, wall_ms = read_extension(payload, step_name), get_u64(payload, at)
+    if not step:
+        return wall_ms
+    step_ms = decode_step(step)
+    return wall_ms - step_ms if -MAX_STEP_MS < step_ms < MAX_STEP_MS else wall_ms
+
+
+def read_caller_account(payload: bytes) -> bytes:
+    """Return the caller's user@domain as verified by `authorize()`, or empty bytes."""
+    account = read_extension(payload, b"account")
+    if account or not get_u32(payload, AT_FLAGS) & AUTHENTICATED_FROM:
+        return account
+    return user_at_host(read_dialog_string(payload, FROM_URI))
+
+
+def caller_account(record: DialogRecord) -> bytes:
+    """Return what `read_caller_account` returns, for a decoded record."""
+    if record.caller_account or not record.flags & AUTHENTICATED_FROM:
+        return record.caller_account
+    return user_at_host(record.from_uri)
+
+
+def user_at_host(uri: bytes) -> bytes:
+    """Return the user@host part of a URI."""
+    p = uri
+    at = _address_at(p, len(uri))
+    return p[at : min(_end_of_address(p, at, len(uri)), at + MAX_EVENT_TEXT_BYTES)]
 
 
 def _index_of(p: bytes, at: int, end: int, byte: int) -> int:
@@ -131,44 +122,3 @@ def _end_of_address(p: bytes, at: int, end: int) -> int:
     while port > at and 48 <= p[port - 1] <= 57:
         port -= 1
     return port - 1 if port > at and p[port - 1] == COLON else stop
-
-
-def _clamp_text_length(size: int) -> int:
-    """Clamp a string length to the maximum that a history event can hold."""
-    return size if 0 <= size <= MAX_EVENT_TEXT_BYTES else MAX_EVENT_TEXT_BYTES if size > 0 else 0
-
-
-def caller_account(record: DialogRecord) -> bytes:
-    """Return the caller's user@domain as verified by `authorize()`, or empty bytes."""
-    if record.caller_account or not record.flags & AUTHENTICATED_FROM:
-        return record.caller_account
-    return user_at_host(record.from_uri)
-
-
-def call_history_event(record: DialogRecord) -> HistoryEvent:
-    """Return the history event for an ended call. An anonymous caller is listed by account."""
-    answered_ms = record.answered_ms
-    is_hidden = record.flags & ANONYMOUS_FROM
-    return HistoryEvent(
-        CALL,
-        record.created_ms,
-        record.caller_account if is_hidden else user_at_host(record.from_uri),
-        user_at_host(record.to_uri),
-        record.source,
-        record.call_id,
-        b"" if answered_ms else record.rejected_by,
-        b"" if answered_ms else record.rejection_phrase,
-        record.gateways_tried,
-        record.sent_number,
-        SUCCESS if answered_ms else record.end_code,
-        max(0, record.ended_ms - answered_ms) if answered_ms else 0,
-        account=b"" if is_hidden else record.caller_account,
-        transferred_by=record.transferred_by,
-        details=b"" if answered_ms else dict(record.unknown).get(FAILURE_DETAILS, b""),
-    )
-
-
-def user_at_host(uri: bytes) -> bytes:
-    """Return the user@host part of a URI."""
-    at = _address_at(uri, len(uri))
-    return uri[at : _end_of_address(uri, at, len(uri))][:MAX_EVENT_TEXT_BYTES]

@@ -3,11 +3,12 @@ cimport cython
 from proxy.dialog.record cimport is_record_well_formed
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.shm.named_values cimport count_valid_pairs
+from proxy.sip.grammar cimport find_byte
 
 cdef int AT_CREATED, AT_END_REASON, AT_INVITE_CSEQ, AT_LEGS, AT_LENGTHS
 cdef int AT_PROFILES, HEADER_BYTES, LEG_BYTES, LEG_ANSWERED, LEG_AT_STRINGS, LEG_END_REASON
 cdef int EXTENSIONS, LEG_EXTENSIONS, LEG_LENGTHS, LEG_SDP, PROFILES, SDP, VARIABLES
-cdef int MAX_EXTENSION_BYTES
+cdef int CALL_ID_BYTES, MAX_EXTENSION_BYTES, TAG_BYTES
 cdef int MAX_DIALOG_LEGS, MAX_DIALOG_PROFILES, PROFILE_NAME_BYTES, PROFILE_VALUE_BYTES
 cdef unsigned int LAST_REASON
 cdef int MAX_NAME_BYTES, MAX_VARIABLES_BYTES, TAB, SPACE, DELETE
@@ -16,7 +17,7 @@ cdef unsigned int HIGHEST_CSEQ
 cdef tuple MAX_STRING_LENGTHS, MAX_LEG_STRING_LENGTHS, LEG_CSEQ_OFFSETS
 
 cpdef bint is_valid_dialog_entry(bytes key, bytes payload) except -1
-@cython.locals(parts=list, part=bytes)
+@cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, part=int, most=int)
 cpdef bint is_valid_dialog_key(bytes key) except -1
 @cython.locals(p="const unsigned char *", legs=int, start=Py_ssize_t, end=Py_ssize_t, field=int,
                leg=Py_ssize_t)

@@ -56,6 +56,7 @@ from proxy.limits.bounds import (
 if not cython.compiled:
     from proxy.shm.named_values import count_valid_pairs
     from proxy.shm.words import get_u16, get_u32, get_u64
+    from proxy.sip.grammar import find_byte
 
 LAST_REASON = int(max(EndReason))
 MAX_TIMESTAMP_MS = 0xFFFFFFFF * 1000  # the latest time whose seconds fit into 32 bits
@@ -114,13 +115,16 @@ def is_valid_dialog_entry(key: bytes, payload: bytes) -> bool:
 
 def is_valid_dialog_key(key: bytes) -> bool:
     """Return True if `key` is a Call-ID, a tag and an optional dialog ID, all printable."""
-    parts = key.split(b"\0")
-    if not 2 <= len(parts) <= 3 or len(parts[1]) > TAG_BYTES:
-        return False
-    for part in parts:
-        if len(part) > CALL_ID_BYTES or not part or not _is_header_safe(part, 0, len(part)):
+    p = key
+    start = part = 0
+    while start <= len(key):
+        end = find_byte(p, start, len(key), 0)
+        end = len(key) if end < 0 else end
+        most = TAG_BYTES if part == 1 else CALL_ID_BYTES
+        if not 0 < end - start <= most or not _is_header_safe(key, start, end):
             return False
-    return True
+        start, part = end + 1, part + 1
+    return 2 <= part <= 3
 
 
 def is_valid_dialog_record(payload: bytes) -> bool:

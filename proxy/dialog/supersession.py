@@ -42,7 +42,7 @@ def cdr_identity(cdr: CdrFields) -> str:
     return f"{number} {cdr.get('caller_tag', '')} {cdr.get('call_id', cdr['did'])}"
 
 
-def cdr_certainty(cdr: CdrFields) -> int:
+def _certainty(cdr: CdrFields) -> int:
     """Return a number from 0 to 7 that is higher for a CDR whose outcome is better known."""
     inferred = cdr.get("inferred") or ()
     is_answered = cdr.get("answer") is not None
@@ -55,4 +55,4 @@ def cdr_certainty(cdr: CdrFields) -> int:
 def cdr_rank(cdr: CdrFields) -> int:
     """Return a number that is higher for the superseding CDR: by certainty, then earlier end."""
     end_ms = round(float(cdr.get("end") or 0) * 1_000)
-    return cdr_certainty(cdr) << 48 | MAX_END_MS - end_ms
+    return _certainty(cdr) << 48 | MAX_END_MS - end_ms

@@ -5,16 +5,18 @@ The next sweep finds whatever was left undone, so the process may be killed at a
 
 from __future__ import annotations
 
-from functools import partial
+import cython
 
 from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     AT_FLAGS,
+    AT_STATE,
     CDR_STARTED,
     CLEANUP_PENDING,
     END_REQUESTED,
     HAS_BRIDGE_STATE,
+    OBSERVATION,
 )
 from proxy.dialog.observations import (
     MAX_TABLE_SHARE,
@@ -32,9 +34,12 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.errors import LockTimeout
 from proxy.limits.counters import DIALOGS_FORGOTTEN, LOCK_TIMEOUTS, PROFILE_MEMBERS_SWEPT
 from proxy.shm.cluster_page import PEERS_IN_SYNC
-from proxy.shm.in_parts import iter_batches
-from proxy.shm.words import get_u32
 
+if not cython.compiled:
+    from proxy.shm.words import get_u32
+
+EARLY = int(DialogState.EARLY)
+DELETED = int(DialogState.DELETED)
 KEY_BATCH_SIZE = 64
 MEMBER_BATCH_SIZE = 200
 GROUP_BATCH_SIZE = 5_000
@@ -66,10 +71,6 @@ class DialogSweep:
         self._has_seen_split = False
         self._unplaced: set[bytes] = set()  # observations that the last sweep could not apply
 
-    def is_responsible_for(self, dialog: Dialog) -> bool:
-        """Return True if this cluster node handles the dialog's pings, timeout, CDR and removal."""
-        return self.tracker.store.is_responsible_for(dialog.encoded_record)
-
     def on_live_dialog_due(self, dialog: Dialog) -> None:
         """Handle an ongoing call whose timer has expired.
 
@@ -89,6 +90,9 @@ class DialogSweep:
     def on_batch_done(self) -> None:
         """Hook called after each batch of dialogs; does nothing by default."""
 
+    def on_sweep_done(self) -> None:
+        """Hook called after the last batch of a sweep; does nothing by default."""
+
     def process_due_dialogs(self) -> int:
         """Handle every dialog whose next-check time has passed, and return how many there were."""
         store = self.tracker.store
@@ -97,14 +101,17 @@ class DialogSweep:
         self._sweeps_in_sync = self._sweeps_in_sync + 1 if is_in_sync else 0
         if not is_in_sync or self._sweeps_in_sync >= SETTLING_SWEEPS:
             self._has_seen_split = store.is_split()
-        for keys in iter_batches(partial(store.table.scan_expired, store.wall), KEY_BATCH_SIZE):
+        cursor = -1
+        while cursor:
+            keys, cursor = store.table.scan_expired(store.wall, max(cursor, 0), KEY_BATCH_SIZE)
             for key in keys:
-                self.process_due_dialog(key)
+                self._process_due_dialog(key)
             seen += len(keys)
             self.on_batch_done()
+        self.on_sweep_done()
         return seen
 
-    def process_due_dialog(self, key: bytes) -> None:
+    def _process_due_dialog(self, key: bytes) -> None:
         """Handle the dialog with this key, whose next-check time has passed.
 
         An unanswered call is ended with a setup timeout. Other calls go to `on_live_dialog_due` or
@@ -113,18 +120,21 @@ class DialogSweep:
         dialog = self.tracker.get_dialog(key)
         if dialog is None:
             self.tracker.delete_record_if_corrupt(key)
-        elif is_observation(dialog.encoded_record):
+            return
+        payload = dialog.encoded_record
+        state = payload[AT_STATE]
+        if get_u32(payload, AT_FLAGS) & OBSERVATION:
             self._apply_observation(dialog)
-        elif not self.is_responsible_for(dialog):
+        elif not self.tracker.store.is_responsible_for(payload):
             return  # the responsible node advances its deadline
-        elif dialog.state <= DialogState.EARLY and not _needs_worker(dialog):
+        elif state <= EARLY and not _needs_worker(dialog):
             if not self.is_waiting_for_peers:
                 dialog.end(DialogEvent.GONE, EndReason.SETUP_TIMEOUT, REQUEST_TIMEOUT)
-        elif dialog.is_live:
+        elif state != DELETED:
             self.on_live_dialog_due(dialog)
-        elif not self.is_end_disputable(dialog.encoded_record):
+        elif not self._is_end_disputable(payload):
             self.on_ended_dialog_due(dialog)
-        elif get_u32(dialog.encoded_record, AT_FLAGS) & CLEANUP_PENDING:
+        elif get_u32(payload, AT_FLAGS) & CLEANUP_PENDING:
             self.on_cleanup_due(dialog)
 
     def _apply_observation(self, stored: Dialog) -> None:
@@ -151,15 +161,15 @@ class DialogSweep:
             return False
         return not self.is_table_nearly_full
 
-    def is_end_disputable(self, payload: bytes) -> bool:
+    def _is_end_disputable(self, payload: bytes) -> bool:
         """Return True if an ended call's CDR must wait, because a peer may contradict it.
 
         That applies to an inferred answer or end, and to all calls if the peer is known to be
         handling calls too.
         """
-        if get_u32(payload, AT_FLAGS) & CDR_STARTED or not self.is_waiting_for_peers:
-            return False
-        return self._has_seen_split or is_outcome_inferred(payload)
+        is_doubtful = self._has_seen_split or is_outcome_inferred(payload)
+        is_sealed = get_u32(payload, AT_FLAGS) & CDR_STARTED
+        return is_doubtful and not is_sealed and self.is_waiting_for_peers
 
     @property
     def is_table_nearly_full(self) -> bool:

@@ -1,9 +1,4 @@
-"""The history of registrations and calls, stored as events in an `EventRing`.
-
-Some events are also linked into a list per category. The second u32 of the event header is the
-distance to the previous event of the category, in units of 8 bytes (0: none). The file header
-points to the newest event of each category.
-"""
+"""The history of registrations and calls, stored as events (history_codec.py) in an `EventRing`."""
 
 from __future__ import annotations
 
@@ -14,6 +9,7 @@ from struct import Struct
 from typing import Final, NamedTuple, Self
 
 from proxy.errors import ShmError
+from proxy.shm import history_codec
 from proxy.shm.event_file import EventFile, split_text_fields
 from proxy.shm.event_ring import (
     EVENT_HEADER_BYTES,
@@ -21,15 +17,23 @@ from proxy.shm.event_ring import (
     normalize_search_name,
     strip_port,
 )
-from proxy.shm.layout import KIND_WORDS_AT
+from proxy.shm.history_codec import (
+    CALL_KIND,
+    CARRIED_CATEGORY,
+    CATEGORY_LINK_AT,
+    HEADS_AT,
+    add_answered_call,
+    append_event,
+    encode_event,
+    is_answered_call,
+    list_similar_events,
+)
 
 EVENT_STRUCT: Final = Struct("<BBHHBBQIII8B")
+TIME_STRUCT: Final = Struct("<8xQ8xI")
 TIMES_AT: Final = EVENT_HEADER_BYTES + 20
 UNTIL_AT: Final = EVENT_HEADER_BYTES + 24
-CATEGORY_LINK_AT: Final = 4
-HEADS_AT: Final = KIND_WORDS_AT + 24  # after the ring's own header words
-MAX_TEXT_BYTES: Final = 120  # maximum size of each text field
-MAX_DETAILS_BYTES: Final = 200
+MAX_TEXT_BYTES: Final = history_codec.MAX_TEXT_BYTES
 MAX_NUMBER_DIGITS: Final = 15  # digits
 DIGITS: Final = b"0123456789"
 SCAN_CHUNK_BYTES: Final = 8 << 20  # bytes of the file searched at a time
@@ -44,7 +48,7 @@ FLOOD_GAP_MS: Final = 2_000
 class EventKind(IntEnum):
     """The type of a history event."""
 
-    CALL = 1  # a call ended or was rejected
+    CALL = CALL_KIND  # a call ended or was rejected
     REGISTERED = 2
     MOVED = 3
     UNREGISTERED = 4
@@ -63,7 +67,7 @@ class EventCategory(IntEnum):
     NONE = 0
     FAILURES = 1
     GONE = 2  # phones that are no longer registered
-    CARRIED = 3  # calls routed through a gateway
+    CARRIED = CARRIED_CATEGORY  # calls routed through a gateway
 
 
 # busy, cancelled, declined …
@@ -105,15 +109,8 @@ class HistoryEvent(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the event for storage and replication."""
-        texts = [each[:MAX_TEXT_BYTES] for each in self[2:10]]
-        duration_ms = min(self.duration_ms, 0xFFFF_FFFF)
-        # These fields come last because older versions do not know them.
-        later = [self.account[:MAX_TEXT_BYTES], self.transferred_by[:MAX_TEXT_BYTES]]
-        later.append(self.details[:MAX_DETAILS_BYTES])
-        account, by, details = map(len, later)
-        numbers = (self.kind, account, self.code, self.node, by, details, self.at_ms)
-        fixed = EVENT_STRUCT.pack(*numbers, duration_ms, self.times, self.until_s, *map(len, texts))
-        return b"".join([fixed, *texts, *later])
+        numbers = self.code, self.duration_ms, self.times, self.until_s, self.node
+        return encode_event(self.kind, self.at_ms, self[2:10] + self[15:], *numbers)
 
     @classmethod
     def decode(cls, body: bytes) -> HistoryEvent:
@@ -166,17 +163,6 @@ class HistoryEvent(NamedTuple):
             normalize_search_name(self.call_id),
         )
 
-    @property
-    def index_keys(self) -> tuple[bytes, bytes, bytes, bytes]:
-        """The four keys under which the event is indexed for searching.
-
-        They are the user, the other party, the source host and the Call-ID. If a user's transfer
-        created the call, the transferor takes the place of the source host.
-        """
-        who, other, source, call = self.search_keys
-        by = normalize_search_name(self.transferred_by) if b"@" in self.transferred_by else source
-        return who, other, by, call
-
     def matches_search(self, text: bytes) -> bool:
         """Return True if the event matches a search for this user, number, address or Call-ID."""
         users = (self.who, self.other, self.account, self.transferred_by)
@@ -221,6 +207,12 @@ class HistoryEvent(NamedTuple):
         )
 
 
+def _last_occurrence_ms(body: bytes) -> int:
+    """Return `HistoryEvent.last_ms` for an encoded event."""
+    at_ms, until_s = TIME_STRUCT.unpack_from(body.ljust(TIME_STRUCT.size, b"\0"))
+    return int(at_ms + until_s * 1_000)
+
+
 class History(EventFile):
     """The file of registration and call events, searchable by participant."""
 
@@ -231,11 +223,13 @@ class History(EventFile):
         earlier entry.
         """
         body = event.encode()
+        if is_answered_call(body):
+            return add_answered_call(self.ring, body)
         if len(body) >= EVENT_STRUCT.size + MAX_TEXT_BYTES:  # a text field may have been truncated
             event = HistoryEvent.decode(body)
         earlier = self.find_duplicate_or_repeat(event)
         if earlier is None:
-            self._append(event, body)
+            append_event(self.ring, body, event.category)
             return True
         position, before = earlier
         if event.is_duplicate_of(before):
@@ -245,33 +239,13 @@ class History(EventFile):
         times = before.times + event.times
         if event.replaces(before):
             event = event._replace(at_ms=before.at_ms, until_s=until_s, times=times)
-            self._append(event, event.encode())
+            append_event(self.ring, event.encode(), event.category)
             if self.ring.has_event(position):  # unless the new event has overwritten it
                 arena.put_u32(at + TIMES_AT, 0)
             return True
         arena.put_u32(at + UNTIL_AT, until_s)
         arena.put_u32(at + TIMES_AT, times)
         return False
-
-    def _append(self, event: HistoryEvent, body: bytes) -> None:
-        """Append an event, encoded as `body`, and link it into its indexes and its category."""
-        buckets = [bucket_for_name(name) for name in event.index_keys]
-        self.ring.append(body, *buckets)
-        if event.category:
-            self._link_to_category(self.ring.newest_in_bucket(buckets[0]), event.category)
-
-    def _link_to_category(self, position: int, thread: EventCategory) -> None:
-        """Add the event at `position` to the linked list of its category, such as failures.
-
-        After a crash, a stored event may be missing from that list.
-        """
-        arena, head = self.ring.arena, HEADS_AT + 8 * thread
-        before = arena.u64(head)
-        if self.ring.has_event(before):
-            arena.put_u32(
-                self.ring.file_offset(position) + CATEGORY_LINK_AT, (position - before) // 8
-            )
-        arena.put_u64(head, position)
 
     def newest_events_in_category(self, thread: EventCategory) -> Iterator[HistoryEvent]:
         """Yield the events of a category, newest first."""
@@ -293,8 +267,9 @@ class History(EventFile):
 
         Return its position and the stored event, or None if there is none.
         """
-        chain = self.bucket_events(bucket_for_name(event.search_keys[0]))
-        for position, body in islice(chain, DUPLICATE_SEARCH_DEPTH + 1):
+        for position, body in list_similar_events(
+            self.ring, event.encode(), DUPLICATE_SEARCH_DEPTH + 1
+        ):
             before = HistoryEvent.decode(body)
             if event.is_duplicate_of(before) or (before.times and event.is_repeat_of(before)):
                 return position, before
@@ -307,7 +282,7 @@ class History(EventFile):
 
     def delete_older_than(self, before_ms: int, most: int) -> None:
         """Delete up to `most` events that last occurred before `before_ms`."""
-        self.drop_oldest(lambda body: HistoryEvent.decode(body).last_ms < before_ms, most)
+        self.drop_oldest(lambda body: _last_occurrence_ms(body) < before_ms, most)
 
     def search(self, text: bytes, most: int) -> list[HistoryEvent]:
         """Return the latest events for a user, number, address or Call-ID, newest first."""

@@ -12,7 +12,7 @@ from proxy.limits.counters import RCV_REPLIES, RCV_REQUESTS
 from proxy.shm.cluster_page import PEERS_IN_SYNC
 from proxy.shm.table_ids import DIALOGS
 from proxy.versions.hlc import version_milliseconds
-from workers.clusterer.replicated import DialogAdapter
+from workers.clusterer.dialog_adapter import DialogAdapter
 from workers.clusterer.store import ReplicatedTableStore
 from workers.clusterer.topology import ClusterTopology
 

@@ -10,6 +10,7 @@ from proxy.cluster.frames import Frame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from proxy.limits.counters import EVENTS_LOST
+from proxy.shm.history_codec import split_events
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.clusterer.nodes import reachable_links
 from workers.clusterer.topology import ClusterTopology
@@ -19,6 +20,7 @@ from workers.runtime.storage_client import storage_mailbox
 ROWS_PREFIX: Final = bytes((InternalMessage.ROWS,))
 ALL_NODES: Final = 0
 EVENT_PREFIX: Final = bytes((InternalMessage.EVENT,))
+EVENTS_PREFIX: Final = bytes((InternalMessage.EVENTS,))
 MAX_QUEUED_EVENTS: Final = 10_000
 EVENT_BATCH_SIZE: Final = 100  # events sent per call, because a socket drops what exceeds its queue
 
@@ -73,21 +75,45 @@ class HistoryEventRelay:
 
     def _register_handler(self, cluster: Cluster) -> None:
         cluster.register_frame_handler(FrameKind.EVENT, self._on_event_frame)
+        cluster.register_frame_handler(FrameKind.EVENTS, self._on_events_frame)
 
     def _on_event_frame(self, _link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
+        self._queue_for_history([frame.body])
+
+    def _on_events_frame(self, _link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
+        self._queue_for_history(split_events(frame.body))
+
+    def _queue_for_history(self, bodies: list[bytes]) -> None:
         events = self._topology.child.tables.events
         if events is not None:
-            events.push(0, b"", 0, frame.body)
+            for body in bodies:
+                events.push(0, b"", 0, body)
 
     def send(self, message: bytes) -> bool:
-        """Queue a history event for all peers; return False if the message is of another kind."""
-        if message[:1] != EVENT_PREFIX:
+        """Queue history events for all peers; return False if the message is of another kind."""
+        if message[:1] == EVENT_PREFIX:
+            self._queue_for_peers([message[1:]])
+        elif message[:1] != EVENTS_PREFIX:
             return False
-        if len(self._waiting) == MAX_QUEUED_EVENTS:
-            self._counters.add(EVENTS_LOST)
-        self._waiting.append(message[1:])
-        self.tick(1)
+        elif not self._send_batch(message[1:]):
+            self._queue_for_peers(split_events(message[1:]))
         return True
+
+    def _send_batch(self, batch: bytes) -> bool:
+        """Send events in one frame; return False if no peer is reachable or one is too old."""
+        others = reachable_links(self._topology.clusters.values())
+        beats = [cluster.membership.peers[link.peer].last_heartbeat for cluster, link in others]
+        if not beats or not all(beat is not None and beat.steady_ms for beat in beats):
+            return False
+        for cluster, link in others:
+            cluster.wire.send_frame(link, FrameKind.EVENTS, 0, batch)
+        return True
+
+    def _queue_for_peers(self, bodies: list[bytes]) -> None:
+        if (lost := len(self._waiting) + len(bodies) - MAX_QUEUED_EVENTS) > 0:
+            self._counters.add(EVENTS_LOST, lost)
+        self._waiting.extend(bodies)
+        self.tick(len(bodies))
 
     def tick(self, most: int = EVENT_BATCH_SIZE) -> None:
         """Send up to `most` of the oldest queued events, if any peer is reachable."""

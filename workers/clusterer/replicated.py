@@ -8,29 +8,7 @@ from typing import Final
 
 from proxy.cluster.destinations import commit_state_record
 from proxy.cluster.merge import WholeRecordCodec
-from proxy.dialog.layout import (
-    AT_CREATED,
-    AT_DUE,
-    AT_OWNER,
-    AT_PROFILES,
-    AT_STATE,
-    AT_VERSION,
-    NEVER,
-    PROFILES,
-)
-from proxy.dialog.observations import is_observation
-from proxy.dialog.peer_sync import is_forgotten_call, make_forgotten_call_tombstone
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import (
-    dialog_gauge_weight,
-    is_record_well_formed,
-    read_dialog_id,
-    read_dialog_string,
-)
-from proxy.dialog.replica import DialogCodec
-from proxy.dialog.states import DialogState
-from proxy.errors import LockTimeout, ShmError, TableFull
-from proxy.limits.counters import CORRUPT_RECORDS, LOCK_TIMEOUTS, PROFILES_FULL
 from proxy.limits.source import TrustedNetworks
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.replica import BindingsCodec
@@ -39,25 +17,19 @@ from proxy.script_tables.codec import ScriptRecordCodec
 from proxy.script_tables.table import commit_with_eviction as commit_script
 from proxy.shm import table_ids
 from proxy.shm.destination_table import DestinationTable
-from proxy.shm.dialog_table import DialogTable
 from proxy.shm.location_table import LocationTable
-from proxy.shm.named_values import decode_pairs
-from proxy.shm.process_table import Counters
 from proxy.shm.script_records import ScriptRecordStore
-from proxy.shm.table_ids import DESTINATIONS, DIALOGS, LOCATION
-from proxy.shm.words import get_u32, get_u64, put_u16, put_u64
-from proxy.versions.hlc import HybridClock
+from proxy.shm.table_ids import DESTINATIONS, LOCATION
 from workers.clusterer.adapter import ReplicationAdapter
 from workers.clusterer.contact_limit import MergedContactLimit
+from workers.clusterer.dialog_adapter import DialogAdapter
 from workers.clusterer.store import ReplicatedTableStore
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster_rules import gateway_quota_cluster_id
 from workers.settings.contents import CONTENTS
-from workers.system.clocks import wall_ms
 
 # above any table's bucket count, so that a cursor can also encode the table
 CURSOR_TABLE_STRIDE: Final = 1 << 32
-NEW_CALL_MS: Final = 1_000  # a younger call cannot have ended and been forgotten
 
 
 class LocationAdapter(ReplicationAdapter):
@@ -103,107 +75,6 @@ class GatewayStateAdapter(ReplicationAdapter):
         A tombstone (deletion marker) is stored with the time at which it may be dropped.
         """
         return commit_state_record(self._destinations, key, stamp, body)
-
-
-ProfileMembership = tuple[bytes, bytes]  # dialog ID, profile key
-
-
-class DialogAdapter(ReplicationAdapter):
-    """Replication adapter for the dialog table, which also maintains profile membership.
-
-    The profile table is local to each node. Calls of other nodes are added to it like local ones,
-    so a limit counts each call once on every node. They join regardless of the limit, because they
-    already exist, and leave when their end is replicated.
-    """
-
-    def __init__(
-        self, table: DialogTable, profiles: DialogProfiles, counters: Counters, node: int = 1
-    ) -> None:
-        super().__init__(DIALOGS, table, DialogCodec())
-        # returns the creation time before which a call that is missing here has ended
-        self.complete_before_ms: Callable[[], int] = int
-        self._node = node
-        self._profiles = profiles
-        self._counters = counters
-
-    def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
-        """Return the dialog record to send to peers, or None if the record is invalid.
-
-        An invalid record would make a peer reject the whole frame.
-        """
-        if self.codec.is_valid_key(key) and self.codec.is_valid_body(payload):
-            return payload
-        self._counters.add(CORRUPT_RECORDS, 1)
-        return None
-
-    def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Store a replicated dialog record and update the dialog's profile memberships.
-
-        New profiles are joined before the record is committed, and old ones are left afterwards. A
-        crash in between thus leaves an extra member, which the sweep removes, and never a missing
-        one.
-        """
-        due = get_u32(body, AT_DUE)
-        if payload is None and is_observation(body):
-            due = 0  # the timekeeper applies it
-        elif payload is None and self._is_stale(key, body):
-            self._end_stale_call(key, body)
-            return False  # the tombstone counts as a local change, and is sent to the peer
-        before, after = self._memberships(payload), self._memberships(body)
-        hash32 = self.table.hash_key(key)
-        now = int(time.time())
-        for each in after - before:
-            self._join(each, hash32, now)
-        units = dialog_gauge_weight(body[AT_STATE])
-        done = self.table.commit(key, stamp, body, due, units)
-        for each in before - after if done else after - before:
-            self._leave(each, now)
-        return done
-
-    def _is_stale(self, key: bytes, body: bytes) -> bool:
-        """Return True if a peer's record, which is missing here, is of a call that has ended."""
-        is_new = get_u64(body, AT_CREATED) > wall_ms() - NEW_CALL_MS
-        return not is_new and is_forgotten_call(key, body, self.complete_before_ms())
-
-    def _end_stale_call(self, key: bytes, body: bytes) -> None:
-        tombstone = make_forgotten_call_tombstone(body)
-        put_u16(tombstone, AT_OWNER, self._node)
-        version = HybridClock().next_version(wall_ms(), self.codec.highest_version(body))
-        put_u64(tombstone, AT_VERSION, version)
-        self.table.commit(key, 0, bytes(tombstone), NEVER, 0)
-
-    def _memberships(self, payload: bytes | None) -> set[ProfileMembership]:
-        """Return (dialog ID, profile key) for each dialog profile that a stored dialog belongs to.
-
-        Profiles that are not configured on this node are omitted. The set is empty for an ended
-        dialog or an invalid record.
-        """
-        if payload is None or not is_record_well_formed(payload):
-            return set()
-        if payload[AT_STATE] == DialogState.DELETED or not payload[AT_PROFILES]:
-            return set()
-        did, names = read_dialog_id(payload), self._profiles.names
-        return {
-            (did, name + b"\0" + value)
-            for name, value in decode_pairs(read_dialog_string(payload, PROFILES))
-            if names.get(name) == (len(value) > 0)
-        }
-
-    def _join(self, membership: ProfileMembership, hash32: int, now: int) -> None:
-        did, profile = membership
-        try:
-            self._profiles.table.join(profile, did, hash32, 0, now, True)
-        except TableFull:
-            self._counters.add(PROFILES_FULL, 1)
-        except LockTimeout:
-            self._counters.add(LOCK_TIMEOUTS, 1)
-
-    def _leave(self, membership: ProfileMembership, now: int) -> None:
-        did, profile = membership
-        try:
-            self._profiles.remove_member(profile, did, now)
-        except ShmError:  # the profile sweep removes it later
-            self._counters.add(LOCK_TIMEOUTS, 1)
 
 
 class ScriptTableAdapter(ReplicationAdapter):

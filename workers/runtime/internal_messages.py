@@ -47,6 +47,7 @@ class InternalMessage(enum.IntEnum):
     NOTIFY = 14  # send a dialog event NOTIFY to a subscriber
     SUBSCRIBERS_AT_LIMIT = 30  # names of subscribers that have reached their limit of watched users
     EVENT = 21  # for the history of other nodes (proxy/shm/history.py)
+    EVENTS = 22  # several of those, each after its u16 length
     ANYCAST_DATAGRAM = 23  # a datagram for the anycast node that has its transaction
     ANYCAST_COPY = 24  # a copy of a SIP message for, or from, the other anycast nodes
     AUTH_DROP = 26  # cached credentials that other nodes must drop (workers/runtime/user_cache.py)

@@ -9,28 +9,24 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections import OrderedDict
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
 import orjson
 
-from proxy.dialog import layout as at
-from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.call_detail import format_cdr
 from proxy.dialog.clock_steps import SteadyClock
-from proxy.dialog.deadlines import is_dialog_removable
-from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.observations import is_observation
-from proxy.dialog.store import dialog_record_version
-from proxy.dialog.supersession import CdrFields, cdr_certainty, parse_cdr_line
+from proxy.dialog.removal import is_dialog_removable, seal_dialogs
+from proxy.dialog.supersession import parse_cdr_line
 from proxy.dialog.sweep import TOMBSTONE_BATCH_SIZE, DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits import counters
 from proxy.limits.counters import SLOTS_SCAVENGED
 from proxy.shm.repair import reclaim_leaked_slots
 from proxy.shm.table_ids import DIALOGS
-from proxy.shm.words import get_u32, put_u32
 from proxy.storage.modes import DELAYED, REALTIME
 from proxy.storage.status import persisted_removal_version
 from proxy.versions.hlc import HybridClock
@@ -47,6 +43,7 @@ CDR_RETRY_S: Final = 5  # retry delay after a failed CDR write
 
 
 TAIL_BYTES: Final = 1 << 20  # more than can be written before the dialogs are removed
+RECORD_BYTES_PER_WRITE: Final = 1 << 17  # some 300 calls
 MAX_REMEMBERED_IDS: Final = 20_000  # dialog IDs remembered as already written
 BLOCK_BYTES: Final = 65_536
 MODE: Final = 0o640
@@ -64,11 +61,11 @@ class CdrFile:
         self.path = path
         self.failure = ""  # why the last line could not be written
         self._fd = -1
-        self._written: dict[str, int] = {}  # certainty of recent CDRs by dialog ID, oldest first
+        self._written: OrderedDict[bytes, None] = OrderedDict()  # see `_cdr_fingerprint`
 
-    def has_recent_cdr(self, did: str, certainty: int = 0) -> bool:
-        """Return True if a CDR of this call with at least this certainty was written recently."""
-        return self._written.get(did, -1) >= certainty
+    def has_recent_cdr(self, line: bytes) -> bool:
+        """Return True if this call has a recent CDR that this one does not supersede."""
+        return _cdr_fingerprint(line) in self._written
 
     def open(self) -> bool:
         """Open the CDR file, or reopen it if it has been rotated.
@@ -90,11 +87,11 @@ class CdrFile:
             return False
         return True
 
-    def append(self, details: list[dict[str, object]]) -> bool:
+    def append(self, lines: list[bytes]) -> bool:
         """Append CDRs, all or none, and sync them to disk; return False on failure."""
         if not self.open():
             return False
-        block = b"".join(terminal_safe_json(orjson.dumps(detail)) + b"\n" for detail in details)
+        block = terminal_safe_json(b"".join(lines))
         before = os.fstat(self._fd).st_size
         try:
             written = os.write(self._fd, block)
@@ -108,7 +105,7 @@ class CdrFile:
             self.close()
             return False
         self.failure = ""
-        self._remember(details)
+        self._remember(lines)
         return True
 
     def close(self) -> None:
@@ -132,25 +129,29 @@ class CdrFile:
         Their dialog IDs are read from the end of the CDR file and of its rotated copies.
         """
         for path in list_recent_rotated_files(self.path):
-            self._remember(read_last_cdrs(path))
+            self._remember(read_last_cdr_lines(path))
 
-    def _remember(self, details: Iterable[CdrFields]) -> None:
-        self._written.update({str(each["did"]): cdr_certainty(each) for each in details})
-        while len(self._written) > MAX_REMEMBERED_IDS:
-            del self._written[next(iter(self._written))]
+    def _remember(self, lines: list[bytes]) -> None:
+        for line in lines:
+            self._written[_cdr_fingerprint(line)] = None
+        for _ in range(len(self._written) - MAX_REMEMBERED_IDS):
+            self._written.popitem(last=False)
 
 
-def read_last_cdrs(path: Path) -> list[CdrFields]:
-    """Return the CDRs in the last lines of a CDR file, skipping invalid lines."""
+def _cdr_fingerprint(line: bytes) -> bytes:
+    """Return a CDR's dialog ID, with the fields in which a superseding CDR differs from it."""
+    did = line[: line.find(b",")]
+    if line.endswith(b"]}\n"):
+        did += line.partition(b'"inferred"')[2]
+    return did + b"?" if b'"answer":null' in line else did
+
+
+def read_last_cdr_lines(path: Path) -> list[bytes]:
+    """Return the last lines of a CDR file that hold a complete CDR."""
     with path.open("rb") as file:
         file.seek(max(0, os.fstat(file.fileno()).st_size - TAIL_BYTES))
         lines = file.read(TAIL_BYTES).split(b"\n")
-    return [cdr for line in lines if (cdr := parse_cdr_line(line))]
-
-
-def read_last_cdr_dialog_ids(path: Path) -> list[str]:
-    """Return the dialog IDs in the last lines of a CDR file."""
-    return [str(cdr["did"]) for cdr in read_last_cdrs(path)]
+    return [line + b"\n" for line in lines if parse_cdr_line(line)]
 
 
 def _truncate_partial_line(fd: int) -> None:
@@ -191,29 +192,10 @@ class DialogExpirySweep(DialogSweep):
         self._log = child.log
         self._store = tracker.store
         self._file = file
-        self._variables = [name.encode() for name in variables]
+        self._variables = tuple(name.encode() for name in variables)
         self._write_at = 0
-        self._ended: list[tuple[Dialog, DialogRecord]] = []
-
-    def process_due_dialog(self, key: bytes) -> None:
-        """Handle a dialog with an expired timer, such as its timeout or its removal delay.
-
-        A live dialog is passed to its worker. An ended one is queued for CDR writing, or removed at
-        once if no CDR file, webhook or debug log needs it.
-        """
-        payload = self._store.read_record(key)[0]
-        if payload is None or is_observation(payload) or self.is_end_disputable(payload):
-            super().process_due_dialog(key)
-            return
-        if self._history is not None:
-            self._history.record_ended_call(self._store, key)
-        is_told = (
-            self._file is not None
-            or self._log.is_level_enabled("debug")
-            or self._webhook_needs_calls()
-        )
-        if is_told or not self._store.release_if_finished(key):
-            super().process_due_dialog(key)
+        self._ended: list[Dialog] = []
+        self._ended_bytes = 0
 
     def _webhook_needs_calls(self) -> bool:
         """Return True if ended calls must be passed to the webhook before they are removed."""
@@ -229,81 +211,78 @@ class DialogExpirySweep(DialogSweep):
         self.on_live_dialog_due(dialog)
 
     def on_ended_dialog_due(self, dialog: Dialog) -> None:
-        """Queue an ended dialog for removal, or notify its worker if a BYE is still pending."""
-        record = dialog.record()
-        if is_dialog_removable(record, self._store.wall, self._store.rules.intervals):
-            self._ended.append((dialog, record))
+        """Queue an ended dialog for its CDR and removal, or notify its worker if work is left."""
+        payload, store = dialog.encoded_record, self._store
+        if self._history is not None:
+            self._history.record_ended_call(dialog.key, payload)
+        if is_dialog_removable(payload, store.wall, store.rules.delete_delay):
+            self._ended.append(dialog)
+            self._ended_bytes += len(payload)
         else:
-            self.on_live_dialog_due(dialog)
+            self.on_cleanup_due(dialog)
 
     def on_batch_done(self) -> None:
-        """After each batch, write CDRs for the ended dialogs, remove them and yield the CPU."""
-        ended, self._ended = self._ended, []
-        now = self._store.wall
-        if ended and now >= self._write_at and not self._finalize_dialogs(ended):
-            self._write_at = now + CDR_RETRY_S
+        """Write the queued CDRs if there are enough for one sync of the file, and yield the CPU."""
+        if self._history is not None:
+            self._history.replicate_calls()
+        if self._ended_bytes >= RECORD_BYTES_PER_WRITE:
+            self.on_sweep_done()
         self._child.heartbeat_and_yield()
 
-    def _finalize_dialogs(self, ended: list[tuple[Dialog, DialogRecord]]) -> bool:
+    def on_sweep_done(self) -> None:
+        """Write the CDRs of the queued dialogs and remove them."""
+        ended, self._ended, self._ended_bytes = self._ended, [], 0
+        now = self._store.wall
+        is_waiting = now < self._write_at <= now + CDR_RETRY_S
+        if ended and not is_waiting and not self._finalize_dialogs(ended):
+            self._write_at = now + CDR_RETRY_S
+
+    def _finalize_dialogs(self, ended: list[Dialog]) -> bool:
         """Write the CDRs of ended dialogs, then remove those dialogs from the table.
 
         Return False, leaving them in the table, if the CDR file or the webhook cannot take their
         CDRs now.
         """
-        sealed = [
-            each for each in ended if self.is_responsible_for(each[0]) and self._seal(each[0])
-        ]
-        if self._file is not None and not self._write(self._file, [each for _, each in sealed]):
-            return False
-        if self._history is not None and self._webhook_needs_calls():
-            if not self._history.webhook.is_ready:
+        is_reported, is_logged = self._webhook_needs_calls(), self._log.is_level_enabled("debug")
+        if self._file is not None or is_reported or is_logged:
+            ended = seal_dialogs(ended)
+            lines = [format_cdr(each.key, each.encoded_record, self._variables) for each in ended]
+            if self._file is not None and not self._write(self._file, lines):
                 return False
-            for _, record in sealed:
-                detail = build_cdr(record, self._variables)
-                self._history.webhook.queue_call_ended(detail, record.answered_ms, record.ended_ms)
-        for dialog, record in sealed:
+            if is_reported and not self._report(lines):
+                return False
+            for line in lines if is_logged else ():
+                self._log.debug("call ended", **orjson.loads(line))
+        else:  # nothing needs a CDR, so only those with unfinished cleanup are left
+            ended = [each for each in ended if not self._store.release_if_finished(each.key)]
+        for dialog in ended:
             self._store.release_ended_dialog(dialog.key, dialog.stamp, dialog.encoded_record)
-            if self._log.is_level_enabled("debug"):
-                self._log.debug("call ended", **build_cdr(record, self._variables))
         return True
 
-    def _write(self, file: CdrFile, records: list[DialogRecord]) -> bool:
+    def _report(self, lines: list[bytes]) -> bool:
+        """Pass CDRs to the webhook; return False if it cannot take them yet."""
+        assert self._history is not None
+        webhook = self._history.webhook
+        for cdr in map(orjson.loads, lines if webhook.is_ready else ()):
+            answered_ms, ended_ms = round((cdr["answer"] or 0) * 1_000), round(cdr["end"] * 1_000)
+            webhook.queue_call_ended(cdr, answered_ms, ended_ms)
+        return webhook.is_ready
+
+    def _write(self, file: CdrFile, lines: list[bytes]) -> bool:
         file.open()  # loads the recently written dialog IDs
-        details = [build_cdr(record, self._variables) for record in records]
-        details = [
-            each
-            for each in details
-            if not file.has_recent_cdr(str(each["did"]), cdr_certainty(each))
-        ]
-        if not details:
+        new = [line for line in lines if not file.has_recent_cdr(line)]
+        if not new:
             return True
-        if not file.append(details):
+        if not file.append(new):
             self._store.counters.add(counters.CDR_FAILURES, 1)
             self._log.error(
                 "cannot write CDRs, will retry",
                 file=file.path,
                 reason=file.failure,
-                calls=len(records),
+                calls=len(lines),
             )
             return False
-        self._store.counters.add(counters.CDR_WRITTEN, len(details))
-        return True
-
-    def _seal(self, dialog: Dialog) -> bool:
-        """Mark an ended dialog as final, so that a late 2xx cannot revive it.
-
-        Return False if a late 2xx has just revived the dialog.
-        """
-        flags = get_u32(dialog.encoded_record, at.AT_FLAGS)
-        if flags & at.CDR_STARTED:
-            return True
-        draft = bytearray(dialog.encoded_record)
-        put_u32(draft, at.AT_FLAGS, flags | at.CDR_STARTED)
-        sealed = self._store.with_new_version(draft, dialog_record_version(dialog.encoded_record))
-        stamp = self._store.commit_record(dialog.key, dialog.stamp, sealed)
-        if stamp <= at.WRITE_FAILED:
-            return False
-        dialog.encoded_record, dialog.stamp = sealed, stamp
+        self._store.counters.add(counters.CDR_WRITTEN, len(new))
         return True
 
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import Final
 
-from proxy.dialog.decoded import decode
-from proxy.dialog.ended_call import add_answered_call_to_history, call_history_event
-from proxy.dialog.layout import AT_CREATED, AT_FLAGS, AT_STATE, BYES_PENDING, CDR_WRITTEN
-from proxy.dialog.states import DialogState
-from proxy.dialog.store import DialogStore
+from proxy.dialog.ended_call import encode_call_event
+from proxy.dialog.layout import AT_CREATED, AT_FLAGS, BYES_PENDING, CDR_STARTED
 from proxy.errors import ShmError
+from proxy.limits.counters import EVENTS_LOST
 from proxy.registrar.binding import decode as bindings_in
 from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.history_events import expiry_event
@@ -17,7 +16,8 @@ from proxy.registrar.layout import REMOVED
 from proxy.registrar.record import binding_count
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import EventCategory, History, HistoryEvent
-from proxy.shm.words import get_u32, get_u64
+from proxy.shm.history_codec import AT_NODE, add_answered_call, is_answered_call, join_events
+from proxy.shm.words import get_u16, get_u32, get_u64
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.tables.runtime_dir import HISTORY_FILE
@@ -33,6 +33,7 @@ REFUSALS_SHARE: Final = 4  # rejections may fill at most 1/4 of the file per ret
 TYPICAL_BYTES: Final = 160
 SUCCESS: Final = 200
 MAX_REMEMBERED_CALLS: Final = 20_000  # ended calls remembered as already recorded
+CALLS_PER_MESSAGE: Final = 40  # the longest events then stay below 64 KiB
 HOUR_MS: Final = 3_600_000
 BYTES_PER_PHONE: Final = 640  # four events per day
 
@@ -44,6 +45,7 @@ class EventHistoryWriter:
         self._child = child
         settings = child.config.control
         self._path = child.config.node.runtime_dir / HISTORY_FILE
+        self._node = child.config.node.id
         self._hours = settings.history_hours
         wanted = settings.history_bytes or BYTES_PER_PHONE * child.config.location.capacity
         self._bytes = max(MIN_FILE_BYTES, wanted)
@@ -52,7 +54,10 @@ class EventHistoryWriter:
         self._history: History | None = None
         self._open_at = self._ticked_at = 0.0
         self._failures = 0
-        self._kept: dict[tuple[bytes, int], None] = {}  # ended calls, the oldest first
+        self._kept: OrderedDict[tuple[bytes, int], None] = (
+            OrderedDict()
+        )  # ended calls, the oldest first
+        self._unsent_calls: list[bytes] = []
         # A flood of rejected requests with made-up user names must not displace useful events.
         self._left_for_refusals = self._bytes / REFUSALS_SHARE
 
@@ -106,7 +111,10 @@ class EventHistoryWriter:
             if body is None:
                 break
             try:
-                self._dispatch_event(HistoryEvent.decode(body))
+                if self._history is not None and is_answered_call(body) and get_u16(body, AT_NODE):
+                    add_answered_call(self._history.ring, body)  # from a peer
+                else:
+                    self._dispatch_event(HistoryEvent.decode(body))
             except ShmError:  # possibly an event from another program version
                 continue
             finally:
@@ -160,29 +168,35 @@ class EventHistoryWriter:
         if self._child.clusterer_mailbox is not None:
             self._child.clusterer_mailbox.put(bytes((InternalMessage.EVENT,)) + body)
 
-    def record_ended_call(self, store: DialogStore, key: bytes) -> None:
-        """Add a call to the event history if its dialog has ended.
+    def record_ended_call(self, key: bytes, payload: bytes) -> None:
+        """Add an ended call to the event history, unless it is already there.
 
-        Only the node that is responsible for the dialog records it.
+        A call is recorded once its BYEs are done, and before its CDR is written.
         """
-        if self._history is None:
+        if self._history is None or get_u32(payload, AT_FLAGS) & (BYES_PENDING | CDR_STARTED):
             return
-        payload = store.read_record(key)[0]
-        if payload is None or payload[AT_STATE] != DialogState.DELETED:
-            return
-        if get_u32(payload, AT_FLAGS) & (
-            BYES_PENDING | CDR_WRITTEN
-        ) or not store.is_responsible_for(payload):
-            return
-        if body := add_answered_call_to_history(self._history.ring, key, payload, store.rules.node):
-            self._replicate_event(body)
+        body = encode_call_event(key, payload, self._node)
+        if is_answered_call(body):
+            if add_answered_call(self._history.ring, body):
+                self._unsent_calls.append(body)
         elif self._is_new((key, get_u64(payload, AT_CREATED))):
-            event = call_history_event(decode(key, payload))
+            event = HistoryEvent.decode(body)
             if event.refuser or event.code not in (401, 407):  # a challenged INVITE is sent again
-                self._store_event(event)
+                self._store_event(event._replace(node=0))
+
+    def replicate_calls(self) -> None:
+        """Send the answered calls that were recorded since the last time to the other nodes."""
+        calls, self._unsent_calls = self._unsent_calls, []
+        mailbox = self._child.clusterer_mailbox
+        if mailbox is None:
+            return
+        for at in range(0, len(calls), CALLS_PER_MESSAGE):
+            batch = calls[at : at + CALLS_PER_MESSAGE]
+            if not mailbox.put(bytes((InternalMessage.EVENTS,)) + join_events(batch)):
+                self._child.tables.slots.counters(self._child.slot).add(EVENTS_LOST, len(batch))
 
     def _is_new(self, call: tuple[bytes, int]) -> bool:
-        """Return True the first time that an ended call is seen.
+        """Return True the first time that an unanswered call is seen.
 
         The sweep reports the same call repeatedly until its dialog is removed.
         """
@@ -190,7 +204,7 @@ class EventHistoryWriter:
             return False
         self._kept[call] = None
         if len(self._kept) > MAX_REMEMBERED_CALLS:
-            del self._kept[next(iter(self._kept))]
+            self._kept.popitem(last=False)
         return True
 
 

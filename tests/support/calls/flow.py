@@ -63,11 +63,11 @@ from functools import partial
 from pathlib import Path
 
 from proxy.constants import FIRST_STREAM_LISTENER, TCP
-from proxy.dialog.deadlines import is_dialog_removable
 from proxy.dialog.decoded import DialogRecord, Leg, decode
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import AT_DUE, AT_STATE
 from proxy.dialog.record import dialog_gauge_weight
+from proxy.dialog.removal import is_dialog_removable
 from proxy.dialog.states import DialogState
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
@@ -119,7 +119,7 @@ class CollectingSweep(DialogSweep):
 
     def on_ended_dialog_due(self, dialog: Dialog) -> None:
         store = self.tracker.store
-        if is_dialog_removable(dialog.record(), store.wall, store.rules.intervals):
+        if is_dialog_removable(dialog.encoded_record, store.wall, store.rules.delete_delay):
             super().on_ended_dialog_due(dialog)
         else:
             self.due_keys.append(dialog.key)

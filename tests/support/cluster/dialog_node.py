@@ -19,7 +19,7 @@ from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.versions.hlc import HybridClock
 from proxy.versions.record_codec import merge_peer_record
-from workers.clusterer.replicated import DialogAdapter
+from workers.clusterer.dialog_adapter import DialogAdapter
 
 WALL_MS = 1_700_000_000_000
 KEY = dialog_key(b"call-1", b"a")

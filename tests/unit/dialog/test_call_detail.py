@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import orjson
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.call_detail import build_cdr, format_cdr
+from proxy.dialog.decoded import DialogRecord, Leg, encode
 from proxy.dialog.states import EndReason
 
 BEGAN = 1_700_000_000_000
@@ -113,3 +116,25 @@ def test_cdr_of_unanswered_call(reason, refuser, hung_up):
 def test_cdr_durations_are_not_negative_under_clock_skew():
     detail = build_cdr(call(answered_ms=BEGAN - 1, ended_ms=BEGAN - 2))
     assert (detail["setup_time"], detail["duration"]) == (0, 0)
+
+
+@given(st.binary(max_size=12), st.integers(0, 10**9))
+@example(b'"\\\n\x7f\xff', 10)
+def test_line_is_what_a_json_library_writes(text, talked_ms):
+    record = call(answered_ms=BEGAN + 1, ended_ms=BEGAN + 1 + talked_ms, sent_number=text)
+    record.variables, record.media_stats = {text: text}, b'{"mos":\n4.25}'
+    line = format_cdr(record.key, encode(record), (text, text))
+    cdr, shown = orjson.loads(line), text.decode("utf-8", "backslashreplace")
+    assert line == orjson.dumps(cdr) + b"\n"
+    assert (cdr["number"], cdr["variables"], cdr["media"]) == (shown, {shown: shown}, {"mos": 4.25})
+    assert cdr["duration"] == talked_ms / 1_000
+
+
+@pytest.mark.parametrize(
+    ("source", "payer"),
+    [(b"192.0.2.1:5060", "192.0.2.1"), (b"[2001:db8::1]:5061;x=a:b", "2001:db8::1"), (b"", "")],
+)
+def test_call_without_an_account_is_billed_to_its_source(source, payer):
+    assert (
+        build_cdr(call(source=source, caller_account=b"", forwarded_by=b""))["billed_to"] == payer
+    )

@@ -19,7 +19,6 @@ from proxy.dialog.deadlines import (
     DialogTimerSettings,
     confirm_without_ack,
     due_end_reason,
-    is_dialog_removable,
     is_parked_call_check_due,
     next_check_time,
     pings_due,
@@ -29,6 +28,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import read_dialog_id
 from proxy.dialog.record_checks import is_valid_dialog_record
+from proxy.dialog.removal import is_dialog_removable
 from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.route_set import has_contact_uri
 from proxy.dialog.rules import DialogTrackingSettings, parse_dialog_flag_letters
@@ -1471,7 +1471,7 @@ def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
     """For a bridged leg of a transfer, the pending work is the next check by a worker."""
     record = DialogRecord(b"call\0tag", state=DialogState.DELETED, ended_ms=T0 * 1000)
     assert next_check_time(record, T0, EVERY) == T0 + 7
-    assert [is_dialog_removable(record, T0 + now, EVERY) for now in (6, 7)] == [False, True]
+    assert [is_dialog_removable(encode(record), T0 + now, 7) for now in (6, 7)] == [False, True]
     at_once = DialogTimerSettings(delete_delay=0)
     for flag, due, patience in (
         (at.BYES_PENDING, 12, 40),
@@ -1481,7 +1481,10 @@ def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
         record.flags = flag
         assert next_check_time(record, T0 + 9, at_once) == T0 + due
         seconds = (patience - 1, patience)
-        assert [is_dialog_removable(record, T0 + now, at_once) for now in seconds] == [False, True]
+        assert [is_dialog_removable(encode(record), T0 + now, 0) for now in seconds] == [
+            False,
+            True,
+        ]
 
 
 def test_nearly_full_table_keeps_live_calls_and_newest_tombstones(tmp_path):

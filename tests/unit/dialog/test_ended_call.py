@@ -1,4 +1,4 @@
-"""Tests that the fast path and the general path write the same event for an ended call."""
+"""Tests for the history event of an ended call."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from proxy.dialog.decoded import DialogRecord, encode
-from proxy.dialog.ended_call import add_answered_call_to_history, call_history_event, user_at_host
+from proxy.dialog.ended_call import call_history_event, encode_call_event, user_at_host
 from proxy.dialog.layout import ANONYMOUS_FROM
 from proxy.shm.event_file import MIN_FILE_BYTES
-from proxy.shm.history import MAX_TEXT_BYTES, EventKind, History, HistoryEvent
+from proxy.shm.history import MAX_TEXT_BYTES, EventCategory, EventKind, History, HistoryEvent
+from proxy.shm.history_codec import add_answered_call
 
 URIS = st.builds(
     b"".join,
@@ -27,24 +28,27 @@ CALL_IDS = st.sampled_from([b"c1@x", b"+C1", b"c" * 119, b"c" * 200, b"@"])
 
 @given(URIS, URIS, SOURCES, CALL_IDS, st.integers(0, 1 << 33))
 @example(b"sip:a@x", b"sip:b@x", b"192.0.2.1:1", b"c", -1)  # ended by a node whose clock is behind
-def test_fast_path_and_general_path_store_same_event(caller, callee, source, call_id, talked_ms):
+def test_answered_call_is_stored_once_and_found_by_each_key(
+    caller, callee, source, call_id, talked_ms
+):
     record = DialogRecord(call_id + b"\0tag", created_ms=1_700_000_000_000, owner_node=7)
     record.answered_ms = record.created_ms + 5_000
     record.ended_ms = record.answered_ms + talked_ms
     record.from_uri, record.to_uri, record.source, record.state = caller, callee, source, 5
-    short, general = (History.create(None, MIN_FILE_BYTES) for _ in range(2))
-    body = add_answered_call_to_history(short.ring, record.key, encode(record), 7)
-    event = call_history_event(record)._replace(node=7)
-    assert HistoryEvent.decode(body) == HistoryEvent.decode(event.encode())
-    assert general.add(event)
-    assert add_answered_call_to_history(short.ring, record.key, encode(record), 7) == body, (
-        "after a death: once"
-    )
-    record.created_ms += 1  # another call with the same key
-    assert add_answered_call_to_history(short.ring, record.key, encode(record), 7) != body
-    assert general.add(call_history_event(record)._replace(node=7))
+    record.gateways_tried = b"south"
+    history = History.create(None, MIN_FILE_BYTES)
+    body = encode_call_event(record.key, encode(record), 7)
+    parties = user_at_host(caller), user_at_host(callee), source, call_id[:MAX_TEXT_BYTES]
+    duration_ms = min(max(talked_ms, 0), 0xFFFF_FFFF)
+    event = HistoryEvent(EventKind.CALL, record.created_ms, *parties, gateways=b"south", code=200)
+    event = event._replace(duration_ms=duration_ms, node=7)
+    assert HistoryEvent.decode(body) == event
+    assert [add_answered_call(history.ring, body), history.add(event)] == [True, False]
+    later = event._replace(at_ms=event.at_ms + 1)  # another call with the same key
+    assert history.add(later)
+    assert list(history.newest_events_in_category(EventCategory.CARRIED)) == [later, event]
     for name in event.search_keys:
-        assert short.search(name, 9) == general.search(name, 9)
+        assert history.search(name, 9) == [later, event]
 
 
 def test_event_names_rejecting_party_unless_call_was_answered():

@@ -8,9 +8,9 @@ from functools import partial
 from typing import Final
 
 from proxy.dialog import layout as at
-from proxy.dialog.deadlines import is_dialog_removable
 from proxy.dialog.decoded import DialogRecord, decode, encode
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.removal import is_dialog_removable
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import CorruptRecord
@@ -66,7 +66,7 @@ class DialogCommandBase(CommandGroup):
     def _is_in_delete_delay(self, dialog: Dialog) -> bool:
         """Return True if an ended dialog is still within its delete delay."""
         store = self._tracker().store
-        return not is_dialog_removable(dialog.record(), store.wall, store.rules.intervals)
+        return not is_dialog_removable(dialog.encoded_record, store.wall, store.rules.delete_delay)
 
     def _find_dialog(self, name: str) -> Dialog | None:
         """Return the live dialog with this did, db_id or Call-ID, or None.

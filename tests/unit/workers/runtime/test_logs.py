@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.inbox import Inbox
+from tests.support.workers.cdr_files import read_last_cdr_dialog_ids
 from tests.support.workers.child_fixtures import without_root_privileges
 from tests.support.workers.log_capture import log
 from workers.control.process import _listen
@@ -36,7 +37,7 @@ from workers.runtime.logs import (
 )
 from workers.system.terminal_json import terminal_safe_json
 from workers.timekeeper import dialogs
-from workers.timekeeper.dialogs import CdrFile, read_last_cdr_dialog_ids
+from workers.timekeeper.dialogs import CdrFile
 
 WHEN = datetime(2026, 1, 2, 3, 4, 5, 678_900, UTC)
 
@@ -239,18 +240,32 @@ def test_events_lost_to_full_queue_are_counted():
 # -- CDR file: appending, rotation and repair -----------------------------------------------------
 
 
-def detail(number: int) -> dict[str, object]:
-    return {"did": f"1.1.{number}", "reason": "Downstream BYE\x9b2J"}
+def detail(number: int, **more: object) -> bytes:
+    cdr = {"did": f"1.1.{number}", "reason": "Downstream BYE\x9b2J", **more}
+    return orjson.dumps(cdr, option=orjson.OPT_APPEND_NEWLINE)
 
 
 def test_cdr_file_has_one_line_per_call(tmp_path):
     file = CdrFile(tmp_path / "cdr.jsonl")
     assert file.append([detail(1), detail(2)])
     lines = file.path.read_text().splitlines()
-    assert [orjson.loads(line) for line in lines] == [detail(1), detail(2)]
+    assert [orjson.loads(line) for line in lines] == [orjson.loads(detail(n)) for n in (1, 2)]
     assert all(line.isprintable() for line in lines), "nor does anything steer a terminal"
-    assert file.has_recent_cdr("1.1.1")
-    assert not file.has_recent_cdr("1.1.3")
+    assert file.has_recent_cdr(detail(1))
+    assert not file.has_recent_cdr(detail(3))
+
+
+def test_superseding_cdr_does_not_count_as_written(tmp_path):
+    versions = [
+        detail(1, answer=None, inferred=["end"]),
+        detail(1, answer=None),
+        detail(1, answer=5.0, inferred=["answer"]),
+        detail(1, answer=5.0),
+    ]
+    for line in versions:
+        file = CdrFile(tmp_path / "cdr.jsonl")
+        assert (file.open(), file.has_recent_cdr(line)) == (True, False)
+        assert (file.append([line]), file.has_recent_cdr(line)) == (True, True)
 
 
 def test_rotated_cdr_file_is_closed(tmp_path):
@@ -262,7 +277,7 @@ def test_rotated_cdr_file_is_closed(tmp_path):
     assert len(os.listdir("/proc/self/fd")) <= opened, "else the disk would keep what is deleted"
     assert read_last_cdr_dialog_ids(tmp_path / "cdr.jsonl.1") == ["1.1.1"]
     assert read_last_cdr_dialog_ids(file.path) == ["1.1.2"]
-    assert file.has_recent_cdr("1.1.1")
+    assert file.has_recent_cdr(detail(1))
     file.path.rename(tmp_path / "cdr.jsonl.2")
     file.path.touch()  # as logrotate does
     file.append([detail(3)])
@@ -278,7 +293,7 @@ def test_next_process_knows_most_recently_written_cdrs(tmp_path):
     (tmp_path / "cdr.jsonl.d").mkdir()
     heir = CdrFile(tmp_path / "cdr.jsonl")
     assert heir.open()
-    assert [number for number in range(7) if heir.has_recent_cdr(f"1.1.{number}")] == [3, 4, 5, 6]
+    assert [number for number in range(7) if heir.has_recent_cdr(detail(number))] == [3, 4, 5, 6]
 
 
 def test_unreadable_backup_file_does_not_block_cdrs(tmp_path, monkeypatch):
@@ -291,26 +306,26 @@ def test_unreadable_backup_file_does_not_block_cdrs(tmp_path, monkeypatch):
 
 def test_partial_last_line_is_removed(tmp_path):
     path = tmp_path / "cdr.jsonl"
-    path.write_bytes(orjson.dumps(detail(1)) + b'\n{"did":"1.1.2","rea')
+    path.write_bytes(detail(1) + b'{"did":"1.1.2","rea')
     assert CdrFile(path).append([detail(2)])
     assert read_last_cdr_dialog_ids(path) == ["1.1.1", "1.1.2"]
     whole = b"x" * dialogs.TAIL_BYTES + b"\n" + path.read_bytes()
     for torn in (9, dialogs.BLOCK_BYTES - 1, 200_000):
         path.write_bytes(whole + b"x" * torn)
         heir = CdrFile(path)
-        assert (heir.open(), heir.has_recent_cdr("1.1.2"), path.stat().st_size) == (
+        assert (heir.open(), heir.has_recent_cdr(detail(2)), path.stat().st_size) == (
             True,
             True,
             len(whole),
         )
     path.write_bytes(b"x" * 200_000)
     assert CdrFile(path).append([detail(3)])
-    assert path.read_bytes() == terminal_safe_json(orjson.dumps(detail(3))) + b"\n"
+    assert path.read_bytes() == terminal_safe_json(detail(3))
 
 
 def test_malformed_cdr_lines_are_skipped(tmp_path):
     path = tmp_path / "cdr.jsonl"
-    path.write_bytes(b'half a line"}\n\n[1]\n{"no": 1}\n' + orjson.dumps(detail(1)) + b"\n")
+    path.write_bytes(b'half a line"}\n\n[1]\n{"no": 1}\n' + detail(1))
     assert read_last_cdr_dialog_ids(path) == ["1.1.1"]
 
 
@@ -318,7 +333,7 @@ def test_cdr_write_to_full_disk_fails_cleanly(tmp_path):
     file = CdrFile(Path("/dev/full"))
     assert not file.append([detail(1)])
     assert file.failure == "No space left on device"
-    assert not file.has_recent_cdr("1.1.1")
+    assert not file.has_recent_cdr(detail(1))
 
 
 def test_partially_written_cdr_is_rolled_back_and_retried(tmp_path):
@@ -339,8 +354,8 @@ def test_partially_written_cdr_is_rolled_back_and_retried(tmp_path):
 def test_number_of_remembered_dialog_ids_is_limited(tmp_path):
     file = CdrFile(tmp_path / "cdr.jsonl")
     file.append([detail(number) for number in range(dialogs.MAX_REMEMBERED_IDS + 5)])
-    assert not file.has_recent_cdr("1.1.4")
-    assert file.has_recent_cdr("1.1.5")
+    assert not file.has_recent_cdr(detail(4))
+    assert file.has_recent_cdr(detail(5))
 
 
 def test_control_socket_cdr_and_log_files_are_not_world_accessible(tmp_path):

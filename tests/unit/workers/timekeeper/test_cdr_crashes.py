@@ -27,8 +27,9 @@ from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.versions.hlc import HybridClock
 from tests.support.shm.processes import run
+from tests.support.workers.cdr_files import read_last_cdr_dialog_ids
 from workers.timekeeper import dialogs
-from workers.timekeeper.dialogs import CdrFile, DialogExpirySweep, read_last_cdr_dialog_ids
+from workers.timekeeper.dialogs import CdrFile, DialogExpirySweep
 
 NOW = 1_700_000_000
 DEATHS = 50

@@ -14,20 +14,23 @@ import orjson
 import pytest
 
 from proxy.constants import INTERNAL_LISTENER
-from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.call_detail import build_cdr, format_cdr
 from proxy.dialog.deadlines import BYE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
+from proxy.dialog.decoded import encode
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import BYES_PENDING, MEDIA, OPENSIPS_DID_BIT
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits import counters
 from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.history import HistoryEvent
+from proxy.shm.history_codec import split_events
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import DIALOGS
 from proxy.storage.status import REMOVALS_WRITTEN_KEY
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import invite, response
 from tests.support.shm.processes import run
+from tests.support.workers.cdr_files import read_last_cdr_dialog_ids
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.expiring_records import put
 from workers.control.commands import CommandRegistry
@@ -45,7 +48,6 @@ from workers.timekeeper.dialogs import (
     CdrFile,
     DialogExpirySweep,
     DialogMaintenance,
-    read_last_cdr_dialog_ids,
 )
 from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.process import TableSweeper
@@ -130,7 +132,7 @@ def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
 def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
     first, second, file = node.ended(), node.call(3), CdrFile(node.child.config.dialog.cdr_file)
     assert second.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    assert file.append([build_cdr(first.record(), [])])
+    assert file.append([format_cdr(first.key, first.encoded_record, ())])
     assert node.tick(5) == 0
     assert read_last_cdr_dialog_ids(file.path) == [
         each.record().unique_did for each in (first, second)
@@ -138,7 +140,8 @@ def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
     assert node.child.tables.slots.counter_total(counters.CDR_WRITTEN) == 1
     # OpenSIPS dialog IDs have another format
     adopted = replace(first.record(), dialog_id_number=OPENSIPS_DID_BIT | 7)
-    assert all(node.keeper._lifetimes._write(file, [adopted]) for _ in range(2))
+    line = format_cdr(adopted.key, encode(adopted), ())
+    assert all(node.keeper._lifetimes._write(file, [line]) for _ in range(2))
     assert read_last_cdr_dialog_ids(file.path)[2:] == [adopted.unique_did]
 
 
@@ -188,7 +191,7 @@ def test_cdr_is_not_written_for_concurrently_changed_call(node):
     lifetimes.tracker.store.set_time((NOW + 5) * 1_000)
     lifetimes.on_ended_dialog_due(lifetimes.tracker.get_dialog(dialog.key))
     assert dialog.set_variable(b"price", b"3")
-    lifetimes.on_batch_done()
+    lifetimes.on_sweep_done()
     assert node.table.count == 1
     assert node.child.tables.slots.counter_total(counters.CDR_WRITTEN) == 0
 
@@ -236,7 +239,11 @@ def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, acts):
         True,
         False,
     ] * acts
-    told = [HistoryEvent.decode(message[1:]) for message in child.clusterer_mailbox.pop_messages(9)]
+    told = [
+        HistoryEvent.decode(body)
+        for each in child.clusterer_mailbox.pop_messages(9)
+        for body in (split_events(each[1:]) if each[0] == InternalMessage.EVENTS else [each[1:]])
+    ]
     assert {(each.call_id, each.node) for each in told} == {(each, 7) for each in calls * acts}
 
 

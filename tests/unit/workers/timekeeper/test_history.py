@@ -9,27 +9,18 @@ import pytest
 from proxy.constants import TLS
 from proxy.dialog import rejection_sources
 from proxy.dialog.decoded import DialogRecord, decode, encode
-from proxy.dialog.ended_call import add_answered_call_to_history, call_history_event
-from proxy.dialog.layout import BYES_PENDING, CDR_WRITTEN
-from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import dialog_gauge_weight
-from proxy.dialog.rules import DialogTrackingSettings
+from proxy.dialog.ended_call import call_history_event, encode_call_event
+from proxy.dialog.layout import BYES_PENDING, CDR_STARTED
 from proxy.dialog.states import DialogState
-from proxy.dialog.store import DialogStore
-from proxy.limits import counters
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
 from proxy.registrar.layout import PUSH_TOKEN
 from proxy.registrar.tombstones import make_binding_tombstone
-from proxy.shm.dialog_table import DialogTable
 from proxy.shm.event_file import MIN_FILE_BYTES
-from proxy.shm.event_ring import EventRing
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.history import EventKind, History, HistoryEvent
-from proxy.shm.process_table import ProcessTable
-from proxy.shm.profile_table import ProfileTable
-from proxy.versions.hlc import HybridClock
+from proxy.shm.history_codec import add_answered_call, split_events
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError
 from workers.control.event_text import (
@@ -262,47 +253,37 @@ def test_transferor_history_shows_transfer_result(keeper, child):
     assert not told(child, "203.0.113.8")  # an event is indexed under four names at most
 
 
-def test_an_ended_call_is_counted_once_however_long_it_stays(keeper, child, tmp_path):
-    slots = ProcessTable.create(None, 1, counters.COUNT)
-    profiles = DialogProfiles(ProfileTable.create(None, 16, 64), (), ())
-    table = DialogTable.create(str(tmp_path / "dialogs"), 64, seed=7)
-    store = DialogStore(table, profiles, DialogTrackingSettings(), HybridClock(), slots.counters(0))
-    # BYES_PENDING: not finished yet; WRITTEN: already recorded
-    for number, flags in enumerate((0, 0, 0, BYES_PENDING, CDR_WRITTEN)):
+def test_an_ended_call_is_counted_once_however_long_it_stays(keeper, child):
+    # BYES_PENDING: not finished yet; CDR_STARTED: already recorded
+    for number, flags in enumerate((0, 0, 0, BYES_PENDING, CDR_STARTED)):
         record = DialogRecord(b"c%d\0a" % number, from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB)
         record.flags = flags
         record.created_ms, record.end_code = NOW * 1_000 + number, 486
         record.state = DialogState.DELETED
-        assert table.commit(record.key, 0, encode(record), NOW, dialog_gauge_weight(record.state))
-        for _ in range(4):  # as when the CDR file cannot be written
-            keeper.record_ended_call(store, record.key)
+        for _ in range(4):  # as when a media relay does not respond
+            keeper.record_ended_call(record.key, encode(record))
     (one,) = told(child, ALICE.decode())
     assert ", 3 times since " in one
 
 
-def test_answered_call_is_sent_to_peers_and_dedup_set_is_limited(
-    keeper, child, tmp_path, monkeypatch
-):
+def test_ended_calls_are_sent_to_peers_and_dedup_set_is_limited(keeper, child, monkeypatch):
     monkeypatch.setattr("workers.timekeeper.history.MAX_REMEMBERED_CALLS", 2)
-    child.clusterer_mailbox = Mailbox.open(4_096)
-    table = DialogTable.create(str(tmp_path / "dialogs"), 64, seed=7)
-    profiles = DialogProfiles(ProfileTable.create(None, 16, 64), (), ())
-    store = DialogStore(table, profiles, DialogTrackingSettings(node=7), HybridClock(), None)
-    for name in b"abcd":
-        record = DialogRecord(b"%c\0a" % name, from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB)
-        record.created_ms = record.ended_ms = NOW * 1_000
-        record.source, record.owner_node = b"203.0.113.8:5060", 7
-        record.answered_ms, record.state = NOW * 1_000 * (name == ord("d")), DialogState.DELETED
-        assert table.commit(record.key, 0, encode(record), NOW, dialog_gauge_weight(record.state))
-    for name in b"abacbcad":
-        keeper.record_ended_call(store, b"%c\0a" % name)
-    heard = [HistoryEvent.decode(each[1:]) for each in child.clusterer_mailbox.pop_messages(9)]
-    assert [(each.call_id, each.node) for each in heard] == [(b"%c" % name, 7) for name in b"abcad"]
-    record = decode(b"a\0a", store.read_record(b"a\0a")[0])
-    record.created_ms += 1  # the same phone tries again
-    assert table.commit(record.key, store.read_record(record.key)[1], encode(record), NOW, 0)
-    keeper.record_ended_call(store, record.key)
-    assert len(child.clusterer_mailbox.pop_messages(9)) == 1
+    mailbox = child.clusterer_mailbox = Mailbox.open(4_096)
+    record = DialogRecord(b"", from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB, state=5)
+    record.created_ms = record.ended_ms = NOW * 1_000
+    for name in b"abacbcadde":
+        record.answered_ms = NOW * 1_000 * (name in b"de")
+        keeper.record_ended_call(b"%c\0a" % name, encode(record))
+    heard = [HistoryEvent.decode(each[1:]) for each in mailbox.pop_messages(9)]
+    keeper.replicate_calls()
+    (answered,) = mailbox.pop_messages(9)
+    heard += map(HistoryEvent.decode, split_events(answered[1:]))
+    assert [(each.call_id, each.node) for each in heard] == [
+        (b"%c" % name, 7) for name in b"abcade"
+    ]
+    record.created_ms, record.answered_ms = record.created_ms + 1, 0  # the same phone tries again
+    keeper.record_ended_call(b"a\0a", encode(record))
+    assert len(mailbox.pop_messages(9)) == 1
 
 
 def test_queued_events_wait_for_history_file_while_space_remains(child, keeper, pauses, lines):
@@ -414,15 +395,14 @@ def test_fast_path_for_answered_calls_stores_same_event(host):
     record.from_uri = b"sip:4930111@example.com;user=phone"
     record.to_uri = b"sip:4930222@example.com"
     record.source, record.state = (b"[%b]:5060" if b":" in host else b"%b:5060") % host, 5
-    short, general = (EventRing.create(None, MIN_FILE_BYTES) for _ in range(2))
-    assert add_answered_call_to_history(short, record.key, encode(record), 7)
+    history, body = (
+        History.create(None, MIN_FILE_BYTES),
+        encode_call_event(record.key, encode(record), 7),
+    )
     # repeated after a crash before the dialog was removed
-    assert add_answered_call_to_history(short, record.key, encode(record), 7)
-    History(general).add(call_history_event(record)._replace(node=7))
+    assert [add_answered_call(history.ring, body) for _ in range(2)] == [True, False]
     for about in (b"4930111", BOB, host, b"C1@x", b"c1"):
-        assert History(short).search(about, 9) == History(general).search(about, 9) != []
-    record.gateways_tried = b"south"
-    assert not add_answered_call_to_history(short, record.key, encode(record), 7)
+        assert history.search(about, 9) == [call_history_event(record)._replace(node=7)]
 
 
 def test_flood_of_invented_names_evicts_no_real_events(child, keeper):

@@ -1,0 +1,52 @@
+cimport cython
+
+from proxy.dialog.ended_call cimport read_caller_account, steady_time
+from proxy.dialog.fields cimport read_extension
+from proxy.dialog.record cimport read_dialog_string, read_leg_string
+from proxy.shm.named_values cimport decode_pairs, find_pair_value
+from proxy.shm.packed cimport get_u16, get_u32, get_u64
+from proxy.sip.draft cimport BytesBuilder
+from proxy.sip.grammar cimport find_byte
+
+cdef int AT_ANSWERED, AT_CREATED, AT_DID, AT_END_CODE, AT_END_REASON, AT_ENDED, AT_EPOCH, AT_FLAGS
+cdef int AT_LEGS, AT_NODE, FROM_URI, HEADER_BYTES, PROFILES, SOURCE, TO_URI, VARIABLES
+cdef int LEG_ANSWERED, LEG_BYTES, LEG_DESTINATION, LEG_ENDED, LEG_TAG
+cdef int BRACKET, COLON, SEMICOLON
+cdef unsigned int ANSWER_INFERRED, END_INFERRED, FAILED, SUCCESS
+cdef bytes ANSWER_STEP, END_STEP, START_STEP, HEX, NOTHING, PLAIN
+cdef tuple ENDING_PARTIES, REASON_TEXTS, REMOTE_SOURCES
+cdef BytesBuilder _line
+
+@cython.locals(line=BytesBuilder, leg=Py_ssize_t)
+cpdef bytes format_cdr(bytes key, bytes payload, tuple variables)
+@cython.locals(p="const unsigned char *", k="const unsigned char *", line=BytesBuilder,
+               tag_at=Py_ssize_t, tag_end=Py_ssize_t, account=bytes, forwarder=bytes, source=bytes,
+               bridge=bytes, destination=bytes)
+cdef int _add_parties(bytes key, bytes payload, Py_ssize_t leg) except -1
+@cython.locals(p="const unsigned char *", answered="unsigned long long", start="long long",
+               answer="long long", end="long long")
+cdef int _add_times(bytes payload) except -1
+@cython.locals(p="const unsigned char *", is_answered=bint, reason="unsigned int", refuser=bytes,
+               is_local=bint)
+cdef int _add_outcome(bytes payload) except -1
+@cython.locals(line=BytesBuilder, separator=bytes, name=bytes, value=bytes, found=bytes,
+               index=Py_ssize_t)
+cdef int _add_lists(bytes payload, tuple variables) except -1
+@cython.locals(p="const unsigned char *", line=BytesBuilder, statistics=bytes, attest=bytes,
+               verstat=bytes, flags="unsigned int")
+cdef int _add_optional_fields(bytes payload, Py_ssize_t leg) except -1
+cdef bytes _media_field(bytes statistics)
+@cython.locals(p="const unsigned char *", line=BytesBuilder, has_forks=bint, leg=Py_ssize_t)
+cdef int _add_forks(bytes payload, Py_ssize_t first) except -1
+@cython.locals(p="const unsigned char *", found=Py_ssize_t, last=Py_ssize_t, leg=Py_ssize_t,
+               answered="unsigned long long")
+cdef Py_ssize_t _answering_leg(bytes payload) except -1
+@cython.locals(p="const unsigned char *", end=Py_ssize_t)
+cdef bytes _host_of(bytes source)
+@cython.locals(p="const unsigned char *", plain="const unsigned char *", line=BytesBuilder,
+               index=Py_ssize_t)
+cdef int _add_text(bytes prefix, bytes text) except -1
+@cython.locals(line=BytesBuilder, rest="unsigned int", unit="unsigned int")
+cdef int _add_seconds(bytes prefix, unsigned long long milliseconds) except -1
+cdef int _add_time_or_null(bytes prefix, unsigned long long milliseconds) except -1
+cdef int _add_hex(unsigned long long number) except -1

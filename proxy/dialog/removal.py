@@ -1,0 +1,66 @@
+"""The last steps of an ended call: when its record may go, and sealing it for its CDR."""
+
+from __future__ import annotations
+
+import cython
+
+from proxy.dialog.deadlines import BRIDGE_NOTIFY_TIMEOUT_S, BYE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import (
+    AT_ENDED,
+    AT_FLAGS,
+    AT_STATE,
+    BYES_PENDING,
+    CDR_STARTED,
+    HAS_BRIDGE_STATE,
+    MEDIA,
+    WRITE_FAILED,
+)
+from proxy.dialog.states import DialogState
+from proxy.dialog.store import dialog_record_version
+
+if not cython.compiled:
+    from proxy.shm.words import get_u32, get_u64, mutable_copy, put_u32
+
+DELETED = int(DialogState.DELETED)
+
+
+def is_dialog_removable(payload: bytes, now: int, delete_delay: int) -> bool:
+    """Return True if an ended dialog has been kept long enough to be deleted."""
+    p = payload
+    if p[AT_STATE] != DELETED:
+        return False
+    ended, flags = get_u64(p, AT_ENDED) // 1000, get_u32(p, AT_FLAGS)
+    if flags & BYES_PENDING and now < ended + BYE_TIMEOUT_S:
+        return False
+    if flags & MEDIA and now < ended + MEDIA_RELEASE_TIMEOUT_S:
+        return False
+    if flags & HAS_BRIDGE_STATE and now < ended + BRIDGE_NOTIFY_TIMEOUT_S:
+        return False
+    return now >= ended + delete_delay
+
+
+def seal_dialogs(dialogs: list[Dialog]) -> list[Dialog]:
+    """Mark ended dialogs as final, so that no late 2xx revives them while their CDRs are written.
+
+    Return those that are sealed, without any that have changed or passed to another node meanwhile.
+    """
+    sealed = []
+    for dialog in dialogs:
+        if dialog.store.is_responsible_for(dialog.encoded_record) and _seal(dialog):
+            sealed.append(dialog)
+    return sealed
+
+
+def _seal(dialog: Dialog) -> bool:
+    flags = get_u32(dialog.encoded_record, AT_FLAGS)
+    if flags & CDR_STARTED:
+        return True
+    draft = mutable_copy(dialog.encoded_record)
+    put_u32(draft, AT_FLAGS, flags | CDR_STARTED)
+    payload = dialog.store.with_new_version(draft, dialog_record_version(dialog.encoded_record))
+    stamp = dialog.store.commit_record(dialog.key, dialog.stamp, payload)
+    if stamp <= WRITE_FAILED:
+        return False
+    dialog.encoded_record, dialog.stamp = payload, stamp
+    return True

@@ -1,0 +1,30 @@
+cimport cython
+
+from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.outcome cimport is_outcome_inferred
+from proxy.dialog.record cimport is_record_well_formed
+from proxy.dialog.replica cimport is_dialog_tombstone
+from proxy.dialog.store cimport DialogStore, dialog_record_version
+from proxy.dialog.tracker cimport DialogTracker
+from proxy.shm.packed cimport get_u32
+
+cdef int AT_FLAGS, AT_STATE, DELETED, EARLY, SETTLING_SWEEPS
+cdef unsigned int CDR_STARTED, CLEANUP_PENDING, OBSERVATION
+
+
+cdef class DialogSweep:
+    cdef readonly DialogTracker tracker
+    cdef public object member_cursor, tombstone_cursor, group_cursor
+    cdef object _marks
+    cdef long long _sweeps_in_sync
+    cdef bint _has_seen_split
+    cdef set _unplaced
+
+    @cython.locals(dialog=Dialog, payload=bytes, state=int)
+    cdef _process_due_dialog(self, bytes key)
+    cdef bint _is_end_disputable(self, bytes payload) except -1
+    @cython.locals(store=DialogStore, key=bytes, seen=bytes, version="unsigned long long",
+                   early="unsigned long long", has_room=bint)
+    cpdef Py_ssize_t sweep_tombstones(
+        self, unsigned long long before, unsigned long long replicated=*
+    ) except -1

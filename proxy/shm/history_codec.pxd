@@ -1,0 +1,49 @@
+cimport cython
+from libc.stdint cimport uint64_t
+
+from proxy.shm.event_ring cimport EventRing, bucket_for_name_slice
+from proxy.shm.packed cimport (
+    frozen_copy, get_u16, get_u64, put_u16, put_u32, put_u64, zeroed_buffer,
+)
+from proxy.sip.draft cimport put_bytes
+from proxy.sip.grammar cimport find_byte, ranges_equal
+
+cdef Py_ssize_t _MAX_TEXT_BYTES, _MAX_DETAILS_BYTES, _AT_CODE, _AT_NODE, _AT_TIME, _TEXTS_AT
+cdef size_t EVENT_HEADER_BYTES
+cdef int _WHO, _OTHER, _SOURCE, _CALL_ID, _GATEWAYS, _TRANSFEROR, _DETAILS, _TEXTS
+cdef int _SAME_CALL_ID_DEPTH, _COLON, _BRACKET, _CLOSING_BRACKET, _PLUS, _AT_SIGN
+cdef unsigned int _SUCCESS
+cdef uint64_t _MAX_U32
+cdef bytes _LENGTH_OFFSETS
+
+@cython.locals(offsets="const unsigned char *", size=Py_ssize_t, field=int, body=bytearray,
+               p="unsigned char *", at=Py_ssize_t, text=bytes)
+cpdef bytes encode_event(int kind, uint64_t at_ms, tuple texts, unsigned int code,
+                         uint64_t duration_ms, unsigned int times, unsigned int until_s,
+                         unsigned int node)
+@cython.locals(size=Py_ssize_t, body=bytes, batch=bytearray, at=Py_ssize_t)
+cpdef bytes join_events(list bodies)
+@cython.locals(p="const unsigned char *", bodies=list, at=Py_ssize_t)
+cpdef list split_events(bytes batch)
+cdef Py_ssize_t _stored_length(bytes text, int field) except -1
+@cython.locals(offsets="const unsigned char *", at=Py_ssize_t, before=int)
+cdef Py_ssize_t _text_offset(const unsigned char *p, int field) except -1
+@cython.locals(p="const unsigned char *")
+cpdef bint is_answered_call(bytes body) except -1
+@cython.locals(p="const unsigned char *", bucket="unsigned int", position=uint64_t, _=int,
+               before=bytes, has_gateways=bint)
+cpdef bint add_answered_call(EventRing ring, bytes body) except -1
+@cython.locals(p="const unsigned char *", bucket="unsigned int", position=uint64_t, _=int,
+               before=bytes, found=list, is_repeat=bint)
+cpdef list list_similar_events(EventRing ring, bytes body, int depth)
+cdef bint _have_same_parties(bytes body, bytes other) except -1
+@cython.locals(p="const unsigned char *", q="const unsigned char *",
+               offsets="const unsigned char *", size=int, at=Py_ssize_t)
+cdef bint _have_same_text(bytes body, bytes other, int field) except -1
+@cython.locals(p="const unsigned char *", by_user=bint, source="unsigned int", who="unsigned int",
+               position=uint64_t, head=size_t, before=uint64_t, link_at=size_t)
+cpdef append_event(EventRing ring, bytes body, int category)
+@cython.locals(at=Py_ssize_t, end=Py_ssize_t)
+cdef unsigned int _bucket_of_name(const unsigned char *p, int field) except? 4294967295
+@cython.locals(at=Py_ssize_t, end=Py_ssize_t, colon=Py_ssize_t)
+cdef unsigned int _bucket_of_source(const unsigned char *p) except? 4294967295

@@ -1,0 +1,14 @@
+"""Reads the CDR files that tests have had written."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import orjson
+
+from workers.timekeeper.dialogs import read_last_cdr_lines
+
+
+def read_last_cdr_dialog_ids(path: Path) -> list[str]:
+    """Return the dialog IDs in the last lines of a CDR file."""
+    return [orjson.loads(line)["did"] for line in read_last_cdr_lines(path)]

@@ -1,0 +1,38 @@
+cimport cython
+
+from proxy.dialog.fields cimport list_profile_keys
+from proxy.dialog.profiles cimport DialogProfiles
+from proxy.dialog.record cimport (
+    dialog_gauge_weight, is_record_well_formed, read_dialog_id, read_dialog_string,
+)
+from proxy.shm.packed cimport get_u32, get_u64, put_u16, put_u64
+from proxy.sip.grammar cimport find_byte
+from workers.clusterer.adapter cimport ReplicationAdapter
+
+cdef int AT_CREATED, AT_DUE, AT_FLAGS, AT_OWNER, AT_PROFILES, AT_STATE, AT_VERSION, DELETED, PROFILES
+cdef unsigned int NEW_CALL_MS, OBSERVATION
+cdef bytes NOTHING
+
+
+cdef class DialogAdapter(ReplicationAdapter):
+    cdef public object complete_before_ms
+    cdef unsigned int _node
+    cdef DialogProfiles _profiles
+    cdef object _counters
+
+    cpdef bytes body_to_replicate(self, bytes key, bytes payload)
+    @cython.locals(due="unsigned int", units="unsigned int", before=list, after=list, is_done=bint)
+    cpdef bint commit(self, bytes key, unsigned long long stamp, bytes payload,
+                      bytes body) except -1
+    cdef bint _is_stale(self, bytes key, bytes body) except -1
+    @cython.locals(tombstone=bytearray)
+    cdef _end_stale_call(self, bytes key, bytes body)
+    @cython.locals(found=list, profile=bytes, p="const unsigned char *", name_end=Py_ssize_t)
+    cdef list _memberships(self, bytes payload)
+    @cython.locals(each=tuple)
+    cdef _join(self, list wanted, list had, unsigned int hash32, unsigned long long now)
+    @cython.locals(each=tuple)
+    cdef _leave(self, list had, list kept, unsigned long long now)
+
+
+cdef bytes _membership_state(bytes payload)

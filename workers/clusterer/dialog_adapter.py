@@ -1,0 +1,159 @@
+"""The replication adapter for the dialog table."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import cython
+
+from proxy.dialog.fields import list_profile_keys
+from proxy.dialog.layout import (
+    AT_CREATED,
+    AT_DUE,
+    AT_FLAGS,
+    AT_OWNER,
+    AT_PROFILES,
+    AT_STATE,
+    AT_VERSION,
+    NEVER,
+    OBSERVATION,
+    PROFILES,
+)
+from proxy.dialog.peer_sync import is_forgotten_call, make_forgotten_call_tombstone
+from proxy.dialog.profiles import DialogProfiles
+from proxy.dialog.record import (
+    dialog_gauge_weight,
+    is_record_well_formed,
+    read_dialog_id,
+    read_dialog_string,
+)
+from proxy.dialog.replica import DialogCodec
+from proxy.dialog.states import DialogState
+from proxy.errors import LockTimeout, ShmError, TableFull
+from proxy.limits.counters import CORRUPT_RECORDS, LOCK_TIMEOUTS, PROFILES_FULL
+from proxy.shm.dialog_table import DialogTable
+from proxy.shm.process_table import Counters
+from proxy.shm.table_ids import DIALOGS
+from proxy.versions.hlc import HybridClock
+from workers.clusterer.adapter import ReplicationAdapter
+from workers.system.clocks import wall_ms
+
+if not cython.compiled:
+    from proxy.shm.words import get_u32, get_u64, put_u16, put_u64
+    from proxy.sip.grammar import find_byte
+
+DELETED = int(DialogState.DELETED)
+NEW_CALL_MS = 1_000  # a younger call cannot have ended and been forgotten
+NOTHING = b""
+
+
+class DialogAdapter(ReplicationAdapter):
+    """Replication adapter for the dialog table, which also maintains profile membership.
+
+    The profile table is local to each node. Calls of other nodes are added to it like local ones,
+    so a limit counts each call once on every node. They join regardless of the limit, because they
+    already exist, and leave when their end is replicated.
+    """
+
+    def __init__(
+        self, table: DialogTable, profiles: DialogProfiles, counters: Counters, node: int = 1
+    ) -> None:
+        super().__init__(DIALOGS, table, DialogCodec())
+        # returns the creation time before which a call that is missing here has ended
+        self.complete_before_ms: Callable[[], int] = int
+        self._node = node
+        self._profiles = profiles
+        self._counters = counters
+
+    def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
+        """Return the dialog record to send to peers, or None if the record is invalid.
+
+        An invalid record would make a peer reject the whole frame.
+        """
+        if self.codec.is_valid_key(key) and self.codec.is_valid_body(payload):
+            return payload
+        self._counters.add(CORRUPT_RECORDS, 1)
+        return None
+
+    def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
+        """Store a replicated dialog record and update the dialog's profile memberships.
+
+        New profiles are joined before the record is committed, and old ones are left afterwards. A
+        crash in between thus leaves an extra member, which the sweep removes, and never a missing
+        one.
+        """
+        due, units = get_u32(body, AT_DUE), dialog_gauge_weight(body[AT_STATE])
+        if payload is None and get_u32(body, AT_FLAGS) & OBSERVATION:
+            due = 0  # the timekeeper applies it
+        elif payload is None and self._is_stale(key, body):
+            self._end_stale_call(key, body)
+            return False  # the tombstone counts as a local change, and is sent to the peer
+        if payload is None or not is_record_well_formed(payload):
+            payload = NOTHING
+        if _membership_state(payload) == _membership_state(body):
+            return self.table.commit(key, stamp, body, due, units)
+        before, after = self._memberships(payload), self._memberships(body)
+        now = wall_ms() // 1_000
+        self._join(after, before, self.table.hash_key(key), now)
+        is_done = self.table.commit(key, stamp, body, due, units)
+        self._leave(before if is_done else after, after if is_done else before, now)
+        return is_done
+
+    def _is_stale(self, key: bytes, body: bytes) -> bool:
+        """Return True if a peer's record, which is missing here, is of a call that has ended."""
+        is_new = get_u64(body, AT_CREATED) + NEW_CALL_MS > wall_ms()
+        return not is_new and is_forgotten_call(key, body, self.complete_before_ms())
+
+    def _end_stale_call(self, key: bytes, body: bytes) -> None:
+        tombstone = make_forgotten_call_tombstone(body)
+        put_u16(tombstone, AT_OWNER, self._node)
+        version = HybridClock().next_version(wall_ms(), get_u64(body, AT_VERSION))
+        put_u64(tombstone, AT_VERSION, version)
+        self.table.commit(key, 0, bytes(tombstone), NEVER, 0)
+
+    def _memberships(self, payload: bytes) -> list[tuple[bytes, bytes]]:
+        """Return (profile key, dialog ID) for each dialog profile that a live call belongs to.
+
+        Profiles that are not configured on this node are omitted.
+        """
+        found: list[tuple[bytes, bytes]] = []
+        if payload and payload[AT_STATE] != DELETED:
+            for profile in list_profile_keys(payload):
+                p = profile
+                name_end = find_byte(p, 0, len(profile), 0)
+                if self._profiles.names.get(p[:name_end]) == (name_end + 1 < len(profile)):
+                    found.append((profile, read_dialog_id(payload)))
+        return found
+
+    def _join(
+        self,
+        wanted: list[tuple[bytes, bytes]],
+        had: list[tuple[bytes, bytes]],
+        hash32: int,
+        now: int,
+    ) -> None:
+        for each in wanted:
+            try:
+                if each not in had:
+                    self._profiles.table.join(each[0], each[1], hash32, 0, now, True)
+            except TableFull:
+                self._counters.add(PROFILES_FULL, 1)
+            except LockTimeout:
+                self._counters.add(LOCK_TIMEOUTS, 1)
+
+    def _leave(
+        self, had: list[tuple[bytes, bytes]], kept: list[tuple[bytes, bytes]], now: int
+    ) -> None:
+        for each in had:
+            try:
+                if each not in kept:
+                    self._profiles.remove_member(each[0], each[1], now)
+            except ShmError:  # the profile sweep removes it later
+                self._counters.add(LOCK_TIMEOUTS, 1)
+
+
+def _membership_state(payload: bytes) -> bytes:
+    """Return bytes that are equal for two records if they have the same profile memberships."""
+    if not payload or payload[AT_STATE] == DELETED or not payload[AT_PROFILES]:
+        return NOTHING
+    return read_dialog_id(payload) + read_dialog_string(payload, PROFILES)
