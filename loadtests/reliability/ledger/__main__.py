@@ -30,7 +30,7 @@ from typing import Final
 
 from loadtests.machine.namespaces import PHONES, NamespaceNetwork
 from loadtests.reliability.ledger import audit, setup
-from loadtests.reliability.ledger.agent import Agent
+from loadtests.reliability.ledger.agent import Agent, describe_message
 from loadtests.reliability.ledger.pair import ProviderPair
 from loadtests.reliability.ledger.scheduler import Scheduler
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, Traffic
@@ -40,6 +40,7 @@ DEFAULT_FAULTS: Final = "calm,move,workers,kill,isolate,drain,spool,wipe,split"
 UNREPLICATED_S: Final = 0.2  # on a busy machine, replication can lag this much
 SOCKET_LIFETIME_S: Final = 240.0  # of a phone; longer than any call
 MAX_WAIT_S: Final = 120.0  # after the last fault
+MAX_TRACES: Final = 20  # failed calls whose messages are printed
 NUMBERS_PER_CALL: Final = 3
 MAX_FAULT_S: Final = 30.0  # beyond its planned duration, to estimate the number of users
 
@@ -53,7 +54,8 @@ class Switchboard:
         self._selector = selectors.DefaultSelector()
         self._sockets: dict[Agent, socket.socket] = {}
         self.traffic = Traffic(self.scheduler, self._send, seed)
-        self.message_times: dict[Call | None, list[float]] = defaultdict(list)
+        # by call: the time and a summary of each message
+        self.messages: dict[Call | None, list[tuple[float, str]]] = defaultdict(list)
         for agent in self.traffic.agents.values():
             self._open_socket(agent)
         self.traffic.on_new_agent = self._open_socket
@@ -86,15 +88,19 @@ class Switchboard:
             self._selector.unregister(sock)
 
     def _send(self, agent: Agent, data: bytes) -> None:
-        self.message_times[self.traffic.find_call_of_message(agent, data)].append(
-            self.scheduler.now
-        )
+        self._note(agent, "sends", data)
         with suppress(OSError, KeyError):  # no node has the address, or the phone is gone
             self._sockets[agent].sendto(data, (VIRTUAL_IP, 5060))
 
     def _receive(self, agent: Agent) -> None:
         with suppress(BlockingIOError, KeyError):
-            agent.receive(self._sockets[agent].recv(65_535))
+            data = self._sockets[agent].recv(65_535)
+            self._note(agent, "gets", data)
+            agent.receive(data)
+
+    def _note(self, agent: Agent, verb: str, data: bytes) -> None:
+        call = self.traffic.find_call_of_message(agent, data)
+        self.messages[call].append((self.scheduler.now, describe_message(agent, verb, data)))
 
 
 def find_leftovers(pair: ProviderPair) -> Iterator[str]:
@@ -115,11 +121,11 @@ def audit_calls(board: Switchboard, pair: ProviderPair) -> audit.Verdict:
     """Compare the ledger with the CDR files of both nodes."""
 
     def was_unreplicated(call: Call) -> bool:
-        times = board.message_times[call]
+        times = [at for at, _ in board.messages[call]]
         return any(abs(at - cut) <= UNREPLICATED_S for cut in pair.replication_cuts for at in times)
 
     def was_in_split_brain(call: Call) -> bool:
-        last_at = max(board.message_times[call], default=call.began_at)
+        last_at = max((at for at, _ in board.messages[call]), default=call.began_at)
         return any(call.began_at <= end and start <= last_at for start, end in pair.split_brains)
 
     files = [path for node in pair.nodes for path in node.directory.glob(f"{setup.CDR_FILE}*")]
@@ -129,7 +135,7 @@ def audit_calls(board: Switchboard, pair: ProviderPair) -> audit.Verdict:
 def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
     """Inject the faults one after another, and let the nodes recover in between."""
     for name in names:
-        print(f"{time.monotonic():.1f} {name}", file=sys.stderr, flush=True)
+        print(f"{time.monotonic():.3f} {name}", file=sys.stderr, flush=True)
         getattr(pair, f"inject_{name}")(seconds)
         pair.settle()
 
@@ -176,8 +182,9 @@ def measure(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
         problems += [
             f"bug: see the log of node {x.number}" for x in pair.nodes if x.count_tracebacks()
         ]
-    for each in verdict.violations:
-        print(f"{each.call.began_at if each.call else 0:.1f} {each}", file=sys.stderr)
+    for each in verdict.violations[:MAX_TRACES]:
+        messages = board.messages[each.call and (each.call.original or each.call)]
+        print(each, *(f"  {at:.3f} {text}" for at, text in messages), sep="\n", file=sys.stderr)
     calls = board.traffic.calls.values()
     report = {
         "calls": len(calls),

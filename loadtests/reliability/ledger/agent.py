@@ -382,6 +382,13 @@ class Agent:
             server.leg.end("no ACK")
 
 
+def describe_message(agent: Agent, verb: str, data: bytes) -> str:
+    """Return one line about a message for a trace, such as "north gets 200 (1 BYE)"."""
+    message, name = Packet(data), agent.user if agent.role == "phone" else agent.role
+    summary = message.first.removeprefix("SIP/2.0 ") if message.status else message.method
+    return f"{name} {verb} {summary.removesuffix(' Status')} ({message.get('cseq')})"
+
+
 def _cseq(message: Packet) -> str:
     return message.get("cseq").partition(" ")[0]
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import random
-import re
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
-from loadtests.reliability.ledger.agent import Address, Agent
+from loadtests.reliability.ledger.agent import Address, Agent, describe_message
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, Traffic
 from proxy.sip.address import parse_address
 from tests.simulation.nodes.machine import Machine
@@ -42,15 +41,15 @@ class Network:
         if self.lines is not None:
             self.lines.append((call, f"{self.scheduler.now:8.3f} {text}", data))
 
-    def _note(self, node: SimulatedNode, agent: Agent, data: bytes, arrow: str) -> None:
+    def _note(
+        self, node: SimulatedNode, agent: Agent, verb: str, data: bytes, arrives: bool
+    ) -> None:
         call = self.traffic.find_call_of_message(agent, data)
-        if call is not None and "x" not in arrow:
+        if call is not None and arrives:
             self.visits[call].append((self.scheduler.now, node.number))
         if self.lines is not None:
-            cseq = re.findall(rb"(?i)\nCSeq: *([^\r]*)", data)[0].decode()
-            first = data.partition(b"\r")[0].decode()[:50]
-            name = agent.user if agent.role == "phone" else agent.role
-            self.trace(f"node {node.number} {arrow} {name:14} {first} ({cseq})", call, data)
+            text = describe_message(agent, verb, data) + ("" if arrives else ", lost")
+            self.trace(f"node {node.number} | {text}", call, data)
 
     def _send_from_agent(self, agent: Agent, data: bytes) -> None:
         self.scheduler.call_later(LATENCY_S, self._deliver_to_node, agent, data)
@@ -58,7 +57,7 @@ class Network:
     def _deliver_to_node(self, agent: Agent, data: bytes) -> None:
         node = self.random.choice(self.routes)
         arrives = node.is_connected and node.has_address and node.tables is not None
-        self._note(node, agent, data, "<-" if arrives else "x-")
+        self._note(node, agent, "sends", data, arrives)
         if arrives:
             node.receive_datagram(_sockaddr(agent.address), data)
 
@@ -73,7 +72,7 @@ class Network:
             node.errors.append(f"sent to the unknown address {address}: {data[:60]!r}")
             return
         arrives = node.is_connected and node.has_address
-        self._note(node, agent, data, "->" if arrives else "-x")
+        self._note(node, agent, "gets", data, arrives)
         if arrives:
             self.scheduler.call_later(LATENCY_S, agent.receive, data)
 
