@@ -601,6 +601,10 @@ class ServerRequest(PolicyRunner):
 
     def on_all_branches_failed(self, context: Fork, now: float) -> None:
         """Handle a failed fork: resume a waiting policy, else forward the best failure."""
+        if self.is_resumed and _was_cancelled_elsewhere(context):
+            self.cancelled = context.cancelled = True
+            if self.relaying.dialog is not None:
+                self.relaying.dialog.cancelled = True
         for feature in self.worker.features.on_fork_failed:
             if feature.on_fork_failed(self, context, now):
                 return
@@ -761,6 +765,20 @@ class ServerRequest(PolicyRunner):
         """Reject the request for lack of capacity; a 503 gets Retry-After."""
         self.refuser = self.refuser or OVERLOAD
         self.reject(status, b"Retry-After: 5\r\n" if status == 503 else b"")
+
+
+def _was_cancelled_elsewhere(fork: Fork) -> bool:
+    """Return True if a resumed fork's callee has received the caller's CANCEL from another node.
+
+    That is the only cause of a 487 before the ring timeout if this worker has sent no CANCEL.
+    """
+    return any(
+        branch.status == 487
+        and branch.client is not None
+        and not branch.is_abandoned
+        and not 0 < branch.deadline_ms <= fork.worker.wall_ms
+        for branch in fork.branches
+    )
 
 
 def _missing_capability_headers(headers: bytes) -> bytes:

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from workers.runtime.child import ChildProcessContext
 
 SWEEP_S: Final = 10.0
+MAX_SYNC_WAIT_S: Final = 10.0  # a node whose peers are down may never become synced
 
 
 class StoredRequestRecovery:
@@ -46,6 +47,8 @@ class StoredRequestRecovery:
         self.cluster = child.tables.cluster
         self.tag = child.config.location.sharing_tag.encode()
         self.swept_at = 0.0
+        self.sync_deadline = 0.0  # until then, a node that is not synced resumes nothing
+        self.waits_for_sync = False
         self.watcher: VirtualIpWatcher | None = None
         if self.cluster is not None:
             addresses = _virtual_ips(child)
@@ -60,6 +63,8 @@ class StoredRequestRecovery:
         """Drop or take over requests after a failover, and delete expired stored requests."""
         if self.watcher is not None:
             self.watcher.poll()
+            if self.waits_for_sync:
+                self._on_tag_change()
             if self.takeover is not None:
                 self.takeover.tick()
         if self.core.worker.now >= self.swept_at + SWEEP_S:
@@ -73,9 +78,18 @@ class StoredRequestRecovery:
         Each worker takes those whose Call-ID it owns.
         """
         self.core.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
+        self.sync_deadline = self.core.worker.now + MAX_SYNC_WAIT_S
         self._on_tag_change()
 
     def _on_tag_change(self) -> None:
+        """Resume the orphaned requests, but after a restart only once the records are current."""
+        page = self.cluster
+        is_synced = page is None or all(
+            page.is_synced(each.id) for each in self.child.config.cluster.clusters
+        )
+        self.waits_for_sync = not is_synced and self.core.worker.now < self.sync_deadline
+        if self.waits_for_sync:
+            return
         if self.takeover is not None:
             self.takeover.resume_orphaned_calls()
         for row in self.kept.list_stored_requests() if self.kept.table.count else ():

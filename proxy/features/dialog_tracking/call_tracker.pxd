@@ -26,6 +26,7 @@ from proxy.core.request cimport ServerRequest
 from proxy.core.branch cimport Branch, BranchOwner
 from proxy.core.header_changes cimport HeaderChanges, contact_set_by_policy
 from proxy.core.privacy cimport has_privacy_header, is_anonymous_uri, withholds_identity
+from proxy.core.reject_reasons cimport route_cdr_fields
 from proxy.core.relay cimport Relay
 from proxy.core.loop_detection cimport first_pass_branch
 from proxy.core.context cimport WorkerContext
@@ -112,3 +113,5 @@ cdef bint _is_named_by_to(Relay relay, bytes aor) except -1
 cdef bint _is_external_target(Relay relay, Target target) except *
 @cython.locals(hidden=bytes)
 cdef bytes _previous_nat_contact(Dialog dialog)
+@cython.locals(tried=list)
+cdef bint _is_route_stored(Dialog dialog, Relay relay, Target target) except -1

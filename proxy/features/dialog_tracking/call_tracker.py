@@ -382,6 +382,8 @@ class CallTracker(DialogObserver):
         self, dialog: Dialog, relay: Relay, target: Target, seen: Address, flags: int
     ) -> None:
         """Store the CDR fields that say where an answered call went, and which user answered."""
+        if _is_route_stored(dialog, relay, target):
+            return
         # Billing needs the number also if the caller named the gateway in the Request-URI.
         if flags or (not target.methods and self.protected.contains(self.worker.identity, seen)):
             dialog.pending_extensions = route_cdr_fields(relay, target)
@@ -647,6 +649,14 @@ def _is_named_by_to(relay: Relay, aor: bytes) -> bool:
         return domains.aor_key_for_uri(parse_uri(uri)) == aor
     except BadMessage:
         return False
+
+
+def _is_route_stored(dialog: Dialog, relay: Relay, target: Target) -> bool:
+    """Return True if a target is the only gateway tried, and its CDR fields are in the record."""
+    tried = relay.gateways_tried
+    if tried is None or len(tried) != 1 or tried[0][0] is not target:
+        return False
+    return len(dialog.extension(b"number")) > 0
 
 
 def _is_external_target(relay: Relay | None, target: Target) -> bool:

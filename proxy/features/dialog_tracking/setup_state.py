@@ -91,7 +91,8 @@ def store_setup_state(dialog: Dialog, fork: Any, process: int) -> None:
     if fork.relay.gateways_tried is not None and dialog.pending_extensions is None:
         latest = fork.branches[-1]
         dialog.pending_extensions = route_cdr_fields(fork.relay, latest.target)
-        dialog.pending_extensions.setdefault(b"number", NOTHING)
+        if latest.target is not fork.relay.gateways_tried[-1][0]:
+            dialog.stage_extension(b"number", NOTHING)  # until the answer says whose it is
     dialog.set_extension(FIELD, encoded)
     if dialog.commit_failed:  # the table is full, and an outdated state is worse than none
         dialog.pending_extensions = None

@@ -9,6 +9,7 @@ import pytest
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.record import dialog_key
 from proxy.dialog.rules import DialogTrackingSettings
+from proxy.dialog.states import EndReason
 from proxy.features.auth.authentication import Authentication
 from proxy.features.dialog_tracking.setup_state import (
     SetupState,
@@ -261,6 +262,13 @@ def test_cancelled_call_does_not_go_to_voicemail(node: Node) -> None:
     node.hang_up()
     assert summary(node.crash()) == [f"CANCEL {BOB}"]
     assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", "487"]
+
+
+def test_call_cancelled_through_the_peer_does_not_go_to_voicemail(node: Node) -> None:
+    invite = node.ring("bob")
+    node.crash()
+    assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", "487"]
+    assert node.record.end_reason == EndReason.CANCELLED
 
 
 @pytest.mark.parametrize(
