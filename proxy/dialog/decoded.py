@@ -154,8 +154,6 @@ class DialogRecord:
     identity: bytes = extension_field(b"identity")
     # the SDP origin last sent to each party (b2bua/sdp_origin.py)
     sdp_origins: bytes = extension_field(b"origins")
-    # the branches of a call in setup, from which another worker or node continues it
-    branch_state: bytes = extension_field(b"branches")
     # the clock step at the creation, the answer and the end (clock_steps.py)
     start_step: bytes = extension_field(b"start_step")
     answer_step: bytes = extension_field(b"answer_step")

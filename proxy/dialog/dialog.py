@@ -569,13 +569,14 @@ class Dialog:
 
     def _with_clock_step(self, draft: bytearray) -> bytearray:
         """Store the clock step beside each time that `draft` sets, unless it brings its own."""
-        payload, before = frozen_copy(draft), self.encoded_record
-        for name, at in ((ANSWER_STEP, AT_ANSWERED), (END_STEP, AT_ENDED)):
-            is_set = get_u64(payload, at) != get_u64(before, at)
-            if is_set and read_extension(payload, name) == read_extension(before, name):
-                step = encode_step(self.store.clock_step_ms())
-                payload = copy_with_extension(payload, name, step)
-        return mutable_copy(payload)
+        before = self.encoded_record
+        for at in (AT_ANSWERED, AT_ENDED):
+            if get_u64(draft, at) != get_u64(before, at):
+                payload, name = frozen_copy(draft), END_STEP if at == AT_ENDED else ANSWER_STEP
+                if read_extension(payload, name) == read_extension(before, name):
+                    step = encode_step(self.store.clock_step_ms())
+                    draft = mutable_copy(copy_with_extension(payload, name, step))
+        return draft
 
     def _count_end(self, event: int, state: int) -> None:
         if event == TIMEOUT:

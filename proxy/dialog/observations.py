@@ -24,6 +24,7 @@ from proxy.dialog import layout as at
 from proxy.dialog.clock_steps import ANSWER_STEP, END_STEP, decode_step, encode_step, read_step
 from proxy.dialog.decoded import DialogRecord, decode, encode
 from proxy.dialog.dialog import Dialog, make_dialog
+from proxy.dialog.ended_call import steady_time
 from proxy.dialog.fields import copy_with_extension
 from proxy.dialog.outcome import is_outcome_inferred
 from proxy.dialog.peer_sync import PeerSyncMarks
@@ -242,8 +243,9 @@ def _record_after_request(
     is_ack, is_over = seen.event == DialogEvent.ACK, payload[at.AT_STATE] == DialogState.DELETED
     leg = find_leg_offset(payload, seen.callee_tag)
     is_answered = leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED) > 0
-    if is_answered and is_ack and get_u32(payload, at.AT_FLAGS) & at.ANSWER_INFERRED:
-        return _with_answer_time(payload, leg, seen.time_ms)
+    if is_answered and is_ack and _is_before(seen, payload, leg + at.LEG_ANSWERED, ANSWER_STEP):
+        payload = _with_answer_time(payload, leg, seen.time_ms)
+        return record_after_ack(payload, store, leg, False, False) or bytearray(payload)
     if is_answered and is_over:
         return _with_observed_end(payload, leg, seen)
     if is_over and not _can_revive(payload, seen):
@@ -269,8 +271,10 @@ def _can_revive(payload: bytes, seen: Observation) -> bool:
     """Return True if an ACK or BYE shows that an ended call has missed an answer."""
     if seen.event == DialogEvent.BYE and seen.from_caller:
         return False  # it may have ended an early dialog
-    if answered_ms := get_u64(payload, at.AT_ANSWERED):  # by voicemail, for example
-        return seen.event == DialogEvent.ACK and seen.time_ms < answered_ms
+    if get_u64(payload, at.AT_ANSWERED):  # by voicemail, for example
+        return seen.event == DialogEvent.ACK and _is_before(
+            seen, payload, at.AT_ANSWERED, ANSWER_STEP
+        )
     return is_outcome_inferred(payload)
 
 
@@ -285,19 +289,28 @@ def _with_missed_answer(store: DialogStore, seen: Observation, payload: bytes, l
     return copy_with_implied_answer(bytes(draft), store, leg, seen.time_ms, not is_ack)
 
 
-def _with_answer_time(payload: bytes, leg: int, time_ms: int) -> bytearray:
-    """Replace the answer time that was inferred from a BYE by the time of the ACK."""
+def _is_before(seen: Observation, payload: bytes, where: int, step_name: bytes) -> bool:
+    """Return True if an observation is earlier than the time at offset `where` of a record."""
+    return seen.time_ms - seen.clock_step_ms < steady_time(payload, where, step_name)
+
+
+def _with_answer_time(payload: bytes, leg: int, time_ms: int) -> bytes:
+    """Replace an answer time, which a BYE or a retransmitted 2xx has set, by that of the ACK."""
     draft = bytearray(payload)
-    put_u64(draft, at.AT_ANSWERED, time_ms)
+    if get_u64(payload, at.AT_ANSWERED) == get_u64(payload, leg + at.LEG_ANSWERED):
+        put_u64(draft, at.AT_ANSWERED, time_ms)
     put_u64(draft, leg + at.LEG_ANSWERED, time_ms)
     put_u32(draft, at.AT_FLAGS, get_u32(payload, at.AT_FLAGS) & ~at.ANSWER_INFERRED)
-    return draft
+    return bytes(draft)
 
 
 def _with_observed_end(payload: bytes, leg: int, seen: Observation) -> bytearray | None:
-    """Replace the end that a timeout has caused by an earlier BYE; return None if there is none."""
-    flags, ended_ms = get_u32(payload, at.AT_FLAGS), get_u64(payload, at.AT_ENDED)
-    if seen.event != DialogEvent.BYE or not flags & at.END_INFERRED or seen.time_ms >= ended_ms:
+    """Replace a call's end by an earlier BYE of its last leg; return None if this is none."""
+    flags = get_u32(payload, at.AT_FLAGS)
+    is_last = get_u64(payload, leg + at.LEG_ENDED) == get_u64(payload, at.AT_ENDED)
+    if seen.event != DialogEvent.BYE or not (
+        is_last and _is_before(seen, payload, at.AT_ENDED, END_STEP)
+    ):
         return None
     reason = EndReason.DOWNSTREAM_BYE if seen.from_caller else EndReason.UPSTREAM_BYE
     draft = bytearray(payload)

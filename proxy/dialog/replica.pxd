@@ -41,6 +41,8 @@ cdef bint _is_answer_of_same_invite(bytes answered, bytes other) except -1
 cpdef int progress_rank(bytes payload) except -1
 @cython.locals(w="const unsigned char *", p="const unsigned char *", at=Py_ssize_t, leg=Py_ssize_t)
 cdef bytes _add_answer_details(bytes winner, bytes loser)
+@cython.locals(draft=bytearray)
+cdef bytes _with_earlier_answer(bytes winner, Py_ssize_t leg, bytes loser, Py_ssize_t at)
 @cython.locals(field=int, draft=bytearray)
 cdef bytes _copy_answer_details(bytes winner, Py_ssize_t leg, bytes loser, Py_ssize_t at)
 @cython.locals(w="const unsigned char *", p="const unsigned char *", draft=bytearray,

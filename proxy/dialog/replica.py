@@ -31,7 +31,8 @@ from zlib import crc32
 
 import cython
 
-from proxy.dialog.clock_steps import END_STEP
+from proxy.dialog.clock_steps import ANSWER_STEP, END_STEP
+from proxy.dialog.ended_call import steady_time
 from proxy.dialog.fields import copy_with_extension, read_extension
 from proxy.dialog.layout import (
     AT_ANSWERED,
@@ -209,7 +210,8 @@ def progress_rank(payload: bytes) -> int:
 def _add_answer_details(winner: bytes, loser: bytes) -> bytes:
     """Add to a record what only the node that saw the 2xx has stored with it.
 
-    The other node may have taken the answer from the ACK, and have the higher version.
+    The other node may have taken the answer from the ACK, and have the higher version. If both have
+    a time for the answer, the earlier one counts, because the later is that of a retransmission.
     """
     w, p = winner, loser
     if not (get_u64(w, AT_ANSWERED) and get_u64(p, AT_ANSWERED) and w[AT_LEGS] and p[AT_LEGS]):
@@ -222,8 +224,29 @@ def _add_answer_details(winner: bytes, loser: bytes) -> bytes:
             leg = find_leg_offset(winner, read_leg_string(loser, at, LEG_TAG))
             if leg >= 0 and winner[leg + LEG_FLAGS] & ~p[at + LEG_FLAGS] & LEG_WITHOUT_2XX:
                 winner = _copy_answer_details(winner, leg, loser, at)
+            if leg >= 0 and get_u64(winner, leg + LEG_ANSWERED) not in (
+                0,
+                get_u64(p, at + LEG_ANSWERED),
+            ):
+                winner = _with_earlier_answer(winner, leg, loser, at)
         at += LEG_BYTES
     return winner
+
+
+def _with_earlier_answer(winner: bytes, leg: int, loser: bytes, at: int) -> bytes:
+    """Return `winner` with the answer time of the leg at `at` in `loser`, if that is earlier."""
+    theirs = steady_time(loser, at + LEG_ANSWERED, ANSWER_STEP)
+    if theirs >= steady_time(winner, leg + LEG_ANSWERED, ANSWER_STEP):
+        return winner
+    is_given_up = loser[at + LEG_STATE] == DELETED and not loser[at + LEG_FLAGS] & LEG_HAS_BYE
+    if is_given_up and get_u64(loser, at + LEG_ENDED) < get_u64(winner, leg + LEG_ANSWERED):
+        return winner  # a new answer has revived the call
+    draft = mutable_copy(winner)
+    put_u64(draft, leg + LEG_ANSWERED, get_u64(loser, at + LEG_ANSWERED))
+    if get_u64(winner, AT_ANSWERED) != get_u64(winner, leg + LEG_ANSWERED):
+        return frozen_copy(draft)
+    put_u64(draft, AT_ANSWERED, get_u64(loser, at + LEG_ANSWERED))
+    return copy_with_extension(frozen_copy(draft), ANSWER_STEP, read_extension(loser, ANSWER_STEP))
 
 
 def _copy_answer_details(winner: bytes, leg: int, loser: bytes, at: int) -> bytes:

@@ -18,7 +18,7 @@ from tests.support.calls.call_messages import response
 from tests.unit.dialog.test_dialog import TrackerPair
 from tests.unit.dialog.test_record import KEY, full
 
-CHANGES = st.tuples(st.sampled_from([b"media", b"branches", b"number"]), st.binary(max_size=300))
+CHANGES = st.tuples(st.sampled_from([b"media", b"hidden", b"number"]), st.binary(max_size=300))
 
 
 @given(st.lists(CHANGES, max_size=8))
@@ -63,8 +63,4 @@ def test_dialog_keeps_fields_that_another_process_has_written(tmp_path):
     dialog.stage_extension(b"branches", b"")
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
-    assert (record.media_relay_state, record.sent_number, record.branch_state) == (
-        b"relay",
-        b"1",
-        b"",
-    )
+    assert (record.media_relay_state, record.sent_number, record.unknown) == (b"relay", b"1", [])

@@ -268,6 +268,26 @@ def test_ack_on_the_other_node_keeps_what_was_stored_with_the_2xx(pair, is_ended
     ]
 
 
+@pytest.mark.parametrize("is_known", [False, True])
+def test_earliest_answer_and_bye_count_if_both_nodes_see_them(pair, is_known):
+    """The second 2xx and BYE are retransmissions."""
+    if not is_known:
+        pair.split()
+    pair.ring()
+    pair.split()
+    pair.answer(pair.two)
+    pair.wait(4)
+    pair.answer(pair.one)
+    if is_known:
+        pair.heal(1)
+    pair.wait(6)
+    pair.hang_up(pair.two)
+    pair.wait(2)
+    pair.hang_up(pair.one)
+    pair.heal(1, 12)
+    assert pair.billed() == [(200, 10.0)]
+
+
 def test_merge_keeps_the_cseq_numbers_that_either_node_has_used(pair):
     pair.ring()
     pair.answer(pair.one)
