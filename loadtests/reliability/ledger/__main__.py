@@ -135,7 +135,11 @@ def audit_calls(board: Switchboard, pair: ProviderPair) -> audit.Verdict:
 def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
     """Inject the faults one after another, and let the nodes recover in between."""
     for name in names:
-        print(f"{time.monotonic():.3f} {name}", file=sys.stderr, flush=True)
+        print(
+            f"{time.monotonic():.3f} {time.strftime('%T', time.gmtime())} {name}",
+            file=sys.stderr,
+            flush=True,
+        )
         getattr(pair, f"inject_{name}")(seconds)
         pair.settle()
 
@@ -182,6 +186,8 @@ def measure(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
         problems += [
             f"bug: see the log of node {x.number}" for x in pair.nodes if x.count_tracebacks()
         ]
+    for node in pair.nodes if problems else ():
+        print(f"The log of node {node.number}:\n{node.log}", file=sys.stderr)
     for each in verdict.violations[:MAX_TRACES]:
         messages = board.messages[each.call and (each.call.original or each.call)]
         print(each, *(f"  {at:.3f} {text}" for at, text in messages), sep="\n", file=sys.stderr)

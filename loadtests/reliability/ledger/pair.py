@@ -143,6 +143,8 @@ class ProviderPair:
     """Both servers, and the faults that the ledger test injects into them."""
 
     def __init__(self, network: NamespaceNetwork, folder: Path, uses_keepalived: bool) -> None:
+        # otherwise the bridge takes the address of a port, and changes it when that is unplugged
+        network.run_ip_command(PHONES, "link", "set", "br0", "address", "02:00:00:00:00:01")
         for address in (f"{ROUTER_IP}/24", PHONES_IP, *GATEWAYS.values()):
             network.run_ip_command(PHONES, "addr", "add", address, "dev", "br0")
         self.nodes = [ProviderNode(network, folder / str(each), each) for each in setup.NODE_IPS]
@@ -195,9 +197,11 @@ class ProviderPair:
             time.sleep(delay_s)
             self._give_address_to(holder)
 
-    def _power_off(self, node: ProviderNode) -> None:
-        self.replication_cuts.append(time.monotonic())
+    def _power_off(self, node: ProviderNode, successor: ProviderNode) -> None:
         node.set_switch_port("nomaster")
+        self.replication_cuts.append(time.monotonic())
+        node.freeze()  # killing takes seconds on a busy machine
+        self._act_as_keepalived(successor, 0.8)
         node.stop_keepalived(is_clean=False)
         node.kill_everything()
         node.set_address(False)
@@ -218,8 +222,7 @@ class ProviderPair:
 
     def inject_kill(self, seconds: float) -> None:
         """Cut the power of the active node."""
-        self._power_off(self.active)
-        self._act_as_keepalived(self.standby, 0.8)
+        self._power_off(self.active, self.standby)
         time.sleep(seconds)
         self._boot(self.active)
 
@@ -238,7 +241,7 @@ class ProviderPair:
 
     def inject_wipe(self, seconds: float) -> None:
         """Replace the disk of the standby."""
-        self._power_off(self.standby)
+        self._power_off(self.standby, self.active)
         self.standby.erase_disk()
         time.sleep(seconds)
         self._boot(self.standby)
