@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from loadtests.comparison.deployment import Deployment, Services, SipherdDeployment
 from loadtests.comparison.rounds import LoadFailed, count_failures, require_success
-from loadtests.comparison.rows import E164_PREFIX, ROWS
+from loadtests.comparison.rows import ROWS
 from loadtests.nodes.servers import Sipherd, wait_for
 
 TRIAL_ROUNDS: Final = 4  # a trial lasts as long as this many rounds, to include deferred work
@@ -89,18 +89,16 @@ def start_with_full_tables(phones: int, folder: Path, cleanup: ExitStack) -> Dep
 
 
 def _fill_history(deployment: Deployment) -> None:
-    """Make calls until the history has overwritten a call that was made before them."""
+    """Make calls until the history overwrites its oldest events."""
     node = deployment.nodes[0]
     assert isinstance(node, Sipherd)
-    marker = f"{E164_PREFIX}0999"  # no other call dials a number with a leading zero
-    require_success(deployment, deployment.run_load(0.001, "-w", 1, "-u", 1, "-n", marker))
 
-    def has_marker() -> bool:
-        return marker in str(node.ctl("history", about=f"{marker}0").get("Events"))
+    def oldest_event_time() -> object:
+        return node.ctl("history", about="nobody", count=1)["begins"]
 
-    wait_for(has_marker, 60)
+    first = wait_for(oldest_event_time)
     deadline = time.monotonic() + MAX_HISTORY_FILL_S
-    while has_marker():
+    while oldest_event_time() == first:
         require_success(deployment, deployment.run_load(2))
         if time.monotonic() > deadline:
             raise LoadFailed(f"the history of {deployment.title} does not fill up")

@@ -35,6 +35,7 @@ from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_PREFIX, re
 from loadtests.phones.generating import run_load_generator
 from loadtests.phones.streaming import run_stream_benchmark
 from workers.storage.setup import create_tables
+from workers.timekeeper.history import BYTES_PER_PHONE
 
 DEBIAN_SCRIPT: Final = Path("/etc/kamailio/kamailio.cfg")
 DIALOGS: Final = 100_000  # ended calls stay in the table for some seconds
@@ -228,6 +229,7 @@ class SipherdDeployment(Deployment):
             sections += f'[media]\nrtpengine = ["{services.relay}"]\n'
         if row.feature == "lcr":
             sections += '[gateways.lcr]\ntable = "dr_gateways"\nprobe = 0\n'
+            sections += f"[control]\nhistory_bytes = {BYTES_PER_PHONE * row.phones}\n"
         auth = f"nonces = 2_000_000\ncache = {2 * row.phones}\n"
         return sections + settings.provider_settings(services.gateway, DIALOGS + row.phones, auth)
 

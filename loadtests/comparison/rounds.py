@@ -91,7 +91,7 @@ class Meter:
             "us_range": [min(self.costs_us), max(self.costs_us)],
             "deferred_us": self.deferred_us,
             "idle_share": self.idle_share,
-            "per_second": median(run["per_second"] for run in self.runs[1:]),
+            "per_second": median(run.get("per_second", 0) for run in self.runs[1:]),
             "failed": sum(map(count_failures, self.runs)),
             "runs": self.runs,
         }
@@ -120,7 +120,7 @@ def run_alternating_rounds(
     for meter in meters:
         meter.run_round(WARMUP_S)
     if deployments[0].row.mode == "tls memory":
-        rounds = 1  # later rounds would reuse the memory that the first has freed
+        rounds, seconds = 1, 1.0  # later rounds would reuse the memory that the first has freed
     for number in range(rounds):
         for meter in meters if number % 2 == 0 else reversed(meters):
             meter.run_round(seconds)

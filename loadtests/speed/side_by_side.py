@@ -52,14 +52,12 @@ from loadtests.comparison.rounds import LoadFailed, compare_costs, run_alternati
 from loadtests.comparison.rows import MINIMAL_ROWS, PROVIDER_ROWS, ROWS, STREAM_ROWS
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NOT_PERMITTED
-from loadtests.nodes.servers import ServerFailed
 from loadtests.results.command import build_option_parser
 
 GROUPS: Final = {"provider": PROVIDER_ROWS, "minimal": MINIMAL_ROWS, "streams": STREAM_ROWS}
 RATE_ROWS: Final = {f"{name}-rate": ROWS[name] for name in ("trunk", "call", "refresh")}
 FULL_TABLES: Final = "full-tables"
 DEFAULT_ROWS: Final = f"trunk-rate,provider,{FULL_TABLES}"
-FAILURES: Final = (LoadFailed, ServerFailed, RuntimeError, AssertionError, TimeoutError)
 SETTLE_S: Final = 1.5  # for the history entries of the phones' first registrations
 
 
@@ -85,8 +83,8 @@ class Comparison:
                     outcome = self._measure_full_tables(folder, cleanup)
                 else:
                     outcome = self._measure_cost(name, folder, cleanup)
-        except FAILURES as error:
-            print(f"{name} FAILED: {error}", file=sys.stderr, flush=True)
+        except Exception as error:  # noqa: BLE001 - the other rows are still worth measuring
+            print(f"{name} FAILED: {_describe(error)}", file=sys.stderr, flush=True)
             outcome.set_exception(error)
         self.pending[name] = outcome
 
@@ -153,6 +151,10 @@ def _finish_row(
     return result()
 
 
+def _describe(error: BaseException) -> str:
+    return f"{type(error).__name__}: {error}"
+
+
 def print_results(results: dict[str, Result], chart: Path | None) -> None:
     """Print the tables, and draw the chart if there is a path for it."""
     costs = [result for name, result in results.items() if name in ROWS]
@@ -207,7 +209,7 @@ def main() -> int:
         for name in args.rows:
             comparison.measure(name)
     outcomes = comparison.pending.items()
-    failures = {name: str(error) for name, each in outcomes if (error := each.exception())}
+    failures = {name: _describe(error) for name, each in outcomes if (error := each.exception())}
     results = {name: each.result() for name, each in outcomes if name not in failures}
     if args.json:
         machine = {"cpus": os.cpu_count(), "system": platform.platform()}
