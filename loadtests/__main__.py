@@ -17,5 +17,7 @@ if __name__ == "__main__":
     for folder in ("speed", "reliability"):
         first, *commands = sorted((HERE / folder).glob("*.py"))
         print(f"\n{module_summary(first)}\n")
-        for path in commands:
-            print(f"python -m loadtests.{f'{folder}.{path.stem}':29} {module_summary(path)}")
+        modules = {path.stem: path for path in commands}
+        modules |= {path.parent.name: path for path in (HERE / folder).glob("*/__main__.py")}
+        for name, path in sorted(modules.items()):
+            print(f"python -m loadtests.{f'{folder}.{name}':29} {module_summary(path)}")

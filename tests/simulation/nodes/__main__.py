@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import gc
+import json
 import os
 import sys
 import tempfile
@@ -84,7 +85,7 @@ def main() -> int:
                 excused_calls=excused,
                 superseded_cdrs=superseded,
             )
-    print(", ".join(f"{name.replace('_', ' ')}: {count}" for name, count in totals.items()))
+    print(json.dumps(totals))
     return 1 if totals["failed_seeds"] else 0
 
 

@@ -1,0 +1,60 @@
+"""Many seeds of the whole-node simulation, in parallel.
+
+    python -m loadtests.reliability.simulated_nodes [--first 0] [--seeds 5000] [--jobs 2]
+
+Each seed runs two complete nodes with the set-up of docs/provider.md through crashes, failovers,
+partitions and clock steps, on a simulated clock and network. What the phones and carriers saw must
+agree with the nodes' CDRs, dialogs and counters. To see the messages of a seed that fails:
+
+    python -m tests.simulation.nodes SEED --trace
+
+Exit status: 1 if a seed fails.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+from loadtests.nodes.servers import ROOT
+from loadtests.results.command import Report, build_option_parser, run_and_report
+
+SEEDS_PER_PROCESS: Final = 100
+
+
+def run_seeds(seeds: range) -> dict[str, int]:
+    """Run seeds in a process of their own, print their violations, and return their totals."""
+    command = [sys.executable, "-m", "tests.simulation.nodes", f"{seeds[0]}-{seeds[-1]}"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    if done.stderr:
+        raise SystemExit(f"{' '.join(command)} has crashed:\n{done.stderr}")
+    *violations, totals = done.stdout.splitlines()
+    sys.stdout.writelines(f"{line}\n" for line in violations)
+    sys.stdout.flush()
+    return dict(json.loads(totals))
+
+
+def measure(args: argparse.Namespace, _folder: Path) -> tuple[Report, bool]:
+    seeds = range(args.first, args.first + args.seeds)
+    parts = [seeds[at : at + SEEDS_PER_PROCESS] for at in range(0, len(seeds), SEEDS_PER_PROCESS)]
+    totals: Counter[str] = Counter()
+    with ThreadPoolExecutor(args.jobs) as threads:
+        for each in threads.map(run_seeds, parts):
+            totals.update(each)
+    return dict(totals), not totals["failed_seeds"]
+
+
+def main() -> int:
+    parser = build_option_parser(__doc__, first=0, seeds=5_000, jobs=os.cpu_count() or 1)
+    return run_and_report(measure, parser.parse_args())
+
+
+if __name__ == "__main__":
+    sys.exit(main())
