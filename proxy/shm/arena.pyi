@@ -120,5 +120,12 @@ class Arena:
         """Mark a mutex whose holder died as consistent after repair. The lock stays held."""
 
     def unlock(self, at: int) -> int: ...
+    def cache_as_single_pages(self) -> None:
+        """Bring a new file into the page cache, before read-ahead does so in folios of up to 2 MB.
+
+        A write faults once per page and writeback, and in such a folio the fault costs five times
+        as much on ext4. That matters for a table of which each request writes a random page.
+        """
+
     def close(self) -> None:
         """Unmap the memory; any later access raises ShmError."""

@@ -153,6 +153,15 @@ cdef extern from *:
         return errno == ENXIO ? size : at;
     }
 
+    /* The kernel reads at most its read-ahead size, by default 128 kB, per call. The limit of
+       512 MB bounds the start-up time. MADV_RANDOM would also prevent large folios, but it makes
+       the kernel evict pages that are in use. */
+    static void shm_cache_pages(int fd, size_t size) {
+        size_t at;
+        for (at = 0; at < size && at < 512 << 20; at += 128 << 10)
+            posix_fadvise(fd, (off_t)at, 128 << 10, POSIX_FADV_WILLNEED);
+    }
+
     enum { SHM_CREATE, SHM_OWN, SHM_JOIN, SHM_PEEK, SHM_ANONYMOUS, SHM_INHERIT };
 
     /* What another program has handed over is mapped by a duplicate of its descriptor. */
@@ -205,6 +214,7 @@ cdef extern from *:
     void store_u64 "SHM_STORE"(uint64_t *at, uint64_t value) noexcept
     uint64_t SHM_CLAIM(uint64_t *at, uint64_t amount) noexcept
     void SHM_WARM(const unsigned char *at) noexcept
+    void shm_cache_pages(int fd, size_t size) noexcept
     void SHM_FENCE() noexcept
     void SHM_FENCE_ACQUIRE() noexcept
     void CRASHPOINT() noexcept
@@ -295,6 +305,9 @@ cdef class Arena:
     @staticmethod
     def inherit(int descriptor, str path):
         return _map(path, SHM_INHERIT, 0, descriptor)
+
+    def cache_as_single_pages(self):
+        shm_cache_pages(self.descriptor, self.size)
 
     def close(self):
         if self.base is not NULL:

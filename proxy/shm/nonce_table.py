@@ -96,6 +96,7 @@ class NonceTable:
             sets *= 2
         size = _SETS_AT + sets * _SET
         arena = layout.allocate_shared_file(path, size)
+        arena.cache_as_single_pages()
         arena.put_u64(_CREATED_AT, now_ms)
         for index in range(sets):
             arena.init_lock(_SETS_AT + index * _SET)

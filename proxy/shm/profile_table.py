@@ -74,6 +74,7 @@ class ProfileTable:
         members = _power_of_two(max(members, _MEMBER_WINDOW))
         size = _INDEX_AT + groups * (4 + _GROUP) + members * _MEMBER
         arena = layout.allocate_shared_file(path, size)
+        arena.cache_as_single_pages()
         for stripe in range(_STRIPES):
             arena.init_lock(_STRIPES_AT + stripe * _LINE)
         layout.write_header(arena, KIND, LAYOUT, (groups, members), seed=seed)
