@@ -98,10 +98,6 @@ class AddressGroups(Feature):
         entries, proto = self.entries_for_host(source), _TRANSPORTS[source.transport]
         return _first_match(entries, group, source.port, proto, pattern)
 
-    def find_group_id(self, ip: str, port: int) -> int:
-        """Return the group of the longest-prefix entry that matches an IP address, or -1."""
-        return _first_group(self._entries_for_text(ip), port)
-
     def group_of(self, address: Address) -> int:
         """Return the group of the longest-prefix entry that matches host and port, or -1."""
         return _first_group(self.entries_for_host(address), address.port)

@@ -6,6 +6,7 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.features.auth.address_groups import AddressGroups
+from proxy.sip.address import parse_address
 from tests.support.calls.bench import CALLER, request, world
 
 ROWS: list[list[bytes | None]] = [
@@ -54,7 +55,7 @@ def test_ipv4_and_ipv6_entries_coexist(ip, group):
     groups.replace_entries(
         [[b"1", b"192.0.2.0", b"24", *rest], [b"2", b"2001:db8::", b"64", *rest]]
     )
-    assert groups.find_group_id(ip, 5060) == group
+    assert groups.group_of(parse_address(ip.encode(), 5060)) == group
 
 
 def test_port_selects_group_among_rows_of_one_address():
@@ -62,7 +63,13 @@ def test_port_selects_group_among_rows_of_one_address():
     made.replace_entries(
         [b"%d" % n, b"192.0.2.7", None, b"506%d" % n, None, None, None] for n in range(4)
     )
-    assert [made.find_group_id("192.0.2.7", 5060 + n) for n in range(5)] == [0, 1, 2, 3, -1]
+    assert [made.group_of(parse_address(b"192.0.2.7", 5060 + n)) for n in range(5)] == [
+        0,
+        1,
+        2,
+        3,
+        -1,
+    ]
 
 
 def test_row_may_name_any_transport():
@@ -159,10 +166,14 @@ def test_invalid_row_is_reported(row, reason):
 def test_old_list_stays_in_effect_until_new_one_is_loaded(groups):
     rows = [[b"9", b"198.51.100.%d" % (n % 250), None, None, None, None, None] for n in range(900)]
     steps = groups.replace_rules_in_steps(rows)
-    seen = [groups.find_group_id("198.51.100.77", 1) for _ in steps]
+    seen = [groups.group_of(parse_address(b"198.51.100.77", 1)) for _ in steps]
     assert (len(seen), set(seen)) == (4, {-1})
-    assert groups.find_group_id("198.51.100.77", 1) == 9
-    assert (groups.find_group_id("192.0.2.7", 5060), len(groups.entries), groups.bad_rows) == (
+    assert groups.group_of(parse_address(b"198.51.100.77", 1)) == 9
+    assert (
+        groups.group_of(parse_address(b"192.0.2.7", 5060)),
+        len(groups.entries),
+        groups.bad_rows,
+    ) == (
         -1,
         900,
         0,
@@ -170,12 +181,12 @@ def test_old_list_stays_in_effect_until_new_one_is_loaded(groups):
 
 
 def test_get_source_group(groups):
-    assert groups.find_group_id("192.0.2.7", 5060) == 2
-    assert groups.find_group_id("192.0.2.7", 5062) == 1
-    assert groups.find_group_id("192.0.2.8", 1) == 1
-    assert groups.find_group_id("8.8.8.8", 1) == -1
-    assert groups.find_group_id("198.51.100.8", 65_535) == 4_294_967_295
-    assert AddressGroups().find_group_id("8.8.8.8", 1) == -1
+    assert groups.group_of(parse_address(b"192.0.2.7", 5060)) == 2
+    assert groups.group_of(parse_address(b"192.0.2.7", 5062)) == 1
+    assert groups.group_of(parse_address(b"192.0.2.8", 1)) == 1
+    assert groups.group_of(parse_address(b"8.8.8.8", 1)) == -1
+    assert groups.group_of(parse_address(b"198.51.100.8", 65_535)) == 4_294_967_295
+    assert AddressGroups().group_of(parse_address(b"8.8.8.8", 1)) == -1
 
 
 def test_source_group_and_check_source_address_in_policy(tmp_path):

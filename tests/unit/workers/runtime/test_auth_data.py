@@ -20,6 +20,7 @@ from proxy.features.auth.result_cache import ABSENT, FOUND, UserCache
 from proxy.features.auth.user_queries import subscriber_cache_key
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits.counters import LOCK_TIMEOUTS
+from proxy.sip.address import parse_address
 from proxy.storage.queries import QueryKind, QueryStatus
 from tests.support.calls.world import World
 from tests.support.shm.processes import run
@@ -268,7 +269,12 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
         tables.row_lists.publish_rows(ADDRESSES_LIST, rows)
         for each in workers:
             each.lists.apply_published_lists()
-            assert each.world.worker.features[AddressGroups].find_group_id("192.0.2.9", 5060) == 4
+            assert (
+                each.world.worker.features[AddressGroups].group_of(
+                    parse_address(b"192.0.2.9", 5060)
+                )
+                == 4
+            )
             assert (
                 each.world.worker.features[PolicyServices].dialplan.translate("110", 3).number
                 == b"112"
@@ -294,12 +300,14 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
     monkeypatch.setattr("proxy.features.auth.address_groups.ROWS_PER_STEP", 1)
     for _ in range(2):
         worker.lists.tick()
-        groups.append(worker.world.worker.features[AddressGroups].find_group_id("192.0.2.9", 5060))
+        groups.append(
+            worker.world.worker.features[AddressGroups].group_of(parse_address(b"192.0.2.9", 5060))
+        )
     for _ in range(9):
         worker.world.wait(0.1)
     assert [
         *groups,
-        worker.world.worker.features[AddressGroups].find_group_id("192.0.2.9", 5060),
+        worker.world.worker.features[AddressGroups].group_of(parse_address(b"192.0.2.9", 5060)),
     ] == [
         -1,
         -1,

@@ -11,6 +11,7 @@ from proxy.errors import SipherdError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.lookups.http_lookup import PUSH_URL
 from proxy.features.media.anchoring import MediaAnchor
+from proxy.sip.address import parse_address
 from proxy.sip.sdp import extract_sdp
 from workers.policy_kit import PolicyKit
 from workers.testing.policy_kit import as_datagram, credentials
@@ -197,8 +198,13 @@ def test_address_without_mask_matches_only_itself(kit):
     office, hosts = kit(), ("192.0.2.9", "2001:db8::9", "192.0.2.8", "2001:db8::8")
     for host in hosts[:2]:
         office.add_address(2, host)
-    group_of = office.world.worker.features[AddressGroups].find_group_id
-    assert [group_of(host, 5060) == 2 for host in hosts] == [True, True, False, False]
+    group_of = office.world.worker.features[AddressGroups].group_of
+    assert [group_of(parse_address(host.encode(), 5060)) == 2 for host in hosts] == [
+        True,
+        True,
+        False,
+        False,
+    ]
 
 
 def test_call_to_push_binding_sends_push_notification(kit):

@@ -53,7 +53,7 @@ from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.gateway_table import DOWN
 from proxy.shm.table_ids import READER_STORAGE
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
-from proxy.sip.address import Address, address_with_transport
+from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.sip.digest_algorithms import MD5
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
@@ -813,7 +813,9 @@ def test_address_is_untrusted_after_last_table_row_is_removed(child, tmp_path):
             child.tables.access_tables.row_lists.publish_rows(ADDRESSES_LIST, rows)
             office.worker.database_lists.apply_published_lists()
             groups.append(
-                office.worker.worker.features[AddressGroups].find_group_id("192.0.2.9", 5060)
+                office.worker.worker.features[AddressGroups].group_of(
+                    parse_address(b"192.0.2.9", 5060)
+                )
             )
     assert groups == [4, -1]
 
