@@ -621,7 +621,7 @@ def follow_if_redirected(
     request: Request, outcome: Outcome | GatewayResult, at_most: int
 ) -> Pending | Coroutine[Any, Any, Outcome | GatewayResult]:
     """Return an awaitable that follows a 3xx; after a 2xx it is complete, to spare a coroutine."""
-    if not 200 <= outcome.status < 300:
+    if not 200 <= getattr(outcome, "status", 0) < 300:  # a wrong argument fails when awaited
         return follow_redirect(request, outcome, at_most)
     answered = Pending()
     answered.finish(outcome)

@@ -57,11 +57,7 @@ class DigestNonceIssuer:
     def generate(self, now_ms: int, realm: bytes, algorithm: int, source: bytes) -> bytes:
         """Return a new nonce for a realm and algorithm."""
         self._count += 1
-        _hash.reset_with_key(self.key0, self.key1, False)
-        _hash.add_number(now_ms)
-        _hash.add_number(self.origin)
-        _hash.add_number(self._count)
-        serial = _hash.finalize()
+        serial = siphash(self.key0, self.key1, now_ms, b"%d %d" % (self.origin, self._count))
         if self.node:
             serial = self.node << 48 | serial >> 16
         head = slice_bytes(hex_digits(now_ms, 16), 4, 16) + hex_digits(serial, 16)
