@@ -287,16 +287,19 @@ cdef class DigestFastPath:
         cdef int name = found.size[USERNAME]
         cdef int realm = found.size[REALM]
         cdef frozenset served = worker.identity.domains.served
+        cdef int end = party[3]
         cdef bytes home
+        if end - at > 11 and memcmp(p + end - 11, b";user=phone", 11) == 0:
+            end -= 11
         if (
             name == 0
             or realm == 0
-            or party[3] - at < 5 + name + realm
+            or end - at < 5 + name + realm
             or memcmp(p + at, b"sip:", 4) != 0
             or memcmp(p + at + 4, p + found.at[USERNAME], name) != 0
             or p[at + 4 + name] != c"@"
             or memcmp(p + at + 5 + name, p + found.at[REALM], realm) != 0
-            or not is_port_transport_suffix(p, at + 5 + name + realm, party[3])
+            or not is_port_transport_suffix(p, at + 5 + name + realm, end)
             or find_byte(p, at + 4, at + 4 + name, c":") >= 0
         ):
             return False

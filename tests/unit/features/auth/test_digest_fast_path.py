@@ -123,6 +123,8 @@ def test_other_aor_falls_back_to_general_path(twins):
         (b"sip:alice@example.com:5060", 200),
         (b"sip:alice@example.com;transport=UDP", 200),
         (b"sip:alice@example.com:5060;transport=tcp", 200),
+        (b"sip:alice@example.com:5060;user=phone", 200),
+        (b"sip:bob@example.com;user=phone", 403),
         (b"sip:alice@example.com:5080", 200),  # the port is not part of the user's identity
         (b"sip:alice@example.com:506099", 400),
         (b"sip:alice@example.com;transport=udp;transport=tcp", 400),
@@ -231,7 +233,8 @@ def test_call_is_verified_in_place_and_loses_its_credentials(tmp_path, offer):
     twins = CallTwins(tmp_path)
     before = twins.worlds[0].auth.verifier.secret_hash_count
     for nc, method in enumerate((b"INVITE", b"MESSAGE", b"INVITE"), 1):
-        sent = twins.invite(twins.proof(offer, method, nc), method)
+        sender = b"sip:alice@example.com" + (b";user=phone" if nc == 3 else b"")
+        sent = twins.invite(twins.proof(offer, method, nc), method, sender=sender)
         assert sent.is_request
         assert sent.named(b"Proxy-Authorization") == []
         assert sent.named(b"X-Account") == [b"alice@example.com"]
