@@ -290,6 +290,10 @@ class KamailioDeployment(Deployment):
             nodes[1].directory.mkdir()
         for node, peer in zip(nodes, reversed(nodes), strict=True):
             node.streams_port = self._allocate_streams_port()
+            if not row.uses_streams and (row.mode != "call" or "-r" in row.options):
+                node.memory_mb = 512  # it takes a second per gigabyte to allocate
+            elif row.setup != "minimal":
+                node.memory_mb = 2_560
             node.defines = (row.feature.upper(),) if row.feature else ()
             node.values = {
                 "SELF": f"{node.host}:{node.port}",

@@ -290,6 +290,7 @@ class Kamailio(Server):
     defines: tuple[str, ...] = ()
     template = Path(__file__).with_name("kamailio.cfg")
     values: Mapping[str, str] = {}
+    memory_mb = 4_096  # 1,024 are exhausted by about 25,000 calls within five seconds
 
     def command(self) -> list[str]:
         template = self.template.read_text()
@@ -313,8 +314,8 @@ class Kamailio(Server):
             "tlsf",
             "-X",
             "tlsf",
-            "-m",  # megabytes; 1,024 are exhausted after about 25,000 calls
-            "4096",
+            "-m",
+            str(self.memory_mb),
             "-M",
             "16",
             "-f",
