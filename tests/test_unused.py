@@ -24,6 +24,9 @@ USED_ELSEWHERE = {
     "parameters of OpenSIPS commands": {
         "partition_name",
     },
+    "dialog fields that are read in place, or only by tests": {
+        "end_reason_text", "ended_at_ms", "media_relay_state", "rejected_by", "sent_number",
+    },
     "fields that are set by their names": {
         "invite_branch_hash", "last_reinvite", "return_reinvite_cseq", "sdp_origins",
         "target_reinvite_cseq", "timerec", "transferor_hold_cseq",
