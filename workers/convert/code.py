@@ -7,7 +7,12 @@ import re
 from functools import cache
 from typing import Final, NamedTuple
 
-ANY, BYTES, INT, BOOL, TEXT, NONE = "any", "bytes", "int", "bool", "text", "none"
+from workers.convert.value_helpers import number_of
+
+# Value types. BOOL is any expression that is only tested for truth.
+STR, INT, BOOL, NONE = "str", "int", "bool", "none"
+OPTIONAL, OPTIONAL_INT, MIXED, ANY = "str | None", "int | None", "str | int", "any"
+NULLABLE: Final = (OPTIONAL, OPTIONAL_INT, ANY, NONE)
 # Operator precedence levels, from tightest to loosest.
 ATOM, ADDED, COMPARED, NEGATED, AND, OR, CONDITIONAL = 9, 6, 5, 4, 3, 2, 1
 
@@ -44,13 +49,13 @@ _OPPOSITES: Final = {
     " >= ": " < ",
     " <= ": " > ",
 }
-_VALUE: Final = r'(?:b?"[\w.-]*"|-?\d+|None)'
+_VALUE: Final = r'(?:"[\w.-]*"|-?\d+|None)'
 _EQUALS: Final = re.compile(rf"(.+)(?<! not) (?:==|in) ({_VALUE}|\({_VALUE}(?:, {_VALUE})+\))")
 _ONE_METHOD: Final = re.compile(r"request\.method (?:==|in) ")
 _SIDE_EFFECTS: Final = re.compile(
     r"await |:=|missing\("
-    r"|(?<![.\w])(?!(?:claimed_user|contact|header|noted|uri_of)\()\w+\(request\b(?!\.)"
-    r"|\.(?:pipe|join_profile|leave_profile|create_dialog|remove_header|increment|setdefault|ban)\("
+    r"|(?<![.\w])(?!(?:applied|avp|avps|dialog_variable|uri_of|var|xavp)\()\w+\(request\b(?!\.)"
+    r"|\.(?:rate_limit|(?:join|leave)_profile|create_dialog|pop|increment|setdefault|remove|ban)\("
 )
 _COMPARES: Final = re.compile(r" not in | in | is not None$| is None$|==|!=| [<>]=? ")
 
@@ -168,124 +173,134 @@ def is_side_effect_free(value: PythonExpression) -> bool:
     return not _SIDE_EFFECTS.search(value.text)
 
 
-def quote_python_string(text: str | bytes) -> str:
-    """Return a Python str or bytes literal, in double quotes where possible."""
+def quote_python_string(text: str) -> str:
+    """Return a Python string literal, in double quotes where possible."""
     plain = repr(text)
-    mark = plain[-1]
-    head = plain[: plain.index(mark)]
-    inner = plain[len(head) + 1 : -1]
-    if mark == "'" and '"' not in inner:
-        return f'{head}"{inner}"' if "\\'" not in inner else f"{plain}"
-    return plain
+    return f'"{plain[1:-1]}"' if '"' not in text else plain
 
 
-def bytes_literal(text: str) -> PythonExpression:
-    """Return a script string as a Python bytes literal."""
-    return PythonExpression(quote_python_string(text.encode("utf-8", "surrogateescape")), BYTES)
+def str_literal(text: str) -> PythonExpression:
+    """Return a script string as a Python literal."""
+    return PythonExpression(quote_python_string(text), STR)
 
 
 def regex_literal(pattern: str) -> str:
-    """Return a regular expression as a bytes literal, raw where that avoids doubled backslashes."""
-    if '"' in pattern or "\n" in pattern or not pattern.isascii() or pattern.endswith("\\"):
-        return quote_python_string(pattern.encode())
-    return f'rb"{pattern}"' if "\\" in pattern else f'b"{pattern}"'
+    """Return a regular expression as a literal, raw where that avoids doubled backslashes."""
+    is_raw = (
+        "\\" in pattern and '"' not in pattern and pattern.isprintable() and pattern[-1] != "\\"
+    )
+    return f'r"{pattern}"' if is_raw else quote_python_string(pattern)
 
 
 @cache
 def _constant(text: str) -> str | None:
-    if not re.fullmatch(r'r?b?"(?:[^"\\]|\\.)*"|b?\'(?:[^\'\\]|\\.)*\'', text):
-        return None
-    found = ast.literal_eval(text)
-    return found.decode("utf-8", "surrogateescape") if isinstance(found, bytes) else str(found)
+    is_literal = re.fullmatch(r'r?"(?:[^"\\]|\\.)*"|\'(?:[^\'\\]|\\.)*\'', text)
+    return str(ast.literal_eval(text)) if is_literal else None
 
 
 def constant_value(value: PythonExpression) -> str | None:
-    """Return the value of a str or bytes literal, or None for any other expression."""
+    """Return the value of a string literal, or None for any other expression."""
     return _constant(value.text)
 
 
-def format_text_argument(value: PythonExpression) -> str:
-    """Return the Python source for an argument of a policy function that accepts str or bytes.
-
-    A printable bytes literal is written as a str literal, which reads better: `b"abc"` becomes
-    `"abc"`.
-    """
-    found = constant_value(value)
-    is_plain = found is not None and found.isprintable() and value.text.startswith("b")
-    return quote_python_string(found) if found is not None and is_plain else value.text
+def constant_number(value: PythonExpression) -> int | None:
+    """Return the value of an integer literal, or None for any other expression."""
+    return int(value.text) if re.fullmatch(r"-?\d+", value.text) else None
 
 
-def argument_as_bytes(argument: str) -> str:
-    """Convert the Python source of a str literal to a bytes literal: `"abc"` becomes `b"abc"`.
-
-    Any other Python source is returned unchanged.
-    """
-    found = _constant(argument)
-    return argument if found is None else bytes_literal(found).text
+def is_unsupported(value: PythonExpression) -> bool:
+    """Return True for the placeholder that raises NotImplementedError when it is evaluated."""
+    return value.text.startswith("missing(")
 
 
-def as_bytes(value: PythonExpression) -> PythonExpression:
-    """Convert an expression to one that yields bytes."""
-    if value.kind == INT:
-        if value.text.isdigit():
-            return PythonExpression(f'b"{value.text}"', BYTES)
-        return PythonExpression(f'b"%d" % {value.as_operand(ADDED + 1)}', BYTES, ADDED)
-    if value.kind == TEXT:
-        found, plain = constant_value(value), value.text.removesuffix(".decode()")
-        if found is not None:
-            return bytes_literal(found)
-        return PythonExpression(
-            plain if plain != value.text else f"{value.as_operand(ATOM)}.encode()", BYTES
-        )
-    if value.kind == BOOL:
-        return PythonExpression(f'b"%d" % {value.as_operand(ADDED + 1)}', BYTES, ADDED)
+def without_none(value: PythonExpression) -> PythonExpression:
+    """Return `x` for `x or None`, which is how an empty part of a message becomes null."""
+    plain = value.text.removesuffix(" or None")
+    if plain == value.text or value.kind not in (OPTIONAL, OPTIONAL_INT):
+        return value
+    level = ATOM if len(split_outside_brackets(plain, (" ",))) == 1 else OR
+    return PythonExpression(plain, STR if value.kind == OPTIONAL else INT, level)
+
+
+def with_default(value: PythonExpression, default: PythonExpression) -> PythonExpression:
+    """Return an expression that yields the constant `default` where `value` yields None."""
+    if value.kind not in NULLABLE or is_unsupported(value):
+        return value
     if value.kind == NONE:
-        return PythonExpression('b""', BYTES)
-    if value.kind == ANY and re.match(r"request\.(?:values|table\()|\w+$", value.text):
-        return PythonExpression(f"text_of({value.text})", BYTES)
-    return value
+        return default
+    is_same = (value.kind, default.kind) in ((OPTIONAL, STR), (OPTIONAL_INT, INT))
+    kind, plain = default.kind if is_same else MIXED, without_none(value)
+    is_empty = is_same and default.text in ('""', "0")
+    if plain != value:
+        return plain if is_empty else PythonExpression(f"{plain.text} or {default.text}", kind, OR)
+    last = split_outside_brackets(value.text, (".",))[-1]
+    has_one_argument = len(split_outside_brackets(last[5:-1], (",",))) == 1
+    if value.level == ATOM and last.startswith(".get(") and last[-1] == ")" and has_one_argument:
+        return PythonExpression(f"{value.text[:-1]}, {default.text})", kind)
+    if is_empty:
+        return PythonExpression(f"{value.as_operand(OR)} or {default.text}", kind, OR)
+    return PythonExpression(f"if_null({value.text}, {default.text})", kind)
+
+
+def as_str(value: PythonExpression) -> PythonExpression:
+    """Convert an expression to one that yields a str; null becomes ""."""
+    if value.kind == STR or is_unsupported(value):
+        return value
+    if value.kind in (OPTIONAL, NONE):
+        return with_default(value, str_literal(""))
+    if value.kind in (INT, BOOL, MIXED):
+        text = (value if value.kind == MIXED else as_int(value)).text
+        is_constant = re.fullmatch(r"-?\d+", text)
+        return str_literal(text) if is_constant else PythonExpression(f"str({text})", STR)
+    return PythonExpression(f"text_of({value.text})", STR)
 
 
 def as_bool(test: PythonExpression) -> PythonExpression:
     """Convert a condition to a real bool, wrapping it in `bool()` if necessary."""
     is_plain = test in (TRUE, FALSE) or test.level in (COMPARED, NEGATED)
-    if test.text.startswith("missing(") or (is_plain and test.kind == BOOL):
+    if is_unsupported(test) or (is_plain and test.kind == BOOL):
         return test
     return PythonExpression(f"bool({test.text})", BOOL)
 
 
 def as_int(value: PythonExpression) -> PythonExpression:
-    """Convert an expression to one that yields an int."""
-    if value.kind in (INT, BOOL):
+    """Convert an expression to one that yields an int; null and other text become 0."""
+    if value.kind == INT or is_unsupported(value):
         return value
-    if value.kind == "list":  # `lookup() == 1`
-        return PythonExpression(f"bool({value.text})", INT)
-    found = constant_value(value)
-    if found is not None and re.fullmatch(r"-?\d+", found.strip()):
-        return PythonExpression(str(int(found)), INT)
-    if value.kind == NONE:
-        return PythonExpression("0", INT)
-    return PythonExpression(f"number_of({value.text})", INT)
+    if value in (TRUE, FALSE):
+        return PythonExpression(str(int(value == TRUE)), INT)
+    if value.kind in (BOOL, "list"):
+        return PythonExpression(f"int({as_bool(value).text})", INT)
+    if value.kind in (OPTIONAL_INT, NONE):
+        return with_default(value, PythonExpression("0", INT))
+    if (found := constant_value(value)) is not None:
+        return PythonExpression(str(number_of(found)), INT)
+    return PythonExpression(f"number_of({without_none(value).text})", INT)
 
 
-def concatenate_as_bytes(parts: list[PythonExpression]) -> PythonExpression:
-    """Concatenate expressions into one bytes expression, like `b"sip:%b@%b" % (user, host)`."""
-    form, values = "", []
-    for part in parts:
-        found = constant_value(part) if part.kind in (BYTES, TEXT) else None
-        if found is not None:
-            form += found.replace("%", "%%")
-        elif part.kind == INT and part.text.isdigit():
-            form += part.text
-        else:
-            form += "%d" if part.kind in (INT, BOOL) else "%b"
-            values.append(part if part.kind in (INT, BOOL) else as_bytes(part))
-    if not values:
-        return bytes_literal(form.replace("%%", "%"))
-    if form == "%b":
-        return values[0]
-    if len(values) == 1:
-        named = values[0].as_operand(ADDED + 1)
-    else:
-        named = f"({', '.join(value.text for value in values)})"
-    return PythonExpression(f"{bytes_literal(form).text} % {named}", BYTES, ADDED)
+def concatenate(parts: list[PythonExpression]) -> PythonExpression:
+    """Join expressions of any type into one str expression, such as `"sip:" + user`."""
+    joined: list[PythonExpression] = []
+    for part in map(as_str, parts):
+        before, text = constant_value(joined[-1]) if joined else None, constant_value(part)
+        if before is not None and text is not None:
+            joined[-1] = str_literal(before + text)
+        elif text != "":
+            joined.append(part)
+    if len(joined) < 2:
+        return joined[0] if joined else str_literal("")
+    return PythonExpression(" + ".join(each.as_operand(ADDED) for each in joined), STR, ADDED)
+
+
+BYTES = TEXT = STR
+as_bytes, bytes_literal, concatenate_as_bytes = as_str, str_literal, concatenate
+
+
+def format_text_argument(value: PythonExpression) -> str:
+    """Return the Python source of an argument."""
+    return value.text
+
+
+def argument_as_bytes(argument: str) -> str:
+    """Return the argument."""
+    return argument
