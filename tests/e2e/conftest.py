@@ -30,7 +30,8 @@ COMPLAINTS = ("Traceback", "CRITICAL", "Segmentation", "core dumped", "Assertion
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if HERE in item.path.parents:
-            item.add_marker("compiled")
+            if item.path.name != "test_kamailio_cases.py":  # it starts no sipherd
+                item.add_marker("compiled")
             if USE_KAMAILIO and item.get_closest_marker("ours"):
                 item.add_marker(pytest.mark.skip(reason="needs sipherd's own commands"))
 

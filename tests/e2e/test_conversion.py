@@ -8,20 +8,49 @@ from pathlib import Path
 
 import pytest
 
+from workers.convert import comparison
 from workers.convert.command import run
+from workers.convert.scenarios import Scenario
 
 SCRIPT = Path("/etc/kamailio/kamailio.cfg")
 PASSWORDS = ("WITH_MYSQL", "WITH_AUTH", "WITH_IPAUTH", "WITH_ALIASDB", "WITH_NAT")
 
 pytestmark = [
     pytest.mark.skipif(not shutil.which("kamailio"), reason="kamailio is not installed"),
-    pytest.mark.skipif(os.geteuid() != 0, reason="a network of its own takes root here"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a network namespace"),
 ]
+
+
+@pytest.fixture(autouse=True)
+def _short_waits(monkeypatch):
+    monkeypatch.setattr(comparison, "WAIT_S", 0.1)
 
 
 @pytest.mark.parametrize("names", [(), PASSWORDS], ids=["open", "passwords"])
 def test_converted_default_script_behaves_like_kamailio(names, tmp_path, capsys):
     status = run(SCRIPT, tmp_path, list(names), "kamailio")
     said = capsys.readouterr().out
-    assert "same     first call: bob < INVITE sip:bob@10.77.0.2:5060" in said
+    assert "10.77.0.2:5060 INVITE sip:bob@10.77.0.2:5060" in said
     assert status == 0, said
+
+
+def test_side_files_reach_kamailio_and_a_different_header_is_shown(tmp_path, capsys, monkeypatch):
+    modules = "".join(f'loadmodule "{each}.so"\n' for each in ("tm", "pv", "textops", "dispatcher"))
+    (tmp_path / "dispatcher.list").write_text("1 sip:198.51.100.7:5070;transport=tcp\n")
+    (tmp_path / "kamailio.cfg").write_text(f"""#!KAMAILIO
+listen=udp:192.0.2.100:5060
+{modules}modparam("dispatcher", "list_file", "/nowhere/dispatcher.list")
+request_route {{
+    if ($rU == "2") append_hf("X-Worker: $pp\\r\\n");
+    ds_select_dst("1", "4");
+    t_relay();
+}}
+""")
+    scenarios = [Scenario(f"to {n}", "MESSAGE", f"sip:{n}@192.0.2.100") for n in (1, 2)]
+    monkeypatch.setattr(comparison, "standard_scenarios", lambda *_: scenarios)
+    assert run(tmp_path / "kamailio.cfg", tmp_path / "new", [], "kamailio") == 1
+    said = capsys.readouterr().out
+    assert "same     to 1: 198.51.100.7:5070 MESSAGE sip:1@192.0.2.100; 10.77.0.1:5060 200" in said
+    assert "DIFFERS  to 2" in said
+    assert "-  x-worker: " in said
+    assert not (tmp_path / "new").exists()

@@ -4,52 +4,65 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
-import json
 import re
 import shutil
 import subprocess
 import sys
 import tempfile
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, NamedTuple
 
 from proxy.errors import SipherdError
 from workers.convert.conversion import ConversionResult, convert_script
+from workers.convert.differences import describe_message, find_differences
 from workers.convert.preprocessor import Preprocessor
-from workers.convert.reading import SourceLine
-from workers.convert.scenarios import PASSWORD, PORT
+from workers.convert.reading import SourceLine, read_script_text
+from workers.convert.scenarios import (
+    PASSWORD,
+    PORT,
+    Scenario,
+    ScenarioPlayer,
+    Step,
+    standard_scenarios,
+)
 from workers.convert.settings import format_toml
+from workers.convert.stage import SocketNetwork, run_isolated, running_server
 
 PROGRAMS: Final = {
     "kamailio": "-f {file} -DD -E -M 8 -m 64 -Y {folder} -P {folder}/pid -w {folder}",
-    "opensips": "-f {file} -F -E -M 8 -m 64 -P {folder}/pid -w {folder}",
+    "opensips": "-f {file} -F -M 8 -m 64 -P {folder}/pid -w {folder}",
 }
-# Run in separate network and PID namespaces, so the kernel kills them all when this process exits.
-NAMESPACE_COMMAND: Final = [
-    "setpriv",
-    "--pdeathsig",
-    "KILL",
-    "unshare",
-    "--map-root-user",
-    "--net",
-    "--pid",
-    "--mount-proc",
-    "--kill-child",
-]
-DBTEXT_TABLES: Final = Path("/usr/share/kamailio/dbtext/kamailio")
+DBTEXT_TABLES: Final = "/usr/share/{0}/dbtext/{0}"
 USERS: Final = ("alice", "bob")
-TIMEOUT_S: Final = 180
-_SETTING: Final = re.compile(
+WAIT_S: Final = 35.0  # for a timeout; longer than timer B
+TIMEOUT_S: Final = 900
+# Lines that the old server does not get: its own addresses, logs, TLS and control sockets.
+_REPLACED: Final = re.compile(
     r"\s*(?:listen|socket|port|children|udp_workers|workers|fork|log_\w+|debug|enable_tls|tls_\w+"
     r"|mpath|advertised_\w+|user|group|mhomed|enable_sctp|disable_tcp|auto_bind_ipv6)\s*="
+    r"|\s*(?:loadmodule|modparam)\W[^,#]*\b(?:tls|\w+_tls|tls_\w+|ctl|mi_\w+|sipdump)\b"
+    r"|\s*modparam\W*jsonrpcs"
 )
-_DATABASE: Final = re.compile(r"(?:mysql|postgres|postgresql|sqlite|unixodbc)://[^\"'\s]+")
+_DATABASE: Final = re.compile(
+    r"(?:mysql|postgres|postgresql|sqlite|unixodbc|text|flatstore):/[^\"'\s]+"
+)
 _ADDRESS: Final = re.compile(r"(?<![\d.])(\d{1,3}(?:\.\d{1,3}){3})(?::(\d{4,5}))?(?![\d./])")
-_ANCHOR: Final = re.compile(r"request\.anchor_media\((?:[^()]|\([^()]*\))*\)")
-MAX_PEER_ADDRESSES: Final = 100
+MAX_PEER_ADDRESSES: Final = 200
 MAX_MISSING_MODULES: Final = 20
 _NUMBER: Final = re.compile(r"\$rU\s*(==|=~)\s*[\"']([^\"'$]+)[\"']")
+_PARSE_ERROR: Final = re.compile(r"\(\): (.*)\n.*parse error in config file .*, line (\d+), column")
+
+
+class ComparisonPlan(NamedTuple):
+    """The address at which both servers listen, their domain, the peers and the scenarios."""
+
+    server: tuple[str, int]
+    domain: str
+    peers: list[tuple[str, int]]
+    scenarios: list[Scenario]
 
 
 def compare_servers(script: Path, defined: dict[str, str], program: str) -> bool:
@@ -62,63 +75,50 @@ def compare_servers(script: Path, defined: dict[str, str], program: str) -> bool
         raise SipherdError(f"{program} is not one of {', '.join(PROGRAMS)}")
     if not shutil.which(program) or not shutil.which("unshare"):
         raise SipherdError(f"{program} and unshare have to be installed: apt install {program}")
-    made = convert_script(script, defined)
-    read = Preprocessor(script, defined)
-    with tempfile.TemporaryDirectory(prefix="sipherd-compare-") as name:
+    made, read = convert_script(script, defined), Preprocessor(script, defined)
+    plan = build_plan(made, read.lines)
+    with (
+        tempfile.TemporaryDirectory(prefix="sipherd-compare-") as name,
+        ThreadPoolExecutor() as pool,
+    ):
         folder = Path(name)
-        plan = _build_test_plan(made, read)
-        plan["commands"] = {
-            program: _prepare_original_server(folder, read, plan, program),
-            "sipherd": _prepare_sipherd(folder, made, plan),
-        }
-        (folder / "plan.json").write_text(json.dumps(plan))
-        stage = [sys.executable, "-m", "workers.convert.stage", str(folder / "plan.json")]
-        try:
-            ran = subprocess.run(
-                [*NAMESPACE_COMMAND, *stage],
-                capture_output=True,
-                text=True,
-                timeout=TIMEOUT_S,
-                check=False,
-            )
-        except subprocess.TimeoutExpired:
-            raise SipherdError(f"the comparison did not finish within {TIMEOUT_S} s") from None
-        if ran.returncode:
-            raise SipherdError(f"the comparison failed: {ran.stderr.strip()[-500:]}")
-        told = json.loads((folder / "told.json").read_text())
-    return _print_results(told, program)
+        lines = prepare_original_script(folder, read, made, plan, program)
+        jobs = (_play_original, lines, program), (_play_sipherd, made.files)
+        old, new = pool.map(lambda job: run_isolated(*job, folder, plan, timeout_s=TIMEOUT_S), jobs)
+    differing = 0
+    for scenario, theirs, ours in zip(plan.scenarios, old, new, strict=True):
+        if diff := find_differences(theirs, ours):
+            differing += 1
+            print(f"DIFFERS  {scenario.name}", *diff, sep="\n    ")
+        else:
+            sent = [describe_message(each)[0].partition("> ")[2] for _, got in ours for each in got]
+            print(f"same     {scenario.name}: {'; '.join(sent[:3]) or 'nothing is sent'}")
+    print(f"{len(old)} scenarios, {differing} differ (-{program}, +sipherd).")
+    return not differing
 
 
-def _build_test_plan(made: ConversionResult, read: Preprocessor) -> dict[str, Any]:
-    """Collect the inputs for the scenarios that compare the original server with sipherd.
+def find_peer_addresses(text: str) -> list[tuple[str, int]]:
+    """Return the IPv4 addresses in a text, with the ports written after them and port 5060."""
+    found = {
+        (host, int(port or PORT)): None
+        for host, given in _ADDRESS.findall(f"192.0.2.50 192.0.2.51 {text}")
+        for port in ("", given)
+        if _is_reachable(host) and int(port or PORT) < 65_536
+    }
+    return list(found)[:MAX_PEER_ADDRESSES]
 
-    They are the address to listen on, and the phone numbers, SIP methods and peer addresses that
-    the script mentions.
-    """
-    settings = tomllib.loads(made.files["sipherd.toml"])
-    address = settings["listen"]["udp"][0].partition("=")[0]
-    host, _, port = address.rpartition(":")
-    text = "\n".join(line.text for line in read.lines)
-    numbers = [
-        _example_number(found[2]) if found[1] == "=~" else found[2]
-        for found in _NUMBER.finditer(text)
-    ]
+
+def build_plan(made: ConversionResult, lines: list[SourceLine]) -> ComparisonPlan:
+    """Plan scenarios for the numbers, methods and addresses in a script and its side files."""
+    listeners = " ".join(tomllib.loads(made.files["sipherd.toml"])["listen"]["udp"])
+    host, port = [*_ADDRESS.findall(listeners), ("127.0.0.1", "")][0]
+    text = "\n".join(line.text for line in lines)
+    numbers = [_example_number(n) if sign == "=~" else n for sign, n in _NUMBER.findall(text)]
+    numbers = [each for each in dict.fromkeys(numbers) if re.fullmatch(r"[\w+*-]+", each)][:20]
     methods = sorted(set(re.findall(r"\b(PUBLISH|SUBSCRIBE|INFO|REFER|NOTIFY)\b", text)))
-    places = {
-        (found[1], int(found[2] or PORT))
-        for found in _ADDRESS.finditer(text)
-        if _is_reachable(found[1]) and int(found[2] or PORT) < 65_536
-    }
-    return {
-        "host": host,
-        "port": int(port),
-        "places": sorted(places | {("192.0.2.50", PORT), ("192.0.2.51", PORT)})[
-            :MAX_PEER_ADDRESSES
-        ],
-        "domain": made.domain,
-        "numbers": list(dict.fromkeys(filter(None, numbers)))[:20],
-        "methods": methods,
-    }
+    peers = find_peer_addresses(" ".join([*map(read_script_text, made.side_files.values()), text]))
+    scenarios = standard_scenarios(made.domain, numbers, methods, WAIT_S)
+    return ComparisonPlan((host, int(port or PORT)), made.domain, peers, scenarios)
 
 
 def _is_reachable(host: str) -> bool:
@@ -145,46 +145,40 @@ def _example_number(pattern: str) -> str:
         return ""
 
 
-def _prepare_original_server(
-    folder: Path, read: Preprocessor, plan: dict[str, Any], program: str
-) -> list[str]:
-    """Prepare OpenSIPS or Kamailio for the comparison run, and return its command line.
-
-    This writes a copy of the original script that listens on the test address and uses db_text
-    files in place of its database.
-    """
+def prepare_original_script(
+    folder: Path, read: Preprocessor, made: ConversionResult, plan: ComparisonPlan, program: str
+) -> list[SourceLine]:
+    """Return the original script with the test's listeners, db_text tables and side files."""
     tables = folder / "tables"
-    if DBTEXT_TABLES.is_dir():
-        shutil.copytree(DBTEXT_TABLES, tables)
-        rows = []
-        for number, user in enumerate(USERS):
-            ha1 = hashlib.md5(f"{user}:{plan['domain']}:{PASSWORD}".encode(), usedforsecurity=False)
-            rows.append(f"{number}:{user}:{plan['domain']}:{PASSWORD}:{ha1.hexdigest()}:x\n")
+    if Path(DBTEXT_TABLES.format(program)).is_dir():
+        shutil.copytree(DBTEXT_TABLES.format(program), tables)
+        columns = re.findall(r"(\w+)\(", (tables / "subscriber").read_text())
         with (tables / "subscriber").open("a") as file:
-            file.writelines(rows)
-    url = f"text://{tables}"
-    out = [
-        f"#!define {name} {_DATABASE.sub(url, value)}".rstrip()
-        for name, value in read.defined.items()
-        if name not in read.replaced
-    ]
-    out += [f"listen=udp:{plan['host']}:{plan['port']}", "children=1", "log_stderror=yes"]
-    lines = [SourceLine(program, number, text) for number, text in enumerate(out, 1)]
-    for line in read.lines:
-        text = _DATABASE.sub(url, line.text)
+            for number, user in enumerate(USERS):
+                ha1 = hashlib.md5(
+                    f"{user}:{plan.domain}:{PASSWORD}".encode(), usedforsecurity=False
+                )
+                row = {"id": number, "username": user, "domain": plan.domain, "password": PASSWORD}
+                print(*(row.get(each, ha1.hexdigest()) for each in columns), sep=":", file=file)
+    copies = {name: folder / f"side-file-{n}" for n, name in enumerate(made.side_files)}
+    for name, copy in copies.items():
+        copy.write_text(read_script_text(made.side_files[name]))
+    out = [f"#!define {k} {v}".rstrip() for k, v in read.defined.items() if k not in read.replaced]
+    listen, workers = ("listen", "children") if program == "kamailio" else ("socket", "udp_workers")
+    kinds = ["udp", "tcp"] if program == "kamailio" else ["udp"]
+    out += [f"{listen}={kind}:{plan.server[0]}:{plan.server[1]}" for kind in kinds]
+    out += [f"{workers}=1", "log_stderror=yes"]
+    lines = []
+    for line in [*(SourceLine(program, 0, text) for text in out), *read.lines]:
+        text = _DATABASE.sub(f"text://{tables}", line.text)
         text = re.sub(r"db_(?:mysql|postgres|sqlite|unixodbc)(?=\.so)", "db_text", text)
-        text = (
-            re.sub(r"udp:[\w.]+:\d+(?=\"\s*\))", "udp:127.0.0.1:9", text) if "rtp" in text else text
-        )
-        is_ours = _SETTING.match(text) or re.search(r"\btls(?:_mgm)?(?:\.so)?\"", text)
-        lines.append(line._replace(text="" if is_ours else text))
-    path = folder / f"{program}.cfg"
-    _write_loadable_script(lines, program, path)
-    words = PROGRAMS[program].format(file=path, folder=folder)
-    return [str(shutil.which(program)), *words.split()]
+        for name, copy in copies.items():
+            text = text.replace(f'"{name}"', f'"{copy}"')
+        lines.append(line._replace(text="" if line.number and _REPLACED.match(text) else text))
+    return lines
 
 
-def _write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> None:
+def write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> None:
     """Write a copy of the original script that omits the modules which are not installed.
 
     Raise `SipherdError` if OpenSIPS or Kamailio still rejects the script.
@@ -207,58 +201,43 @@ def _write_loadable_script(lines: list[SourceLine], program: str, file: Path) ->
         raise SipherdError(f"{program} rejects {place}: {wrong[1]}{more}")
 
 
-_PARSE_ERROR: Final = re.compile(r"\(\): (.*)\n.*parse error in config file .*, line (\d+), column")
+def _play_original(
+    lines: list[SourceLine], program: str, folder: Path, plan: ComparisonPlan
+) -> list[list[Step]]:
+    file = folder / f"{program}.cfg"
+    write_loadable_script(lines, program, file)  # resolves host names, so it must be isolated too
+    words = PROGRAMS[program].format(file=file, folder=folder).split()
+    return _play([program, *words], folder / f"{program}.log", plan)
 
 
-def _prepare_sipherd(folder: Path, made: ConversionResult, plan: dict[str, Any]) -> list[str]:
-    """Prepare sipherd for the comparison run, and return its command line.
-
-    It gets the converted policy, the same test users as the original server, and no media relay.
-    """
-    settings = tomllib.loads(made.files["sipherd.toml"])
-    url = f"sqlite:///{folder / 'sipherd.db'}"
-    for section in ("media", "tls", "trace", "push"):
+def _play_sipherd(files: dict[str, str], folder: Path, plan: ComparisonPlan) -> list[list[Step]]:
+    """Run the converted policy with the test's listeners and users, and without a media relay."""
+    settings = tomllib.loads(files["sipherd.toml"])
+    for section in ("media", "tls", "trace", "push", "log"):
         settings.pop(section, None)
-    settings["listen"] = {"udp": [f"{plan['host']}:{plan['port']}"]}
+    settings["listen"] = {kind: [f"{plan.server[0]}:{plan.server[1]}"] for kind in ("udp", "tcp")}
     settings["workers"] = {"udp": 1}
     settings.setdefault("node", {})["runtime_dir"] = str(folder / "var")
-    settings.setdefault("storage", {})["urls"] = [url]
+    settings.setdefault("storage", {})["urls"] = [f"sqlite:///{folder / 'sipherd.db'}"]
     (folder / "sipherd.toml").write_text(format_toml(settings))
-    policy = _ANCHOR.sub("pass", made.files["routing.py"])
-    (folder / "routing.py").write_text(policy)
-    command = [sys.executable, "-m", "workers"]
-    config = ["-c", str(folder / "sipherd.toml")]
-    _run([*command, "db", "create", *config])
-    for user in USERS:
-        _run([*command, "db", "add-user", f"{user}@{plan['domain']}", *config], f"{PASSWORD}\n")
-    return [*command, "run", *config]
+    (folder / "routing.py").write_text(files["routing.py"])
+    command, config = [sys.executable, "-m", "workers"], ["-c", str(folder / "sipherd.toml")]
+    for words in ("create", *(f"add-user {user}@{plan.domain}" for user in USERS)):
+        whole = [*command, "db", *words.split(), *config]
+        ran = subprocess.run(whole, input=PASSWORD, capture_output=True, text=True, check=False)
+        if ran.returncode:
+            raise SipherdError(f"sipherd db {words} failed: {ran.stderr.strip()}")
+    return _play([*command, "run", *config], folder / "sipherd.log", plan)
 
 
-def _run(command: list[str], given: str = "") -> None:
-    ran = subprocess.run(command, input=given, capture_output=True, text=True, check=False)
-    if ran.returncode:
-        raise SipherdError(ran.stderr.strip() or f"{command[-3]} failed")
-
-
-def _print_results(told: dict[str, Any], program: str) -> bool:
-    """Print each step's result for both servers; return True if no step differs."""
-    for name, steps in told.items():
-        if isinstance(steps, str):
-            raise SipherdError(f"{name} does not start with this script: {steps}")
-    theirs, ours = (dict(map(tuple, told[name])) for name in (program, "sipherd"))
-    differing = 0
-    for step in {**theirs, **ours}:
-        old, new = (_format_step(each.get(step)) for each in (theirs, ours))
-        if old == new:
-            print(f"same     {step}: {new}")
-            continue
-        differing += 1
-        print(f"DIFFERS  {step}\n    {program:9} {old}\n    sipherd   {new}")
-    print(f"{len({**theirs, **ours})} steps, {differing} differ.")
-    return not differing
-
-
-def _format_step(lines: list[str] | None) -> str:
-    if lines is None:
-        return "this step was not reached"
-    return "; ".join(lines) or "nothing is sent"
+def _play(command: list[str], log: Path, plan: ComparisonPlan) -> list[list[Step]]:
+    """Start a server, wait until it reacts to an OPTIONS request, and play the scenarios."""
+    probe = Scenario("probe", "OPTIONS", f"sip:{plan.domain}", "eve")
+    with closing(SocketNetwork(plan.server, plan.peers)) as network:
+        prober, player = (ScenarioPlayer(network, plan.domain, each) for each in ("probe", "call"))
+        try:
+            with running_server(command, log, lambda: bool(prober.play(probe)[0][1])):
+                player.past_calls = {b"probe-%d" % (n + 1) for n in range(prober.number)}
+                return [player.play(each) for each in plan.scenarios]
+        except SipherdError as error:
+            raise SipherdError(f"{log.stem} does not start with this script: {error}") from None

@@ -39,6 +39,7 @@ class ConversionResult(NamedTuple):
     domain: str
     has_routes: bool
     file_mode: int  # file mode, so a database password stays as protected as it was
+    side_files: dict[str, Path]  # such as dispatcher.list, by their names in the script
 
 
 def _report_unconverted_lines(parsed: ParsedScript, account: ReportCollector) -> None:
@@ -112,8 +113,9 @@ def convert_script(script: Path, defined: dict[str, str]) -> ConversionResult:
     address = settings.get_list_setting("listen", "udp")[0].partition("=")[0]
     domain = (settings.get_list_setting("node", "domains") or [address.rpartition(":")[0]])[0]
     has_routes = any(block.route_type == "route" and not block.name for block in parsed.blocks)
+    summary, mode = summarize_verdicts(told), read.mode | 0o600
     return ConversionResult(
-        files, told, summarize_verdicts(told), remarks, domain, has_routes, read.mode | 0o600
+        files, told, summary, remarks, domain, has_routes, mode, settings.side_files
     )
 
 

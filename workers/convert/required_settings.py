@@ -25,6 +25,7 @@ def add_required_settings(
     made.set_setting("[routing] script", "routing.py")
     _order_expires(made)
     made.set_setting("[registrar] short_expires", "raise", "same as the original server")
+    made.set_setting("[registrar] expires_jitter", 0.0, "same as the original server")
     _gateways(made, policy, REWRITES_URI in notes)
     _add_dispatcher_list_sets(made, notes)
     _add_sql_beside_redis(made)

@@ -3,266 +3,266 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Sequence
 from typing import Final, NamedTuple, Protocol
 
-from proxy.sip.header_ids import (
-    CONTACT,
-    CSEQ,
-    FROM,
-    PROXY_AUTHENTICATE,
-    RECORD_ROUTE,
-    TO,
-    VIA,
-    WWW_AUTHENTICATE,
-)
+from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_ack, build_cancel
 from workers.testing.policy_kit import credentials
 
 PASSWORD: Final = "secret"
-ALICE, BOB, EVE = "10.77.0.1", "10.77.0.2", "10.77.0.9"
-NAMES: Final = {ALICE: "alice", BOB: "bob", EVE: "eve"}
+PHONES: Final = {"alice": "10.77.0.1", "bob": "10.77.0.2", "eve": "10.77.0.9"}
 PORT: Final = 5060
+MAX_STEPS: Final = 60  # ends a scenario in which the server retries for ever
+SDP: Final = (
+    "v=0\r\no=- 1 1 IN IP4 {0}\r\ns=-\r\nc=IN IP4 {0}\r\nt=0 0\r\nm=audio 4000 RTP/AVP 8 0\r\n"
+    "a=rtpmap:8 PCMA/8000\r\na=rtpmap:0 PCMU/8000\r\n"
+)
 
 
-class CapturedDatagram(NamedTuple):
-    """A datagram sent by the server under test, with its destination."""
+class Flow(NamedTuple):
+    """The transport and the addresses between a simulated peer and the server."""
 
-    to: str
-    port: int
+    transport: str
+    peer: tuple[str, int]
+    server: tuple[str, int]
+
+
+class Captured(NamedTuple):
+    """A message that the server sent, and how many seconds after the start of the step."""
+
+    flow: Flow
     data: bytes
+    delay_s: float = 0.0
 
 
 class ScenarioNetwork(Protocol):
     """Interface to the simulated network around the server under test."""
 
-    def send(self, source: str, data: bytes) -> None:
-        """Send a datagram to the server from the address `source`."""
+    server: tuple[str, int]
 
-    def collect_datagrams(self) -> list[CapturedDatagram]:
-        """Return the datagrams received from the server, after waiting until no more arrive."""
+    def send(self, flow: Flow, data: bytes) -> None:
+        """Send a message to the server."""
+
+    def receive(self, wait_s: float) -> list[Captured]:
+        """Return what the server has sent, waiting up to `wait_s` for the first message."""
 
 
-class StepResult(NamedTuple):
-    """The result of one scenario step: the SIP messages that the server under test sent.
+class Scenario(NamedTuple):
+    """An initial request, and how the peers that receive it respond.
 
-    Each message is recorded as its recipient and start line.
+    `responses` has one entry per branch, and the last one repeats: status codes such as "180 486",
+    "180 CANCEL" if the caller hangs up, or "" for no response. `in_dialog` lists the requests that
+    follow the ACK; "callee:BYE" comes from the callee. `wait_s` is how long to wait for a timer.
     """
 
-    step_name: str
-    start_lines: list[str]
+    name: str
+    method: str
+    uri: str
+    caller: str = "alice"
+    headers: Sequence[str] = ()  # these replace the default headers of the same name
+    responses: Sequence[str] = ("180 200",)
+    wait_s: float = 0.0
+    body: str | None = None  # by default, an INVITE has an SDP offer
+    response_headers: Sequence[str] = ()
+    in_dialog: Sequence[str] = ("BYE",)
+    transport: str = "udp"
+    password: str = PASSWORD
+
+
+Step = tuple[str, list[Captured]]  # what a peer sent, and what the server sent as a result
+
+
+def _build_message(lines: list[str], replacements: Sequence[str], body: str) -> bytes:
+    """Join a start line, headers and a body. A replacement without a value removes the header."""
+    lines += ["Content-Type: application/sdp"] if body.startswith("v=0") else []
+    names = {each.partition(":")[0] for each in replacements}
+    lines = [each for each in lines if each.partition(":")[0] not in names]
+    lines += [each for each in replacements if not each.endswith(":")]
+    return "\r\n".join([*lines, f"Content-Length: {len(body.encode())}", "", body]).encode()
+
+
+def _header(message: Message, name: str) -> str:
+    return b", ".join(message.named(name.encode())).decode("utf-8", "replace")
 
 
 class ScenarioPlayer:
-    """Simulates the user agents that send test scenarios to the server under comparison.
+    """Simulates the caller and every peer that the server sends a request to."""
 
-    It records the messages that the server sends in each step in `results`.
-    """
-
-    def __init__(self, network: ScenarioNetwork, domain: str) -> None:
+    def __init__(self, network: ScenarioNetwork, domain: str, label: str = "call") -> None:
         self.network = network
         self.domain = domain
+        self.label = label  # makes Call-IDs and branches unique among players
         self.number = 0
-        self.results: list[StepResult] = []
+        self.seen: set[tuple[Flow, bytes]] = set()
+        self.past_calls: set[bytes] = set()
 
-    def build_request(
-        self, method: str, uri: str, caller: str = ALICE, *lines: str, to: str = "", hops: int = 70
-    ) -> Message:
-        """Build an out-of-dialog request from `caller`."""
-        self.number += 1
-        name = NAMES[caller]
-        host = self.domain if caller != EVE else "example.net"
-        target = to or uri
-        head = [
-            f"{method} {uri} SIP/2.0",
-            f"Via: SIP/2.0/UDP {caller}:{PORT};branch=z9hG4bK-{self.number};rport",
-            f"Max-Forwards: {hops}",
-            f"From: <sip:{name}@{host}>;tag=t{self.number}",
-            f"To: <{target}>",
-            f"Call-ID: scene-{self.number}",
-            f"CSeq: {self.number} {method}",
-            f"Contact: <sip:{name}@{caller}:{PORT}>",
-            *lines,
-            "Content-Length: 0",
-        ]
-        return parse(("\r\n".join(head) + "\r\n\r\n").encode())
-
-    def play_request_step(
-        self, step: str, message: Message, caller: str = ALICE
-    ) -> list[CapturedDatagram]:
-        """Send a request, retrying with credentials if challenged, and record the result."""
-        self.network.send(caller, message.data)
-        found = self.network.collect_datagrams()
-        for each in found:
-            answer = parse(each.data)
-            if not answer.is_request and (
-                answer.has(WWW_AUTHENTICATE) or answer.has(PROXY_AUTHENTICATE)
-            ):
-                self._acknowledge(message, answer, caller)
-                uri = message.request_uri.decode()
-                said = credentials(answer, message.method, uri, NAMES[caller], PASSWORD)
-                again = self._with_credentials(message, said)
-                self.network.send(caller, again.data)
-                found = self.network.collect_datagrams()
-                message = again
+    def play(self, scenario: Scenario) -> list[Step]:
+        """Play a scenario until no peer has anything left to send, and return its steps."""
+        self.scenario, self.number, self.cseq = scenario, self.number + 1, 0
+        self.flow = Flow(scenario.transport, (PHONES[scenario.caller], PORT), self.network.server)
+        self.queue: deque[tuple[str, Flow, bytes]] = deque()
+        self.branches: dict[bytes, Captured] = {}  # the forwarded requests, by Via branch
+        self.answer: tuple[Captured, Message] | None = None  # the first INVITE to get 2xx, and that
+        self.in_dialog: list[str] = []
+        self.is_pending = True
+        self._send_initial_request()
+        steps: list[Step] = []
+        while len(steps) < MAX_STEPS:
+            if self.queue:
+                name, flow, data = self.queue.popleft()
+                self.network.send(flow, data)
+                found = self._receive(0)
+            elif self.is_pending and scenario.wait_s and (found := self._receive(scenario.wait_s)):
+                name = "timer"
+            else:
                 break
-        self.record_step(step, found)
-        for each in found:
-            answer = parse(each.data)
-            if not answer.is_request and answer.status >= 300:
-                self._acknowledge(message, answer, caller)
-        self.last = message
-        return found
-
-    def _with_credentials(self, message: Message, said: str) -> Message:
-        self.number += 1
-        text = message.data.decode().replace("z9hG4bK-", "z9hG4bK-again-", 1)
-        text = re.sub(r"CSeq: \d+", f"CSeq: {self.number}", text)
-        return parse(text.replace("Content-Length", f"{said}\r\nContent-Length").encode())
-
-    def _acknowledge(self, request: Message, answer: Message, caller: str) -> None:
-        if request.method == "INVITE":
-            self.network.send(caller, build_ack(request, answer))
-
-    def record_step(self, step: str, found: list[CapturedDatagram]) -> None:
-        """Record each recipient and start line of a step, ignoring 100 Trying and
-        retransmissions.
-        """
-        lines = {
-            f"{NAMES.get(each.to, f'{each.to}:{each.port}')} < {summarize_start_line(each.data)}"
-            for each in found
-        }
-        self.results.append(StepResult(step, sorted(line for line in lines if " 100 " not in line)))
-
-    def play_response_step(
-        self, step: str, request: Message, status: str, callee: str = BOB
-    ) -> list[CapturedDatagram]:
-        """Send the callee's response to `request` and record the result."""
-        lines = [f"SIP/2.0 {status}"]
-        lines += [f"Via: {value.decode()}" for value in request.headers(VIA)]
-        lines += [f"Record-Route: {value.decode()}" for value in request.headers(RECORD_ROUTE)]
-        tag = "" if request.to_tag else ";tag=callee"
-        lines += [f"From: {_text(request, FROM)}", f"To: {_text(request, TO)}{tag}"]
-        lines += [f"Call-ID: {request.call_id.decode()}", f"CSeq: {_text(request, CSEQ)}"]
-        lines += [f"Contact: <sip:{NAMES[callee]}@{callee}:{PORT}>", "Content-Length: 0"]
-        self.network.send(callee, ("\r\n".join(lines) + "\r\n\r\n").encode())
-        found = self.network.collect_datagrams()
-        self.record_step(step, found)
-        return found
-
-    def send_in_dialog(self, step: str, method: str, up: Message) -> list[CapturedDatagram]:
-        """Send an in-dialog request, such as ACK or BYE, from the caller and record the result.
-
-        `up` is the 200 response that established the dialog.
-        """
-        self.number += 1
-        routes = [value.decode() for value in up.values(RECORD_ROUTE)][::-1]
-        number = up.cseq if method == "ACK" else self.number
-        contact = (up.header(CONTACT) or b"").decode().strip("<>").partition(">")[0]
-        lines = [
-            f"{method} {contact} SIP/2.0",
-            f"Via: SIP/2.0/UDP {ALICE}:{PORT};branch=z9hG4bK-in-{self.number};rport",
-            "Max-Forwards: 70",
-            *(f"Route: {route}" for route in routes),
-            f"From: {_text(up, FROM)}",
-            f"To: {_text(up, TO)}",
-            f"Call-ID: {up.call_id.decode()}",
-            f"CSeq: {number} {method}",
-            "Content-Length: 0",
-        ]
-        self.network.send(ALICE, ("\r\n".join(lines) + "\r\n\r\n").encode())
-        found = self.network.collect_datagrams()
-        self.record_step(step, found)
-        return found
-
-    def play_cancel_step(self, step: str) -> None:
-        """Send a CANCEL for the last INVITE, and the callee's 200 for it."""
-        self.network.send(ALICE, build_cancel(self.last))
-        found = self.network.collect_datagrams()
-        self.record_step(step, found)
-        for each in found:
-            message = parse(each.data)
-            if message.is_request and message.method == "CANCEL":
-                self.play_response_step(f"{step}, answered", message, "200 OK")
-
-
-def _text(message: Message, header: int) -> str:
-    return (message.header(header) or b"").decode()
-
-
-def summarize_start_line(data: bytes) -> str:
-    """Return a SIP message's start line in the form in which both servers are compared.
-
-    The SIP version is removed. For a response to CANCEL, the reason phrase is left out as well.
-    """
-    message = parse(data)
-    if not message.is_request and message.cseq_method == "CANCEL":
-        return f"{message.status} to the CANCEL"
-    line = data.partition(b"\r\n")[0].decode("utf-8", "replace")
-    return line.replace("SIP/2.0", "").strip()
-
-
-def iter_invites(found: list[CapturedDatagram]) -> Iterator[Message]:
-    """Yield the INVITE requests among the datagrams."""
-    for each in found:
-        message = parse(each.data)
-        if message.is_request and message.method == "INVITE":
-            yield message
-
-
-def play_scenarios(
-    phones: ScenarioPlayer, numbers: list[str], methods: list[str]
-) -> list[StepResult]:
-    """Play all scenarios: registrations, calls, rejections and the script's numbers and methods."""
-    host = phones.domain
-    make, play = phones.build_request, phones.play_request_step
-    play("OPTIONS to the server", make("OPTIONS", f"sip:{host}"))
-    play("OPTIONS to a user", make("OPTIONS", f"sip:bob@{host}"))
-    play("INVITE to an unregistered user", make("INVITE", f"sip:bob@{host}"))
-    play("INVITE from and to foreign domains", make("INVITE", "sip:x@example.org", EVE), EVE)
-    play("Max-Forwards 0", make("MESSAGE", f"sip:bob@{host}", hops=0))
-    scanner = make("OPTIONS", f"sip:100@{host}", EVE, "User-Agent: friendly-scanner")
-    play("OPTIONS from a scanner", scanner, EVE)
-    account = f"sip:bob@{host}"
-    play(
-        "REGISTER of a phone", make("REGISTER", f"sip:{host}", BOB, "Expires: 600", to=account), BOB
-    )
-    _play_calls(phones, play, make)
-    play("INVITE from a foreign domain", make("INVITE", f"sip:bob@{host}", EVE), EVE)
-    for number in numbers:
-        play(f"INVITE to {number}", make("INVITE", f"sip:{number}@{host}"))
-    for method in methods:
-        user = "alice" if method == "PUBLISH" else "bob"  # a user publishes their own state
-        play(method, make(method, f"sip:{user}@{host}", ALICE, "Event: presence"))
-    last = make("REGISTER", f"sip:{host}", BOB, "Expires: 0", to=account)
-    play("REGISTER with Expires 0", last, BOB)
-    return phones.results
-
-
-def _play_calls(
-    phones: ScenarioPlayer,
-    play: Callable[[str, Message], list[CapturedDatagram]],
-    make: Callable[[str, str], Message],
-) -> None:
-    """Play an answered call, a busy call, a cancelled call and a MESSAGE."""
-    uri = f"sip:bob@{phones.domain}"
-    for invite in iter_invites(play("first call", make("INVITE", uri))):
-        phones.play_response_step("180 to the first call", invite, "180 Ringing")
-        answered = phones.play_response_step("200 to the first call", invite, "200 OK")
-        for up in (parse(each.data) for each in answered if b" 200 " in each.data[:12]):
-            phones.send_in_dialog("ACK", "ACK", up)
-            for each in phones.send_in_dialog("BYE", "BYE", up):
+            steps.append((name, found))
+            for each in found:
                 message = parse(each.data)
-                if message.is_request:
-                    phones.play_response_step("200 to the BYE", message, "200 OK")
-        break
-    for invite in iter_invites(play("second call", make("INVITE", uri))):
-        phones.play_response_step("486 to the second call", invite, "486 Busy Here")
-        break
-    for invite in iter_invites(play("third call", make("INVITE", uri))):
-        phones.play_response_step("180 to the third call", invite, "180 Ringing")
-        phones.play_cancel_step("CANCEL")
-        phones.play_response_step("487 to the third call", invite, "487 Request Terminated")
-        break
-    play("MESSAGE to a user", make("MESSAGE", uri))
+                (self._on_request if message.is_request else self._on_response)(each, message)
+        self.past_calls |= {parse(data).call_id for _, data in self.seen}
+        return steps
+
+    def _receive(self, wait_s: float) -> list[Captured]:
+        """Return new messages, except 100 Trying and those of earlier scenarios."""
+        found: list[Captured] = []
+        waited_s = 0.0
+        while not found and waited_s <= wait_s and (got := self.network.receive(wait_s - waited_s)):
+            for each in got:
+                is_old = each[:2] in self.seen or parse(each.data).call_id in self.past_calls
+                self.seen.add(each[:2])
+                if not is_old and not each.data.startswith(b"SIP/2.0 100 "):
+                    found.append(each._replace(delay_s=waited_s + each.delay_s))
+            waited_s += got[-1].delay_s + 0.001
+        return sorted(found, key=lambda each: (each.flow.peer, each.data.partition(b"\r\n")[0]))
+
+    def _via(self, flow: Flow) -> str:
+        branch = f"z9hG4bK-{self.label}-{self.number}-{self.cseq}-{len(self.in_dialog)}"
+        host, port = flow.peer
+        return f"Via: SIP/2.0/{flow.transport.upper()} {host}:{port};branch={branch};rport"
+
+    def _send_initial_request(self, *more: str) -> None:
+        self.cseq += 1
+        scenario, host = self.scenario, self.flow.peer[0]
+        aor = f"sip:{scenario.caller}@{'example.net' if scenario.caller == 'eve' else self.domain}"
+        lines = [
+            f"{scenario.method} {scenario.uri} SIP/2.0",
+            self._via(self.flow),
+            "Max-Forwards: 70",
+            f"From: <{aor}>;tag=caller",
+            f"To: <{aor if scenario.method == 'REGISTER' else scenario.uri}>",
+            f"Call-ID: {self.label}-{self.number}",
+            f"CSeq: {self.cseq} {scenario.method}",
+            f"Contact: <sip:{scenario.caller}@{host}:{PORT}>",
+        ]
+        offer = SDP.format(host) if scenario.method == "INVITE" else ""
+        body = offer if scenario.body is None else scenario.body
+        self.request = parse(_build_message(lines, [*scenario.headers, *more], body))
+        name = scenario.method + (" with credentials" if more else "")
+        self.queue.append((name, self.flow, self.request.data))
+
+    def _on_request(self, captured: Captured, request: Message) -> None:
+        """Respond as the peer that received a request."""
+        if request.method == "CANCEL" or (request.to_tag and request.method != "ACK"):
+            self._respond(captured, 200)
+            if request.method == "CANCEL" and request.branch in self.branches:
+                self._respond(self.branches[request.branch], 487)
+        elif request.method != "ACK":
+            planned = self.scenario.responses
+            words = planned[min(len(self.branches), len(planned) - 1)].split()
+            self.branches[request.branch] = captured
+            for word in words:
+                if word == "CANCEL":
+                    self.queue.append((word, self.flow, build_cancel(self.request)))
+                elif request.method == "INVITE" or int(word) >= 200:
+                    self._respond(captured, int(word))
+
+    def _respond(self, captured: Captured, status: int) -> None:
+        request, (host, port) = parse(captured.data), captured.flow.peer
+        lines = [f"SIP/2.0 {status} Peer"]
+        for name in ("Via", "Record-Route", "From", "Call-ID", "CSeq"):
+            lines += [f"{name}: {each.decode()}" for each in request.named(name.encode())]
+        tag = "" if request.to_tag else f";tag=callee-{host}-{port}"
+        lines.append(f"To: {_header(request, 'To')}{tag}")
+        is_invite = request.method == "INVITE"
+        lines += [f"Contact: <sip:callee@{host}:{port}>"] if is_invite and status < 300 else []
+        body = SDP.format(host) if is_invite and status in (183, 200) else ""
+        data = _build_message(lines, self.scenario.response_headers, body)
+        if is_invite and status == 200 and self.answer is None:
+            self.answer = captured, parse(data)
+        self.queue.append((f"{status} to {request.method} from {host}", captured.flow, data))
+
+    def _on_response(self, captured: Captured, response: Message) -> None:
+        """Continue as the user agent that received a response."""
+        if response.status < 200 or response.cseq_method == "CANCEL":
+            return
+        is_initial = response.branch == self.request.branch
+        if is_initial and response.cseq_method == "INVITE" and response.status >= 300:
+            self.queue.append(("ACK", self.flow, build_ack(self.request, response)))
+        is_challenge = response.named(b"WWW-Authenticate") or response.named(b"Proxy-Authenticate")
+        if is_challenge and self.cseq == 1 and self.scenario.password:
+            _, method, uri, user, *_ = self.scenario
+            proof = credentials(response, method, uri, user, self.scenario.password)
+            self._send_initial_request(proof)
+            return
+        if is_initial and self.is_pending and self.answer and response.status < 300:
+            self.dialog, self.in_dialog = response, list(self.scenario.in_dialog)
+        self.is_pending = False
+        if self.in_dialog and response.cseq_method == "INVITE" and response.status < 300:
+            self._send_in_dialog("ACK" if captured.flow.peer == self.flow.peer else "callee:ACK")
+        if self.in_dialog:
+            self._send_in_dialog(self.in_dialog.pop(0))
+
+    def _send_in_dialog(self, name: str) -> None:
+        """Send an in-dialog request, unless the route set and Contact bypass the server."""
+        assert self.answer is not None
+        is_callee, _, method = name.rpartition(":")
+        flow, learned = self.flow, parse(self.answer[0].data) if is_callee else self.dialog
+        routes = [each.decode() for each in learned.values(RECORD_ROUTE)]
+        parties = [_header(self.answer[1] if is_callee else learned, n) for n in ("From", "To")]
+        if is_callee:
+            flow, routes, parties = self.answer[0].flow, routes[::-1], parties[::-1]
+        target = re.sub(r"^.*?<|>.*", "", _header(learned, "Contact"))
+        if not routes and flow.server[0] not in target:
+            return
+        self.cseq += method != "ACK"
+        lines = [f"{method} {target} SIP/2.0", self._via(flow), "Max-Forwards: 70"]
+        lines += [f"Route: {each}" for each in reversed(routes)]
+        lines += [f"From: {parties[0]}", f"To: {parties[1]}", f"CSeq: {self.cseq} {method}"]
+        lines += [f"Call-ID: {learned.call_id.decode()}"]
+        body = SDP.format(flow.peer[0]) if method == "INVITE" else ""
+        lines += [f"Contact: <sip:moved@{flow.peer[0]}:{flow.peer[1]}>"] if body else []
+        self.queue.append((f"in-dialog {name}", flow, _build_message(lines, (), body)))
+
+
+def standard_scenarios(
+    domain: str, numbers: list[str], methods: list[str], wait_s: float
+) -> list[Scenario]:
+    """Return registrations, calls, rejections, and requests for a script's numbers and methods."""
+    server, bob, failures = f"sip:{domain}", f"sip:bob@{domain}", ("503", "180 200")
+    scanner, number = ["User-Agent: friendly-scanner"], f"sip:0049301234567@{domain}"
+    return [
+        Scenario("OPTIONS to the server", "OPTIONS", server),
+        Scenario("OPTIONS to a user", "OPTIONS", bob),
+        Scenario("call to an unregistered user", "INVITE", bob),
+        Scenario("call between foreign domains", "INVITE", "sip:x@192.0.2.50", "eve"),
+        Scenario("Max-Forwards 0", "MESSAGE", bob, headers=["Max-Forwards: 0"]),
+        Scenario("OPTIONS from a scanner", "OPTIONS", f"sip:100@{domain}", "eve", scanner),
+        Scenario("wrong password", "REGISTER", server, password="wrong"),
+        Scenario("registration", "REGISTER", server, "bob", ["Expires: 600"]),
+        Scenario("answered call", "INVITE", bob),
+        Scenario("re-INVITE, callee hangs up", "INVITE", bob, in_dialog=["INVITE", "callee:BYE"]),
+        Scenario("busy call", "INVITE", bob, responses=["486"]),
+        Scenario("cancelled call", "INVITE", bob, responses=["180 CANCEL"]),
+        Scenario("call from a foreign domain", "INVITE", bob, "eve"),
+        Scenario("MESSAGE to a user", "MESSAGE", bob),
+        Scenario("call with failover", "INVITE", number, responses=failures),
+        *(Scenario(f"call to {each}", "INVITE", f"sip:{each}@{domain}") for each in numbers),
+        *(Scenario(each, each, bob, "bob", ["Event: presence"]) for each in methods),
+        Scenario("ring timeout", "INVITE", bob, responses=["180", "200"], wait_s=wait_s),
+        Scenario("response timeout", "INVITE", bob, responses=["", "200"], wait_s=wait_s),
+        Scenario("unregistration", "REGISTER", server, "bob", ["Expires: 0"]),
+    ]

@@ -83,6 +83,7 @@ class SettingsBuilder:
         self.advertised_hosts: list[str] = []
         self.tables: dict[str, int] = {}  # entry lifetime in seconds, by table
         self.names: dict[str, str] = {}  # listener names, by address
+        self.side_files: dict[str, Path] = {}  # by their names in the script
         self.ports: dict[str, str] = {}  # default port, by transport
         # listeners that need a TLS certificate first
         self.pending_tls_listeners: dict[str, Value] = {}
@@ -194,7 +195,9 @@ class SettingsBuilder:
     def find_file(self, name: str) -> Path | None:
         """Find a file that the script names, at its path or next to the script; None if missing."""
         places = self.folder / name, self.folder / Path(name).name
-        return next((each.absolute() for each in places if os.path.isfile(each)), None)
+        for each in filter(os.path.isfile, places):
+            return self.side_files.setdefault(name, each.absolute())
+        return None
 
     def default_port(self, kind: str) -> str:
         """Return the default port for listeners of a transport."""

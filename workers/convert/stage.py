@@ -1,6 +1,4 @@
-"""Plays the comparison scenarios to each server in turn, in an isolated network namespace.
-
-`unshare --map-root-user --net python -m workers.convert.stage PLAN.json`
+"""Plays scenarios to a server in a private network namespace.
 
 Every address is local there and no packet can leave, so no carrier is called and no real database
 is written.
@@ -8,145 +6,162 @@ is written.
 
 from __future__ import annotations
 
-import json
 import os
-import select
+import pickle
+import re
+import selectors
 import signal
 import socket
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar, cast
 
-from proxy.errors import BadMessage
+from proxy.errors import BadMessage, SipherdError
 from proxy.sip.message import parse
-from workers.convert.scenarios import (
-    EVE,
-    NAMES,
-    PORT,
-    CapturedDatagram,
-    ScenarioPlayer,
-    StepResult,
-    play_scenarios,
+from workers.convert.scenarios import PHONES, PORT, Captured, Flow
+
+# With its own PID namespace, the kernel kills all servers when this process exits.
+NAMESPACE_COMMAND: Final = (
+    "setpriv --pdeathsig KILL unshare --map-root-user --net --pid --mount-proc --kill-child"
 )
-
-QUIET_S: Final = 0.35  # silence after which no more messages are expected
-MAX_RECEIVE_S: Final = 3.0
 START_TIMEOUT_S: Final = 20.0
-STOP_TIMEOUT_S: Final = 10.0
 BUFFER: Final = 65_535
+Result = TypeVar("Result")
 
 
-class SimulatedNetwork:
-    """UDP sockets for the simulated phones, gateways and other addresses in the script."""
+class SocketNetwork:
+    """UDP and TCP sockets for the simulated phones and the other addresses in the script."""
 
-    def __init__(self, server: tuple[str, int], places: list[tuple[str, int]]) -> None:
+    quiet_s = 0.25  # silence after which no more messages are expected
+
+    def __init__(self, server: tuple[str, int], peers: Iterable[tuple[str, int]]) -> None:
         self.server = server
-        self.sockets = {}
-        for host, port in {*places, *((phone, PORT) for phone in NAMES)} - {server}:
-            self.sockets[host, port] = made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-            made.setblocking(False)
-            made.bind((host, port))
-        self.seen: set[bytes] = set()
+        self.selector = selectors.DefaultSelector()
+        self.sockets: dict[tuple[str, int] | Flow, socket.socket] = {}
+        for peer in {*peers, *((host, PORT) for host in PHONES.values())} - {server}:
+            self.sockets[peer] = udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+            udp.bind(peer)
+            self.selector.register(udp, selectors.EVENT_READ)
+            listener = socket.create_server(peer, reuse_port=True)
+            self.selector.register(listener, selectors.EVENT_READ)
 
-    def send(self, source: str, data: bytes) -> None:
-        """Send a datagram to the server from the phone at `source`."""
-        self.sockets[source, PORT].sendto(data, self.server)
+    def send(self, flow: Flow, data: bytes) -> None:
+        """Send a message to the server, connecting first if needed."""
+        if flow.transport == "udp":
+            self.sockets[flow.peer].sendto(data, flow.server)
+            return
+        with suppress(OSError):  # the step then shows that the server sent nothing
+            if flow not in self.sockets:
+                self._add_connection(made := socket.socket(), flow)
+                made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                made.bind(flow.peer)
+                made.connect(flow.server)
+            self.sockets[flow].sendall(data)
 
-    def collect_datagrams(self) -> list[CapturedDatagram]:
-        """Return the SIP messages sent by the server since the last call, without
-        retransmissions.
-        """
-        found: list[CapturedDatagram] = []
-        last = time.monotonic() + QUIET_S + MAX_RECEIVE_S
-        while time.monotonic() < last:
-            ready, _, _ = select.select(self.sockets.values(), [], [], QUIET_S)
-            if not ready:
-                break
-            for (host, port), each in self.sockets.items():
-                if each not in ready:
-                    continue
-                with suppress(ConnectionRefusedError):
-                    data = each.recv(BUFFER)
-                    if data not in self.seen and is_sip_message(data):
-                        self.seen.add(data)
-                        found.append(CapturedDatagram(host, port, data))
+    def _add_connection(self, connection: socket.socket, flow: Flow) -> None:
+        self.sockets[flow] = connection
+        self.selector.register(connection, selectors.EVENT_READ, (flow, bytearray()))
+
+    def receive(self, wait_s: float) -> list[Captured]:
+        """Return the SIP messages that arrive until the network is quiet, or for at most 3 s."""
+        found: list[Captured] = []
+        start = time.monotonic()
+        while time.monotonic() < start + wait_s + 3 and (
+            ready := self.selector.select(self.quiet_s if found else max(wait_s, self.quiet_s))
+        ):
+            for flow, data in (each for key, _ in ready for each in self._read(key)):
+                with suppress(BadMessage):  # such as a keepalive
+                    found.append(Captured(flow, parse(data).data, time.monotonic() - start))
         return found
+
+    def _read(self, key: selectors.SelectorKey) -> Iterator[tuple[Flow, bytes]]:
+        source = cast("socket.socket", key.fileobj)
+        if source.type == socket.SOCK_DGRAM:
+            data, server = source.recvfrom(BUFFER)
+            yield Flow("udp", source.getsockname(), server), data
+        elif key.data is None:
+            connection, server = source.accept()
+            self._add_connection(connection, Flow("tcp", source.getsockname(), server))
+        else:
+            (flow, buffer), data = key.data, b""
+            with suppress(OSError):
+                buffer += (data := source.recv(BUFFER))
+            while (head := _HEAD.match(buffer)) and len(buffer) >= head.end() + int(head[1]):
+                yield flow, bytes(buffer[: (end := head.end() + int(head[1]))]).lstrip()
+                del buffer[:end]
+            if not data:
+                self.selector.unregister(source)
+                self.sockets.pop(flow).close()
 
     def close(self) -> None:
         """Close all sockets."""
-        for each in self.sockets.values():
-            each.close()
+        for key in self.selector.get_map().values():
+            cast("socket.socket", key.fileobj).close()
+        self.selector.close()
 
 
-def is_sip_message(data: bytes) -> bool:
-    """Return True if a datagram is a SIP message rather than a keepalive."""
-    try:
-        parse(data)
-    except BadMessage:
-        return False
-    return True
+_HEAD: Final = re.compile(rb"(?is).*?\n(?:content-length|l) *: *(\d+).*?\r\n\r\n")
 
 
-def run_against_server(
-    plan: dict[str, Any], command: list[str], log: Path
-) -> list[StepResult] | str:
-    """Start a server, play the scenarios and stop it; return an error message if it fails to
-    start.
-    """
-    server = (plan["host"], plan["port"])
-    world = SimulatedNetwork(server, [(host, port) for host, port in plan["places"]])
+@contextmanager
+def running_server(command: list[str], log: Path, is_up: Callable[[], bool]) -> Iterator[None]:
+    """Run a server. Raise SipherdError with its first errors if it exits before `is_up()`."""
     with log.open("wb") as out:
         process = subprocess.Popen(
             command, stdout=out, stderr=out, cwd=log.parent, start_new_session=True
         )
     try:
-        if not _is_up(world, plan["domain"], process):
-            return _error_summary(log)
-        phones = ScenarioPlayer(world, plan["domain"])
-        return play_scenarios(phones, plan["numbers"], plan["methods"])
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while not is_up() and time.monotonic() < deadline:
+            if process.poll() is not None:
+                lines = log.read_text("utf-8", "replace").splitlines()
+                errors = [each for each in lines if "ERROR" in each or "CRITICAL" in each] or lines
+                raise SipherdError(" / ".join(errors[:3])[:700] or "it exited without a message")
+        yield
     finally:
-        process.terminate()
-        try:
-            process.wait(STOP_TIMEOUT_S)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
-        with suppress(ProcessLookupError):  # children left behind by a hung server
+        with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
-        world.close()
+        process.wait()
+        with suppress(ChildProcessError):  # its children keep the ports until they have exited
+            while True:
+                os.waitpid(-process.pid, 0)
 
 
-def _is_up(world: SimulatedNetwork, domain: str, process: subprocess.Popen[bytes]) -> bool:
-    """Wait for the server to respond to OPTIONS; return False if its process has exited."""
-    hello = ScenarioPlayer(world, domain)
-    deadline = time.monotonic() + START_TIMEOUT_S
-    while time.monotonic() < deadline and process.poll() is None:
-        world.send(EVE, hello.build_request("OPTIONS", f"sip:{domain}", EVE).data)
-        if world.collect_datagrams():
-            return True
-    return process.poll() is None
-
-
-def _error_summary(log: Path) -> str:
-    lines = log.read_text("utf-8", "replace").splitlines()
-    errors = [line for line in lines if "ERROR" in line or "CRITICAL" in line] or lines
-    return " / ".join(errors[:3])[:500] or "it exited without a message"
+def run_isolated(function: Callable[..., Result], *arguments: Any, timeout_s: float) -> Result:
+    """Return `function(*arguments)`, called in a new process with private namespaces."""
+    job = pickle.dumps((os.readlink("/proc/self/ns/net"), function, arguments))
+    command = [*NAMESPACE_COMMAND.split(), sys.executable, "-m", __name__]
+    try:
+        ran = subprocess.run(
+            command, input=job, capture_output=True, timeout=timeout_s, check=False
+        )
+    except subprocess.TimeoutExpired:
+        raise SipherdError(f"the comparison did not finish within {timeout_s:.0f} s") from None
+    if ran.returncode:
+        raise SipherdError(ran.stderr.decode("utf-8", "replace").strip()[-1000:])
+    return cast("Result", pickle.loads(ran.stdout))
 
 
 def main() -> None:
-    """Read the test plan, play it against both servers and write the results to told.json."""
-    file = Path(sys.argv[1])
-    plan = json.loads(file.read_text())
-    for command in ("link set lo up", "route add local 0.0.0.0/0 dev lo"):
-        subprocess.run(["ip", *command.split()], check=True)
-    told = {
-        name: run_against_server(plan, command, file.parent / f"{name}.log")
-        for name, command in plan["commands"].items()
-    }
-    (file.parent / "told.json").write_text(json.dumps(told))
+    """Set up the namespaces, and run the job that `run_isolated` has written to stdin."""
+    outer, function, arguments = pickle.load(sys.stdin.buffer)
+    if os.readlink("/proc/self/ns/net") == outer:
+        sys.exit("the comparison did not get its own network namespace")
+    # An empty /run hides the Unix sockets of the databases, media relays and servers of this host.
+    for command in (
+        "ip link set lo up",
+        "ip route add local 0.0.0.0/0 dev lo",
+        "mount -t tmpfs - /run",
+    ):
+        subprocess.run(command.split(), check=True)
+    try:
+        pickle.dump(function(*arguments), sys.stdout.buffer)
+    except SipherdError as error:
+        sys.exit(str(error))
 
 
 if __name__ == "__main__":

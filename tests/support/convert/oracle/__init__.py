@@ -1,0 +1,1 @@
+"""Runs small scripts through Kamailio and through their conversion, and compares the results."""

@@ -1,0 +1,69 @@
+"""Compares the messages that two servers sent in one scenario."""
+
+from __future__ import annotations
+
+import re
+from difflib import unified_diff
+from itertools import zip_longest
+from typing import Final
+
+from proxy.sip.message import parse
+from workers.convert.scenarios import Captured, Step
+
+TOLERANCE_S, TOLERANCE_FRACTION = 0.4, 0.1  # of a delay
+# Headers that each server fills in its own way. docs/migrate.md lists what is not compared.
+_IGNORED: Final = ("content-length", "max-forwards", "max-breadth", "server", "warning")
+# Header name, and what is removed from its value: tokens that only their author reads.
+_OPAQUE: Final = {
+    "via": r"(?::5060)?;.*",
+    "route": r";(?!transport=)[^;>]*",
+    "record-route": r";(?!transport=)[^;>]*|:5060",
+    "to": r";tag=(?!calle).*",
+    "contact": r";(?:alias|received)=(?:\"[^\"]*\"|[^;>]*)",
+    "www-authenticate": r"(?<=\"),.*",
+    "proxy-authenticate": r"(?<=\"),.*",
+}
+
+
+def describe_message(captured: Captured) -> list[str]:
+    """Return the lines by which a message is compared: flow and start line, headers, body."""
+    (transport, (host, port), server), message = captured.flow, parse(captured.data)
+    head, _, body = captured.data.decode("utf-8", "replace").partition("\r\n\r\n")
+    start, *lines = head.split("\r\n")
+    method = message.cseq_method
+    if not message.is_request and (method == "CANCEL" or start.endswith(("/SL)", "/TM)"))):
+        start = str(message.status)  # the reason phrase is the server's, not the script's
+    source = f"{server[0]}:{server[1]}" if transport == "udp" else "connection"
+    found = [f"{transport} {source} > {host}:{port} {start.replace('SIP/2.0', '').strip()}"]
+    if method == "CANCEL" or (method == "ACK" and len(message.named(b"Via")) == 1):
+        return found  # hop by hop
+    ignored = _IGNORED + (("accept", "allow", "supported") if method == "OPTIONS" else ())
+    headers = [
+        (name.strip().lower(), value) for name, _, value in (h.partition(":") for h in lines)
+    ]
+    for name, value in sorted(headers, key=lambda each: each[0]):
+        for each in re.split(r",\s*(?=<|SIP/)", value) if name in _OPAQUE else [value]:
+            line = f"  {name}: {re.sub(_OPAQUE.get(name, '$^'), '', each.strip())}"
+            if name not in ignored and not (name.endswith("-authenticate") and line in found):
+                found.append(line)
+    return [*found, *(f"  | {line}" for line in body.splitlines())]
+
+
+def describe_step(step: Step | None) -> list[str]:
+    """Return the lines of all messages of a step; `None` is a step that a server did not reach."""
+    if step is None:
+        return []
+    return [f"after {step[0]}:", *(line for each in step[1] for line in describe_message(each))]
+
+
+def find_differences(old: list[Step], new: list[Step]) -> list[str]:
+    """Return a diff of the first step that differs, with `-` for the old server, or []."""
+    for theirs, ours in zip_longest(old, new):
+        lines = list(unified_diff(describe_step(theirs), describe_step(ours), n=999, lineterm=""))
+        if lines:
+            return [each for each in lines[3:] if not each.startswith("   ")]
+        for one, other in zip(theirs[1], ours[1], strict=True):
+            if abs(one.delay_s - other.delay_s) > TOLERANCE_S + TOLERANCE_FRACTION * one.delay_s:
+                times = f"-  after {one.delay_s:.1f} s", f"+  after {other.delay_s:.1f} s"
+                return [f" after {theirs[0]}:", f" {describe_message(one)[0]}", *times]
+    return []
