@@ -62,6 +62,6 @@ def _write_converted_files(made: ConversionResult, folder: Path) -> None:
             raise SipherdError(f"{path} already exists: choose another directory with -o")
     for name, text in made.files.items():
         files[name].touch(made.file_mode)
-        files[name].write_text(text, encoding="utf-8")
+        files[name].write_text(text, "utf-8", "backslashreplace")
     tests = generate_policy_tests(folder, made.domain, made.files["routing.py"])
     files["test_routing.py"].write_text(tests, encoding="utf-8")

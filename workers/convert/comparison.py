@@ -234,7 +234,9 @@ def _play(command: list[str], log: Path, plan: ComparisonPlan) -> list[list[Step
     """Start a server, wait until it reacts to an OPTIONS request, and play the scenarios."""
     probe = Scenario("probe", "OPTIONS", f"sip:{plan.domain}", "eve")
     with closing(SocketNetwork(plan.server, plan.peers)) as network:
-        prober, player = (ScenarioPlayer(network, plan.domain, each) for each in ("probe", "call"))
+        prober, player = (
+            ScenarioPlayer(network, plan.domain, each) for each in ("probe", "scenario")
+        )
         try:
             with running_server(command, log, lambda: bool(prober.play(probe)[0][1])):
                 player.past_calls = {b"probe-%d" % (n + 1) for n in range(prober.number)}

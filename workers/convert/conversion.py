@@ -5,13 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from workers.convert.grammar import ParsedScript
-from workers.convert.idioms import find_unconverted_actions
-from workers.convert.mappings import RECORDS, SEVERITIES, split_words
+from workers.convert.grammar import Call, ParsedScript, Statement
+from workers.convert.mappings import CALLS, COMFORT, SEVERITIES
 from workers.convert.passes import translate_routes
 from workers.convert.policy import PolicyBuilder
 from workers.convert.preprocessor import Preprocessor, unmet_ifdef_conditions
-from workers.convert.reading import SourceLine
 from workers.convert.report import (
     CARRIED,
     DECIDE,
@@ -22,8 +20,8 @@ from workers.convert.report import (
     format_report,
     summarize_verdicts,
 )
-from workers.convert.required_settings import add_listeners_constant, add_required_settings
-from workers.convert.scope import DISPATCHER_FROM_FILE
+from workers.convert.required_settings import add_required_settings
+from workers.convert.scope import DIALOG_FLAG, DISPATCHER_FROM_FILE, KAMAILIO
 from workers.convert.settings import SettingsBuilder
 from workers.convert.timers import build_periodic_functions, find_periodic_routes
 from workers.convert.tokens import TokenizedSource
@@ -43,40 +41,44 @@ class ConversionResult(NamedTuple):
 
 
 def _report_unconverted_lines(parsed: ParsedScript, account: ReportCollector) -> None:
-    """Add the conversion report's initial entries, before any route is translated.
-
-    Lines that could not be parsed are marked for the operator to review. Each route is marked as
-    unused; translating the route later replaces that entry.
-    """
+    """Report the lines that could not be parsed, and the route blocks that were not translated."""
+    translated = {first for first, _, _ in (*account.marks, *account.overrides)}
     for first, last in parsed.unparsed_lines:
         account.record_verdict(first, last, DECIDE, "unrecognised syntax")
     for block in parsed.blocks:
-        account.record_verdict(
-            block.first_line,
-            block.last_line,
-            NOTHING_TO_DO,
-            _unused_route_reason(block.route_type, block.name),
-        )
-        if block.route_type in INTERNAL_ROUTE_TYPES:
-            for row, text in find_unconverted_actions(block.body):
-                account.record_verdict(
-                    row, row, DECIDE, f"{block.route_type}[{block.name}]: {text}", RECORDS
-                )
+        if block.first_line in translated:
+            continue
+        lines, title = (block.first_line, block.last_line), f"{block.route_type}[{block.name}]"
+        if block.name and block.route_type in CALLED_ROUTE_TYPES:
+            account.record_verdict(*lines, NOTHING_TO_DO, f"no converted route uses {title}")
+        elif block.body or block.syntax_error:
+            severity = COMFORT if all(map(_is_log_statement, block.body)) else CALLS
+            account.record_verdict(*lines, DECIDE, f"{title} is not converted", severity)
+        else:
+            account.record_verdict(*lines, NOTHING_TO_DO, "the route is empty")
+
+
+def _is_log_statement(statement: Statement) -> bool:
+    call = getattr(statement, "value", None)
+    return isinstance(call, Call) and call.name in ("xlog", "xdbg", "xinfo", "log")
 
 
 def convert_script(script: Path, defined: dict[str, str]) -> ConversionResult:
     """Convert a script, including the files it includes, and return the result."""
     read = Preprocessor(script, defined)
     source = TokenizedSource(read.lines, read.defined)
-    parsed = ParsedScript(source)
+    parsed = ParsedScript(source, read.is_kamailio)
     account = ReportCollector(read.lines)
-    settings = SettingsBuilder(account, read.lines, read.defined, script.parent)
-    settings.convert_global_settings(parsed.settings)
-    _report_unconverted_lines(parsed, account)
-    for table, seconds in settings.tables.items():
-        settings.constants[f"seconds of {table}"] = str(seconds) if seconds else ""
-    if settings.listed_gateways:
+    settings = SettingsBuilder(account, read.defined, script.parent, read.is_kamailio)
+    routes = (read.lines[each.first_line : each.last_line + 1] for each in parsed.blocks)
+    routes_text = "\n".join(line.text.partition("#")[0] for lines in routes for line in lines)
+    settings.convert_global_settings(parsed.settings, routes_text)
+    if read.is_kamailio:
+        settings.constants[KAMAILIO] = ""
+    if "dispatcher.list_file" in settings.values and "dispatcher.db_url" not in settings.values:
         settings.constants[DISPATCHER_FROM_FILE] = ""
+    if flag := settings.values.get("dialog.dlg_flag"):
+        settings.constants[DIALOG_FLAG] = flag
     translator, more = translate_routes(parsed.blocks, read.lines, read.defined, settings.constants)
     account.marks += more.marks
     account.overrides += more.overrides
@@ -87,13 +89,14 @@ def convert_script(script: Path, defined: dict[str, str]) -> ConversionResult:
     )
     made = PolicyBuilder(translator, title, clock)
     policy = made.build_source_text()
+    _report_unconverted_lines(parsed, account)
     remarks = [ROUTE_REFUSED] if made.refuses_route else []
     if "listen" not in settings.sections:
         remarks.append(NO_ADDRESS)
     remarks += add_required_settings(settings, policy, translator.constants)
-    policy = add_listeners_constant(policy, settings)
-    told, blank = _collect_line_reports(read, account, source)
-    if "raise NotImplementedError" in policy:
+    told = _collect_line_reports(read, account, source)
+    has_gaps = "NotImplementedError(" in policy
+    if has_gaps:
         remarks.append(NOTE_UNSUPPORTED)
     if settings.pending_tls_listeners:
         kinds = " and ".join(settings.pending_tls_listeners)
@@ -105,15 +108,16 @@ def convert_script(script: Path, defined: dict[str, str]) -> ConversionResult:
     if names := unmet_ifdef_conditions(read.remarks):
         reasons = ", ".join(names)
         remarks.append(f"Blocks were skipped because {reasons}. Define names with -A NAME.")
+    summary = summarize_verdicts(told, has_gaps)
     files = {
         "sipherd.toml": settings.render_toml(title),
         "routing.py": policy,
-        "convert.txt": format_report(told, blank, remarks),
+        "convert.txt": format_report(told, summary, remarks),
     }
     address = settings.get_list_setting("listen", "udp")[0].partition("=")[0]
     domain = (settings.get_list_setting("node", "domains") or [address.rpartition(":")[0]])[0]
     has_routes = any(block.route_type == "route" and not block.name for block in parsed.blocks)
-    summary, mode = summarize_verdicts(told), read.mode | 0o600
+    mode = read.mode | 0o600
     return ConversionResult(
         files, told, summary, remarks, domain, has_routes, mode, settings.side_files
     )
@@ -136,27 +140,14 @@ NOTE_NO_MEDIA_RELAY: Final = (
     "Set [media] rtpengine in sipherd.toml: without it, media flows directly between endpoints."
 )
 
-# Route types that are not triggered by an incoming request.
-INTERNAL_ROUTE_TYPES: Final = split_words(
-    "event_route timer_route startup_route local_route error_route"
-)
-
-
-def _unused_route_reason(kind: str, name: str) -> str:
-    return (
-        f"{kind}[{name}] is never called"
-        if kind == "route"
-        else f"{kind}[{name}]: handled by the core"
-    )
+# Route types that run only if another route names them.
+CALLED_ROUTE_TYPES: Final = ("route", "failure_route", "branch_route", "onreply_route")
 
 
 def _collect_line_reports(
     read: Preprocessor, account: ReportCollector, source: TokenizedSource
-) -> tuple[list[LineReport], int]:
-    """Return the conversion report's entry for each script line that contains code.
-
-    The second result is the number of remaining lines, which are blank or comments.
-    """
+) -> list[LineReport]:
+    """Return the conversion report's entry for each script line that contains code."""
     said = {row for token in source.tokens for row in range(token.first_line, token.last_line + 1)}
     # a line may be included twice or come from an m4 macro
     verdicts: dict[str, list[ReportEntry]] = {}
@@ -167,13 +158,8 @@ def _collect_line_reports(
     for remark in read.remarks:
         verdict = DECIDE if remark.needs_decision else NOTHING_TO_DO
         verdicts.setdefault(remark.line.location, []).append(ReportEntry(verdict, remark.text))
-    told, blank = [], 0
-    for line in _unique_lines(read.all_lines):
-        if line.location in verdicts:
-            told.append(LineReport(line, _merge_verdicts(verdicts[line.location])))
-        else:
-            blank += 1
-    return told, blank
+    lines = {each.location: each for each in read.all_lines if each.location in verdicts}
+    return [LineReport(line, _merge_verdicts(verdicts[place])) for place, line in lines.items()]
 
 
 def _merge_verdicts(entries: list[ReportEntry]) -> ReportEntry:
@@ -189,8 +175,3 @@ def _merge_verdicts(entries: list[ReportEntry]) -> ReportEntry:
     return ReportEntry(
         DECIDE, text, min((each.severity for each in decisions), key=SEVERITIES.index)
     )
-
-
-def _unique_lines(lines: list[SourceLine]) -> list[SourceLine]:
-    """Remove the duplicate lines of files that are included more than once."""
-    return list({(line.file, line.number): line for line in lines}.values())

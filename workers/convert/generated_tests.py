@@ -32,20 +32,18 @@ def _sample_requests(domain: str) -> list[SampleRequest]:
     scanner = {**eve, "headers": {"User-Agent": "friendly-scanner"}}
     routed = {**eve, "headers": {"Route": "<sip:192.0.2.66;lr>"}}
     return [
-        SampleRequest("a_keep_alive", "OPTIONS", f"sip:{domain}", alice),
+        SampleRequest("options_to_the_server", "OPTIONS", f"sip:{domain}", alice),
         SampleRequest(
-            "a_phone_registers", "REGISTER", f"sip:{domain}", {**alice, "to": alice["caller"]}
+            "registration", "REGISTER", f"sip:{domain}", {**alice, "to": alice["caller"]}
         ),
-        SampleRequest("a_call_to_a_phone", "INVITE", f"sip:bob@{domain}", alice),
-        SampleRequest("a_call_to_nobody", "INVITE", f"sip:nobody@{domain}", alice),
-        SampleRequest("a_call_to_a_number", "INVITE", f"sip:0049301234567@{domain}", alice),
-        SampleRequest("a_message", "MESSAGE", f"sip:bob@{domain}", alice),
-        SampleRequest("a_call_from_outside", "INVITE", f"sip:bob@{domain}", eve),
-        SampleRequest("a_stranger_who_calls_elsewhere", "INVITE", "sip:x@example.org", eve),
-        SampleRequest(
-            "a_stranger_who_names_the_next_server", "INVITE", f"sip:bob@{domain}", routed
-        ),
-        SampleRequest("a_scanner", "INVITE", f"sip:100@{domain}", scanner),
+        SampleRequest("call_to_a_registered_user", "INVITE", f"sip:bob@{domain}", alice),
+        SampleRequest("call_to_an_unknown_user", "INVITE", f"sip:nobody@{domain}", alice),
+        SampleRequest("call_to_a_number", "INVITE", f"sip:0049301234567@{domain}", alice),
+        SampleRequest("message", "MESSAGE", f"sip:bob@{domain}", alice),
+        SampleRequest("call_from_a_foreign_domain", "INVITE", f"sip:bob@{domain}", eve),
+        SampleRequest("call_between_foreign_domains", "INVITE", "sip:x@example.org", eve),
+        SampleRequest("preloaded_route", "INVITE", f"sip:bob@{domain}", routed),
+        SampleRequest("scanner", "INVITE", f"sip:100@{domain}", scanner),
     ]
 
 
@@ -56,7 +54,7 @@ Compare the expected messages with the old server's behaviour, then keep it as a
 
 from pathlib import Path
 
-from workers.policy_kit import PolicyKit
+{imports}from sipherd.testing import PolicyKit
 
 SETTINGS = Path(__file__).parent / "sipherd.toml"
 
@@ -67,7 +65,7 @@ def kit() -> PolicyKit:
     return made
 
 
-def told(kit: PolicyKit, method: str, uri: str, **more: object) -> list[str]:
+def send(kit: PolicyKit, method: str, uri: str, **more: object) -> list[str]:
     """Return the messages sent in reaction to a request, except 100 Trying."""
     sent = kit.request(method, uri, **more)
     return [str(each) for each in sent if "100 Trying" not in each.line]
@@ -91,7 +89,7 @@ def make_placeholder_gateways(policy: str, settings: dict[str, Any]) -> dict[str
 
 def generate_policy_tests(folder: Path, domain: str, policy: str) -> str:
     """Return the source of test_routing.py for the policy and settings in a directory."""
-    from workers.policy_kit import PolicyKit  # imports all of the routing code
+    from workers.testing.policy_kit import PolicyKit  # imports all of the routing code
 
     users = {"alice": PASSWORD, "bob": PASSWORD}
     gateways = make_placeholder_gateways(
@@ -106,40 +104,44 @@ def generate_policy_tests(folder: Path, domain: str, policy: str) -> str:
         options += f", gateways={gateways!r}".replace("'", '"')
         given["gateways"] = gateways
     phone, contact = f"sip:bob@{domain}", f"sip:bob@{PHONE}"
-    text = TEST_FILE_HEADER.replace("{options}", options).replace(
-        "{phone}", quote_python_string(phone)
-    )
-    out = [text.replace("{contact}", quote_python_string(contact))]
+    tests = []
     for case in _sample_requests(domain):
         with redirect_stderr(StringIO()):  # hide the errors logged for unconverted statements
             kit = PolicyKit(**given)
             kit.register(phone, contact)
             sent = kit.request(case.method, case.uri, **case.extra_arguments)
         lines = [str(each) for each in sent if "100 Trying" not in each.line]
-        out.append(_format_test(case, lines, _unconverted_location(kit.log)))
-    return "\n\n".join(out)
-
-
-def _unconverted_location(log: list[str]) -> str:
-    """Return the file and line of the unconverted script statement that a sample request hit.
-
-    It is extracted from the policy's log. Return "" if the request hit no such statement.
-    """
-    found = re.search(r"NotImplementedError\(?[\"': ]*([\w./-]+:\d+)", " ".join(log))
-    return found[1] if found else ""
-
-
-def _format_test(case: SampleRequest, lines: list[str], left_open: str) -> str:
-    more = "".join(f", {name}={value!r}" for name, value in case.extra_arguments.items()).replace(
-        "'", '"'
+        tests.append(_format_test(case, lines, _explain_failure(kit.log, lines)))
+    header = TEST_FILE_HEADER.format(
+        imports="import pytest\n\n" * any("pytest.mark" in each for each in tests),
+        options=options,
+        phone=quote_python_string(phone),
+        contact=quote_python_string(contact),
     )
-    expected = "".join(f"        {quote_python_string(line)},\n" for line in lines)
-    note = f"    # {left_open} is not converted: see convert.txt\n" if left_open else ""
-    asked = (
-        f"sent = told(kit(), {quote_python_string(case.method)}, "
-        f"{quote_python_string(case.uri)}{more})"
-    )
-    return (
-        f"def test_{case.test_name}() -> None:\n{note}" + "\n".join(wrap_statement(asked, 1)) + "\n"
-        f"    assert sent == [{chr(10) + expected + '    ' if expected else ''}]\n"
-    )
+    return "\n\n".join([header, *tests])
+
+
+def _explain_failure(log: list[str], lines: list[str]) -> str:
+    """Return why a sample request got a server error, which no test should expect, or ""."""
+    if found := re.search(r"NotImplementedError\(?[\"': ]*([\w./-]+:\d+)", " ".join(log)):
+        return f"{found[1]} is not converted: see convert.txt"
+    if any(each.split()[1] == "500" for each in lines):
+        return "gets 500: does the kit lack a database row, host name or web service?"
+    return ""
+
+
+def _format_test(case: SampleRequest, lines: list[str], failure: str) -> str:
+    """Return a test that expects `lines`, or after a `failure` one that is expected to fail."""
+    more = "".join(f", {name}={value!r}" for name, value in case.extra_arguments.items())
+    arguments = f"{case.method!r}, {case.uri!r}{more}".replace("'", '"')
+    out = [f"def test_{case.test_name}() -> None:"]
+    out += wrap_statement(f"sent = send(kit(), {arguments})", 1)
+    if failure:
+        out[:0] = [f"@pytest.mark.xfail(reason={quote_python_string(failure)})"]
+        out += ['    assert not any(" 500 " in each for each in sent)']
+    elif lines:
+        expected = (f"        {quote_python_string(line)}," for line in lines)
+        out += ["    assert sent == [", *expected, "    ]"]
+    else:
+        out += ["    assert sent == []"]
+    return "\n".join([*out, ""])

@@ -28,17 +28,11 @@ ROUTE_KEYWORDS: Final = frozenset(
         " error_route local_route startup_route timer_route event_route route"
     )
 )
-_PRECEDENCE_LEVELS: Final = (
-    ("||", "or"),
-    ("&&", "and"),
-    ("==", "!=", "=~", "!~", "<", ">", "<=", ">=", "eq", "ne", "ieq", "ine"),
-    ("|", "^"),
-    ("&",),
-    ("<<", ">>"),
-    ("+", "-"),
-    ("*", "/", "%", "mod"),
+# The binary operators of each server, from the lowest precedence to the highest.
+_KAMAILIO_LEVELS: Final = (
+    "|| or, && and, |, &, ^, << >>, == != =~ !~ eq ne ieq ine, < > <= >=, + -, * / % mod"
 )
-_COMPARING: Final = 2  # precedence level of ==
+_OPENSIPS_LEVELS: Final = "|| or && and, == != =~ !~ < > <= >= eq ne, | & ^ << >>, + - * / % mod"
 _ASSIGNS: Final = ("=", ":=", "+=", "-=", "|=", "&=", "*=", "/=")
 _PROTOCOLS: Final = frozenset(split_words("udp tcp tls ws wss sctp hep_udp hep_tcp hep bin any"))
 
@@ -160,8 +154,11 @@ class RouteBlock:
 class ScriptParser:
     """Recursive descent parser for route blocks, statements and expressions."""
 
-    def __init__(self, source: TokenizedSource) -> None:
+    def __init__(self, source: TokenizedSource, is_kamailio: bool) -> None:
         self.tokens = source.tokens
+        self.is_kamailio = is_kamailio
+        levels = (_KAMAILIO_LEVELS if is_kamailio else _OPENSIPS_LEVELS).split(",")
+        self.levels = {sign: n for n, signs in enumerate(levels) for sign in signs.split()}
         self.at = 0
         self.comments = [each for each in source.comments if each.is_on_own_line]
         self.trailing_comments = {
@@ -414,20 +411,21 @@ class ScriptParser:
 
     def _parse_expression(self, level: int = 0) -> Expression:
         """Parse an expression whose operators have at least precedence `level`."""
-        if level == len(_PRECEDENCE_LEVELS):
-            return self._unary()
-        left = self._parse_expression(level + 1)
-        while self.current_token_is(*_PRECEDENCE_LEVELS[level]):
+        left = self._unary()
+        while (found := self.levels.get(self.current_token.text, -1)) >= level:
             sign = self.consume_token().text
-            left = BinaryOperation(
-                _OPERATOR_ALIASES.get(sign, sign), left, self._parse_expression(level + 1)
-            )
+            right = self._parse_expression(found + 1)
+            left = BinaryOperation(_OPERATOR_ALIASES.get(sign, sign), left, right)
         return left
 
     def _unary(self) -> Expression:
-        if self.current_token_is("!", "not"):  # `!$au == $fU` negates the whole comparison
+        if self.current_token_is("!", "not"):
             self.consume_token()
-            return UnaryOperation("!", self._parse_expression(_COMPARING))
+            # Kamailio reads `!$a == $b` as `(!$a) == $b`, but `!method == "X"` as OpenSIPS does.
+            is_keyword = self.current_token.kind == WORD and self.peek().text != "("
+            if self.is_kamailio and not is_keyword:
+                return UnaryOperation("!", self._unary())
+            return UnaryOperation("!", self._parse_expression(self.levels["=="]))
         if self.current_token_is("-", "~", "+", "defined"):
             return UnaryOperation(self.consume_token().text, self._unary())
         if self.current_token_is("["):  # OpenSIPS' brackets for arithmetic
@@ -438,9 +436,9 @@ class ScriptParser:
         if not self.current_token_is("("):
             return self._primary()
         if self.peek().text in ("int", "str") and self.peek(2).text == ")":
-            is_number = self.peek().text == "int"
+            cast = f"({self.peek().text})"
             self.at += 3
-            return UnaryOperation("(int)", self._unary()) if is_number else self._unary()
+            return UnaryOperation(cast, self._unary())
         self.consume_token()
         inside = self._parse_expression()
         if self.current_token_is("="):  # `if ($x = y)` is rare and usually a typo
@@ -508,7 +506,7 @@ class ScriptParser:
 
 
 _TOP: Final = frozenset({"loadmodule", "modparam"})
-_OPERATOR_ALIASES: Final = {"or": "||", "and": "&&", "not": "!", "eq": "==", "ne": "!=", "mod": "%"}
+_OPERATOR_ALIASES: Final = {"or": "||", "and": "&&", "mod": "%"}
 _STATEMENTS: Final = {
     "if": ScriptParser._if,
     "while": ScriptParser._while,
@@ -561,9 +559,9 @@ class GlobalSetting:
 class ParsedScript:
     """A parsed script: its route blocks, global settings and unrecognized lines."""
 
-    def __init__(self, source: TokenizedSource) -> None:
+    def __init__(self, source: TokenizedSource, is_kamailio: bool = False) -> None:
         self.source = source
-        self.parser = ScriptParser(source)
+        self.parser = ScriptParser(source, is_kamailio)
         self.blocks: list[RouteBlock] = []
         self.settings: list[GlobalSetting] = []
         self.unparsed_lines: list[tuple[int, int]] = []

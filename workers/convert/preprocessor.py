@@ -38,9 +38,13 @@ _PLACEHOLDER: Final = re.compile(r"\{\{\{?\s*(.*?)\s*\}?\}\}|\$\{(\w+)[^}]*\}|@@
 
 
 # Modules that identify each server. In OpenSIPS, `#!ifdef` is only a comment.
-_OPENSIPS: Final = re.compile(r"^\s*loadmodule\s+[\"'][^\"']*(?:proto_|signaling|sipmsgops)", re.M)
+_OPENSIPS: Final = re.compile(
+    r"^[ \t]*loadmodule\s+[\"'][^\"']*(?:proto_|signaling|sipmsgops)", re.M
+)
 _KAMAILIO: Final = re.compile(
-    r"^\s*(?:#!(?:KAMAILIO|SER)|request_route|loadmodule.*(?:pv|kex)\.so)", re.M
+    r"""^[ \t]*(?:#!(?:KAMAILIO|SER)\b|request_route|reply_route|loadmodule\s*["'](?:\S*/)?"""
+    r"""(?:kex|pv|tmx|siputils|corex|ctl|jsonrpcs|htable|sanity)(?:\.so)?["'])""",
+    re.M,
 )
 
 
@@ -94,6 +98,7 @@ class Preprocessor:
         self._fixed = frozenset(defined)
         self.ran_m4 = uses_m4(script)
         self._read(script, 0)
+        self.is_kamailio = any(_KAMAILIO.match(line.text) for line in self.all_lines)
         if self.conditions:
             why = (
                 f"an #!endif is missing: the lines after `{self.conditions[-1][0]}` may be skipped"
@@ -211,7 +216,7 @@ class Preprocessor:
         elif word not in ("kamailio", "opensips", "ser", "all", "maxcompat"):
             self.remarks.append(PreprocessorNote(line, True, f"unknown directive {word}"))
             return
-        self.remarks.append(PreprocessorNote(line, False, "followed"))
+        self.remarks.append(PreprocessorNote(line, False, "applied by the preprocessor"))
 
     def _begin_conditional(self, word: str, rest: str) -> None:
         if word == "ifexp":

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
-from collections.abc import Iterator
 from itertools import groupby
 from typing import Final, NamedTuple
 
-from workers.convert.mappings import CALLS, SEVERITIES
+from workers.convert.mappings import CALLS, COMFORT, SEVERITIES
 from workers.convert.reading import SourceLine
 
 CARRIED, NOTHING_TO_DO, DECIDE = "carried over", "nothing to do", "to decide"
@@ -88,45 +86,47 @@ class LineReport(NamedTuple):
     entry: ReportEntry
 
 
-def _group_line_reports(
-    told: list[LineReport],
-) -> Iterator[tuple[SourceLine, SourceLine, ReportEntry]]:
-    """Yield (first, last, verdict) for each run of consecutive lines with the same verdict."""
-    for (entry, _), rows in groupby(told, key=lambda each: (each.entry, each.line.file)):
-        lines = [each.line for each in rows]
-        yield lines[0], lines[-1], entry
+def summarize_verdicts(told: list[LineReport], has_gaps: bool) -> str:
+    """Say whether the conversion is complete; `has_gaps` means that the policy raises somewhere."""
+    severities = [each.entry.severity for each in told if each.entry.verdict == DECIDE]
+    lines = f"{len(severities)} line{'s' * (len(severities) != 1)}"
+    if has_gaps or any(each != COMFORT for each in severities):
+        return f"The conversion is NOT complete: decide on {lines} before it takes traffic"
+    if severities:
+        return f"The conversion is complete, except for minor differences on {lines}"
+    return "The conversion is complete: no line needs a decision"
 
 
-def summarize_verdicts(told: list[LineReport]) -> str:
-    """Return a summary with the number of lines per verdict."""
-    counts = Counter(each.entry.verdict for each in told)
-    parts = ", ".join(f"{counts[each]} {each}" for each in (CARRIED, NOTHING_TO_DO, DECIDE))
-    return f"{len(told)} lines: {parts}"
+# A password in a URL, or the value of a parameter that holds one.
+_SECRET: Final = re.compile(
+    r"((?::[\w.-]+|//[\w.-]*):)[^@\s\"',)]+(?=@)"
+    r"|(?i:((?:passw(?:or)?d|secret|credential|_key|_pw)\"?\s*[, ]\s*\"))[^\"\n]+"
+)
 
 
-_SECRET: Final = re.compile(r"((?::[\w.-]+|//[\w.-]*):)[^@\s\"',)]+(?=@)")  # `//user:pw@`
-
-
-def format_report(told: list[LineReport], blank: int, remarks: list[str]) -> str:
+def format_report(told: list[LineReport], summary: str, remarks: list[str]) -> str:
     """Return the text of the conversion report, convert.txt.
 
     The lines that need a decision by the operator come first, the most severe at the top.
     """
-    out = list(remarks)
-    seen: set[tuple[SourceLine, ReportEntry]] = set()
-    for cost in SEVERITIES:
-        found = [
-            each for each in told if each.entry.verdict == DECIDE and each.entry.severity == cost
-        ]
-        if found:
-            out += ["", f"For you to decide: {SEVERITY_HEADINGS[cost]}", ""]
-            out += [f"  {line.location}  {entry.explanation}" for line, entry in found]
-            seen.update(found)
-    for verdict, title in ((CARRIED, "Carried over"), (NOTHING_TO_DO, "Nothing to do")):
-        rows = [each for each in _group_line_reports(told) if each[2].verdict == verdict]
-        out += ["", f"{title}:", ""] if rows else []
-        for first, last, entry in rows:
-            upto = f"-{last.number}" if last.number != first.number else ""
+    out = [f"{summary}.", *remarks]
+    for severity in SEVERITIES:
+        found = [each for each in told if each.entry[::2] == (DECIDE, severity)]
+        out += ["", f"For you to decide: {SEVERITY_HEADINGS[severity]}", ""] if found else []
+        for line, entry in found:
+            out += [f"  {line.location}  {entry.explanation}", f"      {line.text.strip()}"]
+    by_reason: dict[str, list[str]] = {}
+    for line, entry in told:
+        if entry.verdict == NOTHING_TO_DO and line.text.strip():
+            quoted = f"      {line.location}  {line.text.strip()}"
+            by_reason.setdefault(entry.explanation, []).append(quoted)
+    out += ["", "Nothing to do:", ""] if by_reason else []
+    for reason, quotes in by_reason.items():
+        out += [f"  {reason}", *quotes]
+    out += ["", "Carried over:", ""]
+    for (entry, _), rows in groupby(told, key=lambda each: (each.entry, each.line.file)):
+        first, *others = (each.line for each in rows)
+        if entry.verdict == CARRIED:
+            upto = f"-{others[-1].number}" if others else ""
             out.append(f"  {first.location}{upto}  {entry.explanation}")
-    out += ["", f"{summarize_verdicts(told)}. Another {blank} are blank or comments.", ""]
-    return _SECRET.sub(r"\1***", "\n".join(out).lstrip("\n"))
+    return _SECRET.sub(r"\1\2***", "\n".join([*out, ""]))

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container
+from collections.abc import Mapping
 
 from proxy.storage.modes import NO_DB, NONE
-from workers.convert.scope import BY_PRIORITY, BY_WEIGHT, KAMAILIO, REWRITES_URI
-from workers.convert.settings import LOCAL, TRANSPORTS, SettingsBuilder, Value
+from workers.convert.scope import BY_PRIORITY, BY_WEIGHT
+from workers.convert.setting_converters import LOCAL, TRANSPORTS
+from workers.convert.settings import SettingsBuilder, Value
 
 INACTIVE, DISABLED, PROBED = 1, 4, 8  # flags of dispatcher.list
 
 
 def add_required_settings(
-    made: SettingsBuilder, policy: str, notes: Container[str] = ()
+    made: SettingsBuilder, policy: str, notes: Mapping[str, str]
 ) -> list[str]:
     """Add the settings without which the policy cannot run. Return remarks for the report."""
     if not made.get_setting("listen", "udp"):
@@ -24,10 +25,16 @@ def add_required_settings(
     _defer_tls_listeners(made)
     made.set_setting("[routing] script", "routing.py")
     _order_expires(made)
-    made.set_setting("[registrar] short_expires", "raise", "same as the original server")
+    if not made.get_setting("registrar", "short_expires"):
+        made.set_setting("[registrar] short_expires", "raise", "same as the original server")
     made.set_setting("[registrar] expires_jitter", 0.0, "same as the original server")
-    _gateways(made, policy, REWRITES_URI in notes)
-    _add_dispatcher_list_sets(made, notes)
+    for name, value in notes.items():
+        if re.fullmatch(r"\[\w+\] \w+", name):  # a setting that a function needs
+            made.set_from_toml(f"{name} = {value}")
+    _add_table_sets(made, policy)
+    _add_dispatcher_list_sets(made, policy, notes)
+    if "pike_check_req" in made.routes_text:
+        made.set_setting("[flood] enabled", True, "pike_check_req()")
     _add_sql_beside_redis(made)
     named = dict.fromkeys(re.findall(r'\.table\("(\w+)"\)', policy))
     made.tables = {name: made.tables.get(name, 0) for name in named}
@@ -35,14 +42,14 @@ def add_required_settings(
         "auth": r"\.(?:authorize|challenge)\(",
         "lookups": r"\.http_(?:get|post)\(",
         "flood": r"\.ban\(",
+        "dialog": r"anchor_media|_dialog\(|b2bua\(|_profile\(|request\.dialog\b|profile_size",
     }
     for section, pattern in uses.items():
         if re.search(pattern, policy):
             made.set_setting(f"[{section}] enabled", True)
     for name in dict.fromkeys(re.findall(r'\.count\("([^"]+)"', policy)):
         made.append_to_list_setting("metrics", "counters", name)
-    tracked = r"anchor_media|_dialog\(|_between|_profile\(|\bnoted?\(|request\.dialog|profile_size"
-    if re.search(tracked, policy) or "dialog" in made.sections:
+    if made.sections.get("dialog", {}).keys() & {"cdr_file", "cdr_tables", "enabled"}:
         made.set_setting("[dialog] enabled", True)
     for name, value in re.findall(r"\.(?:join|leave)_profile\(\"([\w.-]+)\"(, )?", policy):
         key = "profiles" if value else "profiles_no_value"
@@ -52,7 +59,7 @@ def add_required_settings(
         ]
         if name not in known:
             made.append_to_list_setting("dialog", key, name)
-    return _avoid_kamailio_tables(made) if KAMAILIO in notes else []
+    return _avoid_kamailio_tables(made) if made.is_kamailio else []
 
 
 def _order_expires(made: SettingsBuilder) -> None:
@@ -78,7 +85,7 @@ def _advertise(made: SettingsBuilder) -> None:
             listed = made.get_list_setting("listen", kind)
             for at, each in enumerate(listed):
                 if "=" not in each and ("[" in each) == ("[" in host):
-                    port = made.ports.get("outside", each.rpartition(":")[2])
+                    port = made.values.get("advertised_port", each.rpartition(":")[2])
                     listed[at] = f"{each}={host}:{port}"
 
 
@@ -92,44 +99,43 @@ def _defer_tls_listeners(made: SettingsBuilder) -> None:
             made.pending_tls_listeners[kind] = kept.value
 
 
-def _gateways(made: SettingsBuilder, policy: str, rewrites_uri: bool) -> None:
-    """Add the database gateway sets that the policy uses.
+def _set_options(made: SettingsBuilder, probe_parameter: str) -> dict[str, Value]:
+    """Return the ping interval and the response timeout that apply to a module's gateways."""
+    options: dict[str, Value] = {}
+    if (probe := made.values.get(probe_parameter, "")).isdecimal():
+        options["probe"] = min(int(probe), 86_400)
+    if timeout := made.get_setting("resolver", "failover_seconds"):
+        options["silence"] = timeout
+    return options
 
-    Only dr_gateways and ds_select_domain() rewrite the Request-URI; other sets get `keep_uri`.
-    """
-    if "relay_to(" not in policy and "dispatcher:" not in policy:
-        return
-    tables = {"dispatcher:": "dispatcher", "load_balancer:": "load_balancer"}
-    tables["request.routes("] = "dr_gateways"
-    for mark, table in tables.items():
-        if mark not in policy:
-            continue
-        made.gateways[table] = {"table": table}
-        if table != "dr_gateways" and not rewrites_uri:
-            made.gateways[table]["keep_uri"] = True
-        if table == "load_balancer":
-            made.gateways[table]["order"] = "free"
-            made.set_setting("[dialog] enabled", True)
-        probe = made.constants.get(f"probe {table.replace('dr_gateways', 'drouting')}")
-        if probe:
-            made.gateways[table]["probe"] = int(probe)
-    if (
-        made.gateways
-        and any("table" in each for each in made.gateways.values())
-        and not made.get_setting("storage", "urls")
+
+def _add_table_sets(made: SettingsBuilder, policy: str) -> None:
+    """Add the database gateway sets that the policy uses; only drouting changes the URI."""
+    for mark, table, probe in (
+        ('"dispatcher:', "dispatcher", "dispatcher.ds_ping_interval"),
+        ('"load_balancer:', "load_balancer", "load_balancer.probing_interval"),
+        ("request.routes(", "dr_gateways", "drouting.probing_interval"),
     ):
-        made.append_to_list_setting(
-            "storage", "urls", "sqlite:///sipherd.db", "create its tables with `sipherd db create`"
-        )
+        if mark in policy:
+            made.gateways[table] = {"table": table, **_set_options(made, probe)}
+            made.gateways[table] |= {} if table == "dr_gateways" else {"keep_uri": True}
+    if "load_balancer" in made.gateways:
+        made.gateways["load_balancer"]["order"] = "free"
+        made.set_setting("[dialog] enabled", True)
+    if made.gateways and not made.get_setting("storage", "urls"):
+        note = "create its tables with `sipherd db create`"
+        made.append_to_list_setting("storage", "urls", "sqlite:///sipherd.db", note)
 
 
-def _add_dispatcher_list_sets(made: SettingsBuilder, notes: Container[str]) -> None:
+def _add_dispatcher_list_sets(made: SettingsBuilder, policy: str, notes: Mapping[str, str]) -> None:
     """Add the sets from dispatcher.list, with priorities or weights if the algorithm uses them."""
-    probe = made.constants.get("probe dispatcher")
-    for number, rows in made.listed_gateways.items():
+    used = {number: [] for number in re.findall(r'"dispatcher-(\d+)"', policy)}
+    for number, rows in (used | made.listed_gateways).items():
         name = f"dispatcher-{number}"
-        made.gateways[name] = {} if REWRITES_URI in notes else {"keep_uri": True}
-        made.gateways[name] |= {"probe": int(probe)} if probe else {}
+        made.gateways[name] = {
+            "keep_uri": True,
+            **_set_options(made, "dispatcher.ds_ping_interval"),
+        }
         # in dispatcher.list the highest priority comes first
         ranks = sorted({row.priority for row in rows}, reverse=True)
         for at, row in enumerate(rows, 1):
@@ -141,6 +147,7 @@ def _add_dispatcher_list_sets(made: SettingsBuilder, notes: Container[str]) -> N
             weight = re.search(r"\br?weight=(\d+)", row.attributes)
             if BY_WEIGHT in notes and weight:
                 member["weight"] = int(weight[1])
+            member |= {"attrs": row.attributes} if row.attributes else {}
             made.members.setdefault(name, {})[f"gateway-{number}-{at}"] = member
 
 
@@ -173,20 +180,3 @@ def _add_sql_beside_redis(made: SettingsBuilder) -> None:
     urls = made.get_list_setting("storage", "urls")
     if urls and all(each.startswith("redis") for each in urls):
         made.append_to_list_setting("storage", "urls", "sqlite:///sipherd.db")
-
-
-def add_listeners_constant(policy: str, made: SettingsBuilder) -> str:
-    """Add the LISTENERS constant to the generated policy if the policy uses it.
-
-    The constant lists the host, port and name of each UDP listener.
-    """
-    if "LISTENERS" not in policy:
-        return policy
-    rows = []
-    for each in made.get_list_setting("listen", "udp"):
-        host, _, port = each.partition("=")[0].rpartition(":")
-        name = made.names.get(each.partition("=")[0], "")
-        rows.append(f'(b"{host}", {port}, b"{name}")')
-    text = f"LISTENERS = [{', '.join(rows)}]  # [listen] udp"
-    head, mark, rest = policy.partition("\n\n\nasync def on_request")
-    return f"{head.rstrip()}\n\n{text}{mark}{rest}"

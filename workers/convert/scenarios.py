@@ -91,7 +91,7 @@ def _header(message: Message, name: str) -> str:
 class ScenarioPlayer:
     """Simulates the caller and every peer that the server sends a request to."""
 
-    def __init__(self, network: ScenarioNetwork, domain: str, label: str = "call") -> None:
+    def __init__(self, network: ScenarioNetwork, domain: str, label: str = "scenario") -> None:
         self.network = network
         self.domain = domain
         self.label = label  # makes Call-IDs and branches unique among players
@@ -134,7 +134,9 @@ class ScenarioPlayer:
             for each in got:
                 is_old = each[:2] in self.seen or parse(each.data).call_id in self.past_calls
                 self.seen.add(each[:2])
-                if not is_old and not each.data.startswith(b"SIP/2.0 100 "):
+                if each.data.startswith(b"OPTIONS ") and self.label.encode() not in each.data:
+                    self.network.send(each.flow, self._build_response(each, 200))  # a ping
+                elif not is_old and not each.data.startswith(b"SIP/2.0 100 "):
                     found.append(each._replace(delay_s=waited_s + each.delay_s))
             waited_s += got[-1].delay_s + 0.001
         return sorted(found, key=lambda each: (each.flow.peer, each.data.partition(b"\r\n")[0]))
@@ -181,6 +183,13 @@ class ScenarioPlayer:
                     self._respond(captured, int(word))
 
     def _respond(self, captured: Captured, status: int) -> None:
+        method, data = parse(captured.data).method, self._build_response(captured, status)
+        if method == "INVITE" and status == 200 and self.answer is None:
+            self.answer = captured, parse(data)
+        name = f"{status} to {method} from {captured.flow.peer[0]}"
+        self.queue.append((name, captured.flow, data))
+
+    def _build_response(self, captured: Captured, status: int) -> bytes:
         request, (host, port) = parse(captured.data), captured.flow.peer
         lines = [f"SIP/2.0 {status} Peer"]
         for name in ("Via", "Record-Route", "From", "Call-ID", "CSeq"):
@@ -190,10 +199,7 @@ class ScenarioPlayer:
         is_invite = request.method == "INVITE"
         lines += [f"Contact: <sip:callee@{host}:{port}>"] if is_invite and status < 300 else []
         body = SDP.format(host) if is_invite and status in (183, 200) else ""
-        data = _build_message(lines, self.scenario.response_headers, body)
-        if is_invite and status == 200 and self.answer is None:
-            self.answer = captured, parse(data)
-        self.queue.append((f"{status} to {request.method} from {host}", captured.flow, data))
+        return _build_message(lines, self.scenario.response_headers, body)
 
     def _on_response(self, captured: Captured, response: Message) -> None:
         """Continue as the user agent that received a response."""

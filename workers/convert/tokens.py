@@ -172,10 +172,16 @@ def parse_script_number(text: str) -> int:
 
 
 def unquote_string_literal(text: str) -> str:
-    """Remove a string literal's quotes and resolve its escape sequences."""
+    """Remove a string literal's quotes, and resolve escape sequences unless they are single."""
     if text[:1] in "\"'" and len(text) > 1:
+        if text[0] == "'":
+            return text[1:-1]
         text = text[1:-1]
-    return re.sub(r"\\([nrt\"'\\])", lambda found: _ESCAPES.get(found[1], found[1]), text)
+    return re.sub(r'\\(?:([anrt"\\\n])|x([0-9a-fA-F]{1,2})|([0-7]{2,3}))', _resolve_escape, text)
 
 
-_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t"}
+def _resolve_escape(found: re.Match[str]) -> str:
+    if found[1]:
+        return {"a": "\a", "n": "\n", "r": "\r", "t": "\t", "\n": ""}.get(found[1], found[1])
+    code = int(found[2], 16) if found[2] else int(found[3], 8)
+    return bytes([code & 0xFF]).decode("utf-8", "surrogateescape")
