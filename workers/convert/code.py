@@ -33,7 +33,7 @@ TRUE: Final = PythonExpression("True", BOOL)
 FALSE: Final = PythonExpression("False", BOOL)
 NOTHING: Final = PythonExpression("None", NONE)
 # return code of a failed lookup()
-LOOKUP_FAILURE_CODE: Final = PythonExpression("(-2 if request.is_unsupported else -1)", INT)
+LOOKUP_FAILURE_CODE: Final = PythonExpression("(-2 if request.is_method_unsupported else -1)", INT)
 # prefix of the return code expression of an SQL query
 SQL_RETURN_CODE_PREFIX: Final = "(1 if answer.rows else "
 RETURN_CODE_PATTERN: Final = re.compile(r"\((-?\d+) if ([\w.]+) else (-?\d+|\(.+\))\)")
@@ -53,9 +53,11 @@ _VALUE: Final = r'(?:"[\w.-]*"|-?\d+|None)'
 _EQUALS: Final = re.compile(rf"(.+)(?<! not) (?:==|in) ({_VALUE}|\({_VALUE}(?:, {_VALUE})+\))")
 _ONE_METHOD: Final = re.compile(r"request\.method (?:==|in) ")
 _SIDE_EFFECTS: Final = re.compile(
-    r"await |:=|missing\("
-    r"|(?<![.\w])(?!(?:applied|avp|avps|dialog_variable|uri_of|var|xavp)\()\w+\(request\b(?!\.)"
-    r"|\.(?:rate_limit|(?:join|leave)_profile|create_dialog|pop|increment|setdefault|remove|ban)\("
+    r"await |:=|missing\(|add_to_entry\(|delete_avp\("
+    r"|(?<![.\w])(?!(?:accounting_user|applied|x?avps?|credential|dialog_\w+|var"
+    r"|destination_uri|is_myself|is_nat_contact|is_first_hop|redirect_contacts)\()\w+\(request\b(?!\.)"
+    r"|\.(?:rate_limit|(?:join|leave)_profile|create_dialog|pop|increment|setdefault|remove|ban"
+    r"|save|fix_route|keep_codecs|remove_codecs|remove_routes)\("
 )
 _COMPARES: Final = re.compile(r" not in | in | is not None$| is None$|==|!=| [<>]=? ")
 

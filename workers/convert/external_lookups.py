@@ -6,247 +6,318 @@ import re
 from keyword import iskeyword
 from typing import Final
 
-from workers.convert.arguments import argument_text, literal_text, translate_argument
+from proxy.features.lookups.sql_query import encode_sql_query, encode_sql_write
+from proxy.limits.bounds import SQL_TIMEOUT_SECONDS
+from workers.convert.arguments import argument_text, translate_argument
 from workers.convert.assignments import emit_conditional_assignments, emit_variable_assignment
 from workers.convert.code import (
     ANY,
     BOOL,
-    BYTES,
+    FALSE,
     INT,
-    SQL_RETURN_CODE_PREFIX,
+    MIXED,
+    STR,
+    TRUE,
     PythonExpression,
-    as_bytes,
-    format_text_argument,
+    as_str,
     quote_python_string,
+    split_outside_brackets,
 )
-from workers.convert.grammar import Call, format_expression
+from workers.convert.grammar import (
+    AssignStatement,
+    BinaryOperation,
+    Call,
+    Variable,
+    format_expression,
+)
 from workers.convert.mappings import CALLS, RECORDS, SAFETY
 from workers.convert.scope import TranslationScope
+from workers.convert.storage import avp_stack, sql_result_key
 from workers.convert.variables import (
-    SCRIPT_VARIABLE_CLASSES,
-    build_uri_part_code,
+    is_kamailio,
+    module_parameter,
     parse_variable,
     resolved_variable_name,
-    sql_result_name,
+    script_constant_value,
+    script_variable_name,
+    split_format_string,
     translate_format_string,
+    translate_text,
     translate_variable,
 )
 
+_READS: Final = re.compile(r"\s*(?:select|with)\b", re.I)
+_WRITES: Final = re.compile(r"\s*(?:insert|update|delete|replace)\b", re.I)
+# In a statement under analysis, each variable is its number between these two characters.
+_VARIABLE: Final = re.compile("\x01(\\d+)\x02")
+_VALUE: Final = re.compile(r"""'((?:[^'\\]|''|\\.)*)'|"([^"]*\x01[^"]*)"|(\x01\d+\x02)""", re.S)
+_BEFORE_VALUE: Final = re.compile(
+    r"(?:[=<>,(|*/+-]|\b(?:r?like|ilike|regexp|and|between|limit|offset|select|when|then|else))\s*$",
+    re.I,
+)
+_SQL_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", "0": "\0", "%": "\\%", "_": "\\_"}
+_ESCAPING: Final = re.compile(r"\{(?:s\.escape\.common|sql\.val(?:\.str|\.int)?)\}\)$")
+
+
+class UnsafeStatementError(ValueError):
+    """A statement that cannot be run with bound parameters."""
+
+
+# -- SQL ------------------------------------------------------------------------------------------
+
 
 def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate an SQL call, turning values interpolated into the statement into parameters."""
-    at = 0 if _VERB.match(argument_text(scope, call)) or len(call.arguments) < 2 else 1
-    statement = argument_text(scope, call, at)
-    statement = _TRUNCATE.sub("DELETE FROM ", statement)
-    if "::" in _INTERPOLATED_VALUE.sub("", statement):
-        return scope.report_unsupported(
-            format_expression(call), "PostgreSQL's :: casts are not supported: use CAST()", RECORDS
-        )
-    if not _VERB.match(statement):
-        return scope.report_unsupported(
-            format_expression(call), "the SQL statement is built at run time", SAFETY
-        )
-    reads = _READS.match(statement)
-    if not reads and not _CHANGES.match(statement):
-        return scope.report_unsupported(
-            format_expression(call), "the statement neither reads nor changes rows", RECORDS
-        )
-    values: dict[str, str] = {}
-    made = _parameterize(scope, statement, values)
-    if made is None:
-        hole = "SQL injection risk: an identifier comes from a variable"
-        return scope.report_unsupported(format_expression(call), hole, SAFETY)
+    """Translate an SQL call; the values in its statement become bound parameters."""
+    is_sqlops = is_kamailio(scope) and call.name != "avp_db_query"  # with a connection name first
+    text, outputs = (argument_text(scope, call, is_sqlops + at) for at in (0, 1))
+    text = _assigned_statement(scope, text)
+    text = re.sub(r"(?i)^\s*truncate(?:\s+table)?\s+", "DELETE FROM ", text)
+    is_read = bool(_READS.match(text))
+    try:
+        if len(call.arguments) > is_sqlops + 2:
+            raise UnsafeStatementError("sipherd runs all statements on the [storage] databases")
+        if not is_read and not _WRITES.match(text):
+            raise UnsafeStatementError("it is not a literal SELECT, INSERT, UPDATE or DELETE")
+        statement, values = _bind_values(scope, text)
+        statement = statement if call.name == "sql_xquery" else _with_distinct_columns(statement)
+        (encode_sql_query if is_read else encode_sql_write)(statement, dict.fromkeys(values), 1)
+    except ValueError as error:
+        return scope.report_unsupported(format_expression(call), str(error), SAFETY)
     given = "".join(f", {name}={value}" for name, value in values.items())
-    asked = (
-        "await "
-        f"request.{'sql_query' if reads else 'sql_execute'}({quote_python_string(made)}{given})"
+    method = "sql_query" if is_read else "sql_execute"
+    code = (
+        f"request.{method}({quote_python_string(statement)}{given}, timeout={SQL_TIMEOUT_SECONDS})"
     )
-    results, columns = argument_text(scope, call, at + 1), _columns(made) or []
-    if len(set(columns)) < len(columns):  # result rows are keyed by column name
-        return scope.report_unsupported(
-            format_expression(call), "duplicate column name: rename one with AS", CALLS
+    if call.name == "sql_query_async" or not (is_read or scope.can_await):
+        scope.emit_line(code)
+        return TRUE
+    if not scope.can_await:
+        return scope.report_unsupported(format_expression(call), "this route cannot wait", RECORDS)
+    scope.emit_line(f"answer = await {code}")
+    if is_read:
+        _emit_outputs(scope, call, outputs)
+    # without rows, sqlops succeeds and the other modules fail
+    no_rows = f"({2 if is_sqlops else -2} if answer.ok else -1)"
+    found = 3 if is_sqlops and not outputs else 1
+    scope.rc = PythonExpression(
+        f"({found} if answer.rows else {no_rows})" if is_read else no_rows, INT
+    )
+    if is_sqlops or is_read:
+        return PythonExpression("answer.ok" if is_sqlops else "answer.rows", BOOL)
+    return FALSE
+
+
+def _assigned_statement(scope: TranslationScope, text: str) -> str:
+    """Return the SQL that the previous statement has put into the variable `text`, else `text`."""
+    last = scope.above[-1] if scope.above else None
+    if not isinstance(last, AssignStatement) or format_expression(last.target) != text:
+        return text
+    parts, value = [], last.value
+    while isinstance(value, BinaryOperation) and value.operator == "+":
+        parts, value = [value.right, *parts], value.left
+    made = ""
+    for each in (value, *parts):
+        constant = script_constant_value(scope, each)
+        if isinstance(each, Variable) and each.text != text:
+            is_text = parse_variable(each.text).base == "_s"
+            made += each.text[4:-1] if is_text else _delimited(each.text)
+        elif constant is None or last.operator != "=":
+            return text
+        else:
+            made += str(constant).replace("$", "$$")
+    return made
+
+
+def _emit_outputs(scope: TranslationScope, call: Call, outputs: str) -> None:
+    """Emit code that stores the rows of `answer` where an SQL function's last argument says."""
+    targets = [each.text for each in split_format_string(outputs) if isinstance(each, Variable)]
+    if call.name == "sql_xquery":
+        stack = avp_stack(scope, parse_variable(f"$xavp({outputs})"), ANY)
+        scope.emit_line(f"{stack}[:0] = xavp_rows(answer)")
+    elif call.name == "sql_query" and is_kamailio(scope):
+        if outputs:
+            scope.emit_line(f"request.values[{sql_result_key(outputs)}] = answer")
+    elif not targets:  # the AVPs are named by the number of their column
+        for number in re.findall(r"\$\(?avp\((?:i:)?([1-9]\d?)\)", scope.script_text):
+            targets += [f"$avp({each})" for each in range(len(targets) + 1, int(number) + 1)]
+    others = {}
+    for at, target in enumerate(targets):
+        if parse_variable(target).base == "avp" and call.name != "sql_query_one":
+            emit_push_column(scope, target, at, keeps_empty=call.name == "sql_pvquery")
+        else:
+            others[target] = PythonExpression(f"cell(answer, 0, {at})", ANY)
+    emit_conditional_assignments(scope, PythonExpression("answer.rows"), others)
+
+
+def emit_push_column(scope: TranslationScope, avp: str, at: int, keeps_empty: bool = False) -> None:
+    """Emit code that adds a column of `answer` to an AVP, with the first row on top."""
+    named = parse_variable(avp)
+    if "$" in script_variable_name(named):
+        scope.emit_side_effects(scope.report_unsupported(avp, "the name is computed at run time"))
+        return
+    values = f'if_null(each, "<null>") for each in column(answer, {at})'
+    if is_kamailio(scope):
+        test = "is not None" if keeps_empty else 'not in (None, "")'
+        values = f"each for each in column(answer, {at}) if each {test}"
+    scope.emit_line(f"{avp_stack(scope, named, MIXED)}[:0] = [{values}]")
+
+
+def _bind_values(scope: TranslationScope, text: str) -> tuple[str, dict[str, str]]:
+    """Replace a statement's strings and variables with `:name`; return it and their code."""
+    parts = list(split_format_string(text))
+    masked = "".join(
+        each if isinstance(each, str) else f"\x01{at}\x02" for at, each in enumerate(parts)
+    )
+    variables = {str(at): each.text for at, each in enumerate(parts) if isinstance(each, Variable)}
+    values: dict[str, str] = {}
+
+    def bind(found: re.Match[str]) -> str:
+        before, after = masked[: found.start()], masked[found.end() :]
+        is_list = (
+            found[3]
+            and re.search(r"(?i)\b(?:in|values)\s*\(\s*$", before)
+            and after.strip()[:1] == ")"
         )
-    # with no rows, Kamailio's sqlops succeeds and the other modules fail
-    if reads and (results or not at):
-        scope.rc = PythonExpression(
-            f"{SQL_RETURN_CODE_PREFIX}({2 if at else -2} if answer.ok else -1))", INT
-        )
-    if results and not results.startswith(("$", "(")):  # a named result set, as in Kamailio
-        scope.emit_line(f"answer = {asked}")
-        scope.write_variable(sql_result_name(results), PythonExpression("answer", ANY))
-        key, names = f"columns of {results}", " ".join(columns)
-        scope.constants[key] = names if scope.constants.get(key, names) == names else ""
-        return PythonExpression("answer.ok", BOOL)
-    scope.emit_line(f"answer = {asked}")
-    cells = {}
-    for number, target in enumerate(re.findall(r"\$\w+(?:\([^)]*\))?", results)):
-        text = f"cell_of(answer, 0, {number})"
-        if number < len(columns):
-            text = f'(answer.first.get({quote_python_string(columns[number])}) or b"")'
-        cells[target] = PythonExpression(text, BYTES)
-    if any(_may_have_value(scope, target) for target in cells):
-        emit_conditional_assignments(scope, "answer.rows", cells)
-    else:
-        for target, cell in cells.items():
-            emit_variable_assignment(scope, target, cell)
-    return PythonExpression("answer.ok" if at else "answer.rows", BOOL)
-
-
-def _may_have_value(scope: TranslationScope, target: str) -> bool:
-    """Return True if a script variable may already be set before an SQL query assigns to it.
-
-    The generated code must then keep the old value when the query returns no rows.
-    """
-    named = parse_variable(target)
-    name = resolved_variable_name(scope, named)
-    if named.base not in SCRIPT_VARIABLE_CLASSES or scope.get_variable_usage(name).writing_routes:
-        return True
-    kept = scope.previous_variables.get(name)
-    return bool(kept and kept.writing_routes - {scope.function.name})
-
-
-_READS: Final = re.compile(r"\s*(?:select|with)\b", re.IGNORECASE)
-_CHANGES: Final = re.compile(r"\s*(?:insert|update|delete|replace)\b", re.IGNORECASE)
-_TRUNCATE: Final = re.compile(r"^\s*truncate(?:\s+table)?\s+", re.IGNORECASE)
-_VERB: Final = re.compile(
-    r"\s*(?:select|with|insert|update|delete|replace|call|truncate|create|drop|set|begin)\b", re.I
-)
-
-
-_INTERPOLATED_VALUE: Final = re.compile(
-    r"'((?:[^']|'')*)'|(\$\((?:[^()]|\([^()]*\))*\)|\$\w+(?:\([^()]*\))?)"
-)
-
-
-def _parameterize(scope: TranslationScope, statement: str, values: dict[str, str]) -> str | None:
-    """Replace strings and variables in a statement with `:name` parameters, added to `values`.
-
-    Returns None if a variable is used as something other than a value, such as a table name.
-    """
-    out, at = "", 0
-    for found in _INTERPOLATED_VALUE.finditer(statement):
-        before = statement[at : found.start()]
-        if found[2] and not re.search(
-            r"(?:[=<>,(+-]|\b(?:like|in|and|limit|values|between))\s*$", before, re.I
-        ):
-            return None
-        value = found[1].replace("''", "'") if found[1] is not None else found[2]
-        value = re.sub(r"\{(?:s\.escape\.common|sql\.val(?:\.str)?)\}", "", value)
-        code = translate_format_string(scope, value)
-        name = re.sub(r"\W+", "_", value, flags=re.ASCII).strip("_").lower() or "text"
-        name = re.sub(r"^(?:avp|var)_", "", name)
-        name = _NAMES.get(name, name if not name[0].isdigit() else f"value_{name}")[:30]
+        if not _BEFORE_VALUE.search(before) or is_list or re.match("[\\w.'\x01]", after):
+            raise UnsafeStatementError(
+                "a variable or string is part of the SQL syntax, not a value"
+            )
+        if found[3]:
+            code = _unquoted_value(scope, variables[found[3][1:-1]])
+        else:
+            inner = re.sub(r"''|\\(.)", _unescape, found[1] or found[2] or "", flags=re.S)
+            inner = _VARIABLE.sub(lambda at: _delimited(variables[at[1]]), inner.replace("$", "$$"))
+            code = translate_text(scope, inner).text
+        column = re.search(r"([A-Za-z]\w*)\W*(?:\b(?i:like)\s*|[=<>]\s*)$", before)
+        name = column[1].lower() if column else "value"
         while (
             name in ("self", "timeout", "statement")
             or iskeyword(name)
-            or (name in values and values[name] != code.text)
+            or values.get(name, code) != code
         ):
             name = f"{name}_{len(values) + 1}"
-        values[name] = code.text
-        out += f"{before}:{name}"
-        at = found.end()
-    return re.sub(r"\s+", " ", out + statement[at:]).strip().rstrip(";")
+        values[name] = code
+        return f":{name}"
+
+    return re.sub(r"\s+", " ", _VALUE.sub(bind, masked)).strip(" ;"), values
 
 
-_NAMES: Final = {
-    "fu": "caller",
-    "ru": "number",
-    "tu": "called",
-    "si": "source",
-    "td": "domain",
-    "fd": "domain",
-}
+def _unescape(found: re.Match[str]) -> str:
+    return _SQL_ESCAPES.get(found[1], found[1]) if found[1] else "'"
 
 
-# Only plain lower-case names: databases differ in how they name expressions and fold case.
-_COLUMN: Final = re.compile(r"(?:.*\s(?i:as)\s+|[\w.`\"]*\.)?[`\"]?([a-z_][a-z0-9_]*)[`\"]?")
+def _delimited(variable: str) -> str:
+    """Return a variable as `$(name)`, without the escaping that a bound value does not need."""
+    return _ESCAPING.sub(")", variable) if variable[1] == "(" else f"$({variable[1:]})"
 
 
-def _columns(statement: str) -> list[str] | None:
-    """Return the column names of a SELECT, or None if they cannot be determined."""
-    found = re.match(r"select\s+(?:distinct\s+)?(.*?)\s+from\b", statement, re.I)
-    if not found:
-        return None
-    names = []
-    for part in re.split(r",(?![^(]*\))", found[1]):
-        name = _COLUMN.fullmatch(part.strip())
-        if not name:
-            return None
-        names.append(name[1])
-    return names
+def _unquoted_value(scope: TranslationScope, variable: str) -> str:
+    """Return the code for a variable outside quotes: a number, unless `{sql.val}` quotes it."""
+    code, last = translate_variable(scope, _delimited(variable)), variable.rpartition("{")[2]
+    if last.startswith("sql.val"):
+        default = {"sql.val.str})": '""', "sql.val.int})": "0"}.get(last)
+        return f"if_null({code.text}, {default})" if default else code.text
+    return code.text if code.kind == INT else f"sql_number({code.text})"
 
 
-def convert_does_uri_exist(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `db_does_uri_exist()` and `is_subscriber()` into a subscriber table query."""
-    scope.emit_line(
-        'answer = await request.sql_query("SELECT username FROM subscriber WHERE username = :name",'
-        f" name={_user_of(scope, argument_text(scope, call))})"
-    )
-    return PythonExpression("answer.rows", BOOL)
+def _with_distinct_columns(statement: str) -> str:
+    """Name the columns of a SELECT that might share a name, because a row is a dict."""
+    if not re.match(r"(?i)select\b", statement):
+        return statement
+    head, *rest = split_outside_brackets(statement, (" FROM ", " from ", " From "))
+    columns = split_outside_brackets(head, (",",))
+    if any(each.endswith("*") for each in columns) and re.search(r"(?i)\bjoin\b", statement):
+        raise UnsafeStatementError("list the columns: those of joined tables may share a name")
+    names = [re.split(r"[\s.,]", each)[-1].lower() for each in columns]
+    for at, each in enumerate(columns if columns[1:] else ()):
+        if each.endswith(")") or names[at] in names[:at]:
+            columns[at] = re.sub(r"(?i) as \w+$", "", each) + f" AS column_{at}"
+    return "".join([*columns, *rest])
 
 
-def convert_is_user_in(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `db_is_user_in("From", "int")` into a query of the `grp` table."""
-    group = format_text_argument(as_bytes(translate_argument(scope, call.arguments[1])))
-    scope.emit_line(
-        "answer = await request.sql_query("
-        '"SELECT username FROM grp WHERE username = :name AND grp = :wanted",'
-        f" name={_user_of(scope, argument_text(scope, call))}, wanted={group})"
-    )
-    return PythonExpression("answer.rows", BOOL)
-
-
-def _user_of(scope: TranslationScope, which: str) -> str:
-    """Return the Python code for the username that a script argument selects.
-
-    `which` is the name of a part of the request ("from", "to", "credentials" or "request-uri"), or
-    a URI whose user part is taken.
-    """
-    known = {"from": "$fU", "to": "$tU", "credentials": "$au", "request-uri": "$rU", "": "$rU"}
-    known |= {"$ru": "$rU", "$fu": "$fU", "$tu": "$tU"}
-    if which.lower() in known:
-        return translate_variable(scope, known[which.lower()]).text
-    return build_uri_part_code(as_bytes(translate_format_string(scope, which)).text, "user").text
-
-
-def convert_http_request(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `rest_get()`, `rest_post()` and `http_client_query()` into HTTP lookups."""
-    if call.name == "http_async_query":
-        return scope.report_unsupported(
-            format_expression(call), "use await request.http_get(url) and continue after it", CALLS
-        )
-    url = format_text_argument(as_bytes(translate_argument(scope, call.arguments[0])))
-    rest = call.arguments[1:]
-    sent, kind = [], ""
-    if call.name == "rest_post":
-        sent, rest, kind = rest[:1], rest[2:], argument_text(scope, call, 2)
-    elif call.name.startswith("http"):  # url, body, headers, result
-        lines = argument_text(scope, call, 2) if len(rest) > 2 else ""
-        if found := re.fullmatch(r"content-type:\s*([^\s\\]+)(?:\\r\\n|\s)*", lines, re.I):
-            kind = found[1]
-        elif lines:
-            scope.add_report_note(
-                f"{format_expression(call)}: custom HTTP headers are not sent", CALLS
-            )
-        sent, rest = rest[:-1][:1], rest[-1:]
-        if "post" not in call.name and not argument_text(scope, call, 1):
-            sent = []
-    if sent:
-        given = [url, format_text_argument(as_bytes(translate_argument(scope, sent[0])))]
-        if kind != "application/json":
-            said = translate_format_string(scope, kind or "application/x-www-form-urlencoded")
-            given.append(f"content_type={format_text_argument(as_bytes(said))}")
-        scope.emit_line(f"answer = await request.http_post({', '.join(given)})")
+def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `does_uri_exist()` and `is_user_in()` into a query."""
+    which, second = argument_text(scope, call), argument_text(scope, call, 1)
+    is_group = call.name.endswith("user_in")
+    module = "group" if is_group else "auth_db" if len(call.arguments) > 1 else "uri_db"
+    table = module_parameter(scope, "group.table", "grp") if is_group else second or "subscriber"
+    if not scope.can_await or not re.fullmatch(r"\w+", table) or len(call.arguments) > 2:
+        return scope.report_unsupported(format_expression(call), "use request.sql_query()", CALLS)
+    uri = {"from": "$fu", "to": "$tu", "request-uri": "$ru", "": "$ru"}.get(which.lower(), which)
+    if which.lower() == "credentials":
+        user, domain = (translate_variable(scope, each).text for each in ("$au", "$ar"))
     else:
-        scope.emit_line(f"answer = await request.http_get({url})")
-    targets = [literal_text(scope, each) for each in rest]
-    if targets and targets[0].startswith("$"):
-        emit_variable_assignment(scope, targets[0], PythonExpression("answer.body", BYTES))
-    if call.name.startswith("rest") and len(targets) > 2:
-        emit_variable_assignment(scope, targets[2], PythonExpression("answer.status", INT))
-    scope.rc = (
-        PythonExpression("answer.status", INT)
-        if not call.name.startswith("rest")
-        else PythonExpression("(1 if answer.status else -1)", INT)
+        text = as_str(translate_format_string(scope, uri)).text
+        user, domain = (f'uri_part({text}, "{each}")' for each in ("user", "host"))
+    values = {"username": user}
+    uses_domain = (
+        module_parameter(scope, f"{each}.use_domain", "0") for each in (module, module[:-3])
     )
+    if any(each.lower() not in ("0", "no") for each in uses_domain):
+        values["domain"] = domain
+    if is_group:
+        values["grp"] = as_str(translate_argument(scope, call.arguments[1])).text
+    tests = " AND ".join(f"{name} = :{name}" for name in values)
+    given = ", ".join(f"{name}={value}" for name, value in values.items())
+    query = f'await request.sql_query("SELECT username FROM {table} WHERE {tests}", {given})'
+    return PythonExpression(f"({query}).rows", BOOL)
+
+
+# -- HTTP -----------------------------------------------------------------------------------------
+
+
+def _emit_http_request(
+    scope: TranslationScope, call: Call, body: str, content_type: str, timeout: str
+) -> None:
+    """Emit a GET, or a POST if `body` is not empty; its result is `answer`."""
+    url = as_str(translate_argument(scope, call.arguments[0])).text
+    if not body:
+        scope.emit_line(f"answer = await request.http_get({url}, timeout={timeout})")
+        return
+    kind = translate_text(scope, content_type or "application/x-www-form-urlencoded").text
+    sent = as_str(translate_format_string(scope, body)).text
+    options = f"timeout={timeout}, content_type={kind}"
+    scope.emit_line(f"answer = await request.http_post({url}, {sent}, {options})")
+
+
+def convert_http_client_query(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate Kamailio's `http_client_query(url, [body, [headers,]] result)`."""
+    _, *options, result = (
+        argument_text(scope, call, at) for at in range(max(len(call.arguments), 2))
+    )
+    body, headers = [*options, "", ""][:2]
+    content_type = re.fullmatch(r"(?i)(?:content-type:\s*([^\r\n]+?))?\s*", headers)
+    if not content_type or not scope.can_await or (body and call.name == "http_client_get"):
+        why = "a policy cannot send custom HTTP headers, nor wait in this route"
+        return scope.report_unsupported(format_expression(call), why, CALLS)
+    timeout = module_parameter(scope, "http_client.connection_timeout", "4")
+    _emit_http_request(scope, call, body, content_type[1], timeout)
+    text = 'decode(answer.body if answer.status < 500 else b"")'
+    if module_parameter(scope, "http_client.query_result", "1") != "0":
+        text += '.partition("\\n")[0]'
+    emit_variable_assignment(scope, result, PythonExpression(text, STR))
+    # without a response, http_client returns curl's error code, which is true in a condition
+    is_legacy = call.name == "http_query"
+    scope.rc = PythonExpression(f"(answer.status or {-1 if is_legacy else 7})", INT)
+    return PythonExpression("answer.status", BOOL) if is_legacy else TRUE
+
+
+def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate OpenSIPS' `rest_get(url, body, type, status)` and `rest_post()`."""
+    given = [argument_text(scope, call, at) for at in range(1, 6)]
+    body, content_type, result, result_type, status = (
+        given if call.name == "rest_post" else ["", "", *given[:3]]
+    )
+    if not scope.can_await or (call.name == "rest_post" and not body):
+        return scope.report_unsupported(format_expression(call), "use request.http_post()", CALLS)
+    timeout = module_parameter(scope, "rest_client.curl_timeout", "20")
+    _emit_http_request(scope, call, body, content_type, timeout)
+    if status:
+        emit_variable_assignment(scope, status, PythonExpression("answer.status", INT))
+    outputs = {result: PythonExpression("decode(answer.body).strip()", STR)}
+    if result_type and scope.is_variable_read(
+        resolved_variable_name(scope, parse_variable(result_type))
+    ):
+        outputs[result_type] = scope.report_unsupported(result_type, "a result has no content type")
+    emit_conditional_assignments(scope, PythonExpression("answer.status"), outputs)
     return PythonExpression("answer.status", BOOL)

@@ -3,26 +3,32 @@
 from __future__ import annotations
 
 import re
+import warnings
 
 from workers.convert.code import (
+    ATOM,
     BOOL,
     COMPARED,
     FALSE,
-    TEXT,
+    NULLABLE,
+    OPTIONAL,
+    STR,
     TRUE,
     PythonExpression,
-    as_bytes,
+    as_str,
+    constant_value,
+    is_unsupported,
     logical_or,
     quote_python_string,
     regex_literal,
 )
 from workers.convert.failover import statuses_matching_regex
 from workers.convert.flow_state import METHODS
-from workers.convert.grammar import Expression, Literal
+from workers.convert.grammar import Expression
 from workers.convert.mappings import CALLS
 from workers.convert.scope import REPLY, TranslationScope
-from workers.convert.tokens import unquote_string_literal
-from workers.convert.variables import posix_to_python_regex
+from workers.convert.value_helpers import python_regex
+from workers.convert.variables import is_kamailio, script_constant_value
 
 
 def build_method_test(scope: TranslationScope, asked: set[str]) -> PythonExpression:
@@ -52,47 +58,44 @@ def _one_of(name: str, values: list[str], equals: str, among: str) -> PythonExpr
 
 
 def translate_regex_match(
-    scope: TranslationScope, left: PythonExpression, right: Expression, by_lines: bool = False
+    scope: TranslationScope, left: PythonExpression, right: Expression
 ) -> PythonExpression:
-    """Translate the script's regular expression match `left =~ "pattern"` into Python.
+    """Translate `left =~ right`: a POSIX extended regular expression that ignores case."""
+    pattern = translate_pattern(scope, scope.translate_as_value(right))
+    if is_unsupported(pattern) or is_unsupported(left):
+        return left if is_unsupported(left) else pattern
+    source = script_constant_value(scope, right)
+    if left.text.endswith(".status") and isinstance(source, str):
+        return build_status_test(scope, left.text, source)
+    if prefix := re.fullmatch(r"\^((?:[0-9#_-]|\\[+*.])+)", constant_value(pattern) or ""):
+        head = quote_python_string(prefix[1].replace("\\", ""))
+        return PythonExpression(f"{as_str(left).as_operand(ATOM)}.startswith({head})", BOOL)
+    text = as_str(left).text
+    if not is_kamailio(scope) and left.kind in NULLABLE:  # there, null matches no pattern
+        text = left.text if left.kind == OPTIONAL else f"transform({left.text}, str)"
+    return PythonExpression(f"matches({text}, {pattern.text})", BOOL)
 
-    The match is case-insensitive, as it is in both OpenSIPS and Kamailio.
-    """
-    if not isinstance(right, Literal):
-        pattern = as_bytes(scope.translate_as_value(right)).text
-        return PythonExpression(
-            f"re.search({pattern}, {as_bytes(left).text}, re.I{' | re.M' * by_lines})", BOOL
+
+def translate_pattern(scope: TranslationScope, pattern: PythonExpression) -> PythonExpression:
+    """Convert a POSIX extended regular expression, if possible now and otherwise at run time."""
+    source = constant_value(as_str(pattern))
+    if source is None:
+        return PythonExpression(f"python_regex({as_str(pattern).text})", STR)
+    if re.search(r"(?<!\\)(?:\\\\)*\\d", source):
+        scope.add_report_note(
+            f"{source}: \\d is the letter d, as in the original, not a digit", CALLS
         )
-    text = posix_to_python_regex(unquote_string_literal(scope.defined.get(right.text, right.text)))
+    return checked_pattern(scope, python_regex(source))
+
+
+def checked_pattern(scope: TranslationScope, pattern: str) -> PythonExpression:
+    """Return a Python regular expression as a literal, or report it if it is invalid."""
     try:
-        re.compile(text)
-    except re.error:
-        return scope.report_unsupported(f"=~ {text}", "Python's `re` cannot compile this pattern")
-    if left.text.endswith(".status"):
-        return build_status_test(scope, left.text, text)
-    flags = ", re.I" if re.search("[A-Za-z]", re.sub(r"\\.|\[[^]]*\]", "", text)) else ""
-    if re.search(r"\[[^]]*[A-Za-z]", text):
-        flags = ", re.I"
-    if flags and scope.calling == "pcre_match" and "(?i)" not in text:
-        scope.add_report_note(
-            f"=~ {text}: case-insensitive here, unlike without pcre_caseless", CALLS
-        )
-    if re.search(r"(?<!\\)(?:\\\\)*\\d", text) and "pcre" not in scope.calling:
-        scope.add_report_note(
-            f"=~ {text}: \\d never matched in the original; here it matches a digit", CALLS
-        )
-    if by_lines and re.search(r"(?<!\[)\^|\$", text):  # anchors apply to each line of the message
-        return PythonExpression(f"re.search({regex_literal(text)}, {left.text}, re.I | re.M)", BOOL)
-    plain = re.fullmatch(r"\^((?:[0-9#_-]|\\[+*])+)", text)
-    value = as_bytes(left)
-    if left.kind == TEXT and "UDP" not in left.text and re.fullmatch(r"[a-z]+", text):
-        return PythonExpression(f'"{text}" in {left.text}', BOOL, COMPARED)
-    if plain:
-        head = plain[1].replace("\\", "")
-        return PythonExpression(
-            f"{value.as_operand(9)}.startswith({quote_python_string(head.encode())})", BOOL
-        )
-    return PythonExpression(f"re.search({regex_literal(text)}, {value.text}{flags})", BOOL)
+        with warnings.catch_warnings(action="error"):
+            re.compile(pattern)
+    except (re.error, Warning):
+        return scope.report_unsupported(pattern, "Python's `re` cannot compile this pattern")
+    return PythonExpression(regex_literal(pattern), STR)
 
 
 def build_status_test(scope: TranslationScope, name: str, pattern: str) -> PythonExpression:

@@ -1,152 +1,119 @@
-"""Translates `$sht(name=>key)` and `cache_store` into tables shared by all workers."""
+"""Translates `$sht(name=>key)`, `$shv(name)` and `cache_store()` into shared tables."""
 
 from __future__ import annotations
 
 import re
+from typing import NamedTuple
 
-from workers.convert.arguments import argument_text
-from workers.convert.arguments import translate_argument as said_by
-from workers.convert.assignments import emit_variable_assignment
 from workers.convert.code import (
     ANY,
-    ATOM,
     BOOL,
-    COMPARED,
     INT,
+    MIXED,
     NONE,
-    NOTHING,
-    TRUE,
+    NULLABLE,
     PythonExpression,
-    as_bytes,
     as_int,
-    format_text_argument,
+    is_unsupported,
     quote_python_string,
 )
-from workers.convert.grammar import Call, format_expression
-from workers.convert.mappings import CALLS, split_words
+from workers.convert.mappings import CALLS
 from workers.convert.scope import TranslationScope
-from workers.convert.variables import translate_format_string
-
-# Tables of banned sources. They become [flood] bans, which drop traffic before the policy sees it.
-BAN_TABLES = frozenset(split_words("ipban dlgban banned"))
-
-
-def _table(scope: TranslationScope, text: str) -> tuple[str, str]:
-    """Translate the `name=>key` argument of `$sht()` into Python code for the table and the key.
-
-    The first result looks like `request.table("name")`.
-    """
-    name, _, key = text.partition("=>")
-    code = format_text_argument(as_bytes(translate_format_string(scope, key.strip().strip("\"'"))))
-    plain = re.sub(r"\W+", "_", name.strip().strip("\"'"))
-    return f"request.table({quote_python_string(plain)})", code
+from workers.convert.storage import initial_parameter_value
+from workers.convert.variables import (
+    ParsedVariable,
+    is_kamailio,
+    module_parameter,
+    translate_text,
+)
 
 
-def _is_ban(scope: TranslationScope, name: str) -> bool:
-    """Return True if the script uses this hash table only as a list of banned addresses.
+class _Entry(NamedTuple):
+    """The Python code for a table and for one of its keys, with the table's options."""
 
-    A table whose values the script uses does not count, and is converted into an ordinary shared
-    table.
-    """
-    return name in BAN_TABLES and f"counts {name}" not in scope.constants
-
-
-def tables_with_used_values(text: str) -> list[str]:
-    """Return the tables whose values the script uses, beyond testing whether a key exists."""
-    entry = r"\$sht\(\s*(\w+)\s*=>(?:[^()]|\([^()]*\))*\)"
-    return re.findall(entry + r"\s*(?!\s|:?=[^=]|[!=]=\s*\$null)", text, re.IGNORECASE)
+    table: str
+    key: str
+    initial: str  # the value of a missing key; "" for null
+    seconds: int
+    restarts_expiry: bool
 
 
-def translate_table_read(scope: TranslationScope, base: str, argument: str) -> PythonExpression:
-    """Translate a read of `$sht(name=>key)`, `$shtinc(...)` or `$shtdec(...)`."""
-    name, arrow, _ = argument.partition("=>")
-    name = name.strip()
-    if not arrow:
-        return scope.report_unsupported(
-            f"${base}({argument})", "the table or key could not be determined", CALLS
-        )
-    if base == "shtcn":
-        return scope.report_unsupported(
-            f"$shtcn({argument})", "a policy cannot count the records of a table", CALLS
-        )
-    if _is_ban(scope, name):
-        return NOTHING
-    table, key = _table(scope, argument)
-    if base in ("shtinc", "shtdec"):
-        if scope.constants.get(f"{name} begins with") != "0":
-            text = f"${base}({name}=>...): a missing key starts at 0 instead of staying null"
-            scope.add_report_note(text, CALLS)
+def policy_table_name(name: str) -> str:
+    """Return the name of the `[tables.NAME]` section for a table of the script."""
+    return re.sub(r"[^\w-]+", "_", name.strip(), flags=re.ASCII)[:32]
+
+
+def build_table(scope: TranslationScope, name: str, seconds: int) -> str:
+    """Return the code for a table whose entries expire after `seconds`; never, if it is 0."""
+    name = policy_table_name(name)
+    scope.constants[f"[tables.{name}] seconds"] = str(seconds)
+    return f"request.table({quote_python_string(name)})"
+
+
+def _entry(scope: TranslationScope, named: ParsedVariable) -> _Entry | None:
+    """Translate `name=>key`; return None if the script defines no such table."""
+    if named.base == "shv":
+        module = "pv" if is_kamailio(scope) else "cfgutils"
+        initial = initial_parameter_value(scope, f"{module}.shvset", named.argument).text
+        key = quote_python_string(named.argument)
+        return _Entry(build_table(scope, "shared_variables", 0), key, initial, 0, False)
+    name, arrow, key = named.argument.partition("=>")
+    definitions = module_parameter(scope, "htable.htable")
+    found = re.search(rf"(?m)^\s*{re.escape(name.strip())}\s*=>(.*)", definitions)
+    if not found or not arrow:
+        return None
+    options = {
+        key: int(value) for key, value in re.findall(r"(\w+)\s*=\s*(-?\d+)", found[1].lower())
+    }
+    seconds = options.get("autoexpire", 0)
+    return _Entry(
+        build_table(scope, name, seconds),
+        translate_text(scope, key.lstrip()).text,
+        str(options.get("initval", "")),
+        seconds,
+        bool(seconds and options.get("updateexpire", 1)),
+    )
+
+
+def _report_undefined(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+    return scope.report_unsupported(f"${named.base}({named.argument})", "no modparam defines it")
+
+
+def read_table_entry(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+    """Translate a read of `$sht()`, `$shv()`, `$shtinc()` or `$shtdec()`."""
+    entry = _entry(scope, named)
+    if entry is None:
+        return _report_undefined(scope, named)
+    if named.base in ("sht", "shv"):
+        default = entry.initial and f", {entry.initial}"
         return PythonExpression(
-            f"{table}.increment({key}{'' if base == 'shtinc' else ', -1'})", INT
+            f"{entry.table}.get({entry.key}{default})", MIXED if default else ANY
         )
-    first = scope.constants.get(f"{name} begins with", "")
-    return PythonExpression(f"{table}.get({key}{first and f', {first}'})", ANY)
+    by = 1 if named.base == "shtinc" else -1
+    expiry = f", seconds={entry.seconds}" if entry.restarts_expiry else ""
+    if entry.initial == "0":
+        return PythonExpression(f"{entry.table}.increment({entry.key}, {by}{expiry})", INT)
+    arguments = f"{entry.table}, {entry.key}, {by}, {entry.initial or None}{expiry}"
+    return PythonExpression(f"add_to_entry({arguments})", ANY)
 
 
-def translate_table_write(scope: TranslationScope, argument: str, code: PythonExpression) -> None:
-    """Translate the hash table assignment `$sht(name=>key) = value` into a shared table write.
-
-    An assignment that adds a number to the entry's old value becomes one atomic increment.
-    """
-    name = argument.partition("=>")[0].strip()
-    table, key = _table(scope, argument)
-    if _is_ban(scope, name):
-        life = scope.constants.get(f"seconds of {name}", "") or "300"
-        if code.kind != NONE:
-            scope.emit_line(f"request.ban({key}, seconds={life})")
+def write_table_entry(
+    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+) -> None:
+    """Translate an assignment to `$sht()`, `$shv()` or `$shtex()`; null removes the entry."""
+    entry = _entry(scope, named)
+    if entry is None or is_unsupported(code):
+        scope.emit_side_effects(code if entry else _report_undefined(scope, named))
         return
-    added = re.fullmatch(r"number_of\((.*?)(?:, 0)?\)\) ([+-]) (\d+)", code.text)
-    if code.kind == NONE:
-        scope.emit_line(f"{table}.remove({key})")
-    elif added and added[1] == f"{table}.get({key}":
-        by = added[3] if added[2] == "+" else f"-{added[3]}"
-        scope.emit_line(f"{table}.increment({key}{'' if by == '1' else f', {by}'})")
+    code = as_int(code) if code.kind == BOOL else code
+    if named.base == "shtex":
+        value, seconds = f"{entry.table}.get({entry.key})", as_int(code).text
+        scope.emit_line(f"set_entry({entry.table}, {entry.key}, {value}, {seconds})")
+    elif code.kind == NONE:
+        scope.emit_line(f"{entry.table}.remove({entry.key})")
+    elif code.kind in NULLABLE:
+        scope.emit_line(f"set_entry({entry.table}, {entry.key}, {code.text})")
     else:
-        value = code.text if code.kind == INT else format_text_argument(as_bytes(code))
-        scope.emit_line(f"{table}.set({key}, {value})")
-
-
-def convert_sht_rm(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `sht_rm("name", "key")` into the removal of a table entry."""
-    text = "=>".join(argument_text(scope, call, at) for at in range(len(call.arguments)))
-    table, key = _table(scope, text)
-    scope.emit_line(f"{table}.remove({key})")
-    return TRUE
-
-
-def convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `cache_store("local", "key", "value", 60)` and the other cache functions."""
-    engine = argument_text(scope, call)
-    if not engine.startswith("local"):
-        return scope.report_unsupported(
-            format_expression(call), "an external cache that other programs may share", CALLS
-        )
-    table = f"request.table({quote_python_string(re.sub(r'[^a-zA-Z0-9]+', '_', engine))})"
-    key = format_text_argument(as_bytes(said_by(scope, call.arguments[1])))
-    if call.name == "cache_remove":
-        scope.emit_line(f"{table}.remove({key})")
-    elif call.name in ("cache_fetch", "cache_counter_fetch"):
-        emit_variable_assignment(
-            scope, argument_text(scope, call, 2), PythonExpression(f"{table}.get({key})", ANY)
-        )
-        return PythonExpression(f"{table}.get({key}) is not None", BOOL, COMPARED)
-    elif call.name in ("cache_add", "cache_sub"):
-        by = as_int(said_by(scope, call.arguments[2]))
-        step = f"-{by.as_operand(ATOM)}" if call.name == "cache_sub" else by.text
-        counted = f"{table}.increment({key}, {step})"
-        if (life := argument_text(scope, call, 3)) not in ("", "0"):
-            told = f"the counter expires after its table's `seconds`, not after {life} s"
-            scope.add_report_note(f"{call.name}(): {told}", CALLS)
-        if len(call.arguments) > 4:
-            emit_variable_assignment(
-                scope, argument_text(scope, call, 4), PythonExpression(counted, INT)
-            )
-        else:
-            scope.emit_line(counted)
-    else:
-        value = said_by(scope, call.arguments[2])
-        said = value.text if value.kind == INT else format_text_argument(as_bytes(value))
-        if argument_text(scope, call, 3):
-            said += f", seconds={as_int(said_by(scope, call.arguments[3])).text}"
-        scope.emit_line(f"{table}.set({key}, {said})")
-    return TRUE
+        scope.emit_line(f"{entry.table}.set({entry.key}, {code.text})")
+    if entry.seconds and not entry.restarts_expiry and code.kind != NONE:
+        scope.add_report_note("updateexpire=0: here, an assignment restarts the expiry", CALLS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 from workers.convert.grammar import (
@@ -11,7 +12,19 @@ from workers.convert.grammar import (
     JumpStatement,
     Statement,
     SwitchStatement,
+    format_expression,
+    has_call,
 )
+
+
+class CaseTest(BinaryOperation):
+    """The comparison of a `switch` value with a label, whose type decides how they are compared."""
+
+
+def is_volatile(value: Expression) -> bool:
+    """Return True if evaluating an expression twice may give two results."""
+    changing = r"\$\(?(?:sht|shv|RANDOM|T[sSV]|time|uuid)"
+    return has_call(value) or bool(re.search(changing, format_expression(value)))
 
 
 def switch_to_if_chain(statement: SwitchStatement, value: Expression) -> list[Statement]:
@@ -26,7 +39,7 @@ def switch_to_if_chain(statement: SwitchStatement, value: Expression) -> list[St
         for label in labels:
             assert label is not None
             is_asked = isinstance(label, BinaryOperation) and label.operator == "=~"
-            one = label if is_asked else BinaryOperation("==", value, label)
+            one = label if is_asked else CaseTest("==", value, label)
             test = one if test is None else BinaryOperation("||", test, one)
         assert test is not None
         first = body[0].first_line if body else statement.first_line

@@ -19,13 +19,14 @@ if TYPE_CHECKING:
 
 # fmt: off
 __all__ = [
-    "accounting_user", "add_to_entry", "applied", "avp", "avps", "cell", "column", "compare",
-    "credential", "decode", "dialog_state", "dialog_variable", "encode", "equals", "escape",
-    "field_at", "fill", "from_base64", "if_null", "index_of", "is_within", "item", "json_field",
-    "matches", "name_addr", "number_of", "param_value", "params_of", "plus", "push_avp",
-    "python_regex", "quotient", "remainder", "set_dialog_variable", "set_var", "set_xavp",
-    "sql_number", "substitute", "substring", "text_of", "to_int", "transform", "uri_part", "var",
-    "worker_variables", "xavp",
+    "accounting_user", "add_to_entry", "applied", "avp", "avps", "cache_value", "cell", "column",
+    "compare", "credential", "decode", "delete_avp", "dialog_state", "dialog_variable", "encode",
+    "equals", "escape", "field_at", "fill", "from_base64", "ha1_password", "if_null", "index_of",
+    "is_within", "item", "json_field", "matches", "name_addr", "non_null", "number_of",
+    "param_value", "params_of", "plus", "push_avp", "python_regex", "quotient", "remainder",
+    "set_dialog_variable", "set_entry", "set_var", "set_xavp", "sql_number", "substitute",
+    "substring", "text_of", "to_int", "transform", "transport_suffix", "uri_param", "uri_part",
+    "var", "worker_variables", "xavp", "xavp_rows",
 ]
 # fmt: on
 
@@ -98,6 +99,11 @@ def remainder(number: int, by: int) -> int:
     return number - by * quotient(number, by) if by else 0
 
 
+def non_null(value: Any) -> list[Any]:
+    """Return a list with the value; an empty list for null."""
+    return [] if value is None else [value]
+
+
 def item(values: list[Any], index: int = 0) -> Any:
     """Return a list's item; null if the index is out of range."""
     return values[index] if -len(values) <= index < len(values) else None
@@ -112,7 +118,7 @@ def worker_variables() -> dict[str, Any]:
     return {}
 
 
-def var(request: sipherd.Request, name: str, initial: int | None = None) -> Any:
+def var(request: sipherd.Request, name: str, initial: Any = None) -> Any:
     """$var(name). Until this request sets it, it has the value from an earlier request."""
     return request.values.get(name, worker_variables().get(name, initial))
 
@@ -139,6 +145,13 @@ def push_avp(request: sipherd.Request, name: str, value: Any) -> None:
         del avps(request, name)[:1]
     else:
         avps(request, name).insert(0, value)
+
+
+def delete_avp(stack: list[Any], every: bool) -> bool:
+    """avp_delete(): remove the newest value, or every one. Return False if there was none."""
+    had_value = bool(stack)
+    del stack[: None if every else 1]
+    return had_value
 
 
 def xavp(request: sipherd.Request, name: str, field: str, index: int = 0) -> Any:
@@ -176,6 +189,19 @@ def dialog_state(request: sipherd.Request) -> int | None:
     return states.index(request.dialog.state) + 1 if request.dialog else None
 
 
+def set_entry(table: sipherd.Table, key: str, value: Any, seconds: int | None = None) -> None:
+    """$sht(table=>key) = value. Null removes the entry."""
+    if value is None:
+        table.remove(key)
+    else:
+        table.set(key, value, seconds)
+
+
+def cache_value(text: str) -> str | int:
+    """Return a value for cache_store(); a number becomes an int, so that it can be incremented."""
+    return int(text) if re.fullmatch(r"0|-?[1-9][0-9]{0,8}", text) else text
+
+
 def add_to_entry(
     table: sipherd.Table, key: str, by: int, initial: int | None, **expiry: Any
 ) -> int | None:
@@ -193,15 +219,31 @@ def applied(request: sipherd.Request) -> Any:
 
 
 def credential(request: sipherd.Request, name: str) -> str | None:
-    """Return a parameter of the digest credentials; the verified ones, if there are several."""
+    """Return a parameter of the digest credentials.
+
+    If they name several users, only the verified ones count; before authentication, none do.
+    """
     headers, user = request.received.headers, request.values.get("user")
-    for line in headers.get_all("Proxy-Authorization") + headers.get_all("Authorization"):
-        pairs = re.findall(r'([^\s,=]+)\s*=\s*(?:"((?:\\.|[^"\\])*)"|([^\s,]*))', line)
-        found: dict[str, str] = {key.lower(): quoted or token for key, quoted, token in pairs}
-        found["user"], _, found["domain"] = found.get("username", "").partition("@")
-        if not user or (found["user"], found.get("realm")) == (user.name, user.realm):
-            return found.get(name)
-    return None
+    lines = headers.get_all("Proxy-Authorization") + headers.get_all("Authorization")
+    if user and name in ("user", "realm"):
+        return str(user.name if name == "user" else user.realm)
+    pairs = [pair for line in lines for pair in params_of(line[len("Digest") :], ",")]
+    names = [value for key, value in pairs if key.lower() == "username"]
+    if len(set(names)) != 1 or len(names) != len(re.findall(r"(?i)username\W*=", " ".join(lines))):
+        return None
+    found = {key.lower(): value for key, value in reversed(pairs)}
+    found["user"], _, found["domain"] = found["username"].partition("@")
+    return found.get(name)
+
+
+def ha1_password(value: Any) -> str:
+    """Return an HA1 in the form for authorize(); without one, "", which always fails."""
+    return f"0x{value}" if re.fullmatch("[0-9a-fA-F]{32,}", text_of(value)) else ""
+
+
+def transport_suffix(address: sipherd.Address) -> str:
+    """Return the URI parameter for an address's transport; "" for UDP."""
+    return "" if address.transport == "udp" else f";transport={address.transport}"
 
 
 def accounting_user(request: sipherd.Request) -> str:
@@ -219,7 +261,7 @@ def transform(value: Any, function: Any) -> Any:
 
 
 def substring(text: str, start: int, length: int) -> str | None:
-    """{s.substr,start,length}: length 0 takes the rest. Null if `start` is outside the text."""
+    """{s.substr,start,length}: length 0 takes the rest; null if `start` is outside the text."""
     return text[start:][: length or None] if -len(text) <= start < len(text) else None
 
 
@@ -259,8 +301,19 @@ def uri_part(uri: str, name: str) -> str | None:
     return (found.groupdict().get(name) or "") if found else None
 
 
-def name_addr(text: str, part: str) -> str | None:
-    """Return the "name", "uri" or "params" of `"Bob" <sip:bob@example.com>;tag=1`."""
+def uri_param(uri: str, name: str, default: str | None = None) -> str | None:
+    """{uri.param,name}: `default` if the parameter is absent, null if the URI is invalid."""
+    params = uri_part(uri, "params")
+    return None if params is None else param_value(params + ";", name, default=default)
+
+
+def name_addr(text: str, part: str, bare: bool = False) -> str | None:
+    """Return the "name", "uri" or "params" of `"Bob" <sip:bob@example.com>;tag=1`.
+
+    With `bare`, all of a text without angle brackets is the URI, including its parameters.
+    """
+    if bare and "<" not in text:
+        return text or None
     found = re.match(
         r'(?P<name>(?:"(?:\\.|[^"\\])*"|[^"<])*)<(?P<uri>[^>]*)>\s*;?(?P<params>[^,]*)', text
     ) or re.match(r"(?P<uri>[^;,<]+)(?:;(?P<params>[^,]*))?(?:,|$)", text)
@@ -328,7 +381,7 @@ def is_within(address: str, *networks: str) -> bool:
         found = ipaddress.ip_address(address.strip("[]"))
     except ValueError:
         return False
-    return any(found in ipaddress.ip_network(each, strict=False) for each in networks)
+    return any(found in ipaddress.ip_network(each.strip(), strict=False) for each in networks)
 
 
 # -- SQL and JSON ---------------------------------------------------------------------------------
@@ -353,14 +406,25 @@ def cell(result: sipherd.SqlResult | None, row: int, index: int) -> Any:
     return item(column(result, index), row)
 
 
-def json_field(text: str, *path: str | int) -> list[Any]:
-    """Return a list with the JSON value at a path; an empty list if there is none."""
+def xavp_rows(result: sipherd.SqlResult) -> list[dict[str, list[Any]]]:
+    """Return the rows of a result as XAVPs."""
+    columns = {name: column(result, at) for at, name in enumerate(result.first)}
+    return [{name: [columns[name][at]] for name in row} for at, row in enumerate(result.rows)]
+
+
+def json_field(text: str, *path: str | int, quoted: bool | None = None) -> list[Any]:
+    """Return a list with the JSON value at a path; an empty list if there is none.
+
+    With `quoted`, the value is JSON text, as the json module gives it; if False, except a string.
+    """
     try:
         found = json.loads(text)
         for step in path:
             found = (found if isinstance(found, dict | list) else {})[step]  # type: ignore[index]
     except (ValueError, LookupError, TypeError):
         return []
+    if quoted is not None and found is not None and (quoted or not isinstance(found, str)):
+        return [json.dumps(found, ensure_ascii=False).replace("/", "\\/")]
     if isinstance(found, dict | list):
         return [json.dumps(found, separators=(",", ":"), ensure_ascii=False)]
     if isinstance(found, float):

@@ -1,0 +1,263 @@
+"""Translation of comparisons, by the typing rules of the original server.
+
+In Kamailio the left operand's type decides, and null is "" or 0. OpenSIPS compares integers if both
+operands are integers and otherwise strings, ignoring case; there, null equals only null.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import operator
+import re
+from typing import Final
+
+from workers.convert.code import (
+    ADDED,
+    ATOM,
+    BOOL,
+    COMPARED,
+    FALSE,
+    INT,
+    NONE,
+    NULLABLE,
+    OPTIONAL,
+    OPTIONAL_INT,
+    RETURN_CODE_PATTERN,
+    STR,
+    TRUE,
+    PythonExpression,
+    as_int,
+    as_str,
+    constant_number,
+    constant_value,
+    is_side_effect_free,
+    is_unsupported,
+    logical_and,
+    logical_or,
+    negate_expression,
+    str_literal,
+    without_none,
+)
+from workers.convert.flow_state import methods_tested_by_condition
+from workers.convert.grammar import (
+    BinaryOperation,
+    Call,
+    Expression,
+    Literal,
+    Variable,
+    format_expression,
+)
+from workers.convert.mappings import SAFETY
+from workers.convert.matching import build_method_test, translate_regex_match
+from workers.convert.scope import TranslationScope
+from workers.convert.switches import CaseTest
+from workers.convert.tokens import ADDRESS, WORD
+from workers.convert.variables import is_kamailio, script_constant_value, translate_variable
+
+_NEGATIONS: Final = {"!=": "==", "!~": "=~", "ne": "eq", "ine": "ieq"}
+_SIGNS: Final = {
+    "==": operator.eq,
+    "<": operator.lt,
+    ">": operator.gt,
+    "<=": operator.le,
+    ">=": operator.ge,
+}
+COMPARISON_OPERATORS: Final = frozenset([*_SIGNS, *_NEGATIONS, *_NEGATIONS.values()])
+KEYWORD_VARIABLES: Final = {
+    "uri": "$ru",
+    "from_uri": "$fu",
+    "to_uri": "$tu",
+    "method": "$rm",
+    "proto": "$proto",
+    "src_ip": "$si",
+    "src_port": "$sp",
+    "dst_ip": "$Ri",
+    "dst_port": "$Rp",
+    "status": "$rs",
+    "retcode": "$rc",
+}
+VALUE_OPERATORS: Final = ("strlen", "selval")  # they look like calls, but yield a value
+
+
+def translate_comparison(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
+    """Translate a comparison such as `a == b`, `a =~ "pattern"` or `a < 5`."""
+    sign = _NEGATIONS.get(value.operator, value.operator)
+    code = _translate_special(scope, BinaryOperation(sign, value.left, value.right))
+    code = code or _compare_operands(scope, value, sign)
+    return code if sign == value.operator else negate_expression(code)
+
+
+def _keyword(scope: TranslationScope, value: Expression) -> str:
+    is_word = isinstance(value, Literal) and value.kind == WORD and value.text not in scope.defined
+    return format_expression(value).lower() if is_word else ""
+
+
+def _translate_special(scope: TranslationScope, value: BinaryOperation) -> PythonExpression | None:
+    """Translate a test of the method, of an address or of `myself`; None for any other."""
+    if (asked := methods_tested_by_condition(value, scope.defined)) is not None:
+        return build_method_test(scope, asked)
+    if value.operator != "==":
+        return None
+    left, right = _keyword(scope, value.left), _keyword(scope, value.right)
+    if "myself" in (left, right):
+        tested = value.left if right == "myself" else value.right
+        word = KEYWORD_VARIABLES.get(_keyword(scope, tested))
+        return scope.translate_as_condition(Call("is_myself", [Variable(word) if word else tested]))
+    if left == "af" and right in ("inet", "inet6"):
+        among = "in" if right == "inet6" else "not in"
+        return PythonExpression(
+            f'":" {among} {translate_variable(scope, "$si").text}', BOOL, COMPARED
+        )
+    if not isinstance(value.right, Literal):
+        return None
+    text = scope.defined.get(value.right.text, value.right.text).strip()
+    if left in ("src_ip", "dst_ip") or value.right.kind == ADDRESS or re.match(r"\d+\.\d", text):
+        return _address_test(scope, value, re.sub(r"[][\"']", "", text))
+    return None
+
+
+def _address_test(scope: TranslationScope, value: BinaryOperation, text: str) -> PythonExpression:
+    """Translate a test such as `src_ip == 10.0.0.0/8`."""
+    try:
+        network = ipaddress.ip_network(text, strict=False)
+    except ValueError:
+        why = f"{text} is not an IP address or network"
+        return scope.report_unsupported(format_expression(value), why, SAFETY)
+    address = as_str(scope.translate_as_value(value.left))
+    if network.num_addresses == 1:
+        return _build("==", address, str_literal(str(network.network_address)))
+    return PythonExpression(f'is_within({address.text}, "{network}")', BOOL)
+
+
+def _compare_operands(
+    scope: TranslationScope, value: BinaryOperation, sign: str
+) -> PythonExpression:
+    """Translate `left <sign> right` for two ordinary expressions."""
+    constant = script_constant_value(scope, value.right)
+    if isinstance(value, CaseTest) and is_kamailio(scope):  # the label's type decides
+        sign = "ieq" if isinstance(constant, int) else "eq"
+    if isinstance(value.left, Call) and value.left.name not in VALUE_OPERATORS:
+        return _compare_call_result(scope, value, sign)
+    is_numeric = is_kamailio(scope) and sign not in ("==", "=~", "eq")
+    left = (translate_number if is_numeric else _operand)(scope, value.left)
+    if sign == "=~":
+        return translate_regex_match(scope, left, value.right)
+    is_null = format_expression(value.right).lower() in ("$null", "null")
+    is_numeric |= is_kamailio(scope) and (sign, left.kind) == ("==", INT)
+    right = (translate_number if is_numeric and not is_null else _operand)(scope, value.right)
+    if unsupported := next(filter(is_unsupported, (left, right)), None):
+        return unsupported
+    if is_null and sign in ("==", "eq", "ieq"):
+        return build_null_test(left)
+    if not is_kamailio(scope) or _keyword(scope, value.left):
+        if isinstance(constant, int) and left.kind in (STR, OPTIONAL):
+            why = "OpenSIPS cannot compare a string with a number"
+            return scope.report_unsupported(format_expression(value), why, SAFETY)
+        return _compare_as_opensips(sign, left, right)
+    if sign == "eq" or (constant == "" and value.operator == "=="):  # but `!= ""` may be numeric
+        return _build("==", as_str(left), as_str(right))
+    return build_integer_comparison(sign, left, right) if is_numeric else _equals(left, right)
+
+
+def _operand(scope: TranslationScope, value: Expression) -> PythonExpression:
+    code = scope.translate_as_value(value)
+    return as_int(code) if code.kind in (BOOL, "list") else code
+
+
+def translate_number(scope: TranslationScope, value: Expression) -> PythonExpression:
+    """Translate an expression where Kamailio needs an integer, so that `+` adds even strings."""
+    if not isinstance(value, BinaryOperation) or value.operator != "+":
+        return as_int(scope.translate_as_value(value))
+    first: Expression = value
+    while isinstance(first, BinaryOperation) and first.operator == "+":
+        first = first.left
+    if isinstance(script_constant_value(scope, first), str) or not is_kamailio(scope):
+        return as_int(scope.translate_as_value(value))
+    left, right = translate_number(scope, value.left), translate_number(scope, value.right)
+    return PythonExpression(f"{left.as_operand(ADDED)} + {right.as_operand(ADDED)}", INT, ADDED)
+
+
+def build_null_test(code: PythonExpression) -> PythonExpression:
+    """Return the condition `code == $null`."""
+    if code.kind == NONE or (code.kind not in NULLABLE and is_side_effect_free(code)):
+        return TRUE if code.kind == NONE else FALSE
+    if (plain := without_none(code)) != code:
+        return negate_expression(plain)
+    return PythonExpression(f"{code.as_operand(ADDED)} is None", BOOL, COMPARED)
+
+
+def _equals(left: PythonExpression, right: PythonExpression) -> PythonExpression:
+    """Return Kamailio's `left == right`, without the helper if the types are known."""
+    if left.kind in (OPTIONAL_INT, NONE) and right.kind in (INT, OPTIONAL_INT):
+        return build_integer_comparison("==", as_int(left), as_int(right))
+    if left.kind == OPTIONAL and (constant_value(right) or constant_number(right)):
+        return _build("==", without_none(left), as_str(right))
+    if left.kind == STR or (left.kind in (OPTIONAL, NONE) and right.kind in (STR, OPTIONAL)):
+        return _build("==", as_str(left), as_str(right))
+    return PythonExpression(f"equals({left.text}, {right.text})", BOOL)
+
+
+def _compare_as_opensips(
+    sign: str, left: PythonExpression, right: PythonExpression
+) -> PythonExpression:
+    """Return OpenSIPS' `left <sign> right`, without the helper if the types are known."""
+    text = constant_value(right)
+    if left.kind == right.kind == INT:
+        return build_integer_comparison(sign, left, right)
+    if constant_number(right) is not None and sign != "==":
+        is_number = PythonExpression(f"isinstance({left.text}, int)", BOOL)
+        return logical_and(is_number, _build(sign, left, right))
+    if sign == "==" and (constant_number(right) is not None or text == ""):
+        return _build(sign, left, right)
+    if sign == "==" and text:
+        left = without_none(left) if left.kind == OPTIONAL and text.isdigit() else as_str(left)
+        if text.lower() != text.upper() and not left.text.endswith((".host", ".transport")):
+            left = PythonExpression(f"{left.as_operand(ATOM)}.lower()", STR)
+        return _build(sign, left, str_literal(text.lower()))
+    return PythonExpression(f'compare({left.text}, "{sign}", {right.text})', BOOL)
+
+
+def _build(sign: str, left: PythonExpression, right: PythonExpression) -> PythonExpression:
+    """Return the Python comparison of two expressions of the same type."""
+    one, other = constant_value(left), constant_value(right)
+    if one is not None and other is not None:
+        return TRUE if _SIGNS[sign](one, other) else FALSE
+    if left.text.endswith("uri.host") and other and re.fullmatch(r"[a-zA-Z0-9.-]+", other):
+        right = str_literal(other.lower())  # the policy API gives hosts in lower case
+    text = f"{left.as_operand(ADDED)} {sign} {right.as_operand(ADDED)}"
+    return PythonExpression(text, BOOL, COMPARED)
+
+
+def build_integer_comparison(
+    sign: str, left: PythonExpression, right: PythonExpression
+) -> PythonExpression:
+    """Compare two int expressions, folding constants and return codes."""
+    sign, one, other = sign.replace("ieq", "=="), constant_number(left), constant_number(right)
+    if one is not None and other is not None:
+        return TRUE if _SIGNS[sign](one, other) else FALSE
+    ways = RETURN_CODE_PATTERN.fullmatch(left.text)
+    if not ways or other is None:
+        return _build(sign, left, right)
+    yes, no = (
+        build_integer_comparison(sign, PythonExpression(ways[at], INT), right) for at in (1, 3)
+    )
+    asked = PythonExpression(ways[2])
+    if yes == no:
+        return yes
+    return logical_or(asked, no) if yes == TRUE else logical_and(negate_expression(asked), no)
+
+
+def _compare_call_result(
+    scope: TranslationScope, value: BinaryOperation, sign: str
+) -> PythonExpression:
+    """Translate `f() == 1`. In an expression, a function yields 1 or 0, not its return code."""
+    asked, right = scope.translate_as_condition(value.left), translate_number(scope, value.right)
+    if sign not in _SIGNS or constant_number(right) is None:
+        return scope.report_unsupported(format_expression(value), "compare a call with a number")
+    yes, no = (build_integer_comparison(sign, PythonExpression(each, INT), right) for each in "10")
+    if yes != no:
+        return asked if yes == TRUE else negate_expression(asked)
+    why = "its result never changed, because a function yields only 1 or 0 here"
+    scope.add_report_note(f"{format_expression(value)}: {why}", SAFETY)
+    scope.emit_side_effects(asked)
+    return yes

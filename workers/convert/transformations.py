@@ -1,0 +1,260 @@
+"""Translation of transformations such as `{s.len}` and `{uri.user}`."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from workers.convert.code import (
+    ANY,
+    ATOM,
+    INT,
+    NULLABLE,
+    OPTIONAL,
+    OPTIONAL_INT,
+    OR,
+    STR,
+    PythonExpression,
+    as_int,
+    as_str,
+    is_unsupported,
+    quote_python_string,
+    regex_literal,
+    split_outside_brackets,
+    without_none,
+)
+from workers.convert.scope import TranslationScope
+from workers.convert.value_helpers import python_regex
+from workers.convert.variables import (
+    is_kamailio,
+    split_format_string,
+    translate_printed,
+    translate_variable,
+)
+
+# How a transformation treats null.
+PASSES_NULL = "passes"  # the code needs a str, and null stays null
+KEEPS_EMPTY = "keeps"  # the same, and the result is "" or 0 exactly for ""
+REJECTS_EMPTY = "rejects"  # the code yields null for "", so null can be passed as ""
+TAKES_NULL = "takes"  # the code accepts any value
+
+
+class Transformation(NamedTuple):
+    """Python code for a transformation, with {0} for the value and {1}, {2} for its arguments."""
+
+    template: str
+    kind: str = STR
+    on_null: str = PASSES_NULL
+    arguments: str = ""  # one letter for each: i for an integer, s for a string, c for a character
+
+
+def _part(template: str, arguments: str = "", kind: str = OPTIONAL) -> Transformation:
+    return Transformation(template, kind, REJECTS_EMPTY, arguments)
+
+
+def _digest(name: str) -> Transformation:
+    return Transformation(f"hashlib.{name}(encode({{0}})).hexdigest()")
+
+
+_TO_BASE64: Final = Transformation("base64.b64encode(encode({0})).decode()", STR, KEEPS_EMPTY)
+_FROM_BASE64: Final = Transformation("from_base64({0})", OPTIONAL)
+_UNESCAPE: Final = Transformation("decode(urllib.parse.unquote_to_bytes(encode({0})))")
+_URI_PARTS: Final = {
+    **{f"uri.{name}": name for name in ("user", "host", "passwd", "params", "headers")},
+    "uri.domain": "host",
+    "uri.scheme": "scheme",
+    "uri.schema": "scheme",
+}
+_COMMON: Final = {
+    "s.len": Transformation("len({0})", INT, KEEPS_EMPTY),
+    "s.tolower": Transformation("{0}.lower()", STR, KEEPS_EMPTY),
+    "s.toupper": Transformation("{0}.upper()", STR, KEEPS_EMPTY),
+    "s.trim": Transformation("{0}.strip()"),
+    **{f"s.{name}": _digest(name) for name in ("md5", "sha1", "sha256", "sha384", "sha512")},
+    "s.encode.hexa": Transformation("encode({0}).hex()", STR, KEEPS_EMPTY),
+    "s.escape.common": Transformation(r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR, KEEPS_EMPTY),
+    "s.escape.user": Transformation("""escape({0}, "!*'()&=+$,;?")""", STR, KEEPS_EMPTY),
+    "s.escape.param": Transformation("""escape({0}, "!*'()[]/:&+$")""", STR, KEEPS_EMPTY),
+    "s.unescape.user": _UNESCAPE,
+    "s.unescape.param": _UNESCAPE,
+    "uri.port": _part('to_int(uri_part({0}, "port"))', kind=OPTIONAL_INT),
+    "param.count": _part("len(params_of({0})) or None", kind=OPTIONAL_INT),
+}
+_KAMAILIO: Final = _COMMON | {
+    "s.int": _part("to_int({0})", kind=OPTIONAL_INT),
+    "s.substr": _part("substring({0}, {1}, {2})", "ii"),
+    "s.select": Transformation('field_at({0}, {1}, {2}, "")', OPTIONAL, TAKES_NULL, "ic"),
+    "s.strip": Transformation("{0}[{1}:]", arguments="i"),
+    "s.striptail": Transformation("{0}[: -{1} or None]", arguments="i"),
+    "s.stripto": Transformation('"".join({0}.partition({1})[1:])', arguments="c"),
+    "s.before": Transformation("{0}.partition({1})[0]", arguments="c"),
+    "s.after": Transformation("{0}.partition({1})[2]", arguments="c"),
+    "s.count": Transformation("{0}.count({1})", INT, arguments="c"),
+    "s.replace": Transformation("{0}.replace({1}, {2})", arguments="ss"),
+    "s.rm": Transformation('{0}.replace({1}, "")', arguments="s"),
+    "s.rmws": Transformation('"".join({0}.split())'),
+    "s.ltrim": Transformation("{0}.lstrip()"),
+    "s.rtrim": Transformation("{0}.rstrip()"),
+    "s.numeric": Transformation('re.sub("[^0-9]", "", {0})'),
+    "s.unquote": Transformation(r"""re.sub(r"(?s)\A(['\"])(.*)\1\Z", r"\2", {0})"""),
+    "s.unbracket": Transformation(
+        r're.sub(r"(?s)\A(?:<(.*)>|\((.*)\)|\[(.*)]|\{{(.*)}})\Z", r"\1\2\3\4", {0})'
+    ),
+    "s.encode.base64": _TO_BASE64,
+    "s.decode.base64": _FROM_BASE64,
+    "s.urlencode.param": Transformation('escape({0}, "")', STR, KEEPS_EMPTY),
+    **{key: _part(f'uri_part({{0}}, "{name}")') for key, name in _URI_PARTS.items()},
+    "uri.param": _part('uri_param({0}, {1}, "")', "s"),
+    "uri.transport": _part('uri_param({0}, "transport", "")'),
+    "param.value": _part('param_value({0}, {1}, default="")', "s"),
+    "param.value,": _part('param_value({0}, {1}, {2}, "")', "sc"),
+    "nameaddr.uri": _part('name_addr({0}, "uri", bare=True)'),
+    "nameaddr.name": _part('name_addr({0}, "name")'),
+    "tobody.uri": _part('name_addr({0}, "uri")'),
+    "tobody.display": _part('name_addr({0}, "name")'),
+    "tobody.user": _part('uri_part(name_addr({0}, "uri") or "", "user")'),
+    "tobody.host": _part('uri_part(name_addr({0}, "uri") or "", "host")'),
+}
+_OPENSIPS: Final = _COMMON | {
+    "s.int": Transformation("to_int({0}) or 0", INT),
+    "s.substr": _part("substring({0}, {1}, {2})", "ii"),
+    "s.select": Transformation("field_at({0}, {1}, {2})", OPTIONAL, TAKES_NULL, "ic"),
+    "s.index": Transformation("index_of({0}.find({1}))", OPTIONAL_INT, arguments="s"),
+    "s.rindex": Transformation("index_of({0}.rfind({1}))", OPTIONAL_INT, arguments="s"),
+    "s.triml": Transformation("{0}.lstrip()"),
+    "s.trimr": Transformation("{0}.rstrip()"),
+    "s.reverse": Transformation("{0}[::-1]", STR, KEEPS_EMPTY),
+    "s.b64encode": _TO_BASE64,
+    "s.b64decode": _FROM_BASE64,
+    "rest.escape": Transformation('urllib.parse.quote(encode({0}), "")', STR, KEEPS_EMPTY),
+    "rest.unescape": _UNESCAPE,
+    **{key: _part(f'uri_part({{0}}, "{name}") or None') for key, name in _URI_PARTS.items()},
+    "uri.param": _part("uri_param({0}, {1})", "s"),
+    "uri.transport": _part('uri_param({0}, "transport") or None'),
+    "param.value": _part("param_value({0}, {1})", "s"),
+    **{
+        f"nameaddr.{name}": _part(f'name_addr({{0}}, "{name}") or None')
+        for name in ("uri", "name", "params")
+    },
+    "nameaddr.param": _part('param_value(name_addr({0}, "params") or "", {1}) or None', "s"),
+}
+_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t"}
+
+
+def translate_transformation(
+    scope: TranslationScope, text: str, code: PythonExpression, change: str
+) -> PythonExpression:
+    """Apply one transformation, such as `s.substr,0,2`, to the value of the variable `text`."""
+    if is_unsupported(code):
+        return code
+    name, _, rest = change.partition(",")
+    name = name.strip().lower()
+    if name == "re.subst":
+        rule = scope.last_assigned_literal(rest) if rest.startswith("$") else rest.strip()
+        made = build_substitution(scope, code, rule or "")
+        return made or scope.report_unsupported(text, f"the rule of {{{change}}} is not understood")
+    table = _KAMAILIO if is_kamailio(scope) else _OPENSIPS
+    row = table.get(f"{name}," if "," in rest else name) or table.get(name)
+    arguments = _translate_arguments(scope, name, rest, row.arguments) if row else None
+    if row is None or arguments is None:
+        return scope.report_unsupported(text, f"unsupported transformation {{{change}}}")
+    return _apply(row, code, arguments)
+
+
+def _translate_arguments(
+    scope: TranslationScope, name: str, text: str, letters: str
+) -> list[str] | None:
+    """Return the Python code for a transformation's arguments, or None if they do not fit."""
+    given = text.split(",", len(letters) - 1) if text else []
+    if len(given) != len(letters):
+        return None
+    made = []
+    for letter, each in zip(letters, given, strict=True):
+        plain = each.lstrip() or each
+        if name in ("s.select", "s.rm"):
+            plain = re.sub(r"\\(.)", lambda found: _ESCAPES.get(found[1], found[1]), plain)
+        if re.match(r"\$[\w(]", plain):
+            value = translate_variable(scope, plain.strip())
+            text = (as_int if letter == "i" else as_str)(value).as_operand(ATOM)
+            made.append(f"{text}[:1]" if letter == "c" else text)
+        elif letter != "i" and (plain[1:] == "" or "," not in plain):
+            made.append(quote_python_string(plain[:1] if letter == "c" else plain))
+        elif re.fullmatch(r"\d+ *" if "strip" in name else r"[+-]?\d+ *", plain):
+            made.append(str(int(plain)))
+        else:
+            return None
+    # a negative length counts from the end in OpenSIPS, but Kamailio rejects it
+    return None if name == "s.substr" and made[1][0] == "-" and is_kamailio(scope) else made
+
+
+def _apply(row: Transformation, code: PythonExpression, arguments: list[str]) -> PythonExpression:
+    """Fill a transformation's template, so that a null value gives a null result."""
+
+    def filled(value: PythonExpression) -> PythonExpression:
+        is_argument = re.search(r"[( ]\{0\}[,)]", row.template)
+        text = row.template.format(
+            value.text if is_argument else value.as_operand(ATOM), *arguments
+        )
+        is_atom = len(split_outside_brackets(text, (" or ",))) == 1
+        return PythonExpression(text, row.kind, ATOM if is_atom else OR)
+
+    if row.on_null == TAKES_NULL:
+        return filled(code)
+    if row.on_null == REJECTS_EMPTY or code.kind not in NULLABLE:
+        return filled(as_str(code))
+    kind = {STR: OPTIONAL, INT: OPTIONAL_INT}.get(row.kind, row.kind or ANY)
+    if row.on_null == KEEPS_EMPTY and (plain := without_none(code)).kind == STR:
+        return PythonExpression(f"{filled(plain).text} or None", kind, OR)
+    function = f"lambda text: {filled(PythonExpression('text', STR)).text}"
+    function = re.sub(r"^lambda text: (?:(len)\(text\)|text(\.\w+)\(\))$", _method, function)
+    return PythonExpression(f"transform({code.text}, {function})", kind)
+
+
+def _method(found: re.Match[str]) -> str:
+    return found[1] or f"str{found[2]}"
+
+
+def build_substitution(
+    scope: TranslationScope, code: PythonExpression, rule: str
+) -> PythonExpression | None:
+    """Translate a sed-style `/pattern/replacement/flags` rule; None if it is not understood."""
+    if not is_kamailio(scope):
+        rule = re.sub(r"\\([{}])", r"\1", rule)
+    found = re.fullmatch(r"(?s)(.)((?:\\.|(?!\1).)*)\1((?:\\[^u]|(?!\1)[^\\])*)\1([gis]*)", rule)
+    if not found:
+        return None
+    # POSIX takes the longest alternative, and Python the first.
+    pattern = re.sub(
+        r"(?<=\()(?:[\w|]|\\\+)+(?=\))",
+        lambda group: "|".join(sorted(group[0].split("|"), key=len, reverse=True)),
+        python_regex(found[2]),
+    )
+    flags = "i" * ("i" in found[4]) + ("s" if "s" in found[4] else "m")
+    parts, template = [], ""
+    for part in split_format_string(re.sub(r"\\(.)", _protect_dollar, found[3])):
+        if isinstance(part, str):
+            template += (text := re.sub(r"\\(.)", _replacement_escape, part))
+            parts.append(regex_literal(text))
+        else:
+            value = as_str(translate_printed(scope, part)).as_operand(ATOM)
+            parts.append(rf'{value}.replace("\\", r"\\")')
+    try:
+        re.compile(pattern).sub(template, "")
+    except re.error:
+        return None
+    count = ", count=0" if "g" in found[4] else ""
+    arguments = (
+        f"{regex_literal(f'(?{flags}){pattern}')}, {' + '.join(parts) or chr(34) * 2}{count}"
+    )
+    return PythonExpression(f"substitute({as_str(code).text}, {arguments})", OPTIONAL)
+
+
+def _protect_dollar(escape: re.Match[str]) -> str:
+    return "$$" if escape[1] == "$" else escape[0]
+
+
+def _replacement_escape(escape: re.Match[str]) -> str:
+    """Convert an escape of the replacement text; a group number has only one digit there."""
+    if escape[1].isdigit():
+        return rf"\g<{escape[1]}>"
+    return escape[0] if escape[1] in "\\nrt" else escape[1]
