@@ -13,36 +13,36 @@ from tests.support.convert.oracle.converted import (
     format_steps,
     list_decisions,
 )
-from tests.support.convert.oracle.kamailio import is_installed, play_to_kamailio
+from tests.support.convert.oracle.original import is_installed, play_to_original
 
 CASES = load_cases()
+INSTALLED = [each for each in ("kamailio", "opensips") if is_installed(each)]
 
-pytestmark = [
-    pytest.mark.skipif(not is_installed(), reason="needs kamailio and kamailio-sqlite-modules"),
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a network namespace"),
-]
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a network namespace")
 
 
 @pytest.fixture(scope="module")
-def kamailio_results(request, tmp_path_factory):
-    """What Kamailio sends in each selected case."""
-    items = [each for each in request.session.items if "kamailio_results" in each.fixturenames]
+def original_results(request, tmp_path_factory):
+    """What the original server sends in each selected case."""
+    items = [each for each in request.session.items if "original_results" in each.fixturenames]
     cases = [each.callspec.params["case"] for each in items]
-    played = [each for each in cases if "reported" not in each.marks]
-    return play_to_kamailio(played, tmp_path_factory.mktemp("kamailio"))
+    played = [each for each in cases if "reported" not in each.marks and each.program in INSTALLED]
+    return play_to_original(played, tmp_path_factory.mktemp("kamailio"))
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_conversion_behaves_like_kamailio(case, kamailio_results, tmp_path):
+def test_conversion_behaves_like_the_original(case, original_results, tmp_path):
     made = convert_case(case, tmp_path)
     decisions = list_decisions(made)
     if "reported" in case.marks:
         assert any(case.marks["reported"] in each for each in decisions), decisions
         return
-    expected = kamailio_results[case.name]
+    if case.program not in INSTALLED:
+        pytest.skip(f"{case.program} or one of its modules is not installed")
+    expected = original_results[case.name]
     if isinstance(expected, str):
-        pytest.fail(f"Kamailio fails: {expected}", pytrace=False)
-    print(made.files["routing.py"], "Kamailio sent:", format_steps(expected), sep="\n")
+        pytest.fail(f"{case.program} fails: {expected}", pytrace=False)
+    print(made.files["routing.py"], f"{case.program} sent:", format_steps(expected), sep="\n")
     differences = compare_case(case, tmp_path, expected)
     if "differs" in case.marks:
         assert differences, "the case no longer differs: remove its mark"

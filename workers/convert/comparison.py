@@ -42,7 +42,7 @@ TIMEOUT_S: Final = 900
 # Lines that the old server does not get: its own addresses, logs, TLS and control sockets.
 _REPLACED: Final = re.compile(
     r"\s*(?:listen|socket|port|children|udp_workers|workers|fork|log_\w+|debug|enable_tls|tls_\w+"
-    r"|mpath|advertised_\w+|user|group|mhomed|enable_sctp|disable_tcp|auto_bind_ipv6)\s*="
+    r"|mpath|stderror_enabled|syslog_enabled|advertised_\w+|user|group|mhomed|enable_sctp|disable_tcp|auto_bind_ipv6)\s*="
     r"|\s*(?:loadmodule|modparam)\W[^,#]*\b(?:tls|\w+_tls|tls_\w+|ctl|mi_\w+|sipdump)\b"
     r"|\s*modparam\W*jsonrpcs"
 )
@@ -53,7 +53,10 @@ _ADDRESS: Final = re.compile(r"(?<![\d.])(\d{1,3}(?:\.\d{1,3}){3})(?::(\d{4,5}))
 MAX_PEER_ADDRESSES: Final = 200
 MAX_MISSING_MODULES: Final = 20
 _NUMBER: Final = re.compile(r"\$rU\s*(==|=~)\s*[\"']([^\"'$]+)[\"']")
-_PARSE_ERROR: Final = re.compile(r"\(\): (.*)\n.*parse error in config file .*, line (\d+), column")
+_PARSE_ERRORS: Final = {
+    "kamailio": r"\(\): (?P<reason>.*)\n.*parse error in config file .*, line (?P<line>\d+),",
+    "opensips": r"parse error in .*?:(?P<line>\d+):[\d-]+: (?P<reason>.*)",
+}
 
 
 class ComparisonPlan(NamedTuple):
@@ -164,10 +167,11 @@ def prepare_original_script(
     for name, copy in copies.items():
         copy.write_text(read_script_text(made.side_files[name]))
     out = [f"#!define {k} {v}".rstrip() for k, v in read.defined.items() if k not in read.replaced]
-    listen, workers = ("listen", "children") if program == "kamailio" else ("socket", "udp_workers")
-    kinds = ["udp", "tcp"] if program == "kamailio" else ["udp"]
-    out += [f"{listen}={kind}:{plan.server[0]}:{plan.server[1]}" for kind in kinds]
-    out += [f"{workers}=1", "log_stderror=yes"]
+    address = f"{plan.server[0]}:{plan.server[1]}"
+    if program == "kamailio":
+        out += [f"listen=udp:{address}", f"listen=tcp:{address}", "children=1", "log_stderror=yes"]
+    else:
+        out += [f"socket=udp:{address}", "udp_workers=1", f'mpath="{find_opensips_modules()}"']
     lines = []
     for line in [*(SourceLine(program, 0, text) for text in out), *read.lines]:
         text = _DATABASE.sub(f"text://{tables}", line.text)
@@ -176,6 +180,13 @@ def prepare_original_script(
             text = text.replace(f'"{name}"', f'"{copy}"')
         lines.append(line._replace(text="" if line.number and _REPLACED.match(text) else text))
     return lines
+
+
+def find_opensips_modules() -> Path:
+    """Return the module directory that belongs to the installed OpenSIPS."""
+    prefix = Path(shutil.which("opensips") or "").resolve().parent.parent
+    found = [*prefix.glob("lib*/opensips/modules"), *prefix.glob("lib/*/opensips/modules"), prefix]
+    return found[0]
 
 
 def write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> None:
@@ -189,16 +200,16 @@ def write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> 
         file.write_text(text)
         ran = subprocess.run([program, "-c", "-f", file], capture_output=True, check=False)
         said = ran.stderr.decode("utf-8", "replace")
-        found = re.search(r"could not find module <(?:[^<>]*/)?(\w+)(?:\.so)?>", said)
+        found = re.search(r"(?:not find module <|failed to load module )(?:\S*/)?(\w+)", said)
         if not found:
             break
         missing.append(found[1])
         pattern = rf"^[ \t]*(?:loadmodule[^\n]*\b{found[1]}\b|modparam\(\s*\"{found[1]}\")[^\n]*"
         text = re.sub(pattern, "", text, flags=re.MULTILINE)
-    if wrong := _PARSE_ERROR.search(said):
-        place = lines[int(wrong[2]) - 1].location
+    if wrong := re.search(_PARSE_ERRORS[program], said):
+        place = lines[int(wrong["line"]) - 1].location
         more = f"; missing modules: {', '.join(missing)}" if missing else ""
-        raise SipherdError(f"{program} rejects {place}: {wrong[1]}{more}")
+        raise SipherdError(f"{program} rejects {place}: {wrong['reason']}{more}")
 
 
 def _play_original(

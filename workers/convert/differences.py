@@ -31,12 +31,13 @@ def describe_message(captured: Captured) -> list[str]:
     head, _, body = captured.data.decode("utf-8", "replace").partition("\r\n\r\n")
     start, *lines = head.split("\r\n")
     method = message.cseq_method
-    if not message.is_request and (method == "CANCEL" or start.endswith(("/SL)", "/TM)"))):
+    is_internal = start.startswith("SIP/2.0 500") or start.endswith(("/SL)", "/TM)"))
+    if not message.is_request and (method == "CANCEL" or is_internal):
         start = str(message.status)  # the reason phrase is the server's, not the script's
     source = f"{server[0]}:{server[1]}" if transport == "udp" else "connection"
     found = [f"{transport} {source} > {host}:{port} {start.replace('SIP/2.0', '').strip()}"]
-    if method == "CANCEL" or (method == "ACK" and len(message.named(b"Via")) == 1):
-        return found  # hop by hop
+    if method == "CANCEL" or is_internal or (method == "ACK" and len(message.named(b"Via")) == 1):
+        return found  # the server's own message
     ignored = _IGNORED + (("accept", "allow", "supported") if method == "OPTIONS" else ())
     headers = [
         (name.strip().lower(), value) for name, _, value in (h.partition(":") for h in lines)

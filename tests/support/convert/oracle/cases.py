@@ -27,11 +27,14 @@ OPTIONAL_MODULES = {
     "domain": r"_local\(|lookup_domain",
     "sqlops": r"\bsql_",
 }
+OPENSIPS_MODULES = """proto_udp signaling sl tm rr maxfwd usrloc registrar textops sipmsgops auth
+cfgutils""".split()  # noqa: SIM905
 DATABASE_URL = "sqlite:///kamailio.db"
 IN_DIALOG = """\
     if (is_method("CANCEL")) { if (t_check_trans()) t_relay(); exit; }
     if (has_totag()) { if (loose_route() || t_check_trans()) t_relay(); exit; }
 """
+MAIN_ROUTE = re.compile(r"(?m)^(?:request_)?route\s*{")
 _ROUTE = re.compile(r"(?:\w+_)?route\s*[\[{]")
 _GLOBAL = re.compile(r"modparam|loadmodule|#!|[a-z_.0-9]+\s*=(?![=~])")
 
@@ -49,8 +52,21 @@ class Case:
     marks: dict[str, str] = field(default_factory=dict)  # "reported", "differs" and "ignore"
 
     @property
+    def program(self) -> str:
+        """The server that the script is written for."""
+        return "opensips" if self.name.startswith("opensips") else "kamailio"
+
+    @property
     def head(self) -> str:
         """The script's global settings, modules and module parameters."""
+        if self.program == "kamailio":
+            return self._kamailio_head()
+        lines = ["udp_workers=1", "auto_aliases=no", f"alias={DOMAIN}"]
+        lines += [f"socket=udp:{SERVER[0]}:{SERVER[1]}"]
+        lines += [f'loadmodule "{each}.so"' for each in OPENSIPS_MODULES]
+        return "\n".join([*lines, *self.settings, ""])
+
+    def _kamailio_head(self) -> str:
         text = "\n".join([*self.settings, *self.main, *self.routes])
         optional = [name for name, used in OPTIONAL_MODULES.items() if re.search(used, text)]
         lines = ["#!KAMAILIO", "children=1", "tcp_children=1", "auto_aliases=no", f"alias={DOMAIN}"]
@@ -80,10 +96,11 @@ class Case:
     def body(self) -> str:
         """The script's route blocks."""
         routes = "\n".join([*self.routes, ""])
-        if re.search(r"(?m)^request_route", routes):
+        if MAIN_ROUTE.search(routes):
             return routes
         main = "".join(f"    {each}\n" for each in self.main)
-        return f"request_route {{\n{IN_DIALOG}{main}}}\n{routes}"
+        title = "request_route" if self.program == "kamailio" else "route"
+        return f"{title} {{\n{IN_DIALOG}{main}}}\n{routes}"
 
 
 def _parse_request(text: str) -> Scenario:

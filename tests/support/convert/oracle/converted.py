@@ -10,7 +10,7 @@ from typing import Any
 from proxy.constants import TRANSPORT_NAMES
 from tests.support.convert.conversion import convert_text, lint_errors
 from tests.support.convert.oracle.cases import DATABASE_URL, DOMAIN, SERVER, Case
-from tests.support.convert.oracle.kamailio import call_label, fill_database
+from tests.support.convert.oracle.original import call_label, fill_database
 from workers.convert.conversion import ConversionResult
 from workers.convert.differences import describe_step, find_differences
 from workers.convert.report import DECIDE
@@ -117,7 +117,7 @@ def compare_case(case: Case, folder: Path, expected: list[list[Step]]) -> list[s
     for scenario, theirs in zip(case.scenarios, expected, strict=True):
         ours = player.play(scenario)
         if diff := find_differences(_without(ignored, theirs), _without(ignored, ours)):
-            return [f"> {scenario.name} (-Kamailio, +sipherd)", *diff, *kit.log[-3:]]
+            return [f"> {scenario.name} (-{case.program}, +sipherd)", *diff, *kit.log[-3:]]
     if kit.count("sipherd:policy_errors"):
         return kit.log
     return []

@@ -1,4 +1,4 @@
-"""Plays cases to Debian's Kamailio. Cases with the same settings share one server."""
+"""Plays cases to Kamailio or OpenSIPS. Cases with the same settings share one server."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from contextlib import closing
 from pathlib import Path
 
 from proxy.errors import SipherdError
-from tests.support.convert.oracle.cases import DATABASE_URL, DOMAIN, SERVER, Case
-from workers.convert.comparison import PROGRAMS, find_peer_addresses
+from tests.support.convert.oracle.cases import DATABASE_URL, DOMAIN, MAIN_ROUTE, SERVER, Case
+from workers.convert.comparison import PROGRAMS, find_opensips_modules, find_peer_addresses
 from workers.convert.scenarios import PHONES, Captured, ScenarioPlayer, Step
 from workers.convert.stage import SocketNetwork, run_isolated, running_server
 
@@ -25,28 +25,28 @@ USERS = "INSERT INTO subscriber (username, domain, password) VALUES " + ", ".joi
 CONTROL = ("10.77.0.99", 5060)
 MAX_CASES_PER_SERVER = 100
 # The only worker handles datagrams in order, so its response to CONTROL shows that it is idle.
-HOOK = f"""if ($si == "{CONTROL[0]}") {{
-    if ($rU != "idle") {{
-        $shv(case) = $rU;
-        sht_reset("t");
-        unregister("location", "sip:alice@{DOMAIN}");
-        unregister("location", "sip:bob@{DOMAIN}");
-    }}
-    sl_send_reply("200", "OK");
+HOOK = """if ($si == "{source}") {{
+    if ($rU != "idle") {{ $shv(case) = $rU; {reset} }}
+    sl_send_reply(200, "OK");
     exit;
 }}
 """
+RESET = {
+    "kamailio": 'sht_reset("t"); unregister("location", "{0}"); unregister("location", "{1}");',
+    "opensips": 'remove("location", "{0}"); remove("location", "{1}");',
+}
 # These keep state that HOOK does not reset, or exist once per script.
 _NEEDS_OWN_SERVER = re.compile(
     r"(?m)^(?:(?:on)?reply_route\s*{|onsend_route|event_route)|\$sh[tv]\w*\((?!t=>)|_profile|\bds_"
-    r"|route_(?:if_)?exists|route\(\s*[\"$]"
+    r"|cache_|local_route|route_(?:if_)?exists|route\(\s*[\"$]"
 )
-Results = dict[str, list[list[Step]] | str]  # by case name: the steps, or Kamailio's error
+Results = dict[str, list[list[Step]] | str]  # by case name: the steps, or the server's error
 
 
-def is_installed() -> bool:
-    """Return True if Kamailio and its SQLite module are available."""
-    return bool(shutil.which("kamailio") and _find("usr/lib/*/kamailio/modules/db_sqlite.so"))
+def is_installed(program: str) -> bool:
+    """Return True if a server is available; Kamailio also needs its SQLite module."""
+    has_modules = program == "opensips" or _find("usr/lib/*/kamailio/modules/db_sqlite.so")
+    return bool(shutil.which(program) and has_modules)
 
 
 def _find(pattern: str) -> list[Path]:
@@ -66,8 +66,8 @@ def fill_database(database: sqlite3.Connection, case: Case) -> None:
     database.executescript(";".join(["BEGIN", *statements, "COMMIT"]))
 
 
-class KamailioNetwork(SocketNetwork):
-    """Asks Kamailio whether it is idle, instead of waiting for silence."""
+class PolledNetwork(SocketNetwork):
+    """Asks the server whether it is idle, instead of waiting for silence."""
 
     quiet_s = 0.0
 
@@ -95,7 +95,7 @@ class KamailioNetwork(SocketNetwork):
             self.selector.select(wait_s)
             time.sleep(0.05)  # timers run in another process
         if not (self.ask("idle") and self.ask("idle")):  # twice, for a request sent to itself
-            raise SipherdError("Kamailio has crashed or hangs")
+            raise SipherdError("the server has crashed or hangs")
         waited_s = time.monotonic() - start
         return [each._replace(delay_s=waited_s) for each in super().receive(0)]
 
@@ -106,40 +106,45 @@ class KamailioNetwork(SocketNetwork):
 
 def _combine(cases: list[Case]) -> str:
     """Return one script for several cases, with their routes and $var names kept apart."""
+    reset = RESET[cases[0].program].format(f"sip:alice@{DOMAIN}", f"sip:bob@{DOMAIN}")
+    hook = HOOK.format(source=CONTROL[0], reset=reset)
     if len(cases) == 1:
-        return re.sub(r"(?m)^request_route\s*{", lambda m: m[0] + HOOK, cases[0].body)
+        return MAIN_ROUTE.sub(lambda found: found[0] + hook, cases[0].body)
     out, calls = [], ""
     for number, case in enumerate(cases):
-        body = re.sub(r"(?m)^request_route", "route[main]", case.body)
+        body = MAIN_ROUTE.sub("route[main] {", case.body)
         names = r"route\[|\broute\(|\bt_on_\w+\(\"|(?<=[$(])v[az]r?\("
         out.append(re.sub(rf"({names})\s*(?=\w)", rf"\g<1>c{number}_", body))
         calls += f'if ($shv(case) == "c{number}") {{ route(c{number}_main); exit; }}\n'
-    return f"request_route {{\n{HOOK}{calls}}}\n{''.join(out)}"
+    return f"route {{\n{hook}{calls}}}\n{''.join(out)}"
 
 
 def _play_group(cases: list[Case], folder: Path) -> Results:
     first, file, database = cases[0], folder / "kamailio.cfg", folder / "kamailio.db"
     for name, text in first.files.items():
         (folder / name).write_text(text)
-    database.unlink(missing_ok=True)
+    for stale in (database, folder / "pid"):
+        stale.unlink(missing_ok=True)
     if DATABASE_URL in first.head:
         with closing(sqlite3.connect(database)) as connection:
             fill_database(connection, first)
     script = first.head.replace(DATABASE_URL, f"sqlite:///{database}") + _combine(cases)
+    words = PROGRAMS[first.program].replace("-m 64", "-m 16").format(file=file, folder=folder)
+    command = [first.program, *words.split()]
+    if first.program == "kamailio":
+        command += ["-L", ":".join(map(str, _find("usr/lib/*/kamailio/modules")))]
+    else:
+        script = f'mpath="{find_opensips_modules()}"\n{script}'
     file.write_text(script)
-    modules = ":".join(map(str, _find("usr/lib/*/kamailio/modules")))
-    words = PROGRAMS["kamailio"].replace("-m 64", "-m 16").format(file=file, folder=folder).split()
     text = f"{[each.scenarios for each in cases]} {first.files} {script}"
     peers = {*find_peer_addresses(text), *((f"192.0.2.{n}", 5060) for n in range(50, 56))}
     ports = {5060, *map(int, re.findall(r"\b50[6-9]\d\b", text))}
-    own = re.findall(r"listen=\w+:([\d.]+)", script)
+    own = re.findall(r"(?:listen|socket)=\w+:([\d.]+)", script)
     hosts = {*(host for host, _ in peers), *PHONES.values()} - {*own, CONTROL[0]}
     results: Results = {}
     with (
-        closing(KamailioNetwork([(host, port) for host in hosts for port in ports])) as network,
-        running_server(
-            ["kamailio", *words, "-L", modules], folder / "log", lambda: network.ask("idle", 0.02)
-        ),
+        closing(PolledNetwork([(host, port) for host in hosts for port in ports])) as network,
+        running_server(command, folder / "log", lambda: network.ask("idle", 0.02)),
     ):
         past: set[bytes] = set()
         for number, case in enumerate(cases):
@@ -157,7 +162,7 @@ def call_label(case: Case) -> str:
 
 
 def _play_or_split(cases: list[Case], folder: Path) -> Results:
-    """Play a group of cases; if Kamailio fails, find the cases that cause it by bisection."""
+    """Play a group of cases; if the server fails, find the cases that cause it by bisection."""
     try:
         return _play_group(cases, folder)
     except SipherdError as error:
@@ -179,6 +184,6 @@ def _play_all(cases: list[Case], folder: Path) -> Results:
     return results
 
 
-def play_to_kamailio(cases: list[Case], folder: Path) -> Results:
-    """Play cases to Kamailio in a private network namespace."""
+def play_to_original(cases: list[Case], folder: Path) -> Results:
+    """Play cases to the original server in a private network namespace."""
     return run_isolated(_play_all, cases, folder, timeout_s=600)

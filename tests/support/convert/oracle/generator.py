@@ -1,0 +1,283 @@
+"""Generates random scripts from seeds, and compares each with its conversion.
+
+    python -m tests.support.convert.oracle.generator kamailio 0:1000 [NUMBER TO REDUCE]
+
+Each script that differs is reduced, and printed in the format of a case file.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import redirect_stderr
+from io import StringIO
+from itertools import count
+from pathlib import Path
+from random import Random
+
+from tests.support.convert.oracle.cases import parse_cases
+from tests.support.convert.oracle.converted import compare_case, convert_case, list_decisions
+from tests.support.convert.oracle.original import play_to_original
+
+# In these templates, N is a digit from 1 to 3, M a number that is used once, and V a value.
+VALUES = """$rU $rd $fU $oU $rm $du $var(a) $var(s) $avp(x) $(avp(x)[1]) $hdr(X-In) $hdr(X-N)
+$(rU{s.len}) $(rU{s.substr,1,2}) $(fU{s.toupper}) $(ru{uri.host}) $sht(t=>k)""".split()  # noqa: SIM905
+CONDITIONS = (
+    *('is_method("INVITE")', 'method == "MESSAGE"', '$rU == "N00"', '$rU != "N00"', '$rU =~ "^N"'),
+    *('uri =~ "^sip:N"', '$rd == "192.0.2.5N"', "$var(a) == N", "$var(a) > N", "$var(a) & 1"),
+    *("$var(a)", '$var(s) == "sN"', "$avp(x) == $null", '$avp(x) == "xN"', "defined $avp(x)"),
+    *("isflagset(N)", 'is_present_hf("X-N")', '$hdr(X-In) == "N"', "$du == $null"),
+    *('starts_with("$rU", "N")', "$sht(t=>k) == $null", "$(rU{s.len}) > 3"),
+)
+ANYWHERE = (
+    *("$var(a) = N;", "$var(a) = $var(a) + 1;", '$var(s) = "sN";', '$var(s) = $var(s) + "N";'),
+    *('$avp(x) = "xN";', "$avp(x) = $null;", "setflag(N);", "resetflag(N);", "$sht(t=>k) = N;"),
+    *('append_hf("X-M: <V>\\r\\n");',) * 4,
+    *('append_hf("X-N: M\\r\\n");', 'remove_hf("X-N");'),
+)
+ON_REQUESTS = (
+    *('$rU = "N00";', 'prefix("N");', '$rd = "192.0.2.5N";', '$ru = "sip:N00@192.0.2.5N";'),
+    *('$du = "sip:192.0.2.5N";', "$du = $null;", '$rU = $rU + "N";', 'rewritehost("192.0.2.5N");'),
+)
+BEFORE_RELAY = (
+    *('t_on_failure("F1");', 't_on_failure("F2");', 't_on_branch("B1");', 't_on_branch("B2");'),
+    *('t_on_reply("P1");', 'append_branch("sip:M@192.0.2.54");', "revert_uri();"),
+)
+RELAY = "t_relay(); exit;"
+ACTIONS = {
+    "request": (*ANYWHERE, *ON_REQUESTS, *BEFORE_RELAY, 'append_to_reply("X-M: <V>\\r\\n");'),
+    "failure": (*ANYWHERE, *ON_REQUESTS, *BEFORE_RELAY[1:]),
+    "branch": (*ANYWHERE, *ON_REQUESTS[:2], ON_REQUESTS[4]),
+    "reply": ('append_hf("X-M: $rs <$avp(x)>\\r\\n");', 'remove_hf("X-N");', "setflag(N);"),
+}
+ENDS = {
+    "request": (RELAY, RELAY, RELAY, 'send_reply("48N", "M"); exit;', "exit;"),
+    "failure": ('$rd = "192.0.2.55"; ' + RELAY,) * 2 + ('t_reply("48N", "M"); exit;', "exit;"),
+    "branch": ("exit;", "return;", "drop;"),
+    "reply": ("exit;",),
+}
+OWN_CONDITIONS = {
+    "request": CONDITIONS,
+    "failure": (*CONDITIONS, *('t_check_status("486")', 't_check_status("5..")') * 4),
+    "branch": CONDITIONS,
+    "reply": ('status == "180"', "$rs == 200", 'status =~ "18."', "isflagset(N)"),
+}
+RESPONSES = ("180 200", "486", "503", "180 404", "183 200", "603")
+OPENSIPS_SYNTAX = {
+    r"\$null": "NULL",
+    r"\bmethod ==": "$rm ==",
+    r"\buri =~": "$ru =~",
+    r'status == "(\d+)"': r"$rs == \1",
+    r"\bstatus =~": "$rs =~",
+    r"defined (\$avp\(x\))": r"\1 != NULL",
+    r'starts_with\("\$rU", "(\d)"\)': r'$rU =~ "^\1"',
+    r"\$sht\(t=>k\)": "$avp(k)",
+    r"(flag|flagset)\((\d)\)": r'\1("F\2")',
+    r'reply\("(\d+)"': r"reply(\1",
+    r"rewritehost": "sethost",
+    r"return (-?\d);": r"return(\1);",
+    r"\$var\(a\) & 1": "$var(a) != 1",
+    r"append_branch": "append_msg_branch",
+}
+
+
+class ScriptGenerator:
+    """Writes one random case. Each line is a statement, or opens or closes a block."""
+
+    def __init__(self, seed: int) -> None:
+        self.random = Random(seed)
+        self.marks = count(10)
+        self.callable: list[str] = []  # routes that are written already, so there is no recursion
+
+    def fill(self, templates: tuple[str, ...]) -> str:
+        """Return one of the templates, with its placeholders replaced."""
+        text = self.random.choice(templates).replace("<V>", f"<{self.random.choice(VALUES)}>")
+        text = re.sub(r"M(?![A-Z])", lambda _: str(next(self.marks)), text)
+        return re.sub(r"N(?![A-Z])", lambda _: self.random.choice("123"), text)
+
+    def condition(self, kind: str, depth: int = 2) -> str:
+        """Return a condition that is valid in a kind of route."""
+        form = self.random.choice(("", "", "", "!", "&&", "||")) if depth else ""
+        if not form:
+            calls = [f"route({each})" for each in self.callable if kind == "request"]
+            return self.fill((*OWN_CONDITIONS[kind], *calls * 3))
+        one, other = (self.condition(kind, depth - 1) for _ in range(2))
+        return f"!({one})" if form == "!" else f"({one}) {form} ({other})"
+
+    def block(self, kind: str, depth: int, ends: tuple[str, ...]) -> Iterator[str]:
+        """Yield a few statements; the last may be one of `ends`."""
+        for _ in range(self.random.randint(1, 2 + depth)):
+            yield from self.statement(kind, depth, ends)
+        if depth < 2 and self.random.random() < 0.3:
+            yield self.fill(ends)
+
+    def statement(self, kind: str, depth: int, ends: tuple[str, ...]) -> Iterator[str]:
+        """Yield the lines of one statement."""
+        form = self.random.choice(("", "", "", "", "if", "if", "else", "switch", "call", "while"))
+        if form == "call" and self.callable and kind == "request":
+            yield f"route({self.random.choice(self.callable)});"
+            yield self.fill(
+                ('if ($rc == N) append_hf("X-M: rc\\r\\n");', "$var(a) = $rc;", "$var(z) = 0;")
+            )
+        elif form == "while" and kind != "reply":
+            yield self.fill(('while ($var(a) < N) { $var(a) = $var(a) + 1; $avp(x) = "xN"; }',))
+        elif form == "switch" and depth and kind != "reply":
+            yield "switch ($rU) {"
+            for label in ('case "100":', 'case "200":', "default:"):
+                yield f"{label} {self.fill(ACTIONS[kind])} {self.fill(('break;', '', *ends[:1]))}"
+            yield "}"
+        elif form in ("if", "else") and depth:
+            yield f"if ({self.condition(kind)}) {{"
+            yield from self.block(kind, depth - 1, ends)
+            if form == "else":
+                yield "} else {"
+                yield from self.block(kind, depth - 1, ends)
+            yield "}"
+        else:
+            yield self.fill(ACTIONS[kind])
+
+    def lines(self) -> list[str]:
+        """Return the requests, the main route and the other routes."""
+        out, routes = [], []
+        for number, method in enumerate(("INVITE", "INVITE", "MESSAGE"), 1):
+            out += [f"> {method} sip:{number}00@192.0.2.50", self.fill(("> X-In: N", "> X-N: in"))]
+            out += [f"< {each}" for each in self.random.choices(RESPONSES, k=2)]
+        returns = (*ENDS["request"], *("return N;", "return -N;") * 4, "return;", "return 0;")
+        for name in ("R1", "R2"):
+            routes += [f"route[{name}] {{", *self.block("request", 2, returns), "return 1; }"]
+            self.callable.append(name)
+        out += ['$var(a) = 0; $var(s) = "s0";', *self.block("request", 2, ENDS["request"])]
+        out += [*(self.fill(BEFORE_RELAY) for _ in range(2)), RELAY]
+        for title, kind in (
+            *(("failure_route[F1]", "failure"), ("failure_route[F2]", "failure")),
+            *(("branch_route[B1]", "branch"), ("branch_route[B2]", "branch")),
+            ("onreply_route[P1]", "reply"),
+        ):
+            # $var belongs to the process, so these routes cannot rely on its earlier value.
+            body = ['$var(a) = 0; $var(s) = "s0";', *self.block(kind, 1, ENDS[kind])]
+            body = [
+                each.replace(
+                    't_on_failure("F2");',
+                    "$var(z) = 0;" if "F2" in title else 't_on_failure("F2");',
+                )
+                for each in body
+            ]
+            routes += [
+                f"{title} {{",
+                *body,
+                f"{self.fill(ENDS[kind][:3]) if kind == 'failure' else 'exit;'} }}",
+            ]
+        return out + routes
+
+
+def generate_script(seed: int, program: str) -> list[str]:
+    """Return the lines of the case for a seed, in the syntax of "kamailio" or "opensips"."""
+    text = "\n".join(ScriptGenerator(seed).lines())
+    for pattern, replacement in OPENSIPS_SYNTAX.items() if program == "opensips" else ():
+        text = re.sub(pattern, replacement, text)
+    return text.split("\n")
+
+
+def compare_scripts(
+    scripts: list[list[str]], program: str, folder: Path
+) -> list[tuple[str, list[str]]]:
+    """Return "same", "reported", "differs" or "invalid" for each script, with the details."""
+    text = "".join("\n".join([f"== {program}{n}", *each, ""]) for n, each in enumerate(scripts))
+    cases = parse_cases(
+        re.sub(r"{\n(?=})", "{ $var(z) = 0;\n", text)
+    )  # Kamailio rejects an empty block
+    expected, results = play_to_original(cases, folder), []
+    for case in cases:
+        if isinstance(steps := expected[case.name], str):
+            results.append(("invalid", [steps]))
+            continue
+        try:
+            with redirect_stderr(StringIO()):
+                decisions = list_decisions(convert_case(case, folder))
+                differences = [] if decisions else compare_case(case, folder, steps)
+        except Exception as error:  # noqa: BLE001 - a crash of the converter is a finding
+            decisions, differences = [], [repr(error)]
+        verdict = "reported" if decisions else "differs" if differences else "same"
+        results.append((verdict, decisions or differences))
+    return results
+
+
+def _removable(lines: list[str]) -> Iterator[set[int]]:
+    """Yield the indexes of each request, statement or block that can be left out."""
+    for at, line in enumerate(lines):
+        if line.startswith(("> INVITE", "> MESSAGE")):
+            yield set(range(at, at + 4))
+        elif line.endswith("{") and line.startswith(("if", "switch")):
+            depth, end = 1, at
+            while depth:
+                end += 1
+                depth += lines[end].count("{") - lines[end].count("}")
+            yield set(range(at, end + 1))
+            if line.startswith("if") and "} else {" not in lines[at:end]:
+                yield {at, end}
+        elif (
+            line[0] not in "<>}"
+            and line.count("{") == line.count("}")
+            and not line.startswith(("case", "default", "$var(a) = 0; "))
+        ):
+            yield {at}
+
+
+def reduce_script(lines: list[str], program: str, folder: Path) -> tuple[list[str], list[str]]:
+    """Return a shorter script that still differs, and its differences."""
+
+    def without(gone: set[int]) -> list[str]:
+        return [each for at, each in enumerate(lines) if at not in gone]
+
+    while True:
+        parts = list(_removable(lines))
+        results = compare_scripts([without(each) for each in parts], program, folder)
+        harmless = [
+            each for each, (verdict, _) in zip(parts, results, strict=True) if verdict == "differs"
+        ]
+        unions = [without(set().union(*harmless[: n + 1])) for n in range(len(harmless))]
+        results = compare_scripts([lines, *unions], program, folder)
+        best, details = min(
+            (
+                (each, found)
+                for each, (verdict, found) in zip([lines, *unions], results, strict=True)
+                if verdict == "differs"
+            ),
+            key=lambda each: len(each[0]),
+        )
+        if len(best) == len(lines):
+            return best, details
+        lines = best
+
+
+def main() -> None:
+    """Compare the scripts of a range of seeds, and reduce the first few that differ."""
+    program, seeds = sys.argv[1], range(*map(int, sys.argv[2].split(":")))
+    limit = int(sys.argv[3]) if len(sys.argv) > 3 else 3
+    scripts = [generate_script(seed, program) for seed in seeds]
+    with tempfile.TemporaryDirectory() as name:
+        results = compare_scripts(scripts, program, Path(name))
+        print(dict(Counter(verdict for verdict, _ in results)))
+        reasons = Counter(
+            found[0].rpartition("<-")[2] for v, found in results if v in ("reported", "invalid")
+        )
+        print(*(f"# {number} x {reason}" for reason, number in reasons.most_common(10)), sep="\n")
+        differing = [n for n, (verdict, _) in enumerate(results) if verdict == "differs"]
+        print("# seeds that differ:", *(seeds[n] for n in differing), flush=True)
+        for n in differing[:limit]:
+            lines, details = reduce_script(scripts[n], program, Path(name))
+            print(
+                f"\n== seed {seeds[n]}",
+                *lines,
+                *(f"# {each}" for each in details),
+                sep="\n",
+                flush=True,
+            )
+    sys.exit(bool(differing))
+
+
+if __name__ == "__main__":
+    main()
