@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Sequence
+from typing import Final
 
-from workers.convert.code import PythonExpression
+from workers.convert.code import PythonExpression, as_str
 from workers.convert.grammar import (
     BinaryOperation,
     Call,
@@ -13,10 +15,48 @@ from workers.convert.grammar import (
     Variable,
     format_expression,
 )
+from workers.convert.mappings import CALLS, SAFETY
 from workers.convert.scope import REPLY, TranslationScope
 from workers.convert.tokens import NUMBER, unquote_string_literal
 from workers.convert.tokens import TEXT as QUOTED
 from workers.convert.variables import translate_format_string
+
+Handler = Callable[[TranslationScope, Call], PythonExpression]
+ANY_VALUE: Final = "*"
+
+
+def check_arguments(
+    scope: TranslationScope, call: Call, understood: Sequence[str], severity: str = CALLS
+) -> PythonExpression | None:
+    """Report each argument that does not match its regular expression in `understood`.
+
+    Return the code that rejects the request if the function is a security check; else None.
+    """
+    for at in range(len(call.arguments)):
+        pattern, text = (
+            understood[at] if at < len(understood) else "",
+            argument_text(scope, call, at),
+        )
+        if "..." in understood[: at + 1] or pattern == ANY_VALUE or not text:
+            continue
+        if not re.fullmatch(pattern, text, re.I):
+            reason = f"argument {at + 1} is not converted"
+            if severity == SAFETY:
+                return scope.report_unsupported(format_expression(call), reason, SAFETY)
+            scope.add_report_note(f"{format_expression(call)}: {reason}", severity)
+    return None
+
+
+def reject_call(
+    scope: TranslationScope, call: Call, reason: str, severity: str = CALLS
+) -> PythonExpression:
+    """Report a call as not converted, and return the code that rejects the request."""
+    return scope.report_unsupported(format_expression(call), reason, severity)
+
+
+def text_argument(scope: TranslationScope, call: Call, at: int = 0) -> PythonExpression:
+    """Translate argument number `at` of a call into a str expression."""
+    return as_str(translate_argument(scope, call.arguments[at]))
 
 
 def translate_argument(scope: TranslationScope, value: Expression) -> PythonExpression:

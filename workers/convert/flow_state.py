@@ -6,9 +6,10 @@ Facts are kept per method and per in-dialog or out-of-dialog. So `is_method("INV
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping
-from itertools import product
-from typing import Final, NamedTuple
+from functools import lru_cache
+from typing import Final
 
 from workers.convert.grammar import (
     BinaryOperation,
@@ -24,37 +25,34 @@ METHODS: Final = split_words(
     "INVITE REGISTER OPTIONS MESSAGE SUBSCRIBE NOTIFY PUBLISH BYE UPDATE INFO REFER PRACK other"
 )
 RequestKind = tuple[str, bool]  # a request kind: its method and whether it is in-dialog
+NEW_CALL: Final = ("INVITE", False)
 
-
-class FlowFact(NamedTuple):
-    """The converter's knowledge of a request on one execution path through the script.
-
-    It records where the request would be relayed, which failure_route and branch_route are set, and
-    whether the request has already been replied to or relayed.
-    """
-
-    where: str = ""  # variable with the relay destination; "" for the Request-URI
-    uri: str = ""  # variable with the current Request-URI; "" for the received one
-    failure: str = ""  # the failure_route that is armed
-    branch: str = ""
-    acted: bool = False  # a final response was sent or the request was relayed
-    extended: bool = False  # append_to_reply() has added response headers
-    failed: bool = False  # in a failure_route, which may send another response
-
-
-FlowFacts = frozenset[FlowFact]
+# Facts that may hold on a path through the script. An armed route is a fact too, by its key, such
+# as "failure_route[X]".
+UNHANDLED: Final = "no final response has been sent, and the request has not been relayed"
+RELAYED: Final = "the request has been relayed"
+AWAITED: Final = "the policy has waited for the result of a relay"
+REJECTED: Final = "authorize() has responded, but the script has not yet done so"
+REPLY_HEADERS: Final = "append_to_reply() has added headers"
+NEXT_HOP: Final = "there is a next hop, a contact or an option for the relay"
+BRANCHES: Final = "there is more than one target"
+GATEWAY: Final = "a gateway is selected"
+GATEWAY_IN_URI: Final = "the original has put the selected gateway into the Request-URI"
+DYNAMIC_ROUTING: Final = "the gateway is from dr_rules, so relay_to() changes the Request-URI"
+SOCKET: Final = "the send socket is set"
+MEDIA_SET: Final = "a set of media relays is selected"
+Facts = frozenset[str]
 
 
 class FlowState:
-    """The routing states that a request can be in at one point of the converted script.
+    """The facts that may hold at one point of the script, for each kind of request that gets there.
 
-    It holds a set of `FlowFact` values per request kind (method, in-dialog or not). An empty state
-    is false and means that the point is unreachable.
+    An empty state is false, and means that the point is unreachable.
     """
 
     __slots__ = ("facts",)
 
-    def __init__(self, facts: Mapping[RequestKind, FlowFacts]) -> None:
+    def __init__(self, facts: Mapping[RequestKind, Facts]) -> None:
         self.facts = dict(facts)
 
     def __bool__(self) -> bool:
@@ -70,76 +68,31 @@ class FlowState:
         return FlowState(self.facts)
 
     def merged_with(self, other: FlowState) -> FlowState:
-        """Return the routing states that are possible where two paths through the script join.
-
-        The result is the union of both, as after the two branches of an `if`.
-        """
-        made = dict(self.facts)
-        # cache: most request kinds share their facts
-        known: dict[tuple[FlowFacts, FlowFacts], FlowFacts] = {}
-        for key, facts in other.facts.items():
-            mine = made.get(key, facts)
-            if mine is not facts:
-                both = known.get((mine, facts))
-                if both is None:
-                    both = known[mine, facts] = mine | facts
-                made[key] = both
-            else:
-                made[key] = facts
-        return FlowState(made)
-
-    def with_all_combinations(self, ever: Iterable[set[str | bool]] = ()) -> FlowState:
-        """Return a less precise flow state in which the fields of a `FlowFact` vary independently.
-
-        It holds every combination of the field values found in this state or given in `ever`.
-        Widening a state like this makes the repeated translation passes terminate.
-        """
-        known: dict[FlowFacts, FlowFacts] = {}
-        more = list(ever) or [set()] * len(FlowFact._fields)
-        for facts in self.facts.values():
-            if facts not in known:
-                found = zip(zip(*facts, strict=True), more, strict=True)
-                values = ({*each, *others} for each, others in found)
-                known[facts] = frozenset(map(FlowFact._make, product(*values)))
-        return FlowState({key: known[facts] for key, facts in self.facts.items()})
+        """Return the state where two paths join, as after the branches of an `if`."""
+        merged = FlowState(self.facts)
+        if self.facts != other.facts:
+            for kind, facts in other.facts.items():
+                mine = self.facts.get(kind, facts)
+                merged.facts[kind] = mine if mine is facts else _changed(mine, facts, frozenset())
+        return merged
 
     def filter_request_kinds(self, holds: Callable[[RequestKind], bool]) -> FlowState:
-        """Return a copy of this state with only the kinds of request that satisfy `holds`.
+        """Return a copy of this state with only the kinds of request that satisfy `holds`."""
+        return FlowState({kind: facts for kind, facts in self.facts.items() if holds(kind)})
 
-        The predicate receives a pair of a SIP method and whether the request is in-dialog.
-        """
-        return FlowState({key: facts for key, facts in self.facts.items() if holds(key)})
+    def changed(self, added: Iterable[str] = (), removed: Iterable[str] = ()) -> FlowState:
+        """Return a copy of this state in which `added` may hold and `removed` no longer does."""
+        change = frozenset(added), frozenset(removed)
+        return FlowState({kind: _changed(facts, *change) for kind, facts in self.facts.items()})
 
-    def with_destination(self, where: Iterable[str]) -> FlowState:
-        """Return this state with only the script paths that relay to certain destinations.
+    def may(self, *facts: str) -> bool:
+        """Return True if any of these facts may hold."""
+        return any(not each.isdisjoint(facts) for each in self.facts.values())
 
-        `where` lists the accepted kinds of destination, such as "gateways" or "next_hop".
-        """
-        named = set(where)
-        found = {
-            key: frozenset(fact for fact in facts if fact.where in named)
-            for key, facts in self.facts.items()
-        }
-        return FlowState({key: facts for key, facts in found.items() if facts})
-
-    def map_facts(self, change: Callable[[FlowFact], Iterable[FlowFact]]) -> None:
-        """Update what is known about the request on every script path that reaches this point.
-
-        Each `FlowFact` is replaced, in place, with the one or more facts that `change` returns for
-        it.
-        """
-        known: dict[FlowFacts, FlowFacts] = {}
-        for key, facts in self.facts.items():
-            if facts not in known:
-                known[facts] = frozenset(new for fact in facts for new in change(fact))
-            self.facts[key] = known[facts]
-
-    def set_fact_fields(self, **fields: str | bool) -> None:
-        """Record something that now holds on every script path, such as that a response was sent.
-
-        The given fields are set, in place, in every `FlowFact` of this state.
-        """
-        self.map_facts(lambda fact: [fact._replace(**fields)])  # type: ignore[arg-type]
+    def facts_like(self, prefix: str) -> list[str]:
+        """Return the facts that may hold and start with `prefix`, such as "failure_route["."""
+        facts = frozenset().union(*set(self.facts.values()))
+        return sorted(each for each in facts if each.startswith(prefix))
 
     @property
     def methods(self) -> set[str]:
@@ -148,111 +101,47 @@ class FlowState:
 
     @property
     def in_dialog(self) -> bool | None:
-        """Whether the requests that reach this point of the script are in-dialog.
-
-        The value is True if all of them are, False if none is, and None if both kinds occur.
-        """
+        """True if only in-dialog requests get here, False if only initial ones do, else None."""
         found = {up for _, up in self.facts}
         return found.pop() if len(found) == 1 else None
 
-    @property
-    def destination_variables(self) -> set[str]:
-        """The generated variables that may hold the relay destination at this point of the script.
 
-        Examples are "targets", "next_hop" and "gateways". "" means that the request goes to its
-        Request-URI.
-        """
-        return {fact.where for facts in set(self.facts.values()) for fact in facts}
-
-    @property
-    def uri_variables(self) -> set[str]:
-        """The generated variables that may hold the Request-URI at this point of the script.
-
-        "" in the set means that on some path the request's own URI still applies.
-        """
-        return {fact.uri for facts in set(self.facts.values()) for fact in facts}
-
-    @property
-    def armed_failure_routes(self) -> set[str]:
-        """The names of the failure_routes that t_on_failure() may have set at this point.
-
-        The set contains "" if there is a path through the script on which none was set.
-        """
-        return {fact.failure for facts in set(self.facts.values()) for fact in facts}
-
-    @property
-    def armed_branch_routes(self) -> set[str]:
-        """The names of the branch_routes that t_on_branch() may have set at this point.
-
-        The set contains "" if there is a path through the script on which none was set.
-        """
-        return {fact.branch for facts in set(self.facts.values()) for fact in facts}
-
-    @property
-    def replied_or_relayed_values(self) -> set[bool]:
-        """Whether the request has already been replied to or relayed at this point of the script.
-
-        The value is {True} if it has on every path, {False} if on no path, and {True, False} if it
-        depends on the path.
-        """
-        return {fact.acted for facts in set(self.facts.values()) for fact in facts}
-
-    @property
-    def may_have_failed(self) -> bool:
-        """True if this point of the script can be reached from a failure_route."""
-        return any(fact.failed for facts in set(self.facts.values()) for fact in facts)
-
-    @property
-    def has_reply_headers_values(self) -> set[bool]:
-        """Whether append_to_reply() has added response headers at this point of the script.
-
-        The value is {True} if it has on every path, {False} if on no path, and {True, False} if it
-        depends on the path.
-        """
-        return {fact.extended for facts in set(self.facts.values()) for fact in facts}
+@lru_cache(4_096)  # most kinds of request share their facts
+def _changed(facts: Facts, added: Facts, removed: Facts) -> Facts:
+    return facts - removed | added
 
 
-def collect_fact_field_values(paths: Iterable[FlowState | None]) -> list[set[str | bool]]:
-    """Return the set of values that each `FlowFact` field has in any of the given states."""
-    sets = {facts for path in paths if path for facts in path.facts.values()}
-    facts = {fact for each in sets for fact in each}
-    return [set(each) for each in zip(*facts, strict=True)]
-
-
-def initial_flow_state(acted: bool = False) -> FlowState:
-    """Return the flow analysis state at the start of a script, which allows every request kind."""
-    facts = frozenset({FlowFact(acted=acted)})
+def initial_flow_state() -> FlowState:
+    """Return the state at the start of a script, which allows every kind of request."""
+    facts = frozenset({UNHANDLED})
     return FlowState({(method, up): facts for method in METHODS for up in (False, True)})
 
 
 def methods_tested_by_condition(value: Expression, defined: Mapping[str, str]) -> set[str] | None:
-    """Return the methods that a condition tests for, or None if it is not a method test."""
+    """Return the methods that a condition tests for, or None if it is not a plain method test."""
     if isinstance(value, Call) and value.name == "is_method" and value.arguments:
-        return _methods_in(value.arguments[0], defined)
-    if isinstance(value, BinaryOperation) and value.operator in ("==", "=~"):
-        left = value.left.text if isinstance(value.left, Literal | Variable) else ""
-        if left in ("method", "$rm"):
-            named = _methods_in(value.right, defined)
-            return named if value.operator == "==" or named is None else _methods_matching(named)
-    return None
-
-
-def _methods_in(value: Expression, defined: Mapping[str, str]) -> set[str] | None:
-    if not isinstance(value, Literal):
+        words = _constant_text(value.arguments[0], defined).upper().split("|")
+        return {each.strip() for each in words} if all(map(_WORD.fullmatch, words)) else None
+    if not isinstance(value, BinaryOperation) or value.operator not in ("==", "=~"):
         return None
-    text = defined.get(value.text, value.text).strip("\"'^$()")
-    words = {each.strip("^$() ").upper() for each in text.split("|")}
-    return words if all(word.isalpha() for word in words) else None
+    if not isinstance(value.left, Literal | Variable) or value.left.text not in ("method", "$rm"):
+        return None
+    text = _constant_text(value.right, defined).upper()
+    if value.operator == "==":
+        return {text} if text.isalpha() else None
+    words = [each.strip("^$()") for each in text.split("|")]
+    if not all(each.isalpha() for each in words) or text.count("(") != text.count(")"):
+        return None
+    known = [*METHODS[:-1], "ACK", "CANCEL"]
+    unknown = [word for word in words if not any(word in each for each in known)]
+    return {each for each in (*known, *unknown) if re.search(text, each)}
 
 
-def _methods_matching(words: set[str]) -> set[str]:
-    """Return the SIP methods that a pattern such as `method =~ "INV|BYE"` matches.
+_WORD: Final = re.compile(r" *[A-Z]+ *")
 
-    `words` holds the pattern's alternatives. One that is not part of any known method name is
-    returned unchanged.
-    """
-    found = {word: {each for each in METHODS if word in each} or {word} for word in words}
-    return {each for methods in found.values() for each in methods}
+
+def _constant_text(value: Expression, defined: Mapping[str, str]) -> str:
+    return defined.get(value.text, value.text).strip("\"'") if isinstance(value, Literal) else ""
 
 
 def narrow_state_by_condition(

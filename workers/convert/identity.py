@@ -1,150 +1,187 @@
-"""Translation of authentication, local domain and source address checks."""
+"""Translation of authentication, and of the checks of domains, addresses and rates."""
 
 from __future__ import annotations
 
 import re
 from typing import Final
 
-from workers.convert.arguments import argument_text, translate_argument
-from workers.convert.assignments import emit_lookup_with_outputs, emit_variable_assignment
+from workers.convert.arguments import (
+    Handler,
+    argument_text,
+    reject_call,
+    text_argument,
+    translate_argument,
+)
+from workers.convert.assignments import emit_conditional_assignments, emit_lookup_with_outputs
 from workers.convert.code import (
-    ANY,
+    AND,
+    ATOM,
     BOOL,
-    BYTES,
     COMPARED,
     INT,
+    STR,
     TRUE,
     PythonExpression,
-    as_bytes,
     as_int,
-    format_text_argument,
+    as_str,
+    quote_python_string,
 )
+from workers.convert.flow_state import REJECTED, UNHANDLED
 from workers.convert.grammar import Call, format_expression
-from workers.convert.mappings import CALLS, SAFETY
-from workers.convert.scope import REPLY, REQUEST, TranslationScope
-from workers.convert.variables import build_local_uri_test, translate_format_string
+from workers.convert.mappings import COMFORT, SAFETY
+from workers.convert.passwords import password_argument
+from workers.convert.scope import KAMAILIO, REPLY, REQUEST, TranslationScope
+from workers.convert.variables import translate_variable
+
+AUTHENTICATED: Final = PythonExpression("user is not None", BOOL, COMPARED)
+_IN_REPLY: Final = "test reply.source for the source of a response"
 
 
-def convert_auth_check(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `auth_check("$fd", "subscriber", "1")` into `request.authorize()`."""
-    scope.get_variable_usage(SUBSCRIBERS).value_types.add(ANY)
-    table = argument_text(scope, call, 1)
-    if table not in ("", "subscriber", "0", "1"):
-        text = f"authorize() reads the table subscriber, not {table}: create a view with that name"
-        scope.add_report_note(text, SAFETY)
-    return emit_authorize(scope, call)
-
-
-SUBSCRIBERS: Final = "the table subscriber"
-
-
-def emit_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Emit `request.authorize()`, which verifies credentials and sends the challenge itself."""
+def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `auth_check()`, `www_authorize()` and similar, for which authorize() responds."""
     if scope.function.context != REQUEST:
-        return scope.report_unsupported(
-            format_expression(call), "on_reply cannot authenticate", SAFETY
-        )
-    realm = argument_text(scope, call) if call.arguments else ""
-    said = ""
-    if realm and not re.fullmatch(r"\$(?:fd|td|rd|ad|ar)", realm):
-        said = format_text_argument(as_bytes(translate_format_string(scope, realm)))
-    if not scope.checks_identity and argument_text(scope, call, 2) != "1":
-        said += ", own=False" if said else "own=False"
-    code = scope.capture_in_variable(
-        "user", PythonExpression(f"await request.authorize({said})", ANY)
-    )
-    return PythonExpression(f"{code.text} is not None", BOOL, COMPARED)
+        return reject_call(scope, call, "only the request route can authenticate", SAFETY)
+    given = _challenge_arguments(scope, call)
+    checks_at = {"auth_check": 2, "pv_auth_check": 3}.get(call.name)
+    if checks_at is None or argument_text(scope, call, checks_at) != "1":
+        given.append("check_user=False")
+    if password := password_argument(scope, call):
+        given.append(f"password={password}")
+    scope.emit_line(f'user = request.values["user"] = await request.authorize({", ".join(given)})')
+    return AUTHENTICATED
 
 
-def convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `www_challenge()`; it is dropped if authorize() has already challenged."""
-    if scope.path.replied_or_relayed_values == {True}:
-        return TRUE
-    scope.emit_line("request.challenge()")
-    scope.path.set_fact_fields(acted=True)
-    return TRUE
+def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
+    """Return the realm and the kind of challenge, where they differ from sipherd's defaults."""
+    is_own_domain = argument_text(scope, call) in ("", "$fd", "$td")
+    given = [] if is_own_domain else [text_argument(scope, call).text]
+    if "www" in call.name and scope.path.methods != {"REGISTER"}:
+        given.append("www=True")
+    if "proxy" in call.name and "REGISTER" in scope.path.methods:
+        given.append("www=False")
+    return given
 
 
-def convert_has_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `has_credentials()` into a test for a (Proxy-)Authorization header."""
-    named = 'request.message.named("Authorization") or request.message.named("Proxy-Authorization")'
-    return PythonExpression(f"({named})", BOOL)
+def report_rejected_request(scope: TranslationScope) -> None:
+    """Report a script that goes on after a failed authentication, without having challenged."""
+    if scope.path.may(REJECTED):
+        text = "the original continues after a failed authentication; authorize() has rejected it"
+        scope.add_report_note(text, SAFETY)
+        scope.add_facts(removed=[REJECTED])
 
 
-def convert_check_identity(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `db_check_to()` into True, because authorize() already checks the identity."""
-    return TRUE
+def _convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
+    if scope.path.may(UNHANDLED):
+        scope.emit_line(f"request.challenge({', '.join(_challenge_arguments(scope, call))})")
+    scope.add_facts(removed=[UNHANDLED, REJECTED])
+    return scope.skip("authorize() has sent the challenge")
 
 
-def convert_is_myself(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate local domain tests such as `is_myself("$rd")` and `is_from_local()`."""
-    if call.name == "is_from_local":
-        return PythonExpression("request.is_from_us", BOOL)
+def _convert_has_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
+    realm = text_argument(scope, call).as_operand(COMPARED + 1)
+    return PythonExpression(f'credential(request, "realm") == {realm}', BOOL, COMPARED)
+
+
+def _convert_check_identity(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `db_check_to()`: the authenticated user must be the one in To or From."""
+    user = as_str(translate_variable(scope, "$tU" if call.name.endswith("to") else "$fU"))
+    verified = 'request.values.get("user")'
+    text = f"{verified} and {verified}.name.lower() == {user.as_operand(ATOM)}.lower()"
+    return PythonExpression(text, BOOL, AND)
+
+
+def _convert_is_local(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `is_myself("$rd")`, and the domain module's `is_from_local()` and similar."""
+    text = {"is_uri_host_local": "$rd", "is_from_local": "$fd"}.get(call.name)
+    if text:
+        host = as_str(translate_variable(scope, text)).text
+        return PythonExpression(f"request.is_local_domain({host})", BOOL)
+    if call.name != "is_myself":
+        return PythonExpression(f"request.is_local_domain({text_argument(scope, call).text})", BOOL)
     text = argument_text(scope, call)
-    if call.name == "is_uri_host_local" or text in ("", "$rd", "$ru"):
-        return build_local_uri_test(scope)
-    if text in ("$fd", "$fu"):
-        return PythonExpression("request.is_from_us", BOOL)
-    if text in ("$td", "$tu") and scope.path.methods == {"REGISTER"}:
+    if text in ("uri", "$ru") and scope.function.context != REPLY:
         return PythonExpression("request.is_for_us", BOOL)
-    return scope.report_unsupported(
-        format_expression(call),
-        "arbitrary names cannot be tested against the local domains",
-        SAFETY,
-    )
+    if header := {"from_uri": "from", "$fu": "from", "to_uri": "to", "$tu": "to"}.get(text):
+        return PythonExpression(f"request.is_local(request.received.{header}_uri)", BOOL)
+    return PythonExpression(f"is_myself(request, {text_argument(scope, call).text})", BOOL)
 
 
-def convert_check_address(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `check_source_address()`, `allow_source_address()` and similar checks."""
+def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `check_source_address()`, `allow_source_address()` and similar."""
     if scope.function.context == REPLY:
-        return scope.report_unsupported(
-            format_expression(call), "use reply.target for the response's source", SAFETY
-        )
-    if call.name in ("check_address", "allow_address") and argument_text(scope, call, 1) not in (
-        "$si",
-        "",
-    ):
-        return scope.report_unsupported(
-            format_expression(call), "only the source address can be checked", SAFETY
-        )
-    if call.name == "allow_trusted":
-        return scope.report_unsupported(
-            format_expression(call), "move the rows of table trusted to table address", SAFETY
-        )
+        return reject_call(scope, call, _IN_REPLY, SAFETY)
+    text = argument_text(scope, call).removeprefix("default:") or "1"
+    if not re.fullmatch(r"\d+|\$.*", text):
+        return reject_call(scope, call, "sipherd has one table of addresses", SAFETY)
+    given = text if text.isdigit() else as_int(translate_argument(scope, call.arguments[0])).text
+    output = scope.modparam("permissions.peer_tag_avp")
+    if call.name.startswith("check_"):  # OpenSIPS' functions have an output and a pattern
+        at = 4 if call.name == "check_address" else 1
+        output = argument_text(scope, call, at)
+        if argument_text(scope, call, at + 1):
+            given += f", {text_argument(scope, call, at + 1).text}"
+    code = f"request.check_source_address({given})"
+    code = "await request.check_trusted()" if call.name == "allow_trusted" else code
+    if output:
+        tag = PythonExpression("found.context_info", STR)
+        return emit_lookup_with_outputs(scope, code, {output: tag})
+    return PythonExpression(f"{code} is not None", BOOL, COMPARED)
+
+
+def _convert_source_group(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `get_source_group($var(x))`, or Kamailio's function that returns the group."""
+    if scope.function.context == REPLY:
+        return reject_call(scope, call, _IN_REPLY, SAFETY)
+    is_listed = PythonExpression("request.source_group is not None", BOOL, COMPARED)
     if call.name == "get_source_group":
-        emit_variable_assignment(
-            scope, argument_text(scope, call), PythonExpression("request.source_group", INT)
-        )
-        return PythonExpression("request.source_group >= 0", BOOL, COMPARED)
-    group = (
-        translate_argument(scope, call.arguments[0])
-        if call.arguments
-        else PythonExpression("1", INT)
+        group = PythonExpression("request.source_group", INT)
+        emit_conditional_assignments(scope, is_listed, {argument_text(scope, call): group})
+    else:
+        scope.rc = PythonExpression("(request.source_group or -1)", INT)
+    return is_listed
+
+
+def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpression:
+    scope.constants["[flood] enabled"] = "true"
+    if any(format_expression(each) != "src_ip != myself" for each in scope.enclosing_tests):
+        scope.add_report_note("[flood] counts all untrusted sources, not only these", COMFORT)
+    return scope.skip("[flood] drops the traffic of a flooding address before the policy runs")
+
+
+def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `rl_check(name, limit, algorithm)` and `pl_check(name, algorithm, limit)`."""
+    limit_at, algorithm_at = (2, 1) if call.name == "pl_check" else (1, 2)
+    if len(call.arguments) <= limit_at or (call.name == "rl_check" and KAMAILIO in scope.constants):
+        return reject_call(scope, call, "pass the pipe's limit to request.rate_limit()")
+    given = [
+        text_argument(scope, call).text,
+        as_int(translate_argument(scope, call.arguments[limit_at])).text,
+    ]
+    if algorithm := argument_text(scope, call, algorithm_at):
+        given.append(quote_python_string(algorithm.upper()))
+    return PythonExpression(f"request.rate_limit({', '.join(given)})", BOOL)
+
+
+def _convert_count(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `update_stat("name", "+1")`; any other form has been reported."""
+    name, by = (
+        re.sub(r"\W", "_", argument_text(scope, call)),
+        argument_text(scope, call, 1).lstrip("+"),
     )
-    if partition := re.fullmatch(r"[a-z]\w*:(\d+)", argument_text(scope, call)):
-        group = PythonExpression(partition[1], INT)
-    given = as_int(group).text
-    at = 4 if call.name == "check_address" else 1  # index of the arguments that only OpenSIPS has
-    context, pattern = (argument_text(scope, call, each) for each in (at, at + 1))
-    if not call.name.startswith("check_"):
-        context = pattern = ""
-    if pattern:
-        given += (
-            f", {format_text_argument(as_bytes(translate_argument(scope, call.arguments[at + 1])))}"
-        )
-    asked = f"request.check_source_address({given})"
-    if context:
-        return emit_lookup_with_outputs(
-            scope, asked, {context: PythonExpression("found.context_info.encode()", BYTES)}
-        )
-    return PythonExpression(f"{asked} is not None", BOOL, COMPARED)
+    if name[:1].isalpha() and by.isdigit():
+        scope.emit_line(f'request.count("{name}"{"" if by == "1" else f", {int(by)}"})')
+    return TRUE
 
 
-def convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `alias_db_lookup("dbaliases")` into `request.alias_lookup()`."""
-    if (table := argument_text(scope, call)) not in ("", "dbaliases"):
-        text = (
-            f"alias_lookup() reads the table dbaliases, not {table}: create a view with that name"
-        )
-        scope.add_report_note(text, CALLS)
-    return PythonExpression("await request.alias_lookup()", BOOL)
+HANDLERS: Final[dict[str, Handler]] = {
+    "authorize": _convert_authorize,
+    "challenge": _convert_challenge,
+    "has_credentials": _convert_has_credentials,
+    "check_identity": _convert_check_identity,
+    "is_local": _convert_is_local,
+    "check_address": _convert_check_address,
+    "source_group": _convert_source_group,
+    "flood_check": _convert_flood_check,
+    "rate_limit": _convert_rate_limit,
+    "count": _convert_count,
+}

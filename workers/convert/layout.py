@@ -43,18 +43,11 @@ class LineNode(CodeNode):
 
 @dataclass(slots=True)
 class IfNode(CodeNode):
-    """An `if` statement in the generated policy.
-
-    For each of its two branches, it also records whether the request may have been replied to or
-    relayed.
-    """
+    """A generated `if` statement."""
 
     test: PythonExpression
     then: list[CodeNode]
     other: list[CodeNode]
-    replied_or_relayed_by_branch: tuple[set[bool], set[bool]] = field(
-        default=(set(), set()), compare=False
-    )
 
 
 @dataclass(slots=True)
@@ -97,26 +90,6 @@ def collect_jump_kinds(nodes: Nodes) -> set[str]:
         elif isinstance(node, LoopNode):
             found |= collect_jump_kinds(node.body)
     return found
-
-
-def code_on_returning_paths(nodes: Nodes, returns: bool = True) -> tuple[str, bool]:
-    """Return the generated code of a route that can run before the route returns to its caller.
-
-    Code on paths that `exit` the script is left out. The second result is True if at least one path
-    returns.
-    """
-    text = ""
-    for node in reversed(nodes):
-        if isinstance(node, JumpNode):
-            returns = node.kind != "exit"
-        elif isinstance(node, IfNode):
-            then, other = (code_on_returning_paths(way, returns) for way in (node.then, node.other))
-            returns = then[1] or other[1]
-            text += f"{node.test.text}\n{then[0]}{other[0]}" if returns else ""
-        else:
-            returns = returns or "return" in collect_jump_kinds([node])
-            text += flatten_code([node]) if returns else ""
-    return text, returns
 
 
 def clean_comments(comments: list[str]) -> list[str]:
@@ -262,7 +235,7 @@ def find_closing_bracket(text: str, at: int) -> int:
 
 def _split_long_literal(text: str, width: int) -> list[str]:
     """Split a long string literal into adjacent literals that fit into `width`."""
-    found = re.fullmatch(r'(r?b?)"((?:[^"\\]|\\.)*)"', text)
+    found = re.fullmatch(r'(r?)"((?:[^"\\]|\\.)*)"', text)
     if not found:
         return [text]
     pieces = re.findall(r"(?:\\x..|\\.|[^\\])", found[2])
@@ -305,12 +278,7 @@ def _merge_nested_ifs(fork: IfNode) -> IfNode:
     test = logical_and(fork.test, inner.test)
     if len(test.text) > MAX_CONDITION_LENGTH:
         return fork
-    within = fork.replied_or_relayed_by_branch[0]  # fallback if the inner condition has no value
-    acted = (
-        inner.replied_or_relayed_by_branch[0] or within,
-        fork.replied_or_relayed_by_branch[1] | (inner.replied_or_relayed_by_branch[1] or within),
-    )
-    return IfNode(test, inner.then, [], acted, comments=fork.comments + inner.comments)
+    return IfNode(test, inner.then, [], comments=fork.comments + inner.comments)
 
 
 def _invert_last_guard(made: Nodes) -> Nodes:
@@ -352,85 +320,22 @@ def flatten_code(nodes: Nodes) -> str:
     return found
 
 
-def inline_variables(nodes: Nodes, names: tuple[str, ...], whole: str) -> Nodes:
-    """Replace generated variables that are read only once with their values.
-
-    This applies to the variables in `names`, and only if the value is a constant or is read on the
-    next line.
-    """
-    made: Nodes = []
-    waiting: dict[str, tuple[int, str]] = {}
-    for node in nodes:
-        if isinstance(node, IfNode):
-            node.then, node.other = (
-                inline_variables(each, names, whole) for each in (node.then, node.other)
-            )
-        if isinstance(node, LineNode):
-            for name in list(waiting):
-                at, value = waiting[name]
-                around = re.split(rf"(?<![\w.\"]){name}(?![\w=\"]| :?= )", node.text)
-                is_near = at == len(made) - 1 or re.fullmatch(r'b?"[^"%]*"', value)
-                text = value.join(around)
-                if len(around) == 2 and is_near and len(text) < COLUMNS - 16:
-                    node.comments = made[at].comments + node.comments
-                    node.text = text
-                    made.pop(at)
-                    waiting = {key: (row - (row > at), its) for key, (row, its) in waiting.items()}
-                    del waiting[name]
-            found = re.match(r"(\w+) = (.*)", node.text)
-            if found and found[1] in names and len(re.findall(rf"\b{found[1]}\b", whole)) == 2:
-                waiting[found[1]] = len(made), found[2]
-        made.append(node)
-    return made
-
-
 def simplify_nodes(nodes: Nodes) -> Nodes:
-    """Simplify a node tree: remove empty branches, dead code and `else` after a jump."""
+    """Simplify a block whose inner blocks are simple: remove dead code and `else` after a jump."""
     made: Nodes = []
     for node in nodes:
         if isinstance(node, IfNode):
-            then, other = simplify_nodes(node.then), simplify_nodes(node.other)
-            test, acted = node.test, node.replied_or_relayed_by_branch
-            if not then and other:
-                then, other, test, acted = other, [], negate_expression(test), acted[::-1]
+            test, then, other = node.test, node.then, node.other
             if not then:
-                continue
-            if _repeats_previous_test(made, test):
-                then = [*made.pop().then, *then]  # type: ignore[attr-defined]
-            whole = IfNode(
-                test,
-                then,
-                [] if always_ends_in_jump(then) else other,
-                acted,
-                comments=node.comments,
-            )
-            made.append(_merge_nested_ifs(whole))
-            if always_ends_in_jump(then):
-                made += other
+                test, then, other = negate_expression(test), other, []
+            after, other = (other, []) if always_ends_in_jump(then) else ([], other)
+            made += [_merge_nested_ifs(IfNode(test, then, other, comments=node.comments)), *after]
         else:
             _drop_early_end(made, node)
             made.append(node)
         if always_ends_in_jump(made):
             break
     return _invert_last_guard(made)
-
-
-def _repeats_previous_test(made: Nodes, test: PythonExpression) -> bool:
-    """Return True if a new `if` can be merged into the generated `if` directly before it.
-
-    Both must test the same variable, and the earlier one must not change that variable.
-    """
-    last = made[-1] if made else None
-    if (
-        not isinstance(last, IfNode)
-        or last.other
-        or last.test != test
-        or always_ends_in_jump(last.then)
-    ):
-        return False
-    return re.fullmatch(r"\w+", test.text) is not None and f"{test.text} = " not in flatten_code(
-        last.then
-    )
 
 
 def _drop_early_end(made: Nodes, end: CodeNode) -> None:
@@ -460,26 +365,6 @@ def iter_statement_texts(nodes: Nodes) -> Iterator[str]:
             yield from iter_statement_texts(node.body)
 
 
-def all_paths_reach_text(nodes: Nodes, text: str, instead: Nodes | None = None) -> bool:
-    """Return True if every path through the generated code reaches a line containing `text`.
-
-    A path that ends with the nodes `instead` also counts.
-    """
-    if instead and always_ends_in_jump(instead) and nodes[: len(instead)] == instead:
-        return True
-    for at, node in enumerate(nodes):
-        if isinstance(node, LineNode) and text in node.text:
-            return True
-        if isinstance(node, IfNode) and (
-            collect_jump_kinds([node]) or text in flatten_code([node])
-        ):
-            ways = ([*way, *nodes[at + 1 :]] for way in (node.then, node.other))
-            return all(all_paths_reach_text(way, text, instead) for way in ways)
-        if collect_jump_kinds([node]):
-            break
-    return False
-
-
 def is_log_line(line: str) -> bool:
     """Return True if a line is a `request.log()` call."""
     return line.startswith("request.log(")
@@ -487,12 +372,8 @@ def is_log_line(line: str) -> bool:
 
 def has_only_log_statements(nodes: Nodes) -> bool:
     """Return True if the nodes do nothing but log."""
-    return all(map(is_log_line, iter_statement_texts(nodes))) and always_falls_through(nodes)
-
-
-def always_falls_through(nodes: Nodes) -> bool:
-    """Return True if the nodes contain no jumps and no conditions with side effects."""
-    return not collect_jump_kinds(nodes) and not has_side_effect_condition(nodes)
+    is_plain = not collect_jump_kinds(nodes) and not has_side_effect_condition(nodes)
+    return is_plain and all(map(is_log_line, iter_statement_texts(nodes)))
 
 
 def has_side_effect_condition(nodes: Nodes) -> bool:
@@ -503,9 +384,3 @@ def has_side_effect_condition(nodes: Nodes) -> bool:
             if not is_side_effect_free(each.test) or has_side_effect_condition(within):
                 return True
     return False
-
-
-def is_short_enough_to_inline(nodes: Nodes) -> bool:
-    """Return True if a route is short enough to inline: no branches and at most two lines."""
-    plain = [node for node in nodes if isinstance(node, LineNode)]
-    return len(plain) <= 2 and all(isinstance(node, LineNode | JumpNode) for node in nodes)

@@ -1,558 +1,316 @@
-"""Translation of routing calls: location lookup, gateways, next hops, relay and failover."""
+"""Translation of t_relay(), the routes that it runs, its timers and its result."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Final
 
-from workers.convert.arguments import argument_text, translate_argument
-from workers.convert.assignments import emit_clear_next_hop, emit_set_next_hop
-from workers.convert.called_routes import (
-    consume_next_relay_setting,
-    emit_branch_routes,
-    emit_failure_routes,
-)
+from workers.convert.arguments import Handler, argument_text, reject_call, translate_argument
 from workers.convert.code import (
-    ANY,
+    AND,
     BOOL,
     COMPARED,
     FALSE,
     INT,
-    LOOKUP_FAILURE_CODE,
+    NEGATED,
     NOTHING,
-    OR,
+    OPTIONAL,
+    STR,
     TRUE,
     PythonExpression,
-    as_bytes,
     as_int,
-    bytes_literal,
-    concatenate_as_bytes,
-    constant_value,
-    format_text_argument,
-    quote_python_string,
+    as_str,
+    constant_number,
 )
-from workers.convert.failover import LOAD_BALANCER_GROUPS, format_failover_statuses_arg
-from workers.convert.grammar import Call, format_expression
-from workers.convert.layout import IfNode
-from workers.convert.mappings import CALLS, COMFORT, SAFETY
+from workers.convert.destinations import emit_next_hop, emit_relay_option
+from workers.convert.flow_state import (
+    AWAITED,
+    BRANCHES,
+    DYNAMIC_ROUTING,
+    GATEWAY,
+    NEW_CALL,
+    NEXT_HOP,
+    RELAYED,
+    SOCKET,
+    UNHANDLED,
+)
+from workers.convert.grammar import Call, IfStatement, format_expression
+from workers.convert.identity import report_rejected_request
+from workers.convert.mappings import CALLS, COMFORT
 from workers.convert.matching import build_status_test
-from workers.convert.scope import (
-    BY_PRIORITY,
-    BY_WEIGHT,
-    CALLED_BY_PATH,
-    CHANGES_URI,
-    CHECKS_PRELOADED_ROUTE,
-    DISPATCHER_FROM_FILE,
-    FAILURE,
-    KAMAILIO,
-    LOOKUP_FAILED,
-    REPLY,
-    REQUEST,
-    REWRITES_URI,
-    StatementNeededError,
-    TranslationScope,
+from workers.convert.scope import BRANCH, FAILURE, KAMAILIO, REPLY, REQUEST, TranslationScope
+from workers.convert.variables import ParsedVariable, translate_format_string, translate_variable
+
+_FAILURE: Final = 'request.values["failure"]'
+# The key in `request.values` that holds the armed route of each type.
+_ARMED: Final = {
+    "failure_route": "on_failure",
+    "branch_route": "on_branch",
+    "onreply_route": "on_reply",
+}
+_ARMING: Final = {f"t_{name}": kind for kind, name in _ARMED.items()}
+# flags of OpenSIPS that only suppress its own 100 and 477 responses, or pass on a Reason header
+_RELAY_FLAGS: Final = re.compile(r"(?:0x)?0*[0-3]|(?:(?:no-auto-477|pass-reason-hdr),? ?)*")
+_ADDRESS: Final = re.compile(
+    r"(?:sip:)?(?:(udp|tcp|tls|ws|wss):)?(\[[^\]]+\]|[^:;\[\]]+)(?::(\d+|\$[^:;]+))?"
 )
-from workers.convert.variables import build_request_uri_code, translate_format_string
-
-
-def convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `lookup("location")` into `request.lookup()`, which sets the relay targets."""
-    if _uses_other_table(scope, call):
-        return FALSE
-    uri = translate_argument(scope, call.arguments[2]).text if len(call.arguments) > 2 else ""
-    if not uri and "targets" in scope.path.uri_variables:
-        uri = build_request_uri_code(scope)
-    hops = scope.path.destination_variables & {"next_hop", "gateways"}
-    is_changed = "targets" in scope.path.uri_variables
-    scope.path.set_fact_fields(where="targets", uri="targets")
-    scope.rc = PythonExpression("-1", INT) if uri else LOOKUP_FAILURE_CODE
-    found = PythonExpression(f"request.lookup({uri})", "list")
-    if is_changed:  # if there is no binding, keep the URI set by `$ru =`
-        scope.emit_line(f"phones = {found.text}")
-        scope.write_variable(
-            "targets", PythonExpression(f"phones or {scope.read_variable('targets').text}", "list")
-        )
-    code = (
-        PythonExpression("phones", "list")
-        if is_changed
-        else scope.capture_in_variable("targets", found)
-    )
-    if hops and scope.conditional:
-        raise StatementNeededError
-    if hops:  # a successful lookup replaces the next hop and gateways
-        scope.emit_side_effects(code)
-        code = code if is_changed else scope.read_variable("targets")
-        assigned = set(scope.function.assigned_variables)
-        for each in sorted(hops):
-            if scope.is_variable_read(each):
-                outer, scope.nodes = scope.nodes, []
-                scope.write_variable(each, bytes_literal("") if each == "next_hop" else NOTHING)
-                made, scope.nodes = scope.nodes, outer
-                scope.nodes.append(IfNode(code, made, []))
-        scope.function.assigned_variables = assigned  # if the lookup fails, they keep their values
-    return code
-
-
-def _uses_other_table(scope: TranslationScope, call: Call) -> bool:
-    """Return True if a lookup uses a table that the script never saves to, such as "aliases"."""
-    saved = scope.previous_variables.get(REGISTRATION_TABLES)
-    table = argument_text(scope, call)
-    if table in ("", "location", *(saved.value_types if saved else ())):
-        return False
-    scope.add_report_note(
-        f"{format_expression(call)}: nothing is saved there; sipherd has one location table", CALLS
-    )
-    return True
-
-
-REGISTRATION_TABLES: Final = "tables of registrations"
-
-
-def convert_registered(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `registered()` into a location lookup that does not change the relay targets."""
-    if _uses_other_table(scope, call):
-        return FALSE
-    uri = translate_argument(scope, call.arguments[1]).text if len(call.arguments) > 1 else ""
-    return PythonExpression(f"request.lookup({uri})", "list")
+# AVPs that module parameters name, and that t_relay() reads; their values are seconds
+TIMEOUT_PARAMETERS: Final = {
+    "tm.fr_inv_timer_avp": "timeout",
+    "tm.fr_timer_avp": "response_timeout",
+    "dialog.timeout_avp": "",
+}
 
 
 def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_relay()`, using the destination that the preceding statements have set."""
-    if scope.function.context == REPLY:
-        return scope.report_unsupported(
-            format_expression(call), "responses are routed by Via and cannot be relayed", CALLS
-        )
-    _relay_to_address(scope, call)
-    emit_branch_routes(scope)
-    where = sorted(map(str, scope.path.destination_variables))
-    if where == ["gateways"]:
-        _relay_to_gateways(scope, consume_next_relay_setting(scope, "gateways"))
-    elif "gateways" in where:
-        _relay_to_gateways_or_targets(scope, where)
+    if scope.function.context in (REPLY, BRANCH):
+        return reject_call(scope, call, f"a {scope.function.context} route cannot relay")
+    if not _emit_address_argument(scope, call):
+        return reject_call(scope, call, "pass the address as relay(next_hop=)")
+    report_rejected_request(scope)
+    _emit_timeout_avps(scope)
+    if scope.path.may(DYNAMIC_ROUTING) and scope.path.may(SOCKET):
+        scope.add_report_note("set the socket on the gateway, or dr_rules does not apply", CALLS)
+    armed = {kind: _enter_armed_routes(scope, kind) for kind in _ARMED}
+    has_routes = armed["failure_route"] or armed["branch_route"]
+    if has_routes and call.name == "forward":
+        scope.add_report_note("forward() was stateless, but here the armed routes run", CALLS)
+    if has_routes:
+        scope.emit_line("await relay_with_routes(request)")
+    elif scope.path.may(GATEWAY):
+        scope.emit_line("await relay(request)")
     else:
-        _relay(scope, where)
-    scope.path.set_fact_fields(acted=True, where="", failure="", branch="")
+        is_plain = not scope.path.may(NEXT_HOP) and not default_relay_options(scope)
+        scope.emit_line("request.relay()" if is_plain else "relay(request)")
+    if scope.function.context == REQUEST:
+        scope.write_variable("relayed", TRUE)
+    waits = [AWAITED] if armed["failure_route"] or scope.path.may(GATEWAY) else []
+    scope.add_facts(RELAYED, *waits, removed=[UNHANDLED, BRANCHES, *_used_routes(scope)])
     return TRUE
 
 
-def _relay_to_address(scope: TranslationScope, call: Call) -> None:
-    """Set the next hop from a relay call's address argument, as in `forward("10.0.0.1", 5060)`."""
-    said = [
-        argument_text(scope, call, at).removeprefix("sip:") for at in range(len(call.arguments))
-    ]
-    if len(said) > 1 and said[1].isdigit() and re.fullmatch(r"[a-z][\w-]*", said[0], re.I):
-        said[0] += f":{said[1]}"  # a host name without a dot, as in a container network
-    places = [(at, found) for at, each in enumerate(said) if (found := _ADDRESS.fullmatch(each))]
-    if not places:
-        return
-    at, found = places[0]
-    following = said[at + 1] if len(said) > at + 1 else ""
-    port = found[3] or (following if re.fullmatch(r"\d+|\$.+", following) else "")
-    named = re.search(r"_(tcp|tls|sctp)$", call.name)
-    transport = found[1] or (named[1] if named else "")
+def default_relay_options(scope: TranslationScope) -> dict[str, float]:
+    """Return the arguments of every relay: tm's `fr_timer`, if it is shorter than usual."""
+    text = scope.modparam("tm.fr_timer") or scope.modparam("tm.fr_timeout")
+    seconds = float(text) if text.isdigit() else 0
+    seconds /= 1000 if seconds > 120 else 1  # Kamailio takes small values for seconds
+    return {"response_timeout": seconds} if 0 < seconds < 30 else {}
+
+
+def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
+    """Set the next hop, as for `forward("10.0.0.1", 5060)`; False if the form is unknown."""
+    given = [argument_text(scope, call, at) for at in range(len(call.arguments))]
+    if len(given) == 2 and re.fullmatch(r"[1-9]\d+|\$.+", given[1]) and KAMAILIO in scope.constants:
+        given = [":".join(given)]
+    given = [each for each in given if not _RELAY_FLAGS.fullmatch(each)]
+    transport = call.name.partition("t_relay_to_")[2]
+    if not given or given == ["uri:host", "uri:port"]:
+        return not transport
+    found = _ADDRESS.fullmatch(given[0])
+    if not found or len(given) > 1 or re.fullmatch(r"0x.*|\d+|no-.*|allow-.*", given[0]):
+        return False
+    port, transport = found[3] or "", found[1] or transport
     hop = f"sip:{found[2]}{port and f':{port}'}{transport and f';transport={transport}'}"
-    scope.write_variable("next_hop", translate_format_string(scope, hop))
-    scope.path.set_fact_fields(where="next_hop")
+    emit_next_hop(scope, translate_format_string(scope, hop))
+    return True
 
 
-_ADDRESS: Final = re.compile(
-    r"(?:(udp|tcp|tls|sctp|ws|wss):)?"
-    r"([^:;\[\]]*[.$][^:;\[\]]*|\[[^\]]+\]|(?:(?<=:)|(?=[\w-]+:\d))[a-zA-Z][\w-]*)"
-    r"(?::(\d+|\$[^:;]+))?"
-)
+def _emit_timeout_avps(scope: TranslationScope) -> None:
+    for parameter, option in TIMEOUT_PARAMETERS.items():
+        avp = scope.modparam(parameter)
+        if not avp or NEW_CALL not in scope.path.facts or scope.script_text.count(avp) < 2:
+            continue
+        seconds = as_int(translate_variable(scope, avp)).text
+        if option:
+            emit_relay_option(scope, option, seconds)
+        else:
+            scope.emit_line(f"set_dialog_timeout(request, {seconds})")
 
 
-def _relay(scope: TranslationScope, where: list[str]) -> None:
-    ways = {"" if each == LOOKUP_FAILED else each for each in where}
-    if ways == {""}:
-        text = "request.relay()"
-        _note_repeated_relay(scope)
-    elif ways <= {"", "targets"}:
-        targets = scope.read_variable("targets").text.removesuffix(', b"")')
-        text = f"request.relay({targets}{' or None' if LOOKUP_FAILED in where else ''})"
-    elif ways == {"next_hop"}:
-        hop = consume_next_relay_setting(scope, "next_hop")
-        text = f"request.relay([target_for({build_request_uri_code(scope)}, next_hop={hop})])"
+def _used_routes(scope: TranslationScope) -> list[str]:
+    """Return the armed routes that a relay disarms. OpenSIPS keeps its branch route."""
+    kinds = ["failure_route[", *["branch_route["] * (KAMAILIO in scope.constants)]
+    return [key for kind in kinds for key in scope.path.facts_like(kind)]
+
+
+def _enter_armed_routes(scope: TranslationScope, kind: str) -> bool:
+    """Record the facts with which the armed routes of a type start; True if one has an effect."""
+    removed = [UNHANDLED, AWAITED, *_used_routes(scope), *[BRANCHES] * (kind != "branch_route")]
+    has_effect = False
+    for key in scope.path.facts_like(f"{kind}["):
+        state = scope.path.filter_request_kinds(lambda each: key in scope.path.facts[each])  # noqa: B023
+        scope.record_route_entry(key, state.changed(removed=removed))
+        has_effect |= scope.route_has_effect(kind, key[len(kind) + 1 : -1])
+    return has_effect
+
+
+def _convert_arm(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `t_on_failure("X")`, `t_on_branch("X")` and `t_on_reply("X")`."""
+    kind, name = _ARMING[call.name], argument_text(scope, call)
+    if "$" in name or scope.function.context == REPLY:
+        return reject_call(scope, call, f'assign the function to request.values["{_ARMED[kind]}"]')
+    is_defined = bool(name) and (kind, name) in scope.blocks
+    scope.add_facts(*[f"{kind}[{name}]"] * is_defined, removed=scope.path.facts_like(f"{kind}["))
+    if is_defined and scope.route_has_effect(kind, name):
+        scope.get_variable_usage(_ARMED[kind]).value_types.add(kind)
+        value = scope.names[kind, name]
+    elif scope.is_variable_assigned(_ARMED[kind]):  # it replaces a route that does something
+        value = "None"
     else:
-        is_set = "targets" in where or "targets" in scope.path.uri_variables
-        targets = scope.read_variable("targets").text if is_set else "None"
-        text = (
-            f"request.relay(way_of(request, {targets}, "
-            f"{consume_next_relay_setting(scope, 'next_hop')}))"
-        )
-    _emit_relay_call(scope, text, "outcome")
-
-
-def _note_repeated_relay(scope: TranslationScope) -> None:
-    """Warn in the report about a `t_relay()` in a failure_route that sets no new destination.
-
-    The original server reuses the previous destination there, but the generated code relays to the
-    Request-URI.
-    """
-    is_changed = any("host=" in getattr(node, "text", "") for node in scope.nodes)
-    if scope.function.context == FAILURE and not is_changed:
-        scope.add_report_note(
-            "t_relay() reused the last destination; this uses the Request-URI", CALLS
-        )
-
-
-def _relay_to_gateways_or_targets(scope: TranslationScope, where: list[str]) -> None:
-    """Emit a relay for a point in the script where gateways may or may not have been selected.
-
-    The generated `if` relays to the gateways if there are any, and otherwise to the targets, next
-    hop or Request-URI.
-    """
-    name = consume_next_relay_setting(scope, "gateways")
-    others = [each for each in where if each != "gateways"]
-    path, outer = scope.path, scope.nodes
-    scope.nodes, scope.path = [], path.with_destination(["gateways"])
-    _relay_to_gateways(scope, name)
-    chosen = scope.nodes
-    scope.nodes, scope.path = [], path.with_destination(others)
-    _relay(scope, others)
-    other, scope.nodes, scope.path = scope.nodes, outer, path
-    scope.nodes.append(IfNode(PythonExpression(name), chosen, other))
-
-
-def _relay_to_gateways(scope: TranslationScope, name: str) -> None:
-    given = _failover_suffix(scope)
-    limits = (
-        scope.previous_variables.get(GATEWAY_ATTEMPT_LIMIT)
-        or scope.get_variable_usage(GATEWAY_ATTEMPT_LIMIT)
-    ).value_types
-    if len(limits) == 1 and "at_most" not in given and (limit := next(iter(limits))).isdigit():
-        given = f", at_most={limit}{given}"
-    keys = (
-        scope.previous_variables.get(GATEWAY_HASH_KEY) or scope.get_variable_usage(GATEWAY_HASH_KEY)
-    ).value_types
-    if len(keys) == 1 and (key := next(iter(keys))):
-        given = f", key={key}{given}"
-    if scope.is_variable_assigned(RESOURCE):
-        given += f", resource={scope.read_variable(RESOURCE).text}"
-    _emit_relay_call(scope, f"request.relay_to({name}{given})", "way")
-
-
-def _emit_relay_call(scope: TranslationScope, text: str, name: str) -> None:
-    """Emit a relay call, followed by the code of any failure_route set by t_on_failure().
-
-    The call is awaited only if later code needs its outcome, which is then stored in the variable
-    `name`.
-    """
-    is_armed = any(
-        scope.route_has_effect("failure_route", each) for each in scope.path.armed_failure_routes
-    )
-    unplaced = scope.function.no_gateway_nodes if name == "way" else None
-    if unplaced:
-        scope.function.no_gateway_statements = []
-    if not is_armed and name == "outcome":
-        scope.emit_line(text)
-        return
-    if not is_armed and not unplaced and not scope.function.continues_without_gateway:
-        scope.emit_line(f"await {text}")
-        return
-    scope.emit_line(f"{name} = await {text}")
-    emit_failure_routes(scope, name, unplaced)
-
-
-def _failover_suffix(scope: TranslationScope) -> str:
-    """Return the `relay_to()` argument that lists the status codes that cause failover.
-
-    The result looks like ", try_next={408, 503}". It is "" if the script's codes equal the default.
-    """
-    found = format_failover_statuses_arg(
-        scope, sorted(map(str, scope.path.armed_failure_routes - {""}))
-    )
-    return f", {found}" if found else ""
-
-
-def convert_t_on_failure(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `t_on_failure("X")`, which arms a failure_route for the next relay."""
-    name = argument_text(scope, call)
-    scope.path.set_fact_fields(failure=name if ("failure_route", name) in scope.blocks else "")
-    # a calling route may need to know it
-    scope.get_variable_usage("on_failure").value_types.add(ANY)
-    # for places where the armed route is only known at run time
-    if scope.is_variable_read_in_route("on_failure"):
-        is_of_use = scope.route_has_effect("failure_route", name)
-        value = scope.names["failure_route", name] if is_of_use else "None"
-        scope.write_variable("on_failure", PythonExpression(value, ANY))
+        return scope.skip(f"{kind}[{name}] does nothing that sipherd needs")
+    scope.emit_line(f'request.values["{_ARMED[kind]}"] = {value}')
     return TRUE
 
 
-def convert_t_on_branch(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `t_on_branch("X")`, which arms a branch_route for the next relay."""
-    scope.path.set_fact_fields(branch=argument_text(scope, call))
-    return TRUE
+def _convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
+    name, statement = _ARMED.get(argument_text(scope, call)), scope.statement
+    if name is None:
+        return reject_call(scope, call, "unknown type of route")
+    body = [*statement.then, *statement.other] if isinstance(statement, IfStatement) else [None]
+    if any(getattr(getattr(each, "value", None), "name", "") != f"t_{name}" for each in body):
+        scope.get_variable_usage(name).value_types.add(BOOL)  # even an empty route must be stored
+    return PythonExpression(f'"{name}" in request.values', BOOL, COMPARED)
 
 
-def convert_t_on_reply(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `t_on_reply("X")` by storing the route for the policy's `on_reply()` to call."""
-    name = argument_text(scope, call)
-    if scope.route_has_effect("onreply_route", name):
-        scope.get_variable_usage(ARMED_REPLY_ROUTES).value_types.add(name)
-        scope.emit_line(f'request.values["on_reply"] = {scope.names["onreply_route", name]}')
-    # a route that only logs still replaces the previous one
-    elif scope.is_variable_assigned(ARMED_REPLY_ROUTES):
-        scope.emit_line('request.values.pop("on_reply", None)')
-    return TRUE
+def _convert_route_type_test(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `is_reply()`, `t_is_failure_route()` and similar into a constant."""
+    scope.skip("the type of the route decides this test")
+    if call.name == "is_request":
+        return FALSE if scope.function.context == REPLY else TRUE
+    return TRUE if scope.function.context in call.name else FALSE
 
 
-ARMED_REPLY_ROUTES: Final = "routes for answers that do something"
+def _convert_check_transaction(scope: TranslationScope, call: Call) -> PythonExpression:
+    scope.skip("sipherd handles retransmissions, CANCEL and ACK before the policy runs")
+    return FALSE if scope.function.context == REQUEST else TRUE
 
 
-def convert_check_status(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `t_check_status("486|408")` and related tests of the response."""
-    owner = {REPLY: "reply", FAILURE: "outcome"}.get(scope.function.context)
-    if owner is None:
-        return scope.report_unsupported(
-            format_expression(call), "use the outcome of await request.relay()", CALLS
-        )
-    if call.name == "t_check_status":
+def _convert_response_test(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `t_check_status("486|408")` and the tests for a timeout."""
+    context, name = scope.function.context, call.name
+    if context not in (REPLY, FAILURE):
+        return reject_call(scope, call, "there is no response at this point")
+    if name == "t_check_status":
+        owner = "reply" if context == REPLY else _FAILURE
         return build_status_test(scope, f"{owner}.status", argument_text(scope, call))
-    if owner == "reply":
-        return TRUE if call.name in ("t_any_replied", "t_branch_replied") else FALSE
-    if call.name in ("t_branch_timeout", "t_any_timeout", "t_local_replied"):
-        return PythonExpression(f"{owner}.status == 408", BOOL, COMPARED)
-    return PythonExpression(f"{owner}.response is not None", BOOL, COMPARED)
+    if context == REPLY:
+        return TRUE if name in ("t_any_replied", "t_branch_replied") else FALSE
+    if name.endswith("timeout"):
+        text = f"{_FAILURE}.status == 408 and {_FAILURE}.response is None"
+        return PythonExpression(text, BOOL, AND)
+    if name != "t_local_replied":
+        return PythonExpression(f"{_FAILURE}.had_response", BOOL)
+    if argument_text(scope, call) == "last":
+        return PythonExpression(f"{_FAILURE}.response is None", BOOL, COMPARED)
+    return PythonExpression(f"not {_FAILURE}.had_response", BOOL, NEGATED)
 
 
-def _is_first_attempt(scope: TranslationScope) -> bool:
-    """Return True if this point of the script can be reached before the request is relayed.
-
-    Return False in a failure_route, and in a route that is only called after a relay or reply.
-    """
-    return scope.function.context == REQUEST and scope.path.replied_or_relayed_values != {True}
-
-
-def is_retry_of_exhausted_set(scope: TranslationScope, call: Call) -> bool:
-    """Return True if a `load_balance()` call after a failure has no gateway left to try.
-
-    That is the case when relay_to() has already tried all gateways of the same set.
-    """
-    balanced = scope.previous_variables.get(LOAD_BALANCER_GROUPS)
-    is_next = not _is_first_attempt(scope) and call.name in ("load_balance", "lb_start")
-    return is_next and balanced is not None and argument_text(scope, call) in balanced.value_types
-
-
-def convert_select_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate a gateway selection such as `ds_select_dst(1, 4)` into the set for relay_to()."""
-    name = call.name
-    if is_retry_of_exhausted_set(scope, call):
-        return FALSE
-    if name in ("route_to_carrier", "route_to_gw"):
-        return scope.report_unsupported(
-            format_expression(call), "routes() selects by dr_rules, not by name", CALLS
-        )
-    needed = ""  # load_balancer resource that the gateway must have
-    _record_group(scope, argument_text(scope, call))
-    if name.startswith("ds_"):
-        group = (
-            translate_argument(scope, call.arguments[0]) if call.arguments else bytes_literal("1")
-        )
-        made = _gateway_set_name(
-            "dispatcher-" if DISPATCHER_FROM_FILE in scope.constants else "dispatcher:", group
-        )
-        limit = argument_text(scope, call, 2)
-        if KAMAILIO not in scope.constants:  # `"f", , 3`, or `"fM3"` in older versions
-            limit = argument_text(scope, call, 4) or limit.rpartition("M")[2].strip()
-        if name.endswith("domain"):
-            scope.constants[REWRITES_URI] = ""
-    elif name in ("load_balance", "lb_start"):
-        group = (
-            translate_argument(scope, call.arguments[0]) if call.arguments else bytes_literal("1")
-        )
-        made = _gateway_set_name("load_balancer:", group)
-        if _is_first_attempt(scope):
-            scope.get_variable_usage(LOAD_BALANCER_GROUPS).value_types.add(
-                argument_text(scope, call)
-            )
-        if ";" in argument_text(scope, call, 1):
-            return scope.report_unsupported(
-                format_expression(call), "relay_to(resource=) accepts only one resource", CALLS
-            )
-        if len(call.arguments) > 1:
-            needed = format_text_argument(as_bytes(translate_argument(scope, call.arguments[1])))
-    else:
-        made = PythonExpression(f"request.routes({_group(scope, call)})")
-        scope.constants[CHANGES_URI] = ""
-    is_dispatcher = name.startswith("ds_")
-    scope.get_variable_usage(GATEWAY_ATTEMPT_LIMIT).value_types.add(limit if is_dispatcher else "")
-    _apply_dispatcher_algorithm(scope, call, argument_text(scope, call, 1) if is_dispatcher else "")
-    if "targets" in scope.path.uri_variables:
-        scope.emit_line(f"take_uri(request, {build_request_uri_code(scope)})")
-        scope.path.set_fact_fields(uri="")
-    scope.path.set_fact_fields(where="gateways")
-    if needed or scope.is_variable_assigned(RESOURCE):
-        scope.write_variable(RESOURCE, PythonExpression(needed or '""', ANY))
-    scope.write_variable("gateways", made._replace(kind=ANY))
-    return TRUE
-
-
-def _apply_dispatcher_algorithm(scope: TranslationScope, call: Call, how: str) -> None:
-    """Map the algorithm number of `ds_select_dst()` to sipherd's gateway selection.
-
-    A hash algorithm becomes the `key` argument of `relay_to()`. The priority and weight algorithms
-    become gateway settings.
-    """
-    if how == "8":
-        scope.constants[BY_PRIORITY] = ""
-    if how in ("9", "11"):
-        scope.constants[BY_WEIGHT] = ""
-    if how == "7":
-        scope.add_report_note("pass the value of hash_pvar as relay_to(key=)", CALLS)
-    key = DISPATCHER_HASH_KEYS.get(how, "")
-    scope.get_variable_usage(GATEWAY_HASH_KEY).value_types.add(key)
-    kept = scope.previous_variables.get(GATEWAY_HASH_KEY)
-    if key and kept and len(kept.value_types) > 1:
-        scope.add_report_note(
-            f"{format_expression(call)}: use relay_to(key={key}) for the same affinity", CALLS
-        )
-
-
-DISPATCHER_HASH_KEYS: Final = {
-    "0": "request.message.call_id",
-    "1": "request.message.from_uri",
-    "2": "request.message.to_uri",
-    "3": "request.uri.raw",
-    "5": "claimed_user(request)",
-}
-
-
-def _group(scope: TranslationScope, call: Call) -> str:
-    group = as_int(translate_argument(scope, call.arguments[0])).text if call.arguments else ""
-    return f"group={group}" if group.isdigit() or "$" in argument_text(scope, call) else ""
-
-
-def _gateway_set_name(beginning: str, group: PythonExpression) -> PythonExpression:
-    found = constant_value(as_bytes(group))
-    if found is not None:
-        return PythonExpression(quote_python_string(f"{beginning}{found}"), "text")
-    return concatenate_as_bytes([bytes_literal(beginning), group])
-
-
-def convert_next_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `ds_next_dst()` and similar calls into a constant.
-
-    It is True before the first relay. After a failure it is False, because sipherd's relay() or
-    relay_to() has already tried all destinations.
-    """
-    return TRUE if _is_first_attempt(scope) else FALSE
-
-
-def convert_is_from_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `ds_is_from_list()` and similar into a test that the source is a known gateway.
-
-    The generated test accepts a gateway of any set, even if the script named a specific set.
-    """
+def _read_response(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+    """Translate `$rs` and `$rr` of a response, or `$T_reply_code` and `$T_reply_reason`."""
+    is_status = named.base in ("rs", "T_reply_code")
     if scope.function.context == REPLY:
-        return scope.report_unsupported(
-            format_expression(call), "use reply.target for the response's source", CALLS
-        )
-    if call.name == "goes_to_gw":
-        return scope.report_unsupported(
-            format_expression(call), "the destination cannot be tested for being a gateway", SAFETY
-        )
-    names_address = call.name in ("ds_is_in_list", "lb_is_destination", "dr_is_gw")
-    if names_address and argument_text(scope, call) not in ("$si", ""):
-        return scope.report_unsupported(
-            format_expression(call), "only the source address can be checked", SAFETY
-        )
-    place = 2 if call.name in ("ds_is_in_list", "lb_is_destination") else 0
-    group = argument_text(scope, call, place)
-    _record_group(scope, group)
-    kept = scope.previous_variables.get(GATEWAY_GROUPS)
-    if group not in ("", "-1") and kept and len(kept.value_types) > 1:
-        return scope.report_unsupported(
-            format_expression(call), "tell the sets apart by request.gateway.attrs", SAFETY
-        )
-    return PythonExpression("request.gateway is not None", BOOL, COMPARED)
+        return PythonExpression(*(("reply.status", INT) if is_status else ("reply.reason", STR)))
+    if named.base in ("rs", "rr"):
+        return NOTHING
+    if scope.function.context != FAILURE:
+        return scope.report_unsupported(f"${named.base}", "there is no response at this point")
+    if is_status:
+        return PythonExpression(f"{_FAILURE}.status", INT)
+    return PythonExpression(f'getattr({_FAILURE}.response, "reason", None)', OPTIONAL)
 
 
-GATEWAY_GROUPS: Final = "groups of gateways"
-RESOURCE: Final = "needed"
-GATEWAY_HASH_KEY: Final = "what requests for one gateway share"
-GATEWAY_ATTEMPT_LIMIT: Final = "how many gateways of a dispatcher are tried"
-
-
-def _record_group(scope: TranslationScope, group: str) -> None:
-    """Record a gateway set that the script refers to by name or number."""
-    if group and group != "-1":
-        scope.get_variable_usage(GATEWAY_GROUPS).value_types.add(group)
-
-
-def convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `loose_route()` into a test of the Route header.
-
-    An in-dialog request must have a Route that names this server. An out-of-dialog request is
-    tested for a preloaded Route.
-    """
-    up = scope.path.in_dialog
-    if up is not True and scope.function.context == REQUEST:
-        scope.constants[CHECKS_PRELOADED_ROUTE] = ""
-    scope.rc = PythonExpression("-1", INT)
-    new = "request.has_route"
-    # calls from the registrar carry this server's Path as their Route
-    if CALLED_BY_PATH in scope.constants:
-        new = 'request.message.named("Route")'
-    if up is None:
-        return PythonExpression(f"request.came_by_our_route or {new}", BOOL, OR)
-    return PythonExpression("request.came_by_our_route" if up else new, BOOL)
-
-
-def convert_setdsturi(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `setdsturi("sip:10.0.0.1")` and `resetdsturi()`."""
-    if call.name == "resetdsturi":
-        emit_clear_next_hop(scope)
-        return TRUE
-    emit_set_next_hop(scope, translate_argument(scope, call.arguments[0]))
+def _convert_t_set_fr(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `t_set_fr(30000, 2000)`, where 0 keeps the timer, and `t_reset_fr()`."""
+    for at, option in enumerate(("timeout", "response_timeout")):
+        if call.name == "t_reset_fr":
+            emit_relay_option(scope, option, "None")
+        elif argument_text(scope, call, at) not in ("", "0"):
+            time = as_int(translate_argument(scope, call.arguments[at]))
+            number = constant_number(time)
+            seconds = f"{number / 1000:g}" if number else f"{time.as_operand(7)} / 1000"
+            emit_relay_option(scope, option, seconds)
     return TRUE
 
 
-def convert_force_send_socket(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `force_send_socket()` into no code, and add a note to the conversion report.
+def _assign_timeout(scope: TranslationScope, named: ParsedVariable, code: PythonExpression) -> None:
+    """Translate OpenSIPS' `$T_fr_inv_timeout = seconds` and `$T_fr_timeout = seconds`."""
+    option = "timeout" if "inv" in named.base else "response_timeout"
+    emit_relay_option(scope, option, as_int(code).text)
 
-    sipherd chooses the sending socket by the destination.
-    """
-    scope.add_report_note(
-        f"{format_expression(call)}: sipherd picks the send socket by destination", COMFORT
-    )
+
+def _convert_disable_6xx(scope: TranslationScope, call: Call) -> PythonExpression:
+    emit_relay_option(scope, "continue_on_6xx", str(argument_text(scope, call) != "0"))
     return TRUE
 
 
-def convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `t_is_set("failure_route")` and similar into True or False.
-
-    The converter knows at this point which routes t_on_failure() and t_on_branch() have set.
-    """
-    name = argument_text(scope, call).partition("_")[0]
-    armed = scope.path.armed_branch_routes if name == "branch" else scope.path.armed_failure_routes
-    return TRUE if armed - {""} and name != "onreply" else FALSE
-
-
-def convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Drop an `append_branch()` without arguments; report a call with a URI as unsupported."""
-    if not call.arguments:
-        return TRUE
-    return scope.report_unsupported(
-        format_expression(call), "add the branch to the targets passed to relay()", CALLS
-    )
-
-
-def convert_t_set_fr(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Drop `t_set_fr(15000)`, with a report note that gives the equivalent relay timeouts."""
-    said = [
-        f"{name}={int(text) / 1000:g}"
-        for at, name in enumerate(("timeout", "silence"))
-        if (text := argument_text(scope, call, at)).isdigit() and int(text)
-    ]
-    if said:
-        scope.add_report_note(
-            f"request.relay({', '.join(said)}) must be used for later relays", CALLS
-        )
+def _convert_serial_forking(scope: TranslationScope, call: Call) -> PythonExpression:
+    scope.emit_line('request.values["is_serial"] = True')
     return TRUE
 
 
-def convert_uac_auth(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Drop `uac_auth()`, with a note to configure the gateway's username and password."""
+def _convert_next_contacts(scope: TranslationScope, call: Call) -> PythonExpression:
+    scope.skip("relay() tries all contacts in the order of their q values")
+    return FALSE if scope.function.context == FAILURE else TRUE
+
+
+def _convert_uac_auth(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.add_report_note("set the gateway's username and password in sipherd.toml", CALLS)
     return FALSE
+
+
+def _convert_b2bua(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `b2b_init_request("top hiding")` into B2BUA mode and a relay."""
+    if argument_text(scope, call) != "top hiding":
+        return reject_call(scope, call, "only the B2B scenario 'top hiding' is supported")
+    scope.emit_line("request.b2bua()")
+    return convert_relay(scope, Call(call.name, []))
+
+
+def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `uac_req_send()`, which sends what the script has put into `$uac_req(...)`."""
+    fields = set(re.findall(r"\$uac_req\((\w+)\)\s*=[^=]", scope.script_text)) - {"all"}
+    if not {"method", "ruri"} <= fields or fields & {"auser", "apasswd", "evroute"}:
+        return reject_call(scope, call, "use request.send_request(), or a gateway with a password")
+    for name in sorted(fields - {"method", "ruri", *_REQUEST_FIELDS}):
+        text = f"{format_expression(call)}: $uac_req({name}) is not converted"
+        scope.add_report_note(text, CALLS if name == "ouri" else COMFORT)
+    values = {name: f"$uac_req({name})" for name in ("method", "ruri", *_REQUEST_FIELDS)}
+    given = [
+        _REQUEST_FIELDS.get(name, "{}").format(as_str(translate_variable(scope, variable)).text)
+        for name, variable in values.items()
+        if name in fields
+    ]
+    scope.emit_line(f"request.send_request({', '.join(given)})")
+    return TRUE
+
+
+_REQUEST_FIELDS: Final = {
+    "hdrs": "headers=header_pairs({})",
+    "body": "body={}",
+    "furi": "from_uri={} or None",
+}
+HANDLERS: Final[dict[str, Handler]] = {
+    "relay": convert_relay,
+    "arm": _convert_arm,
+    "t_is_set": _convert_t_is_set,
+    "route_type": _convert_route_type_test,
+    "check_transaction": _convert_check_transaction,
+    "response_test": _convert_response_test,
+    "t_set_fr": _convert_t_set_fr,
+    "disable_6xx": _convert_disable_6xx,
+    "serial_forking": _convert_serial_forking,
+    "next_contacts": _convert_next_contacts,
+    "uac_auth": _convert_uac_auth,
+    "b2bua": _convert_b2bua,
+    "send_request": _convert_send_request,
+}
+READERS: Final[dict[str, Callable[..., PythonExpression]]] = dict.fromkeys(
+    ("rs", "rr", "T_reply_code", "T_reply_reason"), _read_response
+)
+ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
+    **dict.fromkeys(("T_fr_inv_timeout", "T_fr_timeout"), _assign_timeout),
+    # the relay reads these AVPs
+    **dict.fromkeys((f"modparam {each}" for each in TIMEOUT_PARAMETERS), lambda *_: None),
+}

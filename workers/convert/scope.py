@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import builtins
 import re
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from keyword import kwlist
 from typing import Any, Final, TypeVar
@@ -14,15 +15,11 @@ from workers.convert.code import (
     ANY,
     ATOM,
     BOOL,
-    BYTES,
     COMPARED,
-    INT,
+    FALSE,
     NEGATED,
-    TEXT,
     TRUE,
     PythonExpression,
-    as_bytes,
-    as_int,
     is_side_effect_free,
     logical_and,
     negate_expression,
@@ -40,31 +37,37 @@ from workers.convert.grammar import (
     format_expression,
     walk_expression,
 )
-from workers.convert.layout import IfNode, LineNode, Nodes, code_on_returning_paths
+from workers.convert.layout import IfNode, LineNode, Nodes
 from workers.convert.mappings import CALLS, split_words
 from workers.convert.report import DECIDE, ReportCollector, ReportEntry
+from workers.convert.runtime_source import HELPERS, IMPORTS
 from workers.convert.tokens import TEXT as QUOTED
 from workers.convert.tokens import unquote_string_literal
 
-REQUEST, REPLY, FAILURE = "request", "reply", "failure"
+REQUEST, REPLY, FAILURE, BRANCH = "request", "reply", "failure", "branch"
+# A plain route is translated once for each context that calls it, under a route type of its own.
+SUBROUTE_TYPES: Final = {
+    REQUEST: "route",
+    **{each: f"route on {each}" for each in (REPLY, FAILURE, BRANCH)},
+}
+ROUTE_CONTEXTS: Final = {
+    "onreply_route": REPLY,
+    "failure_route": FAILURE,
+    "branch_route": BRANCH,
+    **{kind: context for context, kind in SUBROUTE_TYPES.items()},
+}
+LOG_FUNCTIONS: Final = split_words(
+    "xlog xdbg xinfo xnotice xwarn xerr xcrit xalert xbug log xlogl xlogm xlogml"
+)
+MAIN_ROUTE: Final = "route[]"
+DEFAULT_REPLY_ROUTE: Final = "onreply_route[]"  # it needs no arming
 # Keys in `TranslationScope.constants` for facts about the script as a whole.
-KEEPS_REGISTRATIONS = "mid_registrar counts registrations itself"
-ADDS_PATH = "mid_registrar adds a Path"
-CALLED_BY_PATH = "calls come by the Path that this script adds"
-CODECS = "a variable names codecs for rtpengine"
-TOPOLOGY_HIDING = "a module hides the sides of all calls"
-CALL_ID_PREFIX = "th_callid_prefix of topology_hiding"
 KAMAILIO = "the script is Kamailio's"
-REWRITES_URI = "ds_select_domain() puts the gateway's host into the Request-URI"
 BY_PRIORITY = "ds_select_dst() takes the gateway with the highest priority"
 BY_WEIGHT = "ds_select_dst() shares calls by the weights of the gateways"
 DISPATCHER_FROM_FILE = "the sets of dispatcher come from a file, not from a table"
-CHANGES_URI = "do_routing() puts the gateway into the Request-URI"
-CHANGES_FROM_OR_TO = "the script changes From or To"
-DIALOG_FLAG = "the flag that begins a dialog, dlg_flag"
+DIALOG_FLAG = "the flag that creates a dialog, dlg_flag"
 CHECKS_PRELOADED_ROUTE = "the script looks at the Route of new requests"
-DEFAULT_REPLY_ROUTE: Final = "onreply_route[]"  # the default reply route, which needs no arming
-REPLY_SUBROUTE = "answered"  # route kind for a plain route called from a reply route
 
 
 class StatementNeededError(Exception):
@@ -79,21 +82,18 @@ class StatementNeededError(Exception):
 class RouteSummary:
     """The result of translating one script route: its Python code and what a call of it does.
 
-    It records, for example, whether the route can `exit` or change the destination. The routes that
+    It records, for example, whether the route can `exit`. The routes that
     call it and the next translation pass use this information.
     """
 
     nodes: Nodes = field(default_factory=list)
     jump_kinds: set[str] = field(default_factory=lambda: {"exit", "return"})
-    translated_entry_state: FlowState | None = None  # the entry facts it was translated with
-    before: FlowState | None = None  # the entry facts found since then
+    entry_state: FlowState | None = None
     exit_state: FlowState | None = None
+    added_facts: frozenset[str] = frozenset()
     return_kind: str = ""  # BOOL or INT if a caller uses its return value
-    can_be_inlined: bool = False
     has_effect: bool = True
-    changes_destination: bool = False  # it may change the Request-URI or the next hop
     initial_values: dict[str, str] = field(default_factory=dict)
-    parameters: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -103,7 +103,6 @@ class VariableUsage:
     reading_routes: set[str] = field(default_factory=set)
     writing_routes: set[str] = field(default_factory=set)
     value_types: set[str] = field(default_factory=set)
-    may_be_none: bool = False  # the script tests it for null
     persists_across_runs: bool = False  # a route may read the value from its own previous run
 
 
@@ -144,13 +143,8 @@ class RouteFunction:
     name: str
     context: str
     initial_values: dict[str, str] = field(default_factory=dict)
-    parameters: dict[str, str] = field(default_factory=dict)
     assigned_variables: set[str] = field(default_factory=set)
-    no_gateway_nodes: Nodes | None = None  # code to run if no gateway is free
-    # its source statements, until a relay uses them
-    no_gateway_statements: list[Statement] = field(default_factory=list)
-    continues_without_gateway: bool = False  # the script continues if relay_to() finds no gateway
-    inlined_routes: list[str] = field(default_factory=list)
+    added_facts: set[str] = field(default_factory=set)
     # Results for the next pass.
     variable_usage: dict[str, VariableUsage] = field(default_factory=dict)
     reached_routes: dict[str, None] = field(default_factory=dict)
@@ -167,7 +161,6 @@ class RouteTranslation:
 
     function: RouteFunction
     summary: RouteSummary
-    entry_state: FlowState | None
     route_dependencies: dict[str, RouteSummary | None]
     variable_dependencies: dict[str, VariableUsage | None]
     report_verdicts: list[tuple[int, int, ReportEntry]]
@@ -180,6 +173,10 @@ class TranslationScope:
     to look up what is known about the request and the script's variables at the current statement.
     """
 
+    # the translations of the variables that describe routing, by the variable's class
+    readers: Mapping[str, Callable[..., PythonExpression]]
+    assigners: Mapping[str, Callable[..., None]]
+
     def __init__(
         self,
         blocks: Mapping[tuple[str, str], RouteBlock],
@@ -189,16 +186,19 @@ class TranslationScope:
         last: TranslationScope | None = None,
     ) -> None:
         self.blocks = blocks
-        self.names: dict[tuple[str, str], str] = (
-            last.names if last else _route_function_names(blocks)
-        )
         self.defined = defined
         self.locations = locations
         self.report = report
-        self.previous_routes: PreviousPassResults[RouteSummary] = PreviousPassResults(
+        self.names: dict[tuple[str, str], str] = last.names if last else _function_names(blocks)
+        self.script_text: str = last.script_text if last else ""  # without comment lines
+        self.constants: dict[str, str] = last.constants if last else {}
+        self.twins: dict[tuple[str, str], str] = last.twins if last else {}
+        self.repeated: set[str] = last.repeated if last else set()  # routes that may run again
+        self.pass_number: int = last.pass_number + 1 if last else 0
+        self.previous_routes = PreviousPassResults[RouteSummary](
             last.route_summaries if last else {}
         )
-        self.previous_variables: PreviousPassResults[VariableUsage] = PreviousPassResults(
+        self.previous_variables = PreviousPassResults[VariableUsage](
             last.variable_usage if last else {}
         )
         self.return_kinds: dict[str, str] = last.next_return_kinds if last else {}
@@ -206,66 +206,45 @@ class TranslationScope:
         self.route_summaries: dict[str, RouteSummary] = {}
         self.variable_usage: dict[str, VariableUsage] = {}
         self.translations: dict[str, RouteTranslation] = {}
-        self.path = initial_flow_state()
-        self.returning = FlowState({})  # flow facts at the current route's returns so far
+        # The present position in the script.
         self.function = RouteFunction("", REQUEST)
+        self.path = initial_flow_state()
+        self.returning = FlowState({})  # the facts at the current route's returns so far
         self.nodes: Nodes = []
-        self.above: list[Statement] = []  # earlier statements of the current block
-        self.rest: list[Statement] = []  # later statements of the current block
-        self.row = 0
-        self.last_row = 0
+        self.statement: Statement | None = None
+        self.above: list[Statement] = []  # the last statements of the current block
+        self.row = self.last_row = 0
+        self.enclosing_tests: list[Expression] = []
+        self.loop_exits: list[FlowState] | None = None  # the facts at each `break` of a loop
         self.rc: PythonExpression | None = None
-        self.failover_statuses: dict[str, set[int]] = last.failover_statuses if last else {}
-        # variables whose reads do not count: self-updates and logging
-        self.unneeded: set[str] = set()
-        self.pass_number: int = last.pass_number + 1 if last else 0
-        self.settled: dict[str, str] = last.settled_next if last else {}
-        self.settled_next: dict[str, str] = dict(self.settled)
-        self.twins: dict[tuple[str, str], str] = last.twins if last else {}
-        # routes that may run more than once
-        self.repeated: set[str] = last.repeated if last else set()
-        self.results: dict[str, PythonExpression] = {}  # return codes saved by `$var(rc) = $rc`
-        self.escaping = last._escaping_destinations() if last else frozenset()
-        self.calling = ""  # the function whose arguments are being translated
-        # depth inside right operands of `and`/`or`, where no line can be emitted
-        self.conditional = 0
-        self.constants: dict[str, str] = last.constants if last else {}
-        # find_password source, by line
-        self.passwords: dict[int, str] = last.passwords if last else {}
-        self.checks_identity: bool = last.checks_identity if last else False
+        self.inexact_rc = ""  # the last function, if sipherd cannot tell its error codes apart
+        self.unused_call: Expression | None = None  # a call whose result the script ignores
+        self.skip_reasons: list[str] = []
+        self.conditional = 0  # depth in right operands of `and` and `or`, which cannot emit lines
 
-    def _escaping_destinations(self) -> frozenset[str]:
-        """Return the routing variables, such as `targets`, that a route sets for its caller.
+    @property
+    def can_await(self) -> bool:
+        """False in a reply route, because on_reply handlers are synchronous."""
+        return self.function.context != REPLY
 
-        Their values must outlive the generated function, so they are stored in `request.values`.
-        """
-        found: set[str] = set()
-        for key, known in self.route_summaries.items():
-            if known.exit_state is not None and key != "route[]":
-                before = known.before or FlowState({})
-                found |= (
-                    known.exit_state.destination_variables | known.exit_state.uri_variables
-                ) - (before.destination_variables | before.uri_variables)
-                if known.exit_state.armed_failure_routes - before.armed_failure_routes - {""}:
-                    found.add("on_failure")
-                if key.startswith("route["):
-                    found |= _destinations_in(before) & self._destinations_set_by(
-                        key, known.exit_state
-                    )
-        return frozenset(found)
+    @property
+    def is_logging(self) -> bool:
+        """True while a statement is translated that only writes to the log."""
+        return isinstance(self.unused_call, Call) and self.unused_call.name in LOG_FUNCTIONS
 
-    def _destinations_set_by(self, key: str, after: FlowState) -> set[str]:
-        """Return the routing variables, such as `targets`, that a route may leave set."""
-        found = set(_SETS.findall(code_on_returning_paths(self.route_summaries[key].nodes)[0])) - {
-            "on_failure"
-        }
-        # arming a failure_route may emit no line
-        arms = (
-            self.translations[key]
-            .function.variable_usage.get("on_failure", VariableUsage())
-            .value_types
-        )
-        return found | (_destinations_in(after) & {"on_failure"} if arms else set())
+    def modparam(self, name: str) -> str:
+        """Return the value of the module parameter MODULE.NAME, or "" if it is not set."""
+        return self.constants.get(f"modparam {name}", "")
+
+    def add_facts(self, *added: str, removed: Iterable[str] = ()) -> None:
+        """Record that some facts may hold from here on, and that others no longer do."""
+        self.function.added_facts.update(added)
+        self.path = self.path.changed(added, removed)
+
+    def skip(self, reason: str) -> PythonExpression:
+        """Give the report the reason why a statement needs no code, and return `TRUE`."""
+        self.skip_reasons.append(reason)
+        return TRUE
 
     # -- implemented by the translator ----------------------------------------------------------
 
@@ -282,18 +261,15 @@ class TranslationScope:
         """Translate an expression used as a value."""
 
     @abstractmethod
-    def translate_auth_return_code(self, value: Expression) -> PythonExpression | None:
-        """Translate an authentication call, such as `www_authorize()`, whose return code is used.
+    def translate_return_code(self, call: Call) -> PythonExpression:
+        """Translate a call of a function or route into its return code."""
 
-        Return the Python expression for that code, or None if `value` is not an authentication
-        call.
-        """
+    @abstractmethod
+    def translate_exit(self, drops: bool = False) -> None:
+        """Translate `exit`, or `drop` if `drops` is set."""
 
     def route_has_effect(self, kind: str, name: str) -> bool:
-        """Return True if a route, such as a failure_route, exists and does more than log.
-
-        The route is also marked as reachable, so that it gets translated.
-        """
+        """Return True if a route exists and does something; it then also gets translated."""
         if (kind, name) not in self.blocks:
             return False
         known = self.previous_routes.get(self.mark_route_reachable(kind, name))
@@ -304,25 +280,6 @@ class TranslationScope:
         kept = self.previous_variables.get(name) or self.function.variable_usage.get(name)
         return kept is not None and bool(kept.value_types)
 
-    def is_variable_never_written(self, name: str) -> bool:
-        """Return True if no statement assigns the variable, so that a module must provide it."""
-        kept = self.previous_variables.get(name)
-        return self.pass_number > 0 and kept is not None and not kept.value_types
-
-    def is_variable_read_in_route(self, name: str) -> bool:
-        """Return True if this route reads the variable, or any route does if it is shared."""
-        kept = self.previous_variables.get(name)
-        readers = kept.reading_routes if kept else set()
-        return bool(readers) if self.is_variable_shared(name) else self.function.name in readers
-
-    @abstractmethod
-    def translate_sht_read(self, base: str, argument: str) -> PythonExpression:
-        """Translate a read of the hash table entry `$sht(name=>key)`."""
-
-    @abstractmethod
-    def translate_sht_write(self, argument: str, code: PythonExpression) -> None:
-        """Translate the hash table assignment `$sht(name=>key) = value`."""
-
     def mark_route_reachable(self, kind: str, name: str) -> str:
         """Record that the script uses a route, so that the route will be translated too.
 
@@ -331,6 +288,11 @@ class TranslationScope:
         key = f"{kind}[{name}]"
         self.function.reached_routes.setdefault(key)
         return key
+
+    def record_route_entry(self, key: str, state: FlowState) -> None:
+        """Record the facts with which the current route enters another one."""
+        calls = self.function.flow_state_by_called_route
+        calls[key] = calls[key].merged_with(state) if key in calls else state
 
     def emit_side_effects(self, code: PythonExpression) -> None:
         """Emit a Python expression whose value is unused as a statement of the generated policy.
@@ -362,6 +324,14 @@ class TranslationScope:
             raise StatementNeededError
         self.nodes.append(LineNode(text, note))
 
+    def emit_guarded(self, test: PythonExpression, text: str) -> None:
+        """Emit a line that runs only if `test` is true."""
+        if test == FALSE:
+            return
+        self.emit_line(text)
+        if test != TRUE:
+            self.nodes.append(IfNode(test, [self.nodes.pop()], []))
+
     def narrow_flow_state(self, path: FlowState, test: Expression, holds: bool) -> FlowState:
         """Return what is known about the request inside one branch of an `if` statement.
 
@@ -373,10 +343,6 @@ class TranslationScope:
         ):
             return path.copy()  # here it tests the response's To tag
         return narrow_state_by_condition(path, test, holds, self.defined)
-
-    @abstractmethod
-    def emit_if(self, test: PythonExpression, then: Nodes, other: Nodes) -> None:
-        """Emit an `if` statement with the given branches."""
 
     # -- unsupported constructs -------------------------------------------------------------------
 
@@ -436,10 +402,6 @@ class TranslationScope:
 
         That is needed when its value must outlive one call of the generated function.
         """
-        if name == "user":
-            return False  # every function can get it from the request's credentials
-        if name in DESTINATIONS:
-            return name in self.escaping
         kept = self.previous_variables.get(name)
         if kept is None:
             return False
@@ -447,119 +409,29 @@ class TranslationScope:
             kept.persists_across_runs and bool(kept.writing_routes)
         )
 
-    def variable_value_type(self, name: str) -> str:
-        """Return a variable's value type, or `ANY` if it has several or may be null."""
-        kept = self.previous_variables.get(name)
-        kinds = {BYTES if each == "text" else each for each in (kept.value_types if kept else ())}
-        kinds -= {"none"}
-        return kinds.pop() if len(kinds) == 1 and kept and not kept.may_be_none else ANY
-
-    def is_variable_initialized(self, name: str) -> bool:
-        """Return True if a variable has certainly been given a value before this point."""
-        kinds = (self.previous_variables.get(name) or self.get_variable_usage(name)).value_types
-        return name in self.function.assigned_variables and "none" not in kinds
-
-    def variable_may_be_string(self, name: str) -> bool:
-        """Return True if a variable may hold a string."""
-        kept = self.previous_variables.get(name)
-        return kept is None or bool(kept.value_types & {BYTES, TEXT})
-
-    def is_integer_variable(self, name: str) -> bool:
-        """Return True if a variable only ever holds integers."""
-        kept = self.previous_variables.get(name)
-        return kept is not None and kept.value_types - {"none"} == {INT}
-
-    def is_null_tested(self, name: str) -> bool:
-        """Return True if the script tests the variable for null."""
-        kept = self.previous_variables.get(name)
-        return kept is not None and kept.may_be_none
-
-    def read_variable(self, name: str, is_zero: bool = False) -> PythonExpression:
-        """Return the Python code that reads a script variable.
-
-        An unassigned variable reads as empty, or as 0 if `is_zero` is set.
-        """
-        if name not in self.unneeded:
-            self.get_variable_usage(name).reading_routes.add(self.function.name)
-        if name not in self.function.assigned_variables and self.function.name in self.repeated:
+    def read_variable(self, name: str, kind: str = BOOL) -> PythonExpression:
+        """Return the code that reads a flag, or a route's argument if `kind` is `ANY`."""
+        self.get_variable_usage(name).reading_routes.add(self.function.name)
+        is_assigned = name in self.function.assigned_variables
+        if not is_assigned and self.function.name in self.repeated:
             self.get_variable_usage(name).persists_across_runs = True
-        kind = self.variable_value_type(name)
-        empty = {BYTES: 'b""', INT: "0", BOOL: "False"}.get(kind, "None")
-        if is_zero and kind != BOOL:
-            empty = 'b"0"' if kind == BYTES else "0"
         if self.is_variable_shared(name):
-            default = "" if empty == "None" else f", {empty}"
-            return PythonExpression(
-                f"request.values.get({quote_python_string(name)}{default})", kind
-            )
-        if name not in self.function.assigned_variables:
-            if name in DESTINATIONS and name in self._inherited_destinations():
-                self.function.parameters[name] = empty
-            else:
-                self.function.initial_values.setdefault(name, empty)
+            return PythonExpression(f'request.values.get("{name}")', kind)
+        if not is_assigned:
+            self.function.initial_values.setdefault(name, "False" if kind == BOOL else "None")
         return PythonExpression(name, kind)
 
     def write_variable(self, name: str, value: PythonExpression) -> None:
         """Emit an assignment to a variable, or only its side effects if it is never read."""
-        kept = self.get_variable_usage(name)
-        kept.value_types.add("none" if value.text.startswith("missing(") else value.kind)
+        usage = self.get_variable_usage(name)
+        usage.value_types.add(value.kind)
         if not self.is_variable_read(name):
-            if not is_side_effect_free(value):
-                self.emit_side_effects(value)
+            self.emit_side_effects(value)
             return
-        kept.writing_routes.add(self.function.name)
-        kind = self.variable_value_type(name)
-        if kind == BYTES or value.kind == TEXT:
-            value = as_bytes(value)
-        elif kind == INT:
-            value = as_int(value)
+        usage.writing_routes.add(self.function.name)
+        place = f'request.values["{name}"]' if self.is_variable_shared(name) else name
+        self.emit_line(f"{place} = {value.text}")
         self.function.assigned_variables.add(name)
-        found = re.fullmatch(r"\((\w+\.first\.get\(.*)\)", value.text)
-        place = (
-            f"request.values[{quote_python_string(name)}]"
-            if self.is_variable_shared(name)
-            else name
-        )
-        self.emit_line(f"{place} = {found[1] if found else value.text}")
-
-    def _inherited_destinations(self) -> set[str]:
-        """Return the destination variables that the current route's callers may have set."""
-        known = self.previous_routes.get(self.function.name)
-        return _destinations_in(known.before) if known and known.before else set()
-
-    def capture_in_variable(self, name: str, value: PythonExpression) -> PythonExpression:
-        """Return a Python expression that evaluates `value` and also assigns it to a variable.
-
-        If the script never reads the variable `name`, return `value` unchanged.
-        """
-        if not self.is_variable_read(name):
-            self.get_variable_usage(name).value_types.add(value.kind)
-            return value
-        kept = self.get_variable_usage(name)
-        kept.value_types.add(value.kind)
-        kept.writing_routes.add(self.function.name)
-        if not self.is_variable_shared(name):
-            self.function.assigned_variables.add(name)
-            return PythonExpression(f"({name} := {value.text})", value.kind)
-        if self.conditional:
-            return PythonExpression(
-                f"keep(request, {quote_python_string(name)}, {value.text})", value.kind
-            )
-        self.emit_line(f"{name} = {value.text}")
-        self.emit_line(f"request.values[{quote_python_string(name)}] = {name}")
-        return PythonExpression(name, value.kind)
-
-
-def _destinations_in(path: FlowState) -> set[str]:
-    """Return the routing variables that may have a value at a point in the script.
-
-    These are the generated variables for the relay targets, next hop, gateways and failure_route.
-    """
-    return (
-        path.destination_variables
-        | path.uri_variables
-        | ({"on_failure"} if path.armed_failure_routes - {""} else set())
-    )
 
 
 def _alternative(text: str) -> PythonExpression:
@@ -575,57 +447,28 @@ def _alternative(text: str) -> PythonExpression:
     )
 
 
-HEADERS: Final = "reply_headers"  # variable that collects append_to_reply() headers
-# Destination variables, which functions pass as arguments to the functions they call.
-DESTINATIONS: Final = ("targets", "next_hop", "gateways", "on_failure")
-# Destination after a failed lookup() if the script continues: the Request-URI.
-LOOKUP_FAILED: Final = "missed"
-_SETS: Final = re.compile(rf'\b({"|".join(DESTINATIONS)})(?:"\])? :?= (?!request\.values\.pop)')
-GATEWAY_SELECTION_CALLS: Final = frozenset(
-    split_words(
-        "ds_select_dst ds_select_domain ds_select ds_select_routes load_balance lb_start"
-        " do_routing route_to_carrier route_to_gw"
-    )
-)
-EXTERNAL_LOOKUP_CALLS: Final = frozenset(
-    split_words(
-        "avp_db_query sql_query sql_xquery sql_pvquery sql_query_one sql_select rest_get"
-        " rest_post http_client_query http_query http_client_get http_async_query"
-        " http_client_post http_post db_is_user_in is_user_in db_does_uri_exist does_uri_exist"
-        " is_subscriber"
-    )
-)
-
-
-def _route_function_names(
-    blocks: Mapping[tuple[str, str], RouteBlock],
-) -> dict[tuple[str, str], str]:
+def _function_names(blocks: Mapping[tuple[str, str], RouteBlock]) -> dict[tuple[str, str], str]:
     """Return a unique Python function name for each route."""
-    found: dict[tuple[str, str], str] = {}
-    for kind, route in sorted(blocks, key=lambda each: each[0] != "route"):
+    found = {("route", ""): "on_request", ("onreply_route", ""): "every_reply"}
+    taken = {*RESERVED_NAMES}
+    for kind, route in sorted(blocks.keys() - found.keys(), key=lambda k: (k[0] != "route", k)):
         name = re.sub(r"\W+", "_", route).strip("_").lower()
-        before = {"route": "route", "onreply_route": "reply"}.get(kind, kind.partition("_")[0])
-        if kind == REPLY_SUBROUTE:
-            name = f"{name}_{REPLY_SUBROUTE}"
-        if f"{kind}[{route}]" == DEFAULT_REPLY_ROUTE:
-            name = "every_reply"
-        if not name or name[0].isdigit() or name in RESERVED_NAMES or name in found.values():
-            name = f"{before}_{name}".rstrip("_")
-        while name in found.values():
+        if kind.startswith("route "):
+            name += kind.removeprefix("route").replace(" ", "_")
+        if not name[:1].isalpha() or name in taken:
+            name = f"{re.split('[_ ]', kind.removeprefix('on'))[0]}_{name}".rstrip("_")
+        while name in taken:
             name += "_"
         found[kind, route] = name
+        taken.add(name)
     return found
 
 
 # Names that the generated policy uses itself, so no route or variable may have them.
 RESERVED_NAMES: Final = frozenset(
     split_words(
-        "request reply outcome way targets next_hop gateways on_failure on_reply on_request"
-        " needed reply_headers answer result found phones user server every find_password re"
-        " json time ipaddress hashlib base64 os quote unquote parse_uri parse_contacts"
-        " part_of address_in target_for uri_with claimed_user contact number_of quotient remainder"
-        " field_of header is_within param_of keep missing note noted way_of changed text_of"
-        " take_uri uri_of getattr bool bytes dict id int len list str type next iter abs any"
-        " isinstance cell_of"
+        "request reply server sipherd on_request every_reply answer result found text user"
+        " on_failure on_reply on_branch destination branches gateways resource relay_options"
+        " failure first_attempt is_serial drop_branch relayed reply_headers media_set"
     )
-) | set(kwlist)
+).union(HELPERS, IMPORTS, kwlist, dir(builtins))

@@ -1,4 +1,4 @@
-"""Translates `timer_route[name, 60]` and rtimer routes into periodic tasks."""
+"""Translates timer routes and start-up routes into `@sipherd.every` and `@sipherd.on_start`."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from workers.convert.grammar import GlobalSetting, RouteBlock
-from workers.convert.mappings import split_words
+from workers.convert.mappings import COMFORT, split_words
 from workers.convert.passes import translate_routes
 from workers.convert.policy import PolicyBuilder
 from workers.convert.reading import SourceLine
-from workers.convert.report import CARRIED, DECIDE, ReportCollector
+from workers.convert.report import CARRIED, DECIDE, ReportCollector, ReportEntry
 from workers.convert.scope import RESERVED_NAMES
 from workers.convert.translator import RouteTranslator
 
 
 class PeriodicRoute(NamedTuple):
-    """A periodic route, its interval and the modparam lines that define it."""
+    """A route that needs no message, its interval (0 at start-up) and its modparam lines."""
 
     block: RouteBlock
     interval_seconds: int
@@ -31,14 +31,16 @@ def find_periodic_routes(
     """Yield all routes that the script runs periodically."""
     for block in blocks:
         name, _, seconds = block.name.partition(",")
-        if block.route_type == "timer_route" and seconds.strip().isdigit():
+        if block.route_type == "timer_route" and seconds.strip().isdigit() and int(seconds):
             yield PeriodicRoute(replace(block, name=name.strip()), int(seconds), [])
+        if block.route_type == "startup_route" or block.name.strip('"') == "htable:mod-init":
+            yield PeriodicRoute(block, 0, [])
     lines = [(each, _fields(each)) for each in settings if each.values[:1] == ["rtimer"]]
     routes = {block.name: block for block in blocks if block.route_type == "route"}
     clocks = {fields["name"]: (line, fields) for line, fields in lines if "name" in fields}
     for line, fields in lines:
         clock, called = clocks.get(fields.get("timer", "")), routes.get(fields.get("route", ""))
-        if clock and called and clock[1].get("interval", "").isdigit():
+        if clock and called and re.fullmatch(r"[1-9]\d*", clock[1].get("interval", "")):
             yield PeriodicRoute(called, int(clock[1]["interval"]), [clock[0], line])
 
 
@@ -57,7 +59,7 @@ def build_periodic_functions(
     main: RouteTranslator,
     account: ReportCollector,
 ) -> Iterator[str]:
-    """Yield the source of an `@every(N)` policy function for each timer route of the script.
+    """Yield the source of a policy function for each timer or start-up route of the script.
 
     Only routes that need no SIP message can be converted. The others are left in the conversion
     report for the operator to review.
@@ -69,13 +71,13 @@ def build_periodic_functions(
     for block, seconds, settings in found:
         alone = replace(block, route_type="route", name="")
         own, said = translate_routes([alone, *others], lines, defined, dict(main.constants))
-        if seconds < 1 or any(entry.verdict == DECIDE for _, _, entry in said.marks):
+        if any(entry.verdict == DECIDE for _, _, entry in said.marks):
             continue
         body = _rewrite_for_server(PolicyBuilder(own, "").main_function_body() or "request")
         if not _needs_no_message(body):
             continue
         body = body.replace('"""The main route."""', f'"""{block.route_type}[{block.name}]."""')
-        name = re.sub(r"\W+", "_", block.name).strip("_").lower()
+        name = re.sub(r"\W+", "_", block.name or block.route_type).strip("_").lower()
         name = (
             f"timer_{name}" if name in RESERVED_NAMES | taken or not name.isidentifier() else name
         )
@@ -91,9 +93,15 @@ def build_periodic_functions(
             account.override_verdict(
                 block.first_line, block.last_line, f"routing.py, {name}", CARRIED
             )
-        yield f"\n@every({seconds})\nasync def {name}(server: Server) -> None:\n{body}"
+        if not seconds and ".table(" in body:
+            account.overrides.append(
+                (block.first_line, block.first_line, ReportEntry(DECIDE, NOTE_ON_START, COMFORT))
+            )
+        decorator = f"every({seconds})" if seconds else "on_start"
+        yield f"\n@sipherd.{decorator}\nasync def {name}(server: sipherd.Server) -> None:\n{body}"
 
 
+NOTE_ON_START: Final = "on_start also runs after a reload, and then sets these table entries again"
 _REQUEST_NAME: Final = re.compile(
     r"""(b?"(?:\\.|[^"\\\n])*"|b?'(?:\\.|[^'\\\n])*'|\#.*)|\brequest\b"""
 )

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from workers.convert.gateway_selection import NOTE_CONTINUES, NOTE_NOT_CHECKED, NOTE_RUNS_TOO_EARLY
 
 from tests.support.convert.conversion import ROUTE, convert_text
 from tests.support.convert.converted_policy import GATEWAY, call, converted_kit
-from workers.convert.gateway_selection import NOTE_CONTINUES, NOTE_NOT_CHECKED, NOTE_RUNS_TOO_EARLY
 
 
 def test_reply_with_a_variable_status_may_be_followed_by_another(tmp_path):

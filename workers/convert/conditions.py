@@ -1,0 +1,216 @@
+"""Translation of `if` and `while` statements, and of the return code `$rc` around them."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import Final
+
+from workers.convert.code import (
+    FALSE,
+    INT,
+    LOOKUP_FAILURE_CODE,
+    TRUE,
+    PythonExpression,
+    is_side_effect_free,
+    negate_expression,
+    simplify_return_code,
+)
+from workers.convert.expressions import ON_ITS_OWN
+from workers.convert.flow_state import REJECTED, UNHANDLED, FlowState
+from workers.convert.grammar import (
+    BinaryOperation,
+    Call,
+    Expression,
+    IfStatement,
+    JumpStatement,
+    Statement,
+    UnaryOperation,
+    WhileStatement,
+    format_expression,
+    has_call,
+    walk_expression,
+)
+from workers.convert.identity import AUTHENTICATED
+from workers.convert.idioms import find_unconverted_actions, is_authentication, names_ack_or_cancel
+from workers.convert.layout import (
+    IfNode,
+    JumpNode,
+    LoopNode,
+    Nodes,
+    has_only_log_statements,
+    simplify_nodes,
+)
+from workers.convert.mappings import CALLS, COMFORT
+from workers.convert.report import NOTHING_TO_DO
+from workers.convert.scope import REQUEST, TranslationScope
+from workers.convert.variables import ParsedVariable
+
+SUCCESS: Final = PythonExpression("1", INT)
+FAILED: Final = PythonExpression("-1", INT)
+# values of `scope.rc` that only apply if the call has failed; it returns 1 on success
+FAILURE_CODES: Final = (FAILED, LOOKUP_FAILURE_CODE)
+READS_RETURN_CODE: Final = re.compile(r"\$\(?(?:rc|retcode)\b\)?|\$\?|\bretcode\b")
+_UNSUPPORTED_CALL: Final = re.compile(r"missing\(['\"]\S+ !?\w+\(")
+
+
+def read_return_code(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+    """Translate `$rc`, the return code of the last function or route."""
+    if scope.rc is None:
+        return scope.report_unsupported("$rc", "the last function's return code is not available")
+    statement = scope.statement
+    text = format_expression(getattr(statement, "test", None) or statement.value)  # type: ignore[union-attr]
+    uses = READS_RETURN_CODE.split(text)[1:]
+    if (
+        scope.inexact_rc
+        and not scope.is_logging
+        and not all(re.match(" [<>]=? 0", each) for each in uses)
+    ):
+        text = f"$rc: {scope.inexact_rc}() returns 1 or -1 here, and no other codes"
+        scope.add_report_note(text, COMFORT)
+    return scope.rc
+
+
+def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
+    """Translate an `if` statement."""
+    test, rc, marks = statement.test, scope.rc, len(scope.report.marks)
+    nodes, before, read = len(scope.nodes), scope.path, _variables_read(scope)
+    assigned = set(scope.function.assigned_variables)
+    code = scope.translate_as_condition(test)
+    needs_lines = any(ON_ITS_OWN in each.explanation for *_, each in scope.report.marks[marks:])
+    if (needs_lines or any(map(is_authentication, walk_expression(test)))) and (
+        nested := _split_condition(statement)
+    ):
+        del scope.nodes[nodes:], scope.report.marks[marks:]
+        scope.path, scope.rc, scope.function.assigned_variables = before, rc, assigned
+        translate_if(scope, nested)
+        return
+    _report_ack_and_cancel(scope, statement)
+    notes, read = slice(marks, len(scope.report.marks)), _variables_read(scope) - read
+    scope.enclosing_tests.append(test)
+    then, other = _translate_branches(scope, statement, code)
+    scope.enclosing_tests.pop()
+    may_act = bool(_UNSUPPORTED_CALL.search(code.text)) or not is_side_effect_free(
+        PythonExpression(code.text.replace("missing(", "("))
+    )
+    if code in (TRUE, FALSE):
+        scope.nodes += then if code == TRUE else other
+    elif "missing(" in code.text and not may_act and has_only_log_statements([*then, *other]):
+        return  # an unsupported value that only guards logging must not fail the request
+    elif then or other:
+        scope.nodes.append(IfNode(code, then, other))
+    elif may_act:
+        scope.emit_side_effects(code)
+    else:
+        del scope.report.marks[notes]
+        scope.skip("no converted statement depends on this condition")
+        for name in read:
+            scope.function.variable_usage[name].reading_routes.clear()
+
+
+def _variables_read(scope: TranslationScope) -> set[str]:
+    return {name for name, usage in scope.function.variable_usage.items() if usage.reading_routes}
+
+
+def _split_condition(statement: IfStatement) -> IfStatement | None:
+    """Rewrite `if (a && b)` or `if (a || b)` as nested statements; None for any other condition."""
+    test = statement.test
+    if isinstance(test, UnaryOperation) and test.operator == "!":
+        turned = replace(statement, test=test.operand, then=statement.other, other=statement.then)
+        return _split_condition(turned)
+    if not isinstance(test, BinaryOperation) or test.operator not in ("&&", "||"):
+        return None
+    inner: list[Statement] = [replace(statement, test=test.right, comments=[])]
+    if test.operator == "&&":
+        return replace(statement, test=test.left, then=inner)
+    return replace(statement, test=test.left, other=inner)
+
+
+def _report_ack_and_cancel(scope: TranslationScope, statement: IfStatement) -> None:
+    """Report what a script does specially for ACK or CANCEL, which never reach a policy."""
+    if scope.function.context == REQUEST and names_ack_or_cancel(statement.test):
+        scope.skip("sipherd handles ACK and CANCEL before the policy runs")
+        for _, action in find_unconverted_actions(statement.then, scope.blocks):
+            scope.add_report_note(f"{action} does not run for ACK or CANCEL", CALLS)
+            break
+
+
+def _translate_branches(
+    scope: TranslationScope, statement: IfStatement, code: PythonExpression
+) -> list[Nodes]:
+    """Translate both branches of an `if`, and join what is known at their ends."""
+    start, assigned = scope.path, scope.function.assigned_variables
+    rc, inexact_rc = scope.rc, scope.inexact_rc
+    reason = "".join(scope.skip_reasons[-1:]) or "no request gets here"
+    made, ends, assigned_at_ends, codes = list[Nodes](), FlowState({}), [], set()
+    for holds, body in ((True, statement.then), (False, statement.other)):
+        known = code if holds else negate_expression(code)
+        scope.path = scope.narrow_flow_state(start, statement.test, holds)
+        scope.rc, scope.inexact_rc = (
+            _return_code_in_branch(statement.test, holds, rc, known),
+            inexact_rc,
+        )
+        scope.function.assigned_variables = set(assigned)
+        if known == FALSE or not scope.path:
+            if body:
+                scope.report.record_verdict(
+                    body[0].first_line, body[-1].last_line, NOTHING_TO_DO, reason
+                )
+            made.append([])
+            continue
+        is_rejected = known.text == negate_expression(AUTHENTICATED).text
+        if is_rejected:
+            scope.add_facts(REJECTED, removed=[UNHANDLED])
+        made.append(simplify_nodes(scope.translate_block(body)))
+        if is_rejected and scope.path and not scope.path.may(REJECTED):
+            made[-1].append(JumpNode("exit"))  # the script has omitted it after its challenge
+        elif scope.path:
+            ends = ends.merged_with(scope.path)
+            assigned_at_ends.append(scope.function.assigned_variables)
+            codes.add(scope.rc)
+    scope.path, scope.rc = ends, codes.pop() if len(codes) == 1 else None
+    scope.function.assigned_variables = set.intersection(*assigned_at_ends or [assigned])
+    return made
+
+
+def _return_code_in_branch(
+    test: Expression, holds: bool, rc: PythonExpression | None, known: PythonExpression
+) -> PythonExpression | None:
+    """Return `$rc` where a condition has the value `holds`; `rc` is what its calls have left."""
+    if not has_call(test) or (rc is not None and rc not in FAILURE_CODES):
+        return rc and simplify_return_code(rc, known)
+    if isinstance(test, UnaryOperation) and test.operator == "!":
+        return _return_code_in_branch(test.operand, not holds, rc, known)
+    if isinstance(test, BinaryOperation) and test.operator == ("&&" if holds else "||"):
+        return (
+            _return_code_in_branch(test.right, holds, rc, known) if has_call(test.right) else None
+        )
+    if not isinstance(test, Call) or test.name == "route":
+        return None
+    return SUCCESS if holds else rc or FAILED
+
+
+def translate_while(scope: TranslationScope, statement: WhileStatement) -> None:
+    """Translate a `while` loop. Its condition moves into the body if it needs statements."""
+    outer, assigned = scope.loop_exits, scope.function.assigned_variables
+    marks, rows = len(scope.report.marks), (statement.first_line, statement.first_line)
+    check = IfStatement(
+        *rows, UnaryOperation("!", statement.test), [JumpStatement(*rows, "break", None)], []
+    )
+    while True:  # until the facts at the head of the loop are stable
+        before, scope.loop_exits, scope.rc = scope.path, [], None
+        del scope.report.marks[marks:]
+        scope.function.assigned_variables = set(assigned)
+        head = scope.translate_block([check])
+        body = simplify_nodes(scope.translate_block(statement.body))
+        scope.path = before.merged_with(scope.path)
+        if scope.path == before:
+            break
+    scope.path, scope.rc = FlowState({}), None
+    for state in scope.loop_exits or ():
+        scope.path = scope.path.merged_with(state)
+    scope.loop_exits, scope.function.assigned_variables = outer, assigned
+    if len(head) == 1 and isinstance(head[0], IfNode) and head[0].then == [JumpNode("break")]:
+        scope.nodes.append(LoopNode(negate_expression(head[0].test), body))
+    elif head != [JumpNode("break")]:
+        scope.nodes.append(LoopNode(TRUE, [*head, *body]))

@@ -1,0 +1,309 @@
+"""Translation of everything that reads or changes the Request-URI and the next hop."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+from workers.convert.arguments import (
+    Handler,
+    argument_text,
+    reject_call,
+    text_argument,
+    translate_argument,
+)
+from workers.convert.assignments import emit_lookup_with_outputs
+from workers.convert.code import (
+    ADDED,
+    ATOM,
+    BOOL,
+    FALSE,
+    INT,
+    LOOKUP_FAILURE_CODE,
+    NONE,
+    NOTHING,
+    OPTIONAL,
+    OR,
+    STR,
+    TRUE,
+    PythonExpression,
+    as_int,
+    as_str,
+    constant_value,
+    quote_python_string,
+)
+from workers.convert.flow_state import (
+    BRANCHES,
+    DYNAMIC_ROUTING,
+    GATEWAY,
+    GATEWAY_IN_URI,
+    NEXT_HOP,
+    SOCKET,
+)
+from workers.convert.grammar import Call, format_expression
+from workers.convert.mappings import CALLS
+from workers.convert.scope import KAMAILIO, REPLY, TranslationScope
+from workers.convert.variables import ParsedVariable, translate_format_string, translate_variable
+
+GATEWAY_FACTS: Final = (GATEWAY, GATEWAY_IN_URI, DYNAMIC_ROUTING)
+_USER: Final = "request.uri.user"
+
+
+# -- the Request-URI ------------------------------------------------------------------------------
+
+
+def _read_uri(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+    """Translate `$ru` and its parts, which are null in a reply route."""
+    if scope.function.context == REPLY:
+        return NOTHING
+    _note_dynamic_routing(scope)
+    is_kamailio = KAMAILIO in scope.constants
+    port = PythonExpression("request.uri.port or 5060", INT, OR)
+    transport = f'request.uri.params.get("transport", "{"UDP" if is_kamailio else "udp"}")'
+    return {
+        "rU": PythonExpression(f"{_USER} or None", OPTIONAL, OR),
+        "rd": PythonExpression("request.uri.host", STR),
+        "rp": as_str(port) if is_kamailio else port,
+        "rP": PythonExpression(transport, STR),
+    }.get(named.base, PythonExpression("str(request.uri)", STR))
+
+
+def _note_dynamic_routing(scope: TranslationScope) -> None:
+    if scope.path.may(DYNAMIC_ROUTING) and not scope.is_logging:
+        text = (
+            "relay_to() puts the gateway's host, strip and prefix into the Request-URI only later"
+        )
+        scope.add_report_note(text, CALLS)
+
+
+def _emit_uri_change(scope: TranslationScope, text: str, moves: bool) -> PythonExpression:
+    """Emit a change of the Request-URI; `moves` is True if it changes the host or the port."""
+    if scope.function.context == REPLY:
+        return scope.skip("a response has no Request-URI")
+    scope.emit_line(text)
+    if not moves:
+        _note_dynamic_routing(scope)
+    elif scope.path.may(GATEWAY_IN_URI):  # the new URI replaces that gateway
+        is_gateway = 'isinstance(request.values.get("destination"), sipherd.Gateway)'
+        scope.emit_guarded(PythonExpression(is_gateway, BOOL), 'del request.values["destination"]')
+        scope.add_facts(removed=GATEWAY_FACTS[1:])
+    return TRUE
+
+
+def _assign_uri(scope: TranslationScope, named: ParsedVariable, code: PythonExpression) -> None:
+    if named.base == "rU":
+        _emit_uri_change(scope, f"request.change_uri(user={as_str(code).text})", False)
+    elif named.base == "rd":
+        _emit_host_change(scope, as_str(code), "request.uri.port")
+    elif named.base == "rp":
+        _emit_uri_change(scope, f"request.change_uri(port={as_int(code).text})", True)
+    else:
+        _emit_uri_change(scope, f"request.uri = {as_str(code).text}", True)
+
+
+def _emit_host_change(scope: TranslationScope, host: PythonExpression, port: str) -> None:
+    """Emit a change of the host; `port` is the code for the port if `host` names none."""
+    found = re.fullmatch(r"([\w.-]+)(?::([0-9]+))?", constant_value(host) or "")
+    if found:
+        port = str(int(found[2])) if found[2] else port
+        text = f'request.change_uri(host="{found[1]}"{port and f", port={port}"})'
+    else:
+        text = f"change_host(request, {host.text}{port and f', {port}'})"
+    _emit_uri_change(scope, text, True)
+
+
+def _convert_change_user(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `strip(2)`, `strip_tail(2)`, `prefix("+")` and `rewriteuser("100")`."""
+    value = translate_argument(scope, call.arguments[0])
+    if call.name == "strip":
+        user = f"{_USER}[{as_int(value).text}:]"
+    elif call.name == "strip_tail":
+        size = as_int(value).as_operand(ATOM)
+        user = f"{_USER}[:-{size}]" if re.match("[1-9]", size) else f"{_USER}[: -{size} or None]"
+    elif call.name == "prefix":
+        user = f"{as_str(value).as_operand(ADDED)} + {_USER}"
+    else:
+        user = as_str(value).text
+    return _emit_uri_change(scope, f"request.change_uri(user={user})", False)
+
+
+def _convert_change_host(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `rewritehostport("10.0.0.1:5060")`, `sethost()` and `setport()`."""
+    if "host" not in call.name:
+        port = as_int(translate_argument(scope, call.arguments[0])).text
+        return _emit_uri_change(scope, f"request.change_uri(port={port})", True)
+    if ";" in argument_text(scope, call):
+        return reject_call(scope, call, "assign the whole URI to request.uri")
+    port = "" if "port" in call.name else "request.uri.port"
+    _emit_host_change(scope, text_argument(scope, call), port)
+    return TRUE
+
+
+def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `seturi("sip:...")` and `revert_uri()`."""
+    is_revert = call.name == "revert_uri"
+    uri = "request.original_uri" if is_revert else text_argument(scope, call).text
+    return _emit_uri_change(scope, f"request.uri = {uri}", True)
+
+
+def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
+    if (table := argument_text(scope, call)) not in ("", "dbaliases"):
+        text = (
+            f"alias_lookup() reads the table dbaliases, not {table}: create a view with that name"
+        )
+        scope.add_report_note(text, CALLS)
+    return PythonExpression("await request.alias_lookup()", BOOL)
+
+
+def _convert_dialplan(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `dp_translate(1, "$rU/$rU", $avp(attrs))`, or the same with separate arguments."""
+    plan = as_int(translate_argument(scope, call.arguments[0])).text
+    first, *outputs = [argument_text(scope, call, at) for at in range(1, 4)]
+    if found := re.fullmatch(r"(\$.*?)/(\$.*)", first or "$rU/$rU"):
+        first, outputs = found[1], [found[2], outputs[0]]
+    values = (PythonExpression(f"found.{each}", STR) for each in ("number", "attrs"))
+    given = {name: value for name, value in zip(outputs, values, strict=True) if name}
+    number = as_str(translate_format_string(scope, first)).text
+    more = "" if plan == "1" else f", plan={plan}"
+    return emit_lookup_with_outputs(scope, f"request.translate({number}{more})", given)
+
+
+# -- registered contacts --------------------------------------------------------------------------
+
+
+def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate Kamailio's `lookup(table, uri)` and OpenSIPS' `lookup(table, flags, uri)`."""
+    if _is_other_table(scope, call):
+        return FALSE
+    at = 1 if KAMAILIO in scope.constants else 2
+    given = f", {text_argument(scope, call, at).text}" if argument_text(scope, call, at) else ""
+    scope.rc = PythonExpression("-1", INT) if given else LOOKUP_FAILURE_CODE
+    if scope.modparam("registrar.append_branches") == "0":
+        given += ", limit=1"
+    scope.add_facts(NEXT_HOP, BRANCHES)
+    return PythonExpression(f"lookup(request{given})", BOOL)
+
+
+def _is_other_table(scope: TranslationScope, call: Call) -> bool:
+    """Report a location table that the script never saves to, such as "aliases"."""
+    table = argument_text(scope, call)
+    if table in ("", "location") or re.search(rf"save\(\s*.?{re.escape(table)}", scope.script_text):
+        return False
+    text = f"{format_expression(call)}: nothing is saved there; sipherd has one location table"
+    scope.add_report_note(text, CALLS)
+    return True
+
+
+def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `registered()`, which does not change the destination."""
+    if _is_other_table(scope, call):
+        return FALSE
+    if argument_text(scope, call, 1):
+        uri = text_argument(scope, call, 1).text
+    elif KAMAILIO in scope.constants:
+        uri = "request.uri"
+    else:
+        uri = 'request.to_uri if request.method == "REGISTER" else request.from_uri'
+    return PythonExpression(f"bool(request.lookup({uri}))", BOOL)
+
+
+def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpression:
+    uri = f", {text_argument(scope, call).text}" if argument_text(scope, call) else ""
+    scope.emit_line(f"append_branch(request{uri})")
+    scope.add_facts(NEXT_HOP, BRANCHES)
+    return TRUE
+
+
+# -- the next hop ---------------------------------------------------------------------------------
+
+
+def emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
+    """Emit `$du = code`, which also replaces a contact or gateway; null clears it."""
+    is_null = code.kind == NONE or constant_value(code) == ""
+    if is_null and not scope.path.may(NEXT_HOP):
+        scope.skip("no next hop is set here")
+    elif is_null and scope.path.may(GATEWAY_IN_URI):
+        scope.skip("the gateway is in the Request-URI, not in the next hop")
+    else:
+        value = "None" if is_null else code.text if code.kind == OPTIONAL else as_str(code).text
+        scope.emit_line(f'request.values["destination"] = {value}')
+        if scope.path.may(DYNAMIC_ROUTING):
+            scope.add_report_note("the next hop replaces the gateway and its Request-URI", CALLS)
+        scope.add_facts(NEXT_HOP, removed=GATEWAY_FACTS)
+
+
+def _read_next_hop(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+    """Translate `$du` and its parts."""
+    if scope.function.context == REPLY:
+        return NOTHING
+    if scope.path.may(GATEWAY_IN_URI) and not scope.is_logging:
+        scope.add_report_note(f"${named.base} is the gateway's here, but was null", CALLS)
+    if named.base == "du":
+        return PythonExpression("destination_uri(request)", OPTIONAL)
+    part = {"dd": "host", "dp": "port", "dP": "transport"}[named.base]
+    code = translate_variable(scope, f"$(du{{uri.{part}}})")
+    default = {"dp": "5060", "dP": "UDP" if KAMAILIO in scope.constants else "udp"}.get(named.base)
+    text = f'destination_uri(request) and ({as_str(code).as_operand(OR)} or "{default}")'
+    return PythonExpression(f"({text})", OPTIONAL) if default else code
+
+
+def _convert_set_next_hop(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `setdsturi("sip:10.0.0.1")` and `resetdsturi()`."""
+    emit_next_hop(scope, NOTHING if call.name == "resetdsturi" else text_argument(scope, call))
+    return TRUE
+
+
+def emit_relay_option(scope: TranslationScope, name: str, value: str) -> None:
+    """Emit the code that sets an argument of the later relays, such as `timeout`."""
+    if scope.function.context == REPLY:
+        scope.add_report_note(f"{name} cannot be changed once the request is relayed", CALLS)
+        return
+    scope.emit_line(f'set_relay_option(request, "{name}", {value})')
+    scope.add_facts(NEXT_HOP)
+
+
+def _emit_socket(scope: TranslationScope, socket: PythonExpression) -> None:
+    """Emit `$fs = socket`, where the socket is "udp:192.0.2.1:5060"."""
+    constant = "" if socket.kind == NONE else constant_value(socket)
+    found = re.fullmatch(r"(?:[a-z]+:)?([0-9.]+|\[.*\])(?::([0-9]+))?", constant or "", re.I)
+    if scope.function.context == REPLY:
+        scope.skip("a response leaves by the socket on which its request arrived")
+    elif constant == "":
+        emit_relay_option(scope, "socket", "None")
+    elif found:
+        emit_relay_option(scope, "socket", quote_python_string(f"{found[1]}:{found[2] or 5060}"))
+    elif constant is None:
+        emit_relay_option(scope, "socket", f're.sub("^[A-Za-z]+:", "", {as_str(socket).text})')
+    else:
+        scope.add_report_note(f'{constant}: pass the socket to relay() as "address:port"', CALLS)
+    scope.add_facts(SOCKET)
+
+
+def _convert_send_socket(scope: TranslationScope, call: Call) -> PythonExpression:
+    _emit_socket(scope, translate_format_string(scope, argument_text(scope, call)))
+    return TRUE
+
+
+HANDLERS: Final[dict[str, Handler]] = {
+    "change_user": _convert_change_user,
+    "change_host": _convert_change_host,
+    "set_uri": _convert_set_uri,
+    "alias_lookup": _convert_alias_lookup,
+    "dialplan": _convert_dialplan,
+    "lookup": _convert_lookup,
+    "registered": _convert_registered,
+    "append_branch": _convert_append_branch,
+    "set_next_hop": _convert_set_next_hop,
+    "is_next_hop_set": lambda scope, call: PythonExpression("bool(destination_uri(request))", BOOL),
+    "send_socket": _convert_send_socket,
+}
+READERS: Final[dict[str, Callable[..., PythonExpression]]] = {
+    **dict.fromkeys(("ru", "ruri", "rU", "rd", "rp", "rP"), _read_uri),
+    **dict.fromkeys(("du", "dd", "dp", "dP"), _read_next_hop),
+}
+ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
+    **dict.fromkeys(("ru", "ruri", "rU", "rd", "rp"), _assign_uri),
+    "du": lambda scope, named, code: emit_next_hop(scope, code),
+    **dict.fromkeys(("fs", "socket_out"), lambda scope, named, code: _emit_socket(scope, code)),
+}

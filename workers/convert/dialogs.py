@@ -1,0 +1,267 @@
+"""Translation of record routing, flags, dialogs and accounting."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+from workers.convert.arguments import (
+    Handler,
+    argument_text,
+    reject_call,
+    text_argument,
+    translate_argument,
+)
+from workers.convert.assignments import emit_variable_assignment
+from workers.convert.code import (
+    BOOL,
+    COMPARED,
+    FALSE,
+    INT,
+    NEGATED,
+    OR,
+    TRUE,
+    PythonExpression,
+    as_int,
+    as_str,
+    concatenate,
+    constant_number,
+    logical_and,
+    logical_or,
+    negate_expression,
+    quote_python_string,
+)
+from workers.convert.flow_state import BRANCHES, NEW_CALL, NEXT_HOP
+from workers.convert.grammar import BinaryOperation, Call, Literal, Variable, format_expression
+from workers.convert.mappings import CALLS, COMFORT, RECORDS
+from workers.convert.matching import build_method_test
+from workers.convert.messages import build_initial_request_test
+from workers.convert.report import CARRIED
+from workers.convert.scope import (
+    BRANCH,
+    CHECKS_PRELOADED_ROUTE,
+    DIALOG_FLAG,
+    REPLY,
+    TranslationScope,
+)
+from workers.convert.variables import ParsedVariable, python_flag_name, translate_variable
+
+_ROUTE_PARAMETERS: Final = "$dlg_var(route_params)"
+
+
+# -- Route and Record-Route -----------------------------------------------------------------------
+
+
+def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `loose_route()`: a dialog needs our own Route, and a new request a further one."""
+    initial = "request.has_route"
+    if "add_path" in scope.script_text:  # calls from the registrar have our Path as their Route
+        initial = '("Route" in request.headers)'
+    if scope.path.in_dialog:
+        return PythonExpression("request.came_by_our_route", BOOL)
+    scope.constants[CHECKS_PRELOADED_ROUTE] = ""
+    if scope.path.in_dialog is None:
+        return PythonExpression(f"request.came_by_our_route or {initial}", BOOL, OR)
+    return PythonExpression(initial, BOOL)
+
+
+def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `record_route()`; with Kamailio's topoh or topos, it hides the topology."""
+    if call.name != "record_route":
+        text = f'{format_expression(call)}: set the advertised address with [listen] udp = ["a=b"]'
+        scope.add_report_note(text, CALLS)
+    if not re.search(r"loadmodule[^\n]*\btopo[hs]\b", scope.script_text):
+        scope.emit_line("request.record_route()")
+    else:
+        is_masked = scope.modparam("topoh.mask_callid") == "1"
+        scope.emit_line(f"request.hide_topology({'call_id=True' * is_masked})")
+    return TRUE
+
+
+def _convert_hide_topology(scope: TranslationScope, call: Call) -> PythonExpression:
+    prefix = scope.modparam("topology_hiding.th_callid_prefix")
+    call_id = quote_python_string(prefix) if prefix else "True"
+    options = {"C": f"call_id={call_id}", "U": "keep_user=True", "D": "dialog_id_in_user=True"}
+    given = [text for flag, text in options.items() if flag in argument_text(scope, call)]
+    scope.emit_line(f"request.hide_topology({', '.join(given)})")
+    return TRUE
+
+
+def _convert_add_path(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `add_path()`, and `mid_registrar_save()` if it forwards every REGISTER."""
+    if call.name == "mid_registrar_save":
+        if scope.function.context == REPLY or scope.modparam("mid_registrar.mode") not in ("", "0"):
+            return reject_call(scope, call, "this mid-registrar feature is not supported")
+        if scope.modparam("mid_registrar.insertion_mode") not in ("1", "path"):
+            scope.add_report_note("the upstream registrar must support Path (RFC 3327)", CALLS)
+    scope.skip("only a REGISTER needs a Path")
+    scope.emit_guarded(build_method_test(scope, {"REGISTER"}), "request.add_path()")
+    return TRUE
+
+
+def _convert_route_parameter(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `add_rr_param()` and `check_route_param()` by means of a dialog variable."""
+    if call.name == "check_route_param":
+        if re.search(r"\b(?:lr|ftag|did|r2|transport)\b", argument_text(scope, call)):
+            return reject_call(scope, call, "sipherd's Record-Route has other parameters")
+        test = BinaryOperation("=~", Variable(_ROUTE_PARAMETERS), call.arguments[0])
+        is_in_dialog = negate_expression(build_initial_request_test(scope))
+        return logical_and(is_in_dialog, scope.translate_as_condition(test))
+    if "check_route_param" not in scope.script_text:
+        scope.add_report_note(f"{format_expression(call)}: Record-Route stays unchanged", COMFORT)
+    elif NEW_CALL in scope.path.facts:
+        parts = [translate_variable(scope, _ROUTE_PARAMETERS), text_argument(scope, call)]
+        emit_variable_assignment(scope, _ROUTE_PARAMETERS, concatenate(parts))
+    return scope.skip("only the initial INVITE's Record-Route counts")
+
+
+def _convert_is_direction(scope: TranslationScope, call: Call) -> PythonExpression:
+    from_caller = PythonExpression("request.from_caller", BOOL)
+    is_downstream = argument_text(scope, call).lower() == "downstream"
+    return from_caller if is_downstream else negate_expression(from_caller)
+
+
+# -- flags ----------------------------------------------------------------------------------------
+
+
+def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `setflag(X)`, `isflagset(X)` and similar into a boolean variable."""
+    given, value = call.arguments[0], argument_text(scope, call)
+    if "$" in value:
+        return reject_call(scope, call, "the flag must be a constant")
+    kind = re.sub(r"^(?:reset|set|is)|set$", "", call.name)
+    name = python_flag_name(given.text if isinstance(given, Literal) else value)
+    # `#!define` can give one flag several names
+    name = scope.twins.setdefault((kind, f"={value}"), scope.twins.get((kind, name), name))
+    is_nat = kind == "bflag" and value == scope.modparam("usrloc.nat_bflag")
+    if call.name.startswith("is"):
+        return _read_flag(scope, call, name, is_nat)
+    if call.name == "setflag" and value == scope.constants.get(DIALOG_FLAG):
+        scope.emit_side_effects(_create_dialog(scope, ""))
+    if call.name == "setbflag" and not is_nat and "REGISTER" in scope.path.methods:
+        scope.get_variable_usage(f"registered {name}").value_types.add(BOOL)
+    if kind == "bflag" and scope.function.context == BRANCH and scope.path.may(BRANCHES):
+        scope.get_variable_usage(f"per branch {name}").value_types.add(BOOL)
+    scope.write_variable(name, TRUE if call.name.startswith("set") else FALSE)
+    return scope.skip("no converted statement tests this flag")
+
+
+def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> PythonExpression:
+    flag, has_contact = scope.read_variable(name), scope.path.may(NEXT_HOP)
+    if has_contact and scope.is_variable_assigned(f"registered {name}"):
+        scope.add_report_note(f"{format_expression(call)}: a binding stores no such flag", CALLS)
+    if scope.is_variable_assigned(f"per branch {name}"):
+        scope.add_report_note(f"{format_expression(call)}: parallel branches share the flag", CALLS)
+    if is_nat and has_contact:
+        return logical_or(flag, PythonExpression("is_nat_contact(request)", BOOL))
+    return flag
+
+
+# -- dialogs --------------------------------------------------------------------------------------
+
+
+def _create_dialog(scope: TranslationScope, flags: str) -> PythonExpression:
+    """Return the code that tracks the call if the request is an initial INVITE."""
+    if NEW_CALL not in scope.path.facts:
+        return scope.skip("only an initial INVITE creates a dialog")
+    if scope.modparam("dialog.send_bye") == "1":
+        flags += "B"
+    is_new_call = logical_and(
+        build_method_test(scope, {"INVITE"}), build_initial_request_test(scope)
+    )
+    code = PythonExpression(f"request.create_dialog({flags and quote_python_string(flags)})", BOOL)
+    if is_new_call == TRUE:
+        return code
+    return PythonExpression(
+        f"{negate_expression(is_new_call).as_operand(NEGATED)} or {code.text}", BOOL, OR
+    )
+
+
+def _convert_create_dialog(scope: TranslationScope, call: Call) -> PythonExpression:
+    flags = argument_text(scope, call)
+    flags = {"ka-src": "P", "ka-dst": "p"}.get(flags) or re.sub("[^BPpRrE]", "", flags)
+    return _create_dialog(
+        scope, "" if "-" in argument_text(scope, call) and len(flags) > 1 else flags
+    )
+
+
+def _convert_dialog_timeout(scope: TranslationScope, call: Call) -> PythonExpression:
+    _assign_dialog_timeout(scope, None, translate_argument(scope, call.arguments[0]))
+    return TRUE
+
+
+def _assign_dialog_timeout(scope: TranslationScope, _: object, code: PythonExpression) -> None:
+    scope.emit_line(f"set_dialog_timeout(request, {as_int(code).text})")
+
+
+def _assign_dialog_context(
+    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+) -> None:
+    if named.argument == "timeout":
+        _assign_dialog_timeout(scope, named, code)
+    elif named.argument == "timeout_bye" and constant_number(as_int(code)):
+        scope.emit_side_effects(_create_dialog(scope, "B"))
+    else:
+        scope.add_report_note(f"$dlg_ctx({named.argument}) is not converted", CALLS)
+
+
+def _convert_profile(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `set_dlg_profile("caller", "$fU")` and the other functions for profiles."""
+    name = quote_python_string(argument_text(scope, call).partition("/")[0])
+    is_size = call.name == "get_profile_size"
+    has_value = len(call.arguments) > 1 + is_size and argument_text(scope, call, 1)
+    given = f"{name}, {text_argument(scope, call, 1).text}" if has_value else name
+    if is_size:
+        size = PythonExpression(f"request.profile_size({given})", INT)
+        emit_variable_assignment(scope, argument_text(scope, call, len(call.arguments) - 1), size)
+        return TRUE
+    if call.name == "is_in_profile":
+        profiles = 'getattr(request.dialog, "profiles", ())'
+        text = f"({given}) in {profiles}" if has_value else f"{name} in dict({profiles})"
+        return PythonExpression(text, BOOL, COMPARED)
+    verb = "join" if call.name == "set_dlg_profile" else "leave"
+    return PythonExpression(f"request.{verb}_profile({given})", BOOL)
+
+
+# -- accounting -----------------------------------------------------------------------------------
+
+
+def _convert_accounting(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `do_accounting("db", "cdr")` into the settings for CDRs."""
+    settings = {"db": ("cdr_tables", "true"), "log": ("cdr_file", '"calls.jsonl"')}
+    for backend in argument_text(scope, call).split("|"):
+        if backend in settings:
+            scope.constants[f"[dialog] {settings[backend][0]}"] = settings[backend][1]
+            text = f"[dialog] {settings[backend][0]}: every call gets a CDR"
+            scope.report.record_verdict(scope.row, scope.row, CARRIED, text)
+    if scope.path.methods.isdisjoint(("INVITE", "BYE")):
+        scope.add_report_note(f"{format_expression(call)}: only calls get CDRs", RECORDS)
+    return TRUE
+
+
+def _assign_cdr_field(
+    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+) -> None:
+    """Translate `$acc_extra(name) = value` into a dialog variable, which the CDR can include."""
+    emit_variable_assignment(scope, f"$dlg_var({named.argument})", as_str(code))
+
+
+HANDLERS: Final[dict[str, Handler]] = {
+    "loose_route": _convert_loose_route,
+    "record_route": _convert_record_route,
+    "hide_topology": _convert_hide_topology,
+    "add_path": _convert_add_path,
+    "route_parameter": _convert_route_parameter,
+    "is_direction": _convert_is_direction,
+    "flag": _convert_flag,
+    "create_dialog": _convert_create_dialog,
+    "dialog_timeout": _convert_dialog_timeout,
+    "profile": _convert_profile,
+    "accounting": _convert_accounting,
+}
+ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
+    "DLG_timeout": _assign_dialog_timeout,
+    "dlg_ctx": _assign_dialog_context,
+    "acc_extra": _assign_cdr_field,
+}

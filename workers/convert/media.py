@@ -1,0 +1,160 @@
+"""Translation of the NAT tests, the media relay functions and the SDP functions."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from workers.convert.arguments import (
+    Handler,
+    argument_text,
+    message_object_name,
+    reject_call,
+    text_argument,
+    translate_argument,
+)
+from workers.convert.code import BOOL, TRUE, PythonExpression, as_int, as_str
+from workers.convert.flow_state import MEDIA_SET, NEW_CALL
+from workers.convert.grammar import Call
+from workers.convert.mappings import CALLS, RECORDS
+from workers.convert.scope import FAILURE, KAMAILIO, REPLY, TranslationScope
+from workers.convert.tokens import parse_script_number
+from workers.convert.variables import translate_variable
+
+# The tests of `nat_test` in policy_runtime.py, by the bits of each module's own flags.
+_NAT_TESTS: Final = {
+    "kamailio": (1, 2, 4, 8, 16, 32, 64, 128),
+    "opensips": (1, 2, 4, 8, 16, 1024, 128),
+    "client_nat_test": (1, 2 | 16, 4, 1024),
+}
+_NAT_TEST_NAMES: Final = {
+    "private-contact": 1,
+    "diff-ip-src-via": 2,
+    "private-via": 4,
+    "private-sdp": 8,
+    "diff-port-src-via": 16,
+    "diff-ip-src-contact": 1024,
+    "diff-port-src-contact": 128,
+}
+# Flags of rtpengine that describe what sipherd does anyway, or that follow from the profile.
+_IMPLIED_FLAGS: Final = re.compile(
+    r"replace-(?:origin|session-connection)|trust-address|sip-source-address|symmetric|force"
+    r"|ice=(?:remove|force)|dtls=(?:off|passive)|sdes-off|rtcp-mux-\w+|via-branch=\w+"
+    r"|generate-mid|record-call=(?:off|no)|codec-(?:mask|strip)[=-]all"
+)
+_PROFILES: Final = {
+    **dict.fromkeys(("rtp/avp", "rtp", "avp"), "rtp"),
+    **dict.fromkeys(("rtp/savp", "srtp"), "srtp"),
+    **dict.fromkeys(("rtp/savpf", "udp/tls/rtp/savpf"), "webrtc"),
+}
+
+
+def _convert_nat_test(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `nat_uac_test("19")` and `client_nat_test("3")`."""
+    text = argument_text(scope, call)
+    names = re.split(r"\s*,\s*", text)
+    bits = (
+        _NAT_TESTS.get(call.name)
+        or _NAT_TESTS["kamailio" if KAMAILIO in scope.constants else "opensips"]
+    )
+    if re.fullmatch(r"\d+|0x[0-9a-f]+", text) and not (flags := parse_script_number(text)) >> len(
+        bits
+    ):
+        tests = sum(each for at, each in enumerate(bits) if flags >> at & 1)
+    elif set(names) <= _NAT_TEST_NAMES.keys():
+        tests = sum(map(_NAT_TEST_NAMES.__getitem__, set(names)))
+    else:
+        return reject_call(scope, call, "these tests are not converted; see request.behind_nat")
+    message = message_object_name(scope)
+    return PythonExpression(f"nat_test({message}.received, {message}.source, {tests})", BOOL)
+
+
+def _convert_fix_nated_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
+    text = argument_text(scope, call)
+    flags = parse_script_number(text) if re.fullmatch(r"\d+|0x[0-9a-fA-F]+", text) else 0
+    lines = "c" * bool(flags & 2 or "media-ip" in text) + "o" * bool(flags & 8 or "origin" in text)
+    is_given = bool(argument_text(scope, call, 1))
+    address = (
+        text_argument(scope, call, 1) if is_given else as_str(translate_variable(scope, "$si"))
+    )
+    if lines:
+        scope.emit_line(
+            f'fix_nated_sdp({message_object_name(scope)}.sdp, "{lines}", {address.text})'
+        )
+    return TRUE
+
+
+def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `rtpengine_manage()` and similar. sipherd needs only the first offer of a call."""
+    context, is_recording = scope.function.context, "recording" in call.name
+    is_end = context == FAILURE and call.name.endswith("manage")
+    is_offer = NEW_CALL in scope.path.facts and context != REPLY and "answer" not in call.name
+    given = _media_arguments(scope, argument_text(scope, call) if "engine_" in call.name else "")
+    if is_recording and not is_offer:
+        scope.add_report_note(
+            "recording must start with the call: anchor_media(record=True)", RECORDS
+        )
+    if is_end or not is_offer:
+        return scope.skip("sipherd controls the media relay once anchor_media() has started it")
+    given += ["record=True"] if is_recording else []
+    if scope.path.may(MEDIA_SET):
+        given.append('relay_set=request.values.get("media_set", 0)')
+    scope.emit_line(f"request.anchor_media({', '.join(given)})")
+    return TRUE
+
+
+def _media_arguments(scope: TranslationScope, flags: str) -> list[str]:
+    """Return the arguments of `anchor_media()` for rtpengine's flags, and report the others."""
+    given: dict[str, str] = {}
+    networks, codecs, unknown = list[str](), [], []
+    is_exclusive = re.search(r"codec-(?:mask|strip)[=-]all", flags)
+    for flag in flags.split():
+        name, _, value = flag.lower().partition("=")
+        if name in _PROFILES:
+            given["callee"] = f'"{_PROFILES[name]}"'
+        elif name in ("direction", "in-iface", "out-iface", "internal", "external"):
+            networks.insert(0 if name == "in-iface" else 2, flag.partition("=")[2] or flag)
+        elif name == "record-call" and value in ("", "on", "yes"):
+            given["record"] = "True"
+        elif is_exclusive and (found := re.fullmatch(r"(?:codec-)?transcode[=-](\w+)", flag)):
+            codecs.append(found[1])
+        elif not _IMPLIED_FLAGS.fullmatch(flag.lower()):
+            unknown.append(flag)
+    if len(networks) == 2 and all(re.fullmatch(r"[\w.-]+", each) for each in networks):
+        given["networks"] = '("{}", "{}")'.format(*networks)
+    else:
+        unknown += networks
+    if codecs:
+        given["codecs"] = str(codecs).replace("'", '"')
+    if unknown:
+        text = f"rtpengine flags {' '.join(unknown)} are not converted: see anchor_media()"
+        scope.add_report_note(text, CALLS)
+    return [f"{name}={value}" for name, value in given.items()]
+
+
+def _convert_media_set(scope: TranslationScope, call: Call) -> PythonExpression:
+    number = as_int(translate_argument(scope, call.arguments[0])).text
+    scope.emit_line(f'request.values["media_set"] = {number}')
+    scope.add_facts(MEDIA_SET)
+    return TRUE
+
+
+def _convert_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate the tests of the SDP, and the functions that filter its codecs."""
+    sdp = f"{message_object_name(scope)}.sdp"
+    if call.name == "is_audio_on_hold":
+        return PythonExpression(f"{sdp}.is_hold", BOOL)
+    value = text_argument(scope, call)
+    if call.name == "sdp_with_media":
+        return PythonExpression(f"any(each.kind == {value.text} for each in {sdp}.streams)", BOOL)
+    method = "keep_codecs" if "keep" in call.name else "remove_codecs"
+    return PythonExpression(f'{sdp}.{method}(*{value.as_operand(9)}.split(","))', BOOL)
+
+
+HANDLERS: Final[dict[str, Handler]] = {
+    "nat_test": _convert_nat_test,
+    "fix_nated_sdp": _convert_fix_nated_sdp,
+    "anchor_media": _convert_anchor_media,
+    "media_set": _convert_media_set,
+    "sdp": _convert_sdp,
+}

@@ -1,0 +1,253 @@
+"""Translation of the functions that test or change the method, the headers and the body."""
+
+from __future__ import annotations
+
+import fnmatch
+import re
+from collections.abc import Callable
+from typing import Final
+
+from workers.convert.arguments import (
+    Handler,
+    argument_text,
+    message_object_name,
+    reject_call,
+    text_argument,
+    translate_argument,
+)
+from workers.convert.code import (
+    ATOM,
+    BOOL,
+    COMPARED,
+    FALSE,
+    NEGATED,
+    OR,
+    TRUE,
+    PythonExpression,
+    as_int,
+    as_str,
+    constant_value,
+    logical_and,
+    quote_python_string,
+    regex_literal,
+    str_literal,
+)
+from workers.convert.flow_state import BRANCHES, methods_tested_by_condition
+from workers.convert.grammar import Call, format_expression
+from workers.convert.mappings import CALLS, COMFORT, SAFETY, split_words
+from workers.convert.matching import build_method_test
+from workers.convert.scope import BRANCH, CHECKS_PRELOADED_ROUTE, KAMAILIO, REPLY, TranslationScope
+from workers.convert.value_helpers import python_regex
+from workers.convert.variables import ParsedVariable, translate_text
+
+ADDED_HEADER: Final = "added header "  # the prefix of a fact; "*" stands for any name
+_MANAGED_HEADERS: Final = split_words(
+    "via route record-route from to call-id cseq max-forwards content-length max-breadth v f t i l"
+)
+_EMPTY: Final = '""'
+_MANAGED: Final = "sipherd manages this header itself"
+
+
+def build_initial_request_test(scope: TranslationScope) -> PythonExpression:
+    """Return the condition that the request is outside a dialog."""
+    if scope.path.in_dialog is None:
+        return PythonExpression("not request.in_dialog", BOOL, NEGATED)
+    return FALSE if scope.path.in_dialog else TRUE
+
+
+def _convert_is_method(scope: TranslationScope, call: Call) -> PythonExpression:
+    methods = methods_tested_by_condition(call, scope.defined)
+    if methods is None:
+        return reject_call(scope, call, "the method name must be a constant")
+    return build_method_test(scope, methods)
+
+
+def _convert_has_totag(scope: TranslationScope, call: Call) -> PythonExpression:
+    if scope.function.context == REPLY:
+        return PythonExpression("bool(reply.received.to_tag)", BOOL)
+    known = scope.path.in_dialog
+    return (
+        PythonExpression("request.in_dialog", BOOL) if known is None else TRUE if known else FALSE
+    )
+
+
+def _convert_is_first_hop(scope: TranslationScope, call: Call) -> PythonExpression:
+    if scope.function.context == REPLY:
+        return PythonExpression("is_first_hop(request, reply)", BOOL)
+    return PythonExpression('len(request.headers.get_all("Via", split=True)) == 1', BOOL, COMPARED)
+
+
+def _convert_max_forwards(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `mf_process_maxfwd_header(10)`; sipherd itself decrements or adds the header."""
+    if call.name != "is_maxfwd_lt":
+        return PythonExpression("request.max_forwards != 0", BOOL, COMPARED)
+    limit = as_int(translate_argument(scope, call.arguments[0])).text
+    return PythonExpression(f"request.max_forwards in range({limit})", BOOL, COMPARED)
+
+
+# -- headers --------------------------------------------------------------------------------------
+
+
+def _is_managed(name: str) -> bool:
+    return name.lower() in _MANAGED_HEADERS
+
+
+def translate_header_lines(
+    scope: TranslationScope, call: Call
+) -> list[str] | str | PythonExpression:
+    """Translate the header lines in a call's first argument.
+
+    Return the code `name, value` for each line, or the code for a list of pairs if the names are
+    only known at run time. An expression is the result if the call is not converted.
+    """
+    text = re.sub(r"\r?\n[ \t]+", " ", argument_text(scope, call)).strip()
+    lines = [each.partition(":") for each in re.split(r"\r?\n", text)]
+    if not all(colon and re.fullmatch(r"[\w.-]+ *", name) for name, colon, _ in lines):
+        if "$" not in text:
+            return reject_call(scope, call, "this is not a header line")
+        return f"header_pairs({text_argument(scope, call).text})"
+    if any(_is_managed(name.strip()) for name, _, _ in lines):
+        return reject_call(scope, call, _MANAGED)
+    return [
+        f'"{name.strip()}", {translate_text(scope, value.strip()).text}' for name, _, value in lines
+    ]
+
+
+def _convert_add_header(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `append_hf()` and `insert_hf()`."""
+    lines = translate_header_lines(scope, call)
+    if isinstance(lines, PythonExpression):
+        return lines
+    add = f"{message_object_name(scope)}.headers.{'add' if call.name == 'insert_hf' else 'append'}"
+    if isinstance(lines, str):
+        scope.emit_line(f"for found in {lines}: {add}(*found)")
+        scope.add_facts(f"{ADDED_HEADER}*")
+        return TRUE
+    for line in lines:
+        scope.emit_line(f"{add}({line})")
+        scope.add_facts(ADDED_HEADER + line.split('"')[1].lower())
+    return TRUE
+
+
+def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `remove_hf("Name")` and `remove_hf_re("^X-")`, which keep added lines."""
+    name, message = argument_text(scope, call), message_object_name(scope)
+    if call.name != "remove_hf":
+        pattern = "^" + fnmatch.translate(name) if "glob" in call.name else python_regex(name)
+        if re.search(r"\$[\w(]", name) or any(
+            re.search(pattern, each, re.I) for each in _MANAGED_HEADERS[:9]
+        ):
+            return reject_call(scope, call, "remove each header by its name", SAFETY)
+        test = f"re.search({regex_literal(pattern)}, each, re.I)"
+        names = f"[each for each in {message}.received.headers if {test}]"
+        return PythonExpression(f"remove_received({message}, {names})", BOOL)
+    if name.lower() == "route" and message == "request":
+        scope.constants[CHECKS_PRELOADED_ROUTE] = ""
+        scope.emit_line("request.remove_routes()")
+        return PythonExpression('"Route" in request.received.headers', BOOL, COMPARED)
+    if _is_managed(name):
+        return reject_call(scope, call, _MANAGED)
+    code = text_argument(scope, call).text
+    is_added = "$" in name or scope.path.may(f"{ADDED_HEADER}*", ADDED_HEADER + name.lower())
+    if is_added or call is not scope.unused_call:
+        return PythonExpression(f"remove_received({message}, [{code}])", BOOL)
+    scope.emit_line(f"del {message}.headers[{code}]")
+    return TRUE
+
+
+def _convert_add_diversion(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `add_diversion("user-busy")`; the URI defaults to the original Request-URI."""
+    reason, uri = argument_text(scope, call), argument_text(scope, call, 1) or "$ou"
+    value = translate_text(scope, f"<{uri}>;reason={reason}")
+    scope.emit_line(f'request.headers.add("Diversion", {value.text})')
+    scope.add_facts(f"{ADDED_HEADER}diversion")
+    return TRUE
+
+
+# -- From and To ----------------------------------------------------------------------------------
+
+
+def _emit_address_change(scope: TranslationScope, header: str, given: list[str]) -> None:
+    """Emit `change_from()` or `change_to()`, which only an initial request needs."""
+    test = FALSE if scope.function.context == REPLY else build_initial_request_test(scope)
+    if test == FALSE:
+        text = f"{header.title()} is not changed here; sipherd keeps the initial request's change"
+        scope.add_report_note(text, COMFORT)
+    _note_change_for_all_branches(scope, header.title())
+    scope.emit_guarded(test, f"request.change_{header}({', '.join(given)})")
+
+
+def _note_change_for_all_branches(scope: TranslationScope, part: str) -> None:
+    if scope.function.context == BRANCH and scope.path.may(BRANCHES):
+        scope.add_report_note(f"parallel branches all get the {part} of the last one", CALLS)
+
+
+def _display_name(code: PythonExpression) -> str:
+    """Return the code for a display name without the quotes that the script puts around it."""
+    constant = constant_value(as_str(code))
+    if constant is None:
+        return f"""{as_str(code).as_operand(ATOM)}.strip('" ')"""
+    return str_literal(constant.strip('" ')).text
+
+
+def _convert_replace_address(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `uac_replace_from(name, uri)`. An empty name removes it; an empty URI stays."""
+    given, last = [], len(call.arguments) - 1
+    if last and format_expression(call.arguments[0]):
+        given.append(f"name={_display_name(translate_argument(scope, call.arguments[0]))}")
+    if argument_text(scope, call, last):
+        given.append(f"uri={text_argument(scope, call, last).text}")
+    _emit_address_change(scope, call.name.rpartition("_")[2], given)
+    return TRUE
+
+
+def _assign_address(scope: TranslationScope, named: ParsedVariable, code: PythonExpression) -> None:
+    part = {"n": "name", "u": "uri", "U": "user", "d": "host"}[named.base[1]]
+    value = _display_name(code) if part == "name" else as_str(code).text
+    _emit_address_change(scope, "from" if named.base[0] == "f" else "to", [f"{part}={value}"])
+
+
+# -- the body -------------------------------------------------------------------------------------
+
+
+def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `has_body("application/sdp")`. Only Kamailio's does not search multipart bodies."""
+    message, wanted = message_object_name(scope), argument_text(scope, call).lower()
+    searches_parts = call.name != "has_body" or KAMAILIO not in scope.constants
+    if call.name == "sdp_content" or (wanted == "application/sdp" and searches_parts):
+        return PythonExpression(f"bool({message}.sdp)", BOOL)
+    has_body = PythonExpression(f"bool({message}.received.body)", BOOL)
+    if not wanted:
+        return has_body
+    if not re.fullmatch(r"[\w/+.-]+", wanted):
+        return reject_call(scope, call, "the content type must be a constant")
+    text = f'{message}.received.headers.get("Content-Type", "").lower().startswith("{wanted}")'
+    if searches_parts:
+        part = quote_python_string(f"content-type: {wanted}")
+        return PythonExpression(f"{text} or b{part} in {message}.received.body.lower()", BOOL, OR)
+    return logical_and(has_body, PythonExpression(text, BOOL))
+
+
+def _convert_set_body(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `set_body("text", "text/plain")` and `remove_body()`."""
+    given = [text_argument(scope, call, at).text for at in range(2 * (call.name == "set_body"))]
+    _note_change_for_all_branches(scope, "body")
+    scope.emit_line(f"{message_object_name(scope)}.replace_body({', '.join(given or [_EMPTY])})")
+    return TRUE
+
+
+HANDLERS: Final[dict[str, Handler]] = {
+    "is_method": _convert_is_method,
+    "has_totag": _convert_has_totag,
+    "is_first_hop": _convert_is_first_hop,
+    "max_forwards": _convert_max_forwards,
+    "add_header": _convert_add_header,
+    "remove_header": _convert_remove_header,
+    "add_diversion": _convert_add_diversion,
+    "replace_address": _convert_replace_address,
+    "has_body": _convert_has_body,
+    "set_body": _convert_set_body,
+}
+ASSIGNERS: Final[dict[str, Callable[..., None]]] = dict.fromkeys(
+    ("fu", "fn", "fU", "fd", "tu", "tn", "tU", "td"), _assign_address
+)

@@ -1,0 +1,270 @@
+"""Run-time helpers that give a converted policy the routing state of a script.
+
+The converter copies the source of each function that a policy uses into that policy. The state is
+in `request.values`: "destination" is `$du`, as a URI, a registered contact or a gateway, and
+"branches" holds further targets.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any
+
+from workers.convert.value_helpers import is_within, name_addr, uri_part
+
+# fmt: off
+__all__ = [
+    "append_branch", "branch_targets", "change_host", "current_target", "destination_uri",
+    "fix_nated_sdp", "header_pairs", "is_first_hop", "is_myself", "is_nat_contact", "lookup",
+    "missing", "nat_test", "next_gateway", "redirect_contacts", "relay", "relay_with_routes",
+    "remove_received", "select_gateways", "set_dialog_timeout", "set_relay_option", "take_targets",
+]
+# fmt: on
+if TYPE_CHECKING:
+    import sipherd
+
+    # the policy defines these
+    IS_KAMAILIO = True
+    RELAY_OPTIONS: dict[str, Any] = {}
+
+
+def missing(what: str) -> Any:
+    """Stand in for an unconverted expression: the caller gets 500 and the reason is logged."""
+    raise NotImplementedError(what)
+
+
+# -- the destination ------------------------------------------------------------------------------
+
+
+def lookup(request: sipherd.Request, uri: str | None = None, limit: int | None = None) -> bool:
+    """lookup(): the first contact becomes the Request-URI, and the others become branches."""
+    contacts = request.lookup(uri)
+    if not contacts:
+        return False
+    request.uri, request.values["destination"] = contacts[0].uri, contacts[0]
+    if len(contacts) > 1:
+        request.values.setdefault("branches", []).extend(contacts[1:limit])
+    return True
+
+
+def change_host(request: sipherd.Request, text: str, port: int | None = None) -> None:
+    """Set the host of the Request-URI; a port in `text` replaces `port`."""
+    found = re.fullmatch(r"(\[.*\]|[^:]*):([0-9]+)", text)
+    request.change_uri(host=found[1] if found else text, port=int(found[2]) if found else port)
+
+
+def destination_uri(request: sipherd.Request) -> str | None:
+    """$du: the URI of the next hop; None if the request goes to its Request-URI."""
+    destination = request.values.get("destination")
+    if isinstance(destination, sipherd.Target):
+        is_behind_nat = destination.behind_nat and destination.received
+        destination = f"sip:{destination.received}" if is_behind_nat else destination.next_hop
+    elif not destination and request.has_route:
+        destination = request.next_hop
+    return str(getattr(destination, "uri", destination)) if destination else None
+
+
+def current_target(request: sipherd.Request) -> sipherd.Target:
+    """Return the target that the Request-URI and $du describe."""
+    destination, uri = request.values.get("destination"), request.uri
+    if not isinstance(destination, sipherd.Target):
+        return sipherd.Target(uri, next_hop=getattr(destination, "uri", destination) or None)
+    old = destination.uri
+    if (old.host, old.port) != (uri.host, uri.port) and not destination.behind_nat:
+        return sipherd.Target(uri, next_hop=destination.next_hop)
+    destination.uri = uri
+    return destination
+
+
+def append_branch(request: sipherd.Request, uri: str | None = None) -> None:
+    """append_branch(): add a target, by default the present one."""
+    target = sipherd.Target(uri) if uri else current_target(request)
+    request.values.setdefault("branches", []).append(target)
+    if request.values.get("destination") is target:
+        request.values["destination"] = target.next_hop
+
+
+def redirect_contacts(request: sipherd.Request, status: int) -> list[tuple[str, str]]:
+    """Return the Contact of a 3xx response: a changed Request-URI, and the branches."""
+    uris = [request.uri] if request.uri != request.original_uri else []
+    uris += [each.uri for each in request.values.get("branches", ())]
+    contacts = ", ".join(f"<{each}>" for each in uris)
+    return [("Contact", contacts)] if contacts and 300 <= status < 400 else []
+
+
+def select_gateways(
+    request: sipherd.Request, name: Any, limit: int = 0, in_uri: bool = False, **options: Any
+) -> bool:
+    """ds_select_dst(): make the first gateway the destination, and keep the rest for failover."""
+    request.values["gateways"] = request.select_gateways(name, **options)[: limit or None]
+    request.values["resource"] = options.get("resource", "")
+    return next_gateway(request, in_uri)
+
+
+def next_gateway(request: sipherd.Request, in_uri: bool = False) -> bool:
+    """ds_next_dst(): make the next gateway the destination; False if none is left."""
+    if not request.values.get("gateways"):
+        return False
+    gateway = request.values["destination"] = request.values["gateways"].pop(0)
+    if in_uri:
+        request.change_uri(host=gateway.uri.host, port=gateway.uri.port)
+    return True
+
+
+# -- relaying -------------------------------------------------------------------------------------
+
+
+def set_relay_option(request: sipherd.Request, name: str, value: Any) -> None:
+    """Set an argument of all later relays; an empty value restores its default."""
+    options = request.values.get("relay_options", {}) | {name: value}
+    request.values["relay_options"] = RELAY_OPTIONS | {k: v for k, v in options.items() if v}
+
+
+def take_targets(request: sipherd.Request) -> list[sipherd.Target]:
+    """Return the present target and the branches, which a later relay does not use again."""
+    first, branches = current_target(request), request.values.pop("branches", None)
+    if not branches:
+        return [first]
+    is_copy = any((each.uri, each.next_hop) == (first.uri, first.next_hop) for each in branches)
+    targets = branches if is_copy and not first.aor else [first, *branches]
+    for each in () if request.values.get("is_serial") else targets:
+        each.q = 1  # the original forks in parallel, whatever the q values are
+    return list(targets)
+
+
+def relay(request: sipherd.Request, targets: list[sipherd.Target] | None = None) -> Any:
+    """t_relay(). A relay to a gateway only starts when the result is awaited."""
+    values = request.values
+    destination, options = values.get("destination"), values.get("relay_options", RELAY_OPTIONS)
+    if options and request.method != "INVITE":  # fr_timer limits the whole transaction
+        options = options | {"timeout": options.get("response_timeout")}
+    if targets or values.get("branches") or isinstance(destination, sipherd.Target):
+        return request.relay(targets or take_targets(request), **options)
+    is_plain = not request.in_dialog and options.keys() <= {"timeout", "response_timeout"}
+    if isinstance(destination, sipherd.Gateway) and is_plain:
+        return request.relay_to(destination, resource=values.get("resource", ""), **options)
+    return request.relay(next_hop=getattr(destination, "uri", destination) or None, **options)
+
+
+async def branch_targets(request: sipherd.Request, on_branch: Any) -> list[sipherd.Target]:
+    """Run a branch_route for each target, so that its changes apply to that target only."""
+    values, targets = request.values, []
+    for target in take_targets(request):
+        saved = request.save_changes()
+        request.uri, values["destination"] = target.uri, target
+        await on_branch(request)
+        changed = current_target(request)
+        changed.q = target.q
+        request.restore_changes(saved, changed)
+        if not values.pop("drop_branch", False):
+            targets.append(changed)
+    values["drop_branch"] = not targets
+    return targets
+
+
+async def relay_with_routes(request: sipherd.Request) -> None:
+    """t_relay() with the routes that t_on_branch() and t_on_failure() have armed."""
+    values, targets = request.values, None
+    on_branch = values.pop("on_branch", None) if IS_KAMAILIO else values.get("on_branch")
+    if "first_attempt" not in values:
+        values["first_attempt"] = request.save_changes(), values.get("destination")
+    if on_branch and values.get("branches"):
+        targets = await branch_targets(request, on_branch)
+    elif on_branch:
+        await on_branch(request)
+    if values.pop("drop_branch", False):
+        if "failure" not in values:
+            request.reply(500)
+        return
+    on_failure, relaying = values.pop("on_failure", None), relay(request, targets)
+    if not on_failure and isinstance(relaying, sipherd.RelayResult):
+        return
+    result = await relaying
+    if result.status < 300 or not on_failure:
+        return
+    # Each attempt starts from the request of the first one. OpenSIPS keeps the last destination.
+    (saved, destination), uri = values["first_attempt"], request.uri
+    request.restore_changes(saved)
+    if not IS_KAMAILIO:
+        request.uri, destination = uri, values.get("destination")
+    values["destination"] = None if isinstance(destination, sipherd.Target) else destination
+    values["failure"] = result
+    await on_failure(request)
+
+
+def set_dialog_timeout(request: sipherd.Request, seconds: int) -> None:
+    """Limit the duration of the call; 0 changes nothing."""
+    if seconds > 0 and request.dialog:
+        request.dialog.set_timeout(seconds)
+    elif seconds > 0 and request.method == "INVITE" and not request.in_dialog:
+        request.create_dialog(timeout=seconds)
+
+
+# -- the message ----------------------------------------------------------------------------------
+
+
+def header_pairs(text: str) -> list[tuple[str, str]]:
+    """Split header lines into their names and values."""
+    lines = (each.partition(":") for each in re.sub(r"\r?\n[ \t]+", " ", text).split("\n"))
+    return [(name.strip(), value.strip()) for name, colon, value in lines if colon]
+
+
+def remove_received(message: sipherd.Request | sipherd.Reply, names: list[str]) -> bool:
+    """remove_hf(): remove the received lines of headers, but not those that the policy added."""
+    headers, received = message.headers, message.received.headers
+    for name in names:
+        added = headers.get_all(name)
+        for value in received.get_all(name):
+            if value in added:
+                added.remove(value)
+        del headers[name]
+        for value in added:
+            headers.add(name, value)
+    return any(name in received for name in names)
+
+
+def is_myself(request: sipherd.Request, text: str) -> bool:
+    """is_myself(): True if a URI or a host names this server."""
+    try:
+        return request.is_local(text if re.match("sips?:", text, re.I) else f"sip:{text}")
+    except ValueError:
+        return False
+
+
+def is_first_hop(request: sipherd.Request, reply: sipherd.Reply) -> bool:
+    """is_first_hop() for a response: no later proxy has added a Record-Route."""
+    route = reply.received.headers.get("Record-Route")
+    return route is None or is_myself(request, name_addr(route, "uri") or "")
+
+
+def is_nat_contact(request: sipherd.Request) -> bool:
+    """Return True if lookup() has found a contact behind NAT."""
+    return bool(getattr(request.values.get("destination"), "behind_nat", False))
+
+
+def nat_test(message: sipherd.Snapshot, source: sipherd.Address | None, tests: int) -> bool:
+    """nat_uac_test(): True if any of the tests, numbered as in Kamailio, finds NAT."""
+    if source is None:
+        return False
+    private = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "192.0.0.0/29")
+    sent_by = re.search(r"\s(\[.*?\]|[^\s:;,]+)(?:\s*:\s*([0-9]+))?", message.headers["Via"])
+    via_host, via_port = sent_by.groups() if sent_by else ("", "")
+    contact = name_addr(message.headers.get("Contact", ""), "uri") or ""
+    host, port = uri_part(contact, "host"), uri_part(contact, "port")
+    media = re.findall(r"(?m)^c=IN IP4 ([0-9.]+)", message.text) if tests & 8 else []
+    return bool(
+        (tests & 16 and int(via_port or 5060) != source.port)
+        or (tests & 2 and via_host.strip("[]").lower() != source.host)
+        or (tests & 1 and host and is_within(host, *private))
+        or (tests & 4 and is_within(via_host, *private))
+        or any(is_within(each, *private) for each in media)
+        or (tests & 32 and is_within(source.host, *private))
+        or (tests & 64 and source.transport in ("ws", "wss"))
+        or (tests & 128 and host and int(port or 5060) != source.port)
+        or (tests & 1024 and host and host.strip("[]").lower() != source.host)
+    )
+
+
+def fix_nated_sdp(sdp: sipherd.Sdp, lines: str, address: str) -> None:
+    """fix_nated_sdp(): put an address into the SDP's "c" or "o" lines, unless it is on hold."""
+    sdp.text = re.sub(rf"(?m)^([{lines}]=.*IN IP4 )(?!0\.0\.0\.0)\S+", rf"\g<1>{address}", sdp.text)

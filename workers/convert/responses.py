@@ -1,0 +1,135 @@
+"""Translation of the functions that send or change a response."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from proxy.constants import reason_phrase
+from workers.convert.arguments import (
+    Handler,
+    argument_text,
+    reject_call,
+    text_argument,
+    translate_argument,
+)
+from workers.convert.code import (
+    BOOL,
+    NEGATED,
+    TRUE,
+    PythonExpression,
+    as_int,
+    constant_number,
+    constant_value,
+    logical_and,
+)
+from workers.convert.flow_state import REJECTED, REPLY_HEADERS, UNHANDLED
+from workers.convert.grammar import Call, format_expression
+from workers.convert.identity import report_rejected_request
+from workers.convert.layout import IfNode, LineNode
+from workers.convert.mappings import CALLS, COMFORT
+from workers.convert.matching import build_method_test
+from workers.convert.messages import translate_header_lines
+from workers.convert.scope import BRANCH, REPLY, REQUEST, TranslationScope
+
+_HEADERS: Final = 'request.values.get("reply_headers", [])'
+
+
+def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `sl_send_reply(404, "Not here")` and similar."""
+    if scope.function.context in (REPLY, BRANCH):
+        return reject_call(scope, call, f"a {scope.function.context} route cannot respond here")
+    status = as_int(translate_argument(scope, call.arguments[0]))
+    number = constant_number(status)
+    if number is not None and not 100 <= number <= 699:
+        return reject_call(scope, call, "this is not a status code")
+    if number == 100:
+        return scope.skip("sipherd sends 100 Trying by itself")
+    if scope.path.may(REJECTED):
+        text = f"{format_expression(call)}: authorize() has already sent 401, 407 or 403"
+        scope.add_report_note(text, COMFORT)
+        scope.add_facts(removed=[REJECTED])
+        if not scope.path.may(UNHANDLED):
+            return TRUE
+    given = [status.text]
+    reason = text_argument(scope, call, 1) if argument_text(scope, call, 1) else None
+    if reason and not (number and constant_value(reason) == reason_phrase(number).decode()):
+        given.append(reason.text)
+    headers = [_HEADERS] if scope.path.may(REPLY_HEADERS) else []
+    if number is None or 300 <= number < 400:
+        headers.append(f"redirect_contacts(request, {status.text})")
+    given += [f"headers={' + '.join(headers)}"] if headers else []
+    given += [f"body={text_argument(scope, call, 2).text}"] if call.name.endswith("body") else []
+    scope.emit_line(f"request.reply({', '.join(given)})")
+    if number and number >= 200:
+        scope.add_facts(removed=[UNHANDLED])
+    return TRUE
+
+
+def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `options_reply()`, which only responds to an OPTIONS request without a user."""
+    has_no_user = PythonExpression("not request.uri.user", BOOL, NEGATED)
+    test = logical_and(build_method_test(scope, {"OPTIONS"}), has_no_user)
+    scope.emit_guarded(test, 'request.reply(200, headers={"Accept": "*/*"})')
+    return test
+
+
+def _convert_reply_error(scope: TranslationScope, call: Call) -> PythonExpression:
+    if scope.function.context != REQUEST or not scope.path.may(UNHANDLED):
+        return scope.skip("relay() and save() send their own error responses")
+    scope.emit_line("request.reply(500)")
+    scope.add_facts(removed=[UNHANDLED])
+    return TRUE
+
+
+def _convert_append_to_reply(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `append_to_reply()`, which adds headers to all later local responses."""
+    lines = translate_header_lines(scope, call)
+    if isinstance(lines, PythonExpression):
+        return lines
+    pairs = lines if isinstance(lines, str) else f"[{', '.join(f'({each})' for each in lines)}]"
+    scope.emit_line(f'request.values.setdefault("reply_headers", []).extend({pairs})')
+    scope.add_facts(REPLY_HEADERS)
+    return TRUE
+
+
+def _convert_change_status(scope: TranslationScope, call: Call) -> PythonExpression:
+    if scope.function.context != REPLY:
+        return reject_call(scope, call, "only an on_reply handler can change a response")
+    status = as_int(translate_argument(scope, call.arguments[0])).text
+    scope.emit_line(f"reply.change_status({status}, {text_argument(scope, call, 1).text})")
+    return TRUE
+
+
+def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `save("location")`, which also sends the response."""
+    flags = argument_text(scope, call, 1)
+    is_silent = (
+        "no-reply" in flags or ("r" in flags and "-" not in flags) or flags.endswith(tuple("2367"))
+    )
+    if scope.function.context != REQUEST or is_silent:
+        return reject_call(scope, call, "this mid-registrar feature is not supported")
+    if scope.path.may(REPLY_HEADERS):
+        scope.add_report_note("save() responds without the headers from append_to_reply()", CALLS)
+    report_rejected_request(scope)
+    scope.add_facts(removed=[UNHANDLED])
+    return PythonExpression("request.save()", BOOL)
+
+
+def _convert_handle_subscribe(scope: TranslationScope, call: Call) -> PythonExpression:
+    text = "handle_subscribe(): sipherd serves BLF only, and rejects other events with 489"
+    scope.add_report_note(text, COMFORT)
+    is_other = PythonExpression("not await request.accept_subscription()", BOOL, NEGATED)
+    scope.nodes.append(IfNode(is_other, [LineNode("request.reply(489)")], []))
+    scope.add_facts(removed=[UNHANDLED])
+    return TRUE
+
+
+HANDLERS: Final[dict[str, Handler]] = {
+    "reply": _convert_reply,
+    "options_reply": _convert_options_reply,
+    "reply_error": _convert_reply_error,
+    "append_to_reply": _convert_append_to_reply,
+    "change_status": _convert_change_status,
+    "save": _convert_save,
+    "handle_subscribe": _convert_handle_subscribe,
+}
