@@ -268,7 +268,7 @@ def write_script_variable(
 
 def _may_repeat(scope: TranslationScope) -> bool:
     """Return True if the current statement may run more than once for a request."""
-    return scope.function.name in scope.repeated or bool(getattr(scope, "enclosing_loop", None))
+    return scope.function.name in scope.repeated or scope.loop_exits is not None
 
 
 def _write_stack(

@@ -116,7 +116,7 @@ _KAMAILIO: Final = _COMMON | {
     "tobody.host": _part('uri_part(name_addr({0}, "uri") or "", "host")'),
 }
 _OPENSIPS: Final = _COMMON | {
-    "s.int": Transformation("to_int({0}) or 0", INT),
+    "s.int": Transformation(r'number_of(re.sub(r"(?<=.)\D.*", "", {0}))', INT),
     "s.substr": _part("substring({0}, {1}, {2})", "ii"),
     "s.select": Transformation("field_at({0}, {1}, {2})", OPTIONAL, TAKES_NULL, "ic"),
     "s.index": Transformation("index_of({0}.find({1}))", OPTIONAL_INT, arguments="s"),

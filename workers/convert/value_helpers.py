@@ -330,9 +330,12 @@ def params_of(text: str, separator: str = ";") -> list[tuple[str, str]]:
 def param_value(
     text: str, name: str, separator: str = ";", default: str | None = None
 ) -> str | None:
-    """{param.value,name}: `default` if the parameter is absent, null if the list is empty."""
+    """{param.value,name}: `default` if the parameter is absent, null if the list is empty.
+
+    Of repeated parameters, OpenSIPS (no `default`) takes the first, and Kamailio the last.
+    """
     values = [value for key, value in params_of(text, separator) if key.lower() == name.lower()]
-    return values[-1] if values else default if text else None
+    return values[0 if default is None else -1] if values else default if text else None
 
 
 # -- regular expressions --------------------------------------------------------------------------
