@@ -487,7 +487,7 @@ class ScriptParser:
 
     def _arguments(self) -> list[Expression]:
         self.consume_token("(")
-        found: list[Expression] = []
+        found: list[Expression] = [Literal(TEXT, '""')] if self.current_token_is(",") else []
         while not self.current_token_is(")"):
             if self.current_token_is(","):
                 if self.peek().text in (",", ")"):  # omitted argument
@@ -501,6 +501,8 @@ class ScriptParser:
                 loose.append(self.consume_token().text)
             if loose and isinstance(found[-1], Literal):
                 found[-1] = Literal(TEXT, f'"{found[-1].text}{"".join(loose)}"')
+            elif loose:
+                raise ScriptSyntaxError(self._previous_row(), f"unexpected {loose[0][:30]!r}")
         self.consume_token(")")
         return found
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import partial
 from operator import eq, ge, gt, le, lt, ne
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -32,6 +33,7 @@ _DEFINE: Final = re.compile(r"(\w+)\s*=?\s*(.*)", re.DOTALL)
 _TEXT_OR_COMMENT: Final = re.compile(
     r"""("(?:\\.|[^"\\])*"?|'[^']*')|/\*.*?\*/|(?P<open>/\*).*|(?:#|(?<!:)//).*"""
 )
+_TEXT_OR_VARIABLE: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*'|\$\w*\([^()]*\))""")
 _WORD: Final = re.compile(r"\w+")
 _TEMPLATE: Final = re.compile(r"\{%.*?%\}|<%.*?%>")
 _PLACEHOLDER: Final = re.compile(r"\{\{\{?\s*(.*?)\s*\}?\}\}|\$\{(\w+)[^}]*\}|@@(\w+)@@")
@@ -49,22 +51,28 @@ _KAMAILIO: Final = re.compile(
 
 
 class SubstdefRule(NamedTuple):
-    """A `#!substdef` replacement, which also applies inside strings."""
+    """A `#!subst` or `#!substdef` replacement; `count` is 0 for the flag `g`, and 1 without it."""
 
     pattern: re.Pattern[str]
     replacement: str
-    replacement_outside_strings: str = ""  # replacement outside strings, if it differs
+    count: int
+    definition: str | None  # what replaces the pattern as a whole word outside strings
 
     def apply(self, line: str) -> str:
-        """Return `line` with this substitution applied."""
-        if not self.replacement_outside_strings:
-            return self.pattern.sub(lambda _: self.replacement, line)
-        pieces = re.split(r"""("(?:\\.|[^"\\])*"|'[^']*')""", line)  # odd indexes are the strings
-        said = (self.replacement_outside_strings, self.replacement)
-        return "".join(
-            self.pattern.sub(lambda _, new=said[at % 2]: new, each)
-            for at, each in enumerate(pieces)
-        )
+        """Return `line` with the substitution applied to its strings, variables and names."""
+        pieces = _TEXT_OR_VARIABLE.split(line) if self.pattern.search(line) else [line]
+        for at, piece in enumerate(pieces):
+            if at % 2:
+                pieces[at] = self.pattern.sub(self._expand, piece, self.count)
+            elif self.definition is not None and self.pattern.pattern in piece:
+                pieces[at] = re.sub(
+                    rf"\b{self.pattern.pattern}\b", lambda _: self.definition, piece
+                )
+        return "".join(pieces)
+
+    def _expand(self, found: re.Match[str]) -> str:
+        groups = dict(enumerate([found[0], *found.groups("")]))
+        return re.sub(r"\\(\d)", lambda number: groups.get(int(number[1]), ""), self.replacement)
 
 
 class PreprocessorNote(NamedTuple):
@@ -149,7 +157,7 @@ class Preprocessor:
         return text
 
     def _add_line(self, line: SourceLine) -> None:
-        text = self._substituted(line.text)
+        text, was_in_comment = self._substituted(line.text), self._in_comment
         pieces = _TEXT_OR_COMMENT.finditer(f"/* {text}" if self._in_comment else text)
         self._in_comment = any(each["open"] for each in pieces)
         if _TEMPLATE.search(text):
@@ -160,8 +168,16 @@ class Preprocessor:
             )
             text = _TEMPLATE.sub("", text)
         if "{{" in text or "${" in text or "@@" in text:
-            text = _PLACEHOLDER.sub(_name_of_placeholder, text)
+            is_code = not was_in_comment and _PLACEHOLDER.search(_without_comments(text))
+            text = _PLACEHOLDER.sub(partial(self._fill_placeholder, line, bool(is_code)), text)
         self.lines.append(line._replace(text=text))
+
+    def _fill_placeholder(self, line: SourceLine, is_code: bool, found: re.Match[str]) -> str:
+        """Return the value of a template's `{{ NAME }}`, or else its name, which is reported."""
+        name = "_".join(_WORD.findall(next(filter(None, found.groups()), ""))) or "PLACE"
+        if is_code and name not in self._fixed:
+            self.remarks.append(PreprocessorNote(line, True, f"give the value with -A {name}=..."))
+        return self.defined[name] if name in self._fixed else name
 
     def _include(self, line: SourceLine, include: re.Match[str], folder: Path, depth: int) -> None:
         kind, name = include[1], include[2]
@@ -197,20 +213,8 @@ class Preprocessor:
             self.conditions.pop()
         elif self._is_left_out(line):
             return
-        elif word in (
-            "define",
-            "def",
-            "trydef",
-            "redefine",
-            "redef",
-            "defexp",
-            "defexps",
-            "defenv",
-            "trydefenv",
-            "trydefenvs",
-            "defenvs",
-        ):
-            self._define(word, rest)
+        elif re.fullmatch(r"(?:try|re)?def(?:ine|(?:exp|env)s?)?", word):
+            self._define(line, word, rest)
         elif word in ("substdef", "substdefs", "subst"):
             self._substitute(word, rest)
         elif word not in ("kamailio", "opensips", "ser", "all", "maxcompat"):
@@ -249,16 +253,19 @@ class Preprocessor:
     def _value_of(self, word: str) -> str:
         return self.defined.get(word, _VERSIONS.get(word, word)).strip().strip("\"'")
 
-    def _define(self, word: str, rest: str) -> None:
+    def _define(self, line: SourceLine, word: str, rest: str) -> None:
         found = _DEFINE.match(rest)
         if not found:
             return
         name, value = found[1], found[2]
-        known = name in self.names
-        if "env" in word:
-            return  # environment values must be given with -A
-        if name in self._fixed or (known and word == "trydef"):
+        if name in self._fixed or (name in self.names and word.startswith("try")):
             return
+        if "env" in word:
+            self.remarks.append(PreprocessorNote(line, True, f"give the value with -A {name}=..."))
+            return
+        if "exp" in word and not re.fullmatch(r'\d+|"[^"]*"', _without_comments(value)):
+            why = f"the expression is not evaluated: give its result with -A {name}=..."
+            self.remarks.append(PreprocessorNote(line, True, why))
         self.names.add(name)
         self.defined[name] = self._substituted(_without_comments(value))
 
@@ -267,27 +274,22 @@ class Preprocessor:
         parts = text[1:].split(text[0]) if text else []
         if len(parts) < 2:
             return
-        old, new, quoted = parts[0], self._substituted(parts[1]), ""
+        old, flags, definition = parts[0], "".join(parts[2:]), None
+        new = self._substituted(f'"{parts[1]}"')[1:-1]
         if word != "subst" and _WORD.fullmatch(old):
             self.names.add(old)
             self.replaced.add(old)
-            if old in self._fixed:
-                new = self.defined[old]
-            quoted = f'"{new}"' if word == "substdefs" else ""
-            self.defined[old] = quoted or new
+            new = self.defined[old] if old in self._fixed else new
+            definition = self.defined[old] = f'"{new}"' if word == "substdefs" else new
         try:
-            self.substitutions.append(SubstdefRule(re.compile(old), new, quoted))
+            pattern = re.compile(old, re.IGNORECASE if "i" in flags else 0)
         except re.error:
-            self.substitutions.append(SubstdefRule(re.compile(re.escape(old)), new, quoted))
+            pattern = re.compile(re.escape(old))
+        self.substitutions.append(SubstdefRule(pattern, new, int("g" not in flags), definition))
 
 
 def _without_comments(text: str) -> str:
     return _TEXT_OR_COMMENT.sub(lambda found: found[1] or "", text).strip()
-
-
-def _name_of_placeholder(found: re.Match[str]) -> str:
-    name = next(filter(None, found.groups()), "PLACE")
-    return "_".join(_WORD.findall(name)) or "PLACE"
 
 
 def _opposite(name: str) -> str:

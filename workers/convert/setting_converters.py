@@ -14,6 +14,7 @@ from workers.convert.mappings import COMFORT, RECORDS, SAFETY, NameMapping, spli
 from workers.convert.reading import read_script_text
 from workers.convert.report import DECIDE, NOTHING_TO_DO
 from workers.convert.setting_map import find_setting
+from workers.convert.shared_tables import policy_table_name
 from workers.settings.database_url import USERINFO_PATTERN
 from workers.settings.gateways import validate_sip_uri
 from workers.settings.sections import Config
@@ -354,7 +355,7 @@ def _tables(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> 
     table, _, rest = value.partition("=>")
     options = dict(re.findall(r"(\w+)\s*=\s*([^;\s]*)", rest))
     seconds = options.get("autoexpire", "")
-    made.tables[re.sub(r"\W+", "_", table.strip())] = int(seconds) if seconds.isdecimal() else 0
+    made.tables[policy_table_name(table.strip())] = int(seconds) if seconds.isdecimal() else 0
     if "dbtable" in options:
         made.record_verdict(DECIDE, f"load {table} from its database table in an on_start handler")
     if options.get("dmqreplicate", "0") != "0":

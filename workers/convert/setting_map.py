@@ -141,6 +141,7 @@ routing.py | policy
     auth_db.user_column auth_db.domain_column auth_db.load_credentials dialog.send_bye
 sipherd does the same | nothing
     auto_aliases=0 dns_use_search_list=1 check_via=0 enable_sctp=0 sip_warning=0 force_rport=1
+    dialog.ka_interval=0 usrloc.cluster_mode=none
     mhomed=1 auto_bind_ipv6=0 disable_dns_failover=0 use_dns_failover=1 dns_try_naptr=1 dns_srv_lb=1
     dns_srv_loadbalancing=1 disable_503_translation=0 tcp_accept_aliases=0 tls_verify_server=1
     tm.failure_reply_mode=3 tm.onreply_avp_mode=1 tm.disable_6xx_block=0 tm.auto_100trying=1
@@ -281,7 +282,7 @@ _PATTERNS: Final = [name for name in SETTING_MAP if "*" in name or "?" in name]
 
 def find_setting(name: str, value: str) -> NameMapping:
     """Return the table's entry for a setting with a value, or an entry that reports it."""
-    for key in (f"{name}={value}", name):
+    for key in (f"{name}={value.rpartition(']')[2]}", name):  # OpenSIPS' TLS has `[domain]value`
         if key in SETTING_MAP:
             return SETTING_MAP[key]
     for pattern in _PATTERNS:
