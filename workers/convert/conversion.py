@@ -63,6 +63,16 @@ def _is_log_statement(statement: Statement) -> bool:
     return isinstance(call, Call) and call.name in ("xlog", "xdbg", "xinfo", "log")
 
 
+def _list_gaps(settings: SettingsBuilder, policy: str) -> list[str]:
+    """Return notes on what keeps the result from being complete, beyond single lines."""
+    gaps = [NOTE_UNSUPPORTED] if "NotImplementedError(" in policy else []
+    if kinds := " and ".join(settings.pending_tls_listeners):
+        gaps.append(f"Uncomment {kinds} in [listen] once [tls] has a certificate.")
+    if "anchor_media(" in policy and not settings.get_setting("media", "rtpengine"):
+        gaps.append(NOTE_NO_MEDIA_RELAY)
+    return gaps
+
+
 def convert_script(script: Path, defined: dict[str, str]) -> ConversionResult:
     """Convert a script, including the files it includes, and return the result."""
     read = Preprocessor(script, defined)
@@ -95,20 +105,14 @@ def convert_script(script: Path, defined: dict[str, str]) -> ConversionResult:
         remarks.append(NO_ADDRESS)
     remarks += add_required_settings(settings, policy, translator.constants)
     told = _collect_line_reports(read, account, source)
-    has_gaps = "NotImplementedError(" in policy
-    if has_gaps:
-        remarks.append(NOTE_UNSUPPORTED)
-    if settings.pending_tls_listeners:
-        kinds = " and ".join(settings.pending_tls_listeners)
-        remarks.append(f"Uncomment {kinds} in [listen] once [tls] has a certificate.")
-    if "anchor_media(" in policy and not settings.get_setting("media", "rtpengine"):
-        remarks.append(NOTE_NO_MEDIA_RELAY)
+    gaps = _list_gaps(settings, policy)
+    remarks += gaps
     if read.ran_m4:
         remarks.append(f"{script.name} was preprocessed with m4.")
     if names := unmet_ifdef_conditions(read.remarks):
         reasons = ", ".join(names)
         remarks.append(f"Blocks were skipped because {reasons}. Define names with -A NAME.")
-    summary = summarize_verdicts(told, has_gaps)
+    summary = summarize_verdicts(told, bool(gaps))
     files = {
         "sipherd.toml": settings.render_toml(title),
         "routing.py": policy,

@@ -38,7 +38,11 @@ def describe_message(captured: Captured) -> list[str]:
     found = [f"{transport} {source} > {host}:{port} {start.replace('SIP/2.0', '').strip()}"]
     if method == "CANCEL" or is_internal or (method == "ACK" and len(message.named(b"Via")) == 1):
         return found  # the server's own message
-    ignored = _IGNORED + (("accept", "allow", "supported") if method == "OPTIONS" else ())
+    ignored = _IGNORED + (
+        ("accept", "allow", "supported")
+        if method in ("OPTIONS", "REGISTER") and not message.is_request
+        else ()
+    )
     headers = [
         (name.strip().lower(), value) for name, _, value in (h.partition(":") for h in lines)
     ]

@@ -87,11 +87,11 @@ class LineReport(NamedTuple):
 
 
 def summarize_verdicts(told: list[LineReport], has_gaps: bool) -> str:
-    """Say whether the conversion is complete; `has_gaps` means that the policy raises somewhere."""
+    """Say whether the conversion is complete. With `has_gaps` it is not, whatever `told` says."""
     severities = [each.entry.severity for each in told if each.entry.verdict == DECIDE]
     lines = f"{len(severities)} line{'s' * (len(severities) != 1)}"
     if has_gaps or any(each != COMFORT for each in severities):
-        return f"The conversion is NOT complete: decide on {lines} before it takes traffic"
+        return "The conversion is NOT complete" + (f": {lines} to decide" if severities else "")
     if severities:
         return f"The conversion is complete, except for minor differences on {lines}"
     return "The conversion is complete: no line needs a decision"

@@ -29,15 +29,11 @@ def add_required_settings(
         made.set_setting("[registrar] short_expires", "raise", "same as the original server")
     made.set_setting("[registrar] expires_jitter", 0.0, "same as the original server")
     for name, value in notes.items():
-        if re.fullmatch(r"\[\w+\] \w+", name):  # a setting that a function needs
+        if re.fullmatch(r"\[[\w.-]+\] \w+", name):  # a setting that a function needs
             made.set_from_toml(f"{name} = {value}")
     _add_table_sets(made, policy)
     _add_dispatcher_list_sets(made, policy, notes)
-    if "pike_check_req" in made.routes_text:
-        made.set_setting("[flood] enabled", True, "pike_check_req()")
     _add_sql_beside_redis(made)
-    named = dict.fromkeys(re.findall(r'\.table\("(\w+)"\)', policy))
-    made.tables = {name: made.tables.get(name, 0) for name in named}
     uses = {
         "auth": r"\.(?:authorize|challenge)\(",
         "lookups": r"\.http_(?:get|post)\(",
@@ -116,7 +112,7 @@ def _add_table_sets(made: SettingsBuilder, policy: str) -> None:
         ('"load_balancer:', "load_balancer", "load_balancer.probing_interval"),
         ("request.routes(", "dr_gateways", "drouting.probing_interval"),
     ):
-        if mark in policy:
+        if mark in policy or (f'"{table}"' in policy and not made.listed_gateways):
             made.gateways[table] = {"table": table, **_set_options(made, probe)}
             made.gateways[table] |= {} if table == "dr_gateways" else {"keep_uri": True}
     if "load_balancer" in made.gateways:

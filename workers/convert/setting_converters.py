@@ -14,7 +14,6 @@ from workers.convert.mappings import COMFORT, RECORDS, SAFETY, NameMapping, spli
 from workers.convert.reading import read_script_text
 from workers.convert.report import DECIDE, NOTHING_TO_DO
 from workers.convert.setting_map import find_setting
-from workers.convert.shared_tables import policy_table_name
 from workers.settings.database_url import USERINFO_PATTERN
 from workers.settings.gateways import validate_sip_uri
 from workers.settings.sections import Config
@@ -31,7 +30,9 @@ _ADVERTISED: Final = re.compile(
 _NEXT_LISTENER: Final = re.compile(rf"(?i)(?<!\sas)(?<!\sadvertise)(?<!\s)\s+[\"']?(?={_KIND})")
 # Variables whose values are in the standard CDR fields `caller`, `callee`, `source` and `number`.
 _IN_EVERY_CDR: Final = split_words("$fU $fd $fu $tU $td $tu $si $rU $rd $ci $au")
-MAX_LEGACY_TIMER: Final = 120  # Kamailio takes a timer up to this value for seconds
+MAX_LEGACY_TIMER: Final = (
+    120  # early versions of Kamailio took a timer up to this value for seconds
+)
 
 
 class DispatcherEntry(NamedTuple):
@@ -66,6 +67,8 @@ def _number(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> 
         number = (
             number / 1000 if "failover" in word.sipherd_equivalent else math.ceil(number / 1000)
         )
+    elif word.conversion_mode == "timeout" and made.is_kamailio:
+        made.record_verdict(DECIDE, f"{name}: taken for seconds, but Kamailio 5 reads milliseconds")
     _set_number(made, word, name, number)
 
 
@@ -351,11 +354,9 @@ def as_flag(value: str) -> str:
 
 
 def _tables(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
-    """Convert an htable definition such as `abroad=>size=8;autoexpire=300;dbtable=x`."""
+    """Report the options of an htable, such as `a=>size=8;dbtable=x`, that the policy lacks."""
     table, _, rest = value.partition("=>")
     options = dict(re.findall(r"(\w+)\s*=\s*([^;\s]*)", rest))
-    seconds = options.get("autoexpire", "")
-    made.tables[policy_table_name(table.strip())] = int(seconds) if seconds.isdecimal() else 0
     if "dbtable" in options:
         made.record_verdict(DECIDE, f"load {table} from its database table in an on_start handler")
     if options.get("dmqreplicate", "0") != "0":

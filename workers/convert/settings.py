@@ -47,7 +47,6 @@ class SettingsBuilder:
         self.constants: dict[str, str] = {}
         self.setting = GlobalSetting("", [], 0, 0)
         self.advertised_hosts: list[str] = []
-        self.tables: dict[str, int] = {}  # entry lifetime in seconds, by table
         self.side_files: dict[str, Path] = {}  # by their names in the script
         # listeners that need a TLS certificate first
         self.pending_tls_listeners: dict[str, Value] = {}
@@ -129,7 +128,7 @@ class SettingsBuilder:
         entry that contains one.
         """
         text = word if isinstance(word, str) else word.sipherd_equivalent
-        found = re.match(r"\[(\w+)\] (\w+)", text)
+        found = re.match(r"\[([\w.-]+)\] (\w+)", text)
         assert found is not None
         self.sections.setdefault(found[1], {})[found[2]] = SettingValue(value, note)
 
@@ -172,10 +171,9 @@ class SettingsBuilder:
     def render_toml(self, title: str) -> str:
         """Return the complete text of sipherd.toml."""
         out = [f"# {_printable(title)}"]
-        for section in Config.model_fields:
-            keys = self.sections.get(section)
-            if not keys:
-                continue
+        order = list(Config.model_fields)
+        for section in sorted(self.sections, key=lambda name: order.index(name.split(".")[0])):
+            keys = self.sections[section]
             out += ["", f"[{section}]"]
             for key, kept in keys.items():
                 line = f"{key} = {_toml(kept.value)}"
@@ -189,8 +187,6 @@ class SettingsBuilder:
                     f"# {kind} = {_toml(value)}"
                     for kind, value in self.pending_tls_listeners.items()
                 ]
-        for name, seconds in self.tables.items():
-            out += ["", f"[tables.{name}]", f"seconds = {seconds}"]
         for name, values in self.gateways.items():
             out += ["", f"[gateways.{name}]"]
             out += [f"{key} = {_toml(value)}" for key, value in values.items()]
