@@ -143,6 +143,8 @@ def _compare_operands(
     if sign == "=~":
         return translate_regex_match(scope, left, value.right)
     is_null = format_expression(value.right).lower() in ("$null", "null")
+    if is_kamailio(scope) and constant == "" and value.operator == "==":  # but `!= ""` is numeric
+        sign = "eq"
     is_numeric |= is_kamailio(scope) and (sign, left.kind) == ("==", INT)
     right = (translate_number if is_numeric and not is_null else _operand)(scope, value.right)
     if unsupported := next(filter(is_unsupported, (left, right)), None):
@@ -150,11 +152,11 @@ def _compare_operands(
     if is_null and sign in ("==", "eq", "ieq"):
         return build_null_test(left)
     if not is_kamailio(scope) or _keyword(scope, value.left):
+        sign = sign if sign in _SIGNS else "=="
         if isinstance(constant, int) and left.kind in (STR, OPTIONAL):
-            why = "OpenSIPS cannot compare a string with a number"
-            return scope.report_unsupported(format_expression(value), why, SAFETY)
+            return report_mixed_types(scope, value)
         return _compare_as_opensips(sign, left, right)
-    if sign == "eq" or (constant == "" and value.operator == "=="):  # but `!= ""` may be numeric
+    if sign == "eq":
         return _build("==", as_str(left), as_str(right))
     return build_integer_comparison(sign, left, right) if is_numeric else _equals(left, right)
 
@@ -166,15 +168,24 @@ def _operand(scope: TranslationScope, value: Expression) -> PythonExpression:
 
 def translate_number(scope: TranslationScope, value: Expression) -> PythonExpression:
     """Translate an expression where Kamailio needs an integer, so that `+` adds even strings."""
+    if not is_kamailio(scope):
+        code = scope.translate_as_value(value)
+        return report_mixed_types(scope, value) if code.kind in (STR, OPTIONAL) else as_int(code)
     if not isinstance(value, BinaryOperation) or value.operator != "+":
         return as_int(scope.translate_as_value(value))
     first: Expression = value
     while isinstance(first, BinaryOperation) and first.operator == "+":
         first = first.left
-    if isinstance(script_constant_value(scope, first), str) or not is_kamailio(scope):
+    if isinstance(script_constant_value(scope, first), str):
         return as_int(scope.translate_as_value(value))
     left, right = translate_number(scope, value.left), translate_number(scope, value.right)
     return PythonExpression(f"{left.as_operand(ADDED)} + {right.as_operand(ADDED)}", INT, ADDED)
+
+
+def report_mixed_types(scope: TranslationScope, value: Expression) -> PythonExpression:
+    """Report an OpenSIPS expression that fails at run time, and so never had an effect."""
+    why = "OpenSIPS logs an error here, because it does not convert a string to a number"
+    return scope.report_unsupported(format_expression(value), why, SAFETY)
 
 
 def build_null_test(code: PythonExpression) -> PythonExpression:

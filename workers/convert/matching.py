@@ -21,8 +21,8 @@ from workers.convert.code import (
     logical_or,
     quote_python_string,
     regex_literal,
+    str_literal,
 )
-from workers.convert.failover import statuses_matching_regex
 from workers.convert.flow_state import METHODS
 from workers.convert.grammar import Expression
 from workers.convert.mappings import CALLS
@@ -103,11 +103,12 @@ def build_status_test(scope: TranslationScope, name: str, pattern: str) -> Pytho
 
     For example, "5[0-9][0-9]" becomes `500 <= status <= 599`.
     """
-    found = statuses_matching_regex(pattern)
-    if found is None:
-        return scope.report_unsupported(
-            pattern, "cannot tell which status codes this pattern matches"
-        )
+    source = constant_value(checked := translate_pattern(scope, str_literal(pattern)))
+    if source is None:
+        return checked
+    if re.search(r"\$\(?[A-Za-z]", pattern):
+        return scope.report_unsupported(pattern, "the pattern contains a variable")
+    found = map(int, filter(re.compile(source).search, map(str, range(100, 700))))
     runs: list[list[int]] = []
     for each in found:
         if runs and runs[-1][-1] == each - 1:

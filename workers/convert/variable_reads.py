@@ -24,6 +24,7 @@ from workers.convert.code import (
     quote_python_string,
     split_outside_brackets,
     str_literal,
+    without_none,
 )
 from workers.convert.grammar import Literal
 from workers.convert.mappings import CALLS
@@ -163,6 +164,7 @@ def _read_untransformed(
     key = f"{named.base}({named.argument})" if named.argument else named.base
     code = (_IN_REPLY if scope.function.context == REPLY else _IN_REQUEST).get(key)
     if code is not None:
+        code = without_none(code) if key == "rb" and is_kamailio(scope) else code
         if "original_uri" in code.text and scope.is_variable_assigned(APPLIES_CHANGES):
             scope.add_report_note(f"{text} does not change with msg_apply_changes()", CALLS)
         return code._replace(text=code.text.replace("MESSAGE", visible_message(scope)))
