@@ -112,7 +112,8 @@ def _assigned_statement(scope: TranslationScope, text: str) -> str:
     last = scope.above[-1] if scope.above else None
     if not isinstance(last, AssignStatement) or format_expression(last.target) != text:
         return text
-    parts, value = [], last.value
+    parts: list[Expression] = []
+    value = last.value
     while isinstance(value, BinaryOperation) and value.operator == "+":
         parts, value = [value.right, *parts], value.left
     made = ""

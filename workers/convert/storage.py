@@ -150,8 +150,9 @@ def read_script_variable(
     if named.base in ("var", "vz") and is_kamailio(scope):
         initial = initial_parameter_value(scope, "pv.varset", named.argument)
     if scope.pass_number and not _known_types(scope, name) and initial in (NOTHING, ZERO):
-        why = f"only {setting} sets it" if setting else "no converted statement sets it"
-        return scope.report_unsupported(text, why, CALLS)
+        if setting:
+            return scope.report_unsupported(text, f"only {setting} sets it", CALLS)
+        scope.add_report_note(f"{text}: no converted statement sets it", CALLS)
     if named.base == "avp" and (named.subscript not in ("", "0") or _is_stack(scope, name)):
         return _read_stack(scope, named, name)
     if named.subscript not in ("", "0"):
@@ -172,8 +173,8 @@ def _read_single_value(
     usage, previous = scope.get_variable_usage(name), scope.previous_variables.get(name)
     usage.persists_across_runs |= not is_set
     kind = _kind(members if is_set else members | {initial.kind})
-    if kind == NONE and not scope.pass_number:  # a later route may set it
-        kind = OPTIONAL
+    if kind == NONE:  # a later route, or the operator, may yet set it
+        kind = ANY if scope.pass_number else OPTIONAL
     may_be_stale = usage.persists_across_runs or (previous and previous.persists_across_runs)
     if named.base in PROCESS_VARIABLE_CLASSES and may_be_stale:
         default = "" if is_set or initial == NOTHING else f", {initial.text}"
@@ -185,7 +186,8 @@ def _read_single_value(
 
 def _is_shared(scope: TranslationScope, name: str) -> bool:
     previous = scope.previous_variables.get(name)
-    return scope.is_variable_shared(name) or bool(previous and previous.persists_across_runs)
+    is_local = previous and previous.reading_routes and not previous.persists_across_runs
+    return not is_local or scope.is_variable_shared(name)
 
 
 def _read_stack(scope: TranslationScope, named: ParsedVariable, name: str) -> PythonExpression:
@@ -196,6 +198,10 @@ def _read_stack(scope: TranslationScope, named: ParsedVariable, name: str) -> Py
     index = ""
     if named.subscript not in ("", "0"):
         avp_stack(scope, named)
+        if named.subscript.startswith("-") and is_kamailio(scope):
+            scope.add_report_note(
+                "a negative AVP index gives null in Kamailio 5.6, not here", CALLS
+            )
         index = f", {translate_index(scope, named.subscript)}"
     kind = _kind(_known_types(scope, name) | {NONE})
     return PythonExpression(f'avp(request, "{name}"{index})', OPTIONAL if kind == NONE else kind)
@@ -234,7 +240,7 @@ def build_json_field(
 def write_script_variable(
     scope: TranslationScope, text: str, named: ParsedVariable, code: PythonExpression
 ) -> None:
-    """Emit an assignment to a variable that the script owns; only side effects if it is unread."""
+    """Emit an assignment, even if nothing reads the variable: an unconverted statement may."""
     is_member = named.base == "json" and named.argument != script_variable_name(named)
     if "$" in script_variable_name(named) or is_member or (named.subscript and named.base != "avp"):
         why = "only whole variables with a constant name can be assigned"
@@ -250,7 +256,7 @@ def write_script_variable(
         facts.add(f"write {len(facts - {_INDEXED, _POPPED, _REPEATED})} in {scope.function.name}")
         facts |= {_POPPED} if code.kind in NULLABLE and named.subscript != "*" else set()
         facts |= {_REPEATED} if _may_repeat(scope) else set()
-    if is_unsupported(code) or not scope.is_variable_read(name):
+    if is_unsupported(code):
         scope.emit_side_effects(code)
     elif named.base == "xavp":
         _write_xavp(scope, text, named, name, code)

@@ -109,7 +109,7 @@ _KAMAILIO: Final = _COMMON | {
     "param.value": _part('param_value({0}, {1}, default="")', "s"),
     "param.value,": _part('param_value({0}, {1}, {2}, "")', "sc"),
     "nameaddr.uri": _part('name_addr({0}, "uri", bare=True)'),
-    "nameaddr.name": _part('name_addr({0}, "name")'),
+    "nameaddr.name": _part('name_addr({0}, "name", bare=True)'),
     "tobody.uri": _part('name_addr({0}, "uri")'),
     "tobody.display": _part('name_addr({0}, "name")'),
     "tobody.user": _part('uri_part(name_addr({0}, "uri") or "", "user")'),
@@ -223,9 +223,9 @@ def build_substitution(
     found = re.fullmatch(r"(?s)(.)((?:\\.|(?!\1).)*)\1((?:\\[^u]|(?!\1)[^\\])*)\1([gis]*)", rule)
     if not found:
         return None
-    # POSIX takes the longest alternative, and Python the first.
+    # Of a final group, POSIX takes the longest alternative, and Python the first.
     pattern = re.sub(
-        r"(?<=\()(?:[\w|]|\\\+)+(?=\))",
+        r"(?<=\()(?:[\w|]|\\\+)+(?=\)\??$)",
         lambda group: "|".join(sorted(group[0].split("|"), key=len, reverse=True)),
         python_regex(found[2]),
     )

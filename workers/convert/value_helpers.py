@@ -310,14 +310,15 @@ def uri_param(uri: str, name: str, default: str | None = None) -> str | None:
 def name_addr(text: str, part: str, bare: bool = False) -> str | None:
     """Return the "name", "uri" or "params" of `"Bob" <sip:bob@example.com>;tag=1`.
 
-    With `bare`, all of a text without angle brackets is the URI, including its parameters.
+    `bare` is for Kamailio's {nameaddr}: without angle brackets, all of the text is the URI, and a
+    name keeps the blanks behind it.
     """
     if bare and "<" not in text:
-        return text or None
+        return (text if part == "uri" else "") if text else None
     found = re.match(
         r'(?P<name>(?:"(?:\\.|[^"\\])*"|[^"<])*)<(?P<uri>[^>]*)>\s*;?(?P<params>[^,]*)', text
     ) or re.match(r"(?P<uri>[^;,<]+)(?:;(?P<params>[^,]*))?(?:,|$)", text)
-    return (found.groupdict().get(part) or "").strip() if found else None
+    return (found.groupdict().get(part) or "").strip("" if bare else None) if found else None
 
 
 def params_of(text: str, separator: str = ";") -> list[tuple[str, str]]:

@@ -122,7 +122,7 @@ getattr(reply.source, "transport", "") | {STR} | pr proto socket_in(proto)
 
 def _parse_rows(table: str) -> dict[str, PythonExpression]:
     """Parse rows of the form `Python code | type | variable names`."""
-    found = {}
+    found: dict[str, PythonExpression] = {}
     for line in table.strip().splitlines():
         text, _, rest = line.partition(" | ")
         kind, _, names = rest.rpartition(" | ")
