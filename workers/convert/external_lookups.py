@@ -27,6 +27,7 @@ from workers.convert.grammar import (
     AssignStatement,
     BinaryOperation,
     Call,
+    Expression,
     Variable,
     format_expression,
 )

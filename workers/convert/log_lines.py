@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from workers.convert.arguments import literal_text
-from workers.convert.code import TRUE, PythonExpression, str_literal
+from workers.convert.code import TRUE, PythonExpression, constant_value, str_literal
 from workers.convert.grammar import Call, Variable
 from workers.convert.report import CARRIED, DECIDE
 from workers.convert.scope import TranslationScope
@@ -35,6 +35,9 @@ def convert_log(scope: TranslationScope, call: Call) -> PythonExpression:
     parts = [text.strip()] if call.name == "log" else split_format_string(text.strip())
     message = join_printed([_logged_value(scope, each) for each in parts])
     option = "" if level == "info" else f', level="{level}"'
+    if constant_value(message) is None:  # the log is rate-limited by its constant phrase
+        option += f", text={message.text}"
+        message = str_literal(f"xlog at {scope.locations[scope.row]}")
     scope.emit_line(f"request.log({message.text}{option})")
     return TRUE
 
