@@ -41,23 +41,20 @@ HANDLERS: Final[dict[str, Handler]] = {
 def translate_call(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate a call into a Python expression, emitting any statements that must precede it."""
     row = FUNCTION_MAP.get(call.name)
-    inexact_rc = call.name if row and row.has_error_codes else ""
     if call.name == "msg_apply_changes":
         scope.add_facts(removed=scope.path.facts_like(messages.ADDED_HEADER))
+    outer, scope.rc_in_arguments, scope.rc = scope.rc_in_arguments, scope.rc, None
     try:
         if call.name in VALUE_FUNCTIONS:
-            rc = scope.rc
-            code = VALUE_FUNCTIONS[call.name](scope, call)
-            scope.rc = None if scope.rc is rc else scope.rc
-        elif row is None:
-            scope.rc, code = None, reject_call(scope, call, "unknown function", SAFETY)
-        else:
-            scope.rc = None
-            code = _translate_row(scope, call, row)
+            return VALUE_FUNCTIONS[call.name](scope, call)
+        if row is None:
+            return reject_call(scope, call, "unknown function", SAFETY)
+        return _translate_row(scope, call, row)
     except IndexError:
-        code = reject_call(scope, call, "an argument is missing", SAFETY)
-    scope.inexact_rc = inexact_rc
-    return code
+        return reject_call(scope, call, "an argument is missing", SAFETY)
+    finally:
+        scope.rc_in_arguments = outer
+        scope.inexact_rc = call.name if row and row.has_error_codes else ""
 
 
 def _translate_row(scope: TranslationScope, call: Call, row: NameMapping) -> PythonExpression:

@@ -56,7 +56,8 @@ _UNSUPPORTED_CALL: Final = re.compile(r"missing\(['\"]\S+ !?\w+\(")
 
 def read_return_code(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     """Translate `$rc`, the return code of the last function or route."""
-    if scope.rc is None:
+    rc = scope.rc or scope.rc_in_arguments
+    if rc is None:
         return scope.report_unsupported("$rc", "the last function's return code is not available")
     statement = scope.statement
     text = format_expression(getattr(statement, "test", None) or statement.value)  # type: ignore[union-attr]
@@ -68,7 +69,7 @@ def read_return_code(scope: TranslationScope, named: ParsedVariable) -> PythonEx
     ):
         text = f"$rc: {scope.inexact_rc}() returns 1 or -1 here, and no other codes"
         scope.add_report_note(text, COMFORT)
-    return scope.rc
+    return rc
 
 
 def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
@@ -93,8 +94,9 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
     may_act = bool(_UNSUPPORTED_CALL.search(code.text)) or not is_side_effect_free(
         PythonExpression(code.text.replace("missing(", "("))
     )
-    if code in (TRUE, FALSE):
-        scope.nodes += then if code == TRUE else other
+    scope.skip_reasons = scope.skip_reasons or ["no converted statement depends on this condition"]
+    if code in (TRUE, FALSE) or (then and then == other and is_side_effect_free(code)):
+        scope.nodes += other if code == FALSE else then
     elif "missing(" in code.text and not may_act and has_only_log_statements([*then, *other]):
         return  # an unsupported value that only guards logging must not fail the request
     elif then or other:
@@ -103,7 +105,6 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
         scope.emit_side_effects(code)
     else:
         del scope.report.marks[notes]
-        scope.skip("no converted statement depends on this condition")
         for name in read:
             scope.function.variable_usage[name].reading_routes.clear()
 

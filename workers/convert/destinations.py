@@ -38,6 +38,7 @@ from workers.convert.flow_state import (
     DYNAMIC_ROUTING,
     GATEWAY,
     GATEWAY_IN_URI,
+    NEW_TARGET,
     NEXT_HOP,
     SOCKET,
 )
@@ -82,6 +83,7 @@ def _emit_uri_change(scope: TranslationScope, text: str, moves: bool) -> PythonE
     if scope.function.context == REPLY:
         return scope.skip("a response has no Request-URI")
     scope.emit_line(text)
+    scope.add_facts(NEW_TARGET)
     if not moves:
         _note_dynamic_routing(scope)
     elif scope.path.may(GATEWAY_IN_URI):  # the new URI replaces that gateway
@@ -153,6 +155,7 @@ def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpressi
             f"alias_lookup() reads the table dbaliases, not {table}: create a view with that name"
         )
         scope.add_report_note(text, CALLS)
+    scope.add_facts(NEW_TARGET)
     return PythonExpression("await request.alias_lookup()", BOOL)
 
 
@@ -181,7 +184,7 @@ def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.rc = PythonExpression("-1", INT) if given else LOOKUP_FAILURE_CODE
     if scope.modparam("registrar.append_branches") == "0":
         given += ", limit=1"
-    scope.add_facts(NEXT_HOP, BRANCHES)
+    scope.add_facts(NEXT_HOP, NEW_TARGET, BRANCHES)
     return PythonExpression(f"lookup(request{given})", BOOL)
 
 
@@ -230,7 +233,7 @@ def emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
         scope.emit_line(f'request.values["destination"] = {value}')
         if scope.path.may(DYNAMIC_ROUTING):
             scope.add_report_note("the next hop replaces the gateway and its Request-URI", CALLS)
-        scope.add_facts(NEXT_HOP, removed=GATEWAY_FACTS)
+        scope.add_facts(NEXT_HOP, NEW_TARGET, removed=GATEWAY_FACTS)
 
 
 def _read_next_hop(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:

@@ -229,12 +229,10 @@ def _convert_profile(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_accounting(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `do_accounting("db", "cdr")` into the settings for CDRs."""
-    settings = {"db": ("cdr_tables", "true"), "log": ("cdr_file", '"calls.jsonl"')}
-    for backend in argument_text(scope, call).split("|"):
-        if backend in settings:
-            scope.constants[f"[dialog] {settings[backend][0]}"] = settings[backend][1]
-            text = f"[dialog] {settings[backend][0]}: every call gets a CDR"
-            scope.report.record_verdict(scope.row, scope.row, CARRIED, text)
+    scope.constants["[dialog] cdr_file"] = '"calls.jsonl"'
+    if "db" in argument_text(scope, call):
+        scope.constants["[dialog] cdr_tables"] = "true"
+    scope.report.record_verdict(scope.row, scope.row, CARRIED, "[dialog]: every call gets a CDR")
     if scope.path.methods.isdisjoint(("INVITE", "BYE")):
         scope.add_report_note(f"{format_expression(call)}: only calls get CDRs", RECORDS)
     return TRUE

@@ -24,9 +24,15 @@ from workers.convert.code import (
     concatenate,
     str_literal,
 )
-from workers.convert.flow_state import DYNAMIC_ROUTING, GATEWAY, GATEWAY_IN_URI, NEXT_HOP
+from workers.convert.flow_state import (
+    DYNAMIC_ROUTING,
+    GATEWAY,
+    GATEWAY_IN_URI,
+    NEW_TARGET,
+    NEXT_HOP,
+)
 from workers.convert.grammar import Call, format_expression
-from workers.convert.mappings import CALLS
+from workers.convert.mappings import CALLS, SAFETY
 from workers.convert.scope import (
     BY_PRIORITY,
     BY_WEIGHT,
@@ -46,7 +52,7 @@ _MODULES: Final = {"ds": "dispatcher", "lb": "load_balancer", "is": "drouting", 
 def _select(scope: TranslationScope, call: Call, given: str, *facts: str) -> PythonExpression:
     if scope.function.context not in (REQUEST, FAILURE):
         return reject_call(scope, call, "gateways are selected before the relay")
-    scope.add_facts(NEXT_HOP, GATEWAY, *facts)
+    scope.add_facts(NEXT_HOP, NEW_TARGET, GATEWAY, *facts)
     return PythonExpression(f"select_gateways(request, {given})", BOOL)
 
 
@@ -108,7 +114,10 @@ def _convert_next_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
     """Translate `ds_next_dst()` and similar."""
     is_in_uri, is_by_rules = call.name == "ds_next_domain", call.name.endswith("gw")
     scope.add_facts(
-        NEXT_HOP, GATEWAY, *[GATEWAY_IN_URI, DYNAMIC_ROUTING][: is_in_uri + 2 * is_by_rules]
+        NEXT_HOP,
+        NEW_TARGET,
+        GATEWAY,
+        *[GATEWAY_IN_URI, DYNAMIC_ROUTING][: is_in_uri + 2 * is_by_rules],
     )
     return PythonExpression(f"next_gateway(request{', in_uri=True' * is_in_uri})", BOOL)
 
@@ -128,6 +137,9 @@ def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
     ]
     if group not in ("", "-1"):
         arguments.append(_set_name(scope, module, translate_format_string(scope, group)))
+    elif module == "dispatcher" and DISPATCHER_FROM_FILE in scope.constants:
+        if re.search(r"\b(?:load_balancer|drouting|lcr)\.so", scope.script_text):
+            return reject_call(scope, call, "name each set in request.find_gateway()", SAFETY)
     else:
         arguments.append('"dr_gateways"' if module == "drouting" else f'"{module}"')
     text = f"request.find_gateway({', '.join(arguments)}) is not None"

@@ -182,7 +182,9 @@ class TranslationPass(RouteTranslator):
         is_omitted = not work.summary.has_effect and not key.startswith("route")
         for first, last, entry in work.report_verdicts:
             if is_omitted and entry.verdict == CARRIED:
-                entry = ReportEntry(NOTHING_TO_DO, f"{key} at most writes to the debug log")
+                entry = ReportEntry(
+                    NOTHING_TO_DO, f"{key} at most writes to the debug log or sets flags"
+                )
             self.report.marks.append((first, last, entry))
 
 

@@ -56,6 +56,7 @@ class PolicyBuilder:
         self.timers = timers  # source of the periodic task functions
         self.title = title
         self.routes = translator.route_summaries
+        self._name = translator.function_name
         self.async_functions: set[str] = set()
         self.refuses_route = False
 
@@ -179,10 +180,6 @@ class PolicyBuilder:
 
     def _with_await(self, call: re.Match[str]) -> str:
         return f"await {call[0]}" if call[1] in self.async_functions else call[0]
-
-    def _name(self, key: str) -> str:
-        kind, _, name = key[:-1].partition("[")
-        return self.translator.names[kind, name]
 
     def _block(self, key: str) -> RouteBlock:
         kind, _, name = key[:-1].partition("[")

@@ -125,11 +125,10 @@ def take_targets(request: sipherd.Request) -> list[sipherd.Target]:
     first, branches = current_target(request), request.values.pop("branches", None)
     if not branches:
         return [first]
-    is_copy = any((each.uri, each.next_hop) == (first.uri, first.next_hop) for each in branches)
-    targets = branches if is_copy and not first.aor else [first, *branches]
+    targets = [first, *branches]
     for each in () if request.values.get("is_serial") else targets:
         each.q = 1  # the original forks in parallel, whatever the q values are
-    return list(targets)
+    return targets
 
 
 def relay(request: sipherd.Request, targets: list[sipherd.Target] | None = None) -> Any:

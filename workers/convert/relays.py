@@ -30,6 +30,7 @@ from workers.convert.flow_state import (
     DYNAMIC_ROUTING,
     GATEWAY,
     NEW_CALL,
+    NEW_TARGET,
     NEXT_HOP,
     RELAYED,
     SOCKET,
@@ -69,6 +70,13 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         return reject_call(scope, call, f"a {scope.function.context} route cannot relay")
     if not _emit_address_argument(scope, call):
         return reject_call(scope, call, "pass the address as relay(next_hop=)")
+    is_retry = scope.function.context == FAILURE and KAMAILIO in scope.constants
+    if is_retry and not scope.path.may(NEW_TARGET) and "uac_auth" not in scope.script_text:
+        if not scope.path.may(BRANCHES):
+            scope.skip("Kamailio does not relay again to an unchanged destination")
+            return FALSE
+        scope.emit_line('request.uri = request.values["branches"].pop(0).uri', "only the branches")
+        emit_next_hop(scope, NOTHING)
     report_rejected_request(scope)
     _emit_timeout_avps(scope)
     if scope.path.may(DYNAMIC_ROUTING) and scope.path.may(SOCKET):
@@ -87,7 +95,9 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     if scope.function.context == REQUEST:
         scope.write_variable("relayed", TRUE)
     waits = [AWAITED] if armed["failure_route"] or scope.path.may(GATEWAY) else []
-    scope.add_facts(RELAYED, *waits, removed=[UNHANDLED, BRANCHES, *_used_routes(scope)])
+    scope.add_facts(
+        RELAYED, *waits, removed=[UNHANDLED, NEW_TARGET, BRANCHES, *_used_routes(scope)]
+    )
     return TRUE
 
 
@@ -137,7 +147,13 @@ def _used_routes(scope: TranslationScope) -> list[str]:
 
 def _enter_armed_routes(scope: TranslationScope, kind: str) -> bool:
     """Record the facts with which the armed routes of a type start; True if one has an effect."""
-    removed = [UNHANDLED, AWAITED, *_used_routes(scope), *[BRANCHES] * (kind != "branch_route")]
+    removed = [
+        UNHANDLED,
+        AWAITED,
+        NEW_TARGET,
+        *_used_routes(scope),
+        *[BRANCHES] * (kind != "branch_route"),
+    ]
     has_effect = False
     for key in scope.path.facts_like(f"{kind}["):
         state = scope.path.filter_request_kinds(lambda each: key in scope.path.facts[each])  # noqa: B023

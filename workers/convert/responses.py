@@ -18,9 +18,11 @@ from workers.convert.code import (
     TRUE,
     PythonExpression,
     as_int,
+    as_str,
     constant_number,
     constant_value,
     logical_and,
+    str_literal,
 )
 from workers.convert.flow_state import REJECTED, REPLY_HEADERS, UNHANDLED
 from workers.convert.grammar import Call, format_expression
@@ -29,7 +31,8 @@ from workers.convert.layout import IfNode, LineNode
 from workers.convert.mappings import CALLS, COMFORT
 from workers.convert.matching import build_method_test
 from workers.convert.messages import translate_header_lines
-from workers.convert.scope import BRANCH, REPLY, REQUEST, TranslationScope
+from workers.convert.scope import BRANCH, KAMAILIO, REPLY, REQUEST, TranslationScope
+from workers.convert.variables import translate_format_string
 
 _HEADERS: Final = 'request.values.get("reply_headers", [])'
 
@@ -51,8 +54,11 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
         if not scope.path.may(UNHANDLED):
             return TRUE
     given = [status.text]
-    reason = text_argument(scope, call, 1) if argument_text(scope, call, 1) else None
-    if reason and not (number and constant_value(reason) == reason_phrase(number).decode()):
+    text = argument_text(scope, call, 1)
+    reason = as_str(translate_format_string(scope, text))
+    if call.name == "t_reply" and KAMAILIO in scope.constants and not text.startswith("$"):
+        reason = str_literal(text)  # it takes a variable or a constant, but no mixture
+    if text and not (number and constant_value(reason) == reason_phrase(number).decode()):
         given.append(reason.text)
     headers = [_HEADERS] if scope.path.may(REPLY_HEADERS) else []
     if number is None or 300 <= number < 400:

@@ -93,6 +93,7 @@ class RouteSummary:
     added_facts: frozenset[str] = frozenset()
     return_kind: str = ""  # BOOL or INT if a caller uses its return value
     has_effect: bool = True
+    only_sets_flags: bool = False  # at the end of a transaction, that has no effect
     initial_values: dict[str, str] = field(default_factory=dict)
 
 
@@ -217,6 +218,7 @@ class TranslationScope:
         self.enclosing_tests: list[Expression] = []
         self.loop_exits: list[FlowState] | None = None  # the facts at each `break` of a loop
         self.rc: PythonExpression | None = None
+        self.rc_in_arguments: PythonExpression | None = None  # `$rc` before the present call
         self.inexact_rc = ""  # the last function, if sipherd cannot tell its error codes apart
         self.unused_call: Expression | None = None  # a call whose result the script ignores
         self.skip_reasons: list[str] = []
@@ -288,6 +290,11 @@ class TranslationScope:
         key = f"{kind}[{name}]"
         self.function.reached_routes.setdefault(key)
         return key
+
+    def function_name(self, key: str) -> str:
+        """Return the name of the function for a route, such as "route[RELAY]"."""
+        kind, _, name = key[:-1].partition("[")
+        return self.names[kind, name]
 
     def record_route_entry(self, key: str, state: FlowState) -> None:
         """Record the facts with which the current route enters another one."""

@@ -59,7 +59,6 @@ from workers.convert.layout import (
     collect_jump_kinds,
     drop_trailing_returns,
     has_side_effect_condition,
-    is_log_line,
     iter_statement_texts,
     simplify_nodes,
 )
@@ -126,6 +125,16 @@ class RouteTranslator(TranslationScope):
                 nodes.pop()
             nodes = drop_trailing_returns(nodes, not is_called)
         jumps = collect_jump_kinds(nodes) | (set() if always_ends_in_jump(nodes) else {"return"})
+        lines = [each for each in iter_statement_texts(nodes) if not _DEBUG_LINE.fullmatch(each)]
+        has_tests = has_side_effect_condition(nodes)
+        harmless = {
+            f"{self.function_name(called)}(request)"
+            for called in self.function.reached_routes
+            if (self.previous_routes.get(called) or RouteSummary()).only_sets_flags
+        }
+        only_sets_flags = not has_tests and all(
+            _FLAG_LINE.fullmatch(each) or each in harmless for each in lines
+        )
         return RouteSummary(
             nodes=nodes,
             jump_kinds=jumps,
@@ -133,10 +142,9 @@ class RouteTranslator(TranslationScope):
             exit_state=self.returning.merged_with(self.path),
             added_facts=frozenset(self.function.added_facts),
             return_kind=self.return_kinds.get(key, ""),
-            has_effect=has_side_effect_condition(nodes)
-            or not all(
-                is_log_line(each) and _DEBUG in each for each in iter_statement_texts(nodes)
-            ),
+            has_effect=(bool(lines) or has_tests)
+            and not (only_sets_flags and kind == "failure_route"),
+            only_sets_flags=only_sets_flags,
             initial_values=self.function.initial_values,
         )
 
@@ -319,7 +327,8 @@ class RouteTranslator(TranslationScope):
         return translate_value(self, value)
 
 
-_DEBUG: Final = 'level="debug"'
+_DEBUG_LINE: Final = re.compile(r'request\.log\(.*, level="debug"\)')
+_FLAG_LINE: Final = re.compile(r'(?:\w+|request\.values\["\w+"\]) = (?:True|False)')
 _STATEMENTS: Final = {
     ExpressionStatement: RouteTranslator._action,
     AssignStatement: translate_assignment,
