@@ -39,6 +39,7 @@ _NAME: Final = re.compile(rf"{_NO_CODE}|(?<![.\w])([A-Za-z_]\w*)(?!\w|=[^=])")
 _FINAL_BOOLEAN_IF: Final = re.compile(  # a final condition that can be returned directly
     r"^(    )if ((?:await )?\w+\([^()]*\)):\n        return True\n    return False$", re.MULTILINE
 )
+_LISTEN: Final = re.compile(r"(?m)^[ \t]*listen\s*=")  # OpenSIPS 3.1 renamed it to `socket`
 _ON_REPLY: Final = '''
 @sipherd.on_reply
 def on_reply(request: sipherd.Request, reply: sipherd.Reply) -> None:
@@ -74,7 +75,10 @@ class PolicyBuilder:
                 used += _names_in(re.sub(r'(?s)""".*?"""', "", HELPERS[name])).difference(used)
         body += "".join(f"\n\n{text}" for name, text in HELPERS.items() if name in used)
         constants = self.translator.constants | {
-            "IS_KAMAILIO": str(KAMAILIO in self.translator.constants),
+            "IS_KAMAILIO": str(is_kamailio := KAMAILIO in self.translator.constants),
+            "IS_OLD_OPENSIPS": str(
+                bool(not is_kamailio and _LISTEN.search(self.translator.script_text))
+            ),
             "RELAY_OPTIONS": json.dumps(default_relay_options(self.translator)),
         }
         head = [

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import sipherd
 
     # the policy defines these
-    IS_KAMAILIO = True
+    IS_KAMAILIO = IS_OLD_OPENSIPS = True
     RELAY_OPTIONS: dict[str, Any] = {}
 
 
@@ -181,11 +181,12 @@ async def relay_with_routes(request: sipherd.Request) -> None:
     result = await relaying
     if result.status < 300 or not on_failure:
         return
-    # Each attempt starts from the request of the first one. OpenSIPS keeps the last destination.
+    # Each attempt starts from the first one. OpenSIPS clears the next hop, and has the received
+    # Request-URI; before version 3.1, that of the last attempt.
     (saved, destination), uri = values["first_attempt"], request.uri
     request.restore_changes(saved)
     if not IS_KAMAILIO:
-        request.uri, destination = uri, values.get("destination")
+        request.uri, destination = uri if IS_OLD_OPENSIPS else request.original_uri, None
     values["destination"] = None if isinstance(destination, sipherd.Target) else destination
     values["failure"] = result
     await on_failure(request)

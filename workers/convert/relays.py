@@ -23,7 +23,7 @@ from workers.convert.code import (
     as_str,
     constant_number,
 )
-from workers.convert.destinations import emit_next_hop, emit_relay_option
+from workers.convert.destinations import GATEWAY_FACTS, emit_next_hop, emit_relay_option
 from workers.convert.flow_state import (
     AWAITED,
     BRANCHES,
@@ -154,6 +154,8 @@ def _enter_armed_routes(scope: TranslationScope, kind: str) -> bool:
         *_used_routes(scope),
         *[BRANCHES] * (kind != "branch_route"),
     ]
+    if kind == "failure_route" and KAMAILIO not in scope.constants:
+        removed += GATEWAY_FACTS[1:]
     has_effect = False
     for key in scope.path.facts_like(f"{kind}["):
         state = scope.path.filter_request_kinds(lambda each: key in scope.path.facts[each])  # noqa: B023
