@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from proxy.errors import SipherdError
+from proxy.errors import ConfigError, SipherdError
 from workers.convert.conversion import ConversionResult, convert_script
 from workers.convert.generated_tests import generate_policy_tests
 from workers.convert.reading import read_script_text
@@ -63,5 +63,10 @@ def _write_converted_files(made: ConversionResult, folder: Path) -> None:
     for name, text in made.files.items():
         files[name].touch(made.file_mode)
         files[name].write_text(text, "utf-8", "backslashreplace")
-    tests = generate_policy_tests(folder, made.domain, made.files["routing.py"])
+    try:
+        tests = generate_policy_tests(folder, made.domain, made.files["routing.py"])
+    except (ConfigError, MemoryError, RecursionError) as error:  # Python's parser has limits too
+        raise SipherdError(
+            f"the result in {folder} needs editing before it loads: {error}"
+        ) from None
     files["test_routing.py"].write_text(tests, encoding="utf-8")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from proxy.errors import SipherdError
 from workers.convert.grammar import Call, ParsedScript, Statement
 from workers.convert.mappings import CALLS, COMFORT, SEVERITIES
 from workers.convert.passes import translate_routes
@@ -25,6 +27,8 @@ from workers.convert.scope import DIALOG_FLAG, DISPATCHER_FROM_FILE, KAMAILIO
 from workers.convert.settings import SettingsBuilder
 from workers.convert.timers import build_periodic_functions, find_periodic_routes
 from workers.convert.tokens import TokenizedSource
+
+RECURSION_LIMIT: Final = 20_000  # each `else if` is one level deeper
 
 
 class ConversionResult(NamedTuple):
@@ -74,7 +78,18 @@ def _list_gaps(settings: SettingsBuilder, policy: str) -> list[str]:
 
 
 def convert_script(script: Path, defined: dict[str, str]) -> ConversionResult:
-    """Convert a script, including the files it includes, and return the result."""
+    """Convert a script with its includes. Raise SipherdError if it is nested too deeply."""
+    limit = sys.getrecursionlimit()
+    sys.setrecursionlimit(RECURSION_LIMIT)
+    try:
+        return _convert(script, defined)
+    except RecursionError:
+        raise SipherdError(f"{script}: blocks or expressions are nested too deeply") from None
+    finally:
+        sys.setrecursionlimit(limit)
+
+
+def _convert(script: Path, defined: dict[str, str]) -> ConversionResult:
     read = Preprocessor(script, defined)
     source = TokenizedSource(read.lines, read.defined)
     parsed = ParsedScript(source, read.is_kamailio)

@@ -78,6 +78,7 @@ class BinaryOperation:
 
 
 Expression = Literal | Variable | Call | UnaryOperation | BinaryOperation
+OMITTED: Final = Literal(TEXT, '""')  # an argument that is left out, as in `f(, x)`
 
 
 @dataclass(slots=True)
@@ -487,11 +488,11 @@ class ScriptParser:
 
     def _arguments(self) -> list[Expression]:
         self.consume_token("(")
-        found: list[Expression] = [Literal(TEXT, '""')] if self.current_token_is(",") else []
+        found: list[Expression] = [OMITTED] if self.current_token_is(",") else []
         while not self.current_token_is(")"):
             if self.current_token_is(","):
                 if self.peek().text in (",", ")"):  # omitted argument
-                    found.append(Literal(TEXT, '""'))
+                    found.append(OMITTED)
                 self.consume_token()
                 continue
             found.append(self._parse_expression())

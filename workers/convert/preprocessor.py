@@ -60,7 +60,7 @@ class SubstdefRule(NamedTuple):
 
     def apply(self, line: str) -> str:
         """Return `line` with the substitution applied to its strings, variables and names."""
-        pieces = _TEXT_OR_VARIABLE.split(line) if self.pattern.search(line) else [line]
+        pieces = _TEXT_OR_VARIABLE.split(line)
         for at, piece in enumerate(pieces):
             if at % 2:
                 pieces[at] = self.pattern.sub(self._expand, piece, self.count)
@@ -97,7 +97,7 @@ class Preprocessor:
         self.remarks: list[PreprocessorNote] = []
         self.all_lines: list[SourceLine] = []
         self.conditions: list[tuple[str, bool]] = []
-        self.substitutions: list[SubstdefRule] = []
+        self.substitutions: list[tuple[str, SubstdefRule]] = []  # with text that any match has
         self.names = set(defined)
         self.is_opensips = False
         self.replaced: set[str] = set()  # names already substituted in all lines
@@ -152,8 +152,9 @@ class Preprocessor:
         return False
 
     def _substituted(self, text: str) -> str:
-        for each in self.substitutions:
-            text = each.apply(text)
+        for needle, rule in self.substitutions:
+            if needle in text:
+                text = rule.apply(text)
         return text
 
     def _add_line(self, line: SourceLine) -> None:
@@ -285,7 +286,9 @@ class Preprocessor:
             pattern = re.compile(old, re.IGNORECASE if "i" in flags else 0)
         except re.error:
             pattern = re.compile(re.escape(old))
-        self.substitutions.append(SubstdefRule(pattern, new, int("g" not in flags), definition))
+        needle = old if _WORD.fullmatch(old) and "i" not in flags else ""
+        rule = SubstdefRule(pattern, new, int("g" not in flags), definition)
+        self.substitutions.append((needle, rule))
 
 
 def _without_comments(text: str) -> str:

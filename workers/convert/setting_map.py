@@ -133,7 +133,7 @@ SETTINGS: Final = """
 routing.py | policy
     usrloc.nat_bflag dialog.dlg_flag dialog.timeout_avp tm.fr_inv_timer_avp tm.fr_timer_avp
     dispatcher.hash_pvar dispatcher.flags dispatcher.use_default dispatcher.force_dst
-    registrar.append_branches rr.append_fromtag topoh.mask_callid topoh.so topos.so
+    registrar.append_branches topoh.mask_callid topoh.so topos.so
     topology_hiding.th_callid_prefix mid_registrar.mode mid_registrar.insertion_mode
     permissions.peer_tag_avp pv.varset pv.shvset regex.pcre_caseless regex.pcre_multiline
     regex.pcre_dotall regex.pcre_extended http_client.connection_timeout http_client.query_result
@@ -175,7 +175,7 @@ sipherd adds no Server or User-Agent header | nothing
     server_header user_agent_header server_signature
 changes only text that peers treat as opaque, or an internal key | nothing
     rr.enable_full_lr dialog.rr_param auth.secret tm.auto_inv_100_reason nat*.*_from uac.rr_*_param
-    uac.restore_passwd topoh.* topology_hiding.th_*
+    rr.append_fromtag uac.restore_passwd topoh.* topology_hiding.th_*
 a phone's connection stays open while it is registered | nothing
     tcp_connection_lifetime registrar.tcp_persistent_flag tcp_keep* websocket.keepalive_*
 sipherd pings each contact behind NAT with OPTIONS | nothing

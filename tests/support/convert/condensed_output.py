@@ -9,7 +9,7 @@ from pathlib import Path
 from textwrap import wrap
 
 from tests.support.convert.conversion import REFUSAL, convert_text
-from workers.convert.policy import HELPERS
+from workers.convert.runtime_source import HELPERS
 
 USUAL = (  # boilerplate present in every conversion
     *('[listen]\nudp = ["127.0.0.1:5060"]\n\n', '[routing]\nscript = "routing.py"\n\n'),
@@ -46,10 +46,14 @@ def said(folder: Path, title: str, lines: str, width: int = WIDTH) -> str:
     settings = made.files["sipherd.toml"].partition("\n\n")[2] + "\n"
     policy = made.files["routing.py"]
     compile(policy, "routing.py", "exec")
-    policy = policy[re.search(r"^(?:[A-Z]\w* = |async def on_request)", policy, re.M).start() :]
+    policy = policy[policy.index("import sipherd\n") + 15 :]
+    policy = re.sub(
+        r"(?m)^(?:IS_\w+ = \w+|RELAY_OPTIONS = \{\}|@sipherd.on_every_request)\n", "", policy
+    )
     for text in (*USUAL, REFUSAL, *HELPERS.values()):
         settings, policy = settings.replace(text, ""), policy.replace(text.strip("\n"), "")
     policy = re.sub(r'async def on_request.*\n    """The main route."""\n', "", policy)
+    policy = re.sub(r": sipherd\.Re\w+|(?<=\)) -> None", "", policy)
     sections = (section_of(each, width) for each in settings.split("\n\n") if each.strip())
     rows = [*sections, *folded(statements(policy), width)]
     return "\n".join([*out, *rows])

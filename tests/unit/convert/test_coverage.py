@@ -1,0 +1,55 @@
+"""Whatever the converter claims to translate must be implemented, and compared with Kamailio."""
+
+from __future__ import annotations
+
+import gzip
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.support.convert.oracle.cases import load_cases, load_exemptions
+from workers.convert.mappings import FUNCTION_MAP
+from workers.convert.setting_converters import CONVERTERS
+from workers.convert.setting_map import SETTING_MAP, SETTINGS
+from workers.convert.value_functions import VALUE_FUNCTIONS
+
+MANUALS = sorted(Path("/usr/share/doc/kamailio/modules").glob("README.*"))
+CORE_FUNCTIONS = """add_local_rport
+force_rport force_send_socket force_tcp_alias forward isflagset log
+prefix resetflag revert_uri rewritehost rewritehostport rewriteport rewriteuri rewriteuser selval
+set_forward_close set_forward_no_connect set_reply_close set_reply_no_connect setflag sethost
+sethostport setport seturi setuser strempty strip strip_tail strlen"""
+
+
+def kamailio_functions() -> set[str]:
+    """Return the core functions and those that have a heading in a module's manual."""
+    texts = (
+        gzip.decompress(f.read_bytes()) if f.suffix == ".gz" else f.read_bytes() for f in MANUALS
+    )
+    found = (
+        name
+        for text in texts
+        for name in re.findall(rb"(?m)^\d+\.\d+\.\s+(\w+) ?\((?!int|str|bool)", text)
+    )
+    return {*CORE_FUNCTIONS.split(), *(name.decode() for name in found)}
+
+
+@pytest.mark.skipif(not MANUALS, reason="needs Kamailio's module manuals")
+def test_every_translated_kamailio_function_has_a_case_or_a_reason():
+    modes = {name: word.conversion_mode for name, word in FUNCTION_MAP.items()}
+    translated = {name for name, mode in modes.items() if mode not in ("missing", "remark")}
+    played = [
+        each for each in load_cases() if each.program == "kamailio" and "reported" not in each.marks
+    ]
+    called = set(re.findall(r"(\w+)\s*\(", "".join(each.body for each in played)))
+    needed = (translated | VALUE_FUNCTIONS.keys()) & kamailio_functions()
+    assert len(needed) > 100
+    assert " ".join(sorted(needed - called - load_exemptions().keys())) == ""
+
+
+def test_every_setting_has_one_row_and_a_known_mode():
+    names = [name for line in SETTINGS.split("\n") if line.startswith(" ") for name in line.split()]
+    assert [name for name in set(names) if names.count(name) > 1] == []
+    modes = {word.conversion_mode for word in SETTING_MAP.values()}
+    assert modes == {*CONVERTERS, "nothing", "missing"}
