@@ -13,7 +13,8 @@ from workers.convert.runtime_source import HELPERS
 
 USUAL = (  # boilerplate present in every conversion
     *('[listen]\nudp = ["127.0.0.1:5060"]\n\n', '[routing]\nscript = "routing.py"\n\n'),
-    '[registrar]\nshort_expires = "raise"                # same as the original server\n\n',
+    '[registrar]\nshort_expires = "raise"                # same as the original server\n'
+    "expires_jitter = 0.0                   # same as the original server\n\n",
 )
 WIDTH = 140
 QUOTED = re.compile(r"""(['"])(?:[^\\]|\\.)*?\1""")

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import redirect_stderr
 from io import StringIO
-from itertools import count
+from itertools import accumulate, count
 from pathlib import Path
 from random import Random
 
@@ -46,6 +46,7 @@ BEFORE_RELAY = (
     *('t_on_failure("F1");', 't_on_failure("F2");', 't_on_branch("B1");', 't_on_branch("B2");'),
     *('t_on_reply("P1");', 'append_branch("sip:M@192.0.2.54");', "revert_uri();"),
 )
+RESET = '$var(a) = 0; $var(s) = "s0";'
 RELAY = "t_relay(); exit;"
 ACTIONS = {
     "request": (*ANYWHERE, *ON_REQUESTS, *BEFORE_RELAY, 'append_to_reply("X-M: <V>\\r\\n");'),
@@ -149,7 +150,7 @@ class ScriptGenerator:
         for name in ("R1", "R2"):
             routes += [f"route[{name}] {{", *self.block("request", 2, returns), "return 1; }"]
             self.callable.append(name)
-        out += ['$var(a) = 0; $var(s) = "s0";', *self.block("request", 2, ENDS["request"])]
+        out += [RESET, *self.block("request", 2, ENDS["request"])]
         out += [*(self.fill(BEFORE_RELAY) for _ in range(2)), RELAY]
         for title, kind in (
             *(("failure_route[F1]", "failure"), ("failure_route[F2]", "failure")),
@@ -157,7 +158,7 @@ class ScriptGenerator:
             ("onreply_route[P1]", "reply"),
         ):
             # $var belongs to the process, so these routes cannot rely on its earlier value.
-            body = ['$var(a) = 0; $var(s) = "s0";', *self.block(kind, 1, ENDS[kind])]
+            body = [RESET, *self.block(kind, 1, ENDS[kind])]
             body = [
                 each.replace(
                     't_on_failure("F2");',
@@ -205,52 +206,41 @@ def compare_scripts(
     return results
 
 
-def _removable(lines: list[str]) -> Iterator[set[int]]:
-    """Yield the indexes of each request, statement or block that can be left out."""
+def _removable(lines: list[str]) -> Iterator[range | tuple[int, ...]]:
+    """Yield the indexes of each request, route body, block or statement that can be left out."""
     for at, line in enumerate(lines):
         if line.startswith(("> INVITE", "> MESSAGE")):
-            yield set(range(at, at + 4))
-        elif line.endswith("{") and line.startswith(("if", "switch")):
-            depth, end = 1, at
-            while depth:
-                end += 1
-                depth += lines[end].count("{") - lines[end].count("}")
-            yield set(range(at, end + 1))
+            yield range(at, at + 4)
+        elif line.endswith("{") and not line.startswith("}"):
+            depths = accumulate(each.count("{") - each.count("}") for each in lines[at:])
+            end = at + next(n for n, depth in enumerate(depths) if not depth)
+            if "route[" in line:
+                yield range(at + 1 + (lines[at + 1] == RESET), end)
+                continue
+            yield range(at, end + 1)
             if line.startswith("if") and "} else {" not in lines[at:end]:
-                yield {at, end}
-        elif (
-            line[0] not in "<>}"
-            and line.count("{") == line.count("}")
-            and not line.startswith(("case", "default", "$var(a) = 0; "))
-        ):
-            yield {at}
+                yield at, end
+        elif line != RESET and not line.startswith((*"<>}", "case", "default")):
+            yield (at,) if line.count("{") == line.count("}") else ()
 
 
 def reduce_script(lines: list[str], program: str, folder: Path) -> tuple[list[str], list[str]]:
-    """Return a shorter script that still differs, and its differences."""
+    """Return a shorter script that still differs, and its differences. Large parts go first."""
+    parts = sorted(map(set, _removable(lines)), key=len, reverse=True)
+    gone: set[int] = set()
 
-    def without(gone: set[int]) -> list[str]:
-        return [each for at, each in enumerate(lines) if at not in gone]
+    def run(*removals: set[int]) -> list[tuple[str, list[str]]]:
+        scripts = [[x for at, x in enumerate(lines) if at not in each] for each in removals]
+        return compare_scripts(scripts, program, folder)
 
-    while True:
-        parts = list(_removable(lines))
-        results = compare_scripts([without(each) for each in parts], program, folder)
-        harmless = [
-            each for each, (verdict, _) in zip(parts, results, strict=True) if verdict == "differs"
-        ]
-        unions = [without(set().union(*harmless[: n + 1])) for n in range(len(harmless))]
-        results = compare_scripts([lines, *unions], program, folder)
-        best, details = min(
-            (
-                (each, found)
-                for each, (verdict, found) in zip([lines, *unions], results, strict=True)
-                if verdict == "differs"
-            ),
-            key=lambda each: len(each[0]),
-        )
-        if len(best) == len(lines):
-            return best, details
-        lines = best
+    while parts := [each for each in parts if each - gone]:
+        batch, parts = parts[:8], parts[8:]
+        results = zip(batch, run(*(gone | each for each in batch)), strict=True)
+        harmless = [each for each, (verdict, _) in results if verdict == "differs"]
+        if harmless[1:] and run(gone.union(*harmless))[0][0] != "differs":
+            harmless, parts = harmless[:1], harmless[1:] + parts
+        gone = gone.union(*harmless)
+    return [each for at, each in enumerate(lines) if at not in gone], run(gone)[0][1]
 
 
 def main() -> None:
