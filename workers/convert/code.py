@@ -54,7 +54,7 @@ _EQUALS: Final = re.compile(rf"(.+)(?<! not) (?:==|in) ({_VALUE}|\({_VALUE}(?:, 
 _ONE_METHOD: Final = re.compile(r"request\.method (?:==|in) ")
 _SIDE_EFFECTS: Final = re.compile(
     r"await |:=|missing\(|add_to_entry\(|delete_avp\("
-    r"|(?<![.\w])(?!(?:accounting_user|applied|x?avps?|credential|dialog_\w+|var"
+    r"|(?<![.\w])(?!(?:accounting_user|applied|x?avps?|credential|gateway_field|dialog_\w+|var"
     r"|destination_uri|is_myself|is_nat_contact|is_first_hop|redirect_contacts)\()\w+\(request\b(?!\.)"
     r"|\.(?:rate_limit|(?:join|leave)_profile|create_dialog|pop|increment|setdefault|remove|ban"
     r"|save|fix_route|keep_codecs|remove_codecs|remove_routes)\("

@@ -154,7 +154,8 @@ def _compare_operands(
     if not is_kamailio(scope) or _keyword(scope, value.left):
         sign = sign if sign in _SIGNS else "=="
         if isinstance(constant, int) and left.kind in (STR, OPTIONAL):
-            return report_mixed_types(scope, value)
+            note_mixed_types(scope, value)  # the test is then false, also for `!=`
+            return negate_expression(build_null_test(left)) if value.operator == "!=" else FALSE
         return _compare_as_opensips(sign, left, right)
     if sign == "eq":
         return _build("==", as_str(left), as_str(right))
@@ -170,7 +171,9 @@ def translate_number(scope: TranslationScope, value: Expression) -> PythonExpres
     """Translate an expression where Kamailio needs an integer, so that `+` adds even strings."""
     if not is_kamailio(scope):
         code = scope.translate_as_value(value)
-        return report_mixed_types(scope, value) if code.kind in (STR, OPTIONAL) else as_int(code)
+        if code.kind in (STR, OPTIONAL):
+            note_mixed_types(scope, value)
+        return as_int(code)
     if not isinstance(value, BinaryOperation) or value.operator != "+":
         return as_int(scope.translate_as_value(value))
     first: Expression = value
@@ -182,10 +185,10 @@ def translate_number(scope: TranslationScope, value: Expression) -> PythonExpres
     return PythonExpression(f"{left.as_operand(ADDED)} + {right.as_operand(ADDED)}", INT, ADDED)
 
 
-def report_mixed_types(scope: TranslationScope, value: Expression) -> PythonExpression:
+def note_mixed_types(scope: TranslationScope, value: Expression) -> None:
     """Report an OpenSIPS expression that fails at run time, and so never had an effect."""
     why = "OpenSIPS logs an error here, because it does not convert a string to a number"
-    return scope.report_unsupported(format_expression(value), why, SAFETY)
+    scope.add_report_note(f"{format_expression(value)}: {why}", SAFETY)
 
 
 def build_null_test(code: PythonExpression) -> PythonExpression:

@@ -39,7 +39,7 @@ from workers.convert.comparisons import (
     VALUE_OPERATORS,
     build_integer_comparison,
     build_null_test,
-    report_mixed_types,
+    note_mixed_types,
     translate_comparison,
     translate_number,
 )
@@ -186,7 +186,7 @@ def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExp
     right = as_int(right) if right.kind == BOOL else right
     if left.kind in (STR, OPTIONAL, NONE):
         if constant_number(right) is not None and not is_kamailio(scope) and left.kind != NONE:
-            return report_mixed_types(scope, value)
+            note_mixed_types(scope, value)
         return concatenate([left, right])
     kind = ANY if is_unsupported(left) else MIXED
     return PythonExpression(f"plus({left.text}, {right.text})", kind)

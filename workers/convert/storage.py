@@ -32,7 +32,7 @@ from workers.convert.code import (
     with_default,
 )
 from workers.convert.mappings import CALLS
-from workers.convert.scope import TranslationScope
+from workers.convert.scope import DEFAULT_REPLY_ROUTE, REPLY, TranslationScope
 from workers.convert.variables import (
     PROCESS_VARIABLE_CLASSES,
     ParsedVariable,
@@ -54,7 +54,16 @@ _MEMBERS: Final = {
     ANY: {STR, INT, NONE},
 }
 _XAVP: Final = re.compile(r"\w+(?:\[([^\]]+)\])?(?:=>(\w+)(?:\[0\])?)?")
-_HONOURED_PARAMETERS: Final = ("auth.password_spec", "auth_db.load_credentials")
+_HONOURED_PARAMETERS: Final = ("auth.username_spec", "auth.password_spec", "load_credentials")
+_SHARED_WITH: Final = "the modparam that names"  # a prefix of keys in `scope.constants`
+# What the variable that a module parameter names says about the selected gateway.
+_GATEWAY_FIELDS: Final = {
+    "modparam dispatcher.attrs_avp": "attrs",
+    "modparam drouting.gw_attrs_avp": "attrs",
+    "modparam drouting.gw_id_avp": "name",
+    "_dsdst_=>attrs": "attrs",
+    "_dsdst_=>uri": "uri",
+}
 # Facts about an AVP, which are collected like the value types of a variable.
 _INDEXED, _POPPED, _REPEATED = "indexed", "popped", "repeated"
 
@@ -75,26 +84,24 @@ def sql_result_key(name: str) -> str:
 
 def initial_parameter_value(scope: TranslationScope, setting: str, name: str) -> PythonExpression:
     """Return the value that a modparam such as `pv.varset` gives a variable; 0 without one."""
-    found = re.search(rf"(?m)^{re.escape(name)}=([is]):(.*)", module_parameter(scope, setting))
-    if not found:
-        return ZERO
-    return str_literal(found[2]) if found[1] == "s" else as_int(str_literal(found[2]))
+    for line in module_parameter(scope, setting).splitlines():
+        if line.startswith(f"{name}="):
+            kind, _, value = line.partition("=")[2].partition(":")
+            return as_int(str_literal(value)) if kind.lower() == "i" else str_literal(value)
+    return ZERO
 
 
 def parameter_naming(scope: TranslationScope, named: ParsedVariable) -> str:
     """Return the "modparam MODULE.NAME" that shares a variable with a module, or ""."""
-    name = script_variable_name(named)
-    key = f"parameter naming ${named.base}({name})"
-    if key not in scope.constants:
-        spelled = re.compile(rf"\${named.base}\((?:[si]:)?{re.escape(name)}[)\[=]")
-        found = (
-            setting
-            for setting, value in scope.constants.items()
-            if setting.startswith("modparam ") and not setting.endswith(_HONOURED_PARAMETERS)
-            if spelled.search(value) or (named.base in setting.partition(".")[2] and value == name)
-        )
-        scope.constants[key] = next(found, "")
-    return scope.constants[key]
+    if _SHARED_WITH not in scope.constants:
+        scope.constants[_SHARED_WITH] = ""
+        for setting, value in list(scope.constants.items()):
+            if not setting.startswith("modparam ") or setting.endswith(_HONOURED_PARAMETERS):
+                continue
+            found = re.findall(r"\$\(?(\w+)\((?:[si]:)?([\w.-]+)", value)
+            found += [(each, value) for each in re.findall("x?avp", setting.partition(".")[2])]
+            scope.constants |= {f"{_SHARED_WITH} {base} {name}": setting for base, name in found}
+    return scope.constants.get(f"{_SHARED_WITH} {named.base} {script_variable_name(named)}", "")
 
 
 def _known_types(scope: TranslationScope, name: str) -> set[str]:
@@ -145,6 +152,9 @@ def read_script_variable(
     name, setting = resolved_variable_name(scope, named), parameter_naming(scope, named)
     if setting in scope.readers:
         return scope.readers[setting](scope, named)
+    field = _GATEWAY_FIELDS.get(setting) or _GATEWAY_FIELDS.get(named.argument.replace("[0]", ""))
+    if field and named.subscript in ("", "0"):
+        return PythonExpression(f'gateway_field(request, "{field}")', OPTIONAL)
     scope.get_variable_usage(name).reading_routes.add(scope.function.name)
     initial = NOTHING
     if named.base in ("var", "vz") and is_kamailio(scope):
@@ -153,6 +163,8 @@ def read_script_variable(
         if setting:
             return scope.report_unsupported(text, f"only {setting} sets it", CALLS)
         scope.add_report_note(f"{text}: no converted statement sets it", CALLS)
+    if named.base in ("avp", "xavp") and _hides_avps(scope, name):
+        scope.add_report_note(f"{text}: the original hides the request's AVPs in this route", CALLS)
     if named.base == "avp" and (named.subscript not in ("", "0") or _is_stack(scope, name)):
         return _read_stack(scope, named, name)
     if named.subscript not in ("", "0"):
@@ -163,6 +175,16 @@ def read_script_variable(
     if named.base == "json" and (path := named.argument[len(script_variable_name(named)) :]):
         return PythonExpression(f"item({build_json_field(scope, code, path, '/')})", ANY)
     return code
+
+
+def _hides_avps(scope: TranslationScope, name: str) -> bool:
+    """Return True in a reply route that cannot see the value which another route has set."""
+    if scope.function.context != REPLY or name in scope.function.assigned_variables:
+        return False
+    is_off = not is_kamailio(scope) and module_parameter(scope, "tm.onreply_avp_mode", "0") == "0"
+    previous = scope.previous_variables.get(name)
+    is_foreign = previous and any("reply" not in each for each in previous.writing_routes)
+    return bool(is_foreign and (is_off or scope.function.name == DEFAULT_REPLY_ROUTE))
 
 
 def _read_single_value(

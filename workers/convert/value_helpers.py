@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 __all__ = [
     "accounting_user", "add_to_entry", "applied", "avp", "avps", "cache_value", "cell", "column",
     "compare", "credential", "decode", "delete_avp", "dialog_state", "dialog_variable", "encode",
-    "equals", "escape", "field_at", "fill", "from_base64", "ha1_password", "if_null", "index_of",
-    "is_within", "item", "json_field", "matches", "name_addr", "non_null", "number_of",
-    "param_value", "params_of", "plus", "push_avp", "python_regex", "quotient", "remainder",
-    "set_dialog_variable", "set_entry", "set_var", "set_xavp", "sql_number", "substitute",
-    "substring", "text_of", "to_int", "transform", "transport_suffix", "uri_param", "uri_part",
-    "var", "worker_variables", "xavp", "xavp_rows",
+    "equals", "escape", "field_at", "fill", "from_base64", "gateway_field", "ha1_password",
+    "if_null", "index_of", "is_within", "item", "json_field", "matches", "name_addr", "non_null",
+    "number_of", "param_value", "params_of", "plus", "push_avp", "python_regex", "quotient",
+    "remainder", "set_dialog_variable", "set_entry", "set_var", "set_xavp", "sql_number",
+    "substitute", "substring", "text_of", "to_int", "transform", "transport_suffix", "uri_param",
+    "uri_part", "var", "worker_variables", "xavp", "xavp_rows",
 ]
 # fmt: on
 
@@ -167,6 +167,11 @@ def set_xavp(
         push_avp(request, name, {})
     stack = if_null(avp(request, name, index or 0), {}).setdefault(field, [])
     stack[:] = stack[1:] if value is None else [value, *stack]
+
+
+def gateway_field(request: sipherd.Request, name: str) -> str | None:
+    """Return the "uri", "name" or "attrs" of the selected gateway; null if it has none."""
+    return str(getattr(request.values.get("gateway"), name, "")) or None
 
 
 def dialog_variable(request: sipherd.Request, name: str) -> str | None:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import cache
 from typing import Final
 
+from proxy.sip.uri import escape_user
 from workers.convert.code import (
     ADDED,
     AND,
@@ -43,6 +45,7 @@ from workers.convert.variables import (
 )
 
 APPLIES_CHANGES: Final = "calls of msg_apply_changes()"
+_USER: Final = re.compile(r"(\S+uri)\.user or None")
 _BOTH: Final = f"""
 str(MESSAGE.from_uri) | {STR} | fu from from.uri
 MESSAGE.from_uri.user or None | {OPTIONAL} | fU from.user
@@ -147,9 +150,19 @@ def read_variable(scope: TranslationScope, text: str) -> PythonExpression:
     """Translate a read of a variable, including its transformations."""
     named = parse_variable(text)
     code = _read_untransformed(scope, text, named)
+    # Uri.user normalises escapes, which would defeat a script that looks for them itself.
+    if (found := _USER.fullmatch(code.text)) and _has_escapes(scope.script_text):
+        code = code._replace(text=f'uri_part(str({found[1]}), "user") or None')
     for change in named.transformations:
         code = translate_transformation(scope, text, code, change)
     return code
+
+
+@cache
+def _has_escapes(script: str) -> bool:
+    """Return True if a script contains a percent-escape that `Uri.user` would respell."""
+    escapes = re.findall(r"%[2-7][0-9a-fA-F]", script)
+    return any(escape_user(bytes.fromhex(each[1:])) != each.encode() for each in escapes)
 
 
 def _read_untransformed(

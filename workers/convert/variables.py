@@ -98,11 +98,12 @@ def _identifier(text: str, prefix: str) -> str:
     return f"{prefix}_{name}" if not name or name[0].isdigit() or name in RESERVED_NAMES else name
 
 
-def _unused_name(name: str, suffix: str, taken: set[str]) -> str:
-    name = f"{name}_{suffix}" if name in taken else name
-    while name in taken:
+def _allocate(names: dict[tuple[str, str], str], identity: tuple[str, str], name: str) -> None:
+    """Enter a Python name for a (class, name) pair, with a suffix if another pair has that name."""
+    name = f"{name}_{identity[0]}" if ("taken", name) in names else name
+    while ("taken", name) in names:
         name += "_"
-    return name
+    names[identity] = names["taken", name] = name
 
 
 def python_flag_name(text: str) -> str:
@@ -112,14 +113,15 @@ def python_flag_name(text: str) -> str:
 
 def resolve_name_collisions(text: str, routes: Iterable[str]) -> dict[tuple[str, str], str]:
     """Give each flag of a script a Python name that no route and no other flag has."""
-    names = {("route", each): each for each in routes}
+    names = {("taken", each): each for each in routes}
     for kind, flag in sorted(
         {(kind, python_flag_name(flag)) for kind, flag in _FLAG.findall(text)}
     ):
-        names[f"{kind}flag", flag] = _unused_name(flag, f"{kind}flag", {*names.values()})
+        _allocate(names, (f"{kind}flag", flag), flag)
     return names
 
 
+@cache
 def script_variable_name(named: ParsedVariable) -> str:
     """Return a variable's name in the script, without type prefix; for an XAVP, its root."""
     ends = {"xavp": r"\[|=>", "json": r"[/\[]"}.get(named.base, "$")
@@ -132,7 +134,7 @@ def resolved_variable_name(scope: TranslationScope, named: ParsedVariable) -> st
     identity = base, name.lower() if base == "avp" and is_kamailio(scope) else name
     if identity not in scope.twins:
         wanted = _identifier(f"uac_{name}" if base == "uac_req" else name, base)
-        scope.twins[identity] = _unused_name(wanted, base, {*scope.twins.values()})
+        _allocate(scope.twins, identity, wanted)
     return scope.twins[identity]
 
 

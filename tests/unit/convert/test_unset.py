@@ -15,8 +15,8 @@ from workers.policy_kit import PolicyKit
 
 TABLE = Path(__file__).parent / "unset.txt"
 HEADS = {
-    "Kamailio": 'loadmodule "kex.so"\nrequest_route {\n',
-    "OpenSIPS": 'loadmodule "proto_udp.so"\nroute {\n',
+    "Kamailio": 'loadmodule "kex.so"\nmodparam("htable", "htable", "t=>size=4")\nrequest_route {\n',
+    "OpenSIPS": 'loadmodule "proto_udp.so"\n\nroute {\n',
 }
 ELSEWHERE = 'if ($hdr(X-Use) == "never") '
 SOURCES = {  # setup code and variable; N is replaced by a unique number
@@ -66,7 +66,8 @@ def done_by(folder: Path, server: str, source: str, uses: list[str]) -> list[tup
     for number in range(len(uses)):
         headers = {"X-A": "7", "X-Use": str(number)}
         (answer,) = kit.request("MESSAGE", "sip:127.0.0.1", headers=headers)
-        found.append((answer.line.partition("(")[2].rstrip(")") or "nil", 4 * number + 4 in told))
+        text = answer.line.partition("(")[2].rstrip(")").replace("<null>", "")
+        found.append((text or "nil", 4 * number + 5 in told))
     return found
 
 
