@@ -13,6 +13,7 @@ from workers.convert.code import (
     NULLABLE,
     TRUE,
     PythonExpression,
+    as_int,
     as_str,
     negate_expression,
 )
@@ -53,6 +54,8 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
         code = scope.translate_return_code(value)
     else:
         code = scope.translate_as_value(value)
+    if is_kamailio(scope) and isinstance(value, Variable) and value.text.endswith("{uri.port})"):
+        code = as_int(code)  # a missing port prints as nothing, but is assigned as 0
     setting = parameter_naming(scope, named) if named.base in SCRIPT_VARIABLE_CLASSES else ""
     if setting in scope.assigners:
         scope.assigners[setting](scope, named, code)

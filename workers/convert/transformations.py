@@ -57,7 +57,6 @@ def _digest(name: str) -> Transformation:
 
 
 _TO_BASE64: Final = Transformation("base64.b64encode(encode({0})).decode()", STR, KEEPS_EMPTY)
-_FROM_BASE64: Final = Transformation("from_base64({0})", OPTIONAL)
 _UNESCAPE: Final = Transformation("decode(urllib.parse.unquote_to_bytes(encode({0})))")
 _URI_PARTS: Final = {
     **{f"uri.{name}": name for name in ("user", "host", "passwd", "params", "headers")},
@@ -101,7 +100,7 @@ _KAMAILIO: Final = _COMMON | {
         r're.sub(r"(?s)\A(?:<(.*)>|\((.*)\)|\[(.*)]|\{{(.*)}})\Z", r"\1\2\3\4", {0})'
     ),
     "s.encode.base64": _TO_BASE64,
-    "s.decode.base64": _FROM_BASE64,
+    "s.decode.base64": Transformation("from_base64({0})", OPTIONAL),
     "s.urlencode.param": Transformation('escape({0}, "")', STR, KEEPS_EMPTY),
     **{key: _part(f'uri_part({{0}}, "{name}")') for key, name in _URI_PARTS.items()},
     "uri.param": _part('uri_param({0}, {1}, "")', "s"),
@@ -125,7 +124,7 @@ _OPENSIPS: Final = _COMMON | {
     "s.trimr": Transformation("{0}.rstrip()"),
     "s.reverse": Transformation("{0}[::-1]", STR, KEEPS_EMPTY),
     "s.b64encode": _TO_BASE64,
-    "s.b64decode": _FROM_BASE64,
+    "s.b64decode": Transformation("from_base64({0}, needs_padding=False)", OPTIONAL),
     "rest.escape": Transformation('urllib.parse.quote(encode({0}), "")', STR, KEEPS_EMPTY),
     "rest.unescape": _UNESCAPE,
     **{key: _part(f'uri_part({{0}}, "{name}") or None') for key, name in _URI_PARTS.items()},
@@ -151,7 +150,8 @@ def translate_transformation(
     name = name.strip().lower()
     if name == "re.subst":
         rule = scope.last_assigned_literal(rest) if rest.startswith("$") else rest.strip()
-        made = build_substitution(scope, code, rule or "")
+        is_cut = "," in rest and not is_kamailio(scope)  # OpenSIPS ends the argument at a comma
+        made = None if is_cut else build_substitution(scope, code, rule or "")
         return made or scope.report_unsupported(text, f"the rule of {{{change}}} is not understood")
     table = _KAMAILIO if is_kamailio(scope) else _OPENSIPS
     row = table.get(f"{name}," if "," in rest else name) or table.get(name)

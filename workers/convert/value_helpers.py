@@ -286,10 +286,12 @@ def escape(text: str, safe: str) -> str:
     return re.sub("%..", lambda found: found[0].lower(), urllib.parse.quote(encode(text), safe))
 
 
-def from_base64(text: str) -> str | None:
+def from_base64(text: str, needs_padding: bool = True) -> str | None:
     """Decode Base64; null if it is invalid."""
     try:
-        return decode(base64.b64decode(text, validate=True))
+        return decode(
+            base64.b64decode(text if needs_padding else text + "==", validate=needs_padding)
+        )
     except ValueError:
         return None
 
@@ -321,7 +323,8 @@ def name_addr(text: str, part: str, bare: bool = False) -> str | None:
     if bare and "<" not in text:
         return (text if part == "uri" else "") if text else None
     found = re.match(
-        r'(?P<name>(?:"(?:\\.|[^"\\])*"|[^"<])*)<(?P<uri>[^>]*)>\s*;?(?P<params>[^,]*)', text
+        r'(?P<name>(?:"(?:\\.|[^"\\])*"|[^"<])*)<(?P<uri>[^>]*)>\s*;?(?P<params>(?:".*?"|[^,])*)',
+        text,
     ) or re.match(r"(?P<uri>[^;,<]+)(?:;(?P<params>[^,]*))?(?:,|$)", text)
     return (found.groupdict().get(part) or "").strip("" if bare else None) if found else None
 
@@ -329,6 +332,8 @@ def name_addr(text: str, part: str, bare: bool = False) -> str | None:
 def params_of(text: str, separator: str = ";") -> list[tuple[str, str]]:
     """Return the names and unquoted values of a parameter list."""
     mark = re.escape(separator)
+    if separator != ",":  # a comma starts the next value of a header
+        text = re.sub(r'(?s)^((?:"(?:\\.|[^"\\])*"|[^,"])*),.*', r"\1", text)
     pairs = re.findall(rf'([^={mark}]+)(?:=\s*(?:"((?:\\.|[^"\\])*)"|([^{mark}]*)))?', text)
     return [(name.strip(), quoted or token.strip()) for name, quoted, token in pairs]
 
@@ -370,6 +375,8 @@ def python_regex(pattern: str) -> str:
 
 def matches(text: str | None, pattern: str) -> bool:
     """The operator =~, which ignores case. Null and an invalid pattern never match."""
+    if text and text.endswith("\n"):  # Python's $ would also match before it
+        pattern = re.sub(r"(?<!\\)\$(?=$|[|)])", r"\\Z", pattern)
     try:
         return text is not None and re.search(pattern, text, re.I | re.S) is not None
     except re.error:

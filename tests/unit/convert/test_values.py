@@ -1,8 +1,4 @@
-"""Golden tests (values.txt): script conditions on a value and their Python, one per row.
-
-`.venv/bin/pytest tests/unit/convert/test_values.py --rewrite` regenerates the file. Review the diff
-to decide whether it is correct.
-"""
+"""Values in converted policies, where tests/e2e/kamailio_cases cannot compare them with Kamailio."""
 
 from __future__ import annotations
 
@@ -11,48 +7,205 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.convert.condensed_output import folded, statements
-from tests.support.convert.conversion import convert_text
-from tests.support.recorded import recorded, sections
+from tests.support.convert.conversion import convert_text, lint_errors
+from workers.testing.policy_kit import PolicyKit, credentials
 
-VALUES = Path(__file__).parent / "values.txt"
-GIVEN = """
-    $var(number) = $(rU{s.len});
-    $avp(text) = $rd;
-    if ($rU == "1") $avp(perhaps) = $hdr(X-P);
-    if ($rU == "2") { $var(later) = 5; $avp(count) = 7; }
+KAMAILIO = 'loadmodule "kex.so"\n%s\nrequest_route {\n%s\n}\n'
+OPENSIPS = 'loadmodule "proto_udp.so"\n%s\nroute {\n%s\n}\n'
+SUBSCRIBERS = """
+    CREATE TABLE users (username TEXT, ha1 TEXT, password TEXT);
+    INSERT INTO users VALUES ('alice', NULL, 'secret'), ('eve', NULL, 'known');
 """
-QUESTIONS = (
-    *("%s", "!%s", "%s == 5", '%s == "5"', "%s == 0", '%s == ""', '%s == "Ab"'),
-    *('%s != "Ab"', "%s == $null", "%s == $rU", "%s == $var(number)", "%s < 5"),
-    *("%s >= $var(number)", '%s =~ "^Ab"', '%s =~ "5"', "%s == $avp(perhaps)", '%s == "$rU-a"'),
-    *("%s + 1 == 5", "5 == %s", "%s == $var(later)", "%s == $avp(count)"),
-)
 
 
-def asked(folder: Path, value: str, head: str) -> list[str]:
-    """Return the Python condition generated for each test of `value`."""
-    lines = (
-        f'if ({question % value}) append_hf("A: {number}\\r\\n");'
-        for number, question in enumerate(QUESTIONS)
-    )
-    text = f"{head}route {{{GIVEN}{chr(10).join(lines)}\nt_relay();\n}}\n"
-    policy = convert_text(folder, text, "x.cfg").files["routing.py"]
-    found = ["never"] * len(QUESTIONS)
-    for row in folded(statements(policy.partition("async def on_request")[2])):
-        condition, is_asked, _ = row.strip().partition(": request.add_header(")
-        for number in re.findall(r'add_header\("A", "(\d+)"\)', row):
-            found[int(number)] = condition.removeprefix("if ") if is_asked else "always"
-    return found
+def decisions(folder: Path, frame: str, statements: str, settings: str = "") -> str:
+    """Convert a script and return the explanations of its lines to decide."""
+    made = convert_text(folder, frame % (settings, statements), "old.cfg")
+    entries = (each.entry for each in made.line_reports)
+    return "\n".join(each.explanation for each in entries if each.verdict == "to decide")
 
 
-@pytest.mark.parametrize(("value", "text"), sections(VALUES), ids=dict(sections(VALUES)))
-def test_converted_conditions_match_the_golden_file(value, text, tmp_path, request):
-    ours = asked(tmp_path, value, "")
-    kamailio = asked(tmp_path, value, 'loadmodule "kex.so"\n')
-    rows = [
-        f"{question % value}  =>  {one}{f'  |  Kamailio: {other}' * (other != one)}"
-        for question, one, other in zip(QUESTIONS, ours, kamailio, strict=True)
+def run(folder: Path, frame: str, statements: str, settings: str = "") -> PolicyKit:
+    """Load the conversion of a script, which must be complete."""
+    assert decisions(folder, frame, statements, settings) == ""
+    assert lint_errors(folder) == []
+    return PolicyKit(settings=folder / "sipherd.toml")
+
+
+def reason(kit: PolicyKit, user: str = "100", **headers: str) -> str:
+    """Send a MESSAGE and return the response's reason phrase."""
+    (response,) = kit.request("MESSAGE", f"sip:{user}@127.0.0.1", headers=headers)
+    return response.line[4:]
+
+
+def test_statements_yield_what_opensips_printed(tmp_path):
+    rows = (Path(__file__).parent / "values.txt").read_text().splitlines()[2:]
+    expected = dict(row.split(" => ") for row in rows)
+    script = ""
+    for number, line in enumerate(expected):
+        line = re.sub(r"SHOW\((.*?)\)(?= else|$)", r'send_reply(486, "[\1]");', line)
+        script += f'if ($hdr(X-Use) == "{number}") {{ {line.replace("N)", f"{number})")} exit; }}\n'
+    kit, found = run(tmp_path, OPENSIPS, script), {}
+    for number, line in enumerate(expected):
+        (response,) = kit.receive(
+            f"MESSAGE sip:100@127.0.0.1 SIP/2.0\r\nVia: SIP/2.0/UDP 127.0.0.2;branch=z9hG4bK{number}"
+            "\r\nFrom: <sip:Ab@example.com>;tag=1\r\nTo: <sip:example.com>\r\nCSeq: 5 MESSAGE\r\n"
+            f"Call-ID: {number}\r\nX-Use: {number}\r\nX-A: 5\r\nContent-Length: 0\r\n\r\n",
+            source="127.0.0.2:5060",
+        )
+        found[line] = response.line[5:-1]
+    assert found == expected
+
+
+def test_log_lines_keep_their_text_values_and_level(tmp_path):
+    script = """
+        $var(only_logged) = $rU + "!";
+        xlog("L_WARN", "call {1} from=$fU [$var(only_logged)] $hdr(X-None) $mi\\n");
+        xinfo("100$$ plain\\n"); xlog("no level"); log(1, "raw $rU\\n"); xdbg("$rU");
+        sl_send_reply("200", "OK");"""
+    kit = run(tmp_path, KAMAILIO, script)
+    reason(kit)
+    assert [
+        (level, fields.get("text", event)) for level, event, fields in kit.world.log.events
+    ] == [
+        ("warning", "call {1} from=alice [100!] <null> $mi"),
+        ("info", "100$ plain"),
+        ("error", "no level"),
+        ("info", "raw $rU"),
+        ("debug", "100"),
     ]
-    found = "\n".join(rows)
-    assert found == recorded(request, VALUES, value, text, found)
+
+
+def test_sql_values_are_bound(tmp_path):
+    script = """
+        $var(n) = 2;
+        sql_query_async("db", "insert into log values ('$hdr(X-A)', 'it\\\\'s $$', \\
+            $(hdr(X-B){sql.val}), $var(n), \\"<$rU>\\");");
+        if (does_uri_exist() || is_user_in("From", "int")) sl_send_reply("200", "known");
+        else sl_send_reply("404", "unknown");"""
+    kit = run(tmp_path, KAMAILIO, script)
+    kit.database.script(
+        "CREATE TABLE log (a, b, c, d, e); CREATE TABLE subscriber (username);"
+        "CREATE TABLE grp (username, grp); INSERT INTO subscriber VALUES ('100')"
+    )
+    assert reason(kit, **{"X-A": "'); --"}) == "known"
+    rows = kit.database.connection.execute("SELECT * FROM log").fetchall()
+    assert rows == [("'); --", "it's $", None, 2, "<100>")]
+    assert reason(kit, "200") == "unknown"
+    kit.database.script("INSERT INTO grp VALUES ('alice', 'int')")
+    assert reason(kit, "200") == "known"
+
+
+def test_unquoted_text_never_reaches_the_database(tmp_path):
+    script = 'avp_db_query("SELECT a FROM t WHERE a = $rU", "$avp(a)"); send_reply(200, "$avp(a)");'
+    kit = run(tmp_path, OPENSIPS, script)
+    kit.database.script("CREATE TABLE t (a INTEGER); INSERT INTO t VALUES (7)")
+    assert reason(kit, "7") == "7"
+    (response,) = kit.request("MESSAGE", "sip:a@127.0.0.1")
+    assert (response.line[:3], len(kit.database.asked)) == ("500", 1)
+
+
+def test_opensips_pushes_every_row_and_null_as_text(tmp_path):
+    script = """
+        $var(code) = avp_db_query("SELECT a, b FROM t WHERE a > '$rU'", "$avp(a);$avp(b)");
+        sql_query_one("SELECT max(a), max(b) FROM t", "$var(a);$var(b)");
+        send_reply(200, "$var(code)|$(avp(a)[*])|$(avp(b)[*])|$var(b)");"""
+    kit = run(tmp_path, OPENSIPS, script)
+    assert reason(kit).startswith("-1|")
+    kit.database.script("CREATE TABLE t (a INTEGER, b); INSERT INTO t VALUES (1, NULL), (2, 'x')")
+    assert reason(kit, "0") == "1|1, 2|<null>, x|x"
+    assert reason(kit, "5") == "-2|<null>|<null>|x"
+
+
+def test_http_client_gives_the_first_line_and_the_status(tmp_path):
+    script = """
+        $var(code) = http_client_query("http://192.0.2.80/$rU", "n=$fU", "$var(body)");
+        sl_send_reply("200", "$var(code)|$var(body)|");"""
+    kit = run(tmp_path, KAMAILIO, script)
+    kit.web.answers = {"http://192.0.2.80/1": (404, b"a\nb"), "http://192.0.2.80/2": (503, b"a")}
+    assert [reason(kit, each) for each in "123"] == ["404|a|", "503||", "7||"]
+    assert kit.web.asked[0] == ("http://192.0.2.80/1", b"n=alice")
+
+
+def test_rest_get_keeps_the_old_body_without_a_response(tmp_path):
+    script = """
+        $var(body) = "{}";
+        rest_get("http://192.0.2.80/$rU", $var(body), , $var(status));
+        $json(all) := $var(body);
+        send_reply(200, "$var(status)|$json(all/to[1]/host)");"""
+    kit = run(tmp_path, OPENSIPS, script)
+    kit.web.answers = {"http://192.0.2.80/1": (200, b' {"to": [0, {"host": "a"}]}\n')}
+    assert [reason(kit, each) for each in "12"] == ["200|a", "0|<null>"]
+
+
+@pytest.mark.parametrize("place", [0, 1])
+def test_second_credentials_cannot_select_another_password(tmp_path, place):
+    script = """
+        sql_query("db", "SELECT password FROM users WHERE username = '$au'", "found");
+        if (!pv_auth_check("$fd", "$dbr(found=>[0,0])", "0", "1")) {
+            auth_challenge("$fd", "0"); exit;
+        }
+        sl_send_reply("200", "$au");"""
+    kit, uri = run(tmp_path, KAMAILIO, script), "sip:100@127.0.0.1"
+    kit.database.script(SUBSCRIBERS)
+    assert kit.request("MESSAGE", uri, password="secret")[0].line == "200 alice"
+    forged = credentials(kit.request("MESSAGE", uri)[0].message, "MESSAGE", uri, "alice", "known")
+    lines = [forged.partition(": ")[2]]
+    lines.insert(place, 'Digest username="eve", realm="other", nonce="1", uri="x", response="1"')
+    headers = dict(zip(("Proxy-Authorization", "proxy-authorization"), lines, strict=True))
+    assert kit.request("MESSAGE", uri, headers=headers)[0].line[:3] in ("403", "407")
+
+
+def test_user_without_a_hash_cannot_authenticate(tmp_path):
+    script = """
+        if (!auth_check("$fd", "users", "1")) { auth_challenge("$fd", "0"); exit; }
+        sl_send_reply("200", "OK");"""
+    kit = run(tmp_path, KAMAILIO, script)
+    kit.database.script(SUBSCRIBERS)
+    for guess in ("0x", "0xNone", "secret"):
+        sent = kit.request("MESSAGE", "sip:100@127.0.0.1", password=guess)
+        assert sent[0].line[:3] in ("403", "407")
+
+
+@pytest.mark.parametrize(
+    ("frame", "statement", "explanation"),
+    [
+        (KAMAILIO, "$var(a) = $nosuch;", "unknown variable"),
+        (KAMAILIO, "$var(a) = $fU(x);", "unknown variable"),
+        (KAMAILIO, "$var(a) = $(fU[1]);", "an index"),
+        (KAMAILIO, "$var(a) = $(fU{s.index,a});", "unsupported transformation"),
+        (KAMAILIO, "$var(a) = $(fU{s.substr,1});", "unsupported transformation"),
+        (KAMAILIO, "$var(a) = $(fU{re.subst,/a/b/x});", "not understood"),
+        (KAMAILIO, "$avp($fU) = 1;", "constant name"),
+        (KAMAILIO, "$var(a) = $avp(never);", "no converted statement sets it"),
+        (KAMAILIO, "$avp(a) = 1; $var(a) = $(avp(a)[-1]);", "negative"),
+        (KAMAILIO, "$var(a) = $sht(undefined=>a);", "no modparam defines it"),
+        (KAMAILIO, "$si = 1;", "cannot be assigned"),
+        (KAMAILIO, 'if ($rU =~ "\\d") exit;', "the letter d"),
+        (KAMAILIO, 'if (is_method("BYE") == -1) exit;', "only 1 or 0"),
+        (KAMAILIO, 'sql_query("db", "SELECT a FROM $fU", "r");', "SQL syntax"),
+        (KAMAILIO, 'sql_query("db", "SELECT now() - interval \'1 day\'", "r");', "SQL syntax"),
+        (KAMAILIO, 'sql_query("db", "SELECT a FROM t -- note", "r");', "must not contain"),
+        (KAMAILIO, 'sql_query("db", "SELECT * FROM a JOIN b", "r");', "list the columns"),
+        (KAMAILIO, 'http_client_query("http://a", "b", "X: 1", "$var(a)");', "custom HTTP"),
+        (KAMAILIO, 'is_numeric("$rU", "x");', "unsupported arguments"),
+        (OPENSIPS, "if ($hdr(Expires) == 0) exit;", "does not convert a string"),
+        (OPENSIPS, "$var(a) = $(fU{re.subst,/a,/b/});", "not understood"),
+        (OPENSIPS, 'avp_db_query("SELECT 1", "$avp(a)", 1);', "[storage]"),
+        (OPENSIPS, 'cache_store("redis", "a", "b");', "external cache"),
+    ],
+)
+def test_what_has_no_faithful_translation_is_reported(tmp_path, frame, statement, explanation):
+    assert explanation in decisions(tmp_path, frame, statement)
+
+
+def test_avp_that_a_module_reads_is_reported(tmp_path):
+    setting = 'modparam("registrar", "attr_avp", "$avp(attr)")'
+    assert "registrar.attr_avp is not" in decisions(tmp_path, OPENSIPS, "$avp(attr) = 1;", setting)
+
+
+@pytest.mark.parametrize(("mode", "is_reported"), [(0, True), (1, False)])
+def test_avp_in_a_reply_route_needs_onreply_avp_mode(tmp_path, mode, is_reported):
+    script = '$avp(a) = 1; t_on_reply("r"); t_relay(); }\nonreply_route[r] { $var(a) = $avp(a);'
+    found = decisions(tmp_path, OPENSIPS, script, f'modparam("tm", "onreply_avp_mode", {mode})')
+    assert ("hides the request's AVPs" in found) == is_reported
