@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from itertools import combinations
 from typing import Final, NamedTuple
 
 from workers.convert.code import (
@@ -23,6 +24,7 @@ from workers.convert.code import (
     split_outside_brackets,
     without_none,
 )
+from workers.convert.mappings import CALLS
 from workers.convert.scope import TranslationScope
 from workers.convert.value_helpers import python_regex
 from workers.convert.variables import (
@@ -137,6 +139,8 @@ _OPENSIPS: Final = _COMMON | {
     },
     "nameaddr.param": _part('param_value(name_addr({0}, "params") or "", {1}) or None', "s"),
 }
+_ALTERNATIVES: Final = re.compile(r"[^()]*\|[^()]*")
+_TO_THE_END: Final = re.compile(r"(?:\$|\.[*+]\)*)$")
 _ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t"}
 
 
@@ -223,12 +227,11 @@ def build_substitution(
     found = re.fullmatch(r"(?s)(.)((?:\\.|(?!\1).)*)\1((?:\\[^u]|(?!\1)[^\\])*)\1([gis]*)", rule)
     if not found:
         return None
-    # Of a final group, POSIX takes the longest alternative, and Python the first.
-    pattern = re.sub(
-        r"(?<=\()(?:[\w|]|\\\+)+(?=\)\??$)",
-        lambda group: "|".join(sorted(group[0].split("|"), key=len, reverse=True)),
-        python_regex(found[2]),
-    )
+    pattern = python_regex(found[2])
+    for group in _ALTERNATIVES.findall(pattern) if not _TO_THE_END.search(pattern) else ():
+        if any(b.startswith(a) for a, b in combinations(group.split("|"), 2)):
+            why = "POSIX takes the longest match, Python the first alternative: reorder them"
+            scope.add_report_note(f"{group}: {why}", CALLS)
     flags = "i" * ("i" in found[4]) + ("s" if "s" in found[4] else "m")
     parts, template = [], ""
     for part in split_format_string(re.sub(r"\\(.)", _protect_dollar, found[3])):

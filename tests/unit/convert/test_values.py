@@ -1,4 +1,4 @@
-"""Values in converted policies, where tests/e2e/kamailio_cases cannot compare them with Kamailio."""
+"""Converted values, where tests/e2e/kamailio_cases cannot compare them with Kamailio."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from tests.support.convert.conversion import convert_text, lint_errors
 from workers.testing.policy_kit import PolicyKit, credentials
 
-KAMAILIO = 'loadmodule "kex.so"\n%s\nrequest_route {\n%s\n}\n'
+KAMAILIO = 'alias=example.com\nloadmodule "kex.so"\n%s\nrequest_route {\n%s\n}\n'
 OPENSIPS = 'loadmodule "proto_udp.so"\n%s\nroute {\n%s\n}\n'
 SUBSCRIBERS = """
     CREATE TABLE users (username TEXT, ha1 TEXT, password TEXT);
@@ -48,7 +48,7 @@ def test_statements_yield_what_opensips_printed(tmp_path):
     kit, found = run(tmp_path, OPENSIPS, script), {}
     for number, line in enumerate(expected):
         (response,) = kit.receive(
-            f"MESSAGE sip:100@127.0.0.1 SIP/2.0\r\nVia: SIP/2.0/UDP 127.0.0.2;branch=z9hG4bK{number}"
+            f"MESSAGE sip:100@127.0.0.1 SIP/2.0\r\nVia: SIP/2.0/UDP 127.0.0.2;branch={number}"
             "\r\nFrom: <sip:Ab@example.com>;tag=1\r\nTo: <sip:example.com>\r\nCSeq: 5 MESSAGE\r\n"
             f"Call-ID: {number}\r\nX-Use: {number}\r\nX-A: 5\r\nContent-Length: 0\r\n\r\n",
             source="127.0.0.2:5060",
@@ -176,6 +176,7 @@ def test_user_without_a_hash_cannot_authenticate(tmp_path):
         (KAMAILIO, "$var(a) = $(fU{s.index,a});", "unsupported transformation"),
         (KAMAILIO, "$var(a) = $(fU{s.substr,1});", "unsupported transformation"),
         (KAMAILIO, "$var(a) = $(fU{re.subst,/a/b/x});", "not understood"),
+        (KAMAILIO, "$var(a) = $(fU{re.subst,/(0|00)[1-9]*/b/});", "longest"),
         (KAMAILIO, "$avp($fU) = 1;", "constant name"),
         (KAMAILIO, "$var(a) = $avp(never);", "no converted statement sets it"),
         (KAMAILIO, "$avp(a) = 1; $var(a) = $(avp(a)[-1]);", "negative"),
