@@ -151,7 +151,7 @@ def test_second_credentials_cannot_select_another_password(tmp_path, place):
     assert kit.request("MESSAGE", uri, password="secret")[0].line == "200 alice"
     forged = credentials(kit.request("MESSAGE", uri)[0].message, "MESSAGE", uri, "alice", "known")
     lines = [forged.partition(": ")[2]]
-    lines.insert(place, 'Digest username="eve", realm="other", nonce="1", uri="x", response="1"')
+    lines.insert(place, lines[0].replace("alice", "eve").replace("example.com", "other"))
     headers = dict(zip(("Proxy-Authorization", "proxy-authorization"), lines, strict=True))
     assert kit.request("MESSAGE", uri, headers=headers)[0].line[:3] in ("403", "407")
 
