@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import os
 import shutil
+import sqlite3
+import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from tests.support.convert.oracle.cases import Case
+from tests.support.convert.oracle.original import fill_database, is_installed
 from workers.convert import comparison
 from workers.convert.command import run
 from workers.convert.scenarios import Scenario
+from workers.convert.stage import run_isolated
 
 SCRIPT = Path("/etc/kamailio/kamailio.cfg")
 PASSWORDS = ("WITH_MYSQL", "WITH_AUTH", "WITH_IPAUTH", "WITH_ALIASDB", "WITH_NAT")
@@ -54,3 +60,27 @@ request_route {{
     assert "DIFFERS  to 2" in said
     assert "-  x-worker: " in said
     assert not (tmp_path / "new").exists()
+
+
+@pytest.mark.skipif(not is_installed("kamailio"), reason="needs kamailio-sqlite-modules")
+def test_converted_default_script_works_on_kamailios_database(tmp_path):
+    file, settings = tmp_path / "kamailio.db", tmp_path / "sipherd.toml"
+    with closing(sqlite3.connect(file)) as database:
+        fill_database(database, Case("users"))
+        before = list(database.iterdump())
+    run(SCRIPT, tmp_path, [*PASSWORDS, "WITH_USRLOCDB", "WITH_ACCDB", f'DBURL="sqlite://{file}"'])
+    text = settings.read_text()
+    settings.write_text(f'node.runtime_dir = "var"\n{text}')
+    scenarios = [
+        Scenario("", "REGISTER", "sip:127.0.0.1", "bob"),
+        Scenario("", "INVITE", "sip:bob@127.0.0.1"),
+        Scenario("", "REGISTER", "sip:127.0.0.1", password="wrong"),
+    ]
+    plan = comparison.ComparisonPlan(("127.0.0.1", 5060), "127.0.0.1", [], scenarios)
+    command = [sys.executable, "-m", "workers", "run", "-c", str(settings)]
+    played = run_isolated(comparison._play, command, tmp_path / "log", plan, timeout_s=120)
+    last = [steps[-1][1][-1].data[:11] for steps in played]
+    assert last == [b"SIP/2.0 200", b"SIP/2.0 200", b"SIP/2.0 401"]
+    assert played[1][-1][0] == "200 to BYE from 10.77.0.2"
+    with closing(sqlite3.connect(file)) as database:
+        assert set(before) <= set(database.iterdump())

@@ -36,7 +36,7 @@ _TEXT_OR_COMMENT: Final = re.compile(
 _TEXT_OR_VARIABLE: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*'|\$\w*\([^()]*\))""")
 _WORD: Final = re.compile(r"\w+")
 _TEMPLATE: Final = re.compile(r"\{%.*?%\}|<%.*?%>")
-_PLACEHOLDER: Final = re.compile(r"\{\{\{?\s*(.*?)\s*\}?\}\}|\$\{(\w+)[^}]*\}|@@(\w+)@@")
+_PLACEHOLDER: Final = re.compile(r"\{\{\{?([^{}]*)\}?\}\}|\$\{(\w+)[^}]*\}|@@(\w+)@@")
 
 
 # Modules that identify each server. In OpenSIPS, `#!ifdef` is only a comment.

@@ -45,7 +45,9 @@ def add_required_settings(
             made.set_setting(f"[{section}] enabled", True)
     for name in dict.fromkeys(re.findall(r'\.count\("([^"]+)"', policy)):
         made.append_to_list_setting("metrics", "counters", name)
-    if made.sections.get("dialog", {}).keys() & {"cdr_file", "cdr_tables", "enabled"}:
+    if made.get_setting("dialog", "cdr_tables"):
+        made.set_setting("[dialog] cdr_file", "calls.jsonl", "the tables are filled from it")
+    if made.get_setting("dialog", "cdr_file"):
         made.set_setting("[dialog] enabled", True)
     for name, value in re.findall(r"\.(?:join|leave)_profile\(\"([\w.-]+)\"(, )?", policy):
         key = "profiles" if value else "profiles_no_value"

@@ -104,7 +104,7 @@ class ScenarioPlayer:
         self.scenario, self.number, self.cseq = scenario, self.number + 1, 0
         self.flow = Flow(scenario.transport, (PHONES[scenario.caller], PORT), self.network.server)
         self.queue: deque[tuple[str, Flow, bytes]] = deque()
-        self.branches: dict[bytes, Captured] = {}  # the forwarded requests, by Via branch
+        self.branches: dict[bytes, Captured | None] = {}  # by Via branch; None once it is final
         self.answer: tuple[Captured, Message] | None = None  # the first INVITE to get 2xx, and that
         self.in_dialog: list[str] = []
         self.is_pending = True
@@ -170,12 +170,13 @@ class ScenarioPlayer:
         """Respond as the peer that received a request."""
         if request.method == "CANCEL" or (request.to_tag and request.method != "ACK"):
             self._respond(captured, 200)
-            if request.method == "CANCEL" and request.branch in self.branches:
-                self._respond(self.branches[request.branch], 487)
+            if request.method == "CANCEL" and (invite := self.branches.get(request.branch)):
+                self._respond(invite, 487)
         elif request.method != "ACK":
             planned = self.scenario.responses
             words = planned[min(len(self.branches), len(planned) - 1)].split()
-            self.branches[request.branch] = captured
+            is_final = any(word.isdigit() and int(word) >= 200 for word in words)
+            self.branches[request.branch] = None if is_final else captured
             for word in words:
                 if word == "CANCEL":
                     self.queue.append((word, self.flow, build_cancel(self.request)))

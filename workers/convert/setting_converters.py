@@ -105,7 +105,8 @@ def _listener(made: SettingsBuilder, kind: str, host: str, port: str, value: str
         address += f"={outside[1]}:{outside[2] if (outside[2] or '').isdigit() else port}"
     elif outside:
         made.record_verdict(DECIDE, f"advertise an address of {host}'s family, not {outside[1]}")
-        _domain(made, find_setting("alias", ""), "alias", outside[1])
+        if not _is_address(outside[1]):
+            _domain(made, find_setting("alias", ""), "alias", outside[1])
     made.append_to_list_setting("listen", kind, address)
 
 
@@ -233,7 +234,10 @@ def _profiles(made: SettingsBuilder, word: NameMapping, name: str, value: str) -
         made.record_verdict(DECIDE, f"{name}: configure [cluster] to share profiles")
     others[:] = [each for each in others if each not in names]
     for each in filter(None, names):
-        made.append_to_list_setting("dialog", key, each, name)
+        if re.fullmatch(r"[\w.-]{1,31}", each, re.ASCII):
+            made.append_to_list_setting("dialog", key, each, name)
+        else:
+            made.record_verdict(DECIDE, f"{each} is not a valid profile name")
 
 
 def _media_relays(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:

@@ -282,7 +282,7 @@ _PATTERNS: Final = [name for name in SETTING_MAP if "*" in name or "?" in name]
 
 def find_setting(name: str, value: str) -> NameMapping:
     """Return the table's entry for a setting with a value, or an entry that reports it."""
-    for key in (f"{name}={value.rpartition(']')[2]}", name):  # OpenSIPS' TLS has `[domain]value`
+    for key in (f"{name}={value}", name):
         if key in SETTING_MAP:
             return SETTING_MAP[key]
     for pattern in _PATTERNS:

@@ -105,7 +105,7 @@ class SettingsBuilder:
         )
 
     def _convert_setting(self, name: str, value: str) -> None:
-        word = find_setting(name, value)
+        word = find_setting(name, as_flag(value.rpartition("]")[2]))  # tls_mgm has `[domain]value`
         text, mode = word.sipherd_equivalent, word.conversion_mode
         if mode == "nothing":
             self.record_verdict(NOTHING_TO_DO, text)

@@ -31,14 +31,14 @@ from workers.convert.settings import format_toml
 
 def test_summary_is_printed_and_file_modes_follow_the_script(tmp_path, capsys):
     script = tmp_path / "opensips.cfg"
-    script.write_text('route {\n\tif ($avp(x) == "1") exit;\n\tt_relay();\n}\n')
+    script.write_text("route {\n\tif (moon()) exit;\n\tt_relay();\n}\n")
     script.chmod(0o640)
     folder = tmp_path / "new" / "conf"
     assert command.run(script, folder, []) == 0
     assert (
         capsys.readouterr().out
         == f"""\
-4 lines: 3 carried over, 0 nothing to do, 1 to decide.
+The conversion is NOT complete: 1 line to decide.
 Changed: initial requests with a preloaded Route are rejected. The original did not check.
 Set this server's address in [listen] of sipherd.toml: the script names none, and phones cannot \
 reach 127.0.0.1.
@@ -74,13 +74,13 @@ def test_command_line_defines_may_have_values(tmp_path):
     head = 'alias=a.example\n#!substdef "!PLACE!10.0.0.1!g"\n#!define NAME "c"\n'
     (tmp_path / "x.cfg").write_text(head + text)
     command.run(tmp_path / "x.cfg", tmp_path / "new", ["PLACE=10.0.0.2", "NAME='a=b'"])
-    assert 'change_uri(host="10.0.0.2", user="a=b"' in (tmp_path / "new/routing.py").read_text()
+    assert "10.0.0.2:5060 INVITE sip:a=b@10.0.0.2" in (tmp_path / "new/test_routing.py").read_text()
     assert "@a.example" in (tmp_path / "new/test_routing.py").read_text()
 
 
 def test_a_value_from_the_command_line_keeps_its_bytes(tmp_path):
     made = convert_text(tmp_path, ROUTE.format("$rU = NAME + $fU;\nt_relay();"), NAME='"\udcf6"')
-    assert 'user=b"\\xf6%b" %' in body(made)
+    assert 'user="\\udcf6" +' in body(made)
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ def test_oversized_script_is_rejected(tmp_path):
 
 def test_recursive_include_is_reported(tmp_path):
     made = convert_text(tmp_path, 'include_file "x.cfg"\n' + ROUTE.format("t_relay();"), "x.cfg")
-    (decision,) = [each for each in made.line_reports if each.entry.verdict == "to decide"]
+    decision = next(each for each in made.line_reports if each.entry.verdict == "to decide")
     assert decision.entry.explanation == "x.cfg includes itself, or too many files"
     assert body(made).strip() == "request.relay()"
 
@@ -159,50 +159,66 @@ def test_quoted_text_and_side_effects_are_not_simplified():
     )
     other, same = compared('request.method != "BYE"'), compared('request.method in ("BYE", "INFO")')
     assert logical_and(other, same).text == f"{other.text} and {same.text}"
-    assert eval(regex_literal("a\\")) == b"a\\"
+    assert eval(regex_literal("a\\")) == "a\\"
 
 
-def test_the_report_names_the_file_and_the_lines_of_each_verdict(tmp_path):
+def test_report_quotes_dropped_lines_and_masks_secrets(tmp_path):
     (tmp_path / "a").mkdir()
     (tmp_path / "a/more.cfg").write_text("include(`part.m4')dnl\nstrip(3);\ndnl\nstrip(4);\n")
     (tmp_path / "a/part.m4").write_text("strip(1);\ndnl\nstrip(2);\n")
     text = """\
-modparam("tls_mgm", "require_cert", "0")
+modparam("auth", "secret", "hunter2")
+modparam("moon", "db_url", "mysql://u:hunter2@10.0.0.1/a")
 route {
-    $var(r) = www_authorize("", "subscriber");
-    if (!proxy_authorize("", "subscriber"))
-        xlog("wrong");
-    if ($rU == "1") {
-        www_challenge("", "auth");
-    }
     include_file "a/more.cfg"
     t_relay();
 }
 """
     report = convert_text(tmp_path, text, "x.cfg").files["convert.txt"]
     assert (
-        report[report.index("Carried over") :]
+        report[report.index("For you") :]
         == """\
-Carried over:
+For you to decide: routing and message content
 
-  x.cfg:2  routing.py, route[]
-  x.cfg:3  authorize() sends the rejection
-  x.cfg:4  processing ends here
-  x.cfg:5-6  routing.py, route[]
-  x.cfg:7  processing ends here
-  x.cfg:8  routing.py, route[]
-  a/part.m4:1-3  routing.py, route[]
-  a/more.cfg:2-4  routing.py, route[]
-  x.cfg:10-11  routing.py, route[]
+  x.cfg:2  moon.db_url: not converted: check what it does in the old server
+      modparam("moon", "db_url", "mysql://u:***@10.0.0.1/a")
 
 Nothing to do:
 
-  x.cfg:1  disabled in the original
-  x.cfg:9  included a/more.cfg
+  changes only text that peers treat as opaque, or an internal key
+      x.cfg:1  modparam("auth", "secret", "***")
+  included a/more.cfg
+      x.cfg:4  include_file "a/more.cfg"
 
-15 lines: 13 carried over, 2 nothing to do, 0 to decide. Another 0 are blank or comments.
+Carried over:
+
+  x.cfg:3  routing.py, route[]
+  a/part.m4:1-3  routing.py, route[]
+  a/more.cfg:2-4  routing.py, route[]
+  x.cfg:5-6  routing.py, route[]
 """
     )
+
+
+@pytest.mark.parametrize(
+    ("head", "summary"),
+    [
+        ("", "is complete: no line needs a decision"),
+        ("dns_try_ipv6=yes", "is complete, except for minor differences on 1 line"),
+        ("dns_try_ipv6=yes\nmoon=1", "is NOT complete: 2 lines to decide"),
+        ("listen=tls:10.0.0.1", "is NOT complete"),
+    ],
+)
+def test_summary_says_whether_the_result_is_complete(tmp_path, head, summary):
+    made = convert_text(tmp_path, f"{head}\n{ROUTE.format('t_relay();')}")
+    assert made.files["convert.txt"].startswith(f"The conversion {summary}.\n")
+
+
+def test_long_else_if_chain_is_converted_and_deeper_nesting_is_rejected(tmp_path):
+    chain = "".join(f'if ($rU == "{n}") strip({n}); else ' for n in range(400))
+    assert "is complete" in convert_text(tmp_path, ROUTE.format(f"{chain} exit;")).summary
+    with pytest.raises(SipherdError, match="nested too deeply"):
+        convert_text(tmp_path, ROUTE.format("{" * 30_000))
 
 
 def test_long_string_is_wrapped_at_spaces_or_at_the_line_limit(tmp_path):
@@ -233,14 +249,9 @@ def test_code_that_fits_on_one_line_is_not_wrapped(length):
     assert length > 90 or writer.out[-1] in (noted, noted.removesuffix("  # note"))
 
 
-@pytest.mark.parametrize("text", ["ö".encode() * 40, b"a" + "ö".encode() * 40, b"'\")" * 30])
+@pytest.mark.parametrize("text", ["ö" * 140, "a" + "\udcf6" * 40, "'\")" * 30])
 def test_long_call_is_wrapped_without_changing_its_value(text):
-    lines = wrap_statement(
-        f"max({quote_python_string(text)}, b'')"
-        if b")" in text
-        else f"bytes({quote_python_string(text)})",
-        0,
-    )
+    lines = wrap_statement(f"max({quote_python_string(text)}, '')", 0)
     assert len(lines) > 2
     assert eval("\n".join(lines)) == text
 
@@ -267,9 +278,9 @@ def test_policy_layout_satisfies_linters(tmp_path):
     main = f'if ($Ts > 1 && $rU =~ "^a+$") $ru = $fu; xlog("json"); route({long});'
     more = f"route[{long}] {{ if ($sp == 1) exit; $rU = $(fU{{s.md5}}); t_relay(); }}"
     text = convert_text(tmp_path, ROUTE.format(main) + more).files["routing.py"]
-    assert f"def {long.lower()}(\n    request: Request,\n" in text
-    assert "\nimport hashlib\nimport re\nimport time\n\nfrom proxy" in text
-    assert "import parse_uri, uri_with\n" in text
+    assert f"def {long.lower()}(\n    request: sipherd.Request" in text
+    assert "\nimport hashlib\nimport re\nimport time\n" in text
+    assert "from proxy" not in text
 
 
 def test_wrapped_call_is_still_awaited(tmp_path):
@@ -298,7 +309,6 @@ def test_generated_tests_have_a_dummy_gateway_for_each_set(tmp_path):
     lines = 'if ($rU == "100") ds_select_domain(2, 4); else ds_select_domain(1, 4);\nt_relay();'
     made = convert_text(tmp_path, ROUTE.format(lines))
     text = generated_tests.generate_policy_tests(tmp_path, made.domain, made.files["routing.py"])
-    assert "keep_uri" not in text
     assert '"192.0.2.50:5060 INVITE sip:bob@192.0.2.50"' in text
     assert '"192.0.2.51:5060 INVITE sip:100@192.0.2.51"' in text
 

@@ -19,12 +19,13 @@ from tests.support.convert.condensed_output import USUAL, WIDTH, folded, section
 from tests.support.convert.conversion import REFUSAL, convert_text, lint_errors
 from tests.support.recorded import recorded, sections
 from workers.convert.conversion import NO_ADDRESS, NOTE_UNSUPPORTED, ROUTE_REFUSED
-from workers.convert.policy import HELPERS
+from workers.convert.runtime_source import HELPERS
 
 FILES = Path(__file__).parent / "files.txt"
 MAIN = re.compile(r"\b(?:request_)?route *\{")
 PLAIN = re.compile(
-    r'async def on_request.*\n    """The main route."""\n(?:    request.relay\(\)$)?', re.MULTILINE
+    r"(?m)^(?:IS_\w+ = \w+|RELAY_OPTIONS = \{\}|@sipherd.on_every_request)\n|: sipherd\.Re\w+"
+    r'|async def on_request.*\n    """The main route."""\n(?:    request.relay\(\)$)?'
 )
 
 
@@ -41,7 +42,7 @@ def shown(folder: Path, title: str, files: str) -> str:
     assert "\n[tls]" in settings or lint_errors(folder) == []  # these certificates are empty files
     if "report" not in title:
         report = re.split("Carried over:|Nothing to do:", report)[0]
-        report = re.sub("For you to decide.*", "", report)
+        report = re.sub("For you to decide.*|The conversion is.*|\n      .*", "", report)
     policy = re.sub(r"(?m)^(?:from|import) .*", "", made.files["routing.py"].split('"""', 2)[2])
     for usual in (*USUAL, REFUSAL, NO_ADDRESS, NOTE_UNSUPPORTED, ROUTE_REFUSED, *HELPERS.values()):
         report, settings, policy = (each.replace(usual, "") for each in (report, settings, policy))

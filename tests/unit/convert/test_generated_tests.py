@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.convert.conversion import ROUTE, convert_text
 from workers.convert import generated_tests
 
@@ -20,7 +22,13 @@ def test_generated_tests_register_a_phone_and_mark_open_decisions(tmp_path, caps
     lines = 'if (!lookup("location")) moon(); t_relay();'
     policy = convert_text(tmp_path, ROUTE.format(lines), "old-one.cfg").files["routing.py"]
     text = generated_tests.generate_policy_tests(tmp_path, "127.0.0.1", policy)
-    tests = dict(each.split("() -> None:", 1) for each in text.split("def test_")[1:])
-    assert "192.0.2.2:5060 INVITE" in tests["a_call_to_a_phone"]
-    assert "# old-one.cfg:2 is not converted" in tests["a_call_to_nobody"]
+    _, _, registered, unknown, *_ = text.split("\n\n\n")[3:]
+    assert "192.0.2.2:5060 INVITE" in registered
+    assert unknown.startswith('@pytest.mark.xfail(reason="old-one.cfg:2 is not converted')
+    assert " 500 Server" not in text
     assert capsys.readouterr().err == ""
+    namespace = {"__file__": str(tmp_path / "test_routing.py")}
+    exec(text, namespace)
+    namespace["test_call_to_a_registered_user"]()
+    with pytest.raises(AssertionError):
+        namespace["test_call_to_an_unknown_user"]()

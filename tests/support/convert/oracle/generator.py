@@ -66,7 +66,7 @@ OWN_CONDITIONS = {
     "branch": CONDITIONS,
     "reply": ('status == "180"', "$rs == 200", 'status =~ "18."', "isflagset(N)"),
 }
-RESPONSES = ("180 200", "486", "503", "180 404", "183 200", "603")
+RESPONSES = ("180 200", "486", "503", "180 404", "183 200", "603", "180")
 OPENSIPS_SYNTAX = {
     r"\$null": "NULL",
     r"\bmethod ==": "$rm ==",

@@ -1,0 +1,94 @@
+"""Core settings, modules and module parameters: each is converted, explained or reported."""
+
+from __future__ import annotations
+
+import tomllib
+from functools import reduce
+
+import pytest
+
+from tests.support.convert.conversion import convert_text, lint_errors
+from tests.support.convert.oracle.converted import list_decisions
+from workers.convert.setting_map import SETTING_MAP
+from workers.settings.file import load_config
+
+KAMAILIO, MAIN = "#!KAMAILIO\n", "\nroute { t_relay(); }\n"
+DISPATCH = '\nroute { if (ds_select_dst("1", "4")) t_relay(); }\n'
+
+
+def modparam(name: str, value: object) -> str:
+    return 'modparam("{}", "{}", {})\n'.format(*name.split("."), f'"{value}"')
+
+
+@pytest.mark.parametrize(
+    ("head", "setting", "value"),
+    [
+        (KAMAILIO + "listen=10.0.0.1:5070", "listen.tcp", ["10.0.0.1:5070"]),
+        (KAMAILIO + "disable_tcp=yes\nlisten=10.0.0.1", "listen", {"udp": ["10.0.0.1:5060"]}),
+        (KAMAILIO + 'loadmodule "tm.so"', "routing.answer_seconds", 120),
+        (KAMAILIO + modparam("tm.fr_inv_timer", 500), "routing.answer_seconds", 1),
+        (modparam("tm.fr_inv_timeout", 500), "routing.answer_seconds", 500),
+        ('loadmodule "auth.so"', "auth.algorithms", ["MD5"]),
+        ('loadmodule "auth_db.so"', "auth.use_domain", False),
+        ('loadmodule "registrar.so"', "registrar.max_contacts", 32),
+        (modparam("acc.db_flag", 1), "dialog.cdr_tables", True),
+        (modparam("acc.db_extra", "a=$dlg_var(b)"), "dialog.cdr_variables", ["b"]),
+        (
+            modparam("rtpengine.rtpengine_sock", "2 == udp:10.0.0.1:2223=3"),
+            "media.rtpengine",
+            ["2 == 10.0.0.1:2223=3"],
+        ),
+    ],
+)
+def test_setting_is_converted(tmp_path, head, setting, value):
+    made = convert_text(tmp_path, head + MAIN)
+    settings = tomllib.loads(made.files["sipherd.toml"])
+    assert reduce(dict.__getitem__, setting.split("."), settings) == value
+    assert list_decisions(made) == lint_errors(tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("head", "said"),
+    [
+        ("moon=0", "moon: not converted"),
+        ('loadmodule "moon.so"', "moon.so: not converted"),
+        ('loadmodule "websocket.so"', "[listen] ws and wss"),
+        ("listen=sctp:10.0.0.1", "sctp is not a supported transport"),
+        ("listen=udp:10.0.0.1:PORT", "PORT is not a port"),
+        ("listen=udp:10.0.0.1 as sip.example.com", "not sip.example.com"),
+        ("children=2*4", "2*4 is not a number"),
+        (modparam("tm.disable_6xx_block", 1), "tm.disable_6xx_block"),
+        (modparam("usrloc.matching_mode", 3), "usrloc.matching_mode"),
+        (modparam("usrloc.use_domain", 1) + 'loadmodule "auth_db.so"', "differ in use_domain"),
+        (modparam("dispatcher.flags_col", "state"), "cannot use state"),
+        (modparam("acc.db_extra", "a=$si"), "a=$si is not written"),
+        (modparam("rtpengine.rtpengine_sock", "unix:/run/a"), "unix:/run/a"),
+        (modparam("htable.htable", "a=>dbtable=b"), "load a from its database table"),
+        (modparam("lcr.tag_avp", "$avp(t)") + 'route[A] { xlog("$avp(t)"); }', "$avp(t)"),
+        ("#!defenv HOST", "-A HOST="),
+        ('alias="{{ host }}"', "-A host="),
+        ("event_route[core:worker-one-init] { exit; }", "is not converted"),
+        ("route { exit; }", "route[] is not converted"),
+    ],
+)
+def test_setting_is_reported(tmp_path, head, said):
+    assert said in "\n".join(list_decisions(convert_text(tmp_path, head + MAIN)))
+
+
+@pytest.mark.parametrize("value", ["0", "1", "-1", "9" * 30, "", "x", "\x7f\udcff ${", "a=>b"])
+def test_no_value_of_any_setting_gives_invalid_settings(tmp_path, value):
+    names = {name.partition("=")[0] for name in SETTING_MAP if not name.endswith(".so")}
+    lines = [modparam(n, value) if "." in n else f'{n}="{value}"\n' for n in sorted(names)]
+    convert_text(tmp_path, "".join([*lines, MAIN]).encode("utf-8", "surrogateescape"))
+    assert load_config(tmp_path / "sipherd.toml").listen.udp
+
+
+@pytest.mark.parametrize("content", ["", "# none yet\n", None])
+def test_empty_or_missing_dispatcher_list_is_reported_and_needs_no_database(tmp_path, content):
+    if content is not None:
+        (tmp_path / "dispatcher.list").write_text(content)
+    made = convert_text(tmp_path, KAMAILIO + 'loadmodule "dispatcher.so"' + DISPATCH)
+    settings = tomllib.loads(made.files["sipherd.toml"])
+    assert "the gateway sets are empty" in list_decisions(made)[0]
+    assert (list(settings["gateways"]), settings.get("storage")) == (["dispatcher-1"], None)
+    assert lint_errors(tmp_path) == []
