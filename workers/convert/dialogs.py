@@ -19,7 +19,6 @@ from workers.convert.code import (
     COMPARED,
     FALSE,
     INT,
-    NEGATED,
     OR,
     TRUE,
     PythonExpression,
@@ -167,15 +166,12 @@ def _create_dialog(scope: TranslationScope, flags: str) -> PythonExpression:
         return scope.skip("only an initial INVITE creates a dialog")
     if scope.modparam("dialog.send_bye") == "1":
         flags += "B"
-    is_new_call = logical_and(
-        build_method_test(scope, {"INVITE"}), build_initial_request_test(scope)
+    is_other = logical_or(
+        negate_expression(build_method_test(scope, {"INVITE"})),
+        negate_expression(build_initial_request_test(scope)),
     )
-    code = PythonExpression(f"request.create_dialog({flags and quote_python_string(flags)})", BOOL)
-    if is_new_call == TRUE:
-        return code
-    return PythonExpression(
-        f"{negate_expression(is_new_call).as_operand(NEGATED)} or {code.text}", BOOL, OR
-    )
+    text = f"request.create_dialog({flags and quote_python_string(flags)})"
+    return logical_or(is_other, PythonExpression(text, BOOL))
 
 
 def _convert_create_dialog(scope: TranslationScope, call: Call) -> PythonExpression:

@@ -112,7 +112,11 @@ def default_relay_options(scope: TranslationScope) -> dict[str, float]:
 def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
     """Set the next hop, as for `forward("10.0.0.1", 5060)`; False if the form is unknown."""
     given = [argument_text(scope, call, at) for at in range(len(call.arguments))]
-    if len(given) == 2 and re.fullmatch(r"[1-9]\d+|\$.+", given[1]) and KAMAILIO in scope.constants:
+    if (
+        len(given) == 2
+        and re.fullmatch(r"[1-9]\d+|\$.+", given[1])
+        and not _RELAY_FLAGS.fullmatch(given[0])
+    ):
         given = [":".join(given)]
     given = [each for each in given if not _RELAY_FLAGS.fullmatch(each)]
     transport = call.name.partition("t_relay_to_")[2]

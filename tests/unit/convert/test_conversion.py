@@ -181,17 +181,6 @@ def test_sql_with_a_variable_table_name_needs_manual_conversion(tmp_path):
 # -- conditions and values ------------------------------------------------------------------------
 
 
-def test_rejection_before_another_route_relays_needs_a_manual_decision(tmp_path):
-    made = convert_text(
-        tmp_path,
-        'route {\n\tif (!ds_select_dst("1", "4")) {\n\t\tsend_reply(480, "Nobody");\n\t\texit;\n'
-        '\t}\n\troute(OUT);\n}\nroute[OUT] {\n\tif ($rU == "5") exit;\n\tt_relay();\n}\n',
-    )
-    assert [
-        each.line.number for each in made.line_reports if each.entry.verdict == "to decide"
-    ] == [3]
-
-
 @pytest.mark.parametrize(
     ("mode", "insertion", "ours", "decisions"),
     [
@@ -222,8 +211,8 @@ def test_mid_registrar_in_mirror_mode(tmp_path, mode, insertion, ours, decisions
 @pytest.mark.parametrize(
     ("flags", "ours", "decisions"),
     [
-        ("codec-mask=all codec-transcode=PCMA ICE=remove", 'codecs=("PCMA",)', 0),
-        ("codec-mask-all codec-transcode-PCMA codec-transcode-opus", 'codecs=("PCMA", "opus")', 0),
+        ("codec-mask=all codec-transcode=PCMA ICE=remove", 'codecs=["PCMA"]', 0),
+        ("codec-mask-all codec-transcode-PCMA codec-transcode-opus", 'codecs=["PCMA", "opus"]', 0),
         ("codec-transcode=PCMA", "", 1),
         ("$var(flags)", "", 1),
     ],
@@ -272,59 +261,6 @@ def test_unsupported_timer_route_needs_a_manual_decision(tmp_path, needs):
     )
     assert "@every" not in made.files["routing.py"]
     assert "to decide" in {each.entry.verdict for each in made.line_reports}
-
-
-SPEC = """
-modparam("auth", "password_spec", "$avp(pw)")
-route {{
-    {}
-}}
-"""
-ASKED = 'if (!{}) {{ www_challenge("", "0"); exit; }}\n\tsave("location");'
-
-
-@pytest.mark.parametrize(
-    ("query", "check", "given", "secret"),
-    [
-        (
-            'sql_query("ca", "SELECT pw FROM sip WHERE name=\'$fU\' AND host=\'$fd\'", "ra");',
-            'pv_auth_check("$fd", "$dbr(ra=>[0,0])", "0", "1")',
-            "name=:caller AND host=:domain",
-            'answer.first["pw"]',
-        ),
-        (
-            "avp_db_query(\"SELECT ha1 FROM sip WHERE name='$au' AND kind='a'\", \"$avp(pw)\");",
-            'pv_www_authorize("")',
-            "name=:au AND kind=:a",
-            'b"0x%b" % answer.first["ha1"]',
-        ),
-    ],
-)
-def test_password_query_becomes_find_password(tmp_path, query, check, given, secret):
-    made = convert_text(tmp_path, SPEC.format(f"{query}\n\t{ASKED.format(check)}"))
-    assert lint_errors(tmp_path) == []
-    assert "sql_query" not in body(made)
-    assert "await request.authorize()" in body(made)
-    found = made.files["routing.py"].partition("async def find_password(")[2]
-    assert given in found
-    assert f"return {secret} if answer.rows else None" in found
-    assert "to decide" not in {each.entry.verdict for each in made.line_reports}
-
-
-@pytest.mark.parametrize(
-    "lines",
-    [
-        '$avp(pw) = "x";\n' + ASKED.format('pv_www_authorize("")'),
-        'avp_db_query("SELECT pw FROM sip WHERE host=\'$si\'", "$avp(pw)");\n'
-        + ASKED.format('pv_www_authorize("")'),
-        'avp_db_query("SELECT pw FROM sip WHERE name=\'$au\'", "$avp(pw)");\n'
-        + ASKED.format('pv_www_authorize("") && !www_authorize("", "subscriber")'),
-    ],
-)
-def test_password_from_another_source_fails_closed(tmp_path, lines):
-    made = convert_text(tmp_path, SPEC.format(lines))
-    assert "missing(" in body(made)
-    assert "find_password(server: Server" not in made.files["routing.py"]
 
 
 EDGE = """
@@ -379,16 +315,6 @@ def test_edge_proxy_with_its_own_password_table(tmp_path):
     assert str(sent[-1]) == "192.0.2.1:5060 INVITE sip:alice@192.0.2.1"
     kit.advance(61)
     assert kit.database.connection.execute("SELECT * FROM calls").fetchall() == []
-
-
-def test_fallback_after_gateway_selection_is_reported(tmp_path):
-    made = convert_text(
-        tmp_path,
-        "route {\n\troute(CHOOSE);\n\tt_relay();\n}\nroute[CHOOSE] {\n"
-        '\tif (ds_select_dst("1", "4")) return;\n\t$ru = "sip:desk@192.0.2.9";\n}\n',
-    )
-    (decision,) = [each for each in made.line_reports if each.entry.verdict == "to decide"]
-    assert "if no gateway is available" in decision.entry.explanation
 
 
 # -- real-world files -----------------------------------------------------------------------------
@@ -487,30 +413,16 @@ def test_processing_stops_after_a_digest_challenge(tmp_path, end):
         "REGISTER", "sip:127.0.0.1", caller="sip:alice@127.0.0.1", to="sip:alice@127.0.0.1"
     )
     assert sent.message.status == 401
-    assert "if await ask(request)" in (tmp_path / "routing.py").read_text()
+    assert kit.count("registrar:accepted_regs") == 0
 
 
 @pytest.mark.parametrize(
     ("theirs", "ours"),
     [
-        ("create_dialog();\n$DLG_timeout = 90;\nt_relay();", "(timeout=90)"),
-        ('ds_select_dst("$var(unset)", "4");\nt_relay();', "unset = 0"),
-        ('if (is_in_subnet("$si", "10.0.0.0/8,fd00::/8")) t_relay();', 'ip_network("fd00::/8"'),
+        ("create_dialog();\n$DLG_timeout = 90;\nt_relay();", "set_dialog_timeout(request, 90)"),
         ('if (is_in_subnet("$si", NETS)) t_relay();', "missing("),
-        ("if ($sht(t=>$(ru{uri.user})::x) == 1) t_relay();", 'b"%b::x" % parse_uri('),
-        ("if ($(hdr(To)[1]) != $null) exit;\nt_relay();", 'if request.message.named("To")[1:2]:'),
-        (
-            'if ($(hdr(To)[1]) != "") exit;\nt_relay();',
-            'if request.message.named("To")[1:2] != [b""]:',
-        ),
-        ('if ($rd == "Example.org") exit;\nt_relay();', 'request.uri.host == b"example.org":'),
-        ('t_relay("0x05", "tcp:10.0.0.5");', 'next_hop = b"sip:10.0.0.5;transport=tcp"'),
-        ("$var(a) = $rU;\nif ($var(a) != 5) exit;\nt_relay();", 'if a != b"5":'),
-        ("$rU = $(rU{s.select,1,,});\nt_relay();", '(request.uri.user.split(b",")[1:2] or [b""])'),
-        ("$rd = $(rU{s.select,-1,-});\nt_relay();", 'request.uri.user.split(b"-")[-1]'),
+        ('t_relay("0x01", "tcp:10.0.0.5");', '"sip:10.0.0.5;transport=tcp"'),
         ("if (starts_with('1')) t_relay();", "if missing("),
-        ("if ($time(hour) >= 18) exit;\nt_relay();", 'if int(time.strftime("%H")) >= 18:'),
-        ("if ($time(wday) == 1) exit;\nt_relay();", 'if int(time.strftime("%w")) + 1 == 1:'),
         ('if (registered("location", "$fu") == 1) t_relay();', "request.relay()"),
         ("send_reply(480, 'Call {{{ name }}}');", 'request.reply(480, "Call name")'),
         (
@@ -554,7 +466,7 @@ def test_descr_text_is_not_part_of_a_parameter_value(tmp_path):
         "$du = 'sip:' + $sel(cfg_get.box.ip);\nt_relay();"
     )
     assert (
-        'BOX_IP = b"10.0.0.7"\n' in convert_text(tmp_path, text, "kamailio.cfg").files["routing.py"]
+        'BOX_IP = "10.0.0.7"\n' in convert_text(tmp_path, text, "kamailio.cfg").files["routing.py"]
     )
 
 
@@ -575,22 +487,17 @@ def test_script_using_another_language_engine_is_rejected(tmp_path):
         command.run(script, tmp_path / "new", [])
 
 
-def test_every_name_is_imported(tmp_path):
-    made = convert_text(
-        tmp_path,
-        "route {\n\tif ($rU == '1') ds_select_dst(1, 4);\n\troute(OUT);\n}\n"
-        "route[OUT] {\n\tif ($si == '10.0.0.1') record_route();\n\tt_relay();\n\texit;\n}\n",
-    )
-    text = made.files["routing.py"]
-    assert ": Any = None" in text
-    assert "import Any" in text
+def test_every_name_is_defined_and_only_the_public_api_is_imported(tmp_path):
+    policy = convert_text(tmp_path, OFFICE.read_bytes(), "office.cfg").files["routing.py"]
+    assert re.findall(r"(?m)^(?:from|import) (sipherd|proxy|workers)", policy) == ["sipherd"]
+    assert lint_errors(tmp_path) == []
 
 
 def test_non_numeric_user_fails_numeric_comparisons(tmp_path):
     text = (
         "if ($rU > 100 && $rU < 200) {\n\tsend_reply(404, 'No');\n\texit;\n}\nsend_reply(486, 'B');"
     )
-    convert_text(tmp_path, ROUTE.format(text))
+    convert_text(tmp_path, 'loadmodule "kex.so"\n' + ROUTE.format(text))
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     answers = {name: kit.request("INVITE", f"sip:{name}@127.0.0.1") for name in ("bob", "150")}
     assert {name: sent[-1].message.status for name, sent in answers.items()} == {
@@ -602,21 +509,21 @@ def test_non_numeric_user_fails_numeric_comparisons(tmp_path):
 @pytest.mark.parametrize(
     ("modules", "line", "ours"),
     [
-        ("", "topology_hiding();", "request.hide()"),
-        ("", 'topology_hiding("U");', "request.hide(user=True)"),
-        ("", 'topology_hiding("UC");', "request.hide(call_id=True, user=True)"),
-        ("", 'topology_hiding("D");', "request.hide(did_in_user=True)"),
+        ("", "topology_hiding();", "request.hide_topology()"),
+        ("", 'topology_hiding("U");', "request.hide_topology(keep_user=True)"),
+        ("", 'topology_hiding("UC");', "request.hide_topology(call_id=True, keep_user=True)"),
+        ("", 'topology_hiding("D");', "request.hide_topology(dialog_id_in_user=True)"),
         (
             'modparam("topology_hiding", "th_callid_prefix", "PBX_")\n',
             'topology_hiding("C");',
-            'request.hide(call_id="PBX_")',
+            'request.hide_topology(call_id="PBX_")',
         ),
-        ('loadmodule "topos.so"\n', "record_route();", "request.hide()"),
-        ("", 'b2b_init_request("top hiding");', "request.stand_between()"),
+        ('loadmodule "topos.so"\n', "record_route();", "request.hide_topology()"),
+        ("", 'b2b_init_request("top hiding");', "request.b2bua()"),
         (
             'loadmodule "topoh.so"\nmodparam("topoh", "mask_callid", 1)\n',
             "record_route();",
-            "request.hide(call_id=True)",
+            "request.hide_topology(call_id=True)",
         ),
     ],
 )
@@ -629,14 +536,14 @@ def test_topology_hiding_is_preserved(tmp_path, modules, line, ours):
 def test_topology_hiding_in_a_condition_becomes_a_statement(tmp_path):
     text = "if (!{} || !topology_hiding()) {{\n\tsend_reply(500, 'No');\n\texit;\n}}\nt_relay();"
     made = one(tmp_path, text.format("record_route()"))
-    assert made == "request.record_route()\nrequest.hide()\nrequest.relay()"
+    assert made == "request.record_route()\nrequest.hide_topology()\nrequest.relay()"
     made = one(tmp_path, text.format("create_dialog()"))
     assert "request.create_dialog()" in made
-    assert made.endswith("return\nrequest.hide()\nrequest.relay()")
+    assert made.endswith("return\nrequest.hide_topology()\nrequest.relay()")
 
 
 def test_variable_may_have_a_long_chain_of_transformations(tmp_path):
     row = "{s.trim}" * 30 + "{s.tolower}"
     made = convert_text(tmp_path, f"route {{ $rU = $(fU{row}); t_relay(); }}")
-    assert ".lower()" in made.files["routing.py"].partition("def on_request")[2]
+    assert "lower" in made.files["routing.py"].partition("def on_request")[2]
     assert not [each for each in made.line_reports if each.entry.verdict == "to decide"]

@@ -32,7 +32,7 @@ QUESTIONS = (
     ('$rd == "192.0.2.1{n}"', "r.host == 1{n}"),
     ('lookup("location")', "lookup(r)"),
     ("isflagset({n})", "{n} in r.flags"),
-    ('remove_hf("X-{x}")', '"{x}" in r.headers and not r.headers.remove("{x}")'),
+    ('remove_hf("X-{x}")', 'r.headers.discard("{x}") or "{x}" in r.received'),
 )
 ACTIONS = (
     *[('append_hf("X-T: {mark}\\r\\n");', "r.added.append({mark})")] * 2,
@@ -151,6 +151,7 @@ def lookup(r: SimpleNamespace) -> bool:
 def meant(code: CodeType, **given: object) -> tuple[object, ...]:
     """Run the Python model of the script on a request and return the outcome."""
     r = SimpleNamespace(a=0, b=0, text=None, flags=set(), host=9, hop=None, end=None, **given)
+    r.received = set(r.headers)
     r.added, r.told, r.answered, r.status = [], [], [], 486
     with suppress(SystemExit):
         exec(code, {"r": r, "lookup": lookup})
@@ -184,8 +185,7 @@ def done(kit: PolicyKit, method: str, in_dialog: bool, user: int, names: str) ->
 @pytest.mark.parametrize("seed", range(40))
 def test_policy_behaves_like_its_script(tmp_path, seed):
     text, meaning = Author(seed).script()
-    made = convert_text(tmp_path, 'loadmodule "kex.so"\n' * (seed % 2) + text)
-    is_open = "move it into a separate condition" in made.files["convert.txt"]
+    convert_text(tmp_path, 'loadmodule "kex.so"\n' * (seed % 2) + text)
     code = compile(meaning, "script", "exec")
     kit = PolicyKit(settings=tmp_path / "sipherd.toml", domains=HOSTS)
     for host in HOSTS:
@@ -193,4 +193,4 @@ def test_policy_behaves_like_its_script(tmp_path, seed):
     for method, is_up, user, names in product(METHODS, (False, True), (1, 2, 3), ("ab", "")):
         wanted = meant(code, method=method, in_dialog=is_up, user=user, headers=set(names))
         found = done(kit, method, is_up, user, names)
-        assert found == wanted or (is_open and found == (500, [])), (method, is_up, user, names)
+        assert found == wanted, (method, is_up, user, names)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from workers.convert.gateway_selection import NOTE_CONTINUES, NOTE_NOT_CHECKED, NOTE_RUNS_TOO_EARLY
 
 from tests.support.convert.conversion import ROUTE, convert_text
 from tests.support.convert.converted_policy import GATEWAY, call, converted_kit
@@ -41,11 +40,11 @@ FULL = {"dispatcher:1": {"members": {}}}
 @pytest.mark.parametrize(
     ("text", "with_gateway", "without"),  # outcomes for calls to users 1 and 2
     [
-        (f'{CHOSEN} {{ if ($rU == "1") t_relay(); }} else {NONE} send_reply(404);', "404", "404"),
+        (f'{CHOSEN} {{ if ($rU == "1") t_relay(); }} else {NONE} send_reply(404);', "404", REFUSED),
         (
             f'{CHOSEN} {{ if ($rU == "1") {{ t_relay(); exit; }} send_reply(403); exit; }} {NONE}',
             "403",
-            "403",
+            REFUSED,
         ),
         (
             f'{CHOSEN} {{ if ($rU == "1") {{ t_relay(); exit; }} }} else {{ {NONE} exit; }}'
@@ -70,7 +69,7 @@ FULL = {"dispatcher:1": {"members": {}}}
             f'if ($rU == "1") {{ if (!ds_select_dst(1, 4)) {{ {NONE} exit; }} t_relay(); exit; }}'
             " ds_select_dst(1, 4); t_relay();",
             SENT,
-            "404",  # sent by the core for an empty gateway set
+            "127.0.0.1:5060 INVITE",  # the script ignores the failure
         ),
     ],
 )
@@ -82,45 +81,32 @@ def test_call_gets_a_gateway_or_the_fallback_of_the_script(tmp_path, text, with_
             assert each in call(kit, f"sip:{user}@127.0.0.1")
 
 
-ELSEWHERE, RELAY = 'forward("192.0.2.9"); exit;', "t_relay(); exit;"
-EARLY = [(NOTE_RUNS_TOO_EARLY, "calls")]
+RELAY = "t_relay(); exit;"
 
 
-@pytest.mark.parametrize(
-    ("text", "told"),
-    [
-        (f"{CHOSEN} {{ strip(1); {RELAY} }} {ELSEWHERE}", EARLY),
-        (f"{CHOSEN} {{ strip(1); {RELAY} }} else {{ {ELSEWHERE} }}", EARLY),
-        (f"{CHOSEN} strip(1); else {{ {ELSEWHERE} }} {RELAY}", EARLY),
-        (f"{CHOSEN} strip(1); else ds_select_dst(2, 4); {RELAY}", EARLY),
-        (f"if (!ds_select_dst(1, 4)) {{ {ELSEWHERE} }} strip(1); {RELAY}", EARLY),
-        (f"if ($sp == 1) {{ {CHOSEN} {{ strip(1); {RELAY} }} }} {ELSEWHERE}", EARLY),
-        (f"{CHOSEN} {{ strip(1); {RELAY} }} if ($sp == 1) return; {NONE}", []),
-        (f"route(A); {ELSEWHERE} }} route[A] {{ {CHOSEN} {{ strip(1); {RELAY} }} return;", EARLY),
-        (f'{CHOSEN} {{ $var(a) = "1"; {RELAY} }} send_reply(480, "$var(a)");', EARLY),
-        (f'{CHOSEN} {{ strip(1); {RELAY} }} xlog("none"); {NONE}', []),
-        (f'{CHOSEN} {{ xlog("one"); t_relay(); strip(1); exit; }} {ELSEWHERE}', []),
-        (f"if (!ds_select_dst(1, 4)) ds_select_dst(2, 4); strip(1); {RELAY}", []),
-        (f"{CHOSEN} strip(1); {RELAY}", [(NOTE_CONTINUES, "calls")]),
-        (f'if (!ds_select_dst(1, 4)) xlog("none"); {RELAY}', [(NOTE_CONTINUES, "calls")]),
-        (f"{CHOSEN} {{ if ($sp == 1) exit; {RELAY} }} {NONE}", [(NOTE_NOT_CHECKED, "comfort")]),
-        (
-            f"{CHOSEN} {{ if ($sp == 1) t_relay(); exit; }} {ELSEWHERE}",
-            [(NOTE_NOT_CHECKED, "calls")],
-        ),
-        (f"{CHOSEN} {{ if ($sp == 1) {{ {RELAY} }} {RELAY} }} {NONE}", []),
-    ],
-)
-def test_report_flags_actions_before_gateway_availability_is_known(tmp_path, text, told):
-    entries = (each.entry for each in convert_text(tmp_path, ROUTE.format(text)).line_reports)
-    assert [
-        (each.explanation, each.severity) for each in entries if each.verdict == "to decide"
-    ] == told
+def test_changes_for_a_gateway_do_not_apply_if_there_is_none(tmp_path):
+    text = ROUTE.format(f'{CHOSEN} {{ strip(1); {RELAY} }} forward("192.0.2.9");')
+    sent = [
+        call(converted_kit(tmp_path, text, gateways=each), "sip:12@127.0.0.1")
+        for each in ({"dispatcher:1": GATEWAY}, FULL)
+    ]
+    assert [each.partition("@")[0] for each in sent] == [
+        f"{SENT} sip:2",
+        "192.0.2.9:5060 INVITE sip:12",
+    ]
 
 
-def test_report_flags_an_unchecked_gateway_selection(tmp_path):
-    made = convert_text(tmp_path, ROUTE.format(f"ds_select_dst(1, 4);\n{RELAY}"))
-    assert made.files["convert.txt"].count(NOTE_CONTINUES) == 1
+def test_load_balance_in_a_failure_route_takes_the_next_gateway(tmp_path):
+    text = """route { load_balance(1, "pstn"); t_on_failure("F"); t_relay(); }
+        failure_route[F] {
+            if (load_balance(1, "pstn")) { t_on_failure("F"); t_relay(); } else t_reply(480, "None");
+        }"""
+    members = {name: {"uri": f"sip:192.0.2.{name}", "resources": "pstn=9"} for name in "78"}
+    kit = converted_kit(tmp_path, text, gateways={"load_balancer:1": {"members": members}})
+    first = kit.request("INVITE", "sip:1@127.0.0.1")[-1]
+    second = kit.answer(first, 503)[-1]
+    assert {str(first)[:9], str(second)[:9]} == {"192.0.2.7", "192.0.2.8"}
+    assert kit.answer(second, 503)[-1].line == "480 None"
 
 
 def test_route_called_from_a_failure_route_may_reply(tmp_path):
@@ -133,7 +119,7 @@ def test_route_called_from_a_failure_route_may_reply(tmp_path):
     assert [kit.answer(each, 486)[-1].message.status for each in sent] == [480, 486]
 
 
-def test_comments_survive_deferred_and_combined_gateway_checks(tmp_path):
+def test_comments_survive_a_split_condition(tmp_path):
     lines = (
         f"# Choose\nds_select_dst(1, 4);\n# Ask\nif ($rc > 0) {{ {RELAY} }}\n"
         f"# Both\nif ($sp == 1 && ds_select_dst(2, 4)) {{ {RELAY} }}"

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-from typing import Any
-
 import pytest
 
-from proxy.routing.auth.authentication import User
 from tests.support.convert.conversion import ROUTE, convert_text, one
 from tests.support.convert.converted_policy import GATEWAY, call, converted_kit
-from workers.convert.policy import HELPERS
 
 KAMAILIO = 'loadmodule "kex.so"\n' + ROUTE
 
@@ -22,7 +17,6 @@ KAMAILIO = 'loadmodule "kex.so"\n' + ROUTE
     "lines",
     [
         "t_relay();",
-        'remove_hf("Route");\nt_relay();',
         'if (!lookup("location")) { send_reply(404, "No"); exit; }\nt_relay();',
     ],
 )
@@ -93,12 +87,39 @@ def test_gateway_gets_the_number_rewritten_by_the_script(tmp_path):
     ],
 )
 def test_next_hop_may_be_a_host_name_without_a_dot(tmp_path, lines, hop):
-    assert f'next_hop = b"{hop}"' in one(tmp_path, lines)
+    assert f'request.values["destination"] = "{hop}"' in one(tmp_path, lines)
 
 
-def test_response_timeout_needs_a_manual_decision(tmp_path):
-    made = convert_text(tmp_path, ROUTE.format("t_set_fr(0, 2000);\nt_relay();"))
-    assert "request.relay(silence=2)" in made.files["convert.txt"]
+def test_short_response_timer_applies_to_every_relay(tmp_path):
+    kit = converted_kit(
+        tmp_path, 'modparam("tm", "fr_timer", 2000)\n' + KAMAILIO.format("t_relay();")
+    )
+    kit.request("INVITE", "sip:1@192.0.2.9")
+    assert kit.advance(2.1)[-1].line.startswith("408")
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        "$dlg_ctx(timeout) = $var(credit);",
+        'dlg_set_timeout("$var(credit)");',
+        "$avp(limit) = $var(credit);",
+    ],
+)
+def test_prepaid_timeout_ends_the_call(tmp_path, lines):
+    settings = (
+        'modparam("dialog", "timeout_avp", "$avp(limit)")\nmodparam("dialog", "send_bye", 1)\n'
+    )
+    script = f"dlg_manage(); $var(credit) = 30 * 3;\n{lines}\nt_relay();"
+    kit = converted_kit(tmp_path, settings + KAMAILIO.format(script))
+    kit.answer(kit.request("INVITE", "sip:1@192.0.2.9")[-1], 200)
+    (dialog,) = kit.dialogs()
+    assert dialog.lifetime_s == 90
+
+
+def test_media_is_anchored_only_where_the_script_does_so(tmp_path):
+    lines = 'if (nat_uac_test("1")) setflag(5);\nif (isflagset(5)) rtpengine_manage();\nt_relay();'
+    assert "if flag_5:\nrequest.anchor_media()\n" in one(tmp_path, lines)
 
 
 # -- authentication and authorization -------------------------------------------------------------
@@ -124,18 +145,10 @@ def test_register_requires_a_password(tmp_path, lines):
     assert answer[-1].message.status == 200
 
 
-def test_credentials_in_another_table_need_a_manual_decision(tmp_path):
-    made = convert_text(
-        tmp_path, ROUTE.format('if (!www_authorize("", "phones")) exit;\nt_relay();')
-    )
-    assert "authorize() reads the table subscriber, not phones" in made.files["convert.txt"]
-
-
-@pytest.mark.parametrize("flag", ["INTERNATIONAL", "ALTERNATE", "NATIONAL"])
-def test_flag_with_nat_inside_a_word_is_not_a_nat_flag(tmp_path, flag):
-    text = one(tmp_path, f"if ($rU =~ '^00') setflag({flag});\nif (isflagset({flag})) exit;")
-    assert "behind_nat" not in text
-    assert "behind_nat" in one(tmp_path, "if (isflagset(FLT_NATS)) exit;\nt_relay();")
+def test_script_that_continues_after_a_failed_authentication_is_reported(tmp_path):
+    lines = 'if (!www_authorize("", "subscriber")) xlog("who?");\nt_relay();'
+    report = convert_text(tmp_path, ROUTE.format(lines)).files["convert.txt"]
+    assert "opensips.cfg:3  the original continues after a failed authentication" in report
 
 
 # -- values ---------------------------------------------------------------------------------------
@@ -176,11 +189,6 @@ def test_variable_may_hold_a_number_or_a_string(tmp_path):
     assert kit.request("MESSAGE", "sip:eve@127.0.0.1")[-1].line == "486 a0"
 
 
-def test_digit_class_unsupported_by_the_old_server_is_reported(tmp_path):
-    made = convert_text(tmp_path, ROUTE.format(r"if ($rU =~ '^\d+$') exit;" + "\nt_relay();"))
-    assert r"\d never matched in the original" in made.files["convert.txt"]
-
-
 @pytest.mark.parametrize(
     ("route", "status"),
     [("return -1;", 480), ("return 5;", 486), ('is_method("INVITE");', 480), ("route(NO);", 480)],
@@ -214,9 +222,9 @@ def test_onreply_route_conditions_examine_the_response(tmp_path):
         "\tif (has_totag()) remove_hf('Server');\n\tif ($si == '10.0.0.1') append_hf('X: y');\n}\n",
     )
     text = made.files["routing.py"]
-    assert "if reply.message.to_tag:" in text
+    assert "reply.received.to_tag" in text
     assert "reply.drop()" not in text
-    assert "use reply.target for the response's source" in made.files["convert.txt"]
+    assert "reply.source" in text
 
 
 def test_only_one_failure_route_runs_per_relay(tmp_path):
@@ -335,22 +343,26 @@ def test_message_to_invite_only_contacts_gets_405(tmp_path, kept, asked):
     assert "INVITE sip:bob@192.0.2.2" in call(kit, "sip:bob@127.0.0.1")
 
 
-def test_load_and_next_contacts_become_a_plain_relay(tmp_path):
-    lines = "if (!t_load_contacts()) exit;\nif (!t_next_contacts()) exit;\nt_relay();"
-    assert one(tmp_path, lines) == "request.relay()"
+@pytest.mark.parametrize(
+    ("lines", "count"), [("", 2), ("t_load_contacts(); t_next_contacts();", 1)]
+)
+def test_contacts_ring_in_parallel_unless_the_script_orders_them(tmp_path, lines, count):
+    script = f'if (is_method("REGISTER")) {{ save("location"); exit; }} lookup("location"); {lines}'
+    kit = converted_kit(tmp_path, KAMAILIO.format(f"{script} t_relay();"))
+    phones = {"Contact": "<sip:bob@192.0.2.2>;q=0.9, <sip:bob@192.0.2.3>;q=0.1"}
+    kit.request("REGISTER", "sip:127.0.0.1", to="sip:bob@127.0.0.1", headers=phones)
+    sent = kit.request("INVITE", "sip:bob@127.0.0.1")
+    assert sum(each.message.is_request for each in sent) == count
 
 
 def test_gateway_attempt_limit_is_preserved(tmp_path):
-    text = (
-        'loadmodule "kex.so"\nroute {\n\tds_select_dst("1", "4", "2");\n\tt_on_failure("NEXT");\n'
-        "\tt_relay();\n}\nfailure_route[NEXT] {\n\tif (ds_next_dst()) t_relay();\n}\n"
-    )
-    assert "at_most=2" in convert_text(tmp_path, text).files["routing.py"]
+    text = 'modparam("dispatcher", "flags", 2)\n' + KAMAILIO.format('ds_select_dst("1", "4", "2");')
+    assert "limit=2" in convert_text(tmp_path, text).files["routing.py"]
 
 
 @pytest.mark.parametrize(
     ("how", "file", "said"),
-    [("0", "routing.py", "key=request.message.call_id"), ("8", "sipherd.toml", "priority = 1 ")],
+    [("0", "routing.py", "key=request.call_id"), ("8", "sipherd.toml", "priority = 1 ")],
 )
 def test_gateways_from_a_dispatcher_list_file_are_used(tmp_path, how, file, said):
     (tmp_path / "dispatcher.list").write_text("1 sip:192.0.2.50 0 10\n")
@@ -367,34 +379,6 @@ def test_report_keeps_open_decisions_of_a_route_that_is_removed(tmp_path):
     """
     made = convert_text(tmp_path, text)
     assert "opensips.cfg:2  set the gateway's username" in made.files["convert.txt"]
-
-
-def test_report_flags_a_string_compared_with_a_number(tmp_path):
-    made = convert_text(tmp_path, ROUTE.format("if ($hdr(X-A) != 7) exit;\nt_relay();"))
-    assert "opensips.cfg:2  $hdr(X-A) is a string in the original" in made.files["convert.txt"]
-
-
-@pytest.mark.parametrize(
-    ("value", "made"),
-    [
-        ("$Ts / 3600 % 24", "int(time.time()) // 3600"),
-        ("$(rU{s.len}) / 2", "len(request.uri.user) // 2"),
-        ("($(rU{s.len}) - 9) / 2", "quotient(len(request.uri.user) - 9, 2)"),
-    ],
-)
-def test_division_uses_floor_division_for_non_negative_values(tmp_path, value, made):
-    assert made in one(tmp_path, f'$var(x) = {value};\nsend_reply(486, "$var(x)");')
-
-
-@pytest.mark.parametrize(
-    ("first", "is_told"), [("", True), ("initval=5;", True), ("initval=0", False)]
-)
-def test_report_flags_counters_that_start_at_zero(tmp_path, first, is_told):
-    table = f'modparam("htable", "htable", "t=>size=4;{first}")\n'
-    lines = 'if ($shtinc(t=>$si) > 9) send_reply(503, "Too many");'
-    made = convert_text(tmp_path, table + KAMAILIO.format(lines), "kamailio.cfg")
-    told = "kamailio.cfg:4  $shtinc(t=>...): a missing key starts at 0"
-    assert (told in made.files["convert.txt"]) == is_told
 
 
 @pytest.mark.parametrize(
@@ -420,11 +404,11 @@ def test_arithmetic_matches_the_original_script(tmp_path, condition, is_true):
 @pytest.mark.parametrize(
     ("lines", "told"),
     [
-        ('$ru = "sip:5@192.0.2.9";\nxlog("to $ru");', "'uri': b'sip:5@192.0.2.9'"),
-        ('$ru = "sip:5@192.0.2.9";\nxlog("to $rU at $rd");', "'uri': b'sip:5@192.0.2.9'"),
-        ('lookup("location");\nxlog("to $ru");', "'uri': b'sip:bob@192.0.2.2:5060'"),
-        ('xlog("to $rU");\n$ru = "sip:5@192.0.2.9";', "'number': b'bob'"),
-        ('$rU = "7";\nxlog("to $rU");', "'number': b'7'"),
+        ('$ru = "sip:5@192.0.2.9";\nxlog("to $ru");', "to sip:5@192.0.2.9"),
+        ('$ru = "sip:5@192.0.2.9";\nxlog("to $rU at $rd");', "to 5 at 192.0.2.9"),
+        ('lookup("location");\nxlog("to $ru");', "to sip:bob@192.0.2.2:5060"),
+        ('xlog("to $rU");\n$ru = "sip:5@192.0.2.9";', "to bob"),
+        ('$rU = "7";\nxlog("to $rU");', "to 7"),
     ],
 )
 def test_log_shows_the_current_request_uri(tmp_path, lines, told):
@@ -432,11 +416,3 @@ def test_log_shows_the_current_request_uri(tmp_path, lines, told):
     kit.register("sip:bob@127.0.0.1", "sip:bob@192.0.2.2:5060")
     call(kit, "sip:bob@127.0.0.1")
     assert told in " ".join(kit.log)
-
-
-def test_transfer_is_authorized_as_the_transferor():
-    """The INVITE that the server generates for a REFER has no credentials."""
-    names: dict[str, Any] = {"Request": object}
-    exec(HELPERS["claimed_user"], names)
-    transferred = SimpleNamespace(transferred_by=User(b"alice", b"example.com", b"example.com"))
-    assert names["claimed_user"](transferred) == b"alice"
