@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from itertools import product
 from typing import Final
 
 from workers.convert.arguments import Handler, argument_text, reject_call, translate_argument
@@ -75,14 +76,13 @@ def _update_facts_after_call(scope: TranslationScope, known: RouteSummary) -> No
     if entered is None or left is None:
         return
     scope.function.added_facts |= known.added_facts
-    facts = {}
-    for kind, before in scope.path.facts.items():
-        if kind not in entered.facts:
-            facts[kind] = before
-        elif kind in left.facts:  # facts that only the route's other callers bring do not count
-            after = left.facts[kind] & (before | known.added_facts)
-            facts[kind] = after | (before - entered.facts[kind])
-    scope.path = FlowState(facts)
+    groups = [*scope.path.only(~entered.kinds).groups.items()]
+    for (before, ours), (given, theirs), (after, returning) in product(
+        scope.path.groups.items(), entered.groups.items(), left.groups.items()
+    ):
+        if kinds := ours & theirs & returning:  # facts from the route's other callers do not count
+            groups.append((after & (before | known.added_facts) | (before - given), kinds))
+    scope.path = FlowState(groups)
 
 
 def _convert_route_exists(scope: TranslationScope, call: Call) -> PythonExpression:

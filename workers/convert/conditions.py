@@ -17,7 +17,7 @@ from workers.convert.code import (
     simplify_return_code,
 )
 from workers.convert.expressions import ON_ITS_OWN
-from workers.convert.flow_state import REJECTED, UNHANDLED, FlowState
+from workers.convert.flow_state import REJECTED, UNHANDLED, UNREACHABLE
 from workers.convert.grammar import (
     BinaryOperation,
     Call,
@@ -41,7 +41,7 @@ from workers.convert.layout import (
     has_only_log_statements,
     simplify_nodes,
 )
-from workers.convert.mappings import CALLS, COMFORT
+from workers.convert.mappings import CALLS
 from workers.convert.report import NOTHING_TO_DO
 from workers.convert.scope import REQUEST, TranslationScope
 from workers.convert.variables import ParsedVariable
@@ -67,9 +67,13 @@ def read_return_code(scope: TranslationScope, named: ParsedVariable) -> PythonEx
         and not scope.is_logging
         and not all(re.match(" [<>]=? 0", each) for each in uses)
     ):
-        text = f"$rc: {scope.inexact_rc}() returns 1 or -1 here, and no other codes"
-        scope.add_report_note(text, COMFORT)
+        report_inexact_return_code(scope)
     return rc
+
+
+def report_inexact_return_code(scope: TranslationScope) -> None:
+    """Report that the script tells error codes apart, which sipherd cannot do."""
+    scope.add_report_note(f"{scope.inexact_rc}() returns 1 or -1 here, and no other codes", CALLS)
 
 
 def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
@@ -143,7 +147,7 @@ def _translate_branches(
     start, assigned = scope.path, scope.function.assigned_variables
     rc, inexact_rc = scope.rc, scope.inexact_rc
     reason = "".join(scope.skip_reasons[-1:]) or "no request gets here"
-    made, ends, assigned_at_ends, codes = list[Nodes](), FlowState({}), [], set()
+    made, ends, assigned_at_ends, codes = list[Nodes](), UNREACHABLE, [], set()
     for holds, body in ((True, statement.then), (False, statement.other)):
         known = code if holds else negate_expression(code)
         scope.path = scope.narrow_flow_state(start, statement.test, holds)
@@ -207,7 +211,7 @@ def translate_while(scope: TranslationScope, statement: WhileStatement) -> None:
         scope.path = before.merged_with(scope.path)
         if scope.path == before:
             break
-    scope.path, scope.rc = FlowState({}), None
+    scope.path, scope.rc = UNREACHABLE, None
     for state in scope.loop_exits or ():
         scope.path = scope.path.merged_with(state)
     scope.loop_exits, scope.function.assigned_variables = outer, assigned

@@ -31,6 +31,7 @@ from workers.convert.code import (
     as_int,
     as_str,
     constant_value,
+    negate_expression,
     quote_python_string,
 )
 from workers.convert.flow_state import (
@@ -48,6 +49,10 @@ from workers.convert.scope import KAMAILIO, REPLY, TranslationScope
 from workers.convert.variables import ParsedVariable, translate_format_string, translate_variable
 
 GATEWAY_FACTS: Final = (GATEWAY, GATEWAY_IN_URI, DYNAMIC_ROUTING)
+_IS_GATEWAY: Final = PythonExpression(
+    'isinstance(request.values.get("destination"), sipherd.Gateway)', BOOL
+)
+_CLEAR: Final = 'request.values["destination"] = None'
 _USER: Final = "request.uri.user"
 
 
@@ -87,8 +92,7 @@ def _emit_uri_change(scope: TranslationScope, text: str, moves: bool) -> PythonE
     if not moves:
         _note_dynamic_routing(scope)
     elif scope.path.may(GATEWAY_IN_URI):  # the new URI replaces that gateway
-        is_gateway = 'isinstance(request.values.get("destination"), sipherd.Gateway)'
-        scope.emit_guarded(PythonExpression(is_gateway, BOOL), 'del request.values["destination"]')
+        scope.emit_guarded(_IS_GATEWAY, _CLEAR)
         scope.add_facts(removed=GATEWAY_FACTS[1:])
     return TRUE
 
@@ -165,6 +169,7 @@ def _convert_dialplan(scope: TranslationScope, call: Call) -> PythonExpression:
     first, *outputs = [argument_text(scope, call, at) for at in range(1, 4)]
     if found := re.fullmatch(r"(\$.*?)/(\$.*)", first or "$rU/$rU"):
         first, outputs = found[1], [found[2], outputs[0]]
+    outputs[1] = outputs[1] or scope.modparam("dialplan.attrs_pvar")
     values = (PythonExpression(f"found.{each}", STR) for each in ("number", "attrs"))
     given = {name: value for name, value in zip(outputs, values, strict=True) if name}
     number = as_str(translate_format_string(scope, first)).text
@@ -227,7 +232,7 @@ def emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
     if is_null and not scope.path.may(NEXT_HOP):
         scope.skip("no next hop is set here")
     elif is_null and scope.path.may(GATEWAY_IN_URI):
-        scope.skip("the gateway is in the Request-URI, not in the next hop")
+        scope.emit_guarded(negate_expression(_IS_GATEWAY), _CLEAR)  # that gateway is not in $du
     else:
         value = "None" if is_null else code.text if code.kind == OPTIONAL else as_str(code).text
         scope.emit_line(f'request.values["destination"] = {value}')

@@ -31,7 +31,7 @@ from workers.convert.code import (
     negate_expression,
     quote_python_string,
 )
-from workers.convert.flow_state import BRANCHES, NEW_CALL, NEXT_HOP
+from workers.convert.flow_state import BRANCHES, NEXT_HOP
 from workers.convert.grammar import BinaryOperation, Call, Literal, Variable, format_expression
 from workers.convert.mappings import CALLS, COMFORT, RECORDS
 from workers.convert.matching import build_method_test
@@ -109,7 +109,7 @@ def _convert_route_parameter(scope: TranslationScope, call: Call) -> PythonExpre
         return logical_and(is_in_dialog, scope.translate_as_condition(test))
     if "check_route_param" not in scope.script_text:
         scope.add_report_note(f"{format_expression(call)}: Record-Route stays unchanged", COMFORT)
-    elif NEW_CALL in scope.path.facts:
+    elif scope.path.has_new_call:
         parts = [translate_variable(scope, _ROUTE_PARAMETERS), text_argument(scope, call)]
         emit_variable_assignment(scope, _ROUTE_PARAMETERS, concatenate(parts))
     return scope.skip("only the initial INVITE's Record-Route counts")
@@ -162,7 +162,7 @@ def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> 
 
 def _create_dialog(scope: TranslationScope, flags: str) -> PythonExpression:
     """Return the code that tracks the call if the request is an initial INVITE."""
-    if NEW_CALL not in scope.path.facts:
+    if not scope.path.has_new_call:
         return scope.skip("only an initial INVITE creates a dialog")
     if scope.modparam("dialog.send_bye") == "1":
         flags += "B"

@@ -7,8 +7,8 @@ Facts are kept per method and per in-dialog or out-of-dialog. So `is_method("INV
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
-from functools import lru_cache
+from collections.abc import Iterable, Mapping
+from itertools import chain
 from typing import Final
 
 from workers.convert.grammar import (
@@ -24,8 +24,9 @@ from workers.convert.mappings import split_words
 METHODS: Final = split_words(
     "INVITE REGISTER OPTIONS MESSAGE SUBSCRIBE NOTIFY PUBLISH BYE UPDATE INFO REFER PRACK other"
 )
-RequestKind = tuple[str, bool]  # a request kind: its method and whether it is in-dialog
-NEW_CALL: Final = ("INVITE", False)
+# Each method has two kinds of request, initial and in-dialog, with a bit for each.
+_METHOD_MASKS: Final = {method: 3 << 2 * at for at, method in enumerate(METHODS)}
+_IN_DIALOG: Final = sum(2 << 2 * at for at in range(len(METHODS)))
 
 # Facts that may hold on a path through the script. An armed route is a fact too, by its key, such
 # as "failure_route[X]".
@@ -48,74 +49,80 @@ Facts = frozenset[str]
 class FlowState:
     """The facts that may hold at one point of the script, for each kind of request that gets there.
 
-    An empty state is false, and means that the point is unreachable.
+    It is immutable. An empty state is false, and means that the point is unreachable.
     """
 
-    __slots__ = ("facts",)
+    __slots__ = ("groups", "kinds")
 
-    def __init__(self, facts: Mapping[RequestKind, Facts]) -> None:
-        self.facts = dict(facts)
+    def __init__(self, groups: Iterable[tuple[Facts, int]] = ()) -> None:
+        self.groups: dict[Facts, int] = {}  # the kinds of request, as a bit mask, by their facts
+        self.kinds = 0
+        for facts, kinds in groups:
+            if kinds:
+                self.groups[facts] = self.groups.get(facts, 0) | kinds
+                self.kinds |= kinds
 
     def __bool__(self) -> bool:
-        return bool(self.facts)
+        return bool(self.kinds)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, FlowState) and self.facts == other.facts
+        return isinstance(other, FlowState) and self.groups == other.groups
 
     __hash__ = None  # type: ignore[assignment]
 
     def copy(self) -> FlowState:
-        """Return an independent copy of this state."""
-        return FlowState(self.facts)
+        """Return this state, which is immutable."""
+        return self
 
     def merged_with(self, other: FlowState) -> FlowState:
         """Return the state where two paths join, as after the branches of an `if`."""
-        merged = FlowState(self.facts)
-        if self.facts != other.facts:
-            for kind, facts in other.facts.items():
-                mine = self.facts.get(kind, facts)
-                merged.facts[kind] = mine if mine is facts else _changed(mine, facts, frozenset())
-        return merged
+        if not self or not other or self == other:
+            return self or other
+        both = [
+            (facts | more, kinds & others)
+            for facts, kinds in self.groups.items()
+            for more, others in other.groups.items()
+            if kinds & others
+        ]
+        apart = self.only(~other.kinds).groups.items(), other.only(~self.kinds).groups.items()
+        return FlowState(chain(both, *apart))
 
-    def filter_request_kinds(self, holds: Callable[[RequestKind], bool]) -> FlowState:
-        """Return a copy of this state with only the kinds of request that satisfy `holds`."""
-        return FlowState({kind: facts for kind, facts in self.facts.items() if holds(kind)})
+    def only(self, mask: int) -> FlowState:
+        """Return this state for the kinds of request in a bit mask."""
+        return FlowState((facts, kinds & mask) for facts, kinds in self.groups.items())
 
     def changed(self, added: Iterable[str] = (), removed: Iterable[str] = ()) -> FlowState:
-        """Return a copy of this state in which `added` may hold and `removed` no longer does."""
-        change = frozenset(added), frozenset(removed)
-        return FlowState({kind: _changed(facts, *change) for kind, facts in self.facts.items()})
+        """Return a state in which `added` may hold and `removed` no longer does."""
+        new, old = frozenset(added), frozenset(removed)
+        return FlowState((facts - old | new, kinds) for facts, kinds in self.groups.items())
 
-    def may(self, *facts: str) -> bool:
-        """Return True if any of these facts may hold."""
-        return any(not each.isdisjoint(facts) for each in self.facts.values())
+    def may(self, fact: str) -> int:
+        """Return the kinds of request for which a fact may hold; 0 if there is none."""
+        return sum(kinds for facts, kinds in self.groups.items() if fact in facts)
 
     def facts_like(self, prefix: str) -> list[str]:
         """Return the facts that may hold and start with `prefix`, such as "failure_route["."""
-        facts = frozenset().union(*set(self.facts.values()))
-        return sorted(each for each in facts if each.startswith(prefix))
+        return sorted({each for facts in self.groups for each in facts if each.startswith(prefix)})
 
     @property
     def methods(self) -> set[str]:
         """The request methods that can reach this point."""
-        return {method for method, _ in self.facts}
+        return {method for method, mask in _METHOD_MASKS.items() if mask & self.kinds}
 
     @property
     def in_dialog(self) -> bool | None:
         """True if only in-dialog requests get here, False if only initial ones do, else None."""
-        found = {up for _, up in self.facts}
-        return found.pop() if len(found) == 1 else None
+        is_in_dialog, is_initial = bool(self.kinds & _IN_DIALOG), bool(self.kinds & ~_IN_DIALOG)
+        return None if is_in_dialog == is_initial else is_in_dialog
+
+    @property
+    def has_new_call(self) -> bool:
+        """True if an initial INVITE can reach this point."""
+        return bool(self.kinds & _METHOD_MASKS["INVITE"] & ~_IN_DIALOG)
 
 
-@lru_cache(4_096)  # most kinds of request share their facts
-def _changed(facts: Facts, added: Facts, removed: Facts) -> Facts:
-    return facts - removed | added
-
-
-def initial_flow_state() -> FlowState:
-    """Return the state at the start of a script, which allows every kind of request."""
-    facts = frozenset({UNHANDLED})
-    return FlowState({(method, up): facts for method in METHODS for up in (False, True)})
+UNREACHABLE: Final = FlowState()
+INITIAL_STATE: Final = FlowState([(frozenset({UNHANDLED}), sum(_METHOD_MASKS.values()))])
 
 
 def methods_tested_by_condition(value: Expression, defined: Mapping[str, str]) -> set[str] | None:
@@ -127,9 +134,11 @@ def methods_tested_by_condition(value: Expression, defined: Mapping[str, str]) -
         return None
     if not isinstance(value.left, Literal | Variable) or value.left.text not in ("method", "$rm"):
         return None
-    text = _constant_text(value.right, defined).upper()
-    if value.operator == "==":
-        return {text} if text.isalpha() else None
+    text = _constant_text(value.right, defined)
+    if value.operator == "==":  # only the keyword `method` ignores case
+        is_plain = text.isupper() or value.left.text == "method"
+        return {text.upper()} if text.isalpha() and is_plain else None
+    text = text.upper()
     words = [each.strip("^$()") for each in text.split("|")]
     if not all(each.isalpha() for each in words) or text.count("(") != text.count(")"):
         return None
@@ -155,14 +164,11 @@ def narrow_state_by_condition(
     """
     asked = methods_tested_by_condition(test, defined)
     if asked is not None:
-        named = asked & set(METHODS)
-        if asked == named or holds:
-            return path.filter_request_kinds(
-                lambda key: (key[0] in named or _matches_other_method(asked, key)) == holds
-            )
-        return path.filter_request_kinds(lambda key: key[0] not in named)
+        mask = sum(_METHOD_MASKS.get(each, 0) for each in asked)
+        is_uncommon = bool(asked - {*METHODS, "ACK", "CANCEL"})
+        return path.only(mask | _METHOD_MASKS["other"] * is_uncommon if holds else ~mask)
     if isinstance(test, Call) and test.name == "has_totag":
-        return path.filter_request_kinds(lambda key: key[1] == holds)
+        return path.only(_IN_DIALOG if holds else ~_IN_DIALOG)
     if isinstance(test, UnaryOperation) and test.operator == "!":
         return narrow_state_by_condition(path, test.operand, not holds, defined)
     if isinstance(test, BinaryOperation) and test.operator == "!=":
@@ -180,13 +186,4 @@ def narrow_state_by_condition(
         one = narrow_state_by_condition(path, test.left, holds, defined)
         left = narrow_state_by_condition(path, test.left, not holds, defined)
         return one.merged_with(narrow_state_by_condition(left, test.right, holds, defined))
-    return path.copy()
-
-
-def _matches_other_method(asked: set[str], key: RequestKind) -> bool:
-    """Return True if a method test may match the requests that are tracked as method "other".
-
-    The analysis groups all uncommon SIP methods under "other". `key` must be that group, and the
-    tested methods in `asked` must include an uncommon one.
-    """
-    return key[0] == "other" and bool(asked - set(METHODS) - {"ACK", "CANCEL"})
+    return path

@@ -69,6 +69,15 @@ class JumpNode(CodeNode):
 Nodes = list[CodeNode]
 
 
+def _walk(nodes: Nodes) -> Iterator[CodeNode]:
+    """Yield all nodes of a tree, in the order of the code."""
+    waiting = nodes[::-1]
+    while waiting:
+        yield (node := waiting.pop())
+        if isinstance(node, IfNode | LoopNode):
+            waiting += reversed(node.body if isinstance(node, LoopNode) else node.then + node.other)
+
+
 def always_ends_in_jump(nodes: Nodes) -> bool:
     """Return True if every path through `nodes` ends in a jump, so later code is unreachable."""
     if not nodes:
@@ -81,15 +90,7 @@ def always_ends_in_jump(nodes: Nodes) -> bool:
 
 def collect_jump_kinds(nodes: Nodes) -> set[str]:
     """Return the kinds of jump ("exit", "return", ...) that occur anywhere in `nodes`."""
-    found: set[str] = set()
-    for node in nodes:
-        if isinstance(node, JumpNode):
-            found.add(node.kind)
-        elif isinstance(node, IfNode):
-            found |= collect_jump_kinds(node.then) | collect_jump_kinds(node.other)
-        elif isinstance(node, LoopNode):
-            found |= collect_jump_kinds(node.body)
-    return found
+    return {node.kind for node in _walk(nodes) if isinstance(node, JumpNode)}
 
 
 def clean_comments(comments: list[str]) -> list[str]:
@@ -307,17 +308,12 @@ def _invert_last_guard(made: Nodes) -> Nodes:
 
 def flatten_code(nodes: Nodes) -> str:
     """Return all code in a node tree as one string, for searching."""
-    found = ""
-    for node in nodes:
-        if isinstance(node, LineNode):
-            found += node.text + "\n"
-        elif isinstance(node, IfNode):
-            found += f"{node.test.text}\n{flatten_code(node.then)}{flatten_code(node.other)}"
-        elif isinstance(node, JumpNode) and node.value:
-            found += node.value + "\n"
-        elif isinstance(node, LoopNode):
-            found += f"{node.test.text}\n{flatten_code(node.body)}"
-    return found
+    return "\n".join(
+        node.test.text
+        if isinstance(node, IfNode | LoopNode)
+        else getattr(node, "text", "") or getattr(node, "value", "")
+        for node in _walk(nodes)
+    )
 
 
 def simplify_nodes(nodes: Nodes) -> Nodes:
@@ -356,13 +352,9 @@ _CALL: Final = re.compile(r"\w+\(request[^()]*\)")  # a route call, which may ha
 
 def iter_statement_texts(nodes: Nodes) -> Iterator[str]:
     """Yield the text of each simple statement in a node tree."""
-    for node in nodes:
+    for node in _walk(nodes):
         if isinstance(node, LineNode):
             yield node.text
-        elif isinstance(node, IfNode):
-            yield from iter_statement_texts([*node.then, *node.other])
-        elif isinstance(node, LoopNode):
-            yield from iter_statement_texts(node.body)
 
 
 def is_log_line(line: str) -> bool:
@@ -378,9 +370,5 @@ def has_only_log_statements(nodes: Nodes) -> bool:
 
 def has_side_effect_condition(nodes: Nodes) -> bool:
     """Return True if any condition has a side effect, such as sending a digest challenge."""
-    for each in nodes:
-        if isinstance(each, IfNode | LoopNode):
-            within = each.body if isinstance(each, LoopNode) else [*each.then, *each.other]
-            if not is_side_effect_free(each.test) or has_side_effect_condition(within):
-                return True
-    return False
+    tests = (each.test for each in _walk(nodes) if isinstance(each, IfNode | LoopNode))
+    return not all(map(is_side_effect_free, tests))

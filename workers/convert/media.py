@@ -14,7 +14,7 @@ from workers.convert.arguments import (
     translate_argument,
 )
 from workers.convert.code import BOOL, TRUE, PythonExpression, as_int, as_str
-from workers.convert.flow_state import MEDIA_SET, NEW_CALL
+from workers.convert.flow_state import MEDIA_SET
 from workers.convert.grammar import Call
 from workers.convert.mappings import CALLS, RECORDS
 from workers.convert.scope import FAILURE, KAMAILIO, REPLY, TranslationScope
@@ -88,7 +88,7 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
     """Translate `rtpengine_manage()` and similar. sipherd needs only the first offer of a call."""
     context, is_recording = scope.function.context, "recording" in call.name
     is_end = context == FAILURE and call.name.endswith("manage")
-    is_offer = NEW_CALL in scope.path.facts and context != REPLY and "answer" not in call.name
+    is_offer = scope.path.has_new_call and context != REPLY and "answer" not in call.name
     given = _media_arguments(scope, argument_text(scope, call) if "engine_" in call.name else "")
     if is_recording and not is_offer:
         scope.add_report_note(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fnmatch
 import re
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Final
 
 from workers.convert.arguments import (
@@ -33,7 +34,7 @@ from workers.convert.code import (
     str_literal,
 )
 from workers.convert.flow_state import BRANCHES, methods_tested_by_condition
-from workers.convert.grammar import Call, format_expression
+from workers.convert.grammar import OMITTED, Call
 from workers.convert.mappings import CALLS, COMFORT, SAFETY, split_words
 from workers.convert.matching import build_method_test
 from workers.convert.scope import BRANCH, CHECKS_PRELOADED_ROUTE, KAMAILIO, REPLY, TranslationScope
@@ -125,8 +126,18 @@ def _convert_add_header(scope: TranslationScope, call: Call) -> PythonExpression
         return TRUE
     for line in lines:
         scope.emit_line(f"{add}({line})")
-        scope.add_facts(ADDED_HEADER + line.split('"')[1].lower())
+        _record_added_header(scope, line.split('"')[1])
     return TRUE
+
+
+def _record_added_header(scope: TranslationScope, name: str) -> None:
+    if name.lower() in _removed_names(scope.script_text):
+        scope.add_facts(ADDED_HEADER + name.lower())
+
+
+@lru_cache(1)
+def _removed_names(script: str) -> frozenset[str]:
+    return frozenset(re.findall(r"remove_hf\(\s*.([\w.-]+)", script.lower()))
 
 
 def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -148,7 +159,9 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
     if _is_managed(name):
         return reject_call(scope, call, _MANAGED)
     code = text_argument(scope, call).text
-    is_added = "$" in name or scope.path.may(f"{ADDED_HEADER}*", ADDED_HEADER + name.lower())
+    is_added = name.lower() not in _removed_names(scope.script_text) or any(
+        scope.path.may(ADDED_HEADER + each) for each in ("*", name.lower())
+    )
     if is_added or call is not scope.unused_call:
         return PythonExpression(f"remove_received({message}, [{code}])", BOOL)
     scope.emit_line(f"del {message}.headers[{code}]")
@@ -160,7 +173,7 @@ def _convert_add_diversion(scope: TranslationScope, call: Call) -> PythonExpress
     reason, uri = argument_text(scope, call), argument_text(scope, call, 1) or "$ou"
     value = translate_text(scope, f"<{uri}>;reason={reason}")
     scope.emit_line(f'request.headers.add("Diversion", {value.text})')
-    scope.add_facts(f"{ADDED_HEADER}diversion")
+    _record_added_header(scope, "Diversion")
     return TRUE
 
 
@@ -193,7 +206,7 @@ def _display_name(code: PythonExpression) -> str:
 def _convert_replace_address(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `uac_replace_from(name, uri)`. An empty name removes it; an empty URI stays."""
     given, last = [], len(call.arguments) - 1
-    if last and format_expression(call.arguments[0]):
+    if last and call.arguments[0] is not OMITTED:
         given.append(f"name={_display_name(translate_argument(scope, call.arguments[0]))}")
     if argument_text(scope, call, last):
         given.append(f"uri={text_argument(scope, call, last).text}")

@@ -8,7 +8,7 @@ from functools import reduce
 from typing import Final
 
 from workers.convert.code import INT
-from workers.convert.flow_state import FlowState, initial_flow_state
+from workers.convert.flow_state import INITIAL_STATE, FlowState
 from workers.convert.grammar import RouteBlock
 from workers.convert.reading import SourceLine
 from workers.convert.report import CARRIED, DECIDE, NOTHING_TO_DO, ReportCollector, ReportEntry
@@ -26,7 +26,7 @@ from workers.convert.variables import resolve_name_collisions
 
 MAX_PASSES: Final = 30
 WIDEN_AFTER: Final = 6  # passes after which a route's entry facts can only grow
-FULL_PASSES: Final = 2  # initial passes in which every route is retranslated
+FULL_PASSES: Final = 1  # initial passes in which every route is retranslated
 
 
 def translate_routes(
@@ -160,7 +160,7 @@ class TranslationPass(RouteTranslator):
     def _is_current(self, key: str, work: RouteTranslation, state: FlowState | None) -> bool:
         """Return True if nothing that a route's previous translation depended on has changed."""
         return not (
-            work.summary.entry_state != (state or initial_flow_state())
+            work.summary.entry_state != (state or INITIAL_STATE)
             or work.summary.return_kind != self.return_kinds.get(key, "")
             or self.previous_routes.have_dependencies_changed(work.route_dependencies)
             or self.previous_variables.have_dependencies_changed(work.variable_dependencies)

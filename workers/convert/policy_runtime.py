@@ -50,7 +50,8 @@ def lookup(request: sipherd.Request, uri: str | None = None, limit: int | None =
 def change_host(request: sipherd.Request, text: str, port: int | None = None) -> None:
     """Set the host of the Request-URI; a port in `text` replaces `port`."""
     found = re.fullmatch(r"(\[.*\]|[^:]*):([0-9]+)", text)
-    request.change_uri(host=found[1] if found else text, port=int(found[2]) if found else port)
+    if text:
+        request.change_uri(host=found[1] if found else text, port=int(found[2]) if found else port)
 
 
 def destination_uri(request: sipherd.Request) -> str | None:
@@ -105,7 +106,8 @@ def next_gateway(request: sipherd.Request, in_uri: bool = False) -> bool:
     """ds_next_dst(): make the next gateway the destination; False if none is left."""
     if not request.values.get("gateways"):
         return False
-    gateway = request.values["destination"] = request.values["gateways"].pop(0)
+    gateway = request.values["gateways"].pop(0)
+    request.values["destination"] = request.values["gateway"] = gateway
     if in_uri:
         request.change_uri(host=gateway.uri.host, port=gateway.uri.port)
     return True

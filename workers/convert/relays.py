@@ -29,7 +29,6 @@ from workers.convert.flow_state import (
     BRANCHES,
     DYNAMIC_ROUTING,
     GATEWAY,
-    NEW_CALL,
     NEW_TARGET,
     NEXT_HOP,
     RELAYED,
@@ -134,7 +133,7 @@ def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
 def _emit_timeout_avps(scope: TranslationScope) -> None:
     for parameter, option in TIMEOUT_PARAMETERS.items():
         avp = scope.modparam(parameter)
-        if not avp or NEW_CALL not in scope.path.facts or scope.script_text.count(avp) < 2:
+        if not avp or not scope.path.has_new_call or scope.script_text.count(avp) < 2:
             continue
         seconds = as_int(translate_variable(scope, avp)).text
         if option:
@@ -160,10 +159,9 @@ def _enter_armed_routes(scope: TranslationScope, kind: str) -> bool:
     ]
     if kind == "failure_route" and KAMAILIO not in scope.constants:
         removed += GATEWAY_FACTS[1:]
-    has_effect = False
+    has_effect, state = False, scope.path.changed(removed=removed)
     for key in scope.path.facts_like(f"{kind}["):
-        state = scope.path.filter_request_kinds(lambda each: key in scope.path.facts[each])  # noqa: B023
-        scope.record_route_entry(key, state.changed(removed=removed))
+        scope.record_route_entry(key, state.only(scope.path.may(key)))
         has_effect |= scope.route_has_effect(kind, key[len(kind) + 1 : -1])
     return has_effect
 

@@ -26,7 +26,12 @@ from workers.convert.code import (
     quote_python_string,
     split_outside_brackets,
 )
-from workers.convert.flow_state import FlowState, initial_flow_state, narrow_state_by_condition
+from workers.convert.flow_state import (
+    INITIAL_STATE,
+    UNREACHABLE,
+    FlowState,
+    narrow_state_by_condition,
+)
 from workers.convert.grammar import (
     AssignStatement,
     Call,
@@ -209,8 +214,8 @@ class TranslationScope:
         self.translations: dict[str, RouteTranslation] = {}
         # The present position in the script.
         self.function = RouteFunction("", REQUEST)
-        self.path = initial_flow_state()
-        self.returning = FlowState({})  # the facts at the current route's returns so far
+        self.path = INITIAL_STATE
+        self.returning = UNREACHABLE  # the facts at the current route's returns so far
         self.nodes: Nodes = []
         self.statement: Statement | None = None
         self.above: list[Statement] = []  # the last statements of the current block
@@ -348,7 +353,7 @@ class TranslationScope:
         if self.function.context == REPLY and any(
             isinstance(each, Call) and each.name == "has_totag" for each in walk_expression(test)
         ):
-            return path.copy()  # here it tests the response's To tag
+            return path  # here it tests the response's To tag
         return narrow_state_by_condition(path, test, holds, self.defined)
 
     # -- unsupported constructs -------------------------------------------------------------------
@@ -475,7 +480,8 @@ def _function_names(blocks: Mapping[tuple[str, str], RouteBlock]) -> dict[tuple[
 RESERVED_NAMES: Final = frozenset(
     split_words(
         "request reply server sipherd on_request every_reply answer result found text user"
-        " on_failure on_reply on_branch destination branches gateways resource relay_options"
+        " on_failure on_reply on_branch destination branches gateway gateways resource"
+        " relay_options"
         " failure first_attempt is_serial drop_branch relayed reply_headers media_set"
     )
 ).union(HELPERS, IMPORTS, kwlist, dir(builtins))

@@ -29,11 +29,19 @@ from workers.convert.conditions import (
     READS_RETURN_CODE,
     SUCCESS,
     read_return_code,
+    report_inexact_return_code,
     translate_if,
     translate_while,
 )
 from workers.convert.expressions import translate_condition, translate_value
-from workers.convert.flow_state import AWAITED, RELAYED, UNHANDLED, FlowState, initial_flow_state
+from workers.convert.flow_state import (
+    AWAITED,
+    INITIAL_STATE,
+    RELAYED,
+    UNHANDLED,
+    UNREACHABLE,
+    FlowState,
+)
 from workers.convert.grammar import (
     AssignStatement,
     Call,
@@ -105,8 +113,8 @@ class RouteTranslator(TranslationScope):
             ROUTE_CONTEXTS[kind],
             kind in SUBROUTE_TYPES.values() and key != MAIN_ROUTE,
         )
-        self.path = entered = entered or initial_flow_state()
-        self.function, self.returning, self.rc = RouteFunction(key, context), FlowState({}), None
+        self.path = entered = entered or INITIAL_STATE
+        self.function, self.returning, self.rc = RouteFunction(key, context), UNREACHABLE, None
         if context != REQUEST:
             self.repeated.add(key)
         self.report.record_verdict(block.first_line, block.last_line, CARRIED, self._place())
@@ -225,6 +233,10 @@ class RouteTranslator(TranslationScope):
         code = self.translate_as_condition(call)
         if code == AUTHENTICATED:
             return self._exit_unless_authenticated()
+        if self.inexact_rc and isinstance(self.statement, AssignStatement):
+            target = re.escape(format_expression(self.statement.target))
+            if re.search(rf"{target}\s*[=!]=\W*[2-9]|switch\s*\(\s*{target}", self.script_text):
+                report_inexact_return_code(self)
         if code == TRUE and self.rc in (None, *FAILURE_CODES):
             return SUCCESS
         if is_unsupported(code) or self.rc not in (None, *FAILURE_CODES):
@@ -298,7 +310,7 @@ class RouteTranslator(TranslationScope):
 
     def _leave(self, jump: JumpNode) -> None:
         self.nodes.append(jump)
-        self.path = FlowState({})
+        self.path = UNREACHABLE
 
     def translate_exit(self, drops: bool = False) -> None:
         """Translate `exit` or `drop`; a request without a response or relay is dropped silently."""

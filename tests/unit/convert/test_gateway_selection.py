@@ -99,7 +99,8 @@ def test_changes_for_a_gateway_do_not_apply_if_there_is_none(tmp_path):
 def test_load_balance_in_a_failure_route_takes_the_next_gateway(tmp_path):
     text = """route { load_balance(1, "pstn"); t_on_failure("F"); t_relay(); }
         failure_route[F] {
-            if (load_balance(1, "pstn")) { t_on_failure("F"); t_relay(); } else t_reply(480, "None");
+            if (load_balance(1, "pstn")) { t_on_failure("F"); t_relay(); }
+            else t_reply(480, "None");
         }"""
     members = {name: {"uri": f"sip:192.0.2.{name}", "resources": "pstn=9"} for name in "78"}
     kit = converted_kit(tmp_path, text, gateways={"load_balancer:1": {"members": members}})
