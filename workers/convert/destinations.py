@@ -76,7 +76,7 @@ def _read_uri(scope: TranslationScope, named: ParsedVariable) -> PythonExpressio
 
 
 def _note_dynamic_routing(scope: TranslationScope) -> None:
-    if scope.path.may(DYNAMIC_ROUTING) and not scope.is_logging:
+    if scope.path.may(DYNAMIC_ROUTING):
         text = (
             "relay_to() puts the gateway's host, strip and prefix into the Request-URI only later"
         )
@@ -245,7 +245,7 @@ def _read_next_hop(scope: TranslationScope, named: ParsedVariable) -> PythonExpr
     """Translate `$du` and its parts."""
     if scope.function.context == REPLY:
         return NOTHING
-    if scope.path.may(GATEWAY_IN_URI) and not scope.is_logging:
+    if scope.path.may(GATEWAY_IN_URI):
         scope.add_report_note(f"${named.base} is the gateway's here, but was null", CALLS)
     if named.base == "du":
         return PythonExpression("destination_uri(request)", OPTIONAL)

@@ -42,6 +42,7 @@ from workers.convert.scope import (
     CHECKS_PRELOADED_ROUTE,
     DIALOG_FLAG,
     REPLY,
+    REQUEST,
     TranslationScope,
 )
 from workers.convert.variables import ParsedVariable, python_flag_name, translate_variable
@@ -59,7 +60,8 @@ def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpressio
         initial = '("Route" in request.headers)'
     if scope.path.in_dialog:
         return PythonExpression("request.came_by_our_route", BOOL)
-    scope.constants[CHECKS_PRELOADED_ROUTE] = ""
+    if scope.function.context == REQUEST:
+        scope.constants[CHECKS_PRELOADED_ROUTE] = ""
     if scope.path.in_dialog is None:
         return PythonExpression(f"request.came_by_our_route or {initial}", BOOL, OR)
     return PythonExpression(initial, BOOL)
@@ -164,6 +166,8 @@ def _create_dialog(scope: TranslationScope, flags: str) -> PythonExpression:
     """Return the code that tracks the call if the request is an initial INVITE."""
     if not scope.path.has_new_call:
         return scope.skip("only an initial INVITE creates a dialog")
+    if not re.search(r"record_route|topology_hiding", scope.script_text):
+        scope.add_report_note("sipherd adds Record-Route to every call that it tracks", COMFORT)
     if scope.modparam("dialog.send_bye") == "1":
         flags += "B"
     is_other = logical_or(

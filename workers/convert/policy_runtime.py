@@ -191,6 +191,7 @@ async def relay_with_routes(request: sipherd.Request) -> None:
         request.uri, destination = uri if IS_OLD_OPENSIPS else request.original_uri, None
     values["destination"] = None if isinstance(destination, sipherd.Target) else destination
     values["failure"] = result
+    request.discard_failures()
     await on_failure(request)
 
 

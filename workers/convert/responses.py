@@ -75,7 +75,8 @@ def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpress
     """Translate `options_reply()`, which only responds to an OPTIONS request without a user."""
     has_no_user = PythonExpression("not request.uri.user", BOOL, NEGATED)
     test = logical_and(build_method_test(scope, {"OPTIONS"}), has_no_user)
-    scope.emit_guarded(test, 'request.reply(200, headers={"Accept": "*/*"})')
+    headers = '{"Accept": "*/*", "Accept-Encoding": "", "Accept-Language": "en"}'
+    scope.emit_guarded(test, f"request.reply(200, headers={headers})")
     return test
 
 

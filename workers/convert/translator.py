@@ -102,6 +102,7 @@ class RouteTranslator(TranslationScope):
     """Translates a route block into the node tree of a Python function."""
 
     readers, assigners = _READERS, _ASSIGNERS
+    place = ""  # the report's explanation for the converted statements of the current route
     following: Statement | None = None  # the next statement of the current block
 
     def translate_route(
@@ -115,17 +116,18 @@ class RouteTranslator(TranslationScope):
         )
         self.path = entered = entered or INITIAL_STATE
         self.function, self.returning, self.rc = RouteFunction(key, context), UNREACHABLE, None
+        self.place = f"routing.py, {'route' if is_called else kind}[{block.name}]"
         if context != REQUEST:
             self.repeated.add(key)
-        self.report.record_verdict(block.first_line, block.last_line, CARRIED, self._place())
+        self.report.record_verdict(block.first_line, block.last_line, CARRIED, self.place)
         if block.syntax_error:
             self.row, reason = block.syntax_error.row, f"syntax error: {block.syntax_error.why}"
             self.report.record_verdict(self.row, self.row, DECIDE, reason)
             return RouteSummary([LineNode(self.build_not_implemented_raise(reason))], {"return"})
-        end = [JumpStatement(block.last_line, block.last_line, "exit", None)] * (key == MAIN_ROUTE)
-        nodes = simplify_nodes(
-            self.translate_block([*self._with_implicit_return(block.body), *end])
-        )
+        self.nodes = self.translate_block(self._with_implicit_return(block.body))
+        if key == MAIN_ROUTE and self.path:
+            self.translate_exit()
+        nodes = simplify_nodes(self.nodes)
         if key not in self.return_kinds:
             while nodes[-1:] == [JumpNode("return")] or (
                 not is_called and nodes[-1:] == [JumpNode("exit")]
@@ -155,10 +157,6 @@ class RouteTranslator(TranslationScope):
             only_sets_flags=only_sets_flags,
             initial_values=self.function.initial_values,
         )
-
-    def _place(self) -> str:
-        """Return the report's explanation for a statement that has been converted."""
-        return f"routing.py, {re.sub(r'^route on [a-z]+', 'route', self.function.name)}"
 
     def _with_implicit_return(self, body: list[Statement]) -> list[Statement]:
         """Rewrite a final `f();` as `return f();` if a caller uses the route's return code."""
@@ -198,7 +196,7 @@ class RouteTranslator(TranslationScope):
         made = self.nodes[size:]
         if made:
             made[0].comments = statement.comments + made[0].comments
-            self.report.record_verdict(self.row, self.row, CARRIED, self._place())
+            self.report.record_verdict(self.row, self.row, CARRIED, self.place)
         elif all(first != self.row for first, _, _ in self.report.marks[marks:]):
             reason = self.skip_reasons[-1] if self.skip_reasons else "the result is never used"
             self.report.record_verdict(self.row, self.last_row, NOTHING_TO_DO, reason)
@@ -339,7 +337,7 @@ class RouteTranslator(TranslationScope):
         return translate_value(self, value)
 
 
-_DEBUG_LINE: Final = re.compile(r'request\.log\(.*, level="debug"\)')
+_DEBUG_LINE: Final = re.compile(r'request\.log\(.*, level="debug".*')
 _FLAG_LINE: Final = re.compile(r'(?:\w+|request\.values\["\w+"\]) = (?:True|False)')
 _STATEMENTS: Final = {
     ExpressionStatement: RouteTranslator._action,

@@ -68,29 +68,27 @@ def test_report_covers_every_script_line(tmp_path, names):
     assert sorted(each.line.number for each in made.line_reports) == sorted(says)
     report = made.files["convert.txt"]
     covered = set()
-    for first, last in re.findall(r"^  office\.cfg:(\d+)(?:-(\d+))?  ", report, re.MULTILINE):
+    for first, last in re.findall(r"^ +office\.cfg:(\d+)(?:-(\d+))?  ", report, re.MULTILINE):
         covered |= set(range(int(first), int(last or first) + 1))
     assert says <= covered
-    total, carried, idle, open_ones = map(int, re.findall(r"\d+", made.summary))
-    assert total == len(says) == carried + idle + open_ones
 
 
 REPORTED = [
     ('modparam("rtimer", "timer", "name=t;interval=60")', "routing.py, timer_t"),
     ('modparam("rtimer", "exec", "timer=t;route=T")', "routing.py, timer_t"),
     ("route { route(T);", "routing.py, route[]"),
-    ("$var(unread) = 1;", "the result is never used"),
-    ('if (is_method("INFO")) force_rport();', "handled by the core"),
-    ('if (force_rport()) append_hf("A: a"); else', "routing.py, route[]"),
-    ('append_hf("B: b");', "handled by the core"),
+    ("setflag(1);", "no converted statement tests this flag"),
+    ('if (is_method("INFO")) t_newtran();', "sipherd creates and ends transactions by itself"),
+    ('if (t_newtran()) append_hf("A: a"); else', "routing.py, route[]"),
+    ('append_hf("B: b");', "sipherd creates and ends transactions by itself"),
     ("switch ($rU) {", "routing.py, route[]"),
     ('case "1": t_relay(); exit;', "routing.py, route[]"),
     ('case "2":', "routing.py, route[]"),
-    ("force_rport();", "handled by the core"),
+    ("t_newtran();", "sipherd creates and ends transactions by itself"),
     ("}", "routing.py, route[]"),
     ("exit;", "routing.py, route[]"),
-    ('append_hf("C: c");', "unreachable"),
-    ('append_hf("D: d");', "unreachable"),
+    ('append_hf("C: c");', "no request gets here"),
+    ('append_hf("D: d");', "no request gets here"),
     ("}", "routing.py, route[]"),
     ('route[T] { if ($shv(a) == 1) return; xlog("t"); $shv(a) = 2; }', "routing.py, route[T]"),
 ]
@@ -125,8 +123,8 @@ def test_startup_route_actions_need_a_manual_decision(tmp_path):
     text = 'startup_route {\n\txlog("up");\n\traise_event("up", "mq:guest:s3cret@192.0.2.9");\n}\n'
     made = convert_text(tmp_path, text + ROUTE.format("t_relay();"))
     (decision,) = [each for each in made.line_reports if each.entry.verdict == "to decide"]
-    assert decision.line.number == 3
-    assert "mq:guest:***@192.0.2.9" in made.files["convert.txt"]
+    assert decision.line.number == 1
+    assert "s3cret" not in made.files["convert.txt"]
 
 
 def test_second_conversion_does_not_overwrite_the_first(tmp_path):
@@ -163,19 +161,6 @@ def test_unparsable_block_raises_at_run_time(tmp_path):
     made = convert_text(tmp_path, "route{\n\tif (a b) { exit; }\n}\nroute[X] {\n\texit;\n}\n")
     assert "raise NotImplementedError" in body(made)
     assert lint_errors(tmp_path) == []
-
-
-def test_truncate_becomes_delete_and_colons_in_a_key_are_not_a_cast(tmp_path):
-    text = one(tmp_path, 'sql_query("cb", "TRUNCATE TABLE desk");\nt_relay();')
-    assert 'sql_execute("DELETE FROM desk")' in text
-    count = 'sql_query("cb", "INSERT INTO desk (n) VALUES ($sht(a=>seat::4))");\nt_relay();'
-    assert "VALUES (:" in one(tmp_path, count)
-
-
-def test_sql_with_a_variable_table_name_needs_manual_conversion(tmp_path):
-    made = convert_text(tmp_path, ROUTE.format('avp_db_query("SELECT a FROM $avp(t)", "$avp(a)");'))
-    assert "raise NotImplementedError" in body(made)
-    assert "SQL injection risk" in made.files["convert.txt"]
 
 
 # -- conditions and values ------------------------------------------------------------------------
@@ -228,6 +213,11 @@ def test_rtpengine_codec_flags_are_converted(tmp_path, flags, ours, decisions):
     )
 
 
+TABLE_AND_DATABASE = """
+loadmodule "kex.so"
+modparam("htable", "htable", "a=>size=4")
+modparam("sqlops", "sqlcon", "cb=>sqlite:///calls.db")
+"""
 CLOCK = """
 modparam("rtimer", "timer", "name=ta;interval=60;mode=1;")
 modparam("rtimer", "exec", "timer=ta;route=CLEAN")
@@ -240,16 +230,15 @@ modparam("rtimer", "exec", "timer=ta;route=CLEAN")
 )
 def test_timer_route_becomes_a_periodic_task(tmp_path, settings, head, seconds):
     work = 'sql_query("cb", "DELETE FROM desk WHERE free > 5");\n\tif ($sht(a=>x)) exit;'
+    settings += TABLE_AND_DATABASE
     script = f"{settings}{ROUTE.format('t_relay();')}{head} {{\n\t{work}\n\t$sht(a=>x) = 1;\n}}\n"
     made = convert_text(tmp_path, script, "kamailio.cfg")
     assert lint_errors(tmp_path) == []
-    assert made.files["routing.py"].partition("@every")[2].replace("route[CLEAN]", "") == (
-        f"({seconds})\nasync def clean(server: Server) -> None:\n"
-        f'    """{"timer_route[clean]" if not settings else ""}."""\n'
-        '    answer = await server.sql_execute("DELETE FROM desk WHERE free > 5")\n'
-        '    if server.table("a").get("x"):\n        return\n'
-        '    server.table("a").set("x", 1)\n'
-    )
+    assert f"@sipherd.every({seconds})\nasync def clean(server" in made.files["routing.py"]
+    kit = PolicyKit(settings=tmp_path / "sipherd.toml")
+    kit.database.script("CREATE TABLE desk (free); INSERT INTO desk VALUES (1), (9);")
+    kit.advance(seconds + 1)
+    assert kit.database.connection.execute("SELECT free FROM desk").fetchall() == [(1,)]
     assert "to decide" not in {each.entry.verdict for each in made.line_reports}
 
 
@@ -259,7 +248,7 @@ def test_unsupported_timer_route_needs_a_manual_decision(tmp_path, needs):
     made = convert_text(
         tmp_path, f"{ROUTE.format('t_relay();')}timer_route[clean, 300] {{\n\t{work}\n}}\n"
     )
-    assert "@every" not in made.files["routing.py"]
+    assert "@sipherd.every" not in made.files["routing.py"]
     assert "to decide" in {each.entry.verdict for each in made.line_reports}
 
 

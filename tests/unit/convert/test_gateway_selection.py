@@ -97,12 +97,12 @@ def test_changes_for_a_gateway_do_not_apply_if_there_is_none(tmp_path):
 
 
 def test_load_balance_in_a_failure_route_takes_the_next_gateway(tmp_path):
-    text = """route { load_balance(1, "pstn"); t_on_failure("F"); t_relay(); }
+    text = """route { load_balance(1, "calls"); t_on_failure("F"); t_relay(); }
         failure_route[F] {
-            if (load_balance(1, "pstn")) { t_on_failure("F"); t_relay(); }
+            if (load_balance(1, "calls")) { t_on_failure("F"); t_relay(); }
             else t_reply(480, "None");
         }"""
-    members = {name: {"uri": f"sip:192.0.2.{name}", "resources": "pstn=9"} for name in "78"}
+    members = {name: {"uri": f"sip:192.0.2.{name}"} for name in "78"}
     kit = converted_kit(tmp_path, text, gateways={"load_balancer:1": {"members": members}})
     first = kit.request("INVITE", "sip:1@127.0.0.1")[-1]
     second = kit.answer(first, 503)[-1]

@@ -110,11 +110,12 @@ def test_prepaid_timeout_ends_the_call(tmp_path, lines):
     settings = (
         'modparam("dialog", "timeout_avp", "$avp(limit)")\nmodparam("dialog", "send_bye", 1)\n'
     )
-    script = f"dlg_manage(); $var(credit) = 30 * 3;\n{lines}\nt_relay();"
+    script = f"record_route(); dlg_manage(); $var(credit) = 30 * 3;\n{lines}\nt_relay();"
     kit = converted_kit(tmp_path, settings + KAMAILIO.format(script))
-    kit.answer(kit.request("INVITE", "sip:1@192.0.2.9")[-1], 200)
-    (dialog,) = kit.dialogs()
-    assert dialog.lifetime_s == 90
+    invite = kit.request("INVITE", "sip:1@192.0.2.9")[-1]
+    answer = kit.answer(invite, 200)[-1]
+    dialog = kit.world.worker.dialogs.match_dialog(answer.message)
+    assert dialog.record().lifetime_s == 90
 
 
 def test_media_is_anchored_only_where_the_script_does_so(tmp_path):
@@ -362,7 +363,7 @@ def test_gateway_attempt_limit_is_preserved(tmp_path):
 
 @pytest.mark.parametrize(
     ("how", "file", "said"),
-    [("0", "routing.py", "key=request.call_id"), ("8", "sipherd.toml", "priority = 1 ")],
+    [("0", "routing.py", "key=request.received.call_id"), ("8", "sipherd.toml", "priority = 1 ")],
 )
 def test_gateways_from_a_dispatcher_list_file_are_used(tmp_path, how, file, said):
     (tmp_path / "dispatcher.list").write_text("1 sip:192.0.2.50 0 10\n")
