@@ -237,7 +237,10 @@ def with_default(value: PythonExpression, default: PythonExpression) -> PythonEx
         return plain if is_empty else PythonExpression(f"{plain.text} or {default.text}", kind, OR)
     last = split_outside_brackets(value.text, (".",))[-1]
     has_one_argument = len(split_outside_brackets(last[5:-1], (",",))) == 1
-    if value.level == ATOM and last.startswith(".get(") and last[-1] == ")" and has_one_argument:
+    is_get = value.level == ATOM and last.startswith(".get(") and last[-1] == ")"
+    if (
+        is_get and has_one_argument and not value.text.startswith("request.values.")
+    ):  # may hold None
         return PythonExpression(f"{value.text[:-1]}, {default.text})", kind)
     if is_empty:
         return PythonExpression(f"{value.as_operand(OR)} or {default.text}", kind, OR)
@@ -260,6 +263,7 @@ def as_str(value: PythonExpression) -> PythonExpression:
 def as_bool(test: PythonExpression) -> PythonExpression:
     """Convert a condition to a real bool, wrapping it in `bool()` if necessary."""
     is_plain = test in (TRUE, FALSE) or test.level in (COMPARED, NEGATED)
+    is_plain |= test.level == ATOM and test.text.startswith("bool(")
     if is_unsupported(test) or (is_plain and test.kind == BOOL):
         return test
     return PythonExpression(f"bool({test.text})", BOOL)
@@ -292,17 +296,3 @@ def concatenate(parts: list[PythonExpression]) -> PythonExpression:
     if len(joined) < 2:
         return joined[0] if joined else str_literal("")
     return PythonExpression(" + ".join(each.as_operand(ADDED) for each in joined), STR, ADDED)
-
-
-BYTES = TEXT = STR
-as_bytes, bytes_literal, concatenate_as_bytes = as_str, str_literal, concatenate
-
-
-def format_text_argument(value: PythonExpression) -> str:
-    """Return the Python source of an argument."""
-    return value.text
-
-
-def argument_as_bytes(argument: str) -> str:
-    """Return the argument."""
-    return argument

@@ -36,7 +36,6 @@ from workers.convert.scope import TranslationScope
 from workers.convert.storage import avp_stack, sql_result_key
 from workers.convert.variables import (
     is_kamailio,
-    module_parameter,
     parse_variable,
     resolved_variable_name,
     script_constant_value,
@@ -52,10 +51,8 @@ _WRITES: Final = re.compile(r"\s*(?:insert|update|delete|replace)\b", re.I)
 # In a statement under analysis, each variable is its number between these two characters.
 _VARIABLE: Final = re.compile("\x01(\\d+)\x02")
 _VALUE: Final = re.compile(r"""'((?:[^'\\]|''|\\.)*)'|"([^"]*\x01[^"]*)"|(\x01\d+\x02)""", re.S)
-_BEFORE_VALUE: Final = re.compile(
-    r"(?:[=<>,(|*/+-]|\b(?:r?like|ilike|regexp|and|between|limit|offset|select|when|then|else))\s*$",
-    re.I,
-)
+_OPERATOR: Final = r"[=<>|*/+-]|\b(?:[ri]?like|regexp|between|limit|offset)\b"
+_KEYWORD: Final = r"[,(]|\b(?:select|where|having|on|and|or|not|when|then|else|escape)"
 _SQL_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", "0": "\0", "%": "\\%", "_": "\\_"}
 _ESCAPING: Final = re.compile(r"\{(?:s\.escape\.common|sql\.val(?:\.str|\.int)?)\}\)$")
 
@@ -174,13 +171,8 @@ def _bind_values(scope: TranslationScope, text: str) -> tuple[str, dict[str, str
     values: dict[str, str] = {}
 
     def bind(found: re.Match[str]) -> str:
-        before, after = masked[: found.start()], masked[found.end() :]
-        is_list = (
-            found[3]
-            and re.search(r"(?i)\b(?:in|values)\s*\(\s*$", before)
-            and after.strip()[:1] == ")"
-        )
-        if not _BEFORE_VALUE.search(before) or is_list or re.match("[\\w.'\x01]", after):
+        before = masked[: found.start()].rstrip()
+        if not _is_value(before, masked[found.end() :], is_quoted=not found[3]):
             raise UnsafeStatementError(
                 "a variable or string is part of the SQL syntax, not a value"
             )
@@ -202,6 +194,20 @@ def _bind_values(scope: TranslationScope, text: str) -> tuple[str, dict[str, str
         return f":{name}"
 
     return re.sub(r"\s+", " ", _VALUE.sub(bind, masked)).strip(" ;"), values
+
+
+def _is_value(before: str, after: str, is_quoted: bool) -> bool:
+    """Return True if a bound parameter can stand between two parts of a statement."""
+    if re.match("[\\w.'\x01]", after):
+        return False
+    if re.search(rf"(?i)(?:{_OPERATOR}|\bbetween \S+ and)$", before):
+        return True
+    is_list = (
+        re.search(r"(?i)\b(?:in|values|where|and|or) ?\($", before) and after.strip()[:1] == ")"
+    )
+    is_argument = before[-1] in ",(" and before.count("(") > before.count(")") and not is_list
+    is_operand = is_quoted or re.match(rf"(?i)\s*(?:{_OPERATOR})", after)
+    return bool(is_argument or (is_operand and re.search(rf"(?i)(?:{_KEYWORD})$", before)))
 
 
 def _unescape(found: re.Match[str]) -> str:
@@ -242,7 +248,7 @@ def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpre
     which, second = argument_text(scope, call), argument_text(scope, call, 1)
     is_group = call.name.endswith("user_in")
     module = "group" if is_group else "auth_db" if len(call.arguments) > 1 else "uri_db"
-    table = module_parameter(scope, "group.table", "grp") if is_group else second or "subscriber"
+    table = (scope.modparam("group.table") or "grp") if is_group else second or "subscriber"
     if not scope.can_await or not re.fullmatch(r"\w+", table) or len(call.arguments) > 2:
         return scope.report_unsupported(format_expression(call), "use request.sql_query()", CALLS)
     uri = {"from": "$fu", "to": "$tu", "request-uri": "$ru", "": "$ru"}.get(which.lower(), which)
@@ -252,9 +258,7 @@ def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpre
         text = as_str(translate_format_string(scope, uri)).text
         user, domain = (f'uri_part({text}, "{each}")' for each in ("user", "host"))
     values = {"username": user}
-    uses_domain = (
-        module_parameter(scope, f"{each}.use_domain", "0") for each in (module, module[:-3])
-    )
+    uses_domain = ((scope.modparam(f"{each}.use_domain") or "0") for each in (module, module[:-3]))
     if any(each.lower() not in ("0", "no") for each in uses_domain):
         values["domain"] = domain
     if is_group:
@@ -292,10 +296,10 @@ def convert_http_client_query(scope: TranslationScope, call: Call) -> PythonExpr
     if not content_type or not scope.can_await or (body and call.name == "http_client_get"):
         why = "a policy cannot send custom HTTP headers, nor wait in this route"
         return scope.report_unsupported(format_expression(call), why, CALLS)
-    timeout = module_parameter(scope, "http_client.connection_timeout", "4")
+    timeout = scope.modparam("http_client.connection_timeout") or "4"
     _emit_http_request(scope, call, body, content_type[1], timeout)
     text = 'decode(answer.body if answer.status < 500 else b"")'
-    if module_parameter(scope, "http_client.query_result", "1") != "0":
+    if (scope.modparam("http_client.query_result") or "1") != "0":
         text += '.partition("\\n")[0]'
     emit_variable_assignment(scope, result, PythonExpression(text, STR))
     # without a response, http_client returns curl's error code, which is true in a condition
@@ -312,7 +316,7 @@ def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpressio
     )
     if not scope.can_await or (call.name == "rest_post" and not body):
         return scope.report_unsupported(format_expression(call), "use request.http_post()", CALLS)
-    timeout = module_parameter(scope, "rest_client.curl_timeout", "20")
+    timeout = scope.modparam("rest_client.curl_timeout") or "20"
     _emit_http_request(scope, call, body, content_type, timeout)
     if status:
         emit_variable_assignment(scope, status, PythonExpression("answer.status", INT))

@@ -13,7 +13,6 @@ from workers.convert.mappings import SAFETY
 from workers.convert.scope import TranslationScope
 from workers.convert.tokens import parse_script_number
 from workers.convert.variables import (
-    module_parameter,
     parse_variable,
     resolved_variable_name,
     translate_format_string,
@@ -44,12 +43,12 @@ def _password(value: PythonExpression, is_hash: bool) -> str:
 
 
 def _is_on(scope: TranslationScope, parameter: str) -> bool:
-    return module_parameter(scope, parameter, "0").lower() not in _OFF
+    return (scope.modparam(parameter) or "0").lower() not in _OFF
 
 
 def _from_module_parameters(scope: TranslationScope, call: Call) -> str:
     """Return the password of OpenSIPS' `pv_www_authorize()`, which is valid for one user name."""
-    specs = [module_parameter(scope, f"auth.{each}_spec") for each in ("username", "password")]
+    specs = [scope.modparam(f"auth.{each}_spec") for each in ("username", "password")]
     if not all(specs):
         why = "username_spec or password_spec is not set"
         return scope.report_unsupported(format_expression(call), why, SAFETY).text
@@ -61,7 +60,7 @@ def _from_module_parameters(scope: TranslationScope, call: Call) -> str:
 def _loaded_columns(scope: TranslationScope) -> dict[str, str]:
     """Return the column for each AVP of `load_credentials` that the script reads."""
     found = {}
-    for each in module_parameter(scope, "auth_db.load_credentials").split(";"):
+    for each in scope.modparam("auth_db.load_credentials").split(";"):
         avp, _, column = (part.strip() for part in each.rpartition("="))
         avp = avp if avp.startswith("$") else f"$avp({avp or column})"
         if column and scope.is_variable_read(resolved_variable_name(scope, parse_variable(avp))):
@@ -73,7 +72,7 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
     """Emit the query that auth_db would run, unless `authorize()` runs the same one."""
     is_plain, loaded = _is_on(scope, "auth_db.calculate_ha1"), _loaded_columns(scope)
     secret, user, domain = (
-        module_parameter(scope, f"auth_db.{name}_column", default)
+        (scope.modparam(f"auth_db.{name}_column") or default)
         for name, default in (("password", "ha1"), ("user", "username"), ("domain", "domain"))
     )
     names = argument_text(scope, call, 1) or "subscriber", secret, user, domain

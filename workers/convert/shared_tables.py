@@ -23,7 +23,6 @@ from workers.convert.storage import initial_parameter_value
 from workers.convert.variables import (
     ParsedVariable,
     is_kamailio,
-    module_parameter,
     translate_text,
 )
 
@@ -58,7 +57,7 @@ def _entry(scope: TranslationScope, named: ParsedVariable) -> _Entry | None:
         key = quote_python_string(named.argument)
         return _Entry(build_table(scope, "shared_variables", 0), key, initial, 0, False)
     name, arrow, key = named.argument.partition("=>")
-    definitions = module_parameter(scope, "htable.htable")
+    definitions = scope.modparam("htable.htable")
     found = re.search(rf"(?m)^\s*{re.escape(name.strip())}\s*=>(.*)", definitions)
     if not found or not arrow:
         return None

@@ -37,7 +37,6 @@ from workers.convert.variables import (
     PROCESS_VARIABLE_CLASSES,
     ParsedVariable,
     is_kamailio,
-    module_parameter,
     resolved_variable_name,
     script_variable_name,
     translate_variable,
@@ -84,7 +83,7 @@ def sql_result_key(name: str) -> str:
 
 def initial_parameter_value(scope: TranslationScope, setting: str, name: str) -> PythonExpression:
     """Return the value that a modparam such as `pv.varset` gives a variable; 0 without one."""
-    for line in module_parameter(scope, setting).splitlines():
+    for line in scope.modparam(setting).splitlines():
         if line.startswith(f"{name}="):
             kind, _, value = line.partition("=")[2].partition(":")
             return as_int(str_literal(value)) if kind.lower() == "i" else str_literal(value)
@@ -113,7 +112,8 @@ def _known_types(scope: TranslationScope, name: str) -> set[str]:
 
 
 def _kind(members: set[str]) -> str:
-    return next((kind for kind, each in _MEMBERS.items() if each == members), ANY)
+    """Return the type with these members. One that is only null may yet be set by a later route."""
+    return next((kind for kind, each in _MEMBERS.items() if each == members != {NONE}), ANY)
 
 
 def _record_write(scope: TranslationScope, name: str, kind: str) -> None:
@@ -181,7 +181,7 @@ def _hides_avps(scope: TranslationScope, name: str) -> bool:
     """Return True in a reply route that cannot see the value which another route has set."""
     if scope.function.context != REPLY or name in scope.function.assigned_variables:
         return False
-    is_off = not is_kamailio(scope) and module_parameter(scope, "tm.onreply_avp_mode", "0") == "0"
+    is_off = not is_kamailio(scope) and (scope.modparam("tm.onreply_avp_mode") or "0") == "0"
     previous = scope.previous_variables.get(name)
     is_foreign = previous and any("reply" not in each for each in previous.writing_routes)
     return bool(is_foreign and (is_off or scope.function.name == DEFAULT_REPLY_ROUTE))
@@ -195,8 +195,6 @@ def _read_single_value(
     usage, previous = scope.get_variable_usage(name), scope.previous_variables.get(name)
     usage.persists_across_runs |= not is_set
     kind = _kind(members if is_set else members | {initial.kind})
-    if kind == NONE:  # a later route, or the operator, may yet set it
-        kind = ANY if scope.pass_number else OPTIONAL
     may_be_stale = usage.persists_across_runs or (previous and previous.persists_across_runs)
     if named.base in PROCESS_VARIABLE_CLASSES and may_be_stale:
         default = "" if is_set or initial == NOTHING else f", {initial.text}"
@@ -226,7 +224,7 @@ def _read_stack(scope: TranslationScope, named: ParsedVariable, name: str) -> Py
             )
         index = f", {translate_index(scope, named.subscript)}"
     kind = _kind(_known_types(scope, name) | {NONE})
-    return PythonExpression(f'avp(request, "{name}"{index})', OPTIONAL if kind == NONE else kind)
+    return PythonExpression(f'avp(request, "{name}"{index})', kind)
 
 
 def _read_xavp(

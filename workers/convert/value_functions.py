@@ -41,7 +41,6 @@ from workers.convert.shared_tables import build_table
 from workers.convert.storage import avp_stack, build_json_field, sql_result_key
 from workers.convert.variable_reads import APPLIES_CHANGES, visible_message
 from workers.convert.variables import (
-    module_parameter,
     parse_variable,
     translate_text,
     translate_variable,
@@ -114,9 +113,7 @@ def _convert_pcre_match(scope: TranslationScope, call: Call) -> PythonExpression
         pattern = checked_pattern(scope, source)
     options = {"caseless": "re.I", "multiline": "re.M", "dotall": "re.S", "extended": "re.X"}
     flags = [
-        options[each]
-        for each in options
-        if module_parameter(scope, f"regex.pcre_{each}", "0") != "0"
+        options[each] for each in options if (scope.modparam(f"regex.pcre_{each}") or "0") != "0"
     ]
     arguments = ", ".join([pattern.text, text.text, *([" | ".join(flags)] if flags else [])])
     return PythonExpression(f"re.search({arguments})", BOOL)

@@ -72,11 +72,6 @@ def is_kamailio(scope: TranslationScope) -> bool:
     return KAMAILIO in scope.constants
 
 
-def module_parameter(scope: TranslationScope, name: str, default: str = "") -> str:
-    """Return the value of the modparam `MODULE.NAME`; repeated ones are on separate lines."""
-    return scope.constants.get(f"modparam {name}", default)
-
-
 def script_constant_value(scope: TranslationScope, value: Expression) -> str | int | None:
     """Return the value of a string or number constant, or None for any other expression."""
     if isinstance(value, UnaryOperation) and value.operator == "-":

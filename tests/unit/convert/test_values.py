@@ -186,6 +186,8 @@ def test_user_without_a_hash_cannot_authenticate(tmp_path):
         (KAMAILIO, 'if (is_method("BYE") == -1) exit;', "only 1 or 0"),
         (KAMAILIO, 'sql_query("db", "SELECT a FROM $fU", "r");', "SQL syntax"),
         (KAMAILIO, 'sql_query("db", "SELECT now() - interval \'1 day\'", "r");', "SQL syntax"),
+        (KAMAILIO, 'sql_query("db", "SELECT a, $fU FROM t", "r");', "SQL syntax"),
+        (KAMAILIO, 'sql_query("db", "SELECT a FROM t WHERE a = 1 AND $fU", "r");', "SQL syntax"),
         (KAMAILIO, 'sql_query("db", "SELECT a FROM t -- note", "r");', "must not contain"),
         (KAMAILIO, 'sql_query("db", "SELECT * FROM a JOIN b", "r");', "list the columns"),
         (KAMAILIO, 'http_client_query("http://a", "b", "X: 1", "$var(a)");', "custom HTTP"),
