@@ -14,7 +14,8 @@ from annotated_types import Ge, Le, MaxLen, MinLen
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from workers.convert import mappings as vocabulary
+from workers.convert.mappings import FUNCTION_MAP
+from workers.convert.setting_map import SETTING_MAP
 from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.settings.script_tables import TableSettings
@@ -225,30 +226,24 @@ def format_toml_value(value: Any) -> str:
 
 # Names that most scripts use. convert.txt reports on all others, line by line.
 COMMON_SCRIPT_NAMES = {
-    "Settings": """listen socket alias children udp_workers *.db_url usrloc.db_mode
+    "Settings": """listen socket alias children udp_workers auth_db.db_url usrloc.db_mode=2
         registrar.max_expires tm.fr_inv_timeout tm.fr_inv_timer
         dialog.profiles_with_value nathelper.natping_interval
-        rtpengine.rtpengine_sock acc.db_flag acc.cdr_flag acc.db_extra""",
+        rtpengine.rtpengine_sock acc.db_flag acc.db_extra""",
     "Functions": """is_method has_totag loose_route t_relay t_on_failure t_on_reply
-        t_check_status sl_send_reply send_reply save lookup record_route append_hf remove_hf xlog
+        t_check_status sl_send_reply send_reply save lookup record_route append_hf remove_hf
         nat_uac_test fix_nated_contact force_rport rtpengine_manage www_authorize auth_check
         create_dialog dlg_manage set_dlg_profile
         uac_replace_from strip prefix is_myself check_source_address allow_source_address
         alias_db_lookup pike_check_req rl_check ds_select_dst load_balance
-        do_routing avp_db_query sql_query http_client_query rest_get setflag isflagset cache_store
-        dp_translate""",
-    "Variables": "ru rU rd fU tU si ci rs sht",
+        do_routing setflag isflagset dp_translate""",
 }
 
 
 def render_equivalents() -> str:
     """Render tables of the converter's equivalents for common OpenSIPS/Kamailio names."""
     out = []
-    for title, known in (
-        ("Settings", vocabulary.SETTING_MAP),
-        ("Functions", vocabulary.FUNCTION_MAP),
-        ("Variables", vocabulary.VARIABLE_MAP),
-    ):
+    for title, known in (("Settings", SETTING_MAP), ("Functions", FUNCTION_MAP)):
         rows: dict[str, list[str]] = {}
         for word in map(known.__getitem__, COMMON_SCRIPT_NAMES[title].split()):
             rows.setdefault(word.sipherd_equivalent, []).append(f"`{word.name}`")

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from proxy.errors import SipherdError
 from workers.convert.grammar import Call, ParsedScript, Statement
+from workers.convert.idioms import find_unconverted_actions
 from workers.convert.mappings import CALLS, COMFORT, SEVERITIES
 from workers.convert.passes import translate_routes
 from workers.convert.policy import PolicyBuilder
@@ -56,7 +57,10 @@ def _report_unconverted_lines(parsed: ParsedScript, account: ReportCollector) ->
         if block.name and block.route_type in CALLED_ROUTE_TYPES:
             account.record_verdict(*lines, NOTHING_TO_DO, f"no converted route uses {title}")
         elif block.body or block.syntax_error:
-            severity = COMFORT if all(map(_is_log_statement, block.body)) else CALLS
+            is_minor = all(map(_is_log_statement, block.body)) or (
+                block.name == "xhttp:request" and not any(find_unconverted_actions(block.body))
+            )
+            severity = COMFORT if is_minor and not block.syntax_error else CALLS
             account.record_verdict(*lines, DECIDE, f"{title} is not converted", severity)
         else:
             account.record_verdict(*lines, NOTHING_TO_DO, "the route is empty")

@@ -621,7 +621,9 @@ class ParsedScript:
                     last = now
                     parser.at += 1
                     break
-            elif (now.first_line > last.last_line and values) or now.text == ";":
+            elif now.text == ";" or (
+                now.first_line > last.last_line and (values or parser.peek().text == "=")
+            ):
                 break
             values.append(now)
             last = now

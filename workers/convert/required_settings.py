@@ -127,7 +127,7 @@ def _add_table_sets(made: SettingsBuilder, policy: str) -> None:
 
 def _add_dispatcher_list_sets(made: SettingsBuilder, policy: str, notes: Mapping[str, str]) -> None:
     """Add the sets from dispatcher.list, with priorities or weights if the algorithm uses them."""
-    used = {number: [] for number in re.findall(r'"dispatcher-(\d+)"', policy)}
+    used = {number: [] for number in re.findall(r'"dispatcher-([\w-]+)"', policy)}
     for number, rows in (used | made.listed_gateways).items():
         name = f"dispatcher-{number}"
         made.gateways[name] = {

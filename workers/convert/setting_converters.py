@@ -307,6 +307,14 @@ def _variable(made: SettingsBuilder, word: NameMapping, name: str, value: str) -
         made.record_verdict(NOTHING_TO_DO, "no route uses this variable")
 
 
+def _only_affects(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+    """Report a parameter only if a route calls the function that it affects."""
+    if word.sipherd_equivalent in made.routes_text.replace('""', ""):
+        made.record_verdict(DECIDE, f"{name} is not applied to {word.sipherd_equivalent}")
+    else:
+        made.record_verdict(NOTHING_TO_DO, f"no route calls {word.sipherd_equivalent}")
+
+
 def _cdr_fields(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     """Convert the acc module's extra fields whose value is a `$dlg_var(name)`; report the rest."""
     for field in filter(None, map(str.strip, value.split(";"))):
@@ -390,6 +398,7 @@ CONVERTERS: Final[dict[str, Callable[[SettingsBuilder, NameMapping, str, str], N
     "gateway_list": _gateway_list,
     "registrant": _registrant,
     "variable": _variable,
+    "only_affects": _only_affects,
     "record_fields": _cdr_fields,
     "tracing": _tracing,
     "certificate": _certificate,

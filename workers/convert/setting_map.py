@@ -166,11 +166,12 @@ tunes the old server's processes, memory, caches or database access | nothing
     *.*hash_size *.fetch_rows *.*_procs htable.timer_interval *.enable_stats *.reload_delta mem*
     *.version_table *.skip_version_check db_*.*_interval db_*.*_queries db_*.*_threshold
     cachedb_local.cache_table_size cachedb_local.cache_clean_period uac_registrant.timer_interval
-    dns rev_dns proto_*.*_max_msg_chunks
+    tm.reparse_on_dns_failover dns rev_dns proto_*.*_max_msg_chunks
 concerns only the old server's log; see [log] | nothing
     debug debug_mode corelog log_* xlog_* stderror_* syslog_* latency_* xlog.* debugger.* acc.log_*
 concerns only the old server's control interface; see sipherd ctl and [control] | nothing
-    mi_*.* ctl.* jsonrpcs.* httpd.* xmlrpc.* xhttp.* cfg_rpc.* tcp_accept_no_cl
+    tm.pass_provisional_replies mi_*.* ctl.* jsonrpcs.* httpd.* xmlrpc.* xhttp.* cfg_rpc.*
+    tcp_accept_no_cl
 sipherd adds no Server or User-Agent header | nothing
     server_header user_agent_header server_signature
 changes only text that peers treat as opaque, or an internal key | nothing
@@ -207,6 +208,10 @@ acc missed_calls | table_name
     acc.db_table_acc acc.db_table_missed_calls
 the standard column | column_name
     *.*_col *.*_column
+does_uri_exist | only_affects
+    uri.use_domain uri_db.use_domain
+do_routing() | only_affects
+    drouting.use_domain drouting.default_group
 the variable | variable
     *.*_avp *.*_pvar *.*_pvname *.*_pv *.xavp_* xavp_*
 sipherd does not filter contacts by their Allow header | missing comfort
@@ -232,6 +237,10 @@ rtpproxy is not supported: install rtpengine and set [media] rtpengine | missing
     rtpproxy.rtpproxy_sock rtpproxy.db_url
 set username and password on the gateway | missing calls
     uac_auth.credential uac.credential
+sipherd forwards a 503 from downstream as 500 (RFC 3261 §16.7) | missing calls
+    disable_503_translation tm.remap_503_500
+sipherd always treats the domains in the table domain as its own | missing calls
+    domain.register_myself
 configure [cluster] | missing calls
     clusterer.* dmq.* dmq_usrloc.* *.*_cluster usrloc.cluster_mode *.enable_dmq
 use @sipherd.every(seconds) if the route needs no SIP message | missing records
