@@ -9,6 +9,7 @@ visible is a stack.
 from __future__ import annotations
 
 import re
+from functools import cache
 from typing import Final
 
 from workers.convert.code import (
@@ -54,6 +55,8 @@ _MEMBERS: Final = {
 }
 _XAVP: Final = re.compile(r"\w+(?:\[([^\]]+)\])?(?:=>(\w+)(?:\[0\])?)?")
 _HONOURED_PARAMETERS: Final = ("auth.username_spec", "auth.password_spec", "load_credentials")
+# AVPs that modules set without a modparam: auth_db, dispatcher, drouting, load_balancer and others
+_DEFAULT_AVP_NAMES: Final = re.compile(r"rpid|serial_branch|(?:ds|lb|qr|cc|mp|_+)_\w+|0x\w+")
 _SHARED_WITH: Final = "the modparam that names"  # a prefix of keys in `scope.constants`
 # What the variable that a module parameter names says about the selected gateway.
 _GATEWAY_FIELDS: Final = {
@@ -162,7 +165,8 @@ def read_script_variable(
     if scope.pass_number and not _known_types(scope, name) and initial in (NOTHING, ZERO):
         if setting:
             return scope.report_unsupported(text, f"only {setting} sets it", CALLS)
-        scope.add_report_note(f"{text}: no converted statement sets it", CALLS)
+        if _may_be_set_elsewhere(scope, named):
+            scope.add_report_note(f"{text}: no converted statement sets it", CALLS)
     if named.base in ("avp", "xavp") and _hides_avps(scope, name):
         scope.add_report_note(f"{text}: the original hides the request's AVPs in this route", CALLS)
     if named.base == "avp" and (named.subscript not in ("", "0") or _is_stack(scope, name)):
@@ -175,6 +179,25 @@ def read_script_variable(
     if named.base == "json" and (path := named.argument[len(script_variable_name(named)) :]):
         return PythonExpression(f"item({build_json_field(scope, code, path, '/')})", ANY)
     return code
+
+
+def _may_be_set_elsewhere(scope: TranslationScope, named: ParsedVariable) -> bool:
+    """Return True unless a variable that no converted statement sets is certainly never set.
+
+    An unconverted function that could set it needs a decision itself.
+    """
+    name = script_variable_name(named)
+    if named.base == "xavp" or (named.base, name.lower()) in _assigned_variables(scope.script_text):
+        return True
+    by_module = _DEFAULT_AVP_NAMES.fullmatch(name) or "lookup_domain" in scope.script_text
+    return named.base == "avp" and bool(by_module)
+
+
+@cache
+def _assigned_variables(script: str) -> set[tuple[str, str]]:
+    """Return the class and lower-case name of each variable that any line of a script assigns."""
+    found = re.findall(r"(\w+)\((?:[si]:)?([^()]*)\)(?:\[[^\]]*\]\))?\s*[:+]?=(?![=~])", script)
+    return {(base, name.lower()) for base, name in found}
 
 
 def _hides_avps(scope: TranslationScope, name: str) -> bool:

@@ -202,11 +202,12 @@ def _emit_optional_output(
 def _convert_json_get(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `jansson_get(path, json, variable)` and `json_get_string(json, key, variable)`."""
     target = argument_text(scope, call, 2)
-    if call.name == "jansson_get":
-        document = translate_argument(scope, call.arguments[1])
-        path = argument_text(scope, call)
-        if path.startswith("$"):
-            return scope.report_unsupported(format_expression(call), "the path is a variable")
+    if call.name.startswith("jansson"):
+        at = int(call.name == "jansson_get_field")  # which has the JSON text first
+        document = translate_argument(scope, call.arguments[1 - at])
+        path = argument_text(scope, call, at)
+        if "$" in re.sub(r"\[[^\]]*\]", "", path):
+            return scope.report_unsupported(format_expression(call), "the path has a variable")
         code, value = (
             build_json_field(scope, document, path, "."),
             PythonExpression("found[0]", ANY),
@@ -285,7 +286,7 @@ _ROWS: Final[list[tuple[Handler, str]]] = [
     (_convert_unset, "avp_delete/1 pv_unset/1"),
     (_convert_printf, "avp_printf/2 pv_printf/2"),
     (_convert_dialog_value, "store_dlg_value/2 fetch_dlg_value/2"),
-    (_convert_json_get, "jansson_get/3 json_get_field/3 json_get_string/3"),
+    (_convert_json_get, "jansson_get/3 jansson_get_field/3 json_get_field/3 json_get_string/3"),
     (convert_sql_query, "avp_db_query/3 sql_query/3 sql_xquery/3 sql_pvquery/3 sql_query_one/3"),
     (convert_sql_query, "sql_query_async/2"),
     (_convert_free_result, "sql_result_free/1"),

@@ -231,7 +231,7 @@ def _definition(scope: TranslationScope, named: ParsedVariable) -> PythonExpress
         return NOTHING
     if named.base == "defn":
         return scope.translate_as_value(Literal(WORD, named.argument))
-    return str_literal(re.sub(r"""^(["'])(.*)\1$""", r"\2", scope.defined[named.argument].strip()))
+    return str_literal(scope.defined[named.argument].strip())  # a string keeps its quotes
 
 
 def _dialog_variable(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
