@@ -122,7 +122,7 @@ def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> Pytho
     start = after = scope.path
     scope.path = scope.narrow_flow_state(start, value.left, is_and)
     asked, nodes, assigned = (
-        scope.path.copy(),
+        scope.path,
         scope.nodes[:],
         set(scope.function.assigned_variables),
     )

@@ -38,6 +38,8 @@ def text_of(value: Any) -> str:
 
 def number_of(value: Any) -> int:
     """Convert a value to an integer; null and non-numeric text become 0."""
+    if isinstance(value, int):
+        return value
     is_hex = re.fullmatch(r"0[xX][0-9a-fA-F]+", str(value))
     return int(value, 16) if is_hex else to_int(value) or 0
 
@@ -378,7 +380,7 @@ def matches(text: str | None, pattern: str) -> bool:
     if text and text.endswith("\n"):  # Python's $ would also match before it
         pattern = re.sub(r"(?<!\\)\$(?=$|[|)])", r"\\Z", pattern)
     try:
-        return text is not None and re.search(pattern, text, re.I | re.S) is not None
+        return text is not None and re.search("(?is)" + pattern, text) is not None
     except re.error:
         return False
 

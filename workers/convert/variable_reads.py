@@ -231,7 +231,8 @@ def _definition(scope: TranslationScope, named: ParsedVariable) -> PythonExpress
         return NOTHING
     if named.base == "defn":
         return scope.translate_as_value(Literal(WORD, named.argument))
-    return str_literal(scope.defined[named.argument].strip())  # a string keeps its quotes
+    text = scope.defined[named.argument].strip()  # only $defv() removes the quotes of a string
+    return str_literal(re.sub(r"""^(["'])(.*)\1$""", r"\2", text) if named.base == "defv" else text)
 
 
 def _dialog_variable(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
@@ -268,7 +269,7 @@ _READERS: Final[
     "sel": _custom_parameter,
     "_s": lambda scope, named: translate_text(scope, named.argument),
     **dict.fromkeys(("time", "timef"), _formatted_time),
-    **dict.fromkeys(("def", "defn"), _definition),
+    **dict.fromkeys(("def", "defn", "defv"), _definition),
     **dict.fromkeys(("sht", "shtinc", "shtdec", "shv"), read_table_entry),
     **dict.fromkeys(("hdrc", "hdrcnt"), _header),
     **dict.fromkeys(("dlg_var", "dlg_val"), _dialog_variable),
