@@ -218,6 +218,8 @@ def _compare_as_opensips(
     text = constant_value(right)
     if left.kind == right.kind == INT:
         return build_integer_comparison(sign, left, right)
+    if constant_number(right) is not None and left.kind == NONE:
+        return FALSE
     if constant_number(right) is not None and sign != "==":
         is_number = PythonExpression(f"isinstance({left.text}, int)", BOOL)
         return logical_and(is_number, _build(sign, left, right))

@@ -13,6 +13,7 @@ from workers.convert.code import (
     ATOM,
     BOOL,
     COMPARED,
+    FALSE,
     INT,
     MIXED,
     NOTHING,
@@ -93,6 +94,8 @@ def _convert_operator(scope: TranslationScope, call: Call) -> PythonExpression:
     text = as_str(scope.translate_as_value(call.arguments[0]))
     if call.name == "strlen":
         return PythonExpression(f"len({text.text})", INT)
+    if (constant := constant_value(text)) is not None:
+        return FALSE if constant else TRUE
     return negate_expression(text)
 
 

@@ -33,10 +33,10 @@ SHORT = (
     (r"raise NotImplementedError\(.*\)", "refuse"),
 )
 FRAMES = {  # per section: the enclosing script, and a regex for the part shown
-    "after which answers the next gateway is tried": (
+    "failover to the next gateway": (
         'route { ds_select_dst(1, 4); t_on_failure("F"); t_relay(); }\nfailure_route[F] { %s }\n'
         "route[NEXT] { if (ds_next_dst()) t_relay(); }",
-        r'relay_to\((?:"dispatcher:1"|gateways)(?:, )?(.*)\)',
+        r'(?s:"""failure_route\[F\]\."""\n(.*?)(?=\n(?:async )?def |\Z))',
     ),
     "after a failure": (
         'route { t_on_failure("F"); t_relay(); }\nfailure_route[F] { %s }',
@@ -56,7 +56,7 @@ def becomes(folder: Path, title: str, line: str) -> str:
     text = said(folder, title, frame.replace("%s", line).replace(" ¶ ", "\n"), width=999)
     if shown:
         found = re.search(shown, text)
-        text = "\n".join([*re.findall("!.*", text), (found and found[1]) or "nothing"])
+        text = "\n".join([*re.findall("(?m)^!.*", text), (found and found[1]) or "nothing"])
     for found, instead in SHORT:
         text = re.sub(found, instead, text)
     rows = [row.strip() for row in text.split("\n")]
