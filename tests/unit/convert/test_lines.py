@@ -33,7 +33,7 @@ SHORT = (
     (r"raise NotImplementedError\(.*\)", "refuse"),
 )
 FRAMES = {  # per section: the enclosing script, and a regex for the part shown
-    "failover to the next gateway": (
+    "after which answers the next gateway is tried": (
         'route { ds_select_dst(1, 4); t_on_failure("F"); t_relay(); }\nfailure_route[F] { %s }\n'
         "route[NEXT] { if (ds_next_dst()) t_relay(); }",
         r'(?s:"""failure_route\[F\]\."""\n(.*?)(?=\n(?:async )?def |\Z))',
