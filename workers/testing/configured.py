@@ -79,7 +79,7 @@ def apply_config(
     worker.features[Ratelimit] = build_rate_limiter(config, pipes, worker.counters)
     files = {
         name: ScriptRecordStore.create(
-            str(folder / f"{name}.table"), min(each.capacity, MAX_TABLE_ENTRIES)
+            str(folder / f"table-{name}.table"), min(each.capacity, MAX_TABLE_ENTRIES)
         )
         for name, each in config.tables.items()
     }
@@ -129,7 +129,8 @@ class AutoCreatedTables(dict[str, ScriptTable]):
 
     def __missing__(self, name: str) -> ScriptTable:
         """Create the script table `name` on first access."""
-        records = ScriptRecordStore.create(str(self._folder / f"{name}.table"), MAX_TABLE_ENTRIES)
+        file = self._folder / f"table-{name}.table"
+        records = ScriptRecordStore.create(str(file), MAX_TABLE_ENTRIES)
         config = Config(tables={name: TableSettings()})
         self.update(build_script_tables(config, {name: records}, self._worker))
         return self[name]
