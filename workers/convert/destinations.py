@@ -32,7 +32,6 @@ from workers.convert.code import (
     as_str,
     constant_value,
     negate_expression,
-    quote_python_string,
 )
 from workers.convert.flow_state import (
     BRANCHES,
@@ -105,7 +104,9 @@ def _assign_uri(scope: TranslationScope, named: ParsedVariable, code: PythonExpr
     elif named.base == "rp":
         _emit_uri_change(scope, f"request.change_uri(port={as_int(code).text})", True)
     else:
-        _emit_uri_change(scope, f"request.uri = {as_str(code).text}", True)
+        is_optional = code.kind == OPTIONAL  # null leaves the URI as it is
+        uri = f"{code.as_operand(OR)} or request.uri" if is_optional else as_str(code).text
+        _emit_uri_change(scope, f"request.uri = {uri}", True)
 
 
 def _emit_host_change(scope: TranslationScope, host: PythonExpression, port: str) -> None:
@@ -273,19 +274,13 @@ def emit_relay_option(scope: TranslationScope, name: str, value: str) -> None:
 
 def _emit_socket(scope: TranslationScope, socket: PythonExpression) -> None:
     """Emit `$fs = socket`, where the socket is "udp:192.0.2.1:5060"."""
-    constant = "" if socket.kind == NONE else constant_value(socket)
-    found = re.fullmatch(r"(?:[a-z]+:)?([0-9.]+|\[.*\])(?::([0-9]+))?", constant or "", re.I)
     if scope.function.context == REPLY:
         scope.skip("a response leaves by the socket on which its request arrived")
-    elif constant == "":
-        emit_relay_option(scope, "socket", "None")
-    elif found:
-        emit_relay_option(scope, "socket", quote_python_string(f"{found[1]}:{found[2] or 5060}"))
-    elif constant is None:
-        emit_relay_option(scope, "socket", f're.sub("^[A-Za-z]+:", "", {as_str(socket).text})')
-    else:
-        scope.add_report_note(f'{constant}: pass the socket to relay() as "address:port"', CALLS)
-    scope.add_facts(SOCKET)
+        return
+    if re.search(r"(?:^|:)[^\W\d][\w.-]*(?::\d+)?$", constant_value(socket) or ""):
+        scope.add_report_note(f"{socket.text}: name the socket by its IP address", CALLS)
+    scope.emit_line(f"set_send_socket(request, {as_str(socket).text})")
+    scope.add_facts(NEXT_HOP, SOCKET)
 
 
 def _convert_send_socket(scope: TranslationScope, call: Call) -> PythonExpression:

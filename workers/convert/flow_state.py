@@ -26,7 +26,7 @@ METHODS: Final = split_words(
 )
 # Each method has two kinds of request, initial and in-dialog, with a bit for each.
 _METHOD_MASKS: Final = {method: 3 << 2 * at for at, method in enumerate(METHODS)}
-_IN_DIALOG: Final = sum(2 << 2 * at for at in range(len(METHODS)))
+IN_DIALOG: Final = sum(2 << 2 * at for at in range(len(METHODS)))
 
 # Facts that may hold on a path through the script. An armed route is a fact too, by its key, such
 # as "failure_route[X]".
@@ -42,6 +42,7 @@ GATEWAY: Final = "a gateway is selected"
 GATEWAY_IN_URI: Final = "the original has put the selected gateway into the Request-URI"
 DYNAMIC_ROUTING: Final = "the gateway is from dr_rules, so relay_to() changes the Request-URI"
 SOCKET: Final = "the send socket is set"
+FIXED_CONTACT: Final = "the original has put the source address into the Contact"
 MEDIA_SET: Final = "a set of media relays is selected"
 Facts = frozenset[str]
 
@@ -112,13 +113,13 @@ class FlowState:
     @property
     def in_dialog(self) -> bool | None:
         """True if only in-dialog requests get here, False if only initial ones do, else None."""
-        is_in_dialog, is_initial = bool(self.kinds & _IN_DIALOG), bool(self.kinds & ~_IN_DIALOG)
+        is_in_dialog, is_initial = bool(self.kinds & IN_DIALOG), bool(self.kinds & ~IN_DIALOG)
         return None if is_in_dialog == is_initial else is_in_dialog
 
     @property
     def has_new_call(self) -> bool:
         """True if an initial INVITE can reach this point."""
-        return bool(self.kinds & _METHOD_MASKS["INVITE"] & ~_IN_DIALOG)
+        return bool(self.kinds & _METHOD_MASKS["INVITE"] & ~IN_DIALOG)
 
 
 UNREACHABLE: Final = FlowState()
@@ -168,7 +169,7 @@ def narrow_state_by_condition(
         is_uncommon = bool(asked - {*METHODS, "ACK", "CANCEL"})
         return path.only(mask | _METHOD_MASKS["other"] * is_uncommon if holds else ~mask)
     if isinstance(test, Call) and test.name == "has_totag":
-        return path.only(_IN_DIALOG if holds else ~_IN_DIALOG)
+        return path.only(IN_DIALOG if holds else ~IN_DIALOG)
     if isinstance(test, UnaryOperation) and test.operator == "!":
         return narrow_state_by_condition(path, test.operand, not holds, defined)
     if isinstance(test, BinaryOperation) and test.operator == "!=":

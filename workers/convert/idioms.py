@@ -28,7 +28,7 @@ _ROUTINE: Final = frozenset(
         "done never bool is_method has_totag loose_route is_direction route_type is_first_hop"
         " check_transaction is_local is_next_hop_set nat_test has_body max_forwards flag t_is_set"
         " arm relay reply reply_error challenge record_route route_parameter anchor_media"
-        " accounting"
+        " accounting fix_contact find_gateway check_address registered"
     )
 )
 _ACK_OR_CANCEL: Final = {"ACK", "CANCEL"}
@@ -93,5 +93,7 @@ def _is_routine(call: Call, first_argument: str) -> bool:
     row = FUNCTION_MAP.get(call.name)
     if row is None:
         return call.name in (*LOG_FUNCTIONS, "is_present_hf", "is_avp_set", "pv_isset")
-    pattern = "".join(row.arguments[:1]).strip("*.") or ".*"
-    return row.conversion_mode in _ROUTINE and bool(re.fullmatch(f"{pattern}|", first_argument))
+    is_limited = row.conversion_mode == "done" and row.arguments[:1] not in ((), ("*",), ("...",))
+    if is_limited and first_argument:
+        return bool(re.fullmatch(row.arguments[0], first_argument))
+    return row.conversion_mode in _ROUTINE

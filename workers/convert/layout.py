@@ -69,7 +69,7 @@ class JumpNode(CodeNode):
 Nodes = list[CodeNode]
 
 
-def _walk(nodes: Nodes) -> Iterator[CodeNode]:
+def walk_nodes(nodes: Nodes) -> Iterator[CodeNode]:
     """Yield all nodes of a tree, in the order of the code."""
     waiting = nodes[::-1]
     while waiting:
@@ -90,7 +90,7 @@ def always_ends_in_jump(nodes: Nodes) -> bool:
 
 def collect_jump_kinds(nodes: Nodes) -> set[str]:
     """Return the kinds of jump ("exit", "return", ...) that occur anywhere in `nodes`."""
-    return {node.kind for node in _walk(nodes) if isinstance(node, JumpNode)}
+    return {node.kind for node in walk_nodes(nodes) if isinstance(node, JumpNode)}
 
 
 def clean_comments(comments: list[str]) -> list[str]:
@@ -312,7 +312,7 @@ def flatten_code(nodes: Nodes) -> str:
         node.test.text
         if isinstance(node, IfNode | LoopNode)
         else getattr(node, "text", "") or getattr(node, "value", "")
-        for node in _walk(nodes)
+        for node in walk_nodes(nodes)
     )
 
 
@@ -352,7 +352,7 @@ _CALL: Final = re.compile(r"\w+\(request[^()]*\)")  # a route call, which may ha
 
 def iter_statement_texts(nodes: Nodes) -> Iterator[str]:
     """Yield the text of each simple statement in a node tree."""
-    for node in _walk(nodes):
+    for node in walk_nodes(nodes):
         if isinstance(node, LineNode):
             yield node.text
 
@@ -370,5 +370,5 @@ def has_only_log_statements(nodes: Nodes) -> bool:
 
 def has_side_effect_condition(nodes: Nodes) -> bool:
     """Return True if any condition has a side effect, such as sending a digest challenge."""
-    tests = (each.test for each in _walk(nodes) if isinstance(each, IfNode | LoopNode))
+    tests = (each.test for each in walk_nodes(nodes) if isinstance(each, IfNode | LoopNode))
     return not all(map(is_side_effect_free, tests))

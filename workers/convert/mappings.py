@@ -128,8 +128,9 @@ request.dialog.set_variable(name, value) | route_parameter
 sipherd always sends responses to the source address of the request | done
     force_rport add_local_rport force_tcp_alias
 sipherd remembers the source address of a party behind NAT, and sends requests there | done
-    fix_nated_register fix_contact fix_nated_contact add_contact_alias handle_ruri_alias
-    set_contact_alias add_rcv_param (0|1)
+    fix_nated_register handle_ruri_alias
+sipherd remembers the source address of a party behind NAT, and sends requests there | fix_contact
+    fix_contact fix_nated_contact add_contact_alias set_contact_alias add_rcv_param (0|1)
 [nat] ping sends keepalives to all phones behind NAT | done
     nat_keepalive
 a test of Via, Contact and SDP | nat_test
@@ -140,7 +141,7 @@ request.values["destination"] | is_next_hop_set
     isdsturiset
 request.anchor_media() | anchor_media
     rtpengine_manage rtpengine_offer rtpengine_answer (*)
-    rtpproxy_offer rtpproxy_answer rtpproxy_manage rtpproxy_engage engage_rtp_proxy ([cfilorsw]*)
+    rtpproxy_offer rtpproxy_answer rtpproxy_manage rtpproxy_engage engage_rtp_proxy ([cflorsw]*)
     rtp_relay_engage (rtpengine|rtpproxy)
     start_recording rtpproxy_start_recording rtpengine_start_recording
 sipherd releases the media relay when the call ends | done
@@ -167,6 +168,7 @@ sipherd uses the timers and the DNS failover of the RFCs for every request | rem
     t_set_max_lifetime t_set_retr t_set_disable_failover udp_mtu_try_proto
 sipherd handles retransmissions, CANCEL and ACK before the policy runs | check_transaction
     t_check_trans t_precheck_trans t_is_retr_async_reply t_lookup_request t_lookup_cancel
+    t_relay_cancel
 a Python variable | flag
     setflag resetflag isflagset setbflag resetbflag isbflagset setsflag issflagset resetsflag (*)
 await request.authorize() | authorize safety
@@ -237,7 +239,7 @@ request.check_source_address(group) | check_address safety
     allow_source_address (*)
     allow_address (*, \$si, \$sp|0)
     check_source_address (*, *, *)
-    check_address (*, \$si, \$sp|0, any|\$\(?(pr|proto|socket_in\(proto\))\b.*, *, *)
+    check_address (*, \$si, \$sp|0, any|\$\(?(pr|socket_in\(proto).*, *, *)
 await request.check_trusted() | check_address safety
     allow_trusted (\$si, \$pr(oto)?)
 request.source_group | source_group safety

@@ -14,9 +14,9 @@ from workers.convert.arguments import (
     translate_argument,
 )
 from workers.convert.code import BOOL, TRUE, PythonExpression, as_int, as_str
-from workers.convert.flow_state import MEDIA_SET
+from workers.convert.flow_state import FIXED_CONTACT, MEDIA_SET, RELAYED
 from workers.convert.grammar import Call
-from workers.convert.mappings import CALLS, RECORDS
+from workers.convert.mappings import CALLS, COMFORT, FUNCTION_MAP, RECORDS
 from workers.convert.scope import FAILURE, KAMAILIO, REPLY, TranslationScope
 from workers.convert.tokens import parse_script_number
 from workers.convert.variables import translate_variable
@@ -69,6 +69,11 @@ def _convert_nat_test(scope: TranslationScope, call: Call) -> PythonExpression:
     return PythonExpression(f"nat_test({message}.received, {message}.source, {tests})", BOOL)
 
 
+def _convert_fix_contact(scope: TranslationScope, call: Call) -> PythonExpression:
+    scope.add_facts(FIXED_CONTACT)
+    return scope.skip(FUNCTION_MAP[call.name].sipherd_equivalent)
+
+
 def _convert_fix_nated_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
     text = argument_text(scope, call)
     flags = parse_script_number(text) if re.fullmatch(r"\d+|0x[0-9a-fA-F]+", text) else 0
@@ -90,13 +95,17 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
     is_end = context == FAILURE and call.name.endswith("manage")
     is_offer = scope.path.has_new_call and context != REPLY and "answer" not in call.name
     given = _media_arguments(scope, argument_text(scope, call) if "engine_" in call.name else "")
-    if is_recording and not is_offer:
+    given += ["record=True"] if is_recording else []
+    if not is_offer and (is_recording or ("record=True" in given and "answer" in call.name)):
         scope.add_report_note(
             "recording must start with the call: anchor_media(record=True)", RECORDS
         )
     if is_end or not is_offer:
         return scope.skip("sipherd controls the media relay once anchor_media() has started it")
-    given += ["record=True"] if is_recording else []
+    if scope.path.may(RELAYED):
+        scope.add_report_note(
+            "a later attempt can anchor the media only if the first one has", COMFORT
+        )
     if scope.path.may(MEDIA_SET):
         given.append('relay_set=request.values.get("media_set", 0)')
     scope.emit_line(f"request.anchor_media({', '.join(given)})")
@@ -153,6 +162,7 @@ def _convert_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
 
 HANDLERS: Final[dict[str, Handler]] = {
     "nat_test": _convert_nat_test,
+    "fix_contact": _convert_fix_contact,
     "fix_nated_sdp": _convert_fix_nated_sdp,
     "anchor_media": _convert_anchor_media,
     "media_set": _convert_media_set,

@@ -17,7 +17,8 @@ __all__ = [
     "append_branch", "branch_targets", "change_host", "current_target", "destination_uri",
     "fix_nated_sdp", "header_pairs", "is_first_hop", "is_myself", "is_nat_contact", "lookup",
     "missing", "nat_test", "next_gateway", "redirect_contacts", "relay", "relay_with_routes",
-    "remove_received", "select_gateways", "set_dialog_timeout", "set_relay_option", "take_targets",
+    "remove_received", "select_gateways", "set_dialog_timeout", "set_relay_option", "set_send_socket",
+    "take_targets",
 ]
 # fmt: on
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ def lookup(request: sipherd.Request, uri: str | None = None, limit: int | None =
     if not contacts:
         return False
     request.uri, request.values["destination"] = contacts[0].uri, contacts[0]
-    if len(contacts) > 1:
+    if contacts[1:limit]:
         request.values.setdefault("branches", []).extend(contacts[1:limit])
     return True
 
@@ -70,7 +71,8 @@ def current_target(request: sipherd.Request) -> sipherd.Target:
     destination, uri = request.values.get("destination"), request.uri
     if not isinstance(destination, sipherd.Target):
         return sipherd.Target(uri, next_hop=getattr(destination, "uri", destination) or None)
-    old = destination.uri
+    if (old := destination.uri) == uri:
+        return destination
     if (old.host, old.port) != (uri.host, uri.port) and not destination.behind_nat:
         return sipherd.Target(uri, next_hop=destination.next_hop)
     destination.uri = uri
@@ -79,7 +81,8 @@ def current_target(request: sipherd.Request) -> sipherd.Target:
 
 def append_branch(request: sipherd.Request, uri: str | None = None) -> None:
     """append_branch(): add a target, by default the present one."""
-    target = sipherd.Target(uri) if uri else current_target(request)
+    target = current_target(request)
+    target = sipherd.Target(uri, next_hop=target.next_hop) if uri else target
     request.values.setdefault("branches", []).append(target)
     if request.values.get("destination") is target:
         request.values["destination"] = target.next_hop
@@ -97,7 +100,10 @@ def select_gateways(
     request: sipherd.Request, name: Any, limit: int = 0, in_uri: bool = False, **options: Any
 ) -> bool:
     """ds_select_dst(): make the first gateway the destination, and keep the rest for failover."""
-    request.values["gateways"] = request.select_gateways(name, **options)[: limit or None]
+    try:
+        request.values["gateways"] = request.select_gateways(name, **options)[: limit or None]
+    except ValueError:  # there is no such set
+        return False
     request.values["resource"] = options.get("resource", "")
     return next_gateway(request, in_uri)
 
@@ -122,6 +128,13 @@ def set_relay_option(request: sipherd.Request, name: str, value: Any) -> None:
     request.values["relay_options"] = RELAY_OPTIONS | {k: v for k, v in options.items() if v}
 
 
+def set_send_socket(request: sipherd.Request, socket: str) -> None:
+    """$fs = "udp:192.0.2.1:5060". An address that is not a listener is ignored."""
+    found = re.fullmatch(r"(?:[a-z]+:)?(\[.*\]|[0-9.]+)(?::([0-9]+))?", socket, re.I)
+    address = f"{found[1]}:{found[2] or 5060}" if found else ""
+    set_relay_option(request, "socket", is_myself(request, address) and address)
+
+
 def take_targets(request: sipherd.Request) -> list[sipherd.Target]:
     """Return the present target and the branches, which a later relay does not use again."""
     first, branches = current_target(request), request.values.pop("branches", None)
@@ -139,12 +152,14 @@ def relay(request: sipherd.Request, targets: list[sipherd.Target] | None = None)
     destination, options = values.get("destination"), values.get("relay_options", RELAY_OPTIONS)
     if options and request.method != "INVITE":  # fr_timer limits the whole transaction
         options = options | {"timeout": options.get("response_timeout")}
-    if targets or values.get("branches") or isinstance(destination, sipherd.Target):
+    if isinstance(destination, sipherd.Target) or targets or "branches" in values:
         return request.relay(targets or take_targets(request), **options)
+    if not destination:
+        return request.relay(**options)
     is_plain = not request.in_dialog and options.keys() <= {"timeout", "response_timeout"}
     if isinstance(destination, sipherd.Gateway) and is_plain:
         return request.relay_to(destination, resource=values.get("resource", ""), **options)
-    return request.relay(next_hop=getattr(destination, "uri", destination) or None, **options)
+    return request.relay(next_hop=getattr(destination, "uri", destination), **options)
 
 
 async def branch_targets(request: sipherd.Request, on_branch: Any) -> list[sipherd.Target]:

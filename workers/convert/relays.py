@@ -28,7 +28,9 @@ from workers.convert.flow_state import (
     AWAITED,
     BRANCHES,
     DYNAMIC_ROUTING,
+    FIXED_CONTACT,
     GATEWAY,
+    IN_DIALOG,
     NEW_TARGET,
     NEXT_HOP,
     RELAYED,
@@ -39,7 +41,17 @@ from workers.convert.grammar import Call, IfStatement, format_expression
 from workers.convert.identity import report_rejected_request
 from workers.convert.mappings import CALLS, COMFORT
 from workers.convert.matching import build_status_test
-from workers.convert.scope import BRANCH, FAILURE, KAMAILIO, REPLY, REQUEST, TranslationScope
+from workers.convert.scope import (
+    BRANCH,
+    DEFAULT_REPLY_ROUTE,
+    FAILURE,
+    FLAG_EFFECT,
+    KAMAILIO,
+    OTHER_EFFECT,
+    REPLY,
+    REQUEST,
+    TranslationScope,
+)
 from workers.convert.variables import ParsedVariable, translate_format_string, translate_variable
 
 _FAILURE: Final = 'request.values["failure"]'
@@ -78,9 +90,8 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         emit_next_hop(scope, NOTHING)
     report_rejected_request(scope)
     _emit_timeout_avps(scope)
-    if scope.path.may(DYNAMIC_ROUTING) and scope.path.may(SOCKET):
-        scope.add_report_note("set the socket on the gateway, or dr_rules does not apply", CALLS)
     armed = {kind: _enter_armed_routes(scope, kind) for kind in _ARMED}
+    _report_differences(scope, armed["failure_route"])
     has_routes = armed["failure_route"] or armed["branch_route"]
     if has_routes and call.name == "forward":
         scope.add_report_note("forward() was stateless, but here the armed routes run", CALLS)
@@ -98,6 +109,27 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         RELAYED, *waits, removed=[UNHANDLED, NEW_TARGET, BRANCHES, *_used_routes(scope)]
     )
     return TRUE
+
+
+def _report_differences(scope: TranslationScope, has_failure_route: bool) -> None:
+    """Report what the preceding statements mean for this relay, where sipherd differs."""
+    path = scope.path
+    if path.may(DYNAMIC_ROUTING) and path.may(SOCKET):
+        scope.add_report_note("set the socket on the gateway, or dr_rules does not apply", CALLS)
+    fixed = path.only(path.may(FIXED_CONTACT) & ~IN_DIALOG).methods
+    if "REGISTER" in fixed and "add_path" not in scope.script_text:
+        scope.add_report_note(
+            "a relayed REGISTER keeps its Contact: call request.add_path()", CALLS
+        )
+    if "INVITE" in fixed and not re.search("record_route|topology_hiding", scope.script_text):
+        scope.add_report_note("the Contact stays as it is: call request.record_route()", CALLS)
+    for key in (
+        (*path.facts_like("onreply_route["), DEFAULT_REPLY_ROUTE) if has_failure_route else ()
+    ):
+        known = scope.previous_routes.get(key)
+        if known and known.effects & {FLAG_EFFECT, OTHER_EFFECT}:
+            text = f"{key} runs only for forwarded responses, so not before the failure_route"
+            scope.add_report_note(text, CALLS)
 
 
 def default_relay_options(scope: TranslationScope) -> dict[str, float]:

@@ -64,6 +64,8 @@ ROUTE_CONTEXTS: Final = {
 LOG_FUNCTIONS: Final = split_words(
     "xlog xdbg xinfo xnotice xwarn xerr xcrit xalert xbug log xlogl xlogm xlogml"
 )
+# What a route does: it only sets flags, only logs or changes the response, or anything else.
+FLAG_EFFECT, MESSAGE_EFFECT, OTHER_EFFECT = "flag", "message", "other"
 MAIN_ROUTE: Final = "route[]"
 DEFAULT_REPLY_ROUTE: Final = "onreply_route[]"  # it needs no arming
 # Keys in `TranslationScope.constants` for facts about the script as a whole.
@@ -98,7 +100,7 @@ class RouteSummary:
     added_facts: frozenset[str] = frozenset()
     return_kind: str = ""  # BOOL or INT if a caller uses its return value
     has_effect: bool = True
-    only_sets_flags: bool = False  # at the end of a transaction, that has no effect
+    effects: frozenset[str] = frozenset()  # also those of the routes that it calls
     initial_values: dict[str, str] = field(default_factory=dict)
 
 

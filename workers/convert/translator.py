@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from typing import Final
 
 from workers.convert import destinations, dialogs, messages, relays
@@ -20,6 +21,7 @@ from workers.convert.code import (
     as_bool,
     as_int,
     constant_number,
+    is_side_effect_free,
     is_unsupported,
     negate_expression,
 )
@@ -62,21 +64,24 @@ from workers.convert.layout import (
     IfNode,
     JumpNode,
     LineNode,
+    LoopNode,
     Nodes,
     always_ends_in_jump,
     collect_jump_kinds,
     drop_trailing_returns,
-    has_side_effect_condition,
-    iter_statement_texts,
     simplify_nodes,
+    walk_nodes,
 )
 from workers.convert.mappings import CALLS, COMFORT, SAFETY
 from workers.convert.report import CARRIED, DECIDE, NOTHING_TO_DO
 from workers.convert.scope import (
     BRANCH,
     DEFAULT_REPLY_ROUTE,
+    FLAG_EFFECT,
     LOG_FUNCTIONS,
     MAIN_ROUTE,
+    MESSAGE_EFFECT,
+    OTHER_EFFECT,
     REPLY,
     REQUEST,
     ROUTE_CONTEXTS,
@@ -135,16 +140,7 @@ class RouteTranslator(TranslationScope):
                 nodes.pop()
             nodes = drop_trailing_returns(nodes, not is_called)
         jumps = collect_jump_kinds(nodes) | (set() if always_ends_in_jump(nodes) else {"return"})
-        lines = [each for each in iter_statement_texts(nodes) if not _DEBUG_LINE.fullmatch(each)]
-        has_tests = has_side_effect_condition(nodes)
-        harmless = {
-            f"{self.function_name(called)}(request)"
-            for called in self.function.reached_routes
-            if (self.previous_routes.get(called) or RouteSummary()).only_sets_flags
-        }
-        only_sets_flags = not has_tests and all(
-            _FLAG_LINE.fullmatch(each) or each in harmless for each in lines
-        )
+        effects = self._effects(nodes)
         return RouteSummary(
             nodes=nodes,
             jump_kinds=jumps,
@@ -152,15 +148,32 @@ class RouteTranslator(TranslationScope):
             exit_state=self.returning.merged_with(self.path),
             added_facts=frozenset(self.function.added_facts),
             return_kind=self.return_kinds.get(key, ""),
-            has_effect=(bool(lines) or has_tests)
-            and not (only_sets_flags and kind == "failure_route"),
-            only_sets_flags=only_sets_flags,
+            # nothing reads the flags after a failure route that does not relay
+            has_effect=bool(effects - {FLAG_EFFECT} if kind == "failure_route" else effects),
+            effects=effects,
             initial_values=self.function.initial_values,
         )
+
+    def _effects(self, nodes: Nodes) -> frozenset[str]:
+        """Return the kinds of effect that a route's code has; debug logging counts as none."""
+        called = {self.function_name(key): key for key in self.function.reached_routes}
+        found = set()
+        for node in walk_nodes(nodes):
+            is_test = isinstance(node, IfNode | LoopNode)
+            text = node.test.text if is_test else getattr(node, "text", "")  # type: ignore[attr-defined]
+            call = re.fullmatch(r"(?:not )?(\w+)\(request(?:, reply)?\)", text)
+            if call and (known := self.previous_routes.get(called.get(call[1], ""))):
+                found |= known.effects
+            elif text and not (is_test and is_side_effect_free(PythonExpression(text))):
+                found.add(next(effect for effect, line in _EFFECTS if re.match(line, text)))
+        return frozenset(found - {""})
 
     def _with_implicit_return(self, body: list[Statement]) -> list[Statement]:
         """Rewrite a final `f();` as `return f();` if a caller uses the route's return code."""
         last = body[-1] if body and self.function.name in self.return_kinds else None
+        if isinstance(last, IfStatement):
+            then, other = map(self._with_implicit_return, (last.then, last.other))
+            return [*body[:-1], replace(last, then=then, other=other)]
         if not isinstance(last, ExpressionStatement) or not isinstance(last.value, Call):
             return body
         rows = last.first_line, last.last_line
@@ -337,8 +350,12 @@ class RouteTranslator(TranslationScope):
         return translate_value(self, value)
 
 
-_DEBUG_LINE: Final = re.compile(r'request\.log\(.*, level="debug".*')
-_FLAG_LINE: Final = re.compile(r'(?:\w+|request\.values\["\w+"\]) = (?:True|False)')
+_EFFECTS: Final = (
+    ("", r'request\.log\(.*, level="debug"'),
+    (FLAG_EFFECT, r'(?:\w+|request\.values\["\w+"\]) = (?:True|False)$'),
+    (MESSAGE_EFFECT, r"request\.log\(|(?:del )?reply\.|\w+\(reply\b|\w+ = (?!await)"),
+    (OTHER_EFFECT, ""),
+)
 _STATEMENTS: Final = {
     ExpressionStatement: RouteTranslator._action,
     AssignStatement: translate_assignment,

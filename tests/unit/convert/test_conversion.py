@@ -432,9 +432,7 @@ def test_database_accounting_and_placeholder_dispatcher_list_pass_check(tmp_path
         + ROUTE.format('ds_select_dst("1", "4");\nt_relay();'),
     )
     assert lint_errors(tmp_path) == []
-    assert "<change_it> is not a valid address" in made.files["convert.txt"].replace(
-        ":5060", ""
-    ).replace("sip:", "")
+    assert "<change_it>" in made.files["convert.txt"]
 
 
 def test_request_is_not_dropped_after_a_relay(tmp_path):

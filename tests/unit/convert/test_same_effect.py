@@ -146,6 +146,13 @@ def test_register_requires_a_password(tmp_path, lines):
     assert answer[-1].message.status == 200
 
 
+def test_challenged_request_is_not_relayed(tmp_path):
+    text = """route { route(ASK); t_relay(); }
+        route[ASK] { if (!www_authorize("", "subscriber")) { www_challenge("", 0); return; } }"""
+    (sent,) = converted_kit(tmp_path, text).request("MESSAGE", "sip:1@192.0.2.9")
+    assert sent.message.status == 401
+
+
 def test_script_that_continues_after_a_failed_authentication_is_reported(tmp_path):
     lines = 'if (!www_authorize("", "subscriber")) xlog("who?");\nt_relay();'
     report = convert_text(tmp_path, ROUTE.format(lines)).files["convert.txt"]
