@@ -55,16 +55,13 @@ _ROUTE_PARAMETERS: Final = "$dlg_var(route_params)"
 
 def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `loose_route()`: a dialog needs our own Route, and a new request a further one."""
-    initial = "request.has_route"
-    if "add_path" in scope.script_text:  # calls from the registrar have our Path as their Route
-        initial = '("Route" in request.headers)'
     if scope.path.in_dialog:
         return PythonExpression("request.came_by_our_route", BOOL)
     if scope.function.context == REQUEST:
         scope.constants[CHECKS_PRELOADED_ROUTE] = ""
     if scope.path.in_dialog is None:
-        return PythonExpression(f"request.came_by_our_route or {initial}", BOOL, OR)
-    return PythonExpression(initial, BOOL)
+        return PythonExpression("request.came_by_our_route or request.has_route", BOOL, OR)
+    return PythonExpression("request.has_route", BOOL)
 
 
 def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpression:

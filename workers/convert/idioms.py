@@ -32,7 +32,7 @@ _ROUTINE: Final = frozenset(
     )
 )
 _ACK_OR_CANCEL: Final = {"ACK", "CANCEL"}
-_SCRIPT_VARIABLE: Final = re.compile(r"\$\(?(?:var|x?avp)\(")
+_ROUTINE_TARGET: Final = re.compile(r"\$\(?(?:(?:var|x?avp)\(|du\b|fs\b)")
 
 
 def is_authentication(value: Expression) -> bool:
@@ -70,7 +70,7 @@ def find_unconverted_actions(
         for name in ("other", "then", "body"):
             waiting += getattr(each, name, [])[::-1]
         waiting += [inner for _, body in getattr(each, "cases", ()) for inner in body][::-1]
-        if isinstance(each, AssignStatement) and not _SCRIPT_VARIABLE.match(
+        if isinstance(each, AssignStatement) and not _ROUTINE_TARGET.match(
             format_expression(each.target)
         ):
             yield (

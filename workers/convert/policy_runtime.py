@@ -17,8 +17,8 @@ __all__ = [
     "append_branch", "branch_targets", "change_host", "current_target", "destination_uri",
     "fix_nated_sdp", "header_pairs", "is_first_hop", "is_myself", "is_nat_contact", "lookup",
     "missing", "nat_test", "next_gateway", "redirect_contacts", "relay", "relay_with_routes",
-    "remove_received", "select_gateways", "set_dialog_timeout", "set_relay_option", "set_send_socket",
-    "take_targets",
+    "remove_received", "select_gateways", "set_dialog_timeout", "set_relay_option",
+    "set_send_socket", "take_targets",
 ]
 # fmt: on
 if TYPE_CHECKING:

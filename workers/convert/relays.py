@@ -116,6 +116,10 @@ def _report_differences(scope: TranslationScope, has_failure_route: bool) -> Non
     path = scope.path
     if path.may(DYNAMIC_ROUTING) and path.may(SOCKET):
         scope.add_report_note("set the socket on the gateway, or dr_rules does not apply", CALLS)
+    if scope.function.context == REQUEST and path.kinds & ~(
+        path.may(UNHANDLED) | path.may(RELAYED)
+    ):
+        scope.add_report_note("sipherd does not relay a request that it has responded to", CALLS)
     fixed = path.only(path.may(FIXED_CONTACT) & ~IN_DIALOG).methods
     if "REGISTER" in fixed and "add_path" not in scope.script_text:
         scope.add_report_note(

@@ -269,7 +269,8 @@ request_route {
         t_relay();
         exit;
     }
-    if (loose_route()) {
+    if ($si == "192.0.2.9") {
+        loose_route();
         t_relay();
         exit;
     }
