@@ -7,9 +7,6 @@ from typing import Final
 
 from workers.convert.code import (
     BOOL,
-    CONDITIONAL,
-    FALSE,
-    INT,
     NULLABLE,
     TRUE,
     PythonExpression,
@@ -78,13 +75,6 @@ def _valid_operand_test(scope: TranslationScope, value: Expression) -> PythonExp
         return TRUE
     left = scope.translate_as_value(value.left)
     return negate_expression(build_null_test(left)) if left.kind in NULLABLE else TRUE
-
-
-def condition_to_return_code(code: PythonExpression) -> PythonExpression:
-    """Convert a condition into a script return code: 1 for true, -1 for false."""
-    if code in (TRUE, FALSE):
-        return PythonExpression("1" if code == TRUE else "-1", INT)
-    return PythonExpression(f"1 if {code.text} else -1", INT, CONDITIONAL)
 
 
 def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonExpression) -> None:

@@ -7,7 +7,7 @@ import re
 from functools import cache
 from typing import Final, NamedTuple
 
-from workers.convert.value_helpers import number_of
+from workers.convert.value_runtime import number_of
 
 # Value types. BOOL is any expression that is only tested for truth.
 STR, INT, BOOL, NONE = "str", "int", "bool", "none"
@@ -34,8 +34,6 @@ FALSE: Final = PythonExpression("False", BOOL)
 NOTHING: Final = PythonExpression("None", NONE)
 # return code of a failed lookup()
 LOOKUP_FAILURE_CODE: Final = PythonExpression("(-2 if request.is_method_unsupported else -1)", INT)
-# prefix of the return code expression of an SQL query
-SQL_RETURN_CODE_PREFIX: Final = "(1 if answer.rows else "
 RETURN_CODE_PATTERN: Final = re.compile(r"\((-?\d+) if ([\w.]+) else (-?\d+|\(.+\))\)")
 _OPPOSITES: Final = {
     "==": "!=",

@@ -6,11 +6,11 @@ import inspect
 import re
 from typing import Final
 
-from workers.convert import value_helpers
+from workers.convert import value_runtime
 
 VALUE_HELPERS: Final = {
-    name: "\n" + re.sub(r"  # type: .*", "", inspect.getsource(getattr(value_helpers, name)))
-    for name in value_helpers.__all__
+    name: "\n" + re.sub(r"  # type: .*", "", inspect.getsource(getattr(value_runtime, name)))
+    for name in value_runtime.__all__
 }
 _MODULES: Final = "base64 functools hashlib ipaddress json os random re time urllib.parse uuid"
 VALUE_IMPORTS: Final = {name.partition(".")[0]: f"import {name}" for name in _MODULES.split()} | {

@@ -27,7 +27,7 @@ from workers.convert.flow_state import METHODS
 from workers.convert.grammar import Expression
 from workers.convert.mappings import CALLS
 from workers.convert.scope import REPLY, TranslationScope
-from workers.convert.value_helpers import python_regex
+from workers.convert.value_runtime import python_regex
 from workers.convert.variables import is_kamailio, script_constant_value
 
 

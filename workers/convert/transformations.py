@@ -26,7 +26,7 @@ from workers.convert.code import (
 )
 from workers.convert.mappings import CALLS
 from workers.convert.scope import TranslationScope
-from workers.convert.value_helpers import python_regex
+from workers.convert.value_runtime import python_regex
 from workers.convert.variables import (
     is_kamailio,
     split_format_string,
