@@ -20,13 +20,13 @@ if TYPE_CHECKING:
 # fmt: off
 __all__ = [
     "accounting_user", "add_to_entry", "applied", "avp", "avps", "cache_value", "cell", "column",
-    "compare", "credential", "decode", "delete_avp", "dialog_state", "dialog_variable", "encode",
-    "equals", "escape", "field_at", "fill", "from_base64", "gateway_field", "ha1_password",
-    "if_null", "index_of", "is_within", "item", "json_field", "matches", "name_addr", "non_null",
-    "number_of", "param_value", "params_of", "plus", "push_avp", "python_regex", "quotient",
-    "remainder", "set_dialog_variable", "set_entry", "set_var", "set_xavp", "sql_number",
-    "substitute", "substring", "text_of", "to_int", "transform", "transport_suffix", "uri_param",
-    "uri_part", "var", "worker_variables", "xavp", "xavp_rows",
+    "compare", "create_dialog", "credential", "decode", "delete_avp", "dialog_state",
+    "dialog_variable", "encode", "equals", "escape", "field_at", "fill", "from_base64",
+    "gateway_field", "ha1_password", "if_null", "index_of", "is_within", "item", "json_field",
+    "matches", "name_addr", "non_null", "number_of", "param_value", "params_of", "plus", "push_avp",
+    "python_regex", "quotient", "remainder", "set_dialog_variable", "set_entry", "set_var",
+    "set_xavp", "sql_number", "substitute", "substring", "text_of", "to_int", "transform",
+    "transport_suffix", "uri_param", "uri_part", "var", "worker_variables", "xavp", "xavp_rows",
 ]
 # fmt: on
 
@@ -188,6 +188,15 @@ def set_dialog_variable(request: sipherd.Request, name: str, value: Any) -> None
     request.values[f"dlg {name}"] = text = None if value is None else str(value)
     if request.dialog:
         request.dialog.set_variable(name, text)
+
+
+def create_dialog(request: sipherd.Request, flags: str = "") -> bool:
+    """dlg_manage(): start tracking the call, with the $dlg_var() values that were set before."""
+    is_created = request.create_dialog(flags)
+    for key, value in request.values.items():
+        if key.startswith("dlg ") and request.dialog:
+            request.dialog.set_variable(key[len("dlg ") :], value)
+    return is_created
 
 
 def dialog_state(request: sipherd.Request) -> int | None:
