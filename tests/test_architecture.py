@@ -109,6 +109,8 @@ EXCEPTIONS = {
     ("proxy.storage.statements", "sqlalchemy"): "as proxy.storage.schema",
     ("proxy.storage.statements", "proxy.dialog.rows"): "where a row of a dialog has its version",
     ("proxy.storage.statements", "proxy.registrar.rows"): "as proxy.dialog.rows",
+    ("workers.convert.value_runtime", "sipherd"): "for annotations that are copied into policies",
+    ("workers.convert.policy_runtime", "sipherd"): "as workers.convert.value_runtime",
 }
 # Fast paths that duplicate the general code; tests run both on the same messages.
 FAST_PATHS = {
