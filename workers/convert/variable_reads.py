@@ -46,6 +46,7 @@ from workers.convert.variables import (
 
 APPLIES_CHANGES: Final = "calls of msg_apply_changes()"
 _USER: Final = re.compile(r"(\S+uri)\.user or None")
+_CONTACT: Final = 'MESSAGE.headers.get("Contact", "")'
 _BOTH: Final = f"""
 str(MESSAGE.from_uri) | {STR} | fu from from.uri
 MESSAGE.from_uri.user or None | {OPTIONAL} | fU from.user
@@ -67,7 +68,10 @@ len(encode(MESSAGE.text)) | {INT} | ml msg:len
 MESSAGE.headers.get("User-Agent") | {OPTIONAL} | ua
 MESSAGE.headers.get("Contact") | {OPTIONAL} | ct
 MESSAGE.headers.get("Content-Type") | {OPTIONAL} | cT
-name_addr(MESSAGE.headers.get("Contact", ""), "uri") | {OPTIONAL} | ct.fields(uri)
+name_addr({_CONTACT}, "uri") | {OPTIONAL} | ct.fields(uri) sel(contact.uri)
+uri_part(name_addr({_CONTACT}, "uri") or "", "host") | {OPTIONAL} | sel(contact.uri.host)
+param_value(name_addr({_CONTACT}, "params") or "", "expires") | {OPTIONAL} | sel(contact.expires)
+param_value(MESSAGE.headers["Via"], "branch") | {OPTIONAL} | sel(via[1].branch)
 name_addr(MESSAGE.headers.get("P-Asserted-Identity", ""), "uri") | {OPTIONAL} | ai
 name_addr(MESSAGE.headers.get("P-Preferred-Identity", ""), "uri") | {OPTIONAL} | pu
 name_addr(MESSAGE.headers.get("Remote-Party-ID", ""), "uri") | {OPTIONAL} | re
@@ -172,6 +176,8 @@ def _read_untransformed(
         return read_script_variable(scope, text, named)
     if named.base == "hdr":
         return _header(scope, named)
+    if named.base.startswith("@"):  # the other spelling of a select
+        named = ParsedVariable("sel", text[1:], "", ())
     if named.subscript:
         return scope.report_unsupported(text, "an index is not supported here")
     key = f"{named.base}({named.argument})" if named.argument else named.base
@@ -181,8 +187,7 @@ def _read_untransformed(
         if "original_uri" in code.text and scope.is_variable_assigned(APPLIES_CHANGES):
             scope.add_report_note(f"{text} does not change with msg_apply_changes()", CALLS)
         return code._replace(text=code.text.replace("MESSAGE", visible_message(scope)))
-    base = "sel" if named.base.startswith("@") else named.base
-    reader = scope.readers.get(base) or _READERS.get(base)
+    reader = scope.readers.get(named.base) or _READERS.get(named.base)
     code = reader(scope, named) if reader else None
     why = "it is not available for a response" if key in _IN_REQUEST else "unknown variable"
     return code or scope.report_unsupported(text, why)
@@ -217,8 +222,7 @@ def _environment(scope: TranslationScope, named: ParsedVariable) -> PythonExpres
 
 def _custom_parameter(scope: TranslationScope, named: ParsedVariable) -> PythonExpression | None:
     """Translate `$sel(cfg_get.pstn.gw_ip)`, a custom parameter, into a policy constant."""
-    select = named.argument or named.base
-    found = re.fullmatch(r"@?cfg_get\.(\w+)\.(\w+)", select)
+    found = re.fullmatch(r"cfg_get\.(\w+)\.(\w+)", named.argument)
     name = f"{found[1]}_{found[2]}".upper() if found else ""
     if name not in scope.constants:
         return None
