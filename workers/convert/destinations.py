@@ -45,6 +45,7 @@ from workers.convert.flow_state import (
 from workers.convert.grammar import Call, format_expression
 from workers.convert.mappings import CALLS
 from workers.convert.scope import KAMAILIO, REPLY, TranslationScope
+from workers.convert.transformations import build_substitution
 from workers.convert.variables import ParsedVariable, translate_format_string, translate_variable
 
 GATEWAY_FACTS: Final = (GATEWAY, GATEWAY_IN_URI, DYNAMIC_ROUTING)
@@ -152,6 +153,20 @@ def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
     is_revert = call.name == "revert_uri"
     uri = "request.original_uri" if is_revert else text_argument(scope, call).text
     return _emit_uri_change(scope, f"request.uri = {uri}", True)
+
+
+def _convert_substitute_uri(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `subst_uri("/old/new/")` and `subst_user()`, if the script ignores the result."""
+    is_user = call.name == "subst_user"
+    old = PythonExpression(_USER if is_user else "str(request.uri)", STR)
+    new = build_substitution(scope, old, argument_text(scope, call))
+    if new is None:
+        return reject_call(scope, call, "use re.sub() on request.uri")
+    if call is not scope.unused_call:
+        return reject_call(scope, call, "use re.subn() on request.uri to see whether it matches")
+    text = f"{new.as_operand(OR)} or {old.text}"
+    change = f"request.change_uri(user={text})" if is_user else f"request.uri = {text}"
+    return _emit_uri_change(scope, change, not is_user)
 
 
 def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -292,6 +307,7 @@ HANDLERS: Final[dict[str, Handler]] = {
     "change_user": _convert_change_user,
     "change_host": _convert_change_host,
     "set_uri": _convert_set_uri,
+    "substitute_uri": _convert_substitute_uri,
     "alias_lookup": _convert_alias_lookup,
     "dialplan": _convert_dialplan,
     "lookup": _convert_lookup,

@@ -55,6 +55,10 @@ _ROUTE_PARAMETERS: Final = "$dlg_var(route_params)"
 
 def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `loose_route()`: a dialog needs our own Route, and a new request a further one."""
+    if scope.path.may(NEXT_HOP):  # a further Route entry replaces the next hop
+        scope.emit_guarded(
+            PythonExpression("request.has_route", BOOL), 'request.values["destination"] = None'
+        )
     if scope.path.in_dialog:
         return PythonExpression("request.came_by_our_route", BOOL)
     if scope.function.context == REQUEST:

@@ -71,10 +71,6 @@ class FlowState:
 
     __hash__ = None  # type: ignore[assignment]
 
-    def copy(self) -> FlowState:
-        """Return this state, which is immutable."""
-        return self
-
     def merged_with(self, other: FlowState) -> FlowState:
         """Return the state where two paths join, as after the branches of an `if`."""
         if not self or not other or self == other:

@@ -222,6 +222,8 @@ request.change_uri(user=) | change_user
     strip strip_tail prefix rewriteuser setuser (*)
 request.change_uri(host=, port=) | change_host
     rewritehost rewritehostport rewriteport sethost sethostport setport (*)
+re.sub(pattern, text, request.uri.user) | substitute_uri
+    subst_uri subst_user (*)
 request.uri = uri | set_uri
     rewriteuri seturi (*)
     revert_uri
@@ -353,7 +355,7 @@ this mid-registrar feature is not supported | missing calls
 request.translate(number, plan=1) | dialplan
     dp_translate dp_match dp_replace (\d+|\$.*, *, *, \$.*)
 edit the message in Python: request.headers, request.sdp.text | missing calls
-    subst subst_body subst_hf subst_uri subst_user replace_body replace_body_all add_body
+    subst subst_body subst_hf replace_body replace_body_all add_body
     codec_delete_except_re sdp_remove_codecs_by_id sdp_keep_codecs_by_id sdp_remove_media
     sdp_remove_line_by_prefix stream_delete remove_body_part replace replace_all sdp_transport
     codec_move_up codec_move_down append_hf_value insert_hf_value

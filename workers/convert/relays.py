@@ -22,6 +22,7 @@ from workers.convert.code import (
     as_int,
     as_str,
     constant_number,
+    negate_expression,
 )
 from workers.convert.destinations import GATEWAY_FACTS, emit_next_hop, emit_relay_option
 from workers.convert.flow_state import (
@@ -81,13 +82,10 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         return reject_call(scope, call, f"a {scope.function.context} route cannot relay")
     if not _emit_address_argument(scope, call):
         return reject_call(scope, call, "pass the address as relay(next_hop=)")
-    is_retry = scope.function.context == FAILURE and KAMAILIO in scope.constants
-    if is_retry and not scope.path.may(NEW_TARGET) and "uac_auth" not in scope.script_text:
-        if not scope.path.may(BRANCHES):
-            scope.skip("Kamailio does not relay again to an unchanged destination")
-            return FALSE
-        scope.emit_line('request.uri = request.values["branches"].pop(0).uri', "only the branches")
-        emit_next_hop(scope, NOTHING)
+    is_allowed = _build_repeated_relay_test(scope)
+    if is_allowed == FALSE:
+        scope.skip("Kamailio does not relay again to an unchanged destination")
+        return FALSE
     report_rejected_request(scope)
     _emit_timeout_avps(scope)
     armed = {kind: _enter_armed_routes(scope, kind) for kind in _ARMED}
@@ -95,13 +93,12 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     has_routes = armed["failure_route"] or armed["branch_route"]
     if has_routes and call.name == "forward":
         scope.add_report_note("forward() was stateless, but here the armed routes run", CALLS)
-    if has_routes:
-        scope.emit_line("await relay_with_routes(request)")
-    elif scope.path.may(GATEWAY):
-        scope.emit_line("await relay(request)")
+    if has_routes or scope.path.may(GATEWAY):
+        text = "await relay_with_routes(request)" if has_routes else "await relay(request)"
     else:
         is_plain = not scope.path.may(NEXT_HOP) and not default_relay_options(scope)
-        scope.emit_line("request.relay()" if is_plain else "relay(request)")
+        text = "request.relay()" if is_plain else "relay(request)"
+    scope.emit_guarded(is_allowed, text)
     if scope.function.context == REQUEST:
         scope.write_variable("relayed", TRUE)
     waits = [AWAITED] if armed["failure_route"] or scope.path.may(GATEWAY) else []
@@ -109,6 +106,21 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         RELAYED, *waits, removed=[UNHANDLED, NEW_TARGET, BRANCHES, *_used_routes(scope)]
     )
     return TRUE
+
+
+def _build_repeated_relay_test(scope: TranslationScope) -> PythonExpression:
+    """Return the condition for a relay: Kamailio repeats one only for a new destination."""
+    path = scope.path
+    if KAMAILIO not in scope.constants or not path.may(RELAYED) or "uac_auth" in scope.script_text:
+        return TRUE
+    if path.may(UNHANDLED):  # this is the first relay on some paths
+        if path.may(NEW_TARGET) & path.may(RELAYED):
+            scope.add_report_note("a request that is already relayed gets no further branch", CALLS)
+        return negate_expression(scope.read_variable("relayed"))
+    if not path.may(NEW_TARGET) and path.may(BRANCHES):
+        scope.emit_line('request.uri = request.values["branches"].pop(0).uri', "only the branches")
+        emit_next_hop(scope, NOTHING)
+    return TRUE if path.may(NEW_TARGET) or path.may(BRANCHES) else FALSE
 
 
 def _report_differences(scope: TranslationScope, has_failure_route: bool) -> None:
@@ -195,7 +207,7 @@ def _enter_armed_routes(scope: TranslationScope, kind: str) -> bool:
     ]
     if kind == "failure_route" and KAMAILIO not in scope.constants:
         removed += GATEWAY_FACTS[1:]
-    has_effect, state = False, scope.path.changed(removed=removed)
+    has_effect, state = False, scope.path.changed([RELAYED] * (kind == "failure_route"), removed)
     for key in scope.path.facts_like(f"{kind}["):
         scope.record_route_entry(key, state.only(scope.path.may(key)))
         has_effect |= scope.route_has_effect(kind, key[len(kind) + 1 : -1])
