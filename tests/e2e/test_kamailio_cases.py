@@ -13,6 +13,7 @@ from tests.support.convert.oracle.converted import (
     format_steps,
     list_decisions,
 )
+from tests.support.convert.oracle.generator import compare_scripts, generate_script
 from tests.support.convert.oracle.original import is_installed, play_to_original
 
 CASES = load_cases()
@@ -48,6 +49,16 @@ def test_conversion_behaves_like_the_original(case, original_results, tmp_path):
         assert differences, "the case no longer differs: remove its mark"
     elif differences or decisions:
         pytest.fail("\n".join([*differences, *decisions]), pytrace=False)
+
+
+@pytest.mark.parametrize("program", ["kamailio", "opensips"])
+def test_random_scripts_behave_like_the_original(program, tmp_path):
+    if program not in INSTALLED:
+        pytest.skip(f"{program} or one of its modules is not installed")
+    scripts = [generate_script(seed, program) for seed in range(15)]
+    results = dict(enumerate(compare_scripts(scripts, program, tmp_path)))
+    assert {n: each for n, each in results.items() if each[0] not in ("same", "reported")} == {}
+    assert sum(verdict == "same" for verdict, _ in results.values()) > 5
 
 
 def test_case_names_are_unique():

@@ -17,6 +17,8 @@ def add_required_settings(
     made: SettingsBuilder, policy: str, notes: Mapping[str, str]
 ) -> list[str]:
     """Add the settings without which the policy cannot run. Return remarks for the report."""
+    if made.is_kamailio and "listen" not in made.values and made.values.get("disable_tcp") != "1":
+        made.append_to_list_setting("listen", "tcp", f"{LOCAL}:{made.default_port('tcp')}")
     if not made.get_setting("listen", "udp"):
         others = [*made.get_list_setting("listen", "tcp"), *made.get_list_setting("listen", "ws")]
         host = others[0].partition("=")[0].rpartition(":")[0] if others else LOCAL

@@ -162,7 +162,7 @@ tunes the old server's processes, memory, caches or database access | nothing
     tcp_async tcp_poll_method tcp_rd_buf_size tls_max_connections use_dns_cache dns_cache_init
     dns_retr_no dns_retr_time max_while_loops pv_buffer_size shm_force_alloc mlock_pages
     tm.wt_timer tm.delete_timer tm.timer_partitions usrloc.preload domain.db_mode sqlops.sqlres
-    permissions.db_mode permissions.load_backends dialog.dlg_match_mode pike.remove_latency
+    permissions.db_mode permissions.load_backends dialog.dlg_match_mode
     *.*hash_size *.fetch_rows *.*_procs htable.timer_interval *.enable_stats *.reload_delta mem*
     *.version_table *.skip_version_check db_*.*_interval db_*.*_queries db_*.*_threshold
     cachedb_local.cache_table_size cachedb_local.cache_clean_period uac_registrant.timer_interval
@@ -216,6 +216,8 @@ the variable | variable
     *.*_avp *.*_pvar *.*_pvname *.*_pv *.xavp_* xavp_*
 sipherd does not filter contacts by their Allow header | missing comfort
     registrar.method_filtering
+sipherd bans a flooding address for [flood] remove_latency, by default 120 s | missing comfort
+    pike.remove_latency
 sipherd has its own rules for this | missing comfort
     dns_* *_dns_* mhomed auto_aliases tcp_*_timeout sip_warning tm.restart_fr_on_each_reply
     tm.T?_timer tm.retr_timer? rr.enable_double_rr maxfwd.max_limit nathelper.*ping* *.*probing_*

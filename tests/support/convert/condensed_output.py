@@ -12,6 +12,7 @@ from tests.support.convert.conversion import REFUSAL, convert_text
 from workers.convert.runtime_source import HELPERS
 
 USUAL = (  # boilerplate present in every conversion
+    '[listen]\ntcp = ["127.0.0.1:5060"]\nudp = ["127.0.0.1:5060"]\n\n',
     *('[listen]\nudp = ["127.0.0.1:5060"]\n\n', '[routing]\nscript = "routing.py"\n\n'),
     '[registrar]\nshort_expires = "raise"                # same as the original server\n'
     "expires_jitter = 0.0                   # same as the original server\n\n",

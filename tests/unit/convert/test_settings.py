@@ -25,6 +25,7 @@ def modparam(name: str, value: object) -> str:
     [
         (KAMAILIO + "listen=10.0.0.1:5070", "listen.tcp", ["10.0.0.1:5070"]),
         (KAMAILIO + "disable_tcp=yes\nlisten=10.0.0.1", "listen", {"udp": ["10.0.0.1:5060"]}),
+        (KAMAILIO + "port=5070", "listen.tcp", ["127.0.0.1:5070"]),
         (KAMAILIO + 'loadmodule "tm.so"', "routing.answer_seconds", 120),
         (KAMAILIO + modparam("tm.fr_inv_timer", 500), "routing.answer_seconds", 1),
         (modparam("tm.fr_inv_timeout", 500), "routing.answer_seconds", 500),

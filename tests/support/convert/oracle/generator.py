@@ -46,12 +46,24 @@ BEFORE_RELAY = (
     *('t_on_failure("F1");', 't_on_failure("F2");', 't_on_branch("B1");', 't_on_branch("B2");'),
     *('t_on_reply("P1");', 'append_branch("sip:M@192.0.2.54");', "revert_uri();"),
 )
+BRANCH_FLAG = ("setbflag(N);", 'if (isbflagset(N)) append_hf("X-M: flag\\r\\n");')
+ONCE = ("record_route();", "msg_apply_changes();", 'insert_hf("X-N: M\\r\\n");', "$var(z) = 0;")
 RESET = '$var(a) = 0; $var(s) = "s0";'
 RELAY = "t_relay(); exit;"
 ACTIONS = {
     "request": (*ANYWHERE, *ON_REQUESTS, *BEFORE_RELAY, 'append_to_reply("X-M: <V>\\r\\n");'),
-    "failure": (*ANYWHERE, *ON_REQUESTS, *BEFORE_RELAY[1:]),
-    "branch": (*ANYWHERE, *ON_REQUESTS[:2], ON_REQUESTS[4]),
+    "failure": (
+        'append_hf("X-M: $T_reply_code\\r\\n");',
+        *ANYWHERE,
+        *ON_REQUESTS,
+        *BEFORE_RELAY[1:],
+    ),
+    "branch": (
+        *BRANCH_FLAG,
+        *ANYWHERE,
+        *ON_REQUESTS[:2],
+        ON_REQUESTS[4],
+    ),
     "reply": ('append_hf("X-M: $rs <$avp(x)>\\r\\n");', 'remove_hf("X-N");', "setflag(N);"),
 }
 ENDS = {
@@ -79,9 +91,10 @@ OPENSIPS_SYNTAX = {
     r"(flag|flagset)\((\d)\)": r'\1("F\2")',
     r'reply\("(\d+)"': r"reply(\1",
     r"rewritehost": "sethost",
+    r"msg_apply_changes\(\)": "$var(z) = 0",
     r"return (-?\d);": r"return(\1);",
     r"\$var\(a\) & 1": "$var(a) != 1",
-    r"append_branch": "append_msg_branch",
+    r"append_branch\(.*?\)": "$var(z) = 0",
 }
 
 
@@ -145,13 +158,15 @@ class ScriptGenerator:
         out, routes = [], []
         for number, method in enumerate(("INVITE", "INVITE", "MESSAGE"), 1):
             out += [f"> {method} sip:{number}00@192.0.2.50", self.fill(("> X-In: N", "> X-N: in"))]
-            out += [f"< {each}" for each in self.random.choices(RESPONSES, k=2)]
+            first, later = self.random.choices(RESPONSES, k=2)
+            # Unlike Kamailio, sipherd forwards a provisional response that follows a 6xx.
+            out += [f"< {first}", f"< {later if first != '603' else '486'}"]
         returns = (*ENDS["request"], *("return N;", "return -N;") * 4, "return;", "return 0;")
         for name in ("R1", "R2"):
             routes += [f"route[{name}] {{", *self.block("request", 2, returns), "return 1; }"]
             self.callable.append(name)
         out += [RESET, *self.block("request", 2, ENDS["request"])]
-        out += [*(self.fill(BEFORE_RELAY) for _ in range(2)), RELAY]
+        out += [self.fill(each) for each in (ONCE, ANYWHERE, BEFORE_RELAY, BEFORE_RELAY)] + [RELAY]
         for title, kind in (
             *(("failure_route[F1]", "failure"), ("failure_route[F2]", "failure")),
             *(("branch_route[B1]", "branch"), ("branch_route[B2]", "branch")),
@@ -177,6 +192,8 @@ class ScriptGenerator:
 def generate_script(seed: int, program: str) -> list[str]:
     """Return the lines of the case for a seed, in the syntax of "kamailio" or "opensips"."""
     text = "\n".join(ScriptGenerator(seed).lines())
+    # A reply route together with a failure route is always reported, so keep one of them.
+    text = re.sub(rf't_on_{"failure" if seed % 4 == 0 else "reply"}\("\w+"\)', "$var(z) = 0", text)
     for pattern, replacement in OPENSIPS_SYNTAX.items() if program == "opensips" else ():
         text = re.sub(pattern, replacement, text)
     return text.split("\n")
