@@ -152,7 +152,7 @@ def negate_expression(value: PythonExpression) -> PythonExpression:
         signs = _COMPARES.findall(value.text)
         is_last = len(signs) == 1 and signs[0].endswith("None")
         if is_last or (len(signs) == 1 and value.text.partition(signs[0])[0].count('"') % 2 == 0):
-            turned = value.text.replace(signs[0], _OPPOSITES[signs[0]])
+            turned = _OPPOSITES[signs[0]].join(value.text.rsplit(signs[0], 1))
             return PythonExpression(turned, BOOL, COMPARED)
     return PythonExpression(f"not {value.as_operand(COMPARED)}", BOOL, NEGATED)
 

@@ -48,7 +48,7 @@ from workers.convert.grammar import (
     format_expression,
 )
 from workers.convert.mappings import SAFETY
-from workers.convert.matching import build_method_test, translate_regex_match
+from workers.convert.matching import build_method_test, translate_pattern, translate_regex_match
 from workers.convert.scope import TranslationScope
 from workers.convert.switches import CaseTest
 from workers.convert.tokens import ADDRESS, WORD
@@ -134,6 +134,10 @@ def _compare_operands(
 ) -> PythonExpression:
     """Translate `left <sign> right` for two ordinary expressions."""
     constant = script_constant_value(scope, value.right)
+    if isinstance(value, CaseTest) and sign == "=~":  # unlike the operator, it observes case
+        pattern = translate_pattern(scope, scope.translate_as_value(value.right))
+        text = as_str(scope.translate_as_value(value.left))
+        return PythonExpression(f"re.search({pattern.text}, {text.text})", BOOL)
     if isinstance(value, CaseTest) and is_kamailio(scope):  # the label's type decides
         sign = "ieq" if isinstance(constant, int) else "eq"
     if isinstance(value.left, Call) and value.left.name not in VALUE_OPERATORS:

@@ -57,7 +57,7 @@ from workers.convert.scope import StatementNeededError, TranslationScope
 from workers.convert.storage import ZERO
 from workers.convert.tokens import ADDRESS
 from workers.convert.variable_reads import read_variable
-from workers.convert.variables import is_kamailio, script_constant_value
+from workers.convert.variables import as_text, is_kamailio, script_constant_value
 
 ON_ITS_OWN: Final = "move it into a separate condition"
 _CONDITIONS: Final = frozenset(["!", "defined", "&&", "||", *COMPARISON_OPERATORS])
@@ -182,7 +182,7 @@ def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExp
         right = translate_number(scope, value.right)
         text = f"{as_int(left).as_operand(ADDED)} + {right.as_operand(ADDED)}"
         return PythonExpression(text, INT, ADDED)
-    right = translate_value(scope, value.right)
+    right = translate_value(scope, as_text(value.right))
     right = as_int(right) if right.kind == BOOL else right
     if left.kind in (STR, OPTIONAL, NONE):
         if constant_number(right) is not None and not is_kamailio(scope) and left.kind != NONE:

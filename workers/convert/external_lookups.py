@@ -138,7 +138,10 @@ def _emit_outputs(scope: TranslationScope, call: Call, outputs: str) -> None:
             scope.emit_line(f"request.values[{sql_result_key(outputs)}] = answer")
     elif not targets:  # the AVPs are named by the number of their column
         for number in re.findall(r"\$\(?avp\((?:i:)?([1-9]\d?)\)", scope.script_text):
-            targets += [f"$avp({each})" for each in range(len(targets) + 1, int(number) + 1)]
+            targets += [
+                f"$avp({'i:' * is_kamailio(scope)}{each})"
+                for each in range(len(targets) + 1, int(number) + 1)
+            ]
     others = {}
     for at, target in enumerate(targets):
         if parse_variable(target).base == "avp" and call.name != "sql_query_one":

@@ -22,7 +22,6 @@ from workers.convert.code import (
     NULLABLE,
     OPTIONAL,
     OPTIONAL_INT,
-    OR,
     STR,
     PythonExpression,
     as_int,
@@ -235,9 +234,7 @@ def _is_shared(scope: TranslationScope, name: str) -> bool:
 
 def _read_stack(scope: TranslationScope, named: ParsedVariable, name: str) -> PythonExpression:
     if named.subscript == "*":
-        return PythonExpression(
-            f'", ".join(map(str, {avp_stack(scope, named)})) or None', OPTIONAL, OR
-        )
+        return PythonExpression(f"joined({avp_stack(scope, named)})", OPTIONAL)
     index = ""
     if named.subscript not in ("", "0"):
         avp_stack(scope, named)

@@ -38,8 +38,9 @@ def switch_to_if_chain(statement: SwitchStatement, value: Expression) -> list[St
         test: Expression | None = None
         for label in labels:
             assert label is not None
-            is_asked = isinstance(label, BinaryOperation) and label.operator == "=~"
-            one = label if is_asked else CaseTest("==", value, label)
+            one = CaseTest("==", value, label)
+            if isinstance(label, BinaryOperation) and label.operator == "=~":
+                one = CaseTest("=~", value, label.right)
             test = one if test is None else BinaryOperation("||", test, one)
         assert test is not None
         first = body[0].first_line if body else statement.first_line

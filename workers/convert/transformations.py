@@ -83,6 +83,7 @@ _COMMON: Final = {
 }
 _KAMAILIO: Final = _COMMON | {
     "s.int": _part("to_int({0})", kind=OPTIONAL_INT),
+    "s.int.text": _part('"".join(re.findall(r"^[+-]?[0-9]+$", {0}))', kind=STR),
     "s.substr": _part("substring({0}, {1}, {2})", "ii"),
     "s.select": Transformation('field_at({0}, {1}, {2}, "")', OPTIONAL, TAKES_NULL, "ic"),
     "s.strip": Transformation("{0}[{1}:]", arguments="i"),
@@ -120,6 +121,7 @@ _OPENSIPS: Final = _COMMON | {
     "s.int": Transformation(r'number_of(re.sub(r"(?<=.)\D.*", "", {0}))', INT),
     "s.substr": _part("substring({0}, {1}, {2})", "ii"),
     "s.select": Transformation("field_at({0}, {1}, {2})", OPTIONAL, TAKES_NULL, "ic"),
+    "s.int.text": Transformation("{0}", STR, KEEPS_EMPTY),
     "s.index": Transformation("index_of({0}.find({1}))", OPTIONAL_INT, arguments="s"),
     "s.rindex": Transformation("index_of({0}.rfind({1}))", OPTIONAL_INT, arguments="s"),
     "s.triml": Transformation("{0}.lstrip()"),

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from collections.abc import Callable
 from typing import Final
 
-from workers.convert.arguments import argument_text, translate_argument
+from workers.convert.arguments import argument_text, literal_text, translate_argument
 from workers.convert.assignments import emit_lookup_with_outputs, emit_variable_assignment
 from workers.convert.code import (
     ANY,
@@ -54,7 +55,7 @@ _STRING_TESTS: Final = {
     "ends_with": "{0}.endswith({1})",
     "cmp_str": "({0} == {1})",
     "cmp_istr": "({0}.lower() == {1}.lower())",
-    "in_list": "({0} in filter(None, {1}.split({2})))",
+    "in_list": "({0} in filter(None, map(str.strip, {1}.split({2}))))",
     "is_numeric": 're.fullmatch("[0-9]+", {0})',
     "is_tel_number": r're.fullmatch(r"(\+[1-9]|[0-9])[0-9]*", {0})',
     "is_e164": r're.fullmatch(r"\+[0-9]{{2,15}}", {0})',
@@ -69,7 +70,8 @@ _STRING_TESTS: Final = {
 
 
 def _strings(scope: TranslationScope, call: Call) -> list[PythonExpression]:
-    return [as_str(translate_argument(scope, each)) for each in call.arguments]
+    """Translate a call's arguments as strings, in which a variable that is null is "<null>"."""
+    return [translate_text(scope, literal_text(scope, each)) for each in call.arguments]
 
 
 def _report_arguments(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -81,6 +83,12 @@ def _convert_string_test(scope: TranslationScope, call: Call) -> PythonExpressio
     template, given = _STRING_TESTS[call.name], _strings(scope, call)
     if len(given) != len(set(re.findall(r"\{\d\}", template))):
         return _report_arguments(scope, call)
+    try:
+        if call.name == "is_in_subnet" and (networks := constant_value(given[1])) is not None:
+            for each in networks.split(","):
+                ipaddress.ip_network(each.strip(), strict=False)
+    except ValueError as error:
+        return scope.report_unsupported(format_expression(call), str(error), SAFETY)
     return PythonExpression(template.format(*(each.as_operand(ATOM) for each in given)), BOOL)
 
 
@@ -110,8 +118,7 @@ def _convert_search(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_pcre_match(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `pcre_match(text, pattern)` with the flags that the regex module's options set."""
-    text = as_str(translate_argument(scope, call.arguments[0]))
-    pattern = as_str(translate_argument(scope, call.arguments[1]))
+    text, pattern = _strings(scope, call)[0], as_str(translate_argument(scope, call.arguments[1]))
     if (source := constant_value(pattern)) is not None:
         pattern = checked_pattern(scope, source)
     options = {"caseless": "re.I", "multiline": "re.M", "dotall": "re.S", "extended": "re.X"}

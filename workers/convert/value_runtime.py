@@ -22,11 +22,12 @@ __all__ = [
     "accounting_user", "add_to_entry", "applied", "avp", "avps", "cache_value", "cell", "column",
     "compare", "create_dialog", "credential", "decode", "delete_avp", "dialog_state",
     "dialog_variable", "encode", "equals", "escape", "field_at", "fill", "from_base64",
-    "gateway_field", "ha1_password", "if_null", "index_of", "is_within", "item", "json_field",
-    "matches", "name_addr", "non_null", "number_of", "param_value", "params_of", "plus", "push_avp",
-    "python_regex", "quotient", "remainder", "set_dialog_variable", "set_entry", "set_var",
-    "set_xavp", "sql_number", "substitute", "substring", "text_of", "to_int", "transform",
-    "transport_suffix", "uri_param", "uri_part", "var", "worker_variables", "xavp", "xavp_rows",
+    "gateway_field", "ha1_password", "if_null", "index_of", "is_within", "item", "joined",
+    "json_field", "matches", "name_addr", "non_null", "number_of", "param_value", "params_of",
+    "plus", "push_avp", "python_regex", "quotient", "remainder", "set_dialog_variable", "set_entry",
+    "set_var", "set_xavp", "sql_number", "substitute", "substring", "text_of", "to_int",
+    "transform", "transport_suffix", "uri_param", "uri_part", "var", "worker_variables", "xavp",
+    "xavp_rows",
 ]
 # fmt: on
 
@@ -104,6 +105,11 @@ def remainder(number: int, by: int) -> int:
 def non_null(value: Any) -> list[Any]:
     """Return a list with the value; an empty list for null."""
     return [] if value is None else [value]
+
+
+def joined(values: list[Any], separator: str = ", ") -> str | None:
+    """The index [*]: all values in one string; null if there are none."""
+    return separator.join(map(str, values)) if values else None
 
 
 def item(values: list[Any], index: int = 0) -> Any:
@@ -406,9 +412,9 @@ def is_within(address: str, *networks: str) -> bool:
     """Return True if the text is an IP address in one of the networks."""
     try:
         found = ipaddress.ip_address(address.strip("[]"))
+        return any(found in ipaddress.ip_network(each.strip(), strict=False) for each in networks)
     except ValueError:
         return False
-    return any(found in ipaddress.ip_network(each.strip(), strict=False) for each in networks)
 
 
 # -- SQL and JSON ---------------------------------------------------------------------------------

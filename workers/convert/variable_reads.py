@@ -204,8 +204,8 @@ def _header(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
     if named.subscript in ("", "0"):
         return PythonExpression(f"{headers}.get({name.text})", OPTIONAL)
     if named.subscript == "*":
-        separator = "," if is_kamailio(scope) else ", "
-        return PythonExpression(f'"{separator}".join({lines}) or None', OPTIONAL, OR)
+        separator = ', ","' if is_kamailio(scope) else ""
+        return PythonExpression(f"joined({lines}{separator})", OPTIONAL)
     return PythonExpression(f"item({lines}, {translate_index(scope, named.subscript)})", OPTIONAL)
 
 
@@ -259,7 +259,7 @@ def _sql_result(scope: TranslationScope, named: ParsedVariable) -> PythonExpress
 def _count(scope: TranslationScope, named: ParsedVariable) -> PythonExpression | None:
     """Translate `$cnt($avp(name))`."""
     counted = parse_variable(named.argument)
-    is_stack = counted.base in ("avp", "xavp") and re.fullmatch(r"[\w:-]+", counted.argument)
+    is_stack = counted.base == "avp" and re.fullmatch(r"[\w:-]+", counted.argument)
     return PythonExpression(f"len({avp_stack(scope, counted)})", INT) if is_stack else None
 
 

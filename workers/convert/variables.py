@@ -8,7 +8,9 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from workers.convert.code import (
+    NONE,
     NULLABLE,
+    OPTIONAL,
     STR,
     PythonExpression,
     as_str,
@@ -16,8 +18,9 @@ from workers.convert.code import (
     constant_value,
     quote_python_string,
     str_literal,
+    with_default,
 )
-from workers.convert.grammar import Expression, Literal, UnaryOperation, Variable
+from workers.convert.grammar import Expression, Literal, UnaryOperation, Variable, format_expression
 from workers.convert.scope import KAMAILIO, RESERVED_NAMES, TranslationScope
 from workers.convert.tokens import (
     NUMBER,
@@ -126,7 +129,9 @@ def script_variable_name(named: ParsedVariable) -> str:
 def resolved_variable_name(scope: TranslationScope, named: ParsedVariable) -> str:
     """Return a variable's Python name, which no route, flag or other variable has."""
     base, name = "var" if named.base == "vz" else named.base, script_variable_name(named)
-    identity = base, name.lower() if base == "avp" and is_kamailio(scope) else name
+    identity = base, named.argument.strip() if base == "avp" else name  # $avp(i:1) is not $avp(1)
+    if base == "avp" and is_kamailio(scope):
+        identity = base, identity[1].lower().removeprefix("s:")
     if identity not in scope.twins:
         wanted = _identifier(f"uac_{name}" if base == "uac_req" else name, base)
         _allocate(scope.twins, identity, wanted)
@@ -156,11 +161,17 @@ def split_format_string(text: str) -> Iterator[str | Variable]:
         yield text[start:]
 
 
+def as_text(value: Expression) -> Expression:
+    """Return an expression for use as text, where `{s.int}` keeps the original digits."""
+    is_number = isinstance(value, Variable) and value.text.endswith("{s.int})")
+    return Variable(format_expression(value)[:-2] + ".text})") if is_number else value
+
+
 def translate_printed(scope: TranslationScope, part: str | Variable) -> PythonExpression:
     """Translate one part of a format string; it is nullable if it may print as "<null>"."""
     if isinstance(part, str):
         return str_literal(part)
-    code = scope.translate_as_value(part)
+    code = scope.translate_as_value(as_text(part))
     # Kamailio's transformations never yield null: they fail, and then nothing is printed.
     fails = is_kamailio(scope) and parse_variable(part.text).transformations
     return as_str(code) if fails else code
@@ -171,8 +182,10 @@ def join_printed(parts: list[PythonExpression]) -> PythonExpression:
     values = [each for each in parts if constant_value(each) is None]
     if all(each.kind == STR for each in values) and len(values) < 3:
         return concatenate(parts)
-    if len(parts) == 1 and parts[0].kind not in NULLABLE:
-        return as_str(parts[0])
+    if len(parts) == 1:
+        is_text = parts[0].kind in (OPTIONAL, NONE)
+        if is_text or parts[0].kind not in NULLABLE:
+            return as_str(with_default(parts[0], str_literal("<null>")))
     texts = map(constant_value, parts)
     template = "".join(
         "{}" if each is None else re.sub("[{}]", r"\g<0>\g<0>", each) for each in texts
