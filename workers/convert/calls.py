@@ -16,7 +16,7 @@ from workers.convert import (
     responses,
 )
 from workers.convert.arguments import Handler, check_arguments, reject_call
-from workers.convert.code import ATOM, BOOL, COMPARED, FALSE, TRUE, PythonExpression
+from workers.convert.code import ATOM, BOOL, COMPARED, TRUE, PythonExpression
 from workers.convert.grammar import Call, format_expression
 from workers.convert.mappings import FUNCTION_MAP, SAFETY, NameMapping
 from workers.convert.scope import TranslationScope
@@ -68,9 +68,8 @@ def _translate_row(scope: TranslationScope, call: Call, row: NameMapping) -> Pyt
         return reject_call(scope, call, "an on_reply handler cannot wait", row.severity)
     if rejection := check_arguments(scope, call, row.arguments, row.severity):
         return rejection
-    if mode in ("done", "never"):
-        scope.skip(text)
-        return TRUE if mode == "done" else FALSE
+    if mode == "done":
+        return scope.skip(text)
     if mode == "bool":
         return PythonExpression(text, BOOL, COMPARED if " " in text else ATOM)
     if mode == "act":

@@ -234,7 +234,12 @@ def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression
 
 def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpression:
     uri = f", {text_argument(scope, call).text}" if argument_text(scope, call) else ""
-    scope.emit_line(f"append_branch(request{uri})")
+    if call.name == "append_msg_branch":  # it does not copy the next hop
+        scope.emit_line(
+            f'request.values.setdefault("branches", []).append(sipherd.Target({uri[2:]}))'
+        )
+    else:
+        scope.emit_line(f"append_branch(request{uri})")
     scope.add_facts(NEXT_HOP, BRANCHES)
     return TRUE
 

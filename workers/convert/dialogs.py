@@ -114,7 +114,7 @@ def _convert_route_parameter(scope: TranslationScope, call: Call) -> PythonExpre
         scope.add_report_note(f"{format_expression(call)}: Record-Route stays unchanged", COMFORT)
     elif scope.path.has_new_call:
         parts = [translate_variable(scope, _ROUTE_PARAMETERS), text_argument(scope, call)]
-        emit_variable_assignment(scope, _ROUTE_PARAMETERS, concatenate(parts))
+        scope.emit_line(f'set_dialog_variable(request, "route_params", {concatenate(parts).text})')
     return scope.skip("only the initial INVITE's Record-Route counts")
 
 
@@ -175,7 +175,7 @@ def _create_dialog(scope: TranslationScope, flags: str) -> PythonExpression:
         negate_expression(build_method_test(scope, {"INVITE"})),
         negate_expression(build_initial_request_test(scope)),
     )
-    text = f"request.create_dialog({flags and quote_python_string(flags)})"
+    text = f"create_dialog(request{flags and ', ' + quote_python_string(flags)})"
     return logical_or(is_other, PythonExpression(text, BOOL))
 
 

@@ -25,7 +25,7 @@ from workers.convert.scope import LOG_FUNCTIONS
 # that it handles itself.
 _ROUTINE: Final = frozenset(
     split_words(
-        "done never bool is_method has_totag loose_route is_direction route_type is_first_hop"
+        "done bool is_method has_totag loose_route is_direction route_type is_first_hop"
         " check_transaction is_local is_next_hop_set nat_test has_body max_forwards flag t_is_set"
         " arm relay reply reply_error challenge record_route route_parameter anchor_media"
         " accounting fix_contact find_gateway check_address registered"

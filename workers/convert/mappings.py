@@ -2,7 +2,7 @@
 
 A row starts with sipherd's equivalent, or with the reason why none is needed, and a mode:
 
-`done`, `never`: The call needs no code. In a condition it is true (`done`) or false (`never`).
+`done`: The call needs no code. In a condition it is true.
 
 `remark SEVERITY`: The call gets no code, and is reported. SEVERITY says what it affects.
 
@@ -63,7 +63,7 @@ relay() tries the contacts in the order of their q values | serial_forking
 relay() tries the contacts in the order of their q values | next_contacts
     t_next_contacts next_branches $rc
 request.relay([first, second]) | append_branch
-    append_branch km_append_branch (*)
+    append_branch km_append_branch append_msg_branch (*)
 the code after `await request.relay()` | arm
     t_on_failure (*)
 @sipherd.on_reply | arm

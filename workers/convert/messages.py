@@ -38,7 +38,7 @@ from workers.convert.grammar import OMITTED, Call
 from workers.convert.mappings import CALLS, COMFORT, SAFETY, split_words
 from workers.convert.matching import build_method_test
 from workers.convert.scope import BRANCH, CHECKS_PRELOADED_ROUTE, KAMAILIO, REPLY, TranslationScope
-from workers.convert.value_helpers import python_regex
+from workers.convert.value_runtime import python_regex
 from workers.convert.variables import ParsedVariable, translate_text
 
 ADDED_HEADER: Final = "added header "  # the prefix of a fact; "*" stands for any name

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
-from workers.convert.value_helpers import is_within, name_addr, uri_part
+from workers.convert.value_runtime import is_within, name_addr, uri_part
 
 # fmt: off
 __all__ = [

@@ -98,6 +98,9 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     else:
         is_plain = not scope.path.may(NEXT_HOP) and not default_relay_options(scope)
         text = "request.relay()" if is_plain else "relay(request)"
+    if is_allowed != TRUE:  # the relay changes what the test reads
+        scope.emit_line(f"result = {is_allowed.text}")
+        is_allowed = PythonExpression("result", BOOL)
     scope.emit_guarded(is_allowed, text)
     if scope.function.context == REQUEST:
         scope.write_variable("relayed", TRUE)
@@ -105,13 +108,18 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.add_facts(
         RELAYED, *waits, removed=[UNHANDLED, NEW_TARGET, BRANCHES, *_used_routes(scope)]
     )
-    return TRUE
+    return is_allowed
 
 
 def _build_repeated_relay_test(scope: TranslationScope) -> PythonExpression:
-    """Return the condition for a relay: Kamailio repeats one only for a new destination."""
+    """Return the condition for a relay: Kamailio needs a new destination, OpenSIPS no 6xx."""
     path = scope.path
-    if KAMAILIO not in scope.constants or not path.may(RELAYED) or "uac_auth" in scope.script_text:
+    if KAMAILIO not in scope.constants:
+        is_blocked = (
+            scope.function.context == FAILURE and scope.modparam("tm.disable_6xx_block") != "1"
+        )
+        return PythonExpression(f"{_FAILURE}.status < 600", BOOL, COMPARED) if is_blocked else TRUE
+    if not path.may(RELAYED) or "uac_auth" in scope.script_text:
         return TRUE
     if path.may(UNHANDLED):  # this is the first relay on some paths
         if path.may(NEW_TARGET) & path.may(RELAYED):

@@ -6,11 +6,14 @@ import inspect
 import re
 from typing import Final
 
-from workers.convert import policy_runtime
-from workers.convert.helper_source import VALUE_HELPERS, VALUE_IMPORTS
+from workers.convert import policy_runtime, value_runtime
 
-HELPERS: Final = VALUE_HELPERS | {
-    name: "\n" + re.sub(r"  # type: .*", "", inspect.getsource(getattr(policy_runtime, name)))
-    for name in policy_runtime.__all__
+HELPERS: Final = {
+    name: "\n" + re.sub(r"  # type: .*", "", inspect.getsource(getattr(module, name)))
+    for module in (policy_runtime, value_runtime)
+    for name in module.__all__
 }
-IMPORTS: Final = VALUE_IMPORTS
+_MODULES: Final = "base64 functools hashlib ipaddress json os random re time urllib.parse uuid"
+IMPORTS: Final = {name.partition(".")[0]: f"import {name}" for name in _MODULES.split()} | {
+    "Any": "from typing import Any"
+}

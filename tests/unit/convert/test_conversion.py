@@ -526,7 +526,7 @@ def test_topology_hiding_in_a_condition_becomes_a_statement(tmp_path):
     made = one(tmp_path, text.format("record_route()"))
     assert made == "request.record_route()\nrequest.hide_topology()\nrequest.relay()"
     made = one(tmp_path, text.format("create_dialog()"))
-    assert "request.create_dialog()" in made
+    assert "create_dialog(request)" in made
     assert made.endswith("return\nrequest.hide_topology()\nrequest.relay()")
 
 

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from tests.support.convert.conversion import convert_text
-from workers.convert.policy import HELPERS, IMPORTS
+from tests.support.convert.conversion import ROUTE, convert_text
+from tests.support.convert.converted_policy import GATEWAY, converted_kit
+from workers.convert.calls import HANDLERS
+from workers.convert.mappings import FUNCTION_MAP, FUNCTIONS
+from workers.convert.runtime_source import HELPERS, IMPORTS
+from workers.convert.value_functions import VALUE_FUNCTIONS
 from workers.policy_kit import PolicyKit
-
-ANSWER = SimpleNamespace(rows=[{"a": b"1", "b": None}, {"a": b"3", "b": 4}])
 
 
 @pytest.fixture(scope="module")
 def names() -> dict[str, Any]:
-    found: dict[str, Any] = {"answer": ANSWER}
-    head = ["from __future__ import annotations", *IMPORTS.values()]
-    exec("\n".join([*head, *HELPERS.values()]), found)
+    found: dict[str, Any] = {}
+    exec("\n".join(["import sipherd", *IMPORTS.values(), *HELPERS.values()]), found)
     return found
 
 
@@ -26,49 +26,63 @@ def names() -> dict[str, Any]:
     ("asked", "answer"),
     [
         ("number_of(-3)", -3),
-        ("number_of(b' +12 ')", 12),
-        ("number_of(b'-1')", -1),
-        ("number_of(b'1x')", 0),
+        ("number_of('-1')", -1),
+        ("number_of('1x')", 0),
         ("number_of(None)", 0),
         ("quotient(-7, 2)", -3),
         ("quotient(7, -2)", -3),
         ("quotient(-7, -2)", 3),
-        ("quotient(7, 2)", 3),
         ("quotient(7, 0)", 0),
         ("remainder(-7, 3)", -1),
         ("remainder(7, -3)", 1),
         ("remainder(7, 0)", 0),
-        ("cell_of(answer, 0, 0)", b"1"),
-        ("cell_of(answer, 0, 1)", b""),
-        ("cell_of(answer, 1, 1)", 4),
-        ("cell_of(answer, 2, 0)", b""),
-        ("""field_of(b'{"a": {"b": 5}}', "a.b")""", b"5"),
-        ("""field_of(b'{"a": {"b": 5}}', "a")""", b'{"b": 5}'),
-        ("""field_of(b'{"a": [1]}', "a")""", b"[1]"),
-        ("""field_of(b'{"a": [1]}', "a.b")""", b""),
-        ("""field_of(b'{"a": 0}', "b")""", b""),
-        ("""field_of(b'{', "b")""", b""),
-        ("part_of(b'sip:a@b:5', 'user')", b"a"),
-        ("part_of(b'sip:a@b:5', 'port')", 5),
-        ("part_of(b'a@b', 'port')", 0),
-        ("part_of(b'a@b', 'user')", b""),
-        ("""address_in(b'"A, B" <sip:a@b>;x=y, <sip:c@d>')""", b"sip:a@b"),
-        ("""address_in(b'"A, B" <sip:a@b>;x=y', "display")""", b"A, B"),
-        ("address_in(b'')", b""),
-        ("is_within(b'10.1.2.3', '192.168.0.0/16', '10.1.2.0/8')", True),
-        ("is_within(b'11.1.2.3', '192.168.0.0/16', '10.1.2.0/8')", False),
-        ("is_within(b'[::1]', '::/0')", True),
-        ("is_within(b'a.b', '0.0.0.0/0')", False),
-        ("param_of(b'a=1; b = 2 ;c', 'b')", b"2"),
-        ("param_of(b'a=1&b=2', 'b', '&')", b"2"),
-        ("param_of(b'a=1;b=2', 'c')", b""),
-        ("text_of(5)", b"5"),
-        ("text_of(b'a')", b"a"),
-        ("text_of(None)", b""),
+        ("is_within('10.1.2.3', '192.168.0.0/16', '10.1.2.0/8')", True),
+        ("is_within('11.1.2.3', '192.168.0.0/16', '10.1.2.0/8')", False),
+        ("is_within('[::1]', '::/0')", True),
+        ("is_within('a.b', '0.0.0.0/0')", False),
+        ("text_of(5)", "5"),
+        ("text_of(None)", ""),
+        (r"header_pairs('A: 1\r\n 2\r\nB:x:y\r\n\r\n')", [("A", "1 2"), ("B", "x:y")]),
     ],
 )
 def test_helper_functions_return_the_expected_values(names, asked, answer):
     assert eval(asked, names) == answer
+
+
+def test_every_function_has_one_row_and_every_handler_is_used():
+    lines = [line.partition(" (")[0] for line in FUNCTIONS.split("\n") if line.startswith(" ")]
+    listed = [name for line in lines for name in line.split() if name != "$rc"]
+    assert sorted(listed) == sorted(FUNCTION_MAP)
+    assert not FUNCTION_MAP.keys() & VALUE_FUNCTIONS.keys()
+    modes = {row.conversion_mode for row in FUNCTION_MAP.values()}
+    assert modes == {*HANDLERS, "done", "remark", "missing", "bool", "act"}
+
+
+def test_every_function_reports_an_argument_that_its_row_does_not_list(tmp_path):
+    calls = [
+        f"{name}({', '.join(['1'] * len(row.arguments))}{', ' * bool(row.arguments)}surplus)"
+        for name, row in FUNCTION_MAP.items()
+        if "..." not in row.arguments
+    ]
+    text = ROUTE.format("\n".join(f"if ($sp == 1) {each};" for each in calls))
+    reports = convert_text(tmp_path, text).line_reports[1:-1]
+    assert len(reports) == len(calls) > 200
+    assert [each.line.text for each in reports if each.entry.verdict != "to decide"] == []
+
+
+def test_contact_at_a_gateway_is_not_called_after_lookup(tmp_path):
+    """Putting the contact into the Request-URI must not get it past the toll-fraud check."""
+    lines = (
+        'if (!www_authorize("", "subscriber")) exit;\nlookup("location");\nprefix("9");\nt_relay();'
+    )
+    kit = converted_kit(tmp_path, ROUTE.format(lines), gateways={"carrier": GATEWAY})
+    kit.register("sip:bob@127.0.0.1", "sip:+19005550100@192.0.2.7", source="192.0.2.7:5060")
+    kit.register("sip:eve@127.0.0.1", "sip:+19005550100@192.0.2.7", source="198.51.100.9:5060")
+    for user, is_called in (("bob", True), ("eve", False)):
+        sent = kit.request(
+            "INVITE", f"sip:{user}@127.0.0.1", caller="sip:alice@127.0.0.1", password="secret"
+        )
+        assert any(str(each).startswith("192.0.2.7") for each in sent) == is_called
 
 
 SCRIPT = """
@@ -76,9 +90,9 @@ modparam("dialog", "db_mode", 0)
 route {
     if (has_totag()) { loose_route(); t_relay(); exit; }
     create_dialog();
-    append_hf("X-A: $au $ct.fields(uri) $hdr(X-None)$hdr(X-One)\\r\\n");
-    $dlg_var(a) = "kept";
-    append_hf("X-B: $dlg_var(a) $dlg_var(b)\\r\\n");
+    append_hf("X-A: $au $hdr(X-None)$hdr(X-One)\\r\\n");
+    $dlg_val(a) = "kept";
+    append_hf("X-B: $dlg_val(a) $dlg_val(b)\\r\\n");
     if ($rU == "1") { $du = "sip:192.0.2.7:5070"; }
     if ($rU == "2") { $ru = "sip:5@192.0.2.8:5071"; strip(1); prefix("77"); $rp = 5072; }
     if ($rU == "3") { lookup("location"); $rU = "6"; }
@@ -107,4 +121,4 @@ def test_pseudo_variables_reflect_the_request(tmp_path, number, place, uri):
     *_, sent = kit.request("INVITE", f"sip:{number}@127.0.0.1", headers=lines)
     assert (sent.to.hostport.decode(), sent.message.request_uri.decode()) == (place, uri)
     said = [sent.message.named(name)[0].decode() for name in ("X-A", "X-B", "X-C")]
-    assert said == ["bob sip:alice@192.0.2.1:5060 one", "kept", uri]
+    assert said == ["bob <null>one", "kept <null>", uri]
