@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import cache
 from keyword import iskeyword
 from typing import Final
 
@@ -35,6 +36,8 @@ from workers.convert.mappings import CALLS, RECORDS, SAFETY
 from workers.convert.scope import TranslationScope
 from workers.convert.storage import avp_stack, sql_result_key
 from workers.convert.variables import (
+    JOINED,
+    SCRIPT_VARIABLE_CLASSES,
     is_kamailio,
     parse_variable,
     resolved_variable_name,
@@ -76,6 +79,8 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
             raise UnsafeStatementError("sipherd runs all statements on the [storage] databases")
         if not is_read and not _WRITES.match(text):
             raise UnsafeStatementError("it is not a literal SELECT, INSERT, UPDATE or DELETE")
+        if is_sqlops and call.name != "sql_pvquery" and not re.fullmatch(r"\w*", outputs):
+            raise UnsafeStatementError("the name of the result must be a constant")
         statement, values = _bind_values(scope, text)
         statement = statement if call.name == "sql_xquery" else _with_distinct_columns(statement)
         (encode_sql_query if is_read else encode_sql_write)(statement, dict.fromkeys(values), 1)
@@ -88,7 +93,7 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
     )
     if call.name == "sql_query_async" or not (is_read or scope.can_await):
         scope.emit_line(code)
-        return TRUE
+        return TRUE if is_sqlops else FALSE
     if not scope.can_await:
         return scope.report_unsupported(format_expression(call), "this route cannot wait", RECORDS)
     scope.emit_line(f"answer = await {code}")
@@ -119,7 +124,7 @@ def _assigned_statement(scope: TranslationScope, text: str) -> str:
         constant = script_constant_value(scope, each)
         if isinstance(each, Variable) and each.text != text:
             is_text = parse_variable(each.text).base == "_s"
-            made += each.text[4:-1] if is_text else _delimited(each.text)
+            made += each.text[4:-1] if is_text else f"{_delimited(each.text)[:-1]}{{{JOINED}}})"
         elif constant is None or last.operator != "=":
             return text
         else:
@@ -183,7 +188,8 @@ def _bind_values(scope: TranslationScope, text: str) -> tuple[str, dict[str, str
             code = _unquoted_value(scope, variables[found[3][1:-1]])
         else:
             inner = re.sub(r"''|\\(.)", _unescape, found[1] or found[2] or "", flags=re.S)
-            inner = _VARIABLE.sub(lambda at: _delimited(variables[at[1]]), inner.replace("$", "$$"))
+            inner = inner.replace("$", "$$")
+            inner = _VARIABLE.sub(lambda at: _quoted_variable(scope, variables[at[1]]), inner)
             code = translate_text(scope, inner).text
         column = re.search(r"([A-Za-z]\w*)\W*(?:\b(?i:like)\s*|[=<>]\s*)$", before)
         name = column[1].lower() if column else "value"
@@ -220,6 +226,22 @@ def _unescape(found: re.Match[str]) -> str:
 def _delimited(variable: str) -> str:
     """Return a variable as `$(name)`, without the escaping that a bound value does not need."""
     return _ESCAPING.sub(")", variable) if variable[1] == "(" else f"$({variable[1:]})"
+
+
+def _quoted_variable(scope: TranslationScope, variable: str) -> str:
+    """Return a variable inside quotes, undoing any escaping that an assignment may have done."""
+    plain = _delimited(variable)
+    is_own = parse_variable(variable).base in SCRIPT_VARIABLE_CLASSES
+    is_undone = is_own and not _ESCAPING.search(variable) and _stores_escaped(scope.script_text)
+    if is_undone:
+        return re.sub(rf"(\{{{JOINED}\}})?\)$", r"{s.unescape.common}\1)", plain, count=1)
+    return plain
+
+
+@cache
+def _stores_escaped(script: str) -> bool:
+    """Return True if a script assigns a value that it has escaped for SQL."""
+    return bool(re.search(r"(?m)(?:^|[;{])\s*\$[^=;\"]*=[^;]*\{s\.escape\.common\}", script))
 
 
 def _unquoted_value(scope: TranslationScope, variable: str) -> str:

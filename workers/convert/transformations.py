@@ -28,6 +28,7 @@ from workers.convert.mappings import CALLS
 from workers.convert.scope import TranslationScope
 from workers.convert.value_runtime import python_regex
 from workers.convert.variables import (
+    JOINED,
     is_kamailio,
     split_format_string,
     translate_printed,
@@ -74,6 +75,9 @@ _COMMON: Final = {
     **{f"s.{name}": _digest(name) for name in ("md5", "sha1", "sha256", "sha384", "sha512")},
     "s.encode.hexa": Transformation("encode({0}).hex()", STR, KEEPS_EMPTY),
     "s.escape.common": Transformation(r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR, KEEPS_EMPTY),
+    "s.unescape.common": Transformation(
+        r"""re.sub(r"\\(['\"\\])", r"\1", {0})""", STR, KEEPS_EMPTY
+    ),
     "s.escape.user": Transformation("""escape({0}, "!*'()&=+$,;?")""", STR, KEEPS_EMPTY),
     "s.escape.param": Transformation("""escape({0}, "!*'()[]/:&+$")""", STR, KEEPS_EMPTY),
     "s.unescape.user": _UNESCAPE,
@@ -150,7 +154,7 @@ def translate_transformation(
     scope: TranslationScope, text: str, code: PythonExpression, change: str
 ) -> PythonExpression:
     """Apply one transformation, such as `s.substr,0,2`, to the value of the variable `text`."""
-    if is_unsupported(code):
+    if is_unsupported(code) or change == JOINED:
         return code
     name, _, rest = change.partition(",")
     name = name.strip().lower()

@@ -34,6 +34,7 @@ PROCESS_VARIABLE_CLASSES: Final = ("var", "vz", "vn")
 SCRIPT_VARIABLE_CLASSES: Final = frozenset(
     [*PROCESS_VARIABLE_CLASSES, "avp", "xavp", "xavu", "json", "uac_req"]
 )
+JOINED: Final = "joined"  # a transformation of our own: null prints as nothing, as with `+`
 # a regular expression may contain braces itself
 _TRANSFORMATION: Final = re.compile(r"\{((?:\\.|[^{}\\]|\{[^{}]*\})*)\}")
 # Only these names contain a dot; after any other, a dot is text.
@@ -173,8 +174,8 @@ def translate_printed(scope: TranslationScope, part: str | Variable) -> PythonEx
         return str_literal(part)
     code = scope.translate_as_value(as_text(part))
     # Kamailio's transformations never yield null: they fail, and then nothing is printed.
-    fails = is_kamailio(scope) and parse_variable(part.text).transformations
-    return as_str(code) if fails else code
+    changes = parse_variable(part.text).transformations
+    return as_str(code) if (is_kamailio(scope) and changes) or JOINED in changes else code
 
 
 def join_printed(parts: list[PythonExpression]) -> PythonExpression:

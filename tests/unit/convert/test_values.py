@@ -96,6 +96,23 @@ def test_sql_values_are_bound(tmp_path):
     assert reason(kit, "200") == "known"
 
 
+@pytest.mark.parametrize(
+    ("frame", "call"), [(KAMAILIO, 'sql_query("db", '), (OPENSIPS, "avp_db_query(")]
+)
+def test_value_that_was_escaped_earlier_is_stored_without_backslash(tmp_path, frame, call):
+    script = f"""
+        $var(name) = $(hdr(X-A){{s.escape.common}});
+        {call}"insert into log values ('$var(name)', '')");
+        $var(query) = "insert into log values ('" + $var(name) + "', '" + $hdr(X-B) + "')";
+        {call}"$var(query)");
+        sl_send_reply("200", "OK");"""
+    kit = run(tmp_path, frame, script)
+    kit.database.script("CREATE TABLE log (a, b)")
+    reason(kit, **{"X-A": "O'Brien \\"})
+    rows = kit.database.connection.execute("SELECT * FROM log").fetchall()
+    assert rows == [("O'Brien \\", "")] * 2
+
+
 def test_unquoted_text_never_reaches_the_database(tmp_path):
     script = 'avp_db_query("SELECT a FROM t WHERE a = $rU", "$avp(a)"); send_reply(200, "$avp(a)");'
     kit = run(tmp_path, OPENSIPS, script)
