@@ -128,7 +128,9 @@ def _assign_dialog_variable(
     if is_kamailio(scope) and code.text.lstrip("-").isdigit():
         scope.add_report_note("Kamailio rejects a number for $dlg_var(); here it is stored", CALLS)
     name = as_str(translate_format_string(scope, named.argument.strip('"')))
-    scope.emit_line(f"set_dialog_variable(request, {name.text}, {code.text})")
+    # Kamailio scripts may set it long before dlg_manage(), even for requests that they reject.
+    option = ", creates=False" if is_kamailio(scope) else ""
+    scope.emit_line(f"set_dialog_variable(request, {name.text}, {code.text}{option})")
 
 
 _Assigner = Callable[[TranslationScope, ParsedVariable, PythonExpression], None]

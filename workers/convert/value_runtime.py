@@ -183,13 +183,16 @@ def gateway_field(request: sipherd.Request, name: str) -> str | None:
 
 
 def dialog_variable(request: sipherd.Request, name: str) -> str | None:
-    """$dlg_var(name). Without a dialog, the request holds the value."""
-    return request.dialog.variable(name) if request.dialog else request.values.get(f"dlg {name}")
+    """$dlg_var(name). Until there is a dialog, the request holds the value."""
+    stored = request.dialog.variable(name) if request.dialog else None
+    return request.values.get(f"dlg {name}") if stored is None else stored
 
 
-def set_dialog_variable(request: sipherd.Request, name: str, value: Any) -> None:
-    """$dlg_var(name) = value."""
-    if request.dialog is None and request.method == "INVITE" and not request.in_dialog:
+def set_dialog_variable(
+    request: sipherd.Request, name: str, value: Any, creates: bool = True
+) -> None:
+    """$dlg_var(name) = value. Unless it `creates` a dialog, the value waits for create_dialog()."""
+    if creates and request.dialog is None and request.method == "INVITE" and not request.in_dialog:
         request.create_dialog()
     request.values[f"dlg {name}"] = text = None if value is None else str(value)
     if request.dialog:

@@ -173,6 +173,18 @@ def test_second_credentials_cannot_select_another_password(tmp_path, place):
     assert kit.request("MESSAGE", uri, headers=headers)[0].line[:3] in ("403", "407")
 
 
+def test_dialog_variable_does_not_track_a_call_that_is_rejected_first(tmp_path):
+    script = """
+        $dlg_var(number) = $rU;
+        if ($rU == "1") { sl_send_reply("403", "No"); exit; }
+        dlg_manage(); record_route(); t_relay();"""
+    kit = run(tmp_path, KAMAILIO, script)
+    kit.request("INVITE", "sip:1@127.0.0.9")
+    assert kit.count("dialog:processed_dialogs") == 0
+    kit.request("INVITE", "sip:2@127.0.0.9")
+    assert kit.count("dialog:processed_dialogs") == 1
+
+
 def test_user_without_a_hash_cannot_authenticate(tmp_path):
     script = """
         if (!auth_check("$fd", "users", "1")) { auth_challenge("$fd", "0"); exit; }
