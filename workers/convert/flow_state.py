@@ -43,7 +43,6 @@ GATEWAY_IN_URI: Final = "the original has put the selected gateway into the Requ
 DYNAMIC_ROUTING: Final = "the gateway is from dr_rules, so relay_to() changes the Request-URI"
 SOCKET: Final = "the send socket is set"
 FIXED_CONTACT: Final = "the original has put the source address into the Contact"
-MEDIA_SET: Final = "a set of media relays is selected"
 Facts = frozenset[str]
 
 

@@ -19,6 +19,7 @@ from workers.convert.code import (
     BOOL,
     COMPARED,
     INT,
+    OR,
     STR,
     TRUE,
     PythonExpression,
@@ -34,6 +35,7 @@ from workers.convert.scope import KAMAILIO, REPLY, REQUEST, TranslationScope
 from workers.convert.variables import translate_variable
 
 AUTHENTICATED: Final = PythonExpression("user is not None", BOOL, COMPARED)
+_ALIAS_FOR_ANY_PORT: Final = re.compile(r"(?m)^[ \t]*alias\s*=(?!.*:\d)|register_myself")
 _IN_REPLY: Final = "test reply.source for the source of a response"
 
 
@@ -99,10 +101,17 @@ def _convert_is_local(scope: TranslationScope, call: Call) -> PythonExpression:
     if call.name != "is_myself":
         return PythonExpression(f"request.is_local_domain({text_argument(scope, call).text})", BOOL)
     text = argument_text(scope, call)
-    if text in ("uri", "$ru") and scope.function.context != REPLY:
-        return PythonExpression("request.is_for_us", BOOL)
-    if header := {"from_uri": "from", "$fu": "from", "to_uri": "to", "$tu": "to"}.get(text):
-        return PythonExpression(f"request.is_local(request.received.{header}_uri)", BOOL)
+    uris = {
+        "$ru": "request.uri",
+        "$fu": "request.received.from_uri",
+        "$tu": "request.received.to_uri",
+    }
+    uri = uris.get({"uri": "$ru", "from_uri": "$fu", "to_uri": "$tu"}.get(text, text))
+    if uri and scope.function.context != REPLY:
+        test = "request.is_for_us" if uri == "request.uri" else f"request.is_local({uri})"
+        if not _ALIAS_FOR_ANY_PORT.search(scope.script_text):
+            return PythonExpression(test, BOOL)
+        return PythonExpression(f"{test} or request.is_local_domain({uri}.host)", BOOL, OR)
     return PythonExpression(f"is_myself(request, {text_argument(scope, call).text})", BOOL)
 
 

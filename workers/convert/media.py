@@ -14,10 +14,10 @@ from workers.convert.arguments import (
     translate_argument,
 )
 from workers.convert.code import BOOL, TRUE, PythonExpression, as_int, as_str
-from workers.convert.flow_state import FIXED_CONTACT, MEDIA_SET, RELAYED
+from workers.convert.flow_state import BRANCHES, FIXED_CONTACT, RELAYED
 from workers.convert.grammar import Call
 from workers.convert.mappings import CALLS, COMFORT, FUNCTION_MAP, RECORDS
-from workers.convert.scope import FAILURE, KAMAILIO, REPLY, TranslationScope
+from workers.convert.scope import BRANCH, FAILURE, KAMAILIO, REPLY, TranslationScope
 from workers.convert.tokens import parse_script_number
 from workers.convert.variables import translate_variable
 
@@ -103,12 +103,13 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
     if is_end or not is_offer:
         return scope.skip("sipherd controls the media relay once anchor_media() has started it")
     if scope.path.may(RELAYED):
-        scope.add_report_note(
-            "a later attempt can anchor the media only if the first one has", COMFORT
-        )
-    if scope.path.may(MEDIA_SET):
-        given.append('relay_set=request.values.get("media_set", 0)')
-    scope.emit_line(f"request.anchor_media({', '.join(given)})")
+        scope.add_report_note("a later attempt keeps the media options of the first one", COMFORT)
+    if given and context == BRANCH and scope.path.may(BRANCHES):
+        scope.add_report_note("parallel branches all get the media options of the last one", CALLS)
+    text = ", ".join(given)
+    if re.search(r"start_recording|set_rtp\w+_set|_use_set", scope.script_text):
+        text = f"**media_options({', '.join(['request', *given])})"  # several calls give options
+    scope.emit_line(f"request.anchor_media({text})")
     return TRUE
 
 
@@ -143,8 +144,7 @@ def _media_arguments(scope: TranslationScope, flags: str) -> list[str]:
 
 def _convert_media_set(scope: TranslationScope, call: Call) -> PythonExpression:
     number = as_int(translate_argument(scope, call.arguments[0])).text
-    scope.emit_line(f'request.values["media_set"] = {number}')
-    scope.add_facts(MEDIA_SET)
+    scope.emit_line(f"media_options(request, relay_set={number})")
     return TRUE
 
 

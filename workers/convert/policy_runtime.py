@@ -16,9 +16,9 @@ from workers.convert.value_runtime import is_within, name_addr, uri_part
 __all__ = [
     "append_branch", "branch_targets", "change_host", "current_target", "destination_uri",
     "fix_nated_sdp", "header_pairs", "is_first_hop", "is_myself", "is_nat_contact", "lookup",
-    "missing", "nat_test", "next_gateway", "redirect_contacts", "relay", "relay_with_routes",
-    "remove_received", "select_gateways", "set_dialog_timeout", "set_relay_option",
-    "set_send_socket", "take_targets",
+    "media_options", "missing", "nat_test", "next_gateway", "redirect_contacts", "relay",
+    "relay_with_routes", "remove_received", "select_gateways", "set_dialog_timeout",
+    "set_relay_option", "set_send_socket", "take_targets",
 ]
 # fmt: on
 if TYPE_CHECKING:
@@ -281,6 +281,12 @@ def nat_test(message: sipherd.Snapshot, source: sipherd.Address | None, tests: i
         or (tests & 128 and host and int(port or 5060) != source.port)
         or (tests & 1024 and host and host.strip("[]").lower() != source.host)
     )
+
+
+def media_options(request: sipherd.Request, **options: Any) -> dict[str, Any]:
+    """Add arguments for `anchor_media()` to those given so far, and return all of them."""
+    request.values["media"] = request.values.get("media", {}) | options
+    return dict(request.values["media"])
 
 
 def fix_nated_sdp(sdp: sipherd.Sdp, lines: str, address: str) -> None:

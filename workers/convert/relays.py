@@ -63,8 +63,9 @@ _ARMED: Final = {
     "onreply_route": "on_reply",
 }
 _ARMING: Final = {f"t_{name}": kind for kind, name in _ARMED.items()}
-# flags of OpenSIPS that only suppress its own 100 and 477 responses, or pass on a Reason header
-_RELAY_FLAGS: Final = re.compile(r"(?:0x)?0*[0-3]|(?:(?:no-auto-477|pass-reason-hdr),? ?)*")
+_RELAY_FLAGS: Final = re.compile(r"0x[0-9a-fA-F]+|[0-9]|(?:(?:no|pass|allow)-[\w-]+,? ?)*")
+# flags that only suppress the original's own 100 and 477 responses, or pass on a Reason header
+_IMPLIED_FLAGS: Final = re.compile(r"(?:0x)?0*[0-3]|(?:(?:no-auto-477|pass-reason-hdr),? ?)*")
 _ADDRESS: Final = re.compile(
     r"(?:sip:)?(?:(udp|tcp|tls|ws|wss):)?(\[[^\]]+\]|[^:;\[\]]+)(?::(\d+|\$[^:;]+))?"
 )
@@ -173,12 +174,15 @@ def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
         and not _RELAY_FLAGS.fullmatch(given[0])
     ):
         given = [":".join(given)]
+    for flags in filter(_RELAY_FLAGS.fullmatch, given):
+        if not _IMPLIED_FLAGS.fullmatch(flags):
+            scope.add_report_note(f"the relay flags {flags} are not converted", CALLS)
     given = [each for each in given if not _RELAY_FLAGS.fullmatch(each)]
     transport = call.name.partition("t_relay_to_")[2]
     if not given or given == ["uri:host", "uri:port"]:
         return not transport
     found = _ADDRESS.fullmatch(given[0])
-    if not found or len(given) > 1 or re.fullmatch(r"0x.*|\d+|no-.*|allow-.*", given[0]):
+    if not found or len(given) > 1 or given[0].isdigit():
         return False
     port, transport = found[3] or "", found[1] or transport
     hop = f"sip:{found[2]}{port and f':{port}'}{transport and f';transport={transport}'}"

@@ -484,6 +484,6 @@ RESERVED_NAMES: Final = frozenset(
         "request reply server sipherd on_request every_reply answer result found text user"
         " on_failure on_reply on_branch destination branches gateway gateways resource"
         " relay_options"
-        " failure first_attempt is_serial drop_branch relayed reply_headers media_set"
+        " failure first_attempt is_serial drop_branch relayed reply_headers media"
     )
 ).union(HELPERS, IMPORTS, kwlist, dir(builtins))

@@ -118,6 +118,15 @@ def test_prepaid_timeout_ends_the_call(tmp_path, lines):
     assert dialog.record().lifetime_s == 90
 
 
+def test_recording_keeps_the_earlier_media_options(tmp_path):
+    lines = 'set_rtpengine_set("2");\nrtpengine_offer("RTP/SAVP");\nstart_recording();\nt_relay();'
+    assert one(tmp_path, lines).split("\n")[:3] == [
+        "media_options(request, relay_set=2)",
+        'request.anchor_media(**media_options(request, callee="srtp"))',
+        "request.anchor_media(**media_options(request, record=True))",
+    ]
+
+
 def test_media_is_anchored_only_where_the_script_does_so(tmp_path):
     lines = 'if (nat_uac_test("1")) setflag(5);\nif (isflagset(5)) rtpengine_manage();\nt_relay();'
     assert "if flag_5:\nrequest.anchor_media()\n" in one(tmp_path, lines)
