@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -15,6 +16,7 @@ from workers.convert.policy import PolicyBuilder
 from workers.convert.preprocessor import Preprocessor, unmet_ifdef_conditions
 from workers.convert.report import (
     CARRIED,
+    CONTINUED,
     DECIDE,
     NOTHING_TO_DO,
     LineReport,
@@ -85,12 +87,16 @@ def convert_script(script: Path, defined: dict[str, str]) -> ConversionResult:
     """Convert a script with its includes. Raise SipherdError if it is nested too deeply."""
     limit = sys.getrecursionlimit()
     sys.setrecursionlimit(RECURSION_LIMIT)
+    was_collecting = gc.isenabled()
+    gc.disable()  # the translation creates many objects and hardly any garbage cycles
     try:
         return _convert(script, defined)
     except RecursionError:
         raise SipherdError(f"{script}: blocks or expressions are nested too deeply") from None
     finally:
         sys.setrecursionlimit(limit)
+        if was_collecting:
+            gc.enable()
 
 
 def _convert(script: Path, defined: dict[str, str]) -> ConversionResult:
@@ -176,7 +182,7 @@ def _collect_line_reports(
     verdicts: dict[str, list[ReportEntry]] = {}
     for row, entries in enumerate(account.verdicts_per_line()):
         if row in said and read.lines[row].text.strip():
-            found = entries or [ReportEntry(CARRIED, "part of the enclosing block")]
+            found = entries or [ReportEntry(CONTINUED, "")]
             verdicts.setdefault(read.lines[row].location, []).extend(found)
     for remark in read.remarks:
         verdict = DECIDE if remark.needs_decision else NOTHING_TO_DO

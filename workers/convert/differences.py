@@ -12,7 +12,14 @@ from workers.convert.scenarios import Captured, Step
 
 TOLERANCE_S, TOLERANCE_FRACTION = 0.4, 0.1  # of a delay
 # Headers that each server fills in its own way. docs/migrate.md lists what is not compared.
-_IGNORED: Final = ("content-length", "max-forwards", "max-breadth", "server", "warning")
+_IGNORED: Final = (
+    "content-length",
+    "max-forwards",
+    "max-breadth",
+    "server",
+    "warning",
+    "p-registrar-error",
+)
 # Header name, and what is removed from its value: tokens that only their author reads.
 _OPAQUE: Final = {
     "via": r"(?::5060)?;.*",

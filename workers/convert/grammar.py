@@ -389,8 +389,10 @@ class ScriptParser:
         return SwitchStatement(first, self._previous_row(), value, cases)
 
     def _label(self, value: Expression) -> Expression:
-        """Parse a case label; Kamailio's `case /^0/:` becomes a regular expression test."""
+        """Parse a case label; Kamailio's `case /"^0":` becomes a regular expression test."""
         is_pattern = self.current_token_is("/")
+        if is_pattern and self.peek().kind == TEXT:
+            self.consume_token()
         label = self._parse_expression()
         return BinaryOperation("=~", value, label) if is_pattern else label
 

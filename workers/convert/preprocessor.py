@@ -51,11 +51,11 @@ _KAMAILIO: Final = re.compile(
 
 
 class SubstdefRule(NamedTuple):
-    """A `#!subst` or `#!substdef` replacement; `count` is 0 for the flag `g`, and 1 without it."""
+    """A `#!subst` or `#!substdef` replacement; `limit` is 0 for the flag `g`, and 1 without it."""
 
     pattern: re.Pattern[str]
     replacement: str
-    count: int
+    limit: int
     definition: str | None  # what replaces the pattern as a whole word outside strings
 
     def apply(self, line: str) -> str:
@@ -63,7 +63,7 @@ class SubstdefRule(NamedTuple):
         pieces = _TEXT_OR_VARIABLE.split(line)
         for at, piece in enumerate(pieces):
             if at % 2:
-                pieces[at] = self.pattern.sub(self._expand, piece, self.count)
+                pieces[at] = self.pattern.sub(self._expand, piece, self.limit)
             elif self.definition is not None and self.pattern.pattern in piece:
                 pieces[at] = re.sub(
                     rf"\b{self.pattern.pattern}\b", lambda _: self.definition, piece

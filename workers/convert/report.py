@@ -10,6 +10,7 @@ from workers.convert.mappings import CALLS, COMFORT, SEVERITIES
 from workers.convert.reading import SourceLine
 
 CARRIED, NOTHING_TO_DO, DECIDE = "carried over", "nothing to do", "to decide"
+CONTINUED: Final = "continued"  # a later line of a block that is reported on its first line
 
 
 class ReportEntry(NamedTuple):

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from proxy.storage.modes import NO_DB, NONE
 from workers.convert.scope import BY_PRIORITY, BY_WEIGHT
-from workers.convert.setting_converters import LOCAL, TRANSPORTS
+from workers.convert.setting_converters import LOCAL, TRANSPORTS, DispatcherEntry
 from workers.convert.settings import SettingsBuilder, Value
 
 INACTIVE, DISABLED, PROBED = 1, 4, 8  # flags of dispatcher.list
@@ -129,7 +129,9 @@ def _add_table_sets(made: SettingsBuilder, policy: str) -> None:
 
 def _add_dispatcher_list_sets(made: SettingsBuilder, policy: str, notes: Mapping[str, str]) -> None:
     """Add the sets from dispatcher.list, with priorities or weights if the algorithm uses them."""
-    used = {number: [] for number in re.findall(r'"dispatcher-([\w-]+)"', policy)}
+    used: dict[str, list[DispatcherEntry]] = {
+        number: [] for number in re.findall(r'"dispatcher-([\w-]+)"', policy)
+    }
     for number, rows in (used | made.listed_gateways).items():
         name = f"dispatcher-{number}"
         made.gateways[name] = {

@@ -139,12 +139,14 @@ routing.py | policy
     regex.pcre_dotall regex.pcre_extended http_client.connection_timeout http_client.query_result
     rest_client.curl_timeout auth.password_spec auth.calculate_ha1 auth_db.password_column
     auth_db.user_column auth_db.domain_column auth_db.load_credentials dialog.send_bye
+    dialplan.attrs_pvar dispatcher.attrs_avp tm.disable_6xx_block
+    drouting.gw_attrs_avp drouting.gw_id_avp
 sipherd does the same | nothing
     auto_aliases=0 dns_use_search_list=1 check_via=0 enable_sctp=0 sip_warning=0 force_rport=1
     dialog.ka_interval=0 usrloc.cluster_mode=none
     mhomed=1 auto_bind_ipv6=0 disable_dns_failover=0 use_dns_failover=1 dns_try_naptr=1 dns_srv_lb=1
     dns_srv_loadbalancing=1 disable_503_translation=0 tcp_accept_aliases=0 tls_verify_server=1
-    tm.failure_reply_mode=3 tm.onreply_avp_mode=1 tm.disable_6xx_block=0 tm.auto_100trying=1
+    tm.failure_reply_mode=3 tm.onreply_avp_mode=1 tm.auto_100trying=1
     tm.auto_inv_100=1 tm.remap_503_500=1 tm.ruri_matching=1 tm.via1_matching=1 tm.T1_timer=500
     tm.T2_timer=4000 tm.retr_timer1=500 tm.retr_timer2=4000 tm.restart_fr_on_each_reply=0
     rr.enable_double_rr=1 rr.add_username=0 registrar.gruu_enabled=0 registrar.method_filtering=0

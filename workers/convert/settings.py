@@ -55,7 +55,9 @@ class SettingsBuilder:
 
     def convert_global_settings(self, settings: list[GlobalSetting], routes_text: str) -> None:
         """Convert core settings, modules and their parameters, and report each line's result."""
-        self.routes_text = routes_text
+        self.routes_text = re.sub(
+            r"(?<=avp\()\w+", lambda found: self._resolve_defines(found[0]), routes_text
+        )
         rows = [(each, *pair) for each in settings for pair in self._names_and_values(each)]
         self.values = {name: as_flag(value) for _, name, value in rows}
         for each, name, value in rows:
