@@ -8,7 +8,7 @@ from keyword import iskeyword
 from typing import Final
 
 from proxy.features.lookups.sql_query import encode_sql_query, encode_sql_write
-from proxy.limits.bounds import SQL_TIMEOUT_SECONDS
+from proxy.limits.bounds import MAX_LOOKUP_SECONDS, SQL_TIMEOUT_SECONDS
 from workers.convert.arguments import argument_text, translate_argument
 from workers.convert.assignments import emit_conditional_assignments, emit_variable_assignment
 from workers.convert.code import (
@@ -35,6 +35,7 @@ from workers.convert.grammar import (
 from workers.convert.mappings import CALLS, RECORDS, SAFETY
 from workers.convert.scope import TranslationScope
 from workers.convert.storage import avp_stack, sql_result_key
+from workers.convert.value_runtime import number_of
 from workers.convert.variables import (
     JOINED,
     SCRIPT_VARIABLE_CLASSES,
@@ -56,6 +57,7 @@ _VARIABLE: Final = re.compile("\x01(\\d+)\x02")
 _VALUE: Final = re.compile(r"""'((?:[^'\\]|''|\\.)*)'|"([^"]*\x01[^"]*)"|(\x01\d+\x02)""", re.S)
 _OPERATOR: Final = r"[=<>|*/+-]|\b(?:[ri]?like|regexp|between|limit|offset)\b"
 _KEYWORD: Final = r"[,(]|\b(?:select|where|having|on|and|or|not|when|then|else|escape)"
+_UNTYPED_ARGUMENT: Final = re.compile(r"(?i)\b(?:concat\w*|format|jsonb?_build_\w+) ?\([^()]*:\w")
 _SQL_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", "0": "\0", "%": "\\%", "_": "\\_"}
 _ESCAPING: Final = re.compile(r"\{(?:s\.escape\.common|sql\.val(?:\.str|\.int)?)\}\)$")
 
@@ -83,6 +85,8 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
             raise UnsafeStatementError("the name of the result must be a constant")
         statement, values = _bind_values(scope, text)
         statement = statement if call.name == "sql_xquery" else _with_distinct_columns(statement)
+        if "postgres" in scope.script_text and _UNTYPED_ARGUMENT.search(statement):
+            raise UnsafeStatementError("PostgreSQL needs CAST(:name AS text) in this function")
         (encode_sql_query if is_read else encode_sql_write)(statement, dict.fromkeys(values), 1)
     except ValueError as error:
         return scope.report_unsupported(format_expression(call), str(error), SAFETY)
@@ -302,6 +306,7 @@ def _emit_http_request(
 ) -> None:
     """Emit a GET, or a POST if `body` is not empty; its result is `answer`."""
     url = as_str(translate_argument(scope, call.arguments[0])).text
+    timeout = str(min(number_of(timeout) or MAX_LOOKUP_SECONDS, MAX_LOOKUP_SECONDS))  # 0: no limit
     if not body:
         scope.emit_line(f"answer = await request.http_get({url}, timeout={timeout})")
         return

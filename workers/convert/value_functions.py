@@ -223,7 +223,7 @@ def _convert_json_get(scope: TranslationScope, call: Call) -> PythonExpression:
             PythonExpression("found[0]", ANY),
         )
     else:
-        document, key = _strings(scope, call)[:2]
+        document, key = (translate_text(scope, argument_text(scope, call, at)) for at in (0, 1))
         is_quoted = call.name == "json_get_field"
         code = f"non_null(item(json_field({document.text}, {key.text}, quoted={is_quoted})))"
         value = PythonExpression("found[0]", STR)

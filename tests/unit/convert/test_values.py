@@ -221,6 +221,7 @@ def test_user_without_a_hash_cannot_authenticate(tmp_path):
         (KAMAILIO, 'sql_query("db", "SELECT a FROM t -- note", "r");', "must not contain"),
         (KAMAILIO, 'sql_query("db", "SELECT * FROM a JOIN b", "r");', "list the columns"),
         (KAMAILIO, 'http_client_query("http://a", "b", "X: 1", "$var(a)");', "custom HTTP"),
+        (KAMAILIO, "json_get_string();", "cannot be assigned"),
         (KAMAILIO, 'is_numeric("$rU", "x");', "unsupported arguments"),
         (OPENSIPS, "if ($hdr(Expires) == 0) exit;", "does not convert a string"),
         (OPENSIPS, "$var(a) = $(fU{re.subst,/a,/b/});", "not understood"),
@@ -230,6 +231,13 @@ def test_user_without_a_hash_cannot_authenticate(tmp_path):
 )
 def test_what_has_no_faithful_translation_is_reported(tmp_path, frame, statement, explanation):
     assert explanation in decisions(tmp_path, frame, statement)
+
+
+def test_value_whose_type_postgresql_cannot_infer_is_reported(tmp_path):
+    script = """sql_query("db", "SELECT a FROM t WHERE '$rU' LIKE concat(a, '%')", "r");"""
+    setting = 'modparam("sqlops", "sqlcon", "db=>%s://127.0.0.1/a")'
+    assert "CAST" in decisions(tmp_path, KAMAILIO, script, setting % "postgres")
+    assert "CAST" not in decisions(tmp_path, KAMAILIO, script, setting % "mysql")
 
 
 def test_avp_that_a_module_reads_is_reported(tmp_path):
