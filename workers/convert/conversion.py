@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import gc
+import sys
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from workers.convert.grammar import ParsedScript
+from proxy.errors import SipherdError
+from workers.convert.grammar import Call, ParsedScript, Statement
 from workers.convert.idioms import find_unconverted_actions
-from workers.convert.mappings import RECORDS, SEVERITIES, split_words
+from workers.convert.mappings import CALLS, COMFORT, SEVERITIES
 from workers.convert.passes import translate_routes
 from workers.convert.policy import PolicyBuilder
 from workers.convert.preprocessor import Preprocessor, unmet_ifdef_conditions
-from workers.convert.reading import SourceLine
 from workers.convert.report import (
     CARRIED,
+    CONTINUED,
     DECIDE,
     NOTHING_TO_DO,
     LineReport,
@@ -22,11 +25,13 @@ from workers.convert.report import (
     format_report,
     summarize_verdicts,
 )
-from workers.convert.required_settings import add_listeners_constant, add_required_settings
-from workers.convert.scope import DISPATCHER_FROM_FILE
+from workers.convert.required_settings import add_required_settings
+from workers.convert.scope import DIALOG_FLAG, DISPATCHER_FROM_FILE, KAMAILIO
 from workers.convert.settings import SettingsBuilder
 from workers.convert.timers import build_periodic_functions, find_periodic_routes
 from workers.convert.tokens import TokenizedSource
+
+RECURSION_LIMIT: Final = 20_000  # each `else if` is one level deeper
 
 
 class ConversionResult(NamedTuple):
@@ -39,43 +44,76 @@ class ConversionResult(NamedTuple):
     domain: str
     has_routes: bool
     file_mode: int  # file mode, so a database password stays as protected as it was
+    side_files: dict[str, Path]  # such as dispatcher.list, by their names in the script
 
 
 def _report_unconverted_lines(parsed: ParsedScript, account: ReportCollector) -> None:
-    """Add the conversion report's initial entries, before any route is translated.
-
-    Lines that could not be parsed are marked for the operator to review. Each route is marked as
-    unused; translating the route later replaces that entry.
-    """
+    """Report the lines that could not be parsed, and the route blocks that were not translated."""
+    translated = {first for first, _, _ in (*account.marks, *account.overrides)}
     for first, last in parsed.unparsed_lines:
         account.record_verdict(first, last, DECIDE, "unrecognised syntax")
     for block in parsed.blocks:
-        account.record_verdict(
-            block.first_line,
-            block.last_line,
-            NOTHING_TO_DO,
-            _unused_route_reason(block.route_type, block.name),
-        )
-        if block.route_type in INTERNAL_ROUTE_TYPES:
-            for row, text in find_unconverted_actions(block.body):
-                account.record_verdict(
-                    row, row, DECIDE, f"{block.route_type}[{block.name}]: {text}", RECORDS
-                )
+        if block.first_line in translated:
+            continue
+        lines, title = (block.first_line, block.last_line), f"{block.route_type}[{block.name}]"
+        if block.name and block.route_type in CALLED_ROUTE_TYPES:
+            account.record_verdict(*lines, NOTHING_TO_DO, f"no converted route uses {title}")
+        elif block.body or block.syntax_error:
+            is_minor = all(map(_is_log_statement, block.body)) or (
+                block.name == "xhttp:request" and not any(find_unconverted_actions(block.body))
+            )
+            severity = COMFORT if is_minor and not block.syntax_error else CALLS
+            account.record_verdict(*lines, DECIDE, f"{title} is not converted", severity)
+        else:
+            account.record_verdict(*lines, NOTHING_TO_DO, "the route is empty")
+
+
+def _is_log_statement(statement: Statement) -> bool:
+    call = getattr(statement, "value", None)
+    return isinstance(call, Call) and call.name in ("xlog", "xdbg", "xinfo", "log")
+
+
+def _list_gaps(settings: SettingsBuilder, policy: str) -> list[str]:
+    """Return notes on what keeps the result from being complete, beyond single lines."""
+    gaps = [NOTE_UNSUPPORTED] if "NotImplementedError(" in policy else []
+    if kinds := " and ".join(settings.pending_tls_listeners):
+        gaps.append(f"Uncomment {kinds} in [listen] once [tls] has a certificate.")
+    if "anchor_media(" in policy and not settings.get_setting("media", "rtpengine"):
+        gaps.append(NOTE_NO_MEDIA_RELAY)
+    return gaps
 
 
 def convert_script(script: Path, defined: dict[str, str]) -> ConversionResult:
-    """Convert a script, including the files it includes, and return the result."""
+    """Convert a script with its includes. Raise SipherdError if it is nested too deeply."""
+    limit = sys.getrecursionlimit()
+    sys.setrecursionlimit(RECURSION_LIMIT)
+    was_collecting = gc.isenabled()
+    gc.disable()  # the translation creates many objects and hardly any garbage cycles
+    try:
+        return _convert(script, defined)
+    except RecursionError:
+        raise SipherdError(f"{script}: blocks or expressions are nested too deeply") from None
+    finally:
+        sys.setrecursionlimit(limit)
+        if was_collecting:
+            gc.enable()
+
+
+def _convert(script: Path, defined: dict[str, str]) -> ConversionResult:
     read = Preprocessor(script, defined)
     source = TokenizedSource(read.lines, read.defined)
-    parsed = ParsedScript(source)
+    parsed = ParsedScript(source, read.is_kamailio)
     account = ReportCollector(read.lines)
-    settings = SettingsBuilder(account, read.lines, read.defined, script.parent)
-    settings.convert_global_settings(parsed.settings)
-    _report_unconverted_lines(parsed, account)
-    for table, seconds in settings.tables.items():
-        settings.constants[f"seconds of {table}"] = str(seconds) if seconds else ""
-    if settings.listed_gateways:
+    settings = SettingsBuilder(account, read.defined, script.parent, read.is_kamailio)
+    routes = (read.lines[each.first_line : each.last_line + 1] for each in parsed.blocks)
+    routes_text = "\n".join(line.text.partition("#")[0] for lines in routes for line in lines)
+    settings.convert_global_settings(parsed.settings, routes_text)
+    if read.is_kamailio:
+        settings.constants[KAMAILIO] = ""
+    if "dispatcher.list_file" in settings.values and "dispatcher.db_url" not in settings.values:
         settings.constants[DISPATCHER_FROM_FILE] = ""
+    if flag := settings.values.get("dialog.dlg_flag"):
+        settings.constants[DIALOG_FLAG] = flag
     translator, more = translate_routes(parsed.blocks, read.lines, read.defined, settings.constants)
     account.marks += more.marks
     account.overrides += more.overrides
@@ -86,34 +124,31 @@ def convert_script(script: Path, defined: dict[str, str]) -> ConversionResult:
     )
     made = PolicyBuilder(translator, title, clock)
     policy = made.build_source_text()
+    _report_unconverted_lines(parsed, account)
     remarks = [ROUTE_REFUSED] if made.refuses_route else []
     if "listen" not in settings.sections:
         remarks.append(NO_ADDRESS)
     remarks += add_required_settings(settings, policy, translator.constants)
-    policy = add_listeners_constant(policy, settings)
-    told, blank = _collect_line_reports(read, account, source)
-    if "raise NotImplementedError" in policy:
-        remarks.append(NOTE_UNSUPPORTED)
-    if settings.pending_tls_listeners:
-        kinds = " and ".join(settings.pending_tls_listeners)
-        remarks.append(f"Uncomment {kinds} in [listen] once [tls] has a certificate.")
-    if "anchor_media(" in policy and not settings.get_setting("media", "rtpengine"):
-        remarks.append(NOTE_NO_MEDIA_RELAY)
+    told = _collect_line_reports(read, account, source)
+    gaps = _list_gaps(settings, policy)
+    remarks += gaps
     if read.ran_m4:
         remarks.append(f"{script.name} was preprocessed with m4.")
     if names := unmet_ifdef_conditions(read.remarks):
         reasons = ", ".join(names)
         remarks.append(f"Blocks were skipped because {reasons}. Define names with -A NAME.")
+    summary = summarize_verdicts(told, bool(gaps))
     files = {
         "sipherd.toml": settings.render_toml(title),
         "routing.py": policy,
-        "convert.txt": format_report(told, blank, remarks),
+        "convert.txt": format_report(told, summary, remarks),
     }
     address = settings.get_list_setting("listen", "udp")[0].partition("=")[0]
     domain = (settings.get_list_setting("node", "domains") or [address.rpartition(":")[0]])[0]
     has_routes = any(block.route_type == "route" and not block.name for block in parsed.blocks)
+    mode = read.mode | 0o600
     return ConversionResult(
-        files, told, summarize_verdicts(told), remarks, domain, has_routes, read.mode | 0o600
+        files, told, summary, remarks, domain, has_routes, mode, settings.side_files
     )
 
 
@@ -134,44 +169,26 @@ NOTE_NO_MEDIA_RELAY: Final = (
     "Set [media] rtpengine in sipherd.toml: without it, media flows directly between endpoints."
 )
 
-# Route types that are not triggered by an incoming request.
-INTERNAL_ROUTE_TYPES: Final = split_words(
-    "event_route timer_route startup_route local_route error_route"
-)
-
-
-def _unused_route_reason(kind: str, name: str) -> str:
-    return (
-        f"{kind}[{name}] is never called"
-        if kind == "route"
-        else f"{kind}[{name}]: handled by the core"
-    )
+# Route types that run only if another route names them.
+CALLED_ROUTE_TYPES: Final = ("route", "failure_route", "branch_route", "onreply_route")
 
 
 def _collect_line_reports(
     read: Preprocessor, account: ReportCollector, source: TokenizedSource
-) -> tuple[list[LineReport], int]:
-    """Return the conversion report's entry for each script line that contains code.
-
-    The second result is the number of remaining lines, which are blank or comments.
-    """
+) -> list[LineReport]:
+    """Return the conversion report's entry for each script line that contains code."""
     said = {row for token in source.tokens for row in range(token.first_line, token.last_line + 1)}
     # a line may be included twice or come from an m4 macro
     verdicts: dict[str, list[ReportEntry]] = {}
     for row, entries in enumerate(account.verdicts_per_line()):
         if row in said and read.lines[row].text.strip():
-            found = entries or [ReportEntry(CARRIED, "part of the enclosing block")]
+            found = entries or [ReportEntry(CONTINUED, "")]
             verdicts.setdefault(read.lines[row].location, []).extend(found)
     for remark in read.remarks:
         verdict = DECIDE if remark.needs_decision else NOTHING_TO_DO
         verdicts.setdefault(remark.line.location, []).append(ReportEntry(verdict, remark.text))
-    told, blank = [], 0
-    for line in _unique_lines(read.all_lines):
-        if line.location in verdicts:
-            told.append(LineReport(line, _merge_verdicts(verdicts[line.location])))
-        else:
-            blank += 1
-    return told, blank
+    lines = {each.location: each for each in read.all_lines if each.location in verdicts}
+    return [LineReport(line, _merge_verdicts(verdicts[place])) for place, line in lines.items()]
 
 
 def _merge_verdicts(entries: list[ReportEntry]) -> ReportEntry:
@@ -187,8 +204,3 @@ def _merge_verdicts(entries: list[ReportEntry]) -> ReportEntry:
     return ReportEntry(
         DECIDE, text, min((each.severity for each in decisions), key=SEVERITIES.index)
     )
-
-
-def _unique_lines(lines: list[SourceLine]) -> list[SourceLine]:
-    """Remove the duplicate lines of files that are included more than once."""
-    return list({(line.file, line.number): line for line in lines}.values())

@@ -28,17 +28,11 @@ ROUTE_KEYWORDS: Final = frozenset(
         " error_route local_route startup_route timer_route event_route route"
     )
 )
-_PRECEDENCE_LEVELS: Final = (
-    ("||", "or"),
-    ("&&", "and"),
-    ("==", "!=", "=~", "!~", "<", ">", "<=", ">=", "eq", "ne", "ieq", "ine"),
-    ("|", "^"),
-    ("&",),
-    ("<<", ">>"),
-    ("+", "-"),
-    ("*", "/", "%", "mod"),
+# The binary operators of each server, from the lowest precedence to the highest.
+_KAMAILIO_LEVELS: Final = (
+    "|| or, && and, |, &, ^, << >>, == != =~ !~ eq ne ieq ine, < > <= >=, + -, * / % mod"
 )
-_COMPARING: Final = 2  # precedence level of ==
+_OPENSIPS_LEVELS: Final = "|| or && and, == != =~ !~ < > <= >= eq ne, | & ^ << >>, + - * / % mod"
 _ASSIGNS: Final = ("=", ":=", "+=", "-=", "|=", "&=", "*=", "/=")
 _PROTOCOLS: Final = frozenset(split_words("udp tcp tls ws wss sctp hep_udp hep_tcp hep bin any"))
 
@@ -84,6 +78,7 @@ class BinaryOperation:
 
 
 Expression = Literal | Variable | Call | UnaryOperation | BinaryOperation
+OMITTED: Final = Literal(TEXT, '""')  # an argument that is left out, as in `f(, x)`
 
 
 @dataclass(slots=True)
@@ -160,8 +155,11 @@ class RouteBlock:
 class ScriptParser:
     """Recursive descent parser for route blocks, statements and expressions."""
 
-    def __init__(self, source: TokenizedSource) -> None:
+    def __init__(self, source: TokenizedSource, is_kamailio: bool) -> None:
         self.tokens = source.tokens
+        self.is_kamailio = is_kamailio
+        levels = (_KAMAILIO_LEVELS if is_kamailio else _OPENSIPS_LEVELS).split(",")
+        self.levels = {sign: n for n, signs in enumerate(levels) for sign in signs.split()}
         self.at = 0
         self.comments = [each for each in source.comments if each.is_on_own_line]
         self.trailing_comments = {
@@ -391,8 +389,10 @@ class ScriptParser:
         return SwitchStatement(first, self._previous_row(), value, cases)
 
     def _label(self, value: Expression) -> Expression:
-        """Parse a case label; Kamailio's `case /^0/:` becomes a regular expression test."""
+        """Parse a case label; Kamailio's `case /"^0":` becomes a regular expression test."""
         is_pattern = self.current_token_is("/")
+        if is_pattern and self.peek().kind == TEXT:
+            self.consume_token()
         label = self._parse_expression()
         return BinaryOperation("=~", value, label) if is_pattern else label
 
@@ -414,20 +414,21 @@ class ScriptParser:
 
     def _parse_expression(self, level: int = 0) -> Expression:
         """Parse an expression whose operators have at least precedence `level`."""
-        if level == len(_PRECEDENCE_LEVELS):
-            return self._unary()
-        left = self._parse_expression(level + 1)
-        while self.current_token_is(*_PRECEDENCE_LEVELS[level]):
+        left = self._unary()
+        while (found := self.levels.get(self.current_token.text, -1)) >= level:
             sign = self.consume_token().text
-            left = BinaryOperation(
-                _OPERATOR_ALIASES.get(sign, sign), left, self._parse_expression(level + 1)
-            )
+            right = self._parse_expression(found + 1)
+            left = BinaryOperation(_OPERATOR_ALIASES.get(sign, sign), left, right)
         return left
 
     def _unary(self) -> Expression:
-        if self.current_token_is("!", "not"):  # `!$au == $fU` negates the whole comparison
+        if self.current_token_is("!", "not"):
             self.consume_token()
-            return UnaryOperation("!", self._parse_expression(_COMPARING))
+            # Kamailio reads `!$a == $b` as `(!$a) == $b`, but `!method == "X"` as OpenSIPS does.
+            is_keyword = self.current_token.kind == WORD and self.peek().text != "("
+            if self.is_kamailio and not is_keyword:
+                return UnaryOperation("!", self._unary())
+            return UnaryOperation("!", self._parse_expression(self.levels["=="]))
         if self.current_token_is("-", "~", "+", "defined"):
             return UnaryOperation(self.consume_token().text, self._unary())
         if self.current_token_is("["):  # OpenSIPS' brackets for arithmetic
@@ -438,9 +439,9 @@ class ScriptParser:
         if not self.current_token_is("("):
             return self._primary()
         if self.peek().text in ("int", "str") and self.peek(2).text == ")":
-            is_number = self.peek().text == "int"
+            cast = f"({self.peek().text})"
             self.at += 3
-            return UnaryOperation("(int)", self._unary()) if is_number else self._unary()
+            return UnaryOperation(cast, self._unary())
         self.consume_token()
         inside = self._parse_expression()
         if self.current_token_is("="):  # `if ($x = y)` is rare and usually a typo
@@ -489,11 +490,11 @@ class ScriptParser:
 
     def _arguments(self) -> list[Expression]:
         self.consume_token("(")
-        found: list[Expression] = []
+        found: list[Expression] = [OMITTED] if self.current_token_is(",") else []
         while not self.current_token_is(")"):
             if self.current_token_is(","):
                 if self.peek().text in (",", ")"):  # omitted argument
-                    found.append(Literal(TEXT, '""'))
+                    found.append(OMITTED)
                 self.consume_token()
                 continue
             found.append(self._parse_expression())
@@ -503,12 +504,14 @@ class ScriptParser:
                 loose.append(self.consume_token().text)
             if loose and isinstance(found[-1], Literal):
                 found[-1] = Literal(TEXT, f'"{found[-1].text}{"".join(loose)}"')
+            elif loose:
+                raise ScriptSyntaxError(self._previous_row(), f"unexpected {loose[0][:30]!r}")
         self.consume_token(")")
         return found
 
 
 _TOP: Final = frozenset({"loadmodule", "modparam"})
-_OPERATOR_ALIASES: Final = {"or": "||", "and": "&&", "not": "!", "eq": "==", "ne": "!=", "mod": "%"}
+_OPERATOR_ALIASES: Final = {"or": "||", "and": "&&", "mod": "%"}
 _STATEMENTS: Final = {
     "if": ScriptParser._if,
     "while": ScriptParser._while,
@@ -561,9 +564,9 @@ class GlobalSetting:
 class ParsedScript:
     """A parsed script: its route blocks, global settings and unrecognized lines."""
 
-    def __init__(self, source: TokenizedSource) -> None:
+    def __init__(self, source: TokenizedSource, is_kamailio: bool = False) -> None:
         self.source = source
-        self.parser = ScriptParser(source)
+        self.parser = ScriptParser(source, is_kamailio)
         self.blocks: list[RouteBlock] = []
         self.settings: list[GlobalSetting] = []
         self.unparsed_lines: list[tuple[int, int]] = []
@@ -620,7 +623,9 @@ class ParsedScript:
                     last = now
                     parser.at += 1
                     break
-            elif (now.first_line > last.last_line and values) or now.text == ";":
+            elif now.text == ";" or (
+                now.first_line > last.last_line and (values or parser.peek().text == "=")
+            ):
                 break
             values.append(now)
             last = now
