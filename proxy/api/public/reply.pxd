@@ -5,12 +5,14 @@ from proxy.constants cimport reason_phrase
 from proxy.core.context cimport WorkerContext
 from proxy.core.pending cimport Pending
 from proxy.core.reply cimport Reply as InternalReply
+from proxy.core.request cimport ServerRequest
+from proxy.core.runner cimport PolicyRunner
 from proxy.sip.message cimport Message, parse
 
 cdef class Response:
     cdef Message _received
     cdef InternalReply _reply
-    cdef object _runner
+    cdef object _worker, _fork
     cpdef Message _message(self)
 
 @cython.final
@@ -20,14 +22,14 @@ cdef class Reply(Response):
 
 @cython.final
 cdef class RelayResult:
-    cdef object _outcome
-    cdef object _runner
+    cdef object _outcome, _worker, _fork
+    cdef int _first_branch
 
 @cython.locals(view=Reply)
-cpdef Reply wrap_reply(object runner, InternalReply reply)
+cpdef Reply wrap_reply(ServerRequest request, InternalReply reply)
 @cython.locals(view=Response)
-cdef Response _wrap_response(object runner, Message message)
-@cython.locals(view=RelayResult)
-cpdef RelayResult wrap_result(object runner, object outcome)
+cdef Response _wrap_response(RelayResult result, Message message)
+@cython.locals(view=RelayResult, request=ServerRequest)
+cpdef RelayResult wrap_result(PolicyRunner runner, object outcome)
 cpdef object unwrap_result(RelayResult result)
 cdef bytes _status_line(Message message)

@@ -24,6 +24,8 @@ from proxy.api.public.values import (
 from proxy.constants import reason_phrase
 from proxy.core.pending import Pending
 from proxy.core.reply import Reply as InternalReply
+from proxy.core.request import ServerRequest
+from proxy.core.runner import PolicyRunner
 from proxy.sip.message import Message, parse
 
 
@@ -39,12 +41,13 @@ class Response:
             request.log("call failed", reason=result.response.headers.get("Reason"))
     """
 
-    __slots__ = ("_received", "_reply", "_runner")
+    __slots__ = ("_fork", "_received", "_reply", "_worker")
 
     def __init__(self) -> None:
         self._received: Message
         self._reply: Any  # the internal reply; None if the response is read-only
-        self._runner: Any  # the internal request or task that the response belongs to
+        self._worker: Any
+        self._fork: Any  # None for a response to `send_request`
         raise TypeError("responses come from the server")
 
     @property
@@ -89,10 +92,8 @@ class Response:
         It is None if the response's transaction and branch are no longer known.
         """
         message = self._received
-        client = self._runner.worker.layer.find_client_transaction(
-            message.branch, message.cseq_method
-        )
-        fork = getattr(self._runner, "context", None)
+        client = self._worker.layer.find_client_transaction(message.branch, message.cseq_method)
+        fork = self._fork
         if client is None and fork is not None:  # over TCP, a failure ends its transaction at once
             for branch in fork.branches:
                 if branch.response is message:
@@ -206,11 +207,14 @@ class RelayResult:
             await request.relay_to("voicemail")
     """
 
-    __slots__ = ("_outcome", "_runner")
+    __slots__ = ("_first_branch", "_fork", "_outcome", "_worker")
 
     def __init__(self) -> None:
+        # No reference to the request: in `request.values`, that would be a cycle, and so a leak.
         self._outcome: Any
-        self._runner: Any
+        self._worker: Any
+        self._fork: Any
+        self._first_branch: int
         raise TypeError("results come from the server")
 
     @property
@@ -232,15 +236,14 @@ class RelayResult:
     def response(self) -> Response | None:
         """The best failure response, or the response to `send_request`; None if none arrived."""
         message = self._outcome.response
-        return None if message is None else _wrap_response(self._runner, message)
+        return None if message is None else _wrap_response(self, message)
 
     @property
     def had_response(self) -> bool:
-        """True if any response arrived in the request's latest relay, even 100 Trying."""
+        """True if any response has arrived since this relay began, even 100 Trying."""
         if self.ok or self._outcome.response is not None:
             return True
-        fork = getattr(self._runner, "context", None)
-        branches = () if fork is None else fork.branches[self._runner.earlier_branch_count :]
+        branches = () if self._fork is None else self._fork.branches[self._first_branch :]
         return any(each.has_provisional for each in branches)
 
     @property
@@ -267,28 +270,34 @@ class RelayResult:
         return f"<RelayResult {self.status}>"
 
 
-def wrap_reply(runner: Any, reply: InternalReply) -> Reply:
+def wrap_reply(request: ServerRequest, reply: InternalReply) -> Reply:
     """Return the public view of a response in transit."""
     view = Reply.__new__(Reply)
     view._received = reply.message
     view._reply = reply
-    view._runner = runner
+    view._worker = request.worker
+    view._fork = request.context
     return view
 
 
-def _wrap_response(runner: Any, message: Message) -> Response:
+def _wrap_response(result: RelayResult, message: Message) -> Response:
     view = Response.__new__(Response)
     view._received = message
     view._reply = None
-    view._runner = runner
+    view._worker = result._worker
+    view._fork = result._fork
     return view
 
 
-def wrap_result(runner: Any, outcome: Any) -> RelayResult:
+def wrap_result(runner: PolicyRunner, outcome: Any) -> RelayResult:
     """Return the public view of an `Outcome`, a `GatewayResult` or a `SendResult`."""
     view = RelayResult.__new__(RelayResult)
     view._outcome = outcome
-    view._runner = runner
+    view._worker = runner.worker
+    view._fork, view._first_branch = None, 0
+    if isinstance(runner, ServerRequest):
+        request = runner
+        view._fork, view._first_branch = request.context, request.earlier_branch_count
     return view
 
 

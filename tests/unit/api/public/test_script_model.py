@@ -1,5 +1,6 @@
 """The parts of the API that reproduce a Kamailio or OpenSIPS script."""
 
+import gc
 import hashlib
 
 import pytest
@@ -267,3 +268,32 @@ def test_register_that_was_challenged_is_not_saved(tmp_path):
     carol = "sip:carol@example.com"
     kit.request("REGISTER", "sip:example.com", caller=carol, to=carol, headers=headers)
     assert logged(kit)[-1] == {"saved": False, "contacts": 0}
+
+
+def test_result_that_is_stored_in_values_does_not_leak_its_request(tmp_path):
+    source = """
+        class Marker:
+            alive = 0
+
+            def __init__(self):
+                Marker.alive += 1
+
+            def __del__(self):
+                Marker.alive -= 1
+
+        @sipherd.on_request("INVITE")
+        async def call(request):
+            request.log("seen", alive=Marker.alive)
+            request.values["marker"] = Marker()
+            result = request.values["result"] = await request.relay(request.lookup())
+            request.values["response"] = result.response
+    """
+    kit = kit_for(tmp_path, source)
+    gc.disable()
+    try:
+        for _ in range(2):
+            kit.answer(kit.request("INVITE", BOB)[-1], 486)
+            kit.advance(200)
+    finally:
+        gc.enable()
+    assert logged(kit) == [{"alive": 0}] * 2
