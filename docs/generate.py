@@ -17,12 +17,15 @@ from man_page import render_man_page
 from reference_commands import render_commands
 from reference_metrics import render_metrics
 from reference_policy import render_policy_api
+from reference_records import render_cdr_fields, render_webhook_events
 from reference_rest import render_rest_api
 from reference_settings import render_settings
 
 ROOT = Path(__file__).resolve().parent.parent
 # Generators of the text between `<!-- NAME: written by docs/generate.py -->` and `<!-- end -->`.
 SECTION_GENERATORS: dict[str, Callable[[], str]] = {
+    "cdr_fields": render_cdr_fields,
+    "events": render_webhook_events,
     "words": tables.render_equivalents,
 }
 FILE_GENERATORS: dict[str, Callable[[], str]] = {

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from proxy.dialog.cdr_fields import CallDetailRecord
 from tests.support.markdown import anchors
 from workers.cli.quick_commands import format_help_by_topic
 from workers.control.commands import command_help
@@ -92,3 +93,17 @@ def test_help_and_reference_list_every_command_under_one_topic():
     assert lines[0] == "Server and statistics:"
     assert sorted(re.findall(r"^  (\w+)", "\n".join(lines), re.MULTILINE)) == sorted(texts)
     assert set(texts) <= anchors(DOCS / "reference/commands.md")
+
+
+def test_cdr_reference_has_exactly_the_fields_that_are_written():
+    source = (DOCS.parent / "proxy/dialog/call_detail.py").read_text()
+    assert set(re.findall(r'[{,]"(\w+)":', source)) == set(CallDetailRecord.__annotations__)
+
+
+def test_source_cites_every_rfc_that_the_manual_lists():
+    files = [path for name in ("proxy", "workers") for path in (DOCS.parent / name).rglob("*.py")]
+    citations = re.findall(r"RFCs? ?[\d, and]+", " ".join(path.read_text() for path in files))
+    listed = re.findall(r"^\| ([\d, ]+) \|", (DOCS / "interop.md").read_text(), re.MULTILINE)
+    numbers = set(re.findall(r"\d{4}", " ".join(listed)))
+    assert len(numbers) > 40
+    assert numbers <= set(re.findall(r"\d{4}", " ".join(citations)))

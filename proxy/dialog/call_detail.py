@@ -1,17 +1,17 @@
 """Call detail records (CDRs): formats one line of the CDR file from an encoded dialog record.
 
-The fields are described in docs/billing.md.
+The fields are described in cdr_fields.py.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 import cython
 import orjson
 
 from proxy.dialog.bridge import Bridge
+from proxy.dialog.cdr_fields import CallDetailRecord
 from proxy.dialog.clock_steps import ANSWER_STEP, END_STEP, START_STEP
 from proxy.dialog.decoded import DialogRecord, encode
 from proxy.dialog.ended_call import read_caller_account, steady_time
@@ -51,8 +51,6 @@ if not cython.compiled:
     from proxy.shm.words import get_u16, get_u32, get_u64
     from proxy.sip.grammar import find_byte
 
-CdrDict = dict[str, Any]
-
 ENDING_PARTY_BY_REASON = {
     EndReason.DOWNSTREAM_BYE: b"caller",  # OpenSIPS names the direction in which the BYE travels
     EndReason.UPSTREAM_BYE: b"callee",
@@ -73,9 +71,9 @@ BRACKET = ord("[")
 _line = BytesBuilder()
 
 
-def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CdrDict:
+def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CallDetailRecord:
     """Return the CDR of a call; `variables` names the dialog variables to include."""
-    cdr: CdrDict = orjson.loads(format_cdr(record.key, encode(record), tuple(variables)))
+    cdr: CallDetailRecord = orjson.loads(format_cdr(record.key, encode(record), tuple(variables)))
     return cdr
 
 

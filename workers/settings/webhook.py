@@ -2,7 +2,7 @@
 
 import base64
 import binascii
-from typing import Annotated, Final, Literal, get_args
+from typing import Annotated, Final, Literal
 
 from pydantic import AfterValidator, Field
 
@@ -25,7 +25,65 @@ EventName = Literal[
     "node_lost",
     "node_back",
 ]
-EVENTS: Final[tuple[EventName, ...]] = get_args(EventName)
+# When each event is sent, and the fields of its `data`, for docs/webhook.md.
+EVENT_DESCRIPTIONS: Final[dict[EventName, tuple[str, str]]] = {
+    "registered": (
+        "A new contact registers. Refreshes cause no event",
+        "`aor`, `source`, `user_agent`",
+    ),
+    "moved": (
+        "A registered phone changes its address",
+        "As for `registered`",
+    ),
+    "unregistered": (
+        "A phone unregisters",
+        "As for `registered`",
+    ),
+    "expired": (
+        "A registration expires",
+        "As for `registered`",
+    ),
+    "registration_refused": (
+        "A REGISTER is rejected. A rejection that recurs within four hours is sent once",
+        "`aor`, `source`, `code`, `phrase`, and `refused_by` with [the same values as in "
+        "CDRs](billing.md#rejection-sources)",
+    ),
+    "call_started": (
+        "A call is answered",
+        "The [CDR fields](billing.md#cdr-fields) that are known at that time, including "
+        "`billed_to`",
+    ),
+    "call_ended": (
+        "An answered call ends",
+        "The complete CDR; `billed_to` is the party to charge",
+    ),
+    "call_failed": (
+        "A call ends without being answered",
+        "The CDR. A call that was rejected before dialog tracking began has only `call_id`, "
+        "`caller`, `callee`, `source`, `code`, `phrase`, `refused_by`, `gateways` and `number`",
+    ),
+    "gateway_down": (
+        "A gateway goes down",
+        "`gateway`, `reason`",
+    ),
+    "gateway_up": (
+        "A gateway comes back up",
+        "`gateway`, and `reason` if it is down",
+    ),
+    "banned": (
+        "The flood guard bans an address",
+        "`source`, and the duration in `seconds`",
+    ),
+    "node_lost": (
+        "A cluster node becomes unreachable from this node",
+        "`peer`",
+    ),
+    "node_back": (
+        "It is reachable again",
+        "`peer`",
+    ),
+}
+EVENTS: Final[tuple[EventName, ...]] = tuple(EVENT_DESCRIPTIONS)
 SECRET_PREFIX: Final = "whsec_"
 
 

@@ -6,12 +6,14 @@ be repeated. Events that the policy handles with `on_event` also go to a worker.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from proxy.dialog.call_detail import CdrDict, build_cdr, decode_for_json, ms_to_seconds
+from proxy.dialog.call_detail import build_cdr, decode_for_json, ms_to_seconds
+from proxy.dialog.cdr_fields import CallDetailRecord
 from proxy.dialog.decoded import decode
 from proxy.dialog.layout import AT_ANSWERED
 from proxy.dialog.record import is_record_well_formed
@@ -165,12 +167,12 @@ class WebhookOutboxWriter:
                 event = event._replace(node=self._child.config.node.id)
             self._add(name, event.encode(), event.at_ms, data)
 
-    def queue_call_started(self, detail: CdrDict, at_ms: int) -> None:
+    def queue_call_started(self, detail: CallDetailRecord, at_ms: int) -> None:
         """Queue a `call_started` event for an answered call."""
         data = {name: detail[name] for name in CALL_STARTED_FIELDS}
         self._add("call_started", str(detail["did"]).encode(), at_ms, data)
 
-    def queue_call_ended(self, detail: CdrDict, answered_ms: int, at_ms: int) -> None:
+    def queue_call_ended(self, detail: CallDetailRecord, answered_ms: int, at_ms: int) -> None:
         """Queue a `call_ended` or `call_failed` event from a call's CDR."""
         name = "call_ended" if detail["answer"] else "call_failed"
         # the answer may not have been reported yet
@@ -180,7 +182,7 @@ class WebhookOutboxWriter:
         if self.is_subscribed_to_event(name):
             self._add(name, str(detail["did"]).encode(), at_ms, detail)
 
-    def _add(self, name: str, what: bytes, at_ms: int, data: CdrDict) -> None:
+    def _add(self, name: str, what: bytes, at_ms: int, data: Mapping[str, object]) -> None:
         event_id = blake2b(name.encode() + b"\0" + what, digest_size=ID_BYTES // 2).hexdigest()
         node = self._child.config.node.id
         told: dict[str, Any] = {

@@ -1,0 +1,88 @@
+"""The fields of a CDR. docs/generate.py writes the table in docs/billing.md from them."""
+
+from typing import Any, NotRequired, TypedDict
+
+
+class CallDetailRecord(TypedDict):
+    """One line of the CDR file, as `format_cdr` writes it."""
+
+    did: str
+    """The dialog ID, which is unique for each call."""
+    node: int
+    """The ID of the call's cluster node."""
+    call_id: str
+    """The Call-ID."""
+    caller_tag: str
+    """The From tag."""
+    callee_tag: str
+    """The To tag."""
+    caller: str
+    """The From URI."""
+    callee: str
+    """The To URI."""
+    billed_to: str
+    """[The payer](#who-is-billed): `user@domain` or an IP address."""
+    account: str
+    """The user that `authorize()` authenticated, as `user@domain`, even if the caller ID is
+    withheld."""
+    forwarded_by: str
+    """The user whose phone forwarded the call with a 3xx (`follow_redirect()`), or who
+    transferred it."""
+    transferred_by: str
+    """For a call that the server placed in a [transfer](transfers.md): the transferor, or the
+    name of [the command](transfers.md#transfer-by-command). It is `recall` for the recall after
+    a failed transfer, and `on_hang_up` for the call after [an
+    announcement](transfers.md#announcements)."""
+    joined: str
+    """After a transfer, the `did` of the call that this one was bridged with."""
+    source: str
+    """The address from which the INVITE came."""
+    destination: str
+    """The address to which the INVITE was sent, or from which the answer came."""
+    start: float
+    """When the INVITE arrived, as a Unix time in seconds."""
+    answer: float | None
+    """When the call was answered; null if it was not."""
+    end: float
+    """When the call ended."""
+    setup_time: float
+    """Seconds from `start` to `answer`, or to `end` if the call was not answered."""
+    duration: float
+    """Seconds from `answer` to `end`, [whatever happened to the clock](#clock-steps); 0 if the
+    call was not answered."""
+    code: int
+    """200 if the call was answered, else the status code of the failure response that the caller
+    got."""
+    reason: str
+    """[Why the call ended](dialogs.md#how-calls-end), such as `Downstream BYE`."""
+    hung_up: str
+    """The party that ended or rejected the call: `caller`, `callee` or `proxy`."""
+    refused_by: str
+    """[The source of the rejection](#rejection-sources); empty if the call was answered."""
+    phrase: str
+    """The reason phrase of the rejection; empty if the call was answered."""
+    gateways: str
+    """The names of the gateways that were tried, separated by spaces. The last one accepted or
+    rejected the call."""
+    number: str
+    """The called number as it was sent on; empty if the callee is a registered phone."""
+    profiles: list[Any]
+    """A `[name, value]` pair for each of the call's [dialog
+    profiles](dialogs.md#dialog-profiles-and-concurrent-call-limits)."""
+    variables: dict[str, Any]
+    """The dialog variables that `[dialog] cdr_variables` names."""
+    media: NotRequired[dict[str, Any]]
+    """[Call quality](media.md#call-quality) for each party: packets, loss, jitter and MOS."""
+    forks: NotRequired[list[Any]]
+    """If several branches of a forked call answered: `callee_tag`, `destination`, `answer` and
+    `end` of each callee after the first."""
+    attest: NotRequired[str]
+    """The attestation level of a call that was [signed or
+    verified](stir-shaken.md#cdr-fields-and-statistics) with STIR/SHAKEN."""
+    origid: NotRequired[str]
+    """Its origination identifier."""
+    verstat: NotRequired[str]
+    """The result of its verification."""
+    inferred: NotRequired[list[Any]]
+    """In a cluster: `answer`, `end` or both, if the node [concluded them](#cdrs-in-a-cluster)
+    without a message that proves them."""
