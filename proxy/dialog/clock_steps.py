@@ -10,6 +10,7 @@ moment, unless that is 0. Durations are differences of steady times.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final
 
 from proxy.dialog.fields import read_extension
@@ -28,6 +29,7 @@ MIN_STEP_MS: Final = 100  # a smaller difference may come from reading the clock
 _WORD: Final = 1 << 64
 
 
+@lru_cache(maxsize=8)  # after a step, every call stores it three times
 def encode_step(step_ms: int) -> bytes:
     """Return a clock step as the value of an extension field."""
     return step_ms.to_bytes(8, "little", signed=True)

@@ -154,10 +154,6 @@ class DialogRecord:
     identity: bytes = extension_field(b"identity")
     # the SDP origin last sent to each party (b2bua/sdp_origin.py)
     sdp_origins: bytes = extension_field(b"origins")
-    # the clock step at the creation, the answer and the end (clock_steps.py)
-    start_step: bytes = extension_field(b"start_step")
-    answer_step: bytes = extension_field(b"answer_step")
-    end_step: bytes = extension_field(b"end_step")
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
     unknown: NameValuePairs = field(default_factory=list)  # extension fields of later versions

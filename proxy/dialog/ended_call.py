@@ -72,9 +72,9 @@ def call_history_event(record: DialogRecord) -> HistoryEvent:
 def steady_time(payload: bytes, at: int, step_name: bytes) -> int:
     """Return the time at offset `at` of a record by the steady clock (clock_steps.py)."""
     step, wall_ms = read_extension(payload, step_name), get_u64(payload, at)
-    if not step:
+    if len(step) < 8:
         return wall_ms
-    step_ms = decode_step(step)
+    step_ms = get_u64(step, 0) if cython.compiled else decode_step(step)  # signed in C
     return wall_ms - step_ms if -MAX_STEP_MS < step_ms < MAX_STEP_MS else wall_ms
 
 

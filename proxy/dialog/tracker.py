@@ -117,8 +117,7 @@ class DialogTracker:
                 if _is_retransmitted_invite(payload, invite.cseq, branch):
                     if payload[AT_STATE] != DELETED:
                         return make_dialog(store, key, payload, stamp)
-                    did = read_dialog_id(payload)
-                    flags |= RESTARTED
+                    did, flags = read_dialog_id(payload), flags | RESTARTED
                 elif payload[AT_STATE] != DELETED:
                     beside = True  # a live call must never be overwritten
                     stamp = 0

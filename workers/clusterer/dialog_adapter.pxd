@@ -9,7 +9,8 @@ from proxy.shm.packed cimport get_u32, get_u64, put_u16, put_u64
 from proxy.sip.grammar cimport find_byte
 from workers.clusterer.adapter cimport ReplicationAdapter
 
-cdef int AT_CREATED, AT_DUE, AT_FLAGS, AT_OWNER, AT_PROFILES, AT_STATE, AT_VERSION, DELETED, PROFILES
+cdef int AT_CREATED, AT_DUE, AT_FLAGS, AT_OWNER, AT_PROFILES, AT_STATE, AT_VERSION
+cdef int DELETED, PROFILES
 cdef unsigned int NEW_CALL_MS, OBSERVATION
 cdef bytes NOTHING
 

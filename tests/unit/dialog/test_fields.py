@@ -9,16 +9,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.dialog import layout
-from proxy.dialog.decoded import DIALOG_LAYOUT, decode, encode
+from proxy.dialog.decoded import DIALOG_LAYOUT, DialogRecord, Leg, decode, encode
 from proxy.dialog.fields import copy_with_extension, copy_with_extensions, read_extension
 from proxy.dialog.record import copy_with_dialog_string
 from proxy.dialog.replica import make_dialog_tombstone
 from proxy.errors import CorruptRecord
-from tests.support.calls.call_messages import response
-from tests.unit.dialog.test_dialog import TrackerPair
-from tests.unit.dialog.test_record import KEY, full
+from tests.support.calls.call_messages import invite, response
+from tests.support.cluster.dialog_node import KEY, Node
 
 CHANGES = st.tuples(st.sampled_from([b"media", b"hidden", b"number"]), st.binary(max_size=300))
+
+
+def full() -> DialogRecord:
+    """Return a record with strings before and after its extension fields."""
+    callees = [Leg(b"one", b"sip:b@192.0.2.2"), Leg(b"two", route_set=b"<sip:p;lr>")]
+    return DialogRecord(KEY, from_uri=b"sip:a@x", variables={b"price": b"3"}, callees=callees)
 
 
 @given(st.lists(CHANGES, max_size=8))
@@ -51,11 +56,9 @@ def test_truncated_list_and_oversized_value_are_rejected():
 
 
 def test_dialog_keeps_fields_that_another_process_has_written(tmp_path):
-    pair = TrackerPair(tmp_path)
-    dialog = pair.create()
-    other = pair.other.get_dialog(dialog.key)
-    assert other is not None
-    other.set_extension(b"media", b"relay")
+    node = Node(tmp_path, 1)
+    dialog = node.tracker.create(invite(), b"s:1")
+    node.dialog().set_extension(b"media", b"relay")
     dialog.set_extension(b"branches", b"two")
     assert dialog.edit_encoded(lambda payload: copy_with_extension(payload, b"number", b"1"))
     assert not dialog.edit_encoded(lambda payload: payload)

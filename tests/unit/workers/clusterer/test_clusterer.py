@@ -36,6 +36,7 @@ from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, OVER_CALL_LIMIT, GatewayTable
 from proxy.shm.history import EventKind, HistoryEvent
+from proxy.shm.history_codec import join_events
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.script_records import ScriptRecordStore
@@ -111,6 +112,23 @@ def test_events_are_queued_until_peer_is_reachable(clusterer, child, monkeypatch
     heard = Frame(FrameKind.EVENT, 1, 2, 7, 5, 1, b"event")
     clusterer.topology.clusters[1].on_frame(encode(heard), 0, WALL)
     assert child.tables.events.pop_batch(9) == [(0, b"", 0, b"event")]
+
+
+@pytest.mark.parametrize("steady_ms", [0, WALL])
+def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, child, steady_ms):
+    bodies, cluster = [b"one", b"two"], clusterer.topology.clusters[1]
+    beat = ClusterHeartbeat(WALL, 0, 0, 0, True, True, 0, True, (), (), steady_ms)
+    for each in clusterer.topology.clusters.values():
+        each.membership.on_heartbeat(2, 5, beat, 0, WALL)
+    clusterer.reach(2)
+    assert clusterer.events.send(bytes((InternalMessage.EVENTS,)) + join_events(bodies))
+    kind = FrameKind.EVENTS if steady_ms else FrameKind.EVENT
+    sent = [body for _, body in clusterer.sent(kind)]
+    assert len(sent) == (1 if steady_ms else 2)
+    for body in sent:
+        torn = b"\x09\0cut" if steady_ms else b""
+        cluster.on_frame(encode(Frame(kind, 1, 2, 7, 5, 1, body + torn)), 0, WALL)
+    assert [data for *_, data in child.tables.events.pop_batch(9)] == bodies
 
 
 def test_queued_events_are_paced_to_socket_capacity(clusterer):
