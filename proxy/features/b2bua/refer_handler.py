@@ -489,7 +489,10 @@ def _track_transfer_call(
         record.forwarded_by = b"" if user is None else user.aor
         return True
 
-    return dialog.edit_record(name)
+    is_stored = dialog.edit_record(name)
+    if calls.takeover is not None:  # the transfer may be resuming after a crash or failover
+        calls.takeover.attach_replay(call, dialog)
+    return is_stored
 
 
 def _dialog_transfer_plan(dialog: Dialog | None) -> TransferState | None:

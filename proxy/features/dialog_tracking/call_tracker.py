@@ -11,6 +11,7 @@ from typing import Any
 
 import cython
 
+from proxy.constants import LOCAL_LISTENER
 from proxy.core.branch import Branch, BranchOwner
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import response_with_cseq
@@ -58,6 +59,7 @@ from proxy.dialog.validation import (
 )
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.cseq import (
+    raise_cseq_of_unverified_bye,
     record_initial_cseq_shift,
     restore_refer_event_id,
     restore_response_cseq,
@@ -246,6 +248,8 @@ class CallTracker(DialogObserver):
             return 481
         if dialog.callee_leg_offset >= 0:
             shift_request_cseq(relay, dialog)
+        if method == "BYE" and self.tracker.store.rules.replicated and self.may_miss_calls():
+            raise_cseq_of_unverified_bye(relay, dialog)
         return 0
 
     def on_rejected(self, relay: Relay, status: int) -> None:
@@ -273,6 +277,8 @@ class CallTracker(DialogObserver):
         dialog, store = fork.relay.dialog, self.tracker.store
         if not store.rules.replicated or store.rules.anycast or fork.is_in_dialog or dialog is None:
             return False
+        if fork.server.listener == LOCAL_LISTENER:
+            return False  # a resumed transfer needs the 2xx again
         record = store.read_record(dialog.key)[0]
         if record is None or format_dialog_id(record) != dialog.did or get_u64(record, AT_ANSWERED):
             return True

@@ -10,19 +10,22 @@ from functools import partial
 
 import cython
 
-from proxy.core.cseq import response_with_cseq
+from proxy.core.cseq import increase_cseq, outgoing_cseq, response_with_cseq
 from proxy.core.relay import Relay
 from proxy.dialog.cseq_shift import forwarded_cseq, original_cseq
-from proxy.dialog.dialog import Dialog
+from proxy.dialog.dialog import UNREPLICATED_STAMP, Dialog
 from proxy.dialog.layout import LEG_GENERATED, LEG_PREV_SHIFT, LEG_SHIFT_BASE
 from proxy.dialog.record import find_leg_offset
 from proxy.dialog.tracker import DialogTracker
+from proxy.limits.bounds import MAX_CSEQ
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message
 from proxy.sip.references import SAME_DIRECTION_METHODS, shift_cseq_references
 
 if not cython.compiled:
     from proxy.shm.words import get_u32, put_u32
+
+UNVERIFIED_CSEQ_GAP = 1_000  # more than the pings of several hours
 
 
 def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
@@ -44,6 +47,16 @@ def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
         )
         for index, value in shift_cseq_references(message, as_sent).items():
             changes.set_line_value(index, value)
+
+
+def raise_cseq_of_unverified_bye(relay: Relay, dialog: Dialog) -> None:
+    """Let a BYE's CSeq jump ahead if an unreachable node may have shifted its dialog's numbers.
+
+    A CSeq that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2).
+    """
+    if dialog.stamp == UNREPLICATED_STAMP or dialog.store.is_split():
+        number = outgoing_cseq(relay) if relay.original_cseq else relay.message.cseq
+        increase_cseq(relay, min(number + UNVERIFIED_CSEQ_GAP, MAX_CSEQ) - relay.message.cseq)
 
 
 def record_initial_cseq_shift(dialog: Dialog, tag: bytes, received: int, sent: int) -> None:

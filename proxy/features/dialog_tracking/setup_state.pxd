@@ -14,6 +14,7 @@ from proxy.sip.draft cimport put_bytes
 
 cdef bytes FIELD, NOTHING
 cdef Py_ssize_t MAX_SETUP_BYTES, CALL_HEADER_BYTES, BRANCH_HEADER_BYTES
+cdef int AT_FLAGS, HAS_BRIDGE_STATE
 cdef bytearray _buffer
 
 @cython.locals(request=ServerRequest, encoded=bytes, latest=Branch)

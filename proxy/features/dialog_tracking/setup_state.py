@@ -27,6 +27,7 @@ from proxy.core.relay import Relay
 from proxy.core.request import ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import read_extension
+from proxy.dialog.layout import AT_FLAGS, HAS_BRIDGE_STATE
 from proxy.registrar.lookup import Target, target_for
 from proxy.sip.address import Address, address_from_sockaddr
 from proxy.sip.message import parse
@@ -100,8 +101,13 @@ def store_setup_state(dialog: Dialog, fork: Any, process: int) -> None:
 
 
 def discard_setup_state(dialog: Dialog) -> None:
-    """Have the dialog's next commit remove the setup state, because the INVITE is finished."""
-    dialog.stage_extension(FIELD, NOTHING)
+    """Have the dialog's next commit remove the setup state, because the INVITE is finished.
+
+    The call to a transfer target keeps it, because a transfer that is resumed before it has sent
+    the ACK replays its INVITE.
+    """
+    if not get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE:
+        dialog.stage_extension(FIELD, NOTHING)
 
 
 def claim_setup_state(dialog: Dialog, node: int, process: int) -> None:

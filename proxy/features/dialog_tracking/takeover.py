@@ -16,13 +16,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 from proxy.constants import LOCAL_LISTENER
 from proxy.core.fork import Fork
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.proxy_request import make_request
 from proxy.core.request import ServerRequest
+from proxy.dialog.bridge import read_bridge, read_transfer_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     AT_DUE,
@@ -51,7 +52,9 @@ SCAN_BATCH_ROWS: Final = 500
 EARLY: Final = int(DialogState.EARLY)
 MAX_OVERDUE_MS: Final = 32_000  # this long after its ring timeout, a caller has given up
 MAX_TAKEOVERS: Final = 8  # of a call that makes no progress; its replay may be what crashes workers
-RESCAN_AFTER_S: Final = 1.0  # the former owner's last records may arrive after the tag has moved
+LONG_OUTAGE_S: Final = 2.0  # cut off for this long, a node may have missed the end of its own calls
+MAX_HEAL_WAIT_S: Final = 5.0  # then it waits this long for its peer before it resumes them
+RESCAN_AFTER_S: Final = 1.3  # the former owner's last records may arrive after the tag has moved
 
 
 class VirtualIpWatcher:
@@ -112,9 +115,19 @@ class VirtualIpWatcher:
         for key, transfer in [*calls.bridges.transfers.items()] if calls and calls.bridges else ():
             dialog = transfer.bridges.load_dialog(key)
             if dialog is None or read_dialog_string(dialog.encoded_record, SHARING_TAG) in tags:
-                if transfer.target_request is not None:
-                    drop_request(transfer.target_request)
-                transfer.stop_running_on_worker()
+                self._stop_transfer(transfer)
+
+    def _stop_transfer(self, transfer: Any) -> None:
+        """Forget a transfer so completely that this worker can resume it from its REFER."""
+        plan, layer = transfer.load_dialog_and_state()[1], self.worker.layer
+        if plan and plan.refer and (refer := layer.get_server_transaction(parse(plan.refer))):
+            layer.abandon_transaction(refer)
+        if transfer.target_request is not None:
+            drop_request(transfer.target_request)
+        if transfer.invite is not None:
+            transfer.bridges.loopback.handlers.pop(transfer.invite.branch, None)
+        transfer.invite = None
+        transfer.stop_running_on_worker()
 
 
 def drop_request(request: ServerRequest) -> None:
@@ -172,6 +185,8 @@ class CallTakeover:
         self.probed_keys: set[bytes] = set()  # calls that were resumed again as a probe
         self.peer_state = PEERS_IN_SYNC
         self.rescan_at = inf
+        self.cut_off_since = inf
+        self.own_calls_wait_until = 0.0
         self.calls.takeover, self.calls.process = self, process
 
     # -- losing calls -----------------------------------------------------------------------------
@@ -205,13 +220,22 @@ class CallTakeover:
     def tick(self) -> None:
         """Resume the calls that could not be resumed before; call this several times a second."""
         before, self.peer_state = self.peer_state, self.store.peer_state()
+        now = self.worker.now
         has_caught_up = self.peer_state == PEERS_IN_SYNC and before != PEERS_IN_SYNC
-        if has_caught_up or self.worker.now >= self.rescan_at:
+        if self.peer_state == PEERS_CUT_OFF:
+            self.cut_off_since = min(self.cut_off_since, now)
+        elif self.cut_off_since < inf:
+            if now - self.cut_off_since >= LONG_OUTAGE_S:
+                self.own_calls_wait_until = now + MAX_HEAL_WAIT_S
+            self.cut_off_since = inf
+        if has_caught_up:
+            self.own_calls_wait_until = min(self.own_calls_wait_until, now + RESCAN_AFTER_S)
+        if has_caught_up or now >= self.rescan_at:
             self.rescan_at = inf
             self._resume_calls(self._keys_of_unanswered_calls())
         if self.probed_keys and not self._may_miss_responses():
             self.probed_keys.clear()
-        if self.dropped_keys and (keys := self.dropped_keys - self.probed_keys):
+        if now >= self.own_calls_wait_until and (keys := self.dropped_keys - self.probed_keys):
             self.dropped_keys -= keys
             self.probed_keys |= keys
             self._resume_calls(keys)
@@ -222,6 +246,10 @@ class CallTakeover:
             self.rescan_at = self.worker.now + RESCAN_AFTER_S
         self._resume_calls(self._keys_of_unanswered_calls())
 
+    def _is_healing(self) -> bool:
+        """Return True just after an outage, while the peer may still report the end of calls."""
+        return self.worker.now < self.own_calls_wait_until
+
     def _keys_of_unanswered_calls(self) -> list[bytes]:
         batches = iter_batches(self.store.table.scan, SCAN_BATCH_ROWS)
         return [key for rows in batches for key, record in rows if record[AT_STATE] <= EARLY]
@@ -231,7 +259,12 @@ class CallTakeover:
             try:
                 dialog = self.calls.tracker.get_dialog(key)
                 state = self._resumable_state(dialog)
-                if dialog and state and self._is_responsible(dialog, state):
+                if dialog is None or state is None or not self._is_responsible(dialog, state):
+                    continue
+                if state.owner == self.owner and self._is_healing():
+                    self.dropped_keys.add(key)
+                    self.probed_keys.discard(key)
+                else:
                     self._resume(dialog, state)
             except Exception as error:  # noqa: BLE001 - one call must not cost the others
                 self.core.log_internal_error(error)
@@ -244,25 +277,59 @@ class CallTakeover:
         The sharing tag is not consulted, because it follows the virtual IP with a delay. `data` is
         processed again once the call's transactions exist.
         """
-        if self.store.rules.anycast and not message.is_request:
-            return False  # the owner may be alive, and receive the next response
         dialog = self.calls.tracker.get_dialog(dialog_key(message.call_id, message.from_tag))
-        state = self._resumable_state(dialog)
+        state = None if dialog is None else self._usable_state(dialog)
         if dialog is None or state is None or not _belongs_to_invite(message, state):
             return False
-        if dialog.key not in self.replays:
+        if self.store.rules.anycast and not message.is_request and self._may_be_alive(state.owner):
+            return False  # it may receive the next response
+        is_left_to_transfer = False
+        if dialog.key not in self.replays and state.listener == LOCAL_LISTENER:
+            is_left_to_transfer = self._resume_transfer(dialog)
+        elif dialog.key not in self.replays and self._resumable_state(dialog):
             self._resume(dialog, state)
         replay = self.replays.get(dialog.key)
         if replay is not None:
             replay.hold(partial(self.core.receive, data, source, listener))
-        return replay is not None
+        return replay is not None or is_left_to_transfer
+
+    def _may_be_alive(self, owner: tuple[int, int]) -> bool:
+        """Return False for an earlier worker of this node, and for a node that is unreachable."""
+        if owner[0] == self.owner[0]:
+            return owner == self.owner
+        return self.store.peer_state() == PEERS_IN_SYNC
+
+    def _resume_transfer(self, target_call: Dialog) -> bool:
+        """Resume the transfer that has placed a call; False if it is running or needs no replay.
+
+        The transfer may start later, and then makes the target repeat its response.
+        """
+        bridges, bridge = self.calls.bridges, read_bridge(target_call.encoded_record)
+        key = b"" if bridge is None else bridge.transfer_call_key
+        dialog = self.calls.tracker.get_dialog(key) if key else None
+        if dialog is None or not dialog.is_live:
+            return False
+        plan = read_transfer_state(dialog.encoded_record)
+        if plan is None or plan.target_call_key != target_call.key:
+            return False
+        if dialog.key in bridges.transfers or not bridges.needs_invite_to_target(plan):
+            return False
+        if self.handles_call(hash_call_id(dialog.call_id)):
+            bridges.sender.run_due_actions(dialog.key)
+        return True
 
     def attach_replay(self, request: ServerRequest, dialog: Dialog) -> None:
         """Make a new request replay its dialog's setup state, if it is the stored INVITE."""
         state = self._usable_state(dialog) if request.replay is None else None
-        if state is None or state.invite != request.datagram:
+        if state is None:
             return
-        if state.source.hostport != request.source.hostport:
+        # The replay skips the nonce checks, so a received INVITE must be an exact retransmission.
+        is_same = (state.invite, state.source.hostport) == (
+            request.datagram,
+            request.source.hostport,
+        )
+        is_own = state.listener == LOCAL_LISTENER and request.relaying.dialog is dialog
+        if not (is_same or is_own):
             return
         replay = CallReplay(request, dialog, state, partial(self.replays.pop, dialog.key, None))
         request.replay = self.replays[dialog.key] = replay
@@ -287,8 +354,12 @@ class CallTakeover:
     def _usable_state(self, dialog: Dialog) -> SetupState | None:
         """Return the setup state of an unanswered call whose caller may still wait, or None."""
         record, worker = dialog.encoded_record, self.worker
-        state = load_setup_state(record) if record[AT_STATE] <= EARLY else None
-        if state is None or not state.branches or get_u32(record, AT_DUE) <= worker.wall:
+        state = load_setup_state(record) if record[AT_STATE] < DialogState.CONFIRMED else None
+        if state is None or not state.branches:
+            return None
+        if record[AT_STATE] > EARLY:  # a transfer may have missed the 2xx
+            return state if state.listener == LOCAL_LISTENER else None
+        if get_u32(record, AT_DUE) <= worker.wall:
             return None
         is_overdue = 0 < state.branches[-1].deadline_ms < worker.wall_ms - MAX_OVERDUE_MS
         if is_overdue or state.takeovers >= MAX_TAKEOVERS:

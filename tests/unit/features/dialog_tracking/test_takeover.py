@@ -197,6 +197,8 @@ def test_answer_of_authenticating_carrier_reaches_caller_and_cdr(node: Node, mod
     first = node.dial("+4930")
     (invite,) = requests(node.answer(first, 407, headers=challenge()))
     node.crash(mode == "at start")
+    if mode == "stateless":  # an anycast peer has the fork
+        claim_setup_state(node.dialog, 2, 999)
     node.takeover.store.rules = DialogTrackingSettings(replicated=True, anycast=mode == "stateless")
     answer = responses(node.answer(invite, 200) + node.advance(0))[-1]
     assert (answer.message.status, answer.message.cseq) == (200, first.message.cseq)
@@ -375,6 +377,7 @@ def test_cut_off_node_probes_once_and_then_waits(node: Node) -> None:
     assert summary(node.advance(21) + node.tick()) == [f"INVITE {BOB}"]
     assert node.advance(5) + node.tick() + node.advance(2) == []
     node.cluster.set_peer_state(PEERS_AWAITED)
+    assert node.tick() + node.advance(5) == []
     assert summary(node.tick() + node.advance(1.6))[-1] == f"INVITE {VOICEMAIL}"
 
 
@@ -385,6 +388,29 @@ def test_ring_timeout_takes_effect_if_the_phone_responds_to_the_probe(node: Node
     node.tick()
     node.answer(invite, 180)
     assert summary(node.advance(1.6)) == [f"CANCEL {BOB}", f"INVITE {VOICEMAIL}"]
+
+
+def test_node_waits_for_its_peer_after_a_long_outage(node: Node) -> None:
+    """The peer may have seen the end of the call."""
+    node.ring("bob")
+    node.cluster.set_peer_state(PEERS_CUT_OFF)
+    for _ in range(23):
+        node.advance(1)
+        node.tick()
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    assert node.tick() + node.advance(3) + node.tick() == []
+    node.cluster.set_peer_state(PEERS_IN_SYNC)
+    assert node.tick() + node.advance(1.4) == []
+    assert summary(node.tick()) == [f"INVITE {BOB}"]
+
+
+def test_bye_of_an_unreplicated_call_has_a_cseq_above_the_carriers(node: Node) -> None:
+    (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
+    (answer,) = responses(node.answer(invite, 200))
+    node.takeover.store.remove_record(node.key, node.dialog.stamp)
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
+    assert responses(node.answer(bye, 200))[0].message.cseq == bye.message.cseq - 1_000
 
 
 @pytest.mark.parametrize(("state", "expected"), [(PEERS_AWAITED, []), (PEERS_IN_SYNC, ["481"])])
