@@ -443,7 +443,9 @@ cdef bint is_contact_reachable(
     cdef Address seen = client.address
     cdef bytes text
     cdef int at, size
-    if target.path or (context.is_in_dialog and context.calls is not None):
+    if context.is_in_dialog and context.calls is not None:
+        return context.relay.message.method == "BYE"  # nothing is sent to that Contact any more
+    if target.path:
         return False
     if target.received or context.is_in_dialog:
         text = target.uri
