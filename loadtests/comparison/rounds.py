@@ -18,7 +18,7 @@ from typing import Any, Final
 from loadtests.comparison.deployment import Deployment
 
 WARMUP_S: Final = 0.5
-IDLE_SAMPLE_S: Final = 3.0
+IDLE_SAMPLES: Final = 3  # the lowest counts, so that late work is not taken for the idle load
 TOLERATED_TIMEOUTS: Final = 0.001  # share of operations
 
 
@@ -60,15 +60,20 @@ class Meter:
         deployment = self.deployment
         if not deployment.row.uses_streams:
             time.sleep(max(0.0, self._last_run_at + deployment.deferred_s - time.monotonic()))
+            self.idle_share = min(self._sample_cpu_share() for _ in range(IDLE_SAMPLES))
             ended_at, cpu_s = time.monotonic(), deployment.cpu_seconds()
-            time.sleep(IDLE_SAMPLE_S)
-            self.idle_share = (deployment.cpu_seconds() - cpu_s) / (time.monotonic() - ended_at)
             idle_cpu_s = self.idle_share * (ended_at - self._began_at - self._loaded_s)
             deferred_s = cpu_s - self._cpu_at_start - self._loaded_cpu_s - idle_cpu_s
             done = sum(run["done"] for run in self.runs)
             self.deferred_us = 1e6 * max(0.0, deferred_s) / done
             self._require_cdrs(done)
         deployment.stop()
+
+    def _sample_cpu_share(self) -> float:
+        """Return the share of a core that the server uses during the next second."""
+        began, before = time.monotonic(), self.deployment.cpu_seconds()
+        time.sleep(1.0)
+        return (self.deployment.cpu_seconds() - before) / (time.monotonic() - began)
 
     def _require_cdrs(self, calls: int) -> None:
         """Raise `LoadFailed` if the server saved work by leaving calls without a CDR."""
