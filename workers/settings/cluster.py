@@ -290,8 +290,8 @@ class ClusterSettings(ClusterMembershipSettings):
 
     peer_wait_seconds: Annotated[WholeSeconds, Field(ge=0, le=86_400)] = 300
     """How long a node waits for an unreachable peer before it relies on its own timeouts. Meanwhile
-    it ends no call for an unanswered ping, and delays the CDRs that the peer could contradict; see
-    docs/billing.md#cdrs-in-a-cluster. 0 disables the wait.
+    it ends no call for a missing ACK or ping response, and delays the CDRs that the peer could
+    contradict; see docs/billing.md#cdrs-in-a-cluster. 0 disables the wait.
     """
 
     anycast: StrictBool = False

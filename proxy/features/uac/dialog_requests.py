@@ -84,6 +84,7 @@ PING_END_REASONS = {
     "UPDATE": EndReason.PING_TIMEOUT,
     "INVITE": EndReason.REINVITE_PING_TIMEOUT,
 }
+SILENCE_REASONS = (EndReason.SETUP_TIMEOUT, EndReason.PING_TIMEOUT)
 ResponseHandler = Callable[[Message], bool]  # returns True if the handler sends the ACK itself
 BYES = ((at.BYE_TO_CALLEE, False), (at.BYE_TO_CALLER, True))
 
@@ -118,6 +119,9 @@ class InDialogSender:
         if record.owner_node != self.tracker.store.rules.node:
             confirm_without_ack(record)
         reason = due_end_reason(record, self.worker.wall, self.intervals)
+        is_silence = reason in SILENCE_REASONS and not record.flags & at.END_REQUESTED
+        if is_silence and self.tracker.store.peer_state() != PEERS_IN_SYNC:
+            return  # the peer may have received the ACK or the session refresh
         if reason:
             self.end_call(dialog, reason)
         elif record.transfer_state or is_parked_call_check_due(record, self.worker.wall):

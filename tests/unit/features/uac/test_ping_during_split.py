@@ -1,0 +1,61 @@
+"""While a peer is missing, silence ends no call, because the peer may have got the message."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from proxy.api.request import Request
+from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.rules import DialogTrackingSettings
+from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_IN_SYNC, SharedClusterState
+from tests.support.calls.bench import records
+from tests.support.calls.flow import Flow
+from tests.support.calls.world import World
+from workers.settings.storage import DialogSettings
+
+
+async def pinging_policy(request: Request) -> None:
+    if not request.in_dialog:
+        request.create_dialog("p")
+    request.relay()
+
+
+def answered_call(folder: Path, peer_state: int) -> Flow:
+    settings = DialogSettings.model_validate({"enabled": True, "capacity": 16})
+    flow, page = Flow(folder), SharedClusterState.create(None, 1)
+    page.set_peer_state(peer_state)
+    flow._world = World(folder, pinging_policy, dialogs=settings, cluster=page)
+    flow.world.worker.dialogs.store.rules = DialogTrackingSettings(replicated=True)
+    flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
+    flow.run(["request alice INVITE sip:bob@192.0.2.2", "reply bob 200"])
+    return flow
+
+
+@pytest.mark.parametrize("peer_state", [PEERS_IN_SYNC, PEERS_AWAITED])
+@pytest.mark.parametrize(
+    ("steps", "reason", "is_silence"),
+    [
+        (["ack alice", "wait 30", "sweep", "wait 33"], "Ping Timeout", True),
+        (["ack alice", "wait 30", "sweep", "reply bob 481 OPTIONS"], "Ping Timeout", False),
+        (["wait 61", "sweep"], "Setup Timeout", True),
+    ],
+)
+def test_only_a_response_ends_a_call_during_the_wait(
+    tmp_path, peer_state, steps, reason, is_silence
+):
+    flow = answered_call(tmp_path, peer_state)
+    flow.run(steps)
+    (record,) = records(flow.world.dialog_table)
+    assert record.end_reason_text == ("" if is_silence and peer_state else reason)
+
+
+@pytest.mark.parametrize(("status", "inferred"), [(200, None), (481, ["end"])])
+def test_party_that_accepts_the_bye_confirms_the_end(tmp_path, status, inferred):
+    flow = answered_call(tmp_path, PEERS_IN_SYNC)
+    flow.run(
+        ["ack alice", "wait 30", "sweep", "reply bob 481 OPTIONS", f"reply alice {status} BYE"]
+    )
+    (record,) = records(flow.world.dialog_table)
+    assert build_cdr(record).get("inferred") == inferred
