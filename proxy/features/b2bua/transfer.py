@@ -73,6 +73,7 @@ from proxy.features.b2bua.refer import refer_notify_content
 from proxy.features.b2bua.reinvite import MAX_GLARE_RETRIES, SdpCallback, ignore_sdp
 from proxy.features.b2bua.session_refresh import due_refresh_sdp
 from proxy.features.b2bua.states import TransferEvent, next_transfer_step
+from proxy.features.dialog_tracking.setup_state import remove_setup_state
 from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag, is_media_anchored
 from proxy.features.media.music_on_hold import start_music, stop_music
 from proxy.features.topology_hiding.session_timers import store_session_timers as note_timers
@@ -500,6 +501,8 @@ class Transfer(TimerOwner):
             if plan is None or not plan.target_ack_cseq:
                 return
             self.acknowledgement = self.bridges.build_target_ack(plan)
+            if (target_call := self.bridges.load_dialog(plan.target_call_key)) is not None:
+                remove_setup_state(target_call)
         if self.acknowledgement is not None:
             self.acknowledgement.send()
 

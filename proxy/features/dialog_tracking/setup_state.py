@@ -97,17 +97,22 @@ def store_setup_state(dialog: Dialog, fork: Any, process: int) -> None:
     dialog.set_extension(FIELD, encoded)
     if dialog.commit_failed:  # the table is full, and an outdated state is worse than none
         dialog.pending_extensions = None
-        dialog.set_extension(FIELD, NOTHING)
+        remove_setup_state(dialog)
 
 
 def discard_setup_state(dialog: Dialog) -> None:
     """Have the dialog's next commit remove the setup state, because the INVITE is finished.
 
-    The call to a transfer target keeps it, because a transfer that is resumed before it has sent
-    the ACK replays its INVITE.
+    The call to a transfer target keeps it until the ACK, because a transfer that is resumed before
+    then replays its INVITE.
     """
     if not get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE:
         dialog.stage_extension(FIELD, NOTHING)
+
+
+def remove_setup_state(dialog: Dialog) -> None:
+    """Remove the setup state of a dialog now, if it has one."""
+    dialog.set_extension(FIELD, NOTHING)
 
 
 def claim_setup_state(dialog: Dialog, node: int, process: int) -> None:

@@ -21,6 +21,7 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import decode
+from proxy.dialog.fields import copy_with_extension
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, parse_sdp
 from tests.support.b2bua.blind_transfer import assert_sessions_continue
@@ -54,7 +55,7 @@ def recording_of(office: Office) -> list[str]:
             count = len(list(copies))
             lines.append(f"{name} <- {summary}" + (f" x{count}" if count > 1 else ""))
     for key, payload in office.world.dialog_table.scan(0, 99)[0]:
-        record = decode(key, payload)
+        record = decode(key, copy_with_extension(payload, b"branches", b""))  # binary setup state
         for part in (record, *record.callees):
             lines.append(f"{'dialog' if part is record else 'leg'} {record.did}")
             lines += field_lines(USUAL.sub("", " " + format_fields(part, WALL_MS)))
