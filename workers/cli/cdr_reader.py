@@ -27,7 +27,7 @@ TAR_MAGIC_AT: Final = 257
 # power failure leaves, and the end-of-file character of DOS
 _SEPARATORS: Final = re.compile("[\\s,\\[\\]\ufeff\0\x1a]*")
 _UNDECODABLE: Final = re.compile("[\udc80-\udcff]")
-_DECODER: Final = json.JSONDecoder()
+_DECODER: Final = json.JSONDecoder(parse_constant=int)  # `int` rejects NaN and Infinity
 
 
 # kinds of problem
@@ -46,7 +46,7 @@ class Problem(NamedTuple):
 
 def _is_json(text: str) -> bool:
     try:
-        json.loads(text)
+        _DECODER.raw_decode(text)
     except (ValueError, RecursionError):
         return False
     return True
@@ -91,7 +91,8 @@ class CdrReader:
             # The server writes that CDR again, and removes the line unless the file was rotated.
             self._report(Problem(line, "incomplete last line skipped", TORN_LINE))
         elif '"' in text or "{" in text:
-            self._report(Problem(line, f"not a CDR: {shown}", DAMAGE))
+            reason = "no did, or an end that is no number" if _is_json(text) else "invalid JSON"
+            self._report(Problem(line, f"not a CDR ({reason}): {shown}", DAMAGE))
         else:
             self._report(Problem(line, f"text skipped: {shown}", FOREIGN_TEXT))
 

@@ -12,7 +12,7 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 import orjson
-from sqlalchemy import Connection, Table, delete, insert, select
+from sqlalchemy import Connection, Table, delete, insert, literal, select
 
 from proxy.dialog.supersession import CdrFields, cdr_identity, cdr_rank
 from proxy.storage import schema
@@ -75,7 +75,7 @@ def _delete_one_row(connection: Connection, table: Table, values: Mapping[str, A
     """Delete a row with these values. A caller's second attempt may have an identical one."""
     if "callid" not in values or not all(name in table.c for name in values):
         return
-    matches = [table.c[name] == value for name, value in values.items()]
+    matches = [table.c[name] == literal(values[name], table.c[name].type) for name in values]
     if "id" in table.c:
         first = connection.execute(select(table.c.id).where(*matches).limit(1)).scalar()
         matches = [table.c.id == first]
