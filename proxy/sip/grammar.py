@@ -325,7 +325,8 @@ def skip_scheme(p: bytes, start: int, end: int) -> int:
 def as_bytes(text: str | bytes) -> bytes:
     """Encode a str as UTF-8 and leave bytes unchanged, because policies may pass either."""
     if isinstance(text, str):
-        return cython.cast(str, text).encode("utf-8", "surrogateescape")
+        encoded: bytes = cython.cast(str, text).encode("utf-8", "surrogateescape")
+        return encoded
     return text
 
 
@@ -335,5 +336,6 @@ def as_text(text: str | bytes) -> str:
     Invalid bytes are preserved as surrogates, so that `as_bytes` restores them exactly.
     """
     if isinstance(text, bytes):
-        return cython.cast(bytes, text).decode("utf-8", "surrogateescape")
+        decoded: str = cython.cast(bytes, text).decode("utf-8", "surrogateescape")
+        return decoded
     return text
