@@ -14,19 +14,21 @@ from proxy.dialog.layout import (
     ANSWER_INFERRED,
     AT_ANSWERED,
     AT_END_CODE,
+    AT_END_REASON,
     AT_FLAGS,
     AT_STATE,
     END_INFERRED,
     ENDED_CUT_OFF,
     RESTARTED,
 )
-from proxy.dialog.states import DialogState
+from proxy.dialog.states import DialogState, EndReason
 
 if not cython.compiled:
     from proxy.shm.words import get_u16, get_u32, get_u64
 
 DELETED = int(DialogState.DELETED)
 REQUEST_TIMEOUT = 408
+BYE_REASONS = (EndReason.UPSTREAM_BYE, EndReason.DOWNSTREAM_BYE)
 # ranks of an answer or an end
 UNKNOWN = 0  # no answer; an end that a node concluded while it received nothing at all
 INFERRED = 1  # also the rank of a call that has not ended
@@ -75,4 +77,11 @@ def compare_outcomes(one: bytes, other: bytes) -> int:
             return 1 if restarted else -1
     elif one[AT_STATE] != other[AT_STATE] and ours != UNKNOWN and theirs != UNKNOWN:
         return 0
+    elif ours == theirs and one[AT_STATE] == DELETED:
+        return _is_ended_by_party(one) - _is_ended_by_party(other)
     return ours - theirs
+
+
+def _is_ended_by_party(payload: bytes) -> bool:
+    """Return True if a party has sent the BYE. A node that has missed it sends its own later."""
+    return get_u16(payload, AT_END_REASON) in BYE_REASONS

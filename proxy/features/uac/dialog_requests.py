@@ -636,8 +636,10 @@ def mark_bye_done(
     if leg is None or not leg.flags & bit:
         return False
     leg.flags &= ~bit
-    if status == SUCCESS:  # the call lasted until this BYE
-        record.flags &= ~at.END_INFERENCE_FLAGS
+    if status == SUCCESS:
+        # The call has lasted until this BYE, unless a ping had found a party gone before.
+        is_exact = record.end_reason not in PING_END_REASONS.values()
+        record.flags &= ~(at.END_INFERENCE_FLAGS if is_exact else at.ENDED_CUT_OFF)
     if not any(each.flags & (at.BYE_TO_CALLEE | at.BYE_TO_CALLER) for each in record.callees):
         record.flags &= ~at.BYES_PENDING
         record.next_check_at = next_check_time(record, now, intervals)

@@ -288,6 +288,20 @@ def test_earliest_answer_and_bye_count_if_both_nodes_see_them(pair, is_known):
     assert pair.billed() == [(200, 10.0)]
 
 
+@pytest.mark.parametrize("reason", [EndReason.PING_TIMEOUT, EndReason.MI_TERMINATION])
+def test_bye_of_a_party_wins_over_a_later_bye_of_the_other_node(pair, reason):
+    pair.ring()
+    pair.answer(pair.one)
+    pair.wait(1)
+    pair.split()
+    pair.wait(6)
+    pair.hang_up(pair.two)
+    pair.wait(2)
+    assert pair.one.dialog().end(DialogEvent.TERMINATE, reason, 0)
+    pair.heal(1, 12)
+    assert pair.billed() == [(200, 7.0)]
+
+
 def test_merge_keeps_the_cseq_numbers_that_either_node_has_used(pair):
     pair.ring()
     pair.answer(pair.one)

@@ -51,11 +51,16 @@ def test_only_a_response_ends_a_call_during_the_wait(
     assert record.end_reason_text == ("" if is_silence and peer_state else reason)
 
 
-@pytest.mark.parametrize(("status", "inferred"), [(200, None), (481, ["end"])])
-def test_party_that_accepts_the_bye_confirms_the_end(tmp_path, status, inferred):
+@pytest.mark.parametrize(
+    ("steps", "inferred"),
+    [
+        (["wait 61", "sweep", "reply bob 200 BYE"], None),
+        (["wait 61", "sweep", "reply bob 481 BYE"], ["end"]),
+        (["ack alice", "wait 30", "sweep", "reply bob 481 OPTIONS", "reply bob 200 BYE"], ["end"]),
+    ],
+)
+def test_accepted_bye_confirms_the_end_unless_a_party_was_gone_before(tmp_path, steps, inferred):
     flow = answered_call(tmp_path, PEERS_IN_SYNC)
-    flow.run(
-        ["ack alice", "wait 30", "sweep", "reply bob 481 OPTIONS", f"reply alice {status} BYE"]
-    )
+    flow.run(steps)
     (record,) = records(flow.world.dialog_table)
-    assert build_cdr(record).get("inferred") == inferred
+    assert (record.ended_ms > 0, build_cdr(record).get("inferred")) == (True, inferred)
