@@ -27,7 +27,9 @@ from proxy.dialog.bridge import read_bridge, read_transfer_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     AT_DUE,
+    AT_FLAGS,
     AT_STATE,
+    HAS_BRIDGE_STATE,
     SHARING_TAG,
     SOCKET,
 )
@@ -154,6 +156,8 @@ def resume_stored_request(
         dialog = calls.tracker.match_invite(message, message.branch)
         if dialog is not None and dialog.state > EARLY:
             return  # finished through a worker that did not remove the stored request
+        if dialog is not None and get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE:
+            return  # this server's own INVITE to a transfer target, which the transfer resumes
         calls.adopt_invite(message)
     request = make_request(worker, message, source, listener)
     request.is_resumed = True
