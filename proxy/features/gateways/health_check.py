@@ -11,6 +11,7 @@ from proxy.features.gateways.gateway_sets import Gateways
 from proxy.features.gateways.results import NO_ADDRESS, NO_ANSWER, UNAVAILABLE, log_gateway_state
 from proxy.gateways import health
 from proxy.gateways.gateway import Gateway
+from proxy.shm.cluster_page import PEERS_CUT_OFF
 from proxy.sip.address import Address
 from proxy.transaction.timers import TimerOwner
 
@@ -84,6 +85,9 @@ class GatewayProbe(TimerOwner):
             self.send_options_ping(gateway, request.addresses, address_index + 1)
             return
         self.done = True
+        dialogs = self.worker.dialogs
+        if not is_alive and dialogs is not None and dialogs.store.peer_state() == PEERS_CUT_OFF:
+            return  # the fault may be this node's, and its peers would adopt the verdict
         now_ms, wall_ms = int(self.worker.now * 1_000), self.worker.wall_ms
         if is_alive:
             turned = health.record_gateway_success(

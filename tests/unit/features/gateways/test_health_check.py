@@ -9,6 +9,7 @@ import pytest
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.health_check import GatewayProber
 from proxy.gateways import health
+from proxy.shm.cluster_page import PEERS_CUT_OFF, PEERS_IN_SYNC, SharedClusterState
 from proxy.shm.gateway_table import CONSECUTIVE_TIMEOUTS, DOWN, LAST_RESPONSE_AT
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
@@ -53,6 +54,19 @@ def test_ping_is_sent_from_listener_of_gateway(tmp_path):
     assert message.via.host == b"192.0.2.100"
     assert asked.header("Contact") == "<sip:192.0.2.100:5070>"
     assert asked.header("From") == "<sip:probe@192.0.2.100:5070>;tag=probe1"
+
+
+def test_lost_ping_does_not_count_on_a_node_that_is_cut_off(tmp_path):
+    probed = Probed(tmp_path)
+    world, cluster = probed.kit.world, SharedClusterState.create(None, 1)
+    gateways, world.cluster = world.worker.features[Gateways], cluster
+    world.start_worker()
+    world.worker.features[Gateways], probed.prober = gateways, GatewayProber(world.worker)
+    for state, failures in ((PEERS_CUT_OFF, 0), (PEERS_IN_SYNC, 1)):
+        cluster.set_peer_state(state)
+        probed.ask()
+        probed.kit.advance(3)
+        assert probed.state(CONSECUTIVE_TIMEOUTS) == failures
 
 
 def test_ping_uses_our_name_in_contact(tmp_path):
