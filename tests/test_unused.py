@@ -21,6 +21,9 @@ USED_ELSEWHERE = {
         "curve_server", "curve_serverkey", "describe", "field_title_should_be_set", "get_col_spec",
         "inherit_cache", "isolation_level", "linger", "model_config", "num_tickets",
     },
+    "methods of asyncio protocols": {
+        "buffer_updated", "connection_lost", "connection_made", "get_buffer", "sizehint",
+    },
     "parameters of OpenSIPS commands": {
         "partition_name",
     },
