@@ -130,7 +130,7 @@ def _convert_is_direction(scope: TranslationScope, call: Call) -> PythonExpressi
 def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `setflag(X)`, `isflagset(X)` and similar into a boolean variable."""
     given, value = call.arguments[0], argument_text(scope, call)
-    if "$" in value:
+    if not re.fullmatch(r"[\w.-]+", value):
         return reject_call(scope, call, "the flag must be a constant")
     kind = re.sub(r"^(?:reset|set|is)|set$", "", call.name)
     name = python_flag_name(given.text if isinstance(given, Literal) else value)

@@ -149,7 +149,7 @@ sipherd releases the media relay when the call ends | done
 request.anchor_media(relay_set=1) | media_set
     set_rtpengine_set rtpengine_use_set set_rtp_proxy_set (*)
 request.max_forwards | max_forwards
-    mf_process_maxfwd_header maxfwd_process is_maxfwd_lt (*) $rc
+    mf_process_maxfwd_header maxfwd_process is_maxfwd_lt (*)
 sipherd rejects malformed messages before the policy runs | done
     sanity_check sipmsg_validate (...)
 sipherd creates and ends transactions by itself | done

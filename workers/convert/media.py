@@ -17,9 +17,10 @@ from workers.convert.code import BOOL, TRUE, PythonExpression, as_int, as_str
 from workers.convert.flow_state import BRANCHES, FIXED_CONTACT, RELAYED
 from workers.convert.grammar import Call
 from workers.convert.mappings import CALLS, COMFORT, FUNCTION_MAP, RECORDS
+from workers.convert.policy_runtime import rtpengine_options
 from workers.convert.scope import BRANCH, FAILURE, KAMAILIO, REPLY, TranslationScope
 from workers.convert.tokens import parse_script_number
-from workers.convert.variables import translate_variable
+from workers.convert.variables import split_format_string, translate_text, translate_variable
 
 # The tests of `nat_test` in policy_runtime.py, by the bits of each module's own flags.
 _NAT_TESTS: Final = {
@@ -37,15 +38,17 @@ _NAT_TEST_NAMES: Final = {
     "diff-port-src-contact": 128,
 }
 # Flags of rtpengine that describe what sipherd does anyway, or that follow from the profile.
-_IMPLIED_FLAGS: Final = re.compile(
+_IMPLIED_FLAGS: Final = (
     r"replace-(?:origin|session-connection)|trust-address|sip-source-address|symmetric|force"
     r"|ice=(?:remove|force)|dtls=(?:off|passive)|sdes-off|rtcp-mux-\w+|via-branch=\w+"
-    r"|generate-mid|record-call=(?:off|no)|codec-(?:mask|strip)[=-]all"
+    r"|generate-mid|record-call=(?:off|no)"
 )
-_PROFILES: Final = {
-    **dict.fromkeys(("rtp/avp", "rtp", "avp"), "rtp"),
-    **dict.fromkeys(("rtp/savp", "srtp"), "srtp"),
-    **dict.fromkeys(("rtp/savpf", "udp/tls/rtp/savpf"), "webrtc"),
+# Flags that `rtpengine_options()` understands, by the argument that they must give.
+_OPTION_FLAGS: Final = {
+    "callee": r"(?:rtp/)?avp|s?rtp|rtp/savp|.*/savpf",
+    "networks": r"(?:direction|in-iface|out-iface)=.+|(?:in|ex)ternal",
+    "codecs": r"(?:codec-)?transcode[=-]\w+|codec-(?:mask|strip)[=-]all",
+    "record": r"record-call(?:=on|=yes)?",
 }
 
 
@@ -115,31 +118,21 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
 
 def _media_arguments(scope: TranslationScope, flags: str) -> list[str]:
     """Return the arguments of `anchor_media()` for rtpengine's flags, and report the others."""
-    given: dict[str, str] = {}
-    networks, codecs, unknown = list[str](), [], []
-    is_exclusive = re.search(r"codec-(?:mask|strip)[=-]all", flags)
-    for flag in flags.split():
-        name, _, value = flag.lower().partition("=")
-        if name in _PROFILES:
-            given["callee"] = f'"{_PROFILES[name]}"'
-        elif name in ("direction", "in-iface", "out-iface", "internal", "external"):
-            networks.insert(0 if name == "in-iface" else 2, flag.partition("=")[2] or flag)
-        elif name == "record-call" and value in ("", "on", "yes"):
-            given["record"] = "True"
-        elif is_exclusive and (found := re.fullmatch(r"(?:codec-)?transcode[=-](\w+)", flag)):
-            codecs.append(found[1])
-        elif not _IMPLIED_FLAGS.fullmatch(flag.lower()):
-            unknown.append(flag)
-    if len(networks) == 2 and all(re.fullmatch(r"[\w.-]+", each) for each in networks):
-        given["networks"] = '("{}", "{}")'.format(*networks)
-    else:
-        unknown += networks
-    if codecs:
-        given["codecs"] = str(codecs).replace("'", '"')
-    if unknown:
+    variables = [each.text for each in split_format_string(flags) if not isinstance(each, str)]
+    words = flags
+    for variable in variables:  # check all that the script puts into it
+        values = re.findall(rf"{re.escape(variable)}\s*[+:]?=(?![=~])([^;]*);", scope.script_text)
+        text = re.sub(r"[\"'+]", " ", " ".join(values) or "?")
+        words = f"{words} {text}".replace(variable, "")
+    options = rtpengine_options(words)
+    known = [pattern for name, pattern in _OPTION_FLAGS.items() if name in options]
+    understood = re.compile("|".join([_IMPLIED_FLAGS, *known]), re.I)
+    if unknown := [each for each in dict.fromkeys(words.split()) if not understood.fullmatch(each)]:
         text = f"rtpengine flags {' '.join(unknown)} are not converted: see anchor_media()"
         scope.add_report_note(text, CALLS)
-    return [f"{name}={value}" for name, value in given.items()]
+    if variables and options:
+        return [f"**rtpengine_options({translate_text(scope, flags).text})"]
+    return [f"{name}={value!r}".replace("'", '"') for name, value in options.items()]
 
 
 def _convert_media_set(scope: TranslationScope, call: Call) -> PythonExpression:

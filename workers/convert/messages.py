@@ -21,6 +21,7 @@ from workers.convert.code import (
     BOOL,
     COMPARED,
     FALSE,
+    INT,
     NEGATED,
     OR,
     TRUE,
@@ -81,6 +82,8 @@ def _convert_is_first_hop(scope: TranslationScope, call: Call) -> PythonExpressi
 def _convert_max_forwards(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `mf_process_maxfwd_header(10)`; sipherd itself decrements or adds the header."""
     if call.name != "is_maxfwd_lt":
+        codes = "{0: -1, None: 2}.get(request.max_forwards, 1)"
+        scope.rc = PythonExpression(codes, INT)
         return PythonExpression("request.max_forwards != 0", BOOL, COMPARED)
     limit = as_int(translate_argument(scope, call.arguments[0])).text
     return PythonExpression(f"request.max_forwards in range({limit})", BOOL, COMPARED)

@@ -17,8 +17,8 @@ __all__ = [
     "append_branch", "branch_targets", "change_host", "current_target", "destination_uri",
     "fix_nated_sdp", "header_pairs", "is_first_hop", "is_myself", "is_nat_contact", "lookup",
     "media_options", "missing", "nat_test", "next_gateway", "redirect_contacts", "relay",
-    "relay_with_routes", "remove_received", "select_gateways", "set_dialog_timeout",
-    "set_relay_option", "set_send_socket", "take_targets",
+    "relay_with_routes", "remove_received", "rtpengine_options", "select_gateways",
+    "set_dialog_timeout", "set_relay_option", "set_send_socket", "take_targets",
 ]
 # fmt: on
 if TYPE_CHECKING:
@@ -281,6 +281,29 @@ def nat_test(message: sipherd.Snapshot, source: sipherd.Address | None, tests: i
         or (tests & 128 and host and int(port or 5060) != source.port)
         or (tests & 1024 and host and host.strip("[]").lower() != source.host)
     )
+
+
+def rtpengine_options(flags: str) -> dict[str, Any]:
+    """Return the arguments of `anchor_media()` for rtpengine's flags."""
+    options: dict[str, Any] = {}
+    for profile, pattern in (
+        ("rtp", "(RTP/)?AVP|RTP"),
+        ("srtp", "RTP/SAVP|SRTP"),
+        ("webrtc", ".*/SAVPF"),
+    ):
+        if any(re.fullmatch(pattern, each, re.I) for each in flags.split()):
+            options["callee"] = profile
+    ends = r"(?<!\S)(?:direction=|in-iface=|out-iface=|(?=(?:in|ex)ternal\b))(\S+)"
+    if len(networks := re.findall(ends, flags)) == 2:
+        options["networks"] = tuple(
+            networks[:: -1 if re.search("out-iface.*in-iface", flags) else 1]
+        )
+    codecs = re.findall(r"transcode[=-](\w+)", flags)
+    if codecs and re.search("codec-(mask|strip)[=-]all", flags):
+        options["codecs"] = codecs
+    if re.search(r"record-call(=on|=yes)?(?!\S)", flags, re.I):
+        options["record"] = True
+    return options
 
 
 def media_options(request: sipherd.Request, **options: Any) -> dict[str, Any]:

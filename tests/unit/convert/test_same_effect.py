@@ -118,6 +118,15 @@ def test_prepaid_timeout_ends_the_call(tmp_path, lines):
     assert dialog.record().lifetime_s == 90
 
 
+@pytest.mark.parametrize(("more", "is_reported"), [("ICE=remove", False), ("ptime=40", True)])
+def test_media_flags_in_a_variable_are_checked_and_applied(tmp_path, more, is_reported):
+    lines = f"""$var(flags) = "RTP/AVP"; if ($rU == "1") $var(flags) = "RTP/SAVP";
+        $var(flags) = $var(flags) + " {more}"; rtpengine_offer("$var(flags)"); t_relay();"""
+    made = convert_text(tmp_path, KAMAILIO.format(lines))
+    assert "request.anchor_media(**rtpengine_options(flags))" in made.files["routing.py"]
+    assert (f"flags {more} are not converted" in made.files["convert.txt"]) == is_reported
+
+
 def test_recording_keeps_the_earlier_media_options(tmp_path):
     lines = 'set_rtpengine_set("2");\nrtpengine_offer("RTP/SAVP");\nstart_recording();\nt_relay();'
     assert one(tmp_path, lines).split("\n")[:3] == [
