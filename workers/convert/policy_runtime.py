@@ -189,7 +189,7 @@ async def relay_with_routes(request: sipherd.Request) -> None:
     elif on_branch:
         await on_branch(request)
     if values.pop("drop_branch", False):
-        if "failure" not in values:
+        if values.get("failure") is None:
             request.reply(500)
         return
     on_failure, relaying = values.pop("on_failure", None), relay(request, targets)
@@ -205,9 +205,12 @@ async def relay_with_routes(request: sipherd.Request) -> None:
     if not IS_KAMAILIO:
         request.uri, destination = uri if IS_OLD_OPENSIPS else request.original_uri, None
     values["destination"] = None if isinstance(destination, sipherd.Target) else destination
-    values["failure"] = result
+    outer, values["failure"] = values.get("failure"), result
     request.discard_failures()
-    await on_failure(request)
+    try:
+        await on_failure(request)
+    finally:
+        values["failure"] = outer  # A result refers to its request; a cycle is never freed.
 
 
 def set_dialog_timeout(request: sipherd.Request, seconds: int) -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 from typing import Any
 
 import pytest
 
+import sipherd
 from tests.support.convert.conversion import ROUTE, convert_text
 from tests.support.convert.converted_policy import GATEWAY, converted_kit
 from workers.convert.calls import HANDLERS
@@ -126,3 +128,19 @@ def test_pseudo_variables_reflect_the_request(tmp_path, number, place, uri):
     assert (sent.to.hostport.decode(), sent.message.request_uri.decode()) == (place, uri)
     said = [sent.message.named(name)[0].decode() for name in ("X-A", "X-B", "X-C")]
     assert said == ["bob <null>one", "kept <null>", uri]
+
+
+def test_a_failure_route_leaves_no_reference_cycle(tmp_path):
+    """Workers run without the garbage collector."""
+    script = 'route { ds_select_dst(1, 4); t_on_failure("F"); t_relay(); }\n'
+    script += 'failure_route[F] { if (t_check_status("486")) t_reply("480", "Away"); }'
+    kit = converted_kit(tmp_path, script, gateways={"dispatcher:1": GATEWAY})
+    gc.collect()
+    gc.disable()
+    try:
+        *_, sent = kit.request("INVITE", "sip:bob@127.0.0.1")
+        assert kit.answer(sent, 486)[-1].message.status == 480
+        kit.advance(400)
+        assert not [each for each in gc.get_objects() if type(each) is sipherd.RelayResult]
+    finally:
+        gc.enable()
