@@ -79,6 +79,8 @@ def compare_servers(script: Path, defined: dict[str, str], program: str) -> bool
     if not shutil.which(program) or not shutil.which("unshare"):
         raise SipherdError(f"{program} and unshare have to be installed: apt install {program}")
     made, read = convert_script(script, defined), Preprocessor(script, defined)
+    if read.is_opensips if program == "kamailio" else read.is_kamailio:
+        raise SipherdError(f"{script} is not a script for {program}")
     plan = build_plan(made, read.lines)
     with (
         tempfile.TemporaryDirectory(prefix="sipherd-compare-") as name,
@@ -243,7 +245,8 @@ def _play_sipherd(files: dict[str, str], folder: Path, plan: ComparisonPlan) -> 
 
 def _play(command: list[str], log: Path, plan: ComparisonPlan) -> list[list[Step]]:
     """Start a server, wait until it reacts to an OPTIONS request, and play the scenarios."""
-    probe = Scenario("probe", "OPTIONS", f"sip:{plan.domain}", "eve")
+    # The probes have their own source, because flood protection may ban it.
+    probe = Scenario("probe", "OPTIONS", f"sip:{plan.domain}", "probe")
     with closing(SocketNetwork(plan.server, plan.peers)) as network:
         prober, player = (
             ScenarioPlayer(network, plan.domain, each) for each in ("probe", "scenario")

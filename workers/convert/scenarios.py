@@ -13,7 +13,7 @@ from proxy.sip.patching import build_ack, build_cancel
 from workers.testing.policy_kit import credentials
 
 PASSWORD: Final = "secret"
-PHONES: Final = {"alice": "10.77.0.1", "bob": "10.77.0.2", "eve": "10.77.0.9"}
+PHONES: Final = {"alice": "10.77.0.1", "bob": "10.77.0.2", "eve": "10.77.0.9", "probe": "10.77.0.8"}
 PORT: Final = 5060
 MAX_STEPS: Final = 60  # ends a scenario in which the server retries for ever
 SDP: Final = (

@@ -223,6 +223,10 @@ def test_compare_requires_a_known_server_and_unshare(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SipherdError, match=r"^opensips and unshare have to be installed"):
         compare_servers(tmp_path / "x.cfg", {}, "opensips")
+    (tmp_path / "unshare").touch(0o755)
+    (tmp_path / "x.cfg").write_text("request_route { exit; }\n")
+    with pytest.raises(SipherdError, match=r"is not a script for opensips$"):
+        compare_servers(tmp_path / "x.cfg", {}, "opensips")
     with pytest.raises(SipherdError, match=r"^asterisk is not one of kamailio, opensips$"):
         compare_servers(tmp_path / "x.cfg", {}, "asterisk")
 
