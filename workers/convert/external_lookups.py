@@ -344,6 +344,8 @@ def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpressio
     body, content_type, result, result_type, status = (
         given if call.name == "rest_post" else ["", "", *given[:3]]
     )
+    if not result:
+        return scope.report_unsupported(format_expression(call), "it has no result variable", CALLS)
     if not scope.can_await or (call.name == "rest_post" and not body):
         return scope.report_unsupported(format_expression(call), "use request.http_post()", CALLS)
     timeout = scope.modparam("rest_client.curl_timeout") or "20"
