@@ -46,6 +46,7 @@ from workers.convert.grammar import Call, format_expression
 from workers.convert.mappings import CALLS
 from workers.convert.scope import KAMAILIO, REPLY, TranslationScope
 from workers.convert.transformations import build_substitution
+from workers.convert.variable_reads import APPLIES_CHANGES
 from workers.convert.variables import ParsedVariable, translate_format_string, translate_variable
 
 GATEWAY_FACTS: Final = (GATEWAY, GATEWAY_IN_URI, DYNAMIC_ROUTING)
@@ -151,6 +152,9 @@ def _convert_change_host(scope: TranslationScope, call: Call) -> PythonExpressio
 def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `seturi("sip:...")` and `revert_uri()`."""
     is_revert = call.name == "revert_uri"
+    if is_revert and scope.is_variable_assigned(APPLIES_CHANGES):
+        why = "revert_uri() restores the received URI, even after msg_apply_changes()"
+        scope.add_report_note(why, CALLS)
     uri = "request.original_uri" if is_revert else text_argument(scope, call).text
     return _emit_uri_change(scope, f"request.uri = {uri}", True)
 

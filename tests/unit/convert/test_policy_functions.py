@@ -144,3 +144,10 @@ def test_a_failure_route_leaves_no_reference_cycle(tmp_path):
         assert not [each for each in gc.get_objects() if type(each) is sipherd.RelayResult]
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize("between", ["", "msg_apply_changes();"])
+def test_revert_uri_is_reported_if_the_script_applies_its_changes(tmp_path, between):
+    script = f'route {{ $rd = "192.0.2.5"; {between} revert_uri(); t_relay(); }}'
+    report = convert_text(tmp_path, script, "kamailio.cfg").files["convert.txt"]
+    assert ("restores the received URI" in report) == bool(between)
