@@ -23,7 +23,8 @@ cdef class MediaAnchor:
     cpdef bint anchor_call(self, Dialog dialog, MediaSession session) except -1
     @cython.locals(tracker=DialogTracker, found=Dialog)
     cpdef Dialog reopen_dialog(self, Dialog dialog)
-    @cython.locals(text=bytes, known=bytes, current=Dialog, session=MediaSession, rewrite=SdpRewrite)
+    @cython.locals(text=bytes, known=bytes, current=Dialog, session=MediaSession,
+                   rewrite=SdpRewrite)
     cpdef bint rewrite_sdp(
         self, Dialog dialog, Message message, object callback, Address receiver=*, bytes branch=*,
         bint is_exact=*) except -1
