@@ -22,7 +22,9 @@ def provider_policy(statement: str = "", uses_lcr: bool = False) -> str:
     """
     policy: str = re.findall(r"^```python\n(.*?)^```", TUTORIAL.read_text(), re.M | re.S)[0]
     if statement:
-        policy = replace_once(policy, r"^async def route\(.*\n", rf"\g<0>    {statement}\n")
+        policy = replace_once(
+            policy, r"^    if number.startswith\(OURS\)", rf"    {statement}\n\g<0>"
+        )
     if uses_lcr:
         policy = replace_once(policy, r'relay_to\("mobile" .*', "relay_to(request.routes())")
     return policy
@@ -79,4 +81,5 @@ def _dialog_settings(profile: str, capacity: int) -> str:
     return (
         f'[dialog]\nenabled = true\ncapacity = {capacity}\nprofiles = ["{profile}"]\n'
         'cdr_file = "cdr.jsonl"\n'
+        "options_ping_interval = 3_600\n"  # nobody answers pings for the calls that are left up
     )
