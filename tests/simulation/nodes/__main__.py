@@ -42,6 +42,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--kinds", type=names, default=tuple(KINDS), help=", ".join(KINDS))
     parser.add_argument("--layout", choices=("vip", "anycast"))
     parser.add_argument("--hidden", type=float, default=0.25, help="share with topology hiding")
+    parser.add_argument("--short", action="store_true", help="one brief fault, only short calls")
     parser.add_argument("--trace", action="store_true", help="print the failed calls' messages")
     parser.add_argument("--full", action="store_true", help="with --trace: whole messages")
     parser.add_argument("--verbose", action="store_true", help="also list what is tolerated")
@@ -70,6 +71,8 @@ def main() -> int:
             scenario = replace(scenario, kinds=asked.kinds, hidden_share=asked.hidden)
             if asked.layout:
                 scenario = replace(scenario, is_anycast=asked.layout == "anycast")
+            if asked.short:
+                scenario = scenario.shortened()
             simulation = Simulation(scenario, machine, Path(folder), asked.trace)
             violations, excused, superseded = simulation.run()
             if asked.trace:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -12,7 +12,7 @@ from loadtests.reliability.ledger import audit, setup
 from loadtests.reliability.ledger.audit import Violation
 from loadtests.reliability.ledger.traffic import GATEWAYS, KINDS, Call
 from proxy.dialog.profiles import GATEWAY
-from tests.simulation.nodes.faults import FAULTS, Faults
+from tests.simulation.nodes.faults import FAULTS, SYNC_S, Faults
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.network import Network
 from tests.simulation.nodes.node import MAX_REPLICATION_DELAY_S, SimulatedNode
@@ -36,6 +36,7 @@ class Scenario:
     workers: int
     kinds: tuple[str, ...] = tuple(KINDS)
     hidden_share: float = 0.25
+    is_short: bool = False
 
     @classmethod
     def from_seed(cls, seed: int, faults: tuple[str, ...] = tuple(FAULTS)) -> Scenario:
@@ -44,6 +45,11 @@ class Scenario:
         is_anycast, workers = draw.random() < 0.2, draw.choice((1, 1, 2))
         chosen = draw.choices(faults, k=draw.choice((1, 1, 2))) if faults else ()
         return cls(seed, tuple(chosen), is_anycast, workers)
+
+    def shortened(self) -> Scenario:
+        """Return a cheaper scenario: one brief fault, and no calls that wait for a timeout."""
+        kinds = tuple(each for each in self.kinds if each not in ("unanswered", "dead"))
+        return replace(self, faults=self.faults[:1], kinds=kinds, is_short=True)
 
     def __str__(self) -> str:
         return f"seed {self.seed} ({'anycast: ' * self.is_anycast}{'+'.join(self.faults)})"
@@ -102,7 +108,8 @@ class Simulation:
         if name == "restore":
             self.faults.take_snapshots()
         self.network.trace(f"* fault: {name}")
-        for seconds in FAULTS[name](self.faults) if name else ():
+        for planned_s in FAULTS[name](self.faults) if name else ():
+            seconds = min(planned_s, SYNC_S) if self.scenario.is_short else planned_s
             if self.network.random.random() < seconds / 4:
                 self._start_call_within(seconds)
             self._wait(seconds)

@@ -1,0 +1,60 @@
+"""Seeded faults on two whole nodes: no call and no CDR may be lost.
+
+The simulation replaces the interpreter's clocks, so it runs in a process of its own.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from loadtests.nodes.servers import ROOT
+
+
+def simulate(*words: str, before: str = "") -> subprocess.CompletedProcess[str]:
+    """Run the simulation's command, after the Python statements in `before`."""
+    code = f"from tests.simulation.nodes.__main__ import main\n{before}\nraise SystemExit(main())"
+    return subprocess.run(
+        [sys.executable, "-c", code, *words],
+        cwd=ROOT,
+        env=os.environ | {"PYTHONHASHSEED": "0"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+@pytest.mark.parametrize("seeds", ["0-19", "20-99 --short"])
+def test_ledger_agrees_with_the_nodes(seeds):
+    done = simulate(*seeds.split())
+    assert done.returncode == 0, done.stdout + done.stderr
+    totals = json.loads(done.stdout)
+    assert totals["calls"] >= 4 * totals["seeds"]
+    assert totals["excused_calls"] < totals["calls"] / 20
+
+
+def test_a_seed_gives_the_same_messages_whatever_ran_before():
+    alone, later = (
+        simulate(*seeds, "--short", "--trace").stdout.splitlines()[:-1]
+        for seeds in (["3"], ["0", "3"])
+    )
+    assert len(alone) > 50
+    assert later[-len(alone) :] == alone
+
+
+@pytest.mark.parametrize(
+    ("sabotage", "violation"),
+    [
+        ("workers.timekeeper.dialogs.CdrFile.append = lambda *_: True", "CDR missing"),
+        ("tests.simulation.nodes.network.Network.send_frame = lambda *_: None", "failed"),
+    ],
+)
+def test_ledger_notices_a_broken_node(sabotage, violation):
+    before = f"import workers.timekeeper.dialogs, tests\n{sabotage}"
+    done = simulate("0-1", "--short", "--faults=kill", "--layout=vip", before=before)
+    assert done.returncode == 1, done.stderr
+    assert f": {violation}" in done.stdout
