@@ -233,11 +233,12 @@ class ProviderPair:
             time.sleep(seconds / 2)
 
     def inject_drain(self, seconds: float) -> None:
-        """Stop the active server cleanly."""
+        """Stop the active server cleanly. As under systemd, the virtual IP leaves first."""
+        self.active.stop_keepalived(is_clean=True)
         self._act_as_keepalived(self.standby)
         self.active.stop(PATIENCE_S)
         time.sleep(seconds)
-        self.active.spawn()
+        self._boot(self.active)
 
     def inject_wipe(self, seconds: float) -> None:
         """Replace the disk of the standby."""
