@@ -67,7 +67,7 @@ cdef int _copy_leg_progress(
     bytearray draft, Py_ssize_t leg, const unsigned char *p, Py_ssize_t at
 ) except -1
 @cython.locals(p="unsigned char *", most=int, last=Py_ssize_t, at=Py_ssize_t, state=int,
-               ended_ms="unsigned long long", reason=int)
+               ended_ms="unsigned long long", reason=int, is_later=bint)
 cdef int _derive_state_from_legs(bytearray draft) except -1
 
 

@@ -400,7 +400,8 @@ def _derive_state_from_legs(draft: bytearray) -> int:
         state = p[at + LEG_STATE]
         if state in (CONFIRMED_NA, CONFIRMED):
             most = max(most, state)
-        if get_u64(p, at + LEG_ENDED) > get_u64(p, last + LEG_ENDED):
+        is_later = get_u64(p, at + LEG_ENDED) > get_u64(p, last + LEG_ENDED)
+        if get_u64(p, at + LEG_ANSWERED) and (is_later or not get_u64(p, last + LEG_ANSWERED)):
             last = at
         at += LEG_BYTES
     if most:

@@ -315,8 +315,9 @@ class InDialogSender:
 
         The result is ignored if another node held the virtual IP meanwhile, because the response
         went there; `since` is the sharing tag's epoch when the ping was sent. A timeout is also
-        ignored while this node waits for a peer, which may have received the response. If the
-        failed party is a transferor, the call continues without it.
+        ignored while this node waits for a peer, which may have received the response, and in a
+        split brain so is a 481, because the peer then has the BYE with its time. If the failed
+        party is a transferor, the call continues without it.
         """
         dialog = self._open(key) if status in DIALOG_GONE_STATUSES else None
         if dialog is None or not dialog.is_live or not is_party_present(dialog.record(), to_caller):
@@ -324,7 +325,7 @@ class InDialogSender:
         store = self.tracker.store
         if store.sharing_tag_epoch(dialog.encoded_record) != since:
             return
-        if status != NO_SUCH_DIALOG and store.peer_state() != PEERS_IN_SYNC:
+        if store.is_split() or (status != NO_SUCH_DIALOG and store.peer_state() != PEERS_IN_SYNC):
             return
         plan = read_transfer_state(dialog.encoded_record)
         if (

@@ -195,6 +195,13 @@ def test_merged_call_ends_with_its_last_callee(late):
     assert (found.state, found.ended_ms) == (DialogState.DELETED, HUNG_UP + 2_000)
 
 
+def test_branch_that_failed_later_does_not_set_the_end_of_a_merged_call():
+    busy = Leg(b"x", state=DialogState.DELETED, ended_at_ms=HUNG_UP + 9_000)
+    live = body(version=9, callees=[busy, talking()])
+    found = decode(KEY, FORM.merge(live, ended(version=2, owner_node=2, callees=[gone()])))
+    assert (found.ended_ms, found.end_reason) == (HUNG_UP, EndReason.UPSTREAM_BYE)
+
+
 CALLEES = st.builds(
     lambda tag, state, flags, answered, ended: Leg(
         tag,
