@@ -406,7 +406,9 @@ class BridgeManager(BridgedCalls):
         if transfer is not None:
             transfer.mark_still_in_progress()
             return
-        if has_to_call and plan.attempts < MAX_RESUME_ATTEMPTS and self.resume is not None:
+        if has_to_call and plan.attempts < MAX_RESUME_ATTEMPTS:
+            if self.resume is None:
+                return  # this worker is still starting, and the timekeeper will ask again
             self.get_or_create_transfer(dialog.key).set_stored_state_fields(
                 attempts=plan.attempts + 1
             )
