@@ -36,8 +36,7 @@ def known_bug(seeds: str, reason: str) -> object:
     "seeds",
     [
         "0-19",
-        "20-21 23-33 35-99 --short",
-        known_bug("22 --short", "a hidden call's transfer is lost if its worker crashes"),
+        "20-33 35-99 --short",
         known_bug("34 --short", "a transfer is lost if it completes while a split heals"),
     ],
 )
