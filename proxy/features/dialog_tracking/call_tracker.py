@@ -32,6 +32,7 @@ from proxy.dialog.layout import (
     AT_FLAGS,
     AT_INVITE_CSEQ,
     AT_LEGS,
+    AT_LIFETIME,
     AT_OWNER,
     AT_STATE,
     AUTHENTICATED_FROM,
@@ -43,10 +44,17 @@ from proxy.dialog.layout import (
     LEG_REAL_ADDRESS,
     LEG_STORE_SDP,
     REAL_ADDRESS,
+    SHARING_TAG,
     STORE_CALLER_SDP,
 )
 from proxy.dialog.nat import caller_real_address, real_address_for_contact, sender_real_address
-from proxy.dialog.record import dialog_key, format_dialog_id, read_dialog_string, read_leg_string
+from proxy.dialog.record import (
+    copy_with_dialog_string,
+    dialog_key,
+    format_dialog_id,
+    read_dialog_string,
+    read_leg_string,
+)
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
@@ -79,6 +87,7 @@ from proxy.features.topology_hiding.glare import reply_locally_if_needed
 from proxy.registrar.lookup import Target
 from proxy.shm.cluster_page import PEERS_IN_SYNC
 from proxy.shm.named_values import encode_pairs
+from proxy.shm.words import put_u32
 from proxy.sip.address import Address
 from proxy.sip.header_ids import (
     DIVERSION,
@@ -164,9 +173,7 @@ class CallTracker(DialogObserver):
         """Create the dialog record for an initial INVITE; return False if the table is full."""
         if relay.dialog is not None:  # created earlier for a profile, media relay or transfer
             if flags or lifetime or tag:
-                relay.dialog.edit_record(
-                    partial(_merge_dialog_options, flags=flags, lifetime=lifetime, tag=tag)
-                )
+                relay.dialog.edit_encoded(partial(_with_dialog_options, flags, lifetime, tag))
             return True
         message, source = relay.message, relay.source
         if message.via_count > 1:
@@ -615,12 +622,12 @@ class CallTracker(DialogObserver):
         return True
 
 
-def _merge_dialog_options(record: DialogRecord, flags: int, lifetime: int, tag: bytes) -> bool:
-    """Add flags, lifetime and sharing tag to a dialog record; return True if it changed."""
-    before = record.flags, record.lifetime_s, record.sharing_tag
-    wanted = record.flags | flags, lifetime or record.lifetime_s, tag or record.sharing_tag
-    record.flags, record.lifetime_s, record.sharing_tag = wanted
-    return wanted != before
+def _with_dialog_options(flags: int, lifetime: int, tag: bytes, record: bytes) -> bytearray | None:
+    """Return a dialog record with flags added, and a lifetime and tag set; None if unchanged."""
+    draft = bytearray(copy_with_dialog_string(record, SHARING_TAG, tag) if tag else record)
+    put_u32(draft, AT_FLAGS, get_u32(record, AT_FLAGS) | flags)
+    put_u32(draft, AT_LIFETIME, lifetime or get_u32(record, AT_LIFETIME))
+    return None if draft == record else draft
 
 
 def _from_identity_flags(relay: Relay) -> int:
