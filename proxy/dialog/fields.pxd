@@ -26,7 +26,8 @@ cpdef list list_profile_keys(bytes payload)
 @cython.locals(p="const unsigned char *", q="unsigned char *", draft=bytearray, new_end=Py_ssize_t,
                growth=Py_ssize_t, size=Py_ssize_t, length=Py_ssize_t, leg=Py_ssize_t)
 cdef bytearray _splice(
-    bytes payload, int field, Py_ssize_t at, Py_ssize_t old_end, bytes name, bytes value, bint is_set
+    bytes payload, int field, Py_ssize_t at, Py_ssize_t old_end, bytes name, bytes value,
+    bint is_set
 )
 @cython.locals(start=Py_ssize_t, before=int)
 cdef Py_ssize_t string_offset(const unsigned char *p, int field) noexcept
