@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import quote
 
-from proxy.dialog.call_detail import CdrDict, build_cdr
+from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.cdr_fields import CallDetailRecord
 from proxy.dialog.decoded import decode
 from proxy.sip.message import Message, parse
 from workers.testing.fake_worker import address
@@ -263,7 +264,7 @@ class Site:
             self.kit.world.joints.sender.run_due_actions(key)
         self.until(lambda: True)
 
-    def cdrs(self) -> list[CdrDict]:
+    def cdrs(self) -> list[CallDetailRecord]:
         """Return the CDR of every tracked call as it would be written now."""
         return [build_cdr(decode(key, payload)) for key, payload in self._records()]
 

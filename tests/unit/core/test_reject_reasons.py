@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from proxy.api.request import Request
-from proxy.dialog.call_detail import CdrDict, build_cdr
+from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.cdr_fields import CallDetailRecord
 from proxy.dialog.decoded import decode
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.counters import BY_NAME
@@ -35,7 +36,7 @@ CARRIERS = {
 }
 
 
-def records(kit: PolicyKit) -> list[CdrDict]:
+def records(kit: PolicyKit) -> list[CallDetailRecord]:
     """Return the CDRs of all calls, ordered by start time."""
     table = kit.world.worker.dialogs.store.table
     found = [build_cdr(decode(key, payload)) for key, payload in table.scan(0, 100)[0]]
