@@ -158,8 +158,10 @@ def measure_idle_tls_memory(server: Server, port: int) -> dict[str, Any]:
     some = [StreamTelephone(port, context) for _ in range(PHONES)]
     register_all_phones(some)
     before = processes.pss_bytes(server.pid)
-    more = [StreamTelephone(port, context) for _ in range(IDLE)]
-    register_all_phones(more)
+    more = []
+    for _ in range(IDLE):  # one at a time, because a server closes a connection that stays silent
+        more.append(StreamTelephone(port, context))
+        register_all_phones(more[-1:])
     used = processes.pss_bytes(server.pid) - before
     for phone in (*some, *more):
         phone.sock.close()
