@@ -53,7 +53,8 @@ GATEWAY_FACTS: Final = (GATEWAY, GATEWAY_IN_URI, DYNAMIC_ROUTING)
 _IS_GATEWAY: Final = PythonExpression(
     'isinstance(request.values.get("destination"), sipherd.Gateway)', BOOL
 )
-_CLEAR: Final = 'request.values["destination"] = None'
+SET_DESTINATION: Final = 'request.values["destination"] = {}'
+_CLEAR: Final = SET_DESTINATION.format("None")
 _USER: Final = "request.uri.user"
 
 
@@ -251,7 +252,9 @@ def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpress
 # -- the next hop ---------------------------------------------------------------------------------
 
 
-def emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
+def emit_next_hop(
+    scope: TranslationScope, code: PythonExpression, template: str = SET_DESTINATION
+) -> None:
     """Emit `$du = code`, which also replaces a contact or gateway; null clears it."""
     is_null = code.kind == NONE or constant_value(code) == ""
     if is_null and not scope.path.may(NEXT_HOP):
@@ -260,7 +263,7 @@ def emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
         scope.emit_guarded(negate_expression(_IS_GATEWAY), _CLEAR)  # that gateway is not in $du
     else:
         value = "None" if is_null else code.text if code.kind == OPTIONAL else as_str(code).text
-        scope.emit_line(f'request.values["destination"] = {value}')
+        scope.emit_line(template.format(value))
         if scope.path.may(DYNAMIC_ROUTING):
             scope.add_report_note("the next hop replaces the gateway and its Request-URI", CALLS)
         scope.add_facts(NEXT_HOP, NEW_TARGET, removed=GATEWAY_FACTS)

@@ -18,7 +18,8 @@ __all__ = [
     "fix_nated_sdp", "header_pairs", "is_first_hop", "is_myself", "is_nat_contact", "lookup",
     "media_options", "missing", "nat_test", "next_gateway", "redirect_contacts", "relay",
     "relay_with_routes", "remove_received", "rtpengine_options", "select_gateways",
-    "set_dialog_timeout", "set_relay_option", "set_send_socket", "take_targets",
+    "set_dialog_timeout", "set_outbound_proxy", "set_relay_option", "set_send_socket",
+    "take_targets",
 ]
 # fmt: on
 if TYPE_CHECKING:
@@ -133,6 +134,16 @@ def set_send_socket(request: sipherd.Request, socket: str) -> None:
     found = re.fullmatch(r"(?:[a-z]+:)?(\[.*\]|[0-9.]+)(?::([0-9]+))?", socket, re.I)
     address = f"{found[1]}:{found[2] or 5060}" if found else ""
     set_relay_option(request, "socket", is_myself(request, address) and address)
+
+
+def set_outbound_proxy(request: sipherd.Request, next_hop: str) -> None:
+    """The address argument of t_relay(): it applies to all branches, but not to later attempts."""
+    values = request.values
+    values.setdefault("first_attempt", (request.save_changes(), values.get("destination")))
+    values["destination"] = next_hop
+    for at, branch in enumerate(values.get("branches", ())):
+        values["branches"][at] = target = sipherd.Target(branch.uri, next_hop=next_hop)
+        target.q = branch.q
 
 
 def take_targets(request: sipherd.Request) -> list[sipherd.Target]:

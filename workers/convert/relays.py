@@ -24,7 +24,12 @@ from workers.convert.code import (
     constant_number,
     negate_expression,
 )
-from workers.convert.destinations import GATEWAY_FACTS, emit_next_hop, emit_relay_option
+from workers.convert.destinations import (
+    GATEWAY_FACTS,
+    SET_DESTINATION,
+    emit_next_hop,
+    emit_relay_option,
+)
 from workers.convert.flow_state import (
     AWAITED,
     BRANCHES,
@@ -81,6 +86,8 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_relay()`, using the destination that the preceding statements have set."""
     if scope.function.context in (REPLY, BRANCH):
         return reject_call(scope, call, f"a {scope.function.context} route cannot relay")
+    if call.name == "forward" and scope.path.may(BRANCHES):
+        scope.emit_line('request.values.pop("branches", None)', "forward() does not fork")
     if not _emit_address_argument(scope, call):
         return reject_call(scope, call, "pass the address as relay(next_hop=)")
     is_allowed = _build_repeated_relay_test(scope)
@@ -186,7 +193,9 @@ def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
         return False
     port, transport = found[3] or "", found[1] or transport
     hop = f"sip:{found[2]}{port and f':{port}'}{transport and f';transport={transport}'}"
-    emit_next_hop(scope, translate_format_string(scope, hop))
+    has_more_targets = scope.path.may(BRANCHES) or scope.path.facts_like("failure_route[")
+    template = "set_outbound_proxy(request, {})" if has_more_targets else SET_DESTINATION
+    emit_next_hop(scope, translate_format_string(scope, hop), template)
     return True
 
 
