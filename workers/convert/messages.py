@@ -122,20 +122,48 @@ def _convert_add_header(scope: TranslationScope, call: Call) -> PythonExpression
     lines = translate_header_lines(scope, call)
     if isinstance(lines, PythonExpression):
         return lines
-    add = f"{message_object_name(scope)}.headers.{'add' if call.name == 'insert_hf' else 'append'}"
     if isinstance(lines, str):
-        scope.emit_line(f"for found in {lines}: {add}(*found)")
-        scope.add_facts(f"{ADDED_HEADER}*")
+        add = _build_header_addition(scope, call.name, "*", "*found")
+        scope.emit_line(f"for found in {lines}: {add}")
         return TRUE
     for line in lines:
-        scope.emit_line(f"{add}({line})")
-        _record_added_header(scope, line.split('"')[1])
+        scope.emit_line(_build_header_addition(scope, call.name, line.split('"')[1], line))
     return TRUE
 
 
-def _record_added_header(scope: TranslationScope, name: str) -> None:
-    if name.lower() in _removed_names(scope.script_text):
-        scope.add_facts(ADDED_HEADER + name.lower())
+def _build_header_addition(scope: TranslationScope, function: str, name: str, given: str) -> str:
+    """Return the code that adds a header line, and record that the header has been added.
+
+    The old servers send the inserted lines first, then the received and the appended ones.
+    `name` is "*" if it is only known at run time.
+    """
+    message, name = message_object_name(scope), name.lower()
+    was_appended, was_inserted = (
+        any(scope.path.may(f"{ADDED_HEADER}{each} by {verb}") for each in ("*", name))
+        or (
+            name == "*" and any(each.endswith(verb) for each in scope.path.facts_like(ADDED_HEADER))
+        )
+        for verb in ("append_hf", "insert_hf")
+    )
+    if name == "*" or name in _removed_names(scope.script_text):
+        scope.add_facts(ADDED_HEADER + name)
+    inserted = _inserted_names(scope.script_text)
+    if inserted and (name == "*" or inserted & {"*", name}):
+        scope.add_facts(f"{ADDED_HEADER}{name} by {function}")
+    if function == "append_hf":
+        return f"{message}.headers.append({given})"
+    if not was_appended:
+        return f"{message}.headers.add({given})"
+    if was_inserted:
+        scope.add_report_note("this header comes before those that were inserted earlier", COMFORT)
+    return f"insert_header({message}, {given})"
+
+
+@lru_cache(1)
+def _inserted_names(script: str) -> frozenset[str]:
+    """Return the headers that `insert_hf()` adds; "*" if a call is not one line with a name."""
+    calls = re.findall(r'insert_hf\s*\(\s*(?:"([\w.-]+) *:(?:[^"\\]|\\")*(?:\\r\\n)?")?', script)
+    return frozenset(each.lower() or "*" for each in calls)
 
 
 @lru_cache(1)
@@ -176,7 +204,8 @@ def _convert_add_diversion(scope: TranslationScope, call: Call) -> PythonExpress
     reason, uri = argument_text(scope, call), argument_text(scope, call, 1) or "$ou"
     value = translate_text(scope, f"<{uri}>;reason={reason}")
     scope.emit_line(f'request.headers.add("Diversion", {value.text})')
-    _record_added_header(scope, "Diversion")
+    if "diversion" in _removed_names(scope.script_text):
+        scope.add_facts(f"{ADDED_HEADER}diversion")
     return TRUE
 
 

@@ -15,8 +15,8 @@ from workers.convert.value_runtime import is_within, name_addr, uri_part
 # fmt: off
 __all__ = [
     "append_branch", "branch_targets", "change_host", "current_target", "destination_uri",
-    "fix_nated_sdp", "header_pairs", "is_first_hop", "is_myself", "is_nat_contact", "lookup",
-    "media_options", "missing", "nat_test", "next_gateway", "redirect_contacts", "relay",
+    "fix_nated_sdp", "header_pairs", "insert_header", "is_first_hop", "is_myself", "is_nat_contact",
+    "lookup", "media_options", "missing", "nat_test", "next_gateway", "redirect_contacts", "relay",
     "relay_with_routes", "remove_received", "rtpengine_options", "select_gateways",
     "set_dialog_timeout", "set_outbound_proxy", "set_relay_option", "set_send_socket",
     "take_targets",
@@ -239,6 +239,14 @@ def header_pairs(text: str) -> list[tuple[str, str]]:
     """Split header lines into their names and values."""
     lines = (each.partition(":") for each in re.sub(r"\r?\n[ \t]+", " ", text).split("\n"))
     return [(name.strip(), value.strip()) for name, colon, value in lines if colon]
+
+
+def insert_header(message: sipherd.Request | sipherd.Reply, name: str, value: str) -> None:
+    """insert_hf(): add a line above all lines of a header, even those from append_hf()."""
+    existing = message.headers.get_all(name)
+    message.headers[name] = value
+    for each in existing:
+        message.headers.append(name, each)
 
 
 def remove_received(message: sipherd.Request | sipherd.Reply, names: list[str]) -> bool:
