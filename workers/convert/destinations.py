@@ -225,7 +225,7 @@ def _is_other_table(scope: TranslationScope, call: Call) -> bool:
 
 
 def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `registered()`, which does not change the destination."""
+    """Translate `registered()`, which ignores the method and does not change the destination."""
     if _is_other_table(scope, call):
         return FALSE
     if argument_text(scope, call, 1):
@@ -234,7 +234,7 @@ def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression
         uri = "request.uri"
     else:
         uri = 'request.to_uri if request.method == "REGISTER" else request.from_uri'
-    return PythonExpression(f"bool(request.lookup({uri}))", BOOL)
+    return PythonExpression(f"bool(sipherd.Server.lookup(request, {uri}))", BOOL)
 
 
 def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpression:

@@ -149,7 +149,7 @@ sipherd does the same | nothing
     tm.failure_reply_mode=3 tm.onreply_avp_mode=1 tm.auto_100trying=1
     tm.auto_inv_100=1 tm.remap_503_500=1 tm.ruri_matching=1 tm.via1_matching=1 tm.T1_timer=500
     tm.T2_timer=4000 tm.retr_timer1=500 tm.retr_timer2=4000 tm.restart_fr_on_each_reply=0
-    rr.enable_double_rr=1 rr.add_username=0 registrar.gruu_enabled=0 registrar.method_filtering=0
+    rr.enable_double_rr=1 rr.add_username=0 registrar.gruu_enabled=0 registrar.method_filtering=1
     registrar.min_expires_mode=0 usrloc.matching_mode=0 usrloc.desc_time_order=0 path.use_received=1
     acc.early_media=0 acc.report_ack=0 acc.report_cancels=0 acc.detect_direction=0 acc.cdr_enable=0
     acc.cdr_log_enable=0 nathelper.ping_nated_only=1 nathelper.sipping_method=OPTIONS
@@ -216,7 +216,7 @@ do_routing() | only_affects
     drouting.use_domain drouting.default_group
 the variable | variable
     *.*_avp *.*_pvar *.*_pvname *.*_pv *.xavp_* xavp_*
-sipherd does not filter contacts by their Allow header | missing comfort
+sipherd always skips contacts whose Allow header lacks the method | missing comfort
     registrar.method_filtering
 sipherd bans a flooding address for [flood] remove_latency, by default 120 s | missing comfort
     pike.remove_latency
