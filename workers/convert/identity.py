@@ -28,13 +28,15 @@ from workers.convert.code import (
     quote_python_string,
 )
 from workers.convert.flow_state import REJECTED, UNHANDLED
-from workers.convert.grammar import Call, format_expression
-from workers.convert.mappings import COMFORT, SAFETY
+from workers.convert.grammar import Call, IfStatement, format_expression
+from workers.convert.idioms import find_unconverted_actions
+from workers.convert.mappings import CALLS, COMFORT, SAFETY
 from workers.convert.passwords import password_argument
 from workers.convert.scope import KAMAILIO, REPLY, REQUEST, TranslationScope
 from workers.convert.variables import translate_variable
 
 AUTHENTICATED: Final = PythonExpression("user is not None", BOOL, COMPARED)
+MAX_BAN_SECONDS: Final = 86_400  # the limit of [flood] remove_latency
 _ALIAS_FOR_ANY_PORT: Final = re.compile(r"(?m)^[ \t]*alias\s*=(?!.*:\d)|register_myself")
 _IN_REPLY: Final = "test reply.source for the source of a response"
 
@@ -151,10 +153,32 @@ def _convert_source_group(scope: TranslationScope, call: Call) -> PythonExpressi
 
 
 def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `pike_check_req()`, and the ban that the script stores in an htable."""
     scope.constants["[flood] enabled"] = "true"
+    statement, actions = scope.statement, []
+    if isinstance(statement, IfStatement):
+        is_negated = "!pike_check_req" in format_expression(statement.test)
+        actions = [*find_unconverted_actions(statement.then if is_negated else statement.other)]
+    bans = {action: _ban_seconds(scope, action) for _, action in actions}
+    for action, seconds in bans.items():
+        if seconds:
+            scope.constants["[flood] remove_latency"] = str(seconds)
+        else:
+            scope.add_report_note(f"{action} does not run for a flooding source", CALLS)
+    if not any(bans.values()):
+        text = "sipherd drops a flooding source's requests for 120 s: see [flood] remove_latency"
+        scope.add_report_note(text, COMFORT)
     if any(format_expression(each) != "src_ip != myself" for each in scope.enclosing_tests):
         scope.add_report_note("[flood] counts all untrusted sources, not only these", COMFORT)
     return scope.skip("[flood] drops the traffic of a flooding address before the policy runs")
+
+
+def _ban_seconds(scope: TranslationScope, action: str) -> int:
+    """Return how long `$sht(table=>$si) = 1` bans a source; 0 if `action` is no such ban."""
+    ban = re.fullmatch(r"\$sht\((\w+)\s*=>\s*\$si\) = 1", action)
+    pattern = rf"(?m)^\s*{ban and ban[1]}\s*=>.*autoexpire\s*=\s*(\d+)"
+    found = ban and re.search(pattern, scope.modparam("htable.htable"))
+    return int(found[1]) if found and int(found[1]) <= MAX_BAN_SECONDS else 0
 
 
 def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression:

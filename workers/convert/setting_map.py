@@ -183,6 +183,8 @@ a phone's connection stays open while it is registered | nothing
     tcp_connection_lifetime registrar.tcp_persistent_flag tcp_keep* websocket.keepalive_*
 sipherd pings each contact behind NAT with OPTIONS | nothing
     nathelper.sipping_bflag
+it limits how long pike remembers an idle address, not how long it blocks one | nothing
+    pike.remove_latency
 failed calls always get a CDR | nothing
     acc.failed_transaction_flag
 only affects functions that are reported wherever a route calls them | nothing
@@ -218,8 +220,6 @@ the variable | variable
     *.*_avp *.*_pvar *.*_pvname *.*_pv *.xavp_* xavp_*
 sipherd always skips contacts whose Allow header lacks the method | missing comfort
     registrar.method_filtering
-sipherd bans a flooding address for [flood] remove_latency, by default 120 s | missing comfort
-    pike.remove_latency
 sipherd has its own rules for this | missing comfort
     dns_* *_dns_* mhomed auto_aliases tcp_*_timeout sip_warning tm.restart_fr_on_each_reply
     tm.T?_timer tm.retr_timer? rr.enable_double_rr maxfwd.max_limit nathelper.*ping* *.*probing_*
