@@ -51,6 +51,7 @@ def add_required_settings(
         made.set_setting("[dialog] cdr_file", "calls.jsonl", "the tables are filled from it")
     if made.get_setting("dialog", "cdr_file"):
         made.set_setting("[dialog] enabled", True)
+    _track_only_created_dialogs(made, policy)
     for name, value in re.findall(r"\.(?:join|leave)_profile\(\"([\w.-]+)\"(, )?", policy):
         key = "profiles" if value else "profiles_no_value"
         known = [
@@ -60,6 +61,14 @@ def add_required_settings(
         if name not in known:
             made.append_to_list_setting("dialog", key, name)
     return _avoid_kamailio_tables(made) if made.is_kamailio else []
+
+
+def _track_only_created_dialogs(made: SettingsBuilder, policy: str) -> None:
+    """Turn off automatic tracking if the script tests for a dialog, and no feature needs one."""
+    needs_dialog = r'anchor_media|b2bua\(|hide_topology|_profile\(|"load_balancer|"route_params"'
+    is_needed = made.get_setting("dialog", "cdr_file") or re.search(needs_dialog, policy)
+    if re.search("is_known_dlg|match_dialog|validate_dialog", made.routes_text) and not is_needed:
+        made.set_setting("[dialog] automatic", False, "the script decides which calls are tracked")
 
 
 def _order_expires(made: SettingsBuilder) -> None:
