@@ -39,7 +39,8 @@ _NAME: Final = re.compile(rf"{_NO_CODE}|(?<![.\w])([A-Za-z_]\w*)(?!\w|=[^=])")
 _FINAL_BOOLEAN_IF: Final = re.compile(  # a final condition that can be returned directly
     r"^(    )if ((?:await )?\w+\([^()]*\)):\n        return True\n    return False$", re.MULTILINE
 )
-_LISTEN: Final = re.compile(r"(?m)^[ \t]*listen\s*=")  # OpenSIPS 3.1 renamed it to `socket`
+# Core settings that OpenSIPS 3.1 no longer has; it renamed `listen` to `socket`.
+_OLD_SETTING: Final = re.compile(r"(?m)^[ \t]*(?:listen|children|debug|fork|disable_tcp)\s*=")
 _ON_REPLY: Final = '''
 @sipherd.on_reply
 def on_reply(request: sipherd.Request, reply: sipherd.Reply) -> None:
@@ -77,7 +78,7 @@ class PolicyBuilder:
         constants = self.translator.constants | {
             "IS_KAMAILIO": str(is_kamailio := KAMAILIO in self.translator.constants),
             "IS_OLD_OPENSIPS": str(
-                bool(not is_kamailio and _LISTEN.search(self.translator.script_text))
+                bool(not is_kamailio and _OLD_SETTING.search(self.translator.script_text))
             ),
             "RELAY_OPTIONS": json.dumps(default_relay_options(self.translator)),
         }

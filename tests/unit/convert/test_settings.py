@@ -97,3 +97,12 @@ def test_empty_or_missing_dispatcher_list_is_reported_and_needs_no_database(tmp_
     assert "the gateway sets are empty" in list_decisions(made)[0]
     assert (list(settings["gateways"]), settings.get("storage")) == (["dispatcher-1"], None)
     assert lint_errors(tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("setting", "is_old"), [("children=2", True), ("debug=3", True), ("udp_workers=2", False)]
+)
+def test_opensips_version_is_recognised_without_a_listener(tmp_path, setting, is_old):
+    routes = 'route { t_on_failure("F"); t_relay(); }\nfailure_route[F] { strip(1); t_relay(); }'
+    made = convert_text(tmp_path, f"{setting}\n{routes}", "opensips.cfg")
+    assert f"IS_OLD_OPENSIPS = {is_old}\n" in made.files["routing.py"]
