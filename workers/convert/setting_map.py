@@ -148,7 +148,7 @@ sipherd does the same | nothing
     dns_srv_loadbalancing=1 disable_503_translation=0 tcp_accept_aliases=0 tls_verify_server=1
     tm.failure_reply_mode=3 tm.onreply_avp_mode=1 tm.auto_100trying=1
     tm.auto_inv_100=1 tm.remap_503_500=1 tm.ruri_matching=1 tm.via1_matching=1 tm.T1_timer=500
-    tm.T2_timer=4000 tm.retr_timer1=500 tm.retr_timer2=4000 tm.restart_fr_on_each_reply=0
+    tm.T2_timer=4000 tm.retr_timer1=500 tm.retr_timer2=4000
     rr.enable_double_rr=1 rr.add_username=0 registrar.gruu_enabled=0 registrar.method_filtering=1
     registrar.min_expires_mode=0 usrloc.matching_mode=0 usrloc.desc_time_order=0 path.use_received=1
     acc.early_media=0 acc.report_ack=0 acc.report_cancels=0 acc.detect_direction=0 acc.cdr_enable=0
@@ -185,6 +185,8 @@ sipherd pings each contact behind NAT with OPTIONS | nothing
     nathelper.sipping_bflag
 it limits how long pike remembers an idle address, not how long it blocks one | nothing
     pike.remove_latency
+no provisional response restarts the ring timeout: see docs/migrate.md | nothing
+    tm.restart_fr_on_each_reply=0
 failed calls always get a CDR | nothing
     acc.failed_transaction_flag
 only affects functions that are reported wherever a route calls them | nothing
