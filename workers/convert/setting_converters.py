@@ -315,6 +315,14 @@ def _only_affects(made: SettingsBuilder, word: NameMapping, name: str, value: st
         made.record_verdict(NOTHING_TO_DO, f"no route calls {word.sipherd_equivalent}")
 
 
+def _address_family(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+    """Report `dns_try_ipv6=no` only if the script has an IPv6 listener."""
+    if any("[" in each for each in made.listeners):
+        made.record_verdict(DECIDE, f"{name}: with an IPv6 listener, sipherd uses AAAA", COMFORT)
+    else:
+        made.record_verdict(NOTHING_TO_DO, "without an IPv6 listener, sipherd uses no AAAA records")
+
+
 def _cdr_fields(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     """Convert the acc module's extra fields whose value is a `$dlg_var(name)`; report the rest."""
     for field in filter(None, map(str.strip, value.split(";"))):
@@ -399,6 +407,7 @@ CONVERTERS: Final[dict[str, Callable[[SettingsBuilder, NameMapping, str, str], N
     "registrant": _registrant,
     "variable": _variable,
     "only_affects": _only_affects,
+    "address_family": _address_family,
     "record_fields": _cdr_fields,
     "tracing": _tracing,
     "certificate": _certificate,

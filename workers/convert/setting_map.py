@@ -168,9 +168,11 @@ tunes the old server's processes, memory, caches or database access | nothing
     *.*hash_size *.fetch_rows *.*_procs htable.timer_interval *.enable_stats *.reload_delta mem*
     *.version_table *.skip_version_check db_*.*_interval db_*.*_queries db_*.*_threshold
     cachedb_local.cache_table_size cachedb_local.cache_clean_period uac_registrant.timer_interval
-    tm.reparse_on_dns_failover dns rev_dns proto_*.*_max_msg_chunks
+    tm.reparse_on_dns_failover dns rev_dns proto_*.*_max_msg_chunks dialog.db_fetch_rows
+    dispatcher.ds_timer_mode uac.reg_timer_interval
 concerns only the old server's log; see [log] | nothing
     debug debug_mode corelog log_* xlog_* stderror_* syslog_* latency_* xlog.* debugger.* acc.log_*
+    rr.enable_socket_mismatch_warning
 concerns only the old server's control interface; see sipherd ctl and [control] | nothing
     tm.pass_provisional_replies mi_*.* ctl.* jsonrpcs.* httpd.* xmlrpc.* xhttp.* cfg_rpc.*
     tcp_accept_no_cl
@@ -181,6 +183,7 @@ changes only text that peers treat as opaque, or an internal key | nothing
     rr.append_fromtag uac.restore_passwd topoh.* topology_hiding.th_*
 a phone's connection stays open while it is registered | nothing
     tcp_connection_lifetime registrar.tcp_persistent_flag tcp_keep* websocket.keepalive_*
+    mid_registrar.tcp_persistent_flag
 sipherd pings each contact behind NAT with OPTIONS | nothing
     nathelper.sipping_bflag
 it limits how long pike remembers an idle address, not how long it blocks one | nothing
@@ -214,6 +217,8 @@ acc missed_calls | table_name
     acc.db_table_acc acc.db_table_missed_calls
 the standard column | column_name
     *.*_col *.*_column
+[listen] udp | address_family
+    dns_try_ipv6=0
 does_uri_exist | only_affects
     uri.use_domain uri_db.use_domain
 do_routing() | only_affects

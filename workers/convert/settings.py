@@ -46,6 +46,7 @@ class SettingsBuilder:
         self.listed_gateways: dict[str, list[DispatcherEntry]] = {}  # by set
         self.constants: dict[str, str] = {}
         self.setting = GlobalSetting("", [], 0, 0)
+        self.listeners: list[str] = []  # as the script has them
         self.advertised_hosts: list[str] = []
         self.side_files: dict[str, Path] = {}  # by their names in the script
         # listeners that need a TLS certificate first
@@ -60,6 +61,7 @@ class SettingsBuilder:
         )
         rows = [(each, *pair) for each in settings for pair in self._names_and_values(each)]
         self.values = {name: as_flag(value) for _, name, value in rows}
+        self.listeners = [value for _, name, value in rows if name in ("listen", "socket")]
         for each, name, value in rows:
             if each.name.startswith("modparam"):
                 known = self.constants.get(f"modparam {name}")
