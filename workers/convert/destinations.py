@@ -225,16 +225,17 @@ def _is_other_table(scope: TranslationScope, call: Call) -> bool:
 
 
 def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `registered()`, which ignores the method and does not change the destination."""
+    """Translate `registered()`, which does not change the destination."""
     if _is_other_table(scope, call):
         return FALSE
     if argument_text(scope, call, 1):
         uri = text_argument(scope, call, 1).text
     elif KAMAILIO in scope.constants:
-        uri = "request.uri"
+        text = "bool(request.lookup(request.uri)) or request.is_method_unsupported"
+        return PythonExpression(text, BOOL, OR)
     else:
         uri = 'request.to_uri if request.method == "REGISTER" else request.from_uri'
-    return PythonExpression(f"bool(sipherd.Server.lookup(request, {uri}))", BOOL)
+    return PythonExpression(f"bool(request.lookup({uri}))", BOOL)
 
 
 def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpression:
