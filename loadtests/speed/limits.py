@@ -20,7 +20,7 @@ from pathlib import Path
 
 from loadtests.results.command import build_option_parser
 from proxy.limits import algorithms
-from proxy.limits.feedback import PidGains, Timeline, run_pid_step
+from proxy.limits.feedback import PidControllerState, PidGains, run_pid_step
 from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
 from proxy.shm.pipe_layout import PipeTiming
@@ -56,7 +56,7 @@ def offer_load_to_pipe(
 
 def simulate_timekeeper(pipes: RateLimitTable, times: int, until: int) -> None:
     """Feed the rate limiter load samples five times per second, as the timekeeper does."""
-    course = Timeline()
+    course = PidControllerState()
     while (now := now_ms()) < until:
         admitted = sum(pipe.admitted_count for pipe in pipe_view.list_pipes(pipes, now))
         load = min(admitted / 2_000, 1.0)

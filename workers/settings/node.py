@@ -168,7 +168,7 @@ class LogSettings(Section):
     format: Literal["text", "json"] = "text"
     """Log format: plain text, or one JSON object per line."""
 
-    file: Annotated[FilePath | None, Field(examples=["/var/log/sipherd.log"])] = None
+    file: Annotated[FilePath | None, Field(examples=["/var/lib/sipherd/sipherd.log"])] = None
     """Log file to append to. If omitted, the log goes to stderr."""
 
 

@@ -72,7 +72,7 @@ class PushSettings(Section):
         Field(examples=["/etc/sipherd/AuthKey_ABC123DEFG.p8"]),
     ] = None
     """Key file for the Apple Push Notification service (APNs). With it, notifications for `apns`
-    and `apns.dev` go directly to Apple. Needs `pip install 'sipherd[push]'`.
+    and `apns.dev` go directly to Apple. Needs the extra `push`.
     """
 
     apple_team: Annotated[StrictStr, AfterValidator(_validate_team_id)] = ""

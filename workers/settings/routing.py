@@ -85,7 +85,7 @@ class HttpLookupSettings(Section):
 
     enabled: StrictBool = False
     """Enable `http_get` and `http_post`. `[push]` and `[webhook]` start the process automatically.
-    Needs `pip install 'sipherd[lookups]'`.
+    Needs the extra `lookups`.
     """
 
     at_once: Annotated[WholeNumber, Field(ge=1, le=10_000)] = 100

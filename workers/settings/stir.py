@@ -45,7 +45,7 @@ class StirSettings(Section):
 
     key: Annotated[FilePath | None, Field(examples=["/etc/sipherd/shaken.key"]), RELOADABLE] = None
     """The P-256 private key with which `attest()` signs, in PEM or DER, without a password. Needs
-    `pip install 'sipherd[stir]'`."""
+    the extra `stir`."""
 
     certificate_url: Annotated[StrictStr, AfterValidator(_validate_certificate_url), RELOADABLE] = (
         ""

@@ -114,7 +114,7 @@ class WebhookSettings(Section):
         AfterValidator(validate_http_url),
         Field(repr=False, examples=["https://user:password@example.com/events"]),
     ] = ""
-    """URL to which events are posted. Needs `pip install 'sipherd[lookups]'`. `"env:NAME"` and
+    """URL to which events are posted. Needs the extra `lookups`. `"env:NAME"` and
     `"file:NAME"` read it from an environment variable or a file.
     """
 
