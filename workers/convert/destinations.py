@@ -231,11 +231,11 @@ def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression
     if argument_text(scope, call, 1):
         uri = text_argument(scope, call, 1).text
     elif KAMAILIO in scope.constants:
-        text = "bool(request.lookup(request.uri)) or request.is_method_unsupported"
+        text = "bool(find_contacts(request, request.uri)) or request.is_method_unsupported"
         return PythonExpression(text, BOOL, OR)
     else:
         uri = 'request.to_uri if request.method == "REGISTER" else request.from_uri'
-    return PythonExpression(f"bool(request.lookup({uri}))", BOOL)
+    return PythonExpression(f"bool(find_contacts(request, {uri}))", BOOL)
 
 
 def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpression:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from typing import Final
 
 from workers.convert.arguments import argument_text
 from workers.convert.code import ANY, PythonExpression, as_str, constant_value
@@ -18,8 +17,6 @@ from workers.convert.variables import (
     translate_format_string,
     translate_variable,
 )
-
-_OFF: Final = ("0", "no", "false", "off")
 
 
 def password_argument(scope: TranslationScope, call: Call) -> str | None:
@@ -42,10 +39,6 @@ def _password(value: PythonExpression, is_hash: bool) -> str:
     return f"ha1_password({value.text})" if is_hash else as_str(value).text
 
 
-def _is_on(scope: TranslationScope, parameter: str) -> bool:
-    return (scope.modparam(parameter) or "0").lower() not in _OFF
-
-
 def _from_module_parameters(scope: TranslationScope, call: Call) -> str:
     """Return the password of OpenSIPS' `pv_www_authorize()`, which is valid for one user name."""
     specs = [scope.modparam(f"auth.{each}_spec") for each in ("username", "password")]
@@ -54,7 +47,7 @@ def _from_module_parameters(scope: TranslationScope, call: Call) -> str:
         return scope.report_unsupported(format_expression(call), why, SAFETY).text
     user, password = (translate_variable(scope, each) for each in specs)
     is_user = f'compare(credential(request, "username"), "==", {user.text})'
-    return f'{_password(password, not _is_on(scope, "auth.calculate_ha1"))} if {is_user} else ""'
+    return f'{_password(password, not scope.is_enabled("auth.calculate_ha1"))} if {is_user} else ""'
 
 
 def _loaded_columns(scope: TranslationScope) -> dict[str, str]:
@@ -70,7 +63,7 @@ def _loaded_columns(scope: TranslationScope) -> dict[str, str]:
 
 def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
     """Emit the query that auth_db would run, unless `authorize()` runs the same one."""
-    is_plain, loaded = _is_on(scope, "auth_db.calculate_ha1"), _loaded_columns(scope)
+    is_plain, loaded = scope.is_enabled("auth_db.calculate_ha1"), _loaded_columns(scope)
     secret, user, domain = (
         (scope.modparam(f"auth_db.{name}_column") or default)
         for name, default in (("password", "ha1"), ("user", "username"), ("domain", "domain"))
@@ -87,7 +80,7 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
     columns = ", ".join(f"{each} AS c{at}" for at, each in enumerate([secret, *loaded.values()]))
     statement = f"SELECT {columns} FROM {names[0]} WHERE {user} = :user"
     values = 'user=credential(request, "user")'
-    if _is_on(scope, "auth_db.use_domain"):
+    if scope.is_enabled("auth_db.use_domain"):
         realm = translate_format_string(scope, argument_text(scope, call))
         if constant_value(realm) == "":
             realm = translate_variable(

@@ -80,6 +80,7 @@ class PolicyBuilder:
             "IS_OLD_OPENSIPS": str(
                 bool(not is_kamailio and _OLD_SETTING.search(self.translator.script_text))
             ),
+            "IS_DOMAIN_IN_AOR": str(self.translator.is_enabled("usrloc.use_domain")),
             "RELAY_OPTIONS": json.dumps(default_relay_options(self.translator)),
         }
         head = [

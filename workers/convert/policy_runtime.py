@@ -15,18 +15,18 @@ from workers.convert.value_runtime import is_within, name_addr, uri_part
 # fmt: off
 __all__ = [
     "append_branch", "branch_targets", "change_host", "current_target", "destination_uri",
-    "fix_nated_sdp", "header_pairs", "insert_header", "is_first_hop", "is_myself", "is_nat_contact",
-    "lookup", "media_options", "missing", "nat_test", "next_gateway", "redirect_contacts", "relay",
-    "relay_with_routes", "remove_received", "rtpengine_options", "select_gateways",
-    "set_dialog_timeout", "set_outbound_proxy", "set_relay_option", "set_send_socket",
-    "take_targets",
+    "find_contacts", "fix_nated_sdp", "header_pairs", "insert_header", "is_first_hop", "is_myself",
+    "is_nat_contact", "lookup", "media_options", "missing", "nat_test", "next_gateway",
+    "redirect_contacts", "relay", "relay_with_routes", "remove_received", "rtpengine_options",
+    "select_gateways", "set_dialog_timeout", "set_outbound_proxy", "set_relay_option",
+    "set_send_socket", "take_targets",
 ]
 # fmt: on
 if TYPE_CHECKING:
     import sipherd
 
     # the policy defines these
-    IS_KAMAILIO = IS_OLD_OPENSIPS = True
+    IS_KAMAILIO = IS_OLD_OPENSIPS = IS_DOMAIN_IN_AOR = True
     RELAY_OPTIONS: dict[str, Any] = {}
 
 
@@ -38,9 +38,20 @@ def missing(what: str) -> Any:
 # -- the destination ------------------------------------------------------------------------------
 
 
+def find_contacts(request: sipherd.Request, uri: Any = None) -> list[sipherd.Target]:
+    """Return a user's contacts. Without usrloc's use_domain, the URI may have any host."""
+    contacts = request.lookup(uri)
+    if contacts or IS_DOMAIN_IN_AOR:
+        return contacts
+    user, host = (uri_part(str(uri or request.uri), part) for part in ("user", "host"))
+    if not user or not host or request.is_local_domain(host):
+        return contacts
+    return request.lookup(f"sip:{user}@{request.socket}")
+
+
 def lookup(request: sipherd.Request, uri: str | None = None, limit: int | None = None) -> bool:
     """lookup(): the first contact becomes the Request-URI, and the others become branches."""
-    contacts = request.lookup(uri)
+    contacts = find_contacts(request, uri)
     if not contacts:
         return False
     request.uri, request.values["destination"] = contacts[0].uri, contacts[0]

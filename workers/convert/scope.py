@@ -245,6 +245,10 @@ class TranslationScope:
         """Return the value of the module parameter MODULE.NAME, or "" if it is not set."""
         return self.constants.get(f"modparam {name}", "")
 
+    def is_enabled(self, name: str) -> bool:
+        """Return True if the script turns on the module parameter MODULE.NAME."""
+        return (self.modparam(name) or "0").lower() not in ("0", "no", "false", "off")
+
     def add_facts(self, *added: str, removed: Iterable[str] = ()) -> None:
         """Record that some facts may hold from here on, and that others no longer do."""
         self.function.added_facts.update(added)
