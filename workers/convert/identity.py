@@ -29,7 +29,7 @@ from workers.convert.code import (
 )
 from workers.convert.flow_state import REJECTED, UNHANDLED
 from workers.convert.grammar import Call, IfStatement, format_expression
-from workers.convert.idioms import find_unconverted_actions
+from workers.convert.idioms import find_unconverted_actions, is_called_conditionally
 from workers.convert.mappings import CALLS, COMFORT, SAFETY
 from workers.convert.passwords import password_argument
 from workers.convert.scope import KAMAILIO, REPLY, REQUEST, TranslationScope
@@ -168,9 +168,18 @@ def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpressio
     if not any(bans.values()):
         text = "sipherd drops a flooding source's requests for 120 s: see [flood] remove_latency"
         scope.add_report_note(text, COMFORT)
-    if any(format_expression(each) != "src_ip != myself" for each in scope.enclosing_tests):
-        scope.add_report_note("[flood] counts all untrusted sources, not only these", COMFORT)
+    if _may_exempt_sources(scope):
+        text = "[flood] counts every source: list those that skip this check in [flood] trusted"
+        scope.add_report_note(text, CALLS)
     return scope.skip("[flood] drops the traffic of a flooding address before the policy runs")
+
+
+def _may_exempt_sources(scope: TranslationScope) -> bool:
+    """Return True if a condition, an earlier `return` or a calling route may skip the statement."""
+    tests = [format_expression(each) for each in scope.enclosing_tests]
+    if scope.returning or any(each != "src_ip != myself" for each in tests):
+        return True
+    return is_called_conditionally(scope.function.name.partition("[")[2][:-1], scope.blocks)
 
 
 def _ban_seconds(scope: TranslationScope, action: str) -> int:

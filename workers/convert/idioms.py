@@ -89,6 +89,18 @@ def find_unconverted_actions(
                 yield each.first_line, format_expression(call)
 
 
+def is_called_conditionally(name: str, routes: Mapping[tuple[str, str], RouteBlock]) -> bool:
+    """Return True unless the main route reaches route[name] by calls that are in no `if`."""
+    reached = [""]
+    for caller in reached:  # the list grows by the routes that are called
+        for statement in routes["route", caller].body if ("route", caller) in routes else ():
+            call = getattr(statement, "value", None)
+            if isinstance(call, Call) and call.name == "route" and call.arguments:
+                called = format_expression(call.arguments[0]).strip("\"'")
+                reached += [] if called in reached else [called]
+    return name not in reached
+
+
 def _is_routine(call: Call, first_argument: str) -> bool:
     row = FUNCTION_MAP.get(call.name)
     if row is None:
