@@ -46,6 +46,7 @@ from workers.convert.variables import translate_format_string
 # What the hashing algorithms of dispatcher hash.
 _HASH_KEYS: Final = {"0": "$ci", "1": "$fu", "2": "$tu", "3": "$ru", "5": "$au"}
 _ORDERS: Final = {"8": BY_PRIORITY, "9": BY_WEIGHT, "11": BY_WEIGHT}
+_ALGORITHM: Final = re.compile(r"""ds_select_(?:dst|domain)\s*\([^,]+,\s*["']?([^"',)\s]+)""")
 _MODULES: Final = {"ds": "dispatcher", "lb": "load_balancer", "is": "drouting", "dr": "drouting"}
 
 
@@ -78,6 +79,9 @@ def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
         given.append(f"key={as_str(translate_format_string(scope, key)).text}")
     if algorithm in _ORDERS:
         scope.constants[_ORDERS[algorithm]] = ""
+    if algorithm == "8" and len(set(_ALGORITHM.findall(scope.script_text))) > 1:
+        text = "priorities now apply to all dispatcher sets, also to those with other algorithms"
+        scope.add_report_note(text, CALLS)
     for name, usual in (("use_default", "0"), ("force_dst", "1")):
         if scope.modparam(f"dispatcher.{name}") not in ("", usual):
             scope.add_report_note(f"{format_expression(call)}: {name} is not converted", CALLS)

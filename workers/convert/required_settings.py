@@ -34,6 +34,8 @@ def add_required_settings(
         if re.fullmatch(r"\[[\w.-]+\] \w+", name):  # a setting that a function needs
             made.set_from_toml(f"{name} = {value}")
     _add_table_sets(made, policy)
+    if BY_PRIORITY in notes and "dispatcher" in made.gateways:
+        made.gateways["dispatcher"]["order"] = "listed"  # the rows are sorted by priority
     _add_dispatcher_list_sets(made, policy, notes)
     _add_sql_beside_redis(made)
     uses = {
