@@ -11,6 +11,9 @@ from workers.convert.reading import SourceLine
 
 CARRIED, NOTHING_TO_DO, DECIDE = "carried over", "nothing to do", "to decide"
 CONTINUED: Final = "continued"  # a later line of a block that is reported on its first line
+GENERAL_DIFFERENCES: Final = (
+    "This report omits the differences in docs/migrate.md#differences-in-every-converted-script."
+)
 
 
 class ReportEntry(NamedTuple):
@@ -110,7 +113,7 @@ def format_report(told: list[LineReport], summary: str, remarks: list[str]) -> s
 
     The lines that need a decision by the operator come first, the most severe at the top.
     """
-    out = [f"{summary}.", *remarks]
+    out = [f"{summary}.", *remarks, GENERAL_DIFFERENCES]
     for severity in SEVERITIES:
         found = [each for each in told if each.entry[::2] == (DECIDE, severity)]
         out += ["", f"For you to decide: {SEVERITY_HEADINGS[severity]}", ""] if found else []
