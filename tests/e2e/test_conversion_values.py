@@ -70,6 +70,7 @@ CASES = [
     f'if (is_ip_rfc1918("$si")) {YES}',
     f'if (is_ip("$rd")) {YES}',
     '$var(n9) = "a"; $avp(n9) = "b"; $avp(N9) = "c"; $var(out) = $var(n9) + $avp(n9) + $avp(N9);',
+    '$avp(two) = "a"; $avp(TWo) = "b"; $var(out) = $avp(two) + $avp(TWo);',
     "$var(out) = $proto + $rm;",
     "$sht(t=>a) = 5; $var(out) = $sht(t=>a) + 1;",
     f'$sht(t=>d) = "x"; $var(t1) = $sht(t=>d); if ($var(t1) != 0) {YES}',

@@ -277,7 +277,8 @@ def remove_received(message: sipherd.Request | sipherd.Reply, names: list[str]) 
 def is_myself(request: sipherd.Request, text: str) -> bool:
     """is_myself(): True if a URI or a host names this server."""
     try:
-        return request.is_local(text if re.match("sips?:", text, re.I) else f"sip:{text}")
+        uri = text if re.match("sips?:", text, re.I) else f"sip:{text}"
+        return request.is_local_host(text) or request.is_local(uri)
     except ValueError:
         return False
 

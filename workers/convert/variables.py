@@ -132,7 +132,9 @@ def resolved_variable_name(scope: TranslationScope, named: ParsedVariable) -> st
     base, name = "var" if named.base == "vz" else named.base, script_variable_name(named)
     identity = base, named.argument.strip() if base == "avp" else name  # $avp(i:1) is not $avp(1)
     if base == "avp" and is_kamailio(scope):
-        identity = base, identity[1].lower().removeprefix("s:")
+        # Kamailio ignores case only if the XOR of both names' characters is equal too.
+        text = identity[1].removeprefix("s:")
+        identity = base, text.lower() + "^" * (sum(map(str.isupper, text)) % 2)
     if identity not in scope.twins:
         wanted = _identifier(f"uac_{name}" if base == "uac_req" else name, base)
         _allocate(scope.twins, identity, wanted)

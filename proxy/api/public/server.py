@@ -136,6 +136,16 @@ class Server:
         except ValueError:  # it has a colon, but is no IPv6 address
             return False
 
+    def is_local_host(self, host: str) -> bool:
+        """Return True if a host is a local domain, or the address of a listener on any port.
+
+        Example:
+            if request.is_local_host(request.source.host):
+                request.relay(request.lookup())
+        """
+        addresses = [address for address, _ in self._runner.worker.identity.hosts]
+        return encode_text(host.lower()) in addresses or self.is_local_domain(host)
+
     def find_gateway(
         self, host: str, port: int | None = None, gateways: str = ""
     ) -> Gateway | None:
