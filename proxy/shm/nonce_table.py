@@ -6,7 +6,8 @@ set. When the set is full, its oldest nonce is evicted and the set records that 
 An unknown nonce that is at least as old is treated as expired, and the phone gets a new one.
 
 If the clock is set back, all new nonces look older than the stored ones, and authentication would
-fail until the clock caught up. Entries more than a minute in the future are therefore discarded.
+fail until the clock caught up. Entries that are too far in the future for a valid nonce are
+therefore discarded, and the table's creation time moves back with the clock.
 
 The file `nonces.table` has a header with its creation time, followed by sets of 512 bytes. A set
 starts with a cache line that holds the lock, the issue time of the newest evicted nonce (u64 ms)
@@ -57,7 +58,8 @@ _CREATED_AT = layout.KIND_WORDS_AT  # creation time of the table, in the header
 _MASK64 = 0xFFFFFFFFFFFFFFFF
 _MASK32 = 0xFFFFFFFF
 _ONE = 1
-_MAX_CLOCK_SKEW_S = 60  # more than the clock skew of a peer node or a worker
+_MAX_CLOCK_SKEW_S = 12  # a nonce that a peer node has issued further ahead is rejected as stale
+_NONCE_USE_DELAY_S = 2  # a nonce is usually used within this time after it was issued
 _RETRANSMISSION_SECONDS = RETRANSMISSION_SECONDS
 _ACCEPTED = ACCEPTED
 _REPLAYED = REPLAYED
@@ -185,11 +187,11 @@ class NonceTable:
     def _checked_created_ms(self, now_s: int) -> int:
         """Return the time in ms at which the nonce table was created.
 
-        If that time is in the future because the clock was set back, it is reset to 0. Otherwise
-        all new nonces would look older than the table and be rejected.
+        If that time is in the future because the clock was set back, it is moved to just before
+        now. Otherwise all new nonces would look older than the table and be rejected.
         """
-        if self.created_ms > (now_s + _MAX_CLOCK_SKEW_S) * 1000:
-            self.arena.put_u64(_CREATED_AT, 0)
+        if self.arena.u64(_CREATED_AT) >= (now_s + 1) * 1000:
+            self.arena.put_u64(_CREATED_AT, (now_s - _NONCE_USE_DELAY_S) * 1000)
         self.created_ms = self.arena.u64(_CREATED_AT)
         return self.created_ms
 

@@ -110,12 +110,20 @@ def test_nonce_older_than_the_table_counts_as_used():
     assert fresh().record_use(7, NOW_MS - 2, 1, 1, NOW) == FORGOTTEN
 
 
-@pytest.mark.parametrize(
-    ("born", "used"), [(NOW_MS, 0), (0, SLOTS_PER_SET), (0, SLOTS_PER_SET + 1)]
-)
-@pytest.mark.parametrize(("back_s", "verdict"), [(60, FORGOTTEN), (62, ACCEPTED)])
-def test_clock_set_back_blocks_authentication_for_at_most_a_minute(born, used, back_s, verdict):
-    table, now = NonceTable.create(None, 1, LIFETIME_MS, born), NOW - back_s
+@pytest.mark.parametrize("back_s", [1, 30, 3_600])
+def test_clock_set_back_to_before_the_table_does_not_block_authentication(back_s):
+    table, now = NonceTable.create(None, 1, LIFETIME_MS, NOW_MS), NOW - back_s
+    other = NonceTable.from_arena(table.arena)
+    assert table.record_use(1, now * 1000, 1, 1, now) == ACCEPTED
+    assert table.record_use(1, now * 1000, 1, 2, now) == REPLAYED
+    assert other.record_use(2, now * 1000, 1, 1, now + 1) == ACCEPTED
+    assert other.record_use(3, (now - 5) * 1000, 1, 1, now + 1) == FORGOTTEN
+
+
+@pytest.mark.parametrize("used", [SLOTS_PER_SET, SLOTS_PER_SET + 1])
+@pytest.mark.parametrize(("back_s", "verdict"), [(12, FORGOTTEN), (14, ACCEPTED)])
+def test_clock_set_back_blocks_a_full_set_for_at_most_twelve_seconds(used, back_s, verdict):
+    table, now = NonceTable.create(None, 1, LIFETIME_MS, 0), NOW - back_s
     other = NonceTable.from_arena(table.arena)
     for number in range(used):
         table.record_use(number + 100, NOW_MS - used + number, 1, 1, NOW)

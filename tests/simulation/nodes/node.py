@@ -22,7 +22,6 @@ from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP
 from proxy.shm.changes import MAX_READERS
-from proxy.shm.layout import KIND_WORDS_AT
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import Address
 from proxy.storage import queries
@@ -131,9 +130,6 @@ class SimulatedNode:
         self._machine.node, self._machine.pid = self, next(self._next_pid)
         self.tables = open_shared_tables(self.config, self._create_log("supervisor"))
         self.tables.storage.write(STORAGE_STATUS)
-        # A new nonce table rejects nonces that predate it, by up to a minute after a clock step.
-        assert self.tables.nonces is not None
-        self.tables.nonces.arena.put_u64(KIND_WORDS_AT, 0)
         self._mailbox = Mailbox.open(1 << 18)
         self._sockets = _shared_resources()[2][5 : 5 + len(self.workers)]
         self.queues = {fd: deque() for fd in self._sockets}
